@@ -1,0 +1,1 @@
+//! Programs and files of the released version keep working.

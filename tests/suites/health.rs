@@ -1,0 +1,1 @@
+//! The health state of LUNs.

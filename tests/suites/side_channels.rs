@@ -1,0 +1,1 @@
+//! Logs, descriptors and the state directory neither stop the service nor leak.

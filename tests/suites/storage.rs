@@ -1,0 +1,1 @@
+//! Images on real and failing storage.
