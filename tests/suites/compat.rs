@@ -1,1 +1,7 @@
-//! Programs and files of the released version keep working.
+//! Programs and files of the released version keep working (docs/compatibility.md).
+
+/// Code that uses the whole public API of the release. The test is that it compiles.
+#[allow(warnings, clippy::all, reason = "generated, and never run")]
+mod api {
+    include!("../../fixtures/compat/0.1.0/api.rs.in");
+}
