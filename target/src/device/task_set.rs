@@ -27,6 +27,8 @@ pub(super) const GATEWAY: NexusId = NexusId(0);
 pub(super) enum Then {
     /// The command is complete.
     Complete,
+    /// SYNCHRONIZE CACHE is complete.
+    Synchronized,
     /// The bytes that were read are the command's data.
     ReturnData,
     /// Go on with this operation.

@@ -24,6 +24,8 @@ use super::step::{Command, Completion, NexusId, Step, TaskId};
 use super::task_order::{DECIDES_ACCESS, TaskOrder, takes_part};
 use super::task_set::{Aborted, GATEWAY, Held, Phase, TaskSet, Then};
 
+mod lost_writes;
+
 /// What resets a logical unit (SAM-5 §6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reset {
@@ -65,6 +67,7 @@ pub struct LogicalUnit {
     pub(super) attentions: UnitAttentions,
     pub(super) tasks: TaskSet,
     order: TaskOrder,
+    lost: lost_writes::LostWrites,
     pub(super) reservations: Reservations,
     pub(super) copies: CopyRecords,
     /// Aborts and attachments so far.
@@ -88,6 +91,7 @@ impl LogicalUnit {
             attentions: UnitAttentions::default(),
             tasks,
             order: TaskOrder::default(),
+            lost: lost_writes::LostWrites::default(),
             reservations: Reservations::default(),
             copies: CopyRecords::default(),
             aborts: 0,
@@ -273,6 +277,9 @@ impl LogicalUnit {
         if aborted && !(saves && matches!(result, Ok(MediaReply::Done))) {
             return Step::Aborted;
         }
+        if matches!(then, Then::Synchronized) {
+            self.note_flush(nexus, result == Err(MediaFailure::Write));
+        }
         let outcome = match result {
             Ok(reply) => self.after_medium(then, reply),
             Err(failure) => Err(then.failed(failure)),
@@ -427,9 +434,10 @@ impl LogicalUnit {
         match (then, reply) {
             // An aborted command does not come here.
             (_, MediaReply::GivenUp) => Refusal::Conflict.into(),
-            (Then::Complete | Then::Compared { .. } | Then::SelfTested, MediaReply::Done) => {
-                Ok(Next::Done(Completion::good()))
-            }
+            (
+                Then::Complete | Then::Synchronized | Then::Compared { .. } | Then::SelfTested,
+                MediaReply::Done,
+            ) => Ok(Next::Done(Completion::good())),
             (Then::ReturnData, MediaReply::Data(data)) => Ok(Next::Done(Completion::data(data))),
             (Then::ReturnData, MediaReply::Sent) => Ok(Next::Done(Completion::good())),
             (Then::Run(next), MediaReply::Done) => {
@@ -490,6 +498,9 @@ impl LogicalUnit {
                 // The same holds for a medium that is being changed.
                 let on_medium = !matches!(op, MediaOp::Save(_));
                 if let Some(sense) = self.state.exchange.refusal().filter(|_| on_medium) {
+                    return Step::Done(Completion::check_condition(sense));
+                }
+                if let Some(sense) = self.check_lost_writes(nexus, &op, &then) {
                     return Step::Done(Completion::check_condition(sense));
                 }
                 let (op, then) = if self.state.mode.write_cache { (op, then) } else { stable(op, then) };

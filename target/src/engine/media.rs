@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::counters::Operation;
+use super::health::Io;
 use super::range_lock::{Held, Use};
 use super::unit::Unit;
 use crate::device::{AccessState, MediaFailure, MediaOp, MediaReply, TaskId};
@@ -74,13 +75,43 @@ pub(super) fn run(
     space: Option<OwnedSemaphorePermit>,
 ) -> (Result<MediaReply, MediaError>, Instant) {
     let what = Operation::of(&op);
-    let result = guarded(unit, task, op, space);
+    let result = monitored(unit, task, op, space);
     let now = Instant::now();
     if matches!(result, Err(MediaError::GivenUp)) {
         return (Ok(MediaReply::GivenUp), now);
     }
     unit.counters.ended(what, result.is_ok(), now.saturating_duration_since(since));
     (result, now)
+}
+
+/// Runs an operation between the two health hooks.
+fn monitored(
+    unit: &Unit,
+    task: Option<TaskId>,
+    op: MediaOp,
+    space: Option<OwnedSemaphorePermit>,
+) -> Result<MediaReply, MediaError> {
+    let io = match &op {
+        // It goes to the state directory, not to the image.
+        MediaOp::Save(_) => return guarded(unit, task, op, space),
+        MediaOp::Flush => Io::Flush,
+        op if op.changes_medium() => Io::Write,
+        _ => Io::Read,
+    };
+    let _in_flight = unit.health.admit(io)?;
+    let result = guarded(unit, task, op, space);
+    match &result {
+        // COMPARE AND WRITE that wrote nothing says nothing about writes.
+        Ok(MediaReply::Miscompare { .. }) => {}
+        Ok(_) => unit.health.observe(io, Ok(())),
+        Err(MediaError::Disk(error)) => unit.health.observe(io, Err(error)),
+        Err(MediaError::Panicked) => {
+            let error = DiskError::Write(std::io::Error::other("internal error (panic); see the log"));
+            unit.health.observe(Io::Write, Err(&error));
+        }
+        Err(_) => {}
+    }
+    result
 }
 
 fn guarded(
@@ -213,6 +244,9 @@ pub(super) fn read_cached(
     len: u32,
     space: &mut Option<OwnedSemaphorePermit>,
 ) -> Option<Bytes> {
+    if !unit.health.allows(Io::Read) {
+        return None;
+    }
     let mut data = unit.buffers.take(len as usize);
     // An error here is met again, and reported, by the blocking read that follows.
     matches!(unit.disk.read_cached_at(data.as_mut(), offset), Ok(true)).then(|| data.freeze(space.take()))

@@ -16,6 +16,11 @@ mod erase;
 pub mod events;
 pub mod faults;
 mod handle;
+#[path = "handle/health.rs"]
+#[allow(dead_code, reason = "the monitor that uses it follows")]
+mod handle_health;
+#[allow(dead_code, reason = "the monitor that uses it follows")]
+pub(crate) mod health;
 pub mod host_children;
 pub mod host_file;
 mod host_lock;
@@ -33,6 +38,8 @@ mod lookout;
 mod media;
 pub mod medium;
 pub mod new_file;
+#[allow(dead_code, reason = "the monitor that uses it follows")]
+mod open_parents;
 mod operation;
 mod page_map;
 mod range_lock;

@@ -7,6 +7,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::buffers;
 use super::counters::Operation;
+use super::health::Io;
 use super::in_place;
 use super::lending::{LENT_MIN, Reading};
 use super::media::{self, MediaError};
@@ -52,6 +53,7 @@ impl SessionHandle {
         if let (Some(_), &MediaOp::Read { offset, len }) = (&permit, &op)
             && (LENT_MIN..).contains(&len)
             && self.lending.lends()
+            && unit.health.allows(Io::Read)
             && let Some(loan) = unit.disk.lend(offset, len as usize)
         {
             // Nothing was waited for.
@@ -147,7 +149,8 @@ impl SessionHandle {
     ) {
         let result = result.map_err(|error| {
             if let Some(left_out) = unit.failures.admit(Instant::now()) {
-                tracing::error!(%error, initiator = %self.initiator, left_out, "an operation on the medium failed");
+                let lun = unit.health.label();
+                tracing::error!(%error, %lun, initiator = %self.initiator, left_out, "an operation on the medium failed");
             }
             error.failure()
         });

@@ -50,7 +50,7 @@ impl Unit {
         if let Err(error) = &flushed
             && let Some(left_out) = self.failures.admit(Instant::now())
         {
-            tracing::error!(%error, left_out, "what was written could not be made stable");
+            tracing::error!(%error, lun = %self.health.label(), left_out, "what was written could not be made stable");
         }
         flushed.is_ok()
     }

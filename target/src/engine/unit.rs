@@ -11,6 +11,7 @@ use super::buffers::Buffers;
 use super::config::UnitConfig;
 use super::connection::Connection;
 use super::counters::UnitCounters;
+use super::health::Health;
 use super::in_place::{self, Pace, Places};
 use super::lane::Lane;
 use super::latch::Drains;
@@ -50,6 +51,7 @@ pub(super) struct Unit {
     pub(super) threads: Threads,
     /// An operation on the medium panicked: reads may go on, nothing else.
     pub(super) defective: AtomicBool,
+    pub(super) health: Arc<Health>,
     /// Short writes.
     pub(super) lane: Lane<Job, Sleeper>,
     pub(super) places: Arc<Places<Box<Connection>>>,
@@ -158,6 +160,7 @@ impl Unit {
             followed,
             threads: Threads::new(threads),
             defective: AtomicBool::new(false),
+            health: Arc::default(),
             lane,
             places,
             pace: Pace::default(),

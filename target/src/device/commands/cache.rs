@@ -15,7 +15,7 @@ pub(super) fn synchronize(medium: &MediumShape, cdb: SynchronizeCache) -> Outcom
     Ok(if medium.read_only {
         Next::Done(Completion::good())
     } else {
-        Next::Media { op: MediaOp::Flush, then: Then::Complete }
+        Next::Media { op: MediaOp::Flush, then: Then::Synchronized }
     })
 }
 

@@ -1,0 +1,60 @@
+//! Keeps SYNCHRONIZE CACHE from reporting writes as stable that were lost when a failed image was reopened.
+//!
+//! One error is not enough: initiators retry a failed flush, and the retry would succeed. So an initiator's flushes fail until it has seen
+//! one fail and has written again. Initiators are told apart by name, because with multipath a flush covers writes on other paths.
+
+use std::collections::HashSet;
+
+use lunkeep_common::name::IscsiName;
+use lunkeep_common::scsi::{Asc, Sense, SenseKey};
+
+use super::LogicalUnit;
+use crate::device::media::MediaOp;
+use crate::device::step::NexusId;
+use crate::device::task_set::Then;
+use crate::limits::NEXUSES_REMEMBERED_MAX;
+
+/// Linux retries MEDIUM ERROR with this ASC, but passes HARDWARE ERROR on at once.
+const LOST: Sense = Sense::new(SenseKey::HardwareError, Asc::WRITE_ERROR);
+
+#[derive(Debug, Default)]
+pub(super) struct LostWrites {
+    /// Initiators whose flushes fail.
+    affected: HashSet<IscsiName>,
+    /// Initiators whose last flush failed.
+    notified: HashSet<IscsiName>,
+}
+
+impl LogicalUnit {
+    /// Writes that were acknowledged but not flushed may be gone.
+    pub(crate) fn lose_unflushed_writes(&mut self) {
+        self.lost.affected = self.attentions.initiators().map(|port| port.name.clone()).collect();
+    }
+
+    /// Checks an operation that is about to start.
+    pub(super) fn check_lost_writes(&mut self, nexus: NexusId, op: &MediaOp, then: &Then) -> Option<Sense> {
+        if self.lost.affected.is_empty() {
+            return None;
+        }
+        let name = &self.nexuses.get(&nexus)?.nexus.initiator.name;
+        if matches!(then, Then::Synchronized) && self.lost.affected.contains(name) {
+            self.lost.notified.insert(name.clone());
+            return Some(LOST);
+        }
+        if !op.touches().is_empty() && self.lost.affected.contains(name) && self.lost.notified.remove(name) {
+            self.lost.affected.remove(name);
+        }
+        None
+    }
+
+    /// Records the result that an initiator gets for SYNCHRONIZE CACHE.
+    pub(super) fn note_flush(&mut self, nexus: NexusId, failed: bool) {
+        let Some(attached) = self.nexuses.get(&nexus) else { return };
+        let (notified, name) = (&mut self.lost.notified, &attached.nexus.initiator.name);
+        if !failed {
+            notified.remove(name);
+        } else if notified.len() < NEXUSES_REMEMBERED_MAX {
+            notified.insert(name.clone());
+        }
+    }
+}

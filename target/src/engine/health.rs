@@ -1,0 +1,482 @@
+//! The health of a logical unit: ok, low on space, stalled or failed, with the reason.
+//!
+//! The data path has two hooks, both lock-free unless there is an error to record:
+//!
+//! * [`Health::admit`] decides whether a request may start and counts it as in flight until its guard is dropped. A request that completes
+//!   without waiting (a page cache hit) only needs [`Health::allows`].
+//! * [`Health::observe`] records its result.
+//!
+//! Every change to the image must hold a guard for [`Io::Write`] or [`Io::Flush`], or run inside [`Health::maintenance`]. The file monitor
+//! attributes any other modification to another process.
+//!
+//! An observed error is reported but blocks nothing: a disk that cannot safely go on poisons itself. Only a [`Finding`] blocks requests.
+
+use std::io;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use crate::image::DiskError;
+
+/// A request or file check that has been running for this long makes the unit stalled.
+pub(crate) const STALL_AFTER: Duration = Duration::from_secs(3);
+
+/// An error stays visible at least this long, so that a poller sees it and a flaky disk does not flood the events.
+const ERROR_HOLD: Duration = Duration::from_secs(10);
+
+/// Requests are counted by the interval between two samples in which they started. This many intervals can have requests in flight.
+const SLOTS: usize = 8;
+
+/// What a request does to the image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Io {
+    Read,
+    /// Anything that changes data, UNMAP included.
+    Write,
+    Flush,
+}
+
+impl Io {
+    const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Flush];
+
+    const fn bit(self) -> u8 {
+        1 << self as u8
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Flush => "flush",
+        }
+    }
+}
+
+/// Health states, in order of severity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum State {
+    #[default]
+    Ok,
+    LowSpace,
+    Stalled,
+    Failed,
+}
+
+impl State {
+    pub(crate) const ALL: [Self; 4] = [Self::Ok, Self::LowSpace, Self::Stalled, Self::Failed];
+
+    /// Its name in JSON and metrics.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::LowSpace => "low_space",
+            Self::Stalled => "stalled",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// Which requests are refused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Block {
+    #[default]
+    Nothing,
+    /// Writes and flushes, because their data would be lost.
+    Writes,
+    /// Reads too, because they would be wrong. Stays in force until [`Health::reset`].
+    Everything,
+}
+
+impl Block {
+    const fn mask(self) -> u8 {
+        match self {
+            Self::Nothing => 0,
+            Self::Writes => Io::Write.bit() | Io::Flush.bit(),
+            Self::Everything => u8::MAX,
+        }
+    }
+}
+
+/// What a check outside the data path found. With [`State::Ok`] the reason is a warning, or empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Finding {
+    pub(crate) state: State,
+    pub(crate) block: Block,
+    pub(crate) reason: String,
+}
+
+/// The health as of the last sample.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Report {
+    pub(crate) state: State,
+    pub(crate) reason: String,
+    /// When the unit entered the state.
+    pub(crate) since: SystemTime,
+}
+
+/// The health of one logical unit.
+#[derive(Debug)]
+pub(crate) struct Health {
+    /// The kinds of request that are refused, as [`Io::bit`]s.
+    blocked: AtomicU8,
+    /// The kinds of request whose last result was an error.
+    failing: AtomicU8,
+    /// The slot in which new requests are counted.
+    slot: AtomicUsize,
+    in_flight: [[AtomicU32; 3]; SLOTS],
+    /// Writes and flushes admitted so far.
+    changes: AtomicU64,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    /// Names the LUN and its image in the log.
+    label: String,
+    /// When each slot stopped taking requests, if it still has some.
+    closed: [Option<Instant>; SLOTS],
+    errors: [Option<SeenError>; 3],
+    finding: Finding,
+    /// Incremented when maintenance starts and when it ends.
+    generation: u64,
+    maintaining: usize,
+    report: Report,
+}
+
+/// A run of errors of one kind of request.
+#[derive(Debug)]
+struct SeenError {
+    /// Of the first error: later ones are usually its consequence.
+    reason: String,
+    state: State,
+    first: Instant,
+    last: Instant,
+}
+
+/// Counts a request as in flight until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct InFlight {
+    health: Arc<Health>,
+    slot: usize,
+    io: Io,
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.health.in_flight[self.slot][self.io as usize].fetch_sub(1, SeqCst);
+    }
+}
+
+/// While it exists, this process is renaming, resizing or replacing the image.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Maintenance(Arc<Health>);
+
+impl Drop for Maintenance {
+    fn drop(&mut self) {
+        let mut inner = self.0.lock();
+        inner.maintaining -= 1;
+        inner.generation += 1;
+    }
+}
+
+impl Default for Health {
+    fn default() -> Self {
+        let inner = Inner {
+            label: String::new(),
+            closed: [None; SLOTS],
+            errors: Default::default(),
+            finding: Finding::default(),
+            generation: 0,
+            maintaining: 0,
+            report: Report { state: State::Ok, reason: String::new(), since: SystemTime::now() },
+        };
+        Self {
+            blocked: AtomicU8::new(0),
+            failing: AtomicU8::new(0),
+            slot: AtomicUsize::new(0),
+            in_flight: Default::default(),
+            changes: AtomicU64::new(0),
+            inner: Mutex::new(inner),
+        }
+    }
+}
+
+/// The data path's side.
+impl Health {
+    /// Whether a request of this kind may start.
+    pub(crate) fn allows(&self, io: Io) -> bool {
+        self.blocked.load(Relaxed) & io.bit() == 0
+    }
+
+    /// Counts a request as in flight.
+    ///
+    /// # Errors
+    /// The error to fail the request with, if it may not start. Do not [observe](Self::observe) it.
+    pub(crate) fn admit(self: &Arc<Self>, io: Io) -> Result<InFlight, DiskError> {
+        if !self.allows(io) {
+            let error = io::Error::other(self.lock().finding.reason.clone());
+            return Err(if io == Io::Read { DiskError::Read(error) } else { DiskError::Write(error) });
+        }
+        let slot = self.slot.load(Relaxed);
+        self.in_flight[slot][io as usize].fetch_add(1, SeqCst);
+        if io != Io::Read {
+            self.changes.fetch_add(1, SeqCst);
+        }
+        Ok(InFlight { health: self.clone(), slot, io })
+    }
+
+    /// Records the result of a request that reached the disk.
+    pub(crate) fn observe(&self, io: Io, result: Result<(), &DiskError>) {
+        match result {
+            Ok(()) if self.failing.load(Relaxed) & io.bit() != 0 => {
+                self.failing.fetch_and(!io.bit(), Relaxed);
+            }
+            // A write to a read-only disk is the initiator's error.
+            Ok(()) | Err(DiskError::ReadOnly) => {}
+            Err(error) => self.record(io, error),
+        }
+    }
+
+    /// The LUN and its image, for log lines. Empty if no monitor has set it.
+    pub(crate) fn label(&self) -> String {
+        self.lock().label.clone()
+    }
+
+    #[cold]
+    fn record(&self, io: Io, error: &DiskError) {
+        let state = if matches!(error, DiskError::NoSpace) { State::LowSpace } else { State::Failed };
+        let now = Instant::now();
+        let mut inner = self.lock();
+        match &mut inner.errors[io as usize] {
+            Some(seen) if seen.state == state => seen.last = now,
+            seen => {
+                let reason = format!("a {} failed: {error}", io.name());
+                *seen = Some(SeenError { reason, state, first: now, last: now });
+            }
+        }
+        self.failing.fetch_or(io.bit(), Relaxed);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The monitor's side.
+impl Health {
+    pub(crate) fn set_label(&self, label: String) {
+        self.lock().label = label;
+    }
+
+    /// Suspends file checks until the guard is dropped.
+    pub(crate) fn maintenance(self: &Arc<Self>) -> Maintenance {
+        let mut inner = self.lock();
+        inner.maintaining += 1;
+        inner.generation += 1;
+        Maintenance(self.clone())
+    }
+
+    /// Identifies the period between two maintenance operations; `None` during one.
+    pub(crate) fn generation(&self) -> Option<u64> {
+        let inner = self.lock();
+        (inner.maintaining == 0).then_some(inner.generation)
+    }
+
+    /// If two calls return the same `Some`, the data path did not change the image between them.
+    pub(crate) fn write_version(&self) -> Option<u64> {
+        let version = self.changes.load(SeqCst);
+        let mut writing = self.in_flight.iter().flat_map(|slot| &slot[Io::Write as usize..]);
+        writing.all(|count| count.load(SeqCst) == 0).then_some(version)
+    }
+
+    /// Applies the result of checks made during `generation`, unless maintenance has started since.
+    pub(crate) fn set_finding(&self, generation: u64, finding: Finding) {
+        let mut inner = self.lock();
+        if inner.generation == generation && inner.finding.block != Block::Everything {
+            self.blocked.store(finding.block.mask(), Relaxed);
+            inner.finding = finding;
+        }
+    }
+
+    /// The finding that is in force.
+    pub(crate) fn finding(&self) -> Finding {
+        self.lock().finding.clone()
+    }
+
+    /// Forgets all errors and findings: the image has been opened again, or another one.
+    pub(crate) fn reset(&self) {
+        let mut inner = self.lock();
+        (inner.errors, inner.finding) = Default::default();
+        self.blocked.store(0, Relaxed);
+        self.failing.store(0, Relaxed);
+    }
+
+    /// The health as of the last sample.
+    pub(crate) fn report(&self) -> Report {
+        self.lock().report.clone()
+    }
+
+    /// Re-evaluates the health; call it about once a second. Returns the new report if it differs from the last.
+    pub(crate) fn sample(&self, now: Instant) -> Option<Report> {
+        let mut inner = self.lock();
+        let stalled = self
+            .stalled(&mut inner, now)
+            .map(|io| format!("a {} has not completed within {} seconds", io.name(), STALL_AFTER.as_secs()));
+        let failing = self.failing.load(Relaxed);
+        for (io, error) in Io::ALL.into_iter().zip(&mut inner.errors) {
+            // Only a success disproves a failure. Space can be freed without another write, and the monitor watches that.
+            error.take_if(|seen| {
+                now.saturating_duration_since(seen.last) >= ERROR_HOLD
+                    && (failing & io.bit() == 0 || seen.state == State::LowSpace)
+            });
+        }
+        let error =
+            inner.errors.iter().flatten().max_by_key(|seen| (seen.state, std::cmp::Reverse(seen.first)));
+        // Of equal states the last one wins: the finding is the cause of the others.
+        let (state, reason) = (stalled.as_ref().map(|reason| (State::Stalled, reason)).into_iter())
+            .chain(error.map(|seen| (seen.state, &seen.reason)))
+            .chain([(inner.finding.state, &inner.finding.reason)])
+            .max_by_key(|(state, _)| *state)?;
+        if (state, reason) == (inner.report.state, &inner.report.reason) {
+            return None;
+        }
+        let since = if state == inner.report.state { inner.report.since } else { SystemTime::now() };
+        inner.report = Report { state, reason: reason.clone(), since };
+        Some(inner.report.clone())
+    }
+
+    /// Moves new requests to an empty slot, and returns the kind of a request that has been in flight for too long.
+    fn stalled(&self, inner: &mut Inner, now: Instant) -> Option<Io> {
+        let busy =
+            |slot: usize| Io::ALL.into_iter().find(|io| self.in_flight[slot][*io as usize].load(Relaxed) > 0);
+        let current = self.slot.load(Relaxed);
+        if busy(current).is_some()
+            && let Some(empty) = (0..SLOTS).find(|slot| *slot != current && busy(*slot).is_none())
+        {
+            self.slot.store(empty, Relaxed);
+            inner.closed[empty] = None;
+            inner.closed[current] = Some(now);
+        }
+        let waiting = (0..SLOTS).filter_map(|slot| Some((inner.closed[slot]?, busy(slot)?)));
+        let (closed, io) = waiting.min_by_key(|(closed, _)| *closed)?;
+        (now.saturating_duration_since(closed) >= STALL_AFTER).then_some(io)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Samples once a second on a simulated clock.
+    struct Clock(Arc<Health>, Instant);
+
+    impl Clock {
+        fn new() -> (Arc<Health>, Self) {
+            let health = Arc::<Health>::default();
+            (health.clone(), Self(health, Instant::now()))
+        }
+
+        fn after(&mut self, seconds: u32) -> State {
+            for _ in 0..seconds {
+                self.1 += Duration::from_secs(1);
+                self.0.sample(self.1);
+            }
+            self.0.report().state
+        }
+    }
+
+    fn failed(block: Block) -> Finding {
+        Finding { state: State::Failed, block, reason: "gone".into() }
+    }
+
+    #[test]
+    fn one_hung_request_among_many_that_complete_is_a_stall() {
+        let (health, mut clock) = Clock::new();
+        let mut running = health.admit(Io::Write).unwrap();
+        let mut busy_for = |seconds, clock: &mut Clock| {
+            for _ in 0..seconds {
+                clock.after(1);
+                drop(std::mem::replace(&mut running, health.admit(Io::Write).unwrap()));
+            }
+            clock.after(0)
+        };
+        assert_eq!(busy_for(30, &mut clock), State::Ok);
+        let hung = health.admit(Io::Read).unwrap();
+        assert_eq!(busy_for(3, &mut clock), State::Ok);
+        assert_eq!(busy_for(1, &mut clock), State::Stalled);
+        assert_eq!(busy_for(30, &mut clock), State::Stalled);
+        assert!(health.report().reason.starts_with("a read"));
+        drop(hung);
+        assert_eq!(busy_for(1, &mut clock), State::Ok);
+    }
+
+    #[test]
+    fn a_stall_outlasts_more_hung_intervals_than_there_are_slots() {
+        let (health, mut clock) = Clock::new();
+        let hung: Vec<_> = (0..3 * SLOTS).map(|_| (health.admit(Io::Flush), clock.after(1))).collect();
+        assert!(hung[3..].iter().all(|(_, state)| *state == State::Stalled));
+        drop(hung);
+        assert_eq!(clock.after(1), State::Ok);
+    }
+
+    #[test]
+    fn an_error_is_shown_with_its_first_cause_until_that_kind_of_request_succeeds() {
+        let (health, mut clock) = Clock::new();
+        health.observe(Io::Flush, Err(&DiskError::Write(io::Error::other("cable"))));
+        health.observe(Io::Flush, Err(&DiskError::Poisoned));
+        health.observe(Io::Read, Ok(()));
+        assert_eq!(clock.after(60), State::Failed);
+        assert!(health.report().reason.contains("cable"));
+        health.observe(Io::Flush, Ok(()));
+        assert_eq!(clock.after(1), State::Ok);
+    }
+
+    #[test]
+    fn a_full_file_system_is_low_space_and_not_a_failure() {
+        let (health, mut clock) = Clock::new();
+        health.observe(Io::Write, Err(&DiskError::NoSpace));
+        assert_eq!(clock.after(1), State::LowSpace);
+        assert_eq!(clock.after(60), State::Ok);
+    }
+
+    #[test]
+    fn findings_block_requests_and_only_a_reset_lifts_a_total_block() {
+        let health = Arc::<Health>::default();
+        let allowed = || Io::ALL.map(|io| health.admit(io).is_ok());
+        health.set_finding(0, failed(Block::Writes));
+        assert_eq!(allowed(), [true, false, false]);
+        health.set_finding(0, Finding::default());
+        assert_eq!(allowed(), [true; 3]);
+        health.set_finding(0, failed(Block::Everything));
+        health.set_finding(0, Finding::default());
+        assert_eq!(allowed(), [false; 3]);
+        health.reset();
+        assert_eq!(allowed(), [true; 3]);
+    }
+
+    #[test]
+    fn a_check_that_overlaps_maintenance_is_discarded() {
+        let health = Arc::<Health>::default();
+        let before = health.generation().unwrap();
+        let maintenance = health.maintenance();
+        assert_eq!(health.generation(), None);
+        drop(maintenance);
+        health.set_finding(before, failed(Block::Writes));
+        assert!(health.allows(Io::Write));
+    }
+
+    #[test]
+    fn the_write_version_changes_with_writes_only() {
+        let health = Arc::<Health>::default();
+        let before = health.write_version();
+        let _read = health.admit(Io::Read).unwrap();
+        assert_eq!(health.write_version(), before);
+        let write = health.admit(Io::Write).unwrap();
+        assert_eq!(health.write_version(), None);
+        drop(write);
+        assert!(health.write_version().is_some_and(|after| Some(after) != before));
+    }
+}
