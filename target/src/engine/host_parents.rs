@@ -31,6 +31,7 @@ pub(super) const NAMES_MAX: usize = 100_000;
 pub struct ParentFolders {
     folders: Vec<PathBuf>,
     open: Mutex<HashMap<FileKey, Weak<dyn Disk>>>,
+    pub(crate) files: super::open_parents::OpenParents,
 }
 
 impl ParentFolders {
@@ -44,7 +45,7 @@ impl ParentFolders {
             if resolved.is_dir() { Ok(resolved) } else { Err(format!("{} is no folder", path.display())) }
         };
         let folders = folders.iter().map(resolve).collect::<Result<_, _>>()?;
-        Ok(Arc::new(Self { folders, open: Mutex::default() }))
+        Ok(Arc::new(Self { folders, ..Self::default() }))
     }
 
     /// The lineage of the open file `child`.
@@ -193,6 +194,8 @@ impl HostParents {
         }
         let file = HostFile::open(path, Access::ReadOnly).map_err(|e| e.to_string())?;
         let key = file.key().map_err(|e| format!("{}: {e}", path.display()))?;
+        let file = Arc::new(file);
+        self.folders.files.opened(key, &file);
         let parents = Self {
             child: key,
             folder: path.parent().unwrap_or(Path::new("/")).to_owned(),
@@ -200,7 +203,7 @@ impl HostParents {
             folders: Arc::clone(&self.folders),
         };
         let label = path.display().to_string();
-        Ok(ParentFile { file: Arc::new(file), key, label, parents: Arc::new(parents) })
+        Ok(ParentFile { file, key, label, parents: Arc::new(parents) })
     }
 }
 
@@ -215,6 +218,7 @@ impl ParentSource for HostParents {
     }
 
     fn shared(&self, key: FileKey) -> Option<Arc<dyn Disk>> {
+        self.folders.files.link(self.child, key);
         self.folders.open.lock().unwrap_or_else(PoisonError::into_inner).get(&key)?.upgrade()
     }
 
