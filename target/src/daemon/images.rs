@@ -152,7 +152,16 @@ pub fn served(format: Format, file: &HostFile) -> Result<ServedImage, ImageError
 fn is_still(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
     let marked = before.format.may_be_in(file);
     let marked = marked.map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
-    Ok(marked && served(before.format, file)? == *before)
+    let now = served(before.format, file)?;
+    let same_length = match (before.raw_length, now.raw_length) {
+        // A device can be enlarged, and a write to a partial last block completes it.
+        (Some(was), Some(is)) if file.is_device() => is >= was,
+        (Some(was), Some(is)) => {
+            [1, 512, 4096].iter().any(|block| was.checked_next_multiple_of(*block) == Some(is))
+        }
+        (was, is) => was == is,
+    };
+    Ok(marked && same_length && now.inode == before.inode)
 }
 
 /// As [`open`], for a file that is open and locked already.
@@ -180,6 +189,13 @@ pub fn open_file(
     };
     let disk = disk.map_err(failed)?;
     let found = disk.geometry().logical_block;
+    if let Some(sector) = file.sector_size().filter(|sector| format == Format::Raw && *sector > found) {
+        tracing::warn!(
+            image = %lun.path.display(),
+            "the device has sectors of {sector} bytes but is served with blocks of {found}, which makes small writes slow; block=4096 changes \
+             that, and invalidates a partition table on the LUN"
+        );
+    }
     match lun.logical_block {
         Some(wanted) if wanted != found => {
             Err(ImageError::OtherBlockSize { path: lun.path.clone(), found, wanted })

@@ -16,6 +16,7 @@ pub mod images;
 pub mod name;
 pub mod notify;
 pub mod prepare;
+mod sector_size;
 pub mod server_config;
 mod side_by_side;
 pub mod size;

@@ -13,15 +13,15 @@ use lunkeep_common::name::{IscsiName, NameError, TargetPort};
 use self::made::Made;
 use super::control::listen::{ControlError, ControlSocket};
 use super::images::{self, ImageError, OpenImage, folder_of, real_name};
-use super::name;
 use super::server_config::unit_config;
 use super::side_by_side::side_by_side;
 use super::spec::{
     Access, Authentication, LunAddress, LunSource, LunSpec, PortalSpec, ServeSpec, TargetSpec, absolute,
 };
+use super::{name, sector_size};
 use crate::engine::config::{PortalGroups, Redirect, UnitConfig};
 use crate::engine::{HostFile, Medium, ParentFolders};
-use crate::image::{Disk, DiskError, Format};
+use crate::image::{BlockFile, Disk, DiskError, Format};
 use crate::store::lun_folder::aside_of;
 use crate::store::{LunFolder, Naa, PortNumbers, Settled, StateLocation, StoreError, TooManyPorts};
 
@@ -349,6 +349,7 @@ fn check_lun(
     let access = images::access_of(lun);
     seen.image(place, &lun.path)?;
     let before = LunFolder::peek_image(state, &lun.path, access)?;
+    let lun = &sector_size::resolve(lun, before.as_ref(), state, access)?;
     let image = images::check(lun, before.as_ref(), parents)?;
     let kept = LunFolder::peek(state, &lun.path, access)?;
     if let Some(kept) = &kept {
@@ -460,12 +461,14 @@ impl Opening {
         // Damaged state is found before the image is touched, and an image that cannot be opened gets no state.
         let access = images::access_of(spec);
         let before = LunFolder::peek_image(state, &spec.path, access)?;
-        let image = images::open(spec, before.as_ref(), access, &self.parents)?;
+        let given = &spec.path;
+        let spec = sector_size::resolve(spec, before.as_ref(), state, access)?;
+        let image = images::open(&spec, before.as_ref(), access, &self.parents)?;
         let disk = Arc::new(Medium::new(image.disk));
         self.disks.push((spec.path.clone(), Arc::clone(&disk)));
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
-        let state = LunFolder::settle(state, &spec.path, access, random)?;
+        let state = LunFolder::settle(state, given, access, random)?;
         let identity = state.identity();
         let serial = spec.serial.as_ref().map_or(&*identity.serial, |serial| serial.as_str()).to_owned();
         self.seen.naa(place, identity.naa)?;
@@ -488,7 +491,7 @@ impl Opening {
 
 /// A LUN with its open disk and its state, of which older copies may still count.
 struct OpenedLun<'a> {
-    spec: &'a LunSpec,
+    spec: LunSpec,
     path: PathBuf,
     format: Format,
     file: Arc<HostFile>,
@@ -502,9 +505,12 @@ impl OpenedLun<'_> {
     fn begin(self) -> Result<PreparedLun, PrepareError> {
         let Self { spec, path, format, file, created, disk, serial, state } = self;
         let folder = state.begin()?;
+        if format == Format::Raw && file.is_device() {
+            folder.keep_sector_size(disk.geometry().logical_block)?;
+        }
         let naa = folder.identity().naa;
         let unit = unit_config(&disk, &folder, (naa, &serial), spec.removable);
-        let spec = LunSpec { path: path.clone(), format: Some(format), ..spec.clone() };
+        let spec = LunSpec { path: path.clone(), format: Some(format), ..spec };
         let lun = PreparedLun {
             path,
             format,

@@ -31,7 +31,7 @@ pub struct MediumShape {
     pub physical_block: u32,
     /// Bytes in a unit of allocation.
     pub allocation_unit: u32,
-    /// Whether blocks can be deallocated (UNMAP); deallocated blocks must read as zero.
+    /// Whether blocks can be deallocated (UNMAP).
     pub thin: bool,
     /// Whether writes are refused.
     pub read_only: bool,

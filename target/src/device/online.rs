@@ -295,6 +295,13 @@ impl LogicalUnit {
         Ok(())
     }
 
+    /// Says whether unmapped blocks of the medium read as zero (LBPRZ, SBC-3 §4.7.4.4). They do unless this is called.
+    pub(crate) fn set_unmapped_reads_zero(&mut self, reads_zero: bool) {
+        if std::mem::replace(&mut self.state.unmapped_reads_zero, reads_zero) != reads_zero {
+            self.establish_unit_attention(Asc::INQUIRY_DATA_CHANGED, None);
+        }
+    }
+
     /// What the medium held is gone: no token stands for it any more, and no copy goes on with what comes instead.
     pub(super) fn lose_content(&mut self) {
         self.tokens.changed(&(0..u64::MAX));

@@ -68,6 +68,8 @@ pub(super) struct State {
     pub(super) saving: bool,
     pub(super) clock: Clock,
     pub(super) erase: EraseState,
+    /// LBPRZ, if the medium is thin.
+    pub(super) unmapped_reads_zero: bool,
     pub(super) counters: Counters,
 }
 
@@ -89,6 +91,7 @@ impl State {
             erase: EraseState::kept_in(&saved),
             saved,
             saving: false,
+            unmapped_reads_zero: true,
             clock: Clock::Host,
             counters: Counters::default(),
         }

@@ -8,6 +8,7 @@ use super::media::{MediaError, check_served};
 use super::server::Shared;
 use super::unit::{Unit, Waits};
 use crate::device::{Completion, Erase, LogicalUnit, NexusId, OverwritePattern, Progress, TaskId};
+use crate::image::copy::data_runs;
 use crate::image::{BlockStatus, Disk, DiskError};
 
 /// Bytes between two looks at whether to give up.
@@ -84,12 +85,12 @@ fn run(asker: &Asker, unit: &Arc<Unit>, erase: &Erase) -> Result<(), MediaError>
     Ok(())
 }
 
-/// Zeros over everything that has a place in the image, and only then gives the places up: what a place held must not be left in
-/// it.
+/// Overwrites all data with zeros, and only then deallocates: freed space must not keep what it held.
 fn discard(unit: &Unit, progress: &Progress) -> Result<(), MediaError> {
     let disk = &*unit.disk;
     let size = disk.geometry().size;
     let passes: &[bool] = if disk.geometry().thin { &[false, true] } else { &[false] };
+    let mut buffer = vec![0; usize::try_from(CHUNK).unwrap_or(0)];
     for (pass, &give_up) in (0..).zip(passes) {
         let mut at = 0;
         while at < size {
@@ -97,7 +98,8 @@ fn discard(unit: &Unit, progress: &Progress) -> Result<(), MediaError> {
             // Zeroed ranges that keep their space may look like holes, so what is given up is not looked for.
             let (status, len) =
                 if give_up { (BlockStatus::Mapped, size - at) } else { disk.block_status(at, size - at)? };
-            at += if status == BlockStatus::Mapped { zero(disk, at, len, give_up)? } else { len };
+            at +=
+                if status == BlockStatus::Mapped { zero(disk, at, len, give_up, &mut buffer)? } else { len };
             progress.set(size.saturating_mul(pass) + at, size.saturating_mul(passes.len() as u64));
         }
         disk.flush()?;
@@ -107,10 +109,23 @@ fn discard(unit: &Unit, progress: &Progress) -> Result<(), MediaError> {
 
 /// Zeros at most a chunk, and says how much. Chunks end where the image's units of allocation may, so that a unit can be given up as
 /// a whole.
-fn zero(disk: &dyn Disk, at: u64, len: u64, give_up: bool) -> Result<u64, DiskError> {
-    let unit = u64::from(disk.geometry().allocation_unit).max(CHUNK);
-    let len = len.min((at / unit + 1) * unit - at);
-    disk.write_zeroes(at, len, give_up)?;
+fn zero(disk: &dyn Disk, at: u64, len: u64, give_up: bool, buffer: &mut [u8]) -> Result<u64, DiskError> {
+    if give_up {
+        let unit = u64::from(disk.geometry().allocation_unit).max(CHUNK);
+        let len = len.min((at / unit + 1) * unit - at);
+        disk.write_zeroes(at, len, true)?;
+        return Ok(len);
+    }
+    // Storage that cannot report holes calls everything mapped, and zeros written over a hole would allocate it.
+    let len = len.min(CHUNK - at % CHUNK);
+    let bytes = &mut buffer[..usize::try_from(len).unwrap_or(0)];
+    if disk.read_at(bytes, at).is_err() {
+        // What cannot be read can often still be overwritten.
+        bytes.fill(1);
+    }
+    for run in data_runs(bytes) {
+        disk.write_zeroes(at + run.start as u64, run.len() as u64, false)?;
+    }
     Ok(len)
 }
 

@@ -476,7 +476,10 @@ struct ChangeGuard {
 impl ChangeGuard {
     fn end(&mut self, shape: Option<MediumShape>) -> Result<(), InvalidShape> {
         self.over = true;
-        self.unit.lock().end_change(self.change, shape)
+        let reads_zero = self.unit.disk.discard_zeroes();
+        let mut unit = self.unit.lock();
+        unit.set_unmapped_reads_zero(reads_zero);
+        unit.end_change(self.change, shape)
     }
 }
 

@@ -1,11 +1,11 @@
 //! A file or block device of the host as a [`BlockFile`].
 //!
 //! What a file system cannot do (punch holes, zero ranges, read without waiting) is found out by trying, remembered per
-//! file, and done the next best way. An error that means "no space left" keeps its kind, so that the disk can tell it
+//! file, and done the next best way (`zeroing`); a block device is asked (`device`). An error that means "no space left" keeps its kind, so that the disk can tell it
 //! from a broken medium.
 
 use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, IoSlice, IoSliceMut, Seek, SeekFrom};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
@@ -13,19 +13,21 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use rustix::fs::{FallocateFlags, OFlags, fallocate, fdatasync};
+use rustix::fs::{FallocateFlags, OFlags, fdatasync};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev};
 use smallvec::SmallVec;
 
+use self::device::Device;
 use super::page_map::PageMap;
 use super::{host_lock, lock_holder};
-use crate::image::{Access, BlockFile, FileKey, Loan};
+use crate::image::{Access, BlockFile, Deallocation, FileKey, Loan};
+
+mod device;
+mod sys;
+mod zeroing;
 
 /// Buffers that the kernel takes in one call (`UIO_MAXIOV`).
 const MAX_BUFFERS: usize = 1024;
-
-/// Zeros are written in pieces of this size where the host can neither punch nor zero.
-static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// Why a file of the host could not be opened or made.
 #[derive(Debug, thiserror::Error)]
@@ -83,8 +85,9 @@ pub struct HostFile {
     path: PathBuf,
     /// Which file it is. Asked once: its file system may cease to answer.
     key: OnceLock<FileKey>,
-    /// Length, when it cannot change: a block device.
-    device_len: Option<u64>,
+    /// `None` for a regular file.
+    device: Option<Device>,
+    is_ramfs: OnceLock<bool>,
     cannot_read_without_waiting: AtomicBool,
     cannot_punch: AtomicBool,
     cannot_zero: AtomicBool,
@@ -135,16 +138,16 @@ impl HostFile {
     ///
     /// # Errors
     /// [`HostFileError`], which calls the file `path`.
-    pub fn locked(mut file: File, path: &Path, access: Access) -> Result<Self, HostFileError> {
+    pub fn locked(file: File, path: &Path, access: Access) -> Result<Self, HostFileError> {
         let io = |source| HostFileError::Io { path: path.to_owned(), source };
         if !host_lock::take(&file, access).map_err(|e| io(e.into()))? {
             let holder = lock_holder::name(&file);
             return Err(HostFileError::InUse { path: path.to_owned(), access, holder });
         }
         let kind = file.metadata().map_err(io)?.file_type();
-        let device_len = if kind.is_file() { None } else { Some(file.seek(SeekFrom::End(0)).map_err(io)?) };
+        let device = kind.is_block_device().then(|| Device::of(&file)).transpose().map_err(io)?;
         let mut found = Self::unlocked(file, path);
-        found.device_len = device_len;
+        found.device = device;
         found.pages = (access == Access::ReadWrite).then(|| PageMap::new(found.file.clone()));
         Ok(found)
     }
@@ -156,7 +159,8 @@ impl HostFile {
             pages: None,
             path: path.to_owned(),
             key: OnceLock::new(),
-            device_len: None,
+            device: None,
+            is_ramfs: OnceLock::new(),
             cannot_read_without_waiting: AtomicBool::new(false),
             cannot_punch: AtomicBool::new(false),
             cannot_zero: AtomicBool::new(false),
@@ -166,7 +170,7 @@ impl HostFile {
 
     /// Whether the format may keep beside it what it has in memory, for the case that this process is killed.
     pub fn allow_companion(&self, allowed: bool) {
-        self.has_companion.store(allowed && self.device_len.is_none(), Ordering::Relaxed);
+        self.has_companion.store(allowed && self.device.is_none(), Ordering::Relaxed);
     }
 
     /// Whether a process that was allowed to do so has not come to its end.
@@ -234,49 +238,14 @@ impl HostFile {
         File::open(folder)?.sync_all()
     }
 
-    /// Tries `flags` unless the host is known not to have it. `Ok(false)`: it has not.
-    fn allocate(&self, unable: &AtomicBool, flags: FallocateFlags, range: &Range<u64>) -> io::Result<bool> {
-        if unable.load(Ordering::Relaxed) {
-            return Ok(false);
-        }
-        loop {
-            match fallocate(&self.file, flags, range.start, range.end.saturating_sub(range.start)) {
-                Ok(()) => return Ok(true),
-                Err(Errno::INTR) => {}
-                Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NODEV) => {
-                    unable.store(true, Ordering::Relaxed);
-                    return Ok(false);
-                }
-                // A device whose blocks are larger than the range's alignment: only this range cannot.
-                Err(Errno::INVAL) => return Ok(false),
-                Err(e) => return Err(e.into()),
-            }
-        }
+    /// The open file, for a monitor that must not keep the lock on it.
+    pub(crate) fn descriptor(&self) -> std::sync::Weak<File> {
+        Arc::downgrade(&self.file)
     }
 
-    fn write_zeros(&self, range: Range<u64>) -> io::Result<()> {
-        let mut at = range.start;
-        while at < range.end {
-            let step = usize::try_from(range.end - at).unwrap_or(usize::MAX).min(ZEROS.len());
-            self.file.write_all_at(ZEROS.get(..step).unwrap_or_default(), at)?;
-            at += u64::try_from(step).unwrap_or(range.end);
-        }
-        Ok(())
-    }
-
-    fn zero(
-        &self,
-        range: Range<u64>,
-        first: (&AtomicBool, FallocateFlags),
-        second: (&AtomicBool, FallocateFlags),
-    ) -> io::Result<()> {
-        if range.is_empty()
-            || self.allocate(first.0, first.1, &range)?
-            || self.allocate(second.0, second.1, &range)?
-        {
-            return Ok(());
-        }
-        self.write_zeros(range)
+    /// The logical sector size of a block device.
+    pub(crate) fn sector_size(&self) -> Option<u32> {
+        self.device.as_ref().map(|device| device.sector)
     }
 }
 
@@ -286,13 +255,10 @@ impl Drop for HostFile {
     }
 }
 
-const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
-const ZERO: FallocateFlags = FallocateFlags::ZERO_RANGE.union(FallocateFlags::KEEP_SIZE);
-
 impl BlockFile for HostFile {
     fn len(&self) -> io::Result<u64> {
-        match self.device_len {
-            Some(len) => Ok(len),
+        match &self.device {
+            Some(device) => Ok(device.len()),
             None => self.file.metadata().map(|m| m.len()),
         }
     }
@@ -372,13 +338,24 @@ impl BlockFile for HostFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        match self.device_len {
+        match self.device.as_ref().map(Device::len) {
             None => self.file.set_len(len),
             Some(fixed) if fixed == len => Ok(()),
             Some(fixed) => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
                 format!("a block device of {fixed} bytes cannot be made {len} bytes long"),
             )),
+        }
+    }
+
+    fn is_device(&self) -> bool {
+        self.device.is_some()
+    }
+
+    fn set_usable_len(&self, len: u64) -> io::Result<()> {
+        match &self.device {
+            Some(device) => device.grow(&self.file, len),
+            None => self.set_len(len),
         }
     }
 
@@ -392,15 +369,26 @@ impl BlockFile for HostFile {
     }
 
     fn zero_range(&self, range: Range<u64>) -> io::Result<()> {
-        self.zero(range, (&self.cannot_zero, ZERO), (&self.cannot_punch, PUNCH))
+        self.zero(range)
     }
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
-        self.zero(range, (&self.cannot_punch, PUNCH), (&self.cannot_zero, ZERO))
+        self.punch(range)
+    }
+
+    fn deallocation(&self) -> Deallocation {
+        self.probe_deallocation()
+    }
+
+    fn discard(&self, range: Range<u64>) -> io::Result<()> {
+        match self.device.as_ref().map(|device| device.deallocation) {
+            Some(Deallocation::Discarding { granularity }) => self.discard_units(&range, granularity),
+            _ => self.punch(range),
+        }
     }
 
     fn reserve(&self, range: Range<u64>) -> io::Result<()> {
-        if self.device_len.is_some() || range.is_empty() {
+        if self.device.is_some() || range.is_empty() {
             return Ok(());
         }
         // Where the host cannot reserve, writes find out about a full disk as without it.
@@ -408,24 +396,7 @@ impl BlockFile for HostFile {
     }
 
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        let len = self.len()?;
-        if offset >= len {
-            return Ok(None);
-        }
-        let seek = |from| rustix::fs::seek(&self.file, from);
-        let start = match seek(rustix::fs::SeekFrom::Data(offset)) {
-            Ok(start) => start,
-            Err(Errno::NXIO) => return Ok(None),
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(Some(offset..len)),
-            Err(e) => return Err(e.into()),
-        };
-        let end = match seek(rustix::fs::SeekFrom::Hole(start)) {
-            Ok(end) => end,
-            Err(Errno::NXIO | Errno::INVAL | Errno::OPNOTSUPP) => len,
-            Err(e) => return Err(e.into()),
-        };
-        // Another thread may punch between the two questions; then the answer only has to be usable.
-        Ok(Some(start..end.max(start.saturating_add(1)).min(len)).filter(|r| !r.is_empty()))
+        self.data_in(offset..self.len()?)
     }
 }
 

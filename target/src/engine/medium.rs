@@ -47,6 +47,7 @@ struct State {
     /// Shape of the disk that is or was in.
     geometry: Geometry,
     depth: usize,
+    discard_zeroes: bool,
     /// Operations on the disk.
     users: usize,
     /// Somebody exchanges the disk, or waits to.
@@ -85,8 +86,8 @@ impl Medium {
     /// With this disk in it.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        let (geometry, depth) = (disk.geometry(), disk.chain_depth());
-        let state = State { disk: Some(disk), geometry, depth, users: 0, exchanging: false };
+        let (geometry, depth, discard_zeroes) = (disk.geometry(), disk.chain_depth(), disk.discard_zeroes());
+        let state = State { disk: Some(disk), geometry, depth, discard_zeroes, users: 0, exchanging: false };
         Self { state: Mutex::new(state), changed: Condvar::new(), loans: Loans::new(1) }
     }
 
@@ -189,6 +190,7 @@ impl Reopens<'_> {
         let mut state = self.0.lock();
         if let Some(disk) = &disk {
             (state.geometry, state.depth) = (disk.geometry(), disk.chain_depth());
+            state.discard_zeroes = disk.discard_zeroes();
         }
         state.disk = disk;
     }
@@ -231,6 +233,14 @@ impl Disk for Medium {
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.enter().disk()?.write_zeroes(offset, len, may_deallocate)
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+        self.enter().disk()?.discard(offset, len)
+    }
+
+    fn discard_zeroes(&self) -> bool {
+        self.lock().discard_zeroes
     }
 
     fn flush(&self) -> Result<(), DiskError> {

@@ -352,10 +352,11 @@ fn build_unit(
         Ok(None) => {}
         Err(source) => return Err(StartError::Parameters { name, number, source }),
     }
-    let unit = match LogicalUnit::new(device) {
+    let mut unit = match LogicalUnit::new(device) {
         Ok(unit) => unit,
         Err(source) => return Err(StartError::Shape { name, number, source }),
     };
+    unit.set_unmapped_reads_zero(export.unit.disk.discard_zeroes());
     let places: Vec<_> = export.places.iter().map(|(name, number)| format!("{name} LUN {number}")).collect();
     let keeper = RecordKeeper::new(reservations.clone(), places.join(", "), common.events.clone());
     let record = match keeper.load() {

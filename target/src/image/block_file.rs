@@ -9,6 +9,21 @@ use std::sync::Arc;
 
 use super::Loan;
 
+/// How storage gives space back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Deallocation {
+    /// It punches holes, which read as zero.
+    Zeroing,
+    /// It discards aligned units, and promises nothing about what they read as.
+    Discarding {
+        /// Bytes in a unit, a multiple of 4096.
+        granularity: u32,
+    },
+    /// It cannot.
+    Unsupported,
+}
+
 /// A file of the host, addressed by offset. All methods take `&self` and may run at the same time.
 ///
 /// Bytes that were never written, or lie in a hole, read as zero. Nothing is durable before [`BlockFile::sync_data`]
@@ -88,6 +103,20 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     /// What the host reports.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
+    /// Whether this is a block device, whose length [`BlockFile::set_len`] cannot change.
+    fn is_device(&self) -> bool {
+        false
+    }
+
+    /// Like [`BlockFile::set_len`], but a block device that was enlarged accepts any larger length up to its new size. It has its full size
+    /// when it is opened again, so this is only for content that keeps nothing at its end.
+    ///
+    /// # Errors
+    /// What the host reports; `Unsupported` for a length that a device cannot have.
+    fn set_usable_len(&self, len: u64) -> io::Result<()> {
+        self.set_len(len)
+    }
+
     /// Returns when everything written before the call is on stable storage, the file's length included.
     ///
     /// # Errors
@@ -100,11 +129,24 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     /// What the host reports.
     fn zero_range(&self, range: Range<u64>) -> io::Result<()>;
 
-    /// Makes a range read as zero and gives its space back where the host can. The range lies within the file.
+    /// Makes a range read as zero and gives its space back where the host can; it never takes more space. The range lies within the file.
     ///
     /// # Errors
     /// What the host reports.
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()>;
+
+    /// How the storage gives space back.
+    fn deallocation(&self) -> Deallocation {
+        Deallocation::Zeroing
+    }
+
+    /// Like [`BlockFile::punch_hole`], but with [`Deallocation::Discarding`] the range may read as anything afterwards.
+    ///
+    /// # Errors
+    /// What the host reports.
+    fn discard(&self, range: Range<u64>) -> io::Result<()> {
+        self.punch_hole(range)
+    }
 
     /// Reserves space for a range without changing what it reads as, where the host can.
     ///

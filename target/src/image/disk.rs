@@ -108,6 +108,19 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// As [`Disk::write_at`].
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError>;
 
+    /// Gives the space of a range back where that is possible. The range then reads as zero if [`Disk::discard_zeroes`], and as anything otherwise.
+    ///
+    /// # Errors
+    /// As [`Disk::write_at`].
+    fn discard(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+        self.write_zeroes(offset, len, true)
+    }
+
+    /// Whether a range reads as zero after [`Disk::discard`] (LBPRZ). Like the geometry, it does not change and does not block.
+    fn discard_zeroes(&self) -> bool {
+        true
+    }
+
     /// Returns when every write, zeroing and unmapping that returned before the call is on stable storage.
     ///
     /// # Errors

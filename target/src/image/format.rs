@@ -111,7 +111,7 @@ static VHD: Row = Row {
         set_parent: vhd::set_parent,
         expect_parent: vhd::expect_parent,
     }),
-    take_up: None,
+    take_up: Some(vhd::take_up),
     resize: vhd::resize,
     undo_shrink: Some(vhd::undo_shrink),
     compact: Some(vhd::compact),

@@ -28,7 +28,7 @@ pub mod tools;
 pub mod vhd;
 pub mod vhdx;
 
-pub use block_file::BlockFile;
+pub use block_file::{BlockFile, Deallocation};
 pub use chain::{FileKey, Lineage, Link, ParentFile, ParentFiles, ParentSource};
 pub use create_options::{Allocation, ChildOptions, CreateOptions, ParentRecord};
 pub use disk::{BlockStatus, Disk, DiskError, Geometry};

@@ -1,14 +1,18 @@
 //! Raw: the file's bytes are the disk's. Holes of the file are deallocated blocks.
 //!
-//! A length that is not a multiple of the logical block is rounded down: the bytes behind are never touched.
+//! A file that ends within a block is padded with zeros, as QEMU does; it gets longer only when that block is written. A block device cannot
+//! get longer, so a partial block at its end is left out.
 
 use std::io::IoSlice;
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Health;
 use super::{
-    Access, Allocation, BlockFile, BlockStatus, CheckReport, CreateError, CreateOptions, Disk, DiskError,
-    Environment, FileSize, FlushGate, Format, Geometry, ImageInfo, Lineage, Loan, OpenError, Severity,
+    Access, Allocation, BlockFile, BlockStatus, CheckReport, CreateError, CreateOptions, Deallocation, Disk,
+    DiskError, Environment, FileSize, FlushGate, Format, Geometry, ImageInfo, Lineage, Loan, OpenError,
+    Severity,
 };
 
 /// What file systems and devices allocate in at best; smaller pieces are zeroed, not freed.
@@ -20,7 +24,7 @@ pub const USUAL_BLOCK: u32 = 512;
 /// Opens a raw disk with blocks of [`USUAL_BLOCK`].
 ///
 /// # Errors
-/// [`OpenError`] when the file is smaller than one block, or the host fails.
+/// [`OpenError`] when the file is empty, or the host fails.
 pub fn open(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -33,7 +37,7 @@ pub fn open(
 /// Opens a raw disk with logical blocks of `logical_block` bytes: 512 or 4096. The file does not know; whoever serves it has to.
 ///
 /// # Errors
-/// [`OpenError`] when the file is smaller than one block, the block size is neither, or the host fails.
+/// [`OpenError`] when the file is empty, the block size is neither, or the host fails.
 pub fn open_with_blocks(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -46,16 +50,27 @@ pub fn open_with_blocks(
             format!("{logical_block} bytes; it is 512 or 4096"),
         ));
     }
-    let size = usable_size(&*file, logical_block)?;
+    let (size, len) = size_and_len(&*file, logical_block)?;
+    let deallocation = file.deallocation();
+    let (allocation_unit, discard_zeroes) = match deallocation {
+        Deallocation::Discarding { granularity } => (granularity, false),
+        Deallocation::Zeroing | Deallocation::Unsupported => (UNIT, true),
+    };
     let geometry = Geometry {
         size,
         logical_block,
         physical_block: UNIT,
-        allocation_unit: UNIT,
-        thin: true,
+        allocation_unit,
+        thin: deallocation != Deallocation::Unsupported,
         read_only: access == Access::ReadOnly,
     };
-    Ok(Arc::new(RawDisk::new(file, geometry, access)))
+    let stored = AtomicU64::new(len.min(size));
+    Ok(Arc::new(RawDisk {
+        stored,
+        keeps_space: false,
+        discard_zeroes,
+        ..RawDisk::fixed(file, geometry, access)
+    }))
 }
 
 /// Makes the empty `file` a raw disk. A fixed one has its space reserved.
@@ -108,31 +123,23 @@ pub fn measure(options: &CreateOptions) -> Result<FileSize, CreateError> {
 /// Makes the disk `size` bytes long.
 ///
 /// # Errors
-/// [`OpenError`] for a size that is no multiple of 512, or when the host fails, as for a device.
+/// [`OpenError`] for a size that is no multiple of 512, beyond the end of a block device, or when the host fails.
 pub fn resize(file: &Arc<dyn BlockFile>, size: u64, _env: &Arc<dyn Environment>) -> Result<(), OpenError> {
     if size == 0 || !size.is_multiple_of(512) {
         let detail = format!("{size} bytes; it is a multiple of 512, and not zero");
         return Err(OpenError::unsupported(Format::Raw, "size", detail));
     }
     let failed = |e| OpenError::io(Format::Raw, "file", e);
-    let old = usable_size(&**file, 512)?;
-    let len = file.len().map_err(failed)?;
-    if size > old && len > old {
-        // Bytes that were no part of the disk become one.
-        file.zero_range(old..len.min(size)).map_err(failed)?;
-        file.sync_data().map_err(failed)?;
-    }
-    file.set_len(size).map_err(failed)?;
+    file.set_usable_len(size).map_err(failed)?;
     file.sync_data().map_err(failed)
 }
 
 /// Describes a raw disk.
 ///
 /// # Errors
-/// [`OpenError`] when the file is smaller than one block, or the host fails.
+/// [`OpenError`] when the file is empty, or the host fails.
 pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
-    let size = usable_size(&**file, 512)?;
-    let len = file.len().map_err(|e| OpenError::io(Format::Raw, "file", e))?;
+    let (size, len) = size_and_len(&**file, 512)?;
     let mut info = ImageInfo::new(Format::Raw, size, len);
     info.physical_sector = UNIT;
     info.warnings.extend(rest_of(len));
@@ -142,14 +149,13 @@ pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
 /// Checks a raw disk: only its length can be odd.
 ///
 /// # Errors
-/// [`OpenError`] when the file is smaller than one block, or the host fails.
+/// [`OpenError`] when the file is empty, or the host fails.
 pub fn check(
     file: &Arc<dyn BlockFile>,
     _repair: bool,
     _env: &Arc<dyn Environment>,
 ) -> Result<CheckReport, OpenError> {
-    usable_size(&**file, 512)?;
-    let len = file.len().map_err(|e| OpenError::io(Format::Raw, "file", e))?;
+    let (_, len) = size_and_len(&**file, 512)?;
     let mut report = CheckReport::default();
     if let Some(warning) = rest_of(len) {
         report.found(Severity::Note, warning);
@@ -160,13 +166,15 @@ pub fn check(
 fn rest_of(len: u64) -> Option<String> {
     let rest = len % 512;
     (rest != 0).then(|| {
-        format!("the length of {len} bytes is not a multiple of 512; the last {rest} bytes are not part of the disk")
+        format!("the length of {len} bytes is not a multiple of 512; the last {rest} bytes are padded with zeros to a whole sector")
     })
 }
 
-fn usable_size(file: &dyn BlockFile, block: u32) -> Result<u64, OpenError> {
+/// The size of the disk and the length of its file.
+fn size_and_len(file: &dyn BlockFile, block: u32) -> Result<(u64, u64), OpenError> {
     let len = file.len().map_err(|e| OpenError::io(Format::Raw, "file", e))?;
-    let size = len - len % u64::from(block);
+    let size =
+        if file.is_device() { len - len % u64::from(block) } else { len.next_multiple_of(block.into()) };
     if size == 0 {
         return Err(OpenError::damaged(
             Format::Raw,
@@ -174,14 +182,14 @@ fn usable_size(file: &dyn BlockFile, block: u32) -> Result<u64, OpenError> {
             format!("its {len} bytes are less than one block of {block}"),
         ));
     }
-    if size != len {
+    if size < len {
         tracing::warn!(
             len,
             size,
-            "a raw disk's length is not a multiple of its block size; the rest is left out"
+            "a block device's size is not a multiple of its block size; the rest is left out"
         );
     }
-    Ok(size)
+    Ok((size, len))
 }
 
 /// A disk whose byte `n` is byte `n` of the file. Fixed disks of other formats are such disks too.
@@ -189,14 +197,41 @@ fn usable_size(file: &dyn BlockFile, block: u32) -> Result<u64, OpenError> {
 pub(super) struct RawDisk {
     file: Arc<dyn BlockFile>,
     geometry: Geometry,
+    /// Bytes of the disk that are in the file: less than its size while the last block is partial.
+    stored: AtomicU64,
+    /// Whether it is a fixed disk, which never deallocates.
+    keeps_space: bool,
+    discard_zeroes: bool,
     health: Health,
     gate: FlushGate,
 }
 
 impl RawDisk {
-    /// The first `geometry.size` bytes of `file`, which is at least that long.
-    pub(super) fn new(file: Arc<dyn BlockFile>, geometry: Geometry, access: Access) -> Self {
-        Self { file, geometry, health: Health::new(access), gate: FlushGate::default() }
+    /// A fixed disk in the first `geometry.size` bytes of `file`, which is at least that long.
+    pub(super) fn fixed(file: Arc<dyn BlockFile>, geometry: Geometry, access: Access) -> Self {
+        Self {
+            file,
+            geometry,
+            stored: AtomicU64::new(geometry.size),
+            keeps_space: true,
+            discard_zeroes: true,
+            health: Health::new(access),
+            gate: FlushGate::default(),
+        }
+    }
+
+    /// The part of a range that is in the file.
+    fn in_file(&self, offset: u64, len: u64) -> Range<u64> {
+        let (stored, end) = (self.stored.load(Ordering::Acquire), offset.saturating_add(len));
+        if stored == self.geometry.size { offset..end } else { offset.min(stored)..end.min(stored) }
+    }
+
+    /// Zeroes the part of `buf` that lies past the end of the file, and returns the rest.
+    fn pad<'a>(&self, buf: &'a mut [u8], offset: u64) -> &'a mut [u8] {
+        let range = self.in_file(offset, buf.len() as u64);
+        let (stored, padding) = buf.split_at_mut(usize::try_from(range.end - range.start).unwrap_or(0));
+        padding.fill(0);
+        stored
     }
 }
 
@@ -207,33 +242,51 @@ impl Disk for RawDisk {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
         self.health.readable()?;
-        self.file.read_exact_at(buf, offset).map_err(DiskError::Read)
+        self.file.read_exact_at(self.pad(buf, offset), offset).map_err(DiskError::Read)
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
         self.health.readable()?;
-        self.file.read_cached_at(buf, offset).map_err(DiskError::Read)
+        self.file.read_cached_at(self.pad(buf, offset), offset).map_err(DiskError::Read)
     }
 
     fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
         self.health.readable().ok()?;
-        self.file.lend(offset, len)
+        let is_stored = self.in_file(offset, len as u64).end == offset.saturating_add(len as u64);
+        if is_stored { self.file.lend(offset, len) } else { None }
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
         self.health.writable()?;
+        let (len, size) = (bufs.iter().map(|buf| buf.len() as u64).sum(), self.geometry.size);
+        if self.in_file(offset, len).end < offset.saturating_add(len) {
+            self.file.set_len(size).map_err(DiskError::of_write)?;
+            self.stored.store(size, Ordering::Release);
+        }
         self.file.write_all_vectored_at(bufs, offset).map_err(DiskError::of_write)
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.health.writable()?;
-        let range = offset..offset.saturating_add(len);
-        if may_deallocate && self.geometry.thin {
+        let range = self.in_file(offset, len);
+        if may_deallocate && !self.keeps_space {
             self.file.punch_hole(range)
         } else {
             self.file.zero_range(range)
         }
         .map_err(DiskError::of_write)
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+        if self.discard_zeroes {
+            return self.write_zeroes(offset, len, true);
+        }
+        self.health.writable()?;
+        self.file.discard(self.in_file(offset, len)).map_err(DiskError::of_write)
+    }
+
+    fn discard_zeroes(&self) -> bool {
+        self.discard_zeroes
     }
 
     fn flush(&self) -> Result<(), DiskError> {
@@ -284,12 +337,29 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_is_no_multiple_of_the_block_is_rounded_down() {
-        assert_eq!(disk(5000, 512).geometry().size, 4608);
-        assert_eq!(disk(5000, 4096).geometry().size, 4096);
+    fn a_partial_last_block_is_padded_and_extends_the_file_only_when_written() {
+        for (block, size) in [(512, 5120), (4096, 8192)] {
+            let file = Arc::new(MemoryFile::default());
+            file.write_all_at(&[7; 5000], 0).unwrap();
+            let disk = open_with_blocks(Arc::clone(&file) as _, Access::ReadWrite, block).unwrap();
+            assert_eq!(disk.geometry().size, size as u64);
+            let content = || {
+                let (mut bytes, mut cached) = (vec![1; size], vec![2; size]);
+                disk.read_at(&mut bytes, 0).unwrap();
+                assert!(disk.read_cached_at(&mut cached, 0).unwrap() && cached == bytes);
+                bytes
+            };
+            assert_eq!(content(), [vec![7; 5000], vec![0; size - 5000]].concat());
+            disk.write_at(&[IoSlice::new(&[8; 4096])], 0).unwrap();
+            disk.write_zeroes(4096, size as u64 - 4096, false).unwrap();
+            assert_eq!(content(), [vec![8; 4096], vec![0; size - 4096]].concat());
+            assert_eq!(file.len().unwrap(), 5000);
+            disk.write_at(&[IoSlice::new(&vec![9; size])], 0).unwrap();
+            assert_eq!((content(), file.len().unwrap()), (vec![9; size], size as u64));
+        }
         let file: Arc<dyn BlockFile> = Arc::new(MemoryFile::with_len(5000));
         assert!(inspect(&file).unwrap().warnings[0].contains("392 bytes"));
-        let error = open_with_blocks(Arc::new(MemoryFile::with_len(511)), Access::ReadOnly, 512).unwrap_err();
+        let error = open_with_blocks(Arc::new(MemoryFile::with_len(0)), Access::ReadOnly, 512).unwrap_err();
         assert_eq!(error.kind(), OpenErrorKind::Damaged);
     }
 

@@ -110,6 +110,18 @@ impl Record for ServedImage {
     const VERSION: u32 = 1;
 }
 
+/// The sector size of a raw LUN on a block device, as kept in `sector-size.json`. Without that file a LUN that was served before has 512.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SectorSize {
+    pub(super) bytes: u32,
+}
+
+impl Record for SectorSize {
+    const KIND: &'static str = "sector size";
+    const VERSION: u32 = 1;
+}
+
 /// The name that was made up for a target when none was configured, as kept in `target.json` beside the identity of its first
 /// LUN: it stays when the host is renamed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,14 +12,14 @@ use self::place::{Place, follow};
 use super::audit::AuditTrail;
 use super::error::StoreError;
 use super::files::{Files, HostFiles, can_make_files_in};
-use super::identity::{LunIdentity, Naa, ServedImage, TargetName};
+use super::identity::{LunIdentity, Naa, SectorSize, ServedImage, TargetName};
 use super::lun_state::{LunStateError, LunStateStore as _};
 use super::parameters::FileParameters;
 use super::ports::{KeptPorts, PortNumbers};
 use super::record::{self, hex};
 use super::reservations::{self, FileState};
 use crate::device::reservation::Record;
-use crate::image::Access;
+use crate::image::{Access, raw};
 
 mod moves;
 mod place;
@@ -28,6 +28,7 @@ mod verdict;
 const IDENTITY: &str = "identity.json";
 const TARGET: &str = "target.json";
 const IMAGE: &str = "image.json";
+const SECTOR_SIZE: &str = "sector-size.json";
 const PARAMETERS: &str = "parameters.json";
 const PORTS: &str = "ports.json";
 const LOCK: &str = "lock";
@@ -235,6 +236,25 @@ impl LunFolder {
         let naa = found.identity.naa;
         let (record, _) = FileState::new(reservations::file_in(&found.folder), naa).load()?;
         Ok(Some((naa, record)))
+    }
+
+    /// The sector size that was kept for `image`, without making or locking anything.
+    pub(crate) fn peek_sector_size(
+        location: &StateLocation,
+        image: &Path,
+        access: Access,
+    ) -> Result<Option<u32>, StoreError> {
+        let Some(found) = Place::find(location, image)?.look(&HostFiles, access)? else { return Ok(None) };
+        Ok(record::load(&HostFiles, &found.folder.join(SECTOR_SIZE))?.map(|SectorSize { bytes }| bytes))
+    }
+
+    /// Keeps the sector size. To be called before [`LunFolder::keep_image`], which marks the LUN as served.
+    pub(crate) fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
+        let path = self.path.join(SECTOR_SIZE);
+        if record::load(&HostFiles, &path)?.map_or(raw::USUAL_BLOCK, |kept: SectorSize| kept.bytes) == bytes {
+            return Ok(());
+        }
+        record::save(&HostFiles, &path, &SectorSize { bytes })
     }
 
     /// Keeps what the image is.

@@ -218,7 +218,10 @@ pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result<(), Strin
     // With its parents, so that what cannot be served is not changed either.
     let disk = opened.disk_for_upkeep().map_err(|e| image.failed(e))?;
     if !disk.geometry().thin {
-        return Err(image.failed("a fixed disk keeps its space; convert it to a dynamic one"));
+        return Err(image.failed(match opened.format {
+            Format::Raw => "its storage can neither punch holes nor discard, so no space can be given back",
+            _ => "a fixed disk keeps its space; convert it to a dynamic one",
+        }));
     }
     let size = disk.geometry().size;
     let done = match args.quick {

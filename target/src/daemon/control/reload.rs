@@ -487,8 +487,9 @@ fn is_as(lun: &PreparedLun, wanted: &LunSpec) -> bool {
     let path = real_name(&wanted.path);
     let serial = wanted.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
     let block = lun.disk.geometry().logical_block;
-    // Nothing but the configuration tells the blocks of a raw disk.
-    let usual = if lun.format == Format::Raw { raw::USUAL_BLOCK } else { block };
+    // Nothing but the configuration tells the blocks of a raw file; those of a block device are remembered.
+    let is_device = lun.image().file.as_ref().is_some_and(|file| file.sector_size().is_some());
+    let usual = if lun.format == Format::Raw && !is_device { raw::USUAL_BLOCK } else { block };
     (&now.path, &lun.path) == (&path, &path)
         && wanted.format.is_none_or(|format| format == lun.format)
         && wanted.logical_block.unwrap_or(usual) == block

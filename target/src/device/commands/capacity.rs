@@ -8,6 +8,8 @@ pub(super) fn read_capacity_10(medium: &MediumShape) -> Next {
     Next::Done(Completion::data(medium.capacity().encode_10().to_vec()))
 }
 
-pub(super) fn read_capacity_16(medium: &MediumShape, allocation_length: u32) -> Next {
-    Next::Done(data_in(medium.capacity().encode_16().to_vec(), allocation_length))
+pub(super) fn read_capacity_16(medium: &MediumShape, reads_zero: bool, allocation_length: u32) -> Next {
+    let mut capacity = medium.capacity();
+    capacity.reads_zero &= reads_zero;
+    Next::Done(data_in(capacity.encode_16().to_vec(), allocation_length))
 }

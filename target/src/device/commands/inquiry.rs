@@ -35,7 +35,9 @@ pub(super) const PAGES: &[(u8, Body)] = &[
     (vpd::THIRD_PARTY_COPY, |context| third_party_copy::page(&context.config.medium)),
     (vpd::BLOCK_LIMITS, |context| block_limits(context.config).encode().to_vec()),
     (vpd::BLOCK_DEVICE_CHARACTERISTICS, |_| BlockCharacteristics::NON_ROTATING.encode().to_vec()),
-    (vpd::LOGICAL_BLOCK_PROVISIONING, |context| provisioning(context.config.medium.thin).encode().to_vec()),
+    (vpd::LOGICAL_BLOCK_PROVISIONING, |context| {
+        provisioning(context.config.medium.thin, context.state.unmapped_reads_zero).encode().to_vec()
+    }),
 ];
 
 /// The task attributes of [`task_order`](super::super::task_order).
@@ -162,13 +164,13 @@ fn block_limits(config: &LogicalUnitConfig) -> BlockLimits {
     }
 }
 
-fn provisioning(thin: bool) -> LogicalBlockProvisioning {
+fn provisioning(thin: bool, reads_zero: bool) -> LogicalBlockProvisioning {
     LogicalBlockProvisioning {
         threshold_exponent: 0,
         unmap: thin,
         write_same_16: thin,
         write_same_10: thin,
-        reads_zero: thin,
+        reads_zero: thin && reads_zero,
         anchor: false,
         provisioning: if thin { ProvisioningType::Thin } else { ProvisioningType::NotReported },
     }

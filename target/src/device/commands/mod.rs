@@ -249,7 +249,7 @@ pub(super) fn dispatch(context: &Context<'_>, cdb: Cdb) -> Outcome {
         Cdb::SetTimestamp { parameter_list_length } => timestamp::set(command.now_ms, parameter_list_length),
         Cdb::ReadCapacity10 => Ok(capacity::read_capacity_10(&config.medium)),
         Cdb::ReadCapacity16 { allocation_length } => {
-            Ok(capacity::read_capacity_16(&config.medium, allocation_length))
+            Ok(capacity::read_capacity_16(&config.medium, state.unmapped_reads_zero, allocation_length))
         }
         Cdb::Read(cdb) => block_io::read(config, cdb),
         Cdb::Write(cdb) => block_io::write(config, cdb),

@@ -73,17 +73,20 @@ impl Bitmaps {
         Ok(look(&self.entry(&mut entries, (block, at), load)?.bits))
     }
 
-    /// Sets the bits of `sectors`; their bytes are in the file's cache. Answers whether all of the first `of` are set now.
+    /// Sets the bits of `sectors`; their bytes are in the file's cache. Calls `changed` if one was clear. Answers whether all of the
+    /// first `of` are set now.
     pub(super) fn set(
         &self,
         (block, at): (u32, u64),
         load: impl FnOnce(&mut [u8]) -> io::Result<()>,
         sectors: Range<u64>,
         of: u64,
+        changed: impl FnOnce(),
     ) -> io::Result<bool> {
         let mut entries = self.write();
         let entry = self.entry(&mut entries, (block, at), load)?;
         if !bitmap::runs(&entry.bits, sectors.clone()).all(|(_, set)| set) {
+            changed();
             bitmap::set(&mut entry.bits, sectors);
             self.count(&mut entry.dirty, true);
         }

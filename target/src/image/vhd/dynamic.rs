@@ -13,6 +13,7 @@
 //!   A new block that is written as a whole, or has no parent below it, has all bits set from the start.
 //! * Zeroing in a differencing disk writes zeros where the parent has something: there is no other way to say "zero". The
 //!   host gets the space back all the same.
+//! * Entries and bits that wait for a flush are recorded in a sidecar (`journal`), so that they survive a kill of the process.
 //!
 //! Locks: each block belongs to one of a few [`RwLock`]s. Reading and overwriting share it; giving a block a place,
 //! completing or freeing it exclude others, so that no reader still looks at a place which another block gets. `space` is
@@ -308,7 +309,7 @@ impl Disk for DynamicDisk {
         for piece in self.pieces(offset, cursor.remaining()) {
             self.write_piece(&piece, &cursor.take(piece.len))?;
         }
-        self.flush_if_much()
+        self.flush_if_needed()
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
@@ -316,7 +317,7 @@ impl Disk for DynamicDisk {
         for piece in self.pieces(offset, len) {
             self.zero_piece(&piece, may_deallocate)?;
         }
-        self.flush_if_much()
+        self.flush_if_needed()
     }
 
     fn flush(&self) -> Result<(), DiskError> {
@@ -376,7 +377,9 @@ impl Disk for DynamicDisk {
         }
         self.gate.flush(|| {
             self.flush_now()?;
-            self.lock_space().trim(&*self.file, self.end())
+            let mut space = self.lock_space();
+            space.journal.close();
+            space.trim(&*self.file, self.end())
         })
     }
 }

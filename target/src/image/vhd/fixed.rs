@@ -34,5 +34,5 @@ pub(super) fn open(
         thin: false,
         read_only: access == Access::ReadOnly,
     };
-    Ok(Arc::new(RawDisk::new(file, geometry, access)))
+    Ok(Arc::new(RawDisk::fixed(file, geometry, access)))
 }

@@ -9,10 +9,13 @@ use crate::image::{Disk, DiskError};
 use crate::limits::MAX_VHD_UNFLUSHED;
 
 impl DynamicDisk {
-    /// Keeps the list of what is not durable short.
-    pub(super) fn flush_if_much(&self) -> Result<(), DiskError> {
-        let waiting = self.lock_space().waiting().max(self.bits.waiting());
-        if waiting < MAX_VHD_UNFLUSHED { Ok(()) } else { self.flush() }
+    /// Flushes when many changes wait, or one is not in the journal.
+    pub(super) fn flush_if_needed(&self) -> Result<(), DiskError> {
+        let space = self.lock_space();
+        let waiting = space.waiting().max(self.bits.waiting()).max(space.journal.changes());
+        let needed = waiting >= MAX_VHD_UNFLUSHED || space.journal.is_incomplete();
+        drop(space);
+        if needed { self.flush() } else { Ok(()) }
     }
 
     /// One flush, while no other runs.
@@ -21,11 +24,13 @@ impl DynamicDisk {
         let unsynced = self.unsynced.swap(false, Ordering::AcqRel);
         let batch = self.lock_space().take_batch(|block| self.table.raw(block), &self.bits);
         if !unsynced && batch.is_empty() {
+            self.retire_journal();
             return Ok(());
         }
         match self.write_batch(&batch) {
             Ok(()) => {
                 self.bits.written(&batch.bitmaps);
+                self.retire_journal();
                 self.reuse(&batch.freed);
                 Ok(())
             }
@@ -39,6 +44,13 @@ impl DynamicDisk {
                 self.health.poison();
                 Err(e)
             }
+        }
+    }
+
+    fn retire_journal(&self) {
+        let to_sync = self.lock_space().journal.end_flush();
+        if let Some(Err(error)) = to_sync.map(|sidecar| sidecar.sync_data()) {
+            self.lock_space().journal.abandon(&error);
         }
     }
 

@@ -217,6 +217,8 @@ pub(super) struct Layout {
     pub(super) survey: Survey,
     /// Where header, table and locators end.
     pub(super) metadata_end: u64,
+    /// The parts of the file that are not blocks.
+    areas: Vec<Area>,
 }
 
 impl Layout {
@@ -288,7 +290,12 @@ impl Layout {
         let table = read_table(file, &shape)?;
         let survey = survey(&shape, &table, (&areas, &spaces), body_end);
         let metadata_end = areas.iter().map(|(a, _)| a).chain(&spaces).map(|a| a.end).max().unwrap_or(0);
-        Ok(Self { shape, header, table, survey, metadata_end })
+        Ok(Self { shape, header, table, survey, metadata_end, areas })
+    }
+
+    /// Whether all blocks could be where `table` says.
+    pub(super) fn is_sound_with(&self, table: &[u32], found: &Found) -> bool {
+        survey(&self.shape, table, (&self.areas, &[]), found.body_end()).fault_count == 0
     }
 
     /// Refuses a disk with blocks that cannot be where the table says.

@@ -22,9 +22,11 @@ mod flush;
 mod footer;
 mod geometry;
 mod header;
+mod journal;
 mod layout;
 mod pack;
 mod rebase;
+mod recover;
 mod resize;
 mod space;
 mod table;
@@ -43,6 +45,7 @@ use super::{
 };
 use dynamic::DynamicDisk;
 use footer::Kind;
+use journal::Journal;
 use layout::{Found, Layout, Place, Shape, find_footer};
 use space::Space;
 
@@ -59,6 +62,7 @@ pub fn open(
     if access == Access::ReadWrite {
         // What a killed process left in the host's cache must not reach the disk later than what we base on it.
         file.sync_data().map_err(|e| OpenError::io(Format::Vhd, "file", e))?;
+        recover::take_up(&file, access, env)?;
     }
     let found = find_footer(&*file)?;
     if access == Access::ReadWrite && found.footer.has_saved_state() {
@@ -93,8 +97,18 @@ fn open_dynamic(
         Access::ReadOnly => found.len,
     };
     let (shape, end) = (layout.shape, layout.survey.end);
-    let space = Space::new(shape, found.footer.clone(), end, len, &layout.survey.gaps);
+    let journal = Journal::new(Arc::clone(&file), &found.footer, &layout.table, env);
+    let space = Space::new(shape, found.footer.clone(), (end, len), &layout.survey.gaps, journal);
     Ok(Arc::new(DynamicDisk::new(file, layout, space, access, backing)))
+}
+
+/// Whether a killed process has left changes that `file` lacks. With [`Access::ReadWrite`] they are applied.
+pub(super) fn take_up(
+    file: &Arc<dyn BlockFile>,
+    access: Access,
+    env: &Arc<dyn Environment>,
+) -> Result<bool, OpenError> {
+    recover::take_up(file, access, env)
 }
 
 /// Puts the ends of a sound file in order, see [`put_in_order`]. Answers its length.

@@ -26,6 +26,11 @@ pub(super) fn resize(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenErr
         return refuse(format!("{size} bytes; it is a multiple of 512, at least 512 and at most 2040 GiB"));
     }
     let file = &**file;
+    if file.is_device() {
+        return refuse(
+            "a VHD on a block device cannot be resized: its footer must end the device".to_owned(),
+        );
+    }
     let found = find_footer(file)?;
     if found.footer.has_saved_state() {
         return refuse("the disk belongs to a virtual machine whose state is saved".to_owned());

@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use super::bits::{Bitmaps, DirtyBits};
 use super::footer::Footer;
+use super::journal::Journal;
 use super::layout::Shape;
 use crate::image::{BlockFile, DiskError};
 use crate::limits::MAX_VHD_FREE_SLOTS;
@@ -56,13 +57,29 @@ pub(super) struct Space {
     pub(super) changed: Vec<u32>,
     /// See [`Batch::freed`].
     pub(super) freed: Vec<u64>,
+    /// Under the same lock, so that a batch and a generation of the journal hold the same changes.
+    pub(super) journal: Journal,
 }
 
 impl Space {
     /// A file whose last block or metadata ends at `end` and which is `len` bytes long; `gaps` lie between its blocks.
-    pub(super) fn new(shape: Shape, footer: Footer, end: u64, len: u64, gaps: &[Range<u64>]) -> Self {
-        let mut space =
-            Self { shape, footer, end, len, free: Vec::new(), changed: Vec::new(), freed: Vec::new() };
+    pub(super) fn new(
+        shape: Shape,
+        footer: Footer,
+        (end, len): (u64, u64),
+        gaps: &[Range<u64>],
+        journal: Journal,
+    ) -> Self {
+        let mut space = Self {
+            shape,
+            footer,
+            end,
+            len,
+            free: Vec::new(),
+            changed: Vec::new(),
+            freed: Vec::new(),
+            journal,
+        };
         for gap in gaps.iter().rev() {
             let mut at = shape.slot_after(gap.start);
             while at + shape.slot_len() <= gap.end && space.free.len() < MAX_VHD_FREE_SLOTS {
@@ -113,6 +130,7 @@ impl Space {
 
     /// Takes what the next flush has to write. `entry` tells the table's entry of a block.
     pub(super) fn take_batch(&mut self, entry: impl Fn(u32) -> u32, bits: &Bitmaps) -> Batch {
+        self.journal.begin_flush();
         let mut blocks = std::mem::take(&mut self.changed);
         blocks.sort_unstable();
         blocks.dedup();

@@ -4,6 +4,7 @@ use std::io::IoSlice;
 use std::sync::atomic::Ordering;
 
 use super::dynamic::{DynamicDisk, Piece};
+use super::journal::Change;
 use super::layout::UNALLOCATED;
 use super::space::Slot;
 use super::table::Fullness;
@@ -51,7 +52,14 @@ impl DynamicDisk {
     fn mark_here(&self, piece: &Piece, at: u64) -> Result<(), DiskError> {
         let load = |buf: &mut [u8]| self.file.read_exact_at(buf, at);
         let of = self.shape.sectors_in(piece.block);
-        let full = self.bits.set((piece.block, at), load, sectors(piece), of).map_err(DiskError::Read)?;
+        let place = self.table.raw(piece.block);
+        let change = Change { block: piece.block, old: place, new: place, sectors: sectors(piece) };
+        // Held while the bits are set: another write that finds them set relies on this record.
+        let mut space = self.lock_space();
+        let full =
+            self.bits.set((piece.block, at), load, sectors(piece), of, || space.journal.record(&change));
+        drop(space);
+        let full = full.map_err(DiskError::Read)?;
         if full {
             self.table.set_fullness(piece.block, Fullness::Full);
         }
@@ -72,6 +80,8 @@ impl DynamicDisk {
             self.bits.insert(piece.block, slot.at, sectors(piece));
         }
         let mut space = self.lock_space();
+        let sectors = if full { 0..0 } else { sectors(piece) };
+        space.journal.record(&Change { block: piece.block, old: UNALLOCATED, new: place, sectors });
         let fullness = if full { Fullness::Full } else { Fullness::Partial };
         self.table.set(piece.block, place, fullness);
         space.changed.push(piece.block);
@@ -149,6 +159,8 @@ impl DynamicDisk {
         self.health.writable()?;
         if let Some(at) = self.table.get(block) {
             let mut space = self.lock_space();
+            let old = self.table.raw(block);
+            space.journal.record(&Change { block, old, new: UNALLOCATED, sectors: 0..0 });
             self.bits.forget(block);
             self.table.set(block, UNALLOCATED, Fullness::Unknown);
             space.changed.push(block);

@@ -1,0 +1,107 @@
+//! What a block device reports about itself.
+//!
+//! On a block device `fallocate(PUNCH_HOLE)` is a write-zeroes request that may deallocate and `ZERO_RANGE` is one that must not; neither is a
+//! discard (`blkdev_fallocate` in Linux). dm-thin has no write-zeroes and frees space only by `BLKDISCARD`, which ignores partial chunks and promises
+//! nothing about later reads. The loop driver turns both discard and write-zeroes into a hole in its backing file.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::fs::{SeekFrom, ioctl_blksszget, major, minor, seek};
+
+use crate::image::Deallocation;
+
+/// An open block device.
+#[derive(Debug)]
+pub(super) struct Device {
+    /// The length in use: the device's size when it was opened, or what it was grown to since.
+    len: AtomicU64,
+    /// Logical sector size in bytes.
+    pub(super) sector: u32,
+    pub(super) deallocation: Deallocation,
+}
+
+impl Device {
+    pub(super) fn of(file: &File) -> io::Result<Self> {
+        let number = file.metadata()?.rdev();
+        let sysfs = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
+        Ok(Self {
+            len: AtomicU64::new(seek(file, SeekFrom::End(0))?),
+            sector: ioctl_blksszget(file)?,
+            deallocation: deallocation(&sysfs),
+        })
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.len.load(Ordering::Acquire)
+    }
+
+    /// Uses `len` bytes of a device that may have been enlarged since it was opened.
+    pub(super) fn grow(&self, file: &File, len: u64) -> io::Result<()> {
+        let size = seek(file, SeekFrom::End(0))?;
+        let refusal = if len > size {
+            format!("the block device has {size} bytes; enlarge it to {len} bytes first")
+        } else if len < self.len() {
+            format!("the block device has {size} bytes and is used whole; shrink it with its own tools")
+        } else {
+            self.len.store(len, Ordering::Release);
+            return Ok(());
+        };
+        Err(io::Error::new(io::ErrorKind::Unsupported, refusal))
+    }
+}
+
+/// Reads the queue limits in a device's sysfs directory. Without sysfs nothing is known to deallocate.
+fn deallocation(sysfs: &Path) -> Deallocation {
+    let disk = if sysfs.join("partition").exists() { sysfs.join("..") } else { sysfs.to_owned() };
+    let limit = |name: &str| {
+        let text = fs::read_to_string(disk.join("queue").join(name)).unwrap_or_default();
+        text.trim().parse::<u64>().unwrap_or(0)
+    };
+    // Write-zeroes alone says nothing: a thin SCSI disk may allocate for it. Newer kernels report when it deallocates.
+    let zeroes_deallocate = limit("write_zeroes_unmap_max_bytes") > 0 || disk.join("loop").exists();
+    if limit("discard_max_bytes") == 0 {
+        Deallocation::Unsupported
+    } else if zeroes_deallocate && limit("write_zeroes_max_bytes") > 0 {
+        Deallocation::Zeroing
+    } else {
+        let granularity = limit("discard_granularity").max(1).next_multiple_of(4096);
+        Deallocation::Discarding { granularity: u32::try_from(granularity).unwrap_or(1 << 31) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_device_that_deallocates_for_write_zeroes_is_trusted_to_read_zeros() {
+        let discarding = |granularity| Deallocation::Discarding { granularity };
+        for (name, limits, expected) in [
+            ("hard disk", [0, 0, 1 << 25, 0], Deallocation::Unsupported),
+            ("dm-thin", [1 << 26, 1 << 16, 0, 0], discarding(1 << 16)),
+            ("thin SCSI disk", [1 << 30, 512, 1 << 25, 0], discarding(4096)),
+            ("NVMe with DEAC", [1 << 30, 512, 1 << 25, 1 << 25], Deallocation::Zeroing),
+            ("loop", [1 << 30, 4096, 1 << 30, 0], Deallocation::Zeroing),
+        ] {
+            let disk = tempfile::tempdir().unwrap();
+            for directory in ["queue", "p1/partition", name] {
+                fs::create_dir_all(disk.path().join(directory)).unwrap();
+            }
+            let files = [
+                "discard_max_bytes",
+                "discard_granularity",
+                "write_zeroes_max_bytes",
+                "write_zeroes_unmap_max_bytes",
+            ];
+            for (file, limit) in files.iter().zip(limits) {
+                fs::write(disk.path().join("queue").join(file), format!("{limit}\n")).unwrap();
+            }
+            assert_eq!(deallocation(disk.path()), expected, "{name}");
+            assert_eq!(deallocation(&disk.path().join("p1")), expected, "partition of {name}");
+        }
+    }
+}

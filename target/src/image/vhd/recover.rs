@@ -1,0 +1,129 @@
+//! Replays the [`journal`] that a killed process left beside a dynamic disk.
+//!
+//! The replay writes in the order of a flush and removes the journal last, so it can be interrupted and repeated.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::bitmap;
+use super::footer::Kind;
+use super::journal::{self, Change, Owner};
+use super::layout::{Found, Layout, Shape, UNALLOCATED, find_footer};
+use crate::image::{Access, BlockFile, Environment, Format, OpenError};
+
+/// The combined changes of one block.
+#[derive(Debug, Default)]
+struct Block {
+    /// Its table entries from the oldest to the newest. An interrupted flush may have written any of them.
+    entries: Vec<u32>,
+    /// Bits to set in its newest place.
+    sectors: Vec<Range<u64>>,
+}
+
+type Blocks = BTreeMap<u32, Block>;
+
+fn failed(error: io::Error) -> OpenError {
+    OpenError::io(Format::Vhd, "sidecar journal", error)
+}
+
+/// Whether a killed process has left changes that `file` lacks. With [`Access::ReadWrite`] they are applied.
+pub(super) fn take_up(
+    file: &Arc<dyn BlockFile>,
+    access: Access,
+    env: &Arc<dyn Environment>,
+) -> Result<bool, OpenError> {
+    let Some(sidecar) = file.companion(false).map_err(failed)? else { return Ok(false) };
+    let (file, found) = (&**file, find_footer(&**file)?);
+    let pending = pending(file, &found, &*sidecar, &**env)?;
+    if access == Access::ReadWrite {
+        if let Some((shape, blocks)) = &pending {
+            tracing::info!(blocks = blocks.len(), "recovering unflushed writes of a VHD that was not closed");
+            apply(file, shape, blocks).map_err(failed)?;
+        }
+        journal::remove(file, &*sidecar).map_err(failed)?;
+    }
+    Ok(pending.is_some())
+}
+
+/// The changes in `sidecar`, if it has any and they belong to `file` as it is now.
+fn pending(
+    file: &dyn BlockFile,
+    found: &Found,
+    sidecar: &dyn BlockFile,
+    env: &dyn Environment,
+) -> Result<Option<(Shape, Blocks)>, OpenError> {
+    let read = Owner::new(&found.footer, env).read(sidecar).map_err(failed)?;
+    let Some((checksum, changes)) = read.filter(|(_, changes)| !changes.is_empty()) else { return Ok(None) };
+    if found.footer.kind()? == Kind::Fixed {
+        return Ok(None);
+    }
+    let layout = Layout::load(file, found)?;
+    layout.require_sound()?;
+    let blocks = combine(changes, &layout.shape).filter(|blocks| matches(blocks, checksum, &layout, found));
+    if blocks.is_none() {
+        tracing::warn!("ignoring the sidecar of a VHD: the image was changed after it was written");
+    }
+    Ok(blocks.map(|blocks| (layout.shape, blocks)))
+}
+
+/// `None`: the changes do not follow from each other, or lie outside the disk.
+fn combine(changes: Vec<Change>, shape: &Shape) -> Option<Blocks> {
+    let mut blocks = Blocks::new();
+    for Change { block, old, new, sectors } in changes {
+        let combined =
+            blocks.entry(block).or_insert_with(|| Block { entries: vec![old], ..Block::default() });
+        if combined.entries.last() != Some(&old) || sectors.end > shape.sectors_in(block) {
+            return None;
+        }
+        if new != old {
+            combined.entries.push(new);
+            combined.sectors.clear();
+        }
+        combined.sectors.extend(Some(sectors).filter(|sectors| !sectors.is_empty()));
+    }
+    Some(blocks)
+}
+
+/// Whether the table is the one that the changes started from, apart from what a flush wrote of them, and is sound with them.
+fn matches(blocks: &Blocks, checksum: u64, layout: &Layout, found: &Found) -> bool {
+    let (mut before, mut after) = (layout.table.clone(), layout.table.clone());
+    for (block, Block { entries, .. }) in blocks {
+        let index = usize::try_from(*block).unwrap_or(usize::MAX);
+        match (before.get_mut(index), after.get_mut(index), entries.first(), entries.last()) {
+            (Some(before), Some(after), Some(first), Some(last)) if entries.contains(before) => {
+                (*before, *after) = (*first, *last);
+            }
+            _ => return false,
+        }
+    }
+    journal::table_checksum(&before) == checksum && layout.is_sound_with(&after, found)
+}
+
+fn apply(file: &dyn BlockFile, shape: &Shape, blocks: &Blocks) -> io::Result<()> {
+    // The payload must be durable before the bits and entries that expose it.
+    file.sync_data()?;
+    let mut bits = vec![0; usize::try_from(shape.bitmap_len).unwrap_or(0)];
+    let mut placed = Vec::new();
+    for (block, Block { entries, sectors }) in blocks {
+        let entry = entries.last().copied().unwrap_or(UNALLOCATED);
+        if entry != UNALLOCATED && !sectors.is_empty() {
+            let at = u64::from(entry) * 512;
+            file.read_exact_at(&mut bits, at)?;
+            sectors.iter().for_each(|sectors| bitmap::set(&mut bits, sectors.clone()));
+            file.write_all_at(&bits, at)?;
+        }
+        if entries.len() > 1 {
+            placed.push((shape.table_offset + u64::from(*block) * 4, entry));
+        }
+    }
+    for (at, entry) in placed {
+        file.write_all_at(&entry.to_be_bytes(), at)?;
+    }
+    file.sync_data()
+}
+
+#[cfg(test)]
+#[path = "kill_tests.rs"]
+mod tests;
