@@ -18,9 +18,11 @@ mod images {
     mod qcow2;
     mod qemu;
     mod reuse;
+    mod tails;
     mod together;
     mod vhd_cases;
     mod vhd_file;
+    mod vhd_journal;
     mod vhdx_crashes;
     mod vhdx_malformed;
     mod vhdx_qemu;

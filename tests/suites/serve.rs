@@ -18,6 +18,8 @@ mod reload;
 mod removals;
 #[path = "serve/stalls.rs"]
 mod stalls;
+#[path = "serve/storage.rs"]
+mod storage;
 #[path = "serve/trace.rs"]
 mod trace;
 
@@ -261,8 +263,7 @@ fn a_check_finds_what_the_servers_user_cannot_write() {
     std::fs::create_dir(folder.file("state")).unwrap();
     std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
     if let Err(error) = chown(folder.file("state"), Some(NOBODY), Some(NOBODY)) {
-        println!("skipped: only root can ask as another user: {error}");
-        return;
+        return lunkeep_tests::report::skip("", &format!("only root can ask as another user: {error}"));
     }
     let check = |state: &str, disk: &str| {
         let (state, disk) = (folder.name(state), folder.name(disk));

@@ -1,4 +1,4 @@
-//! `serve` is killed in the middle of its work, again and again: what was acknowledged (on VHD: flushed) is there, what was not is old or new and
+//! `serve` is killed in the middle of its work, again and again: what was acknowledged is there, what was not is old or new and
 //! never torn, and the image is sound.
 //!
 //! SIGKILL leaves what the kernel has of the file, so this says nothing about syncs (the power cuts of the `images` suite do); it finds what the
@@ -44,8 +44,6 @@ struct Writer {
     writes: u64,
     flushes: u64,
     sectors: HashMap<u64, Sector>,
-    /// What was acknowledged has to be there, whether somebody flushed it or not.
-    keeps_all: bool,
 }
 
 /// The content of a sector in a version.
@@ -91,7 +89,7 @@ impl Writer {
             self.sectors.entry(lba).or_default().since.push(self.writes);
         }
         let done = lun.write(lba, Bytes::from(data), 512).await.is_ok();
-        if done && self.keeps_all {
+        if done {
             (lba..lba + count).for_each(|lba| {
                 self.sectors.insert(lba, Sector { flushed: self.writes, since: Vec::new() });
             });
@@ -152,7 +150,6 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
             writes: 0,
             flushes: 0,
             sectors: HashMap::new(),
-            keeps_all: name.ends_with(".vhdx"),
         })
         .collect();
     for _ in 0..times {
@@ -221,8 +218,13 @@ fn a_killed_target_loses_nothing_of_a_differencing_vhdx_that_was_acknowledged() 
 }
 
 #[test]
-fn a_killed_target_loses_nothing_of_a_vhd_that_was_flushed() {
+fn a_killed_target_loses_nothing_of_a_vhd_that_was_acknowledged() {
     kill_again_and_again("disk.vhd", &["--size", "64M", "--block-size", "512K"], false, times(4, 100));
+}
+
+#[test]
+fn a_killed_target_loses_nothing_of_a_differencing_vhd_that_was_acknowledged() {
+    kill_again_and_again("disk.vhd", &["--size", "64M", "--block-size", "512K"], true, times(4, 100));
 }
 
 /// Formats with tables have news in memory, and who comes back after the kill may flush only then.

@@ -97,6 +97,12 @@ fn one_writer_or_many_readers_have_a_file() {
 fn file_for_qemu(folder: &tempfile::TempDir) -> Option<PathBuf> {
     if Command::new("qemu-io").arg("--version").output().is_err() {
         println!("skipped: qemu-io is not installed");
+        // The list that `tests/run` reads; this crate cannot use the harness's `report::skip`.
+        if let Some(list) = std::env::var_os("LUNKEEP_SKIPS") {
+            let line = format!("{}\tqemu-io not found\n", std::thread::current().name().unwrap_or("main"));
+            let mut list = OpenOptions::new().append(true).open(list).unwrap();
+            io::Write::write_all(&mut list, line.as_bytes()).unwrap();
+        }
         return None;
     }
     let path = folder.path().join("f.raw");

@@ -1,0 +1,311 @@
+//! `serve` on storage that is not an ordinary file: without holes, and on block devices. Needs root.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+
+use lunkeep_tests::process::run;
+use lunkeep_tests::{foreign, report};
+
+use super::control::{ctl, ctl_refused};
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+fn tool(program: &str, arguments: &[&str]) -> Outcome {
+    run(foreign::command(program).args(arguments), PATIENCE)
+}
+
+/// A mount or a device that a test made, and the command that removes it.
+struct Made {
+    path: String,
+    undo: &'static [&'static str],
+}
+
+impl Made {
+    /// Runs a command that makes `path`, or else prints the path. `None`: the test is skipped.
+    fn by(command: &[&str], path: Option<String>, undo: &'static [&'static str]) -> Option<Self> {
+        if !foreign::available(&command[..1]) {
+            return None;
+        }
+        let outcome = tool(command[0], &command[1..]);
+        if !outcome.success() {
+            report::skip("", &format!("{} failed: {}", command[0], outcome.stderr.trim()));
+            return None;
+        }
+        Some(Self { path: path.unwrap_or_else(|| outcome.stdout.trim().to_owned()), undo })
+    }
+
+    fn ramfs(folder: &Folder) -> Option<Self> {
+        let path = folder.name("ramfs");
+        fs::create_dir(&path).unwrap();
+        Self::by(&["mount", "-t", "ramfs", "none", &path], Some(path.clone()), &["umount", "--lazy"])
+    }
+
+    fn loop_device(backing: &str, size: u64, sector: &str) -> Option<Self> {
+        File::create(backing).unwrap().set_len(size).unwrap();
+        Self::by(&["losetup", "--find", "--show", "--sector-size", sector, backing], None, &["losetup", "-d"])
+    }
+
+    fn serve(&self, folder: &Folder, options: &str) -> Target {
+        let disk = format!("{},format=raw{options}", self.path);
+        Target::serve(PROGRAMS, ["--state", &folder.name("state"), "--disk", &disk])
+    }
+}
+
+impl Drop for Made {
+    fn drop(&mut self) {
+        tool(self.undo[0], &[&self.undo[1..], &[self.path.as_str()]].concat());
+    }
+}
+
+fn login(target: &Target) -> Peer {
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!(peer.is_ready(0));
+    peer
+}
+
+/// LBPME and LBPRZ, on which READ CAPACITY and the Logical Block Provisioning page must agree.
+fn provisioning(peer: &mut Peer) -> (bool, bool) {
+    let capacity = peer.command_in(0, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data;
+    let page = peer.command_in(0, &[0x12, 1, 0xb2, 0, 8, 0], 8).data;
+    let bits = (capacity[14] & 0x80 != 0, capacity[14] & 0x40 != 0);
+    assert_eq!(bits, (page[5] & 0x80 != 0, page[5] & 0x04 != 0));
+    bits
+}
+
+fn unmap(peer: &mut Peer, lba: u64, blocks: u32) -> u8 {
+    let list = [&[0, 22, 0, 16, 0, 0, 0, 0], &lba.to_be_bytes()[..], &blocks.to_be_bytes(), &[0; 4]].concat();
+    peer.command_out(0, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list).status
+}
+
+/// WRITE SAME(10) of zeros with the UNMAP bit.
+fn write_same_unmap(peer: &mut Peer, lba: u32, blocks: u16, block: usize) -> u8 {
+    let mut cdb = lunkeep_tests::wire::rw10(0x41, lba, blocks);
+    cdb[1] = 0x08;
+    peer.command_out(0, &cdb, &vec![0; block]).status
+}
+
+/// SANITIZE with BLOCK ERASE.
+fn block_erase(peer: &mut Peer) {
+    assert_eq!(peer.command_in(0, &[0x48, 2, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, 0);
+    assert!(peer.is_ready(0));
+}
+
+fn flush(peer: &mut Peer) {
+    assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, 0);
+}
+
+fn write(peer: &mut Peer, lba: u32, len: usize, block: usize) {
+    assert_eq!(peer.write_blocks(0, lba, &vec![7; len], block).status, 0);
+}
+
+fn block_size(target: &Target) -> u64 {
+    target.document()["targets"][0]["luns"][0]["block_size"].as_u64().unwrap()
+}
+
+#[test]
+fn deallocating_takes_no_space_where_holes_cannot_be_punched() {
+    let folder = Folder::new();
+    let Some(ramfs) = Made::ramfs(&folder) else { return };
+    if !foreign::available(&["fincore"]) {
+        return;
+    }
+    for name in ["a.raw", "b.vhd", "c.vhdx"] {
+        let (image, thin) = (format!("{}/{name}", ramfs.path), name != "a.raw");
+        let used =
+            || tool("fincore", &["-bno", "RES", &image]).expect_success().trim().parse::<u64>().unwrap();
+        let target = Target::serve(PROGRAMS, ["--disk", &format!("{image},size=64M")]);
+        let mut peer = login(&target);
+        assert_eq!(provisioning(&mut peer), (thin, thin), "{name}");
+        for lba in [0, 100, 3000, 70_000] {
+            write(&mut peer, lba, 1024, 512);
+        }
+        flush(&mut peer);
+        // Metadata may take a few pages.
+        let limit = used() + MIB / 4;
+        // Parts of blocks, then whole ones.
+        assert_eq!(unmap(&mut peer, 1, 2000) == 0, thin, "{name}");
+        assert_eq!(write_same_unmap(&mut peer, 2001, 2000, 512) == 0, thin, "{name}");
+        assert_eq!(unmap(&mut peer, 65_536, 65_536) == 0, thin, "{name}");
+        flush(&mut peer);
+        assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [7; 512], "{name}");
+        for lba in [1, 100, 3000, 70_000] {
+            assert_eq!(
+                peer.read_blocks(0, lba, 1, 512).data,
+                [if thin { 0 } else { 7 }; 512],
+                "{name} {lba}"
+            );
+        }
+        assert!(used() <= limit, "{name}: {} bytes after UNMAP", used());
+        // A reused block must not show what it held.
+        flush(&mut peer);
+        write(&mut peer, 70_001, 512, 512);
+        assert_eq!(peer.read_blocks(0, 70_000, 1, 512).data[0] == 0, thin, "{name}");
+        drop(peer);
+        target.stop();
+        assert_eq!(PROGRAMS.target(["image", "compact", &image]).success(), thin, "{name}");
+        assert!(used() <= limit, "{name}: {} bytes after compact", used());
+        let target = Target::serve(PROGRAMS, ["--disk", &image]);
+        let mut peer = login(&target);
+        block_erase(&mut peer);
+        assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [0; 512], "{name}");
+        assert!(used() <= limit, "{name}: {} bytes after SANITIZE", used());
+        drop(peer);
+        target.stop();
+    }
+}
+
+#[test]
+fn unmap_on_a_loop_device_frees_space_and_reads_as_zero() {
+    let folder = Folder::new();
+    let backing = folder.name("backing");
+    let Some(device) = Made::loop_device(&backing, 16 * MIB, "4096") else { return };
+    // Blocks smaller than the device's sectors, so that the ends of the range cannot be punched.
+    let target = device.serve(&folder, ",block=512");
+    let mut peer = login(&target);
+    assert_eq!(provisioning(&mut peer), (true, true));
+    write(&mut peer, 0, 1 << 18, 512);
+    flush(&mut peer);
+    assert_eq!(unmap(&mut peer, 1, 32_766), 0);
+    flush(&mut peer);
+    assert!(fs::metadata(&backing).unwrap().blocks() * 512 <= 1 << 16);
+    let expected = [vec![7; 512], vec![0; (1 << 18) - 512]].concat();
+    assert!(peer.read_blocks(0, 0, 512, 512).data == expected);
+    assert!(fs::read(&backing).unwrap().starts_with(&expected));
+}
+
+#[test]
+fn a_device_without_discard_is_not_thin() {
+    let folder = Folder::new();
+    let Some(ramfs) = Made::ramfs(&folder) else { return };
+    let Some(device) = Made::loop_device(&format!("{}/backing", ramfs.path), MIB, "512") else { return };
+    let target = device.serve(&folder, "");
+    assert_eq!(provisioning(&mut login(&target)), (false, false));
+}
+
+/// zram stands for dm-thin here: it discards, and does not report that write-zeroes deallocates.
+#[test]
+fn a_device_that_only_discards_frees_space_and_does_not_promise_zeros() {
+    let folder = Folder::new();
+    let Some(device) = Made::by(&["zramctl", "--find", "--size", "16M"], None, &["zramctl", "--reset"])
+    else {
+        return;
+    };
+    let sysfs = |name: &str| {
+        let text = fs::read_to_string(format!("{}/{name}", device.path.replace("/dev", "/sys/block")));
+        text.map_or(0, |text| text.split_whitespace().next().unwrap().parse::<u64>().unwrap())
+    };
+    if sysfs("queue/write_zeroes_unmap_max_bytes") > 0 {
+        return report::skip("", "zram of this kernel deallocates for write-zeroes");
+    }
+    let target = device.serve(&folder, ",block=512");
+    let mut peer = login(&target);
+    assert_eq!(provisioning(&mut peer), (true, false));
+    let stored = |peer: &mut Peer| {
+        flush(peer);
+        sysfs("mm_stat")
+    };
+    write(&mut peer, 0, 1 << 18, 512);
+    assert_eq!(stored(&mut peer), 1 << 18);
+    assert_eq!(unmap(&mut peer, 255, 32_000), 0);
+    assert_eq!(stored(&mut peer), 1 << 17);
+    assert_eq!(peer.read_blocks(0, 255, 1, 512).data, [7; 512], "UNMAP only discards whole units");
+    // WRITE SAME must read back, also where the discard does not reach.
+    assert_eq!(write_same_unmap(&mut peer, 1, 32_000, 512), 0);
+    assert_eq!(stored(&mut peer), 4096);
+    assert!(peer.read_blocks(0, 0, 512, 512).data == [vec![7; 512], vec![0; (1 << 18) - 512]].concat());
+    block_erase(&mut peer);
+    assert_eq!(stored(&mut peer), 0);
+}
+
+#[test]
+fn a_new_lun_takes_the_sector_size_of_its_device_and_an_existing_one_keeps_its_own() {
+    let folder = Folder::new();
+    let Some(device) = Made::loop_device(&folder.name("backing"), 8 * MIB, "4096") else { return };
+    let set_sector = |size| tool("losetup", &["--sector-size", size, &device.path]).expect_success();
+    let target = device.serve(&folder, "");
+    assert_eq!(block_size(&target), 4096);
+    target.stop();
+    let luns = fs::read_dir(folder.file("state/luns")).unwrap().next().unwrap().unwrap();
+    let record = luns.path().join("sector-size.json");
+    assert!(record.exists());
+    // Version 1 of the record must stay readable.
+    fs::write(&record, include_bytes!("../../../fixtures/sector-size-1.json")).unwrap();
+    set_sector("512");
+    let target = device.serve(&folder, "");
+    assert_eq!(block_size(&target), 4096);
+    target.stop();
+    // As release 0.1.0 left it.
+    fs::remove_file(record).unwrap();
+    set_sector("4096");
+    let target = device.serve(&folder, "");
+    assert_eq!(block_size(&target), 512);
+    target.wait_for_log("the device has sectors of 4096 bytes");
+    target.stop();
+}
+
+#[test]
+fn a_lun_grows_up_to_the_size_of_its_enlarged_device() {
+    let folder = Folder::new();
+    let backing = folder.name("backing");
+    let Some(device) = Made::loop_device(&backing, 8 * MIB, "4096") else { return };
+    let target = device.serve(&folder, "");
+    let mut peer = login(&target);
+    write(&mut peer, 2047, 4096, 4096);
+    let refusal = ctl_refused(&target, &["lun", "grow", "0", "12M"]);
+    assert!(refusal.contains("the block device has 8388608 bytes"), "{refusal}");
+    let file = File::options().read(true).write(true).open(&backing).unwrap();
+    file.set_len(16 * MIB).unwrap();
+    tool("losetup", &["--set-capacity", &device.path]).expect_success();
+    for mib in [12, 16] {
+        assert_eq!(ctl(&target, &["lun", "grow", "0", &format!("{mib}M")])["size"], mib << 20);
+        assert_eq!(
+            peer.command_in(0, &[0; 6], 0).sense_code(),
+            Some((6, 0x2a, 9)),
+            "capacity data has changed"
+        );
+        write(&mut peer, (mib << 8) - 1, 4096, 4096);
+        assert_ne!(peer.read_blocks(0, mib << 8, 1, 4096).status, 0);
+    }
+    flush(&mut peer);
+    for mib in [8, 12, 16] {
+        let mut last = [0];
+        file.read_exact_at(&mut last, mib * MIB - 1).unwrap();
+        assert_eq!(last, [7]);
+    }
+}
+
+#[test]
+fn a_partial_last_block_is_served_and_survives_growing() {
+    let folder = Folder::new();
+    let content = vec![0xa5; 1_000_123];
+    let image = folder.write("a.raw", &content);
+    let target = Target::serve(PROGRAMS, ["--disk".as_ref(), image.as_os_str()]);
+    let mut peer = login(&target);
+    let last = [vec![0xa5; 187], vec![0; 325]].concat();
+    assert_eq!(peer.read_blocks(0, 1953, 1, 512).data, last);
+    assert!(peer.read_blocks(0, 1826, 128, 512).data.ends_with(&last));
+    // The initiator does not pad: that would overwrite bytes of the LUN that the file does not have.
+    let (odd, url) = (folder.write("odd", [1; 700]), target.url(0));
+    let odd = odd.to_str().unwrap();
+    for command in [&["write", "--input", odd, &url][..], &["copy", odd, &url]] {
+        assert!(initiator(&folder, command).expect_failure().contains("pad"));
+    }
+    assert!(fs::read(&image).unwrap() == content);
+    ctl(&target, &["lun", "grow", "0", "2M"]);
+    drop(peer);
+    target.stop();
+    assert!(fs::read(&image).unwrap().starts_with(&content));
+}
+
+#[test]
+fn a_raw_image_is_still_known_after_a_write_completed_its_last_block() {
+    let folder = Folder::new();
+    folder.write("disk", [1; 5000]);
+    let target = Target::serve(PROGRAMS, ["--disk", &format!("{},format=raw", folder.name("disk"))]);
+    write(&mut login(&target), 9, 512, 512);
+    target.stop();
+    let target = Target::serve(PROGRAMS, ["--disk", &folder.name("disk")]);
+    assert_eq!(login(&target).read_blocks(0, 9, 1, 512).data, [7; 512]);
+    target.stop();
+}
