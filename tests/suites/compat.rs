@@ -5,3 +5,13 @@
 mod api {
     include!("../../fixtures/compat/0.1.0/api.rs.in");
 }
+
+mod compat {
+    mod cluster;
+    mod fixture;
+    mod images;
+    mod initiator;
+    mod interface;
+    mod target_state;
+    mod tools;
+}

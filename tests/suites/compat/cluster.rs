@@ -1,0 +1,146 @@
+//! The state of cluster nodes (identity, membership, operator orders, event log) and the coordinator record.
+
+use std::fs;
+use std::net::{TcpListener, UdpSocket};
+use std::time::{Duration, Instant};
+
+use lunkeep_initiator::membership::Record;
+use lunkeep_initiator::node::journal;
+use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::target::{Folder, Programs, Target};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::fixture;
+use super::tools::{self, TODAY, assert_includes, read_json, run};
+
+/// Nodes `a` and `b`, one coordinator, and the group `data`.
+pub(super) struct Cluster<'a> {
+    programs: Programs,
+    folder: &'a Folder,
+    target: Target,
+}
+
+impl<'a> Cluster<'a> {
+    pub(super) fn new(programs: Programs, folder: &'a Folder) -> Self {
+        let target = tools::serve(programs, folder, "--disk data.img,size=8M --disk coordinator.img,size=1M");
+        let free_port = || {
+            let tcp = TcpListener::bind("127.0.0.1:0").ok()?;
+            Some((UdpSocket::bind(tcp.local_addr().ok()?).ok()?, tcp))
+        };
+        let ports = [(); 2].map(|()| (0..100).find_map(|_| free_port()).expect("a free port"));
+        let [a, b] = ports.map(|(_, tcp)| tcp.local_addr().unwrap());
+        let (data, coordinator) = (target.url(0), target.url(1));
+        let config = format!(
+            r#"cluster = "lab"
+            state = "state"
+            join_wait = "1s"
+            node = [{{ name = "a", addresses = ["{a}"] }}, {{ name = "b", addresses = ["{b}"] }}]
+            coordinator = [{{ url = "{coordinator}" }}]
+            [[group]]
+            name = "data"
+            nodes = ["a"]
+            lun = [{{ url = "{data}" }}]
+            resource = [{{ name = "program", run = "exec sleep 600" }}]"#
+        );
+        folder.write("lab.toml", config);
+        Self { programs, folder, target }
+    }
+
+    pub(super) fn start(&self, node: &str) -> Daemon {
+        let line = format!("node lab.toml --name {node}");
+        Daemon::start(&mut tools::command(self.programs.initiator, self.folder, &line))
+    }
+
+    /// Runs `cluster LINE` at node `a`.
+    #[track_caller]
+    pub(super) fn ask(&self, line: &str) -> Vec<Value> {
+        tools::documents(self.programs.initiator, self.folder, &Self::line(line))
+    }
+
+    fn line(line: &str) -> String {
+        format!("cluster --json --socket state/lab/a/control.sock {line}")
+    }
+
+    /// The first status of node `a` that satisfies `wanted`.
+    #[track_caller]
+    pub(super) fn wait(&self, wanted: impl Fn(&Value) -> bool) -> Value {
+        let end = Instant::now() + PATIENCE;
+        loop {
+            let outcome = run(self.programs.initiator, self.folder, &Self::line("status"));
+            if let Some(status) = serde_json::from_str(&outcome.stdout).ok().filter(&wanted) {
+                return status;
+            }
+            assert!(Instant::now() < end, "{outcome}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// The status once the group is online.
+    #[track_caller]
+    pub(super) fn online(&self) -> Value {
+        self.wait(|status| status["groups"][0]["state"] == "online")
+    }
+
+    fn coordinator(&self) -> Record {
+        let image = fs::read(self.folder.file("coordinator.img")).unwrap();
+        Record::decode(&image[..512]).unwrap().expect("a coordinator record")
+    }
+}
+
+#[track_caller]
+pub(super) fn stop(mut node: Daemon) {
+    node.signal(Signal::TERM);
+    assert!(node.wait(PATIENCE).is_some_and(|status| status.success()), "{node}");
+}
+
+fn record(programs: Programs, folder: &Folder) {
+    let cluster = Cluster::new(programs, folder);
+    let (a, b) = (cluster.start("a"), cluster.start("b"));
+    folder.write("status.json", cluster.online().to_string());
+    cluster.ask("stop data");
+    cluster.ask("drain b");
+    stop(b);
+    cluster.wait(|status| status["nodes"][1]["state"] == "absent" && status["quorate"] == true);
+    stop(a);
+    cluster.target.stop();
+    // These name the recording host's cgroups, whose processes a starting node kills.
+    for path in tools::find(folder.path(), &|name| name == "cgroups") {
+        fs::remove_file(path).unwrap();
+    }
+}
+
+#[test]
+fn a_node_resumes_with_its_state_and_its_coordinator() {
+    for archive in fixture::archives("cluster", record) {
+        let folder = archive.unpack();
+        let state = |name: &str| read_json(&folder.file("state/lab/a").join(name));
+        let (identity, membership) = (state("initiator/identity.json"), state("membership.json"));
+        let log = || fs::read_to_string(folder.file("state/lab/a/events.jsonl")).unwrap();
+        let old_log = log();
+        for event in tools::parse(&old_log) {
+            let decoded: journal::Record = serde_json::from_value(event.clone()).unwrap();
+            assert_includes(&serde_json::to_value(decoded).unwrap(), &event);
+        }
+        let cluster = Cluster::new(TODAY, &folder);
+        let before = cluster.coordinator();
+        assert_eq!(before.nodes.iter().map(|node| node.number()).collect::<Vec<_>>(), [1]);
+
+        // One node of two has quorum only through the coordinator.
+        let a = cluster.start("a");
+        let status = cluster.wait(|status| status["quorate"] == true);
+        let after = cluster.coordinator();
+        assert!(after.cluster == before.cluster && after.epoch >= before.epoch, "{before:?} {after:?}");
+        assert!(status["view"].as_u64().unwrap() > before.epoch, "{status:#}");
+        assert_eq!(status["groups"][0]["state"], "down", "{status:#}");
+        assert_eq!(status["nodes"][1]["drained"], true, "{status:#}");
+
+        cluster.ask("start data");
+        let epoch = |status: Value| status["groups"][0]["epoch"].as_u64().unwrap();
+        assert!(epoch(cluster.online()) > epoch(read_json(&folder.file("status.json"))));
+        stop(a);
+        assert!(log().starts_with(&old_log));
+        assert_eq!(state("initiator/identity.json")["isid_seed"], identity["isid_seed"]);
+        assert!(state("membership.json")["incarnation"].as_u64() > membership["incarnation"].as_u64());
+    }
+}

@@ -1,0 +1,66 @@
+//! The files in `fixtures/compat/RELEASE/`: reading them, and recording them for `fixtures/compat/record`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use lunkeep_tests::process::{self, PATIENCE};
+use lunkeep_tests::target::{Folder, Programs};
+
+/// In each archive: the directory in which it was recorded.
+const ORIGIN: &str = "origin";
+
+pub(super) fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/compat")
+}
+
+/// The file `name` of every release that has it. During a recording, `write` first makes it for the new release.
+pub(super) fn files(name: &str, write: impl FnOnce(Programs, &Path)) -> Vec<PathBuf> {
+    if let (Ok(release), Ok(programs)) =
+        (std::env::var("LUNKEEP_COMPAT_RELEASE"), std::env::var("LUNKEEP_COMPAT_PROGRAMS"))
+    {
+        let path = root().join(release).join(name);
+        let program = |name| &*format!("{programs}/lunkeep-{name}").leak();
+        if !path.exists() {
+            write(Programs { target: program("target"), initiator: program("initiator") }, &path);
+        }
+    }
+    let releases = fs::read_dir(root()).unwrap().map(|release| release.unwrap().path().join(name));
+    let found: Vec<_> = releases.filter(|path| path.exists()).collect();
+    assert!(!found.is_empty(), "no release has the fixture {name}: see fixtures/compat/README.md");
+    found
+}
+
+/// The directory that `write` filled, as each release left it. Tests that share an archive would race to record it.
+pub(super) fn archives(name: &str, write: impl FnOnce(Programs, &Folder)) -> Vec<Archive> {
+    let found = files(&format!("{name}.tar.gz"), |programs, archive| {
+        let folder = Folder::new();
+        write(programs, &folder);
+        folder.write(ORIGIN, folder.path().canonicalize().unwrap().to_str().unwrap());
+        tar(&["-czSf"], archive, &folder, &["--owner=0", "--group=0", "--numeric-owner", "--sort=name", "."]);
+    });
+    found.into_iter().map(Archive).collect()
+}
+
+pub(super) struct Archive(PathBuf);
+
+impl Archive {
+    /// A fresh copy, with the modification times that VHD parent locators depend on.
+    pub(super) fn unpack(&self) -> Folder {
+        let folder = Folder::new();
+        println!("unpacking {}", self.0.display());
+        tar(&["-xzf"], &self.0, &folder, &["--no-same-owner"]);
+        folder
+    }
+}
+
+/// The directory in which the files in `folder` were recorded.
+pub(super) fn origin(folder: &Folder) -> String {
+    fs::read_to_string(folder.file(ORIGIN)).unwrap()
+}
+
+fn tar(mode: &[&str], archive: &Path, folder: &Folder, rest: &[&str]) {
+    let mut command = Command::new("tar");
+    command.args(mode).arg(archive).arg("-C").arg(folder.path()).args(rest);
+    process::run(&mut command, PATIENCE).expect_success();
+}

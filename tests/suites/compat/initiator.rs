@@ -1,0 +1,121 @@
+//! What the initiator stores: its identity, the claim record, the lock area and the checkpoint of a copy.
+
+use std::fs::{self, File, OpenOptions};
+use std::os::unix::fs::FileExt;
+
+use lunkeep_tests::process::Daemon;
+use lunkeep_tests::target::{Folder, Programs};
+
+use super::fixture;
+use super::tools::{self, MIB, TODAY, assert_includes, json, pattern, run, serve};
+
+const DISK: &str = "--disk disk.img,size=8M";
+
+#[test]
+fn the_initiator_keeps_its_port_and_so_its_reservation() {
+    let record = |programs: Programs, folder: &Folder| {
+        let target = serve(programs, folder, DISK);
+        for action in ["register --key a1", "reserve --key a1 --type 3"] {
+            run(programs.initiator, folder, &format!("pr {action} {}", target.url(0))).expect_success();
+        }
+        target.stop();
+    };
+    for archive in fixture::archives("initiator-identity", record) {
+        let folder = archive.unpack();
+        let target = serve(TODAY, &folder, DISK);
+        let read = |flags| run(TODAY.initiator, &folder, &format!("read {} -o out {flags}", target.url(0)));
+        assert_eq!(read("--state another").code(), Some(7));
+        read("").expect_success();
+    }
+}
+
+#[test]
+fn claims_continue_from_the_epoch_in_the_claim_record() {
+    let claim = |programs: Programs, folder: &Folder, url: &str| {
+        json(programs.initiator, folder, &format!("claim {url} --node 3 --json -- true"))["epoch"].clone()
+    };
+    let record = |programs: Programs, folder: &Folder| {
+        let target = serve(programs, folder, DISK);
+        assert_eq!([(); 2].map(|()| claim(programs, folder, &target.url(0))), [1, 2]);
+        target.stop();
+        // Reservation keys hold the epoch too. Without them only the record has it.
+        fs::remove_dir_all(folder.file("disk.img.lunkeep")).unwrap();
+    };
+    for archive in fixture::archives("claim-record", record) {
+        let folder = archive.unpack();
+        let target = serve(TODAY, &folder, DISK);
+        assert_eq!(claim(TODAY, &folder, &target.url(0)), 3);
+    }
+}
+
+#[test]
+fn locks_in_the_lock_area_are_still_held() {
+    let record = |programs: Programs, folder: &Folder| {
+        let target = serve(programs, folder, DISK);
+        let url = target.url(0);
+        let holders = ["whole --node 5", "part --shared --range 10-20 --node 6"].map(|lock| {
+            let mut command = tools::command(programs.initiator, folder, &format!("lock {url} {lock}"));
+            let (holder, input) = Daemon::with_input(command.args(["--", "sh", "-c", "echo held; exec cat"]));
+            holder.wait_for_output(|lines| lines.iter().any(|line| line == "held").then_some(()));
+            (holder, input)
+        });
+        let list = json(programs.initiator, folder, &format!("lock {url} --list --json"));
+        assert_eq!(list.as_array().unwrap().len(), 2);
+        folder.write("locks.json", list.to_string());
+        // The target goes first, so that the holders cannot release anything.
+        target.stop();
+        drop(holders);
+    };
+    for archive in fixture::archives("lock-area", record) {
+        let folder = archive.unpack();
+        let target = serve(TODAY, &folder, DISK);
+        let lock = |line: &str| run(TODAY.initiator, &folder, &format!("lock {} {line}", target.url(0)));
+        let list = tools::parse(&lock("--list --json").expect_success());
+        assert_includes(&list[0], &tools::read_json(&folder.file("locks.json")));
+        // A name must still lead to the block that the release put it in.
+        for (name, code) in [("whole", 11), ("part --range 19-30", 11), ("part --range 20-30", 0)] {
+            let outcome = lock(&format!("{name} --no-wait --patience 0 --node 7 --state other -- true"));
+            assert_eq!(outcome.code(), Some(code), "{outcome}");
+        }
+    }
+}
+
+#[test]
+fn a_copy_resumes_from_its_checkpoint() {
+    const DISKS: &str = "--disk from.img --disk to.img --allow-faults";
+    /// A checkpoint is written every 64 MiB.
+    const CHECKPOINT: u64 = 64 * MIB as u64;
+    let open =
+        |folder: &Folder, name| OpenOptions::new().read(true).write(true).open(folder.file(name)).unwrap();
+    let copy = |url: &str| format!("copy {url} --to 1 --offload never --resume checkpoint.json");
+    let record = |programs: Programs, folder: &Folder| {
+        for name in ["from.img", "to.img"] {
+            File::create(folder.file(name)).unwrap().set_len(CHECKPOINT + u64::from(MIB)).unwrap();
+        }
+        open(folder, "from.img").write_all_at(&pattern(1), 0).unwrap();
+        open(folder, "from.img").write_all_at(&pattern(2), CHECKPOINT).unwrap();
+        let target = serve(programs, folder, DISKS);
+        programs.ctl(
+            &target,
+            &["fault", "error", "3/0c/00", "--lun", "1", "--operation", "flush", "--after", "1"],
+        );
+        run(programs.initiator, folder, &copy(&target.url(0))).expect_failure();
+        target.stop();
+        // The write whose flush failed is lost.
+        open(folder, "to.img").write_all_at(&[0; 4096], CHECKPOINT).unwrap();
+    };
+    for archive in fixture::archives("copy-checkpoint", record) {
+        let folder = archive.unpack();
+        // A copy that began again from the start would bring this along.
+        open(&folder, "from.img").write_all_at(&pattern(3), 0).unwrap();
+        let target = serve(TODAY, &folder, DISKS);
+        run(TODAY.initiator, &folder, &copy(&target.url(0))).expect_success();
+        target.stop();
+        for (offset, seed) in [(0, 1), (CHECKPOINT, 2)] {
+            let mut block = vec![0; 4096];
+            open(&folder, "to.img").read_exact_at(&mut block, offset).unwrap();
+            assert!(block == pattern(seed), "wrong data at {offset}");
+        }
+        assert!(!folder.file("checkpoint.json").exists());
+    }
+}

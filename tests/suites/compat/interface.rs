@@ -1,0 +1,312 @@
+//! Flags, configuration keys, JSON fields, exit codes, routes and metrics.
+//!
+//! Each test lists facts about the programs, one to a line. The list that a release gave must be a subset of today's.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use lunkeep_tests::http::Door;
+use lunkeep_tests::process::{self, PATIENCE};
+use lunkeep_tests::target::{Folder, Programs};
+use serde_json::Value;
+
+use super::cluster::{self, Cluster};
+use super::fixture;
+use super::tools::{self, IQN, TODAY, login, run, serve};
+
+type Facts = BTreeSet<String>;
+
+#[track_caller]
+fn assert_kept(name: &str, list: fn(Programs) -> Facts) {
+    let text = |facts: Facts| facts.into_iter().map(|fact| fact + "\n").collect::<String>();
+    let releases = fixture::files(name, |programs, path| fs::write(path, text(list(programs))).unwrap());
+    let today = list(TODAY);
+    for path in releases {
+        let released = fs::read_to_string(&path).unwrap();
+        assert!(!released.is_empty(), "{} is empty", path.display());
+        let lost: Vec<_> = released.lines().filter(|fact| !today.contains(*fact)).collect();
+        assert!(lost.is_empty(), "no longer true of {}:\n{}", path.display(), lost.join("\n"));
+    }
+}
+
+#[test]
+fn commands_and_flags_are_kept() {
+    assert_kept("flags.txt", |programs| {
+        let (mut facts, folder) = (Facts::new(), Folder::new());
+        for (name, program) in [("target", programs.target), ("initiator", programs.initiator)] {
+            // `generate` is hidden from the help, but packagers use it.
+            let mut commands = vec![String::new(), " generate".into()];
+            while let Some(command) = commands.pop() {
+                let help = run(program, &folder, &format!("{command} -h")).expect_success();
+                let names = section(&help, "Commands:").into_iter().filter_map(|entry| first_word(&entry));
+                commands.extend(names.filter(|name| name != "help").map(|name| format!("{command} {name}")));
+                facts.extend(arguments(&help).into_iter().map(|fact| format!("{name}{command}: {fact}")));
+            }
+        }
+        facts
+    });
+}
+
+fn first_word(text: &str) -> Option<String> {
+    text.split_whitespace().next().map(str::to_owned)
+}
+
+/// The entries under a heading of clap's short help, each on one line.
+fn section(help: &str, heading: &str) -> Vec<String> {
+    let mut entries: Vec<String> = Vec::new();
+    for line in help.lines().skip_while(|line| *line != heading).skip(1).take_while(|line| !line.is_empty()) {
+        match entries.last_mut() {
+            Some(entry) if line.starts_with("       ") => *entry += &format!("  {}", line.trim()),
+            _ => entries.push(line.trim().into()),
+        }
+    }
+    entries
+}
+
+/// Positional arguments, and options with their short form, value, choices and environment variable.
+fn arguments(help: &str) -> Vec<String> {
+    let mut facts: Vec<_> =
+        (1..=section(help, "Arguments:").len()).map(|n| format!("argument {n}")).collect();
+    let headings = help.lines().filter(|line| line.ends_with(':') && !line.starts_with(' '));
+    for entry in headings.flat_map(|heading| section(help, heading)).filter(|entry| entry.starts_with('-')) {
+        let (form, text) = entry.split_once("  ").unwrap_or((&entry, ""));
+        let value = form.find(['<', '[']).unwrap_or(form.len());
+        let names: Vec<_> = form[..value].trim().split(", ").collect();
+        let takes = match form[value..].chars().next() {
+            Some('<') => " VALUE",
+            Some(_) => " [VALUE]",
+            None => "",
+        };
+        facts.extend(names.iter().map(|name| format!("{name}{takes}")));
+        let (long, text) = (names[names.len() - 1], text.replace("  ", " "));
+        let note = |label: &str| Some(text.split_once(label)?.1.split_once(']')?.0.to_owned());
+        for choice in note("[possible values: ").iter().flat_map(|choices| choices.split(", ")) {
+            facts.push(format!("{long} {choice}"));
+        }
+        facts.extend(note("[env: ").map(|env| format!("{long} from ${}", env.split('=').next().unwrap())));
+    }
+    facts
+}
+
+#[test]
+fn configuration_keys_are_accepted() {
+    let secrets = [("USER_SECRET", "correct-horse-battery"), ("OWN_SECRET", "staple of the target")];
+    let check = |programs: Programs, path: &std::path::Path| {
+        let folder = Folder::new();
+        fs::copy(path, folder.file("config.toml")).unwrap();
+        folder.write("user.secret", secrets[0].1);
+        folder.write("own.secret", secrets[1].1);
+        folder.write("data.img", [0; 4096]);
+        fs::create_dir(folder.file("parents")).unwrap();
+        let mut command = if path.ends_with("node.toml") {
+            tools::command(programs.initiator, &folder, "node config.toml --name a --check")
+        } else {
+            tools::command(programs.target, &folder, "serve config.toml --check")
+        };
+        process::run(command.envs(secrets), PATIENCE).expect_success();
+    };
+    for name in ["target.toml", "target-env.toml", "node.toml"] {
+        // Written by hand, so a release has a file of its own only if it adds keys.
+        let releases =
+            fixture::files(name, |programs, _| check(programs, &fixture::root().join("0.1.0").join(name)));
+        releases.iter().for_each(|path| check(TODAY, path));
+    }
+}
+
+/// Adds every field of `value` with its type. A null says only that the field exists.
+fn fields(facts: &mut Facts, path: &str, value: &Value) {
+    let kind = match value {
+        Value::Object(members) => {
+            for (name, member) in members {
+                fields(facts, &format!("{path}.{name}"), member);
+            }
+            None
+        }
+        Value::Array(items) => {
+            items.iter().for_each(|item| fields(facts, &format!("{path}[]"), item));
+            None
+        }
+        Value::Null => None,
+        Value::Bool(_) => Some("boolean"),
+        Value::Number(_) => Some("number"),
+        Value::String(_) => Some("string"),
+    };
+    facts.insert(kind.map_or_else(|| path.to_owned(), |kind| format!("{path} {kind}")));
+}
+
+/// Runs each line, with `URL` replaced, and adds its exit code and the fields that it prints.
+fn outputs(facts: &mut Facts, program: &str, folder: &Folder, url: &str, lines: &[&str]) {
+    for line in lines {
+        let outcome = run(program, folder, &line.replace("URL", url));
+        facts.insert(format!("{line}: exit {}", outcome.code().unwrap_or_else(|| panic!("{outcome}"))));
+        if line.contains("--json") {
+            tools::parse(&outcome.stdout).iter().for_each(|value| fields(facts, &format!("{line}: "), value));
+        }
+    }
+}
+
+#[test]
+fn output_of_image_commands_is_kept() {
+    assert_kept("output-image.txt", |programs| {
+        let (mut facts, folder) = (Facts::new(), Folder::new());
+        folder.write("data.img", tools::pattern(1).repeat(256));
+        folder.write("bad.vhdx", b"vhdxfile".repeat(1 << 17));
+        let lines = [
+            "image create new.vhd --size 8M --json",
+            "image convert data.img a.vhdx --json",
+            "image info data.img --json",
+            "image info new.vhd --json",
+            "image check a.vhdx --json",
+            "image map a.vhdx --json",
+            "image digest a.vhdx --json",
+            "image compare a.vhdx data.img --json",
+            "image compare a.vhdx new.vhd --json",
+            "image measure a.vhdx --format vhd --json",
+            "image resize a.vhdx --size 2M --json",
+            "image compact a.vhdx --json",
+            "image create b.vhdx --parent a.vhdx --json",
+            "image info b.vhdx --json",
+            "image rebase b.vhdx --parent a.vhdx --json",
+            "image reset b.vhdx --json",
+            "image merge b.vhdx --json",
+            "image snapshot new.vhd --name one --json",
+            "image check bad.vhdx",
+            "image info missing.vhdx",
+            "image info",
+        ];
+        outputs(&mut facts, programs.target, &folder, "", &lines);
+        facts
+    });
+}
+
+#[test]
+fn output_of_serve_ctl_and_the_initiator_is_kept() {
+    assert_kept("output-serve.txt", |programs| {
+        let (mut facts, folder) = (Facts::new(), Folder::new());
+        folder.write("data.img", tools::pattern(1));
+        let disks = "--disk a.vhdx,size=8M --disk b.img,size=8M,removable --disk c.img,size=8M";
+        let target = serve(programs, &folder, &format!("{disks} --control sock --allow-faults"));
+        fields(&mut facts, "serve --json: ", target.document());
+        let lines = [
+            "info URL/0 --json",
+            "write URL/0 -i data.img --json",
+            "read URL/0 --length 4K -o out.img --json",
+            "copy URL/0 --to 1 --length 1M --verify --json",
+            "bench URL/0 --time 1 --warmup 0 --json",
+            "claim URL/2 --json -- true",
+            "claim URL/2 --status --json",
+            "pr register URL/0 --key a1 --json",
+            "pr reserve URL/0 --key a1 --type 3 --json",
+            "pr keys URL/0 --json",
+            "pr status URL/0 --json",
+            "read URL/0 -o out.img --state another",
+            "read URL/9 -o out.img",
+            "write URL/0 -i missing.img",
+            "info URL-unknown/0",
+            "info",
+            "cluster status --socket missing.sock",
+        ];
+        let portal = target.portal().to_string();
+        outputs(&mut facts, programs.initiator, &folder, &format!("iscsi://{portal}/{IQN}"), &lines);
+        outputs(&mut facts, programs.initiator, &folder, &portal, &["discover URL --json"]);
+        let _session = login(&target, 1);
+        let lines = [
+            "ctl --socket sock --json status",
+            "ctl --socket sock --json session list",
+            "ctl --socket sock --json reservations",
+            "ctl --socket sock --json reservations 0 --history",
+            "ctl --socket sock --json events",
+            "ctl --socket sock --json lun grow 0 16M",
+            "ctl --socket sock --json lun snapshot 0",
+            "ctl --socket sock --json lun eject 1",
+            "ctl --socket sock --json lun add d.img,size=1M",
+            "ctl --socket sock --json fault delay 1 --lun 1",
+            "ctl --socket sock --json fault list",
+            "ctl --socket sock lun remove 9",
+            "ctl --socket missing.sock status",
+            "serve --check --json --disk e.vhdx,size=1M,format=vhdx,fixed,block=4096,serial=S --disk data.img,ro",
+            "serve --disk a.vhdx --listen 127.0.0.1:0",
+            "serve",
+        ];
+        outputs(&mut facts, programs.target, &folder, "", &lines);
+        facts
+    });
+}
+
+#[test]
+fn output_of_the_cluster_commands_is_kept() {
+    assert_kept("output-cluster.txt", |programs| {
+        let (mut facts, folder) = (Facts::new(), Folder::new());
+        let cluster = Cluster::new(programs, &folder);
+        outputs(&mut facts, programs.initiator, &folder, "", &["node lab.toml --name a --check --json"]);
+        let nodes = ["a", "b"].map(|node| cluster.start(node));
+        fields(&mut facts, "cluster status: ", &cluster.online());
+        cluster.ask("events").iter().for_each(|event| fields(&mut facts, "cluster events: ", event));
+        nodes.into_iter().for_each(cluster::stop);
+        facts
+    });
+}
+
+#[test]
+fn routes_and_metrics_are_kept() {
+    assert_kept("http.txt", |programs| {
+        let (mut facts, folder) = (Facts::new(), Folder::new());
+        let target = serve(programs, &folder, "--disk a.vhdx,size=8M --control sock");
+        let mut session = login(&target, 1);
+        tools::write_pattern(&mut session, 1);
+        tools::flush(&mut session);
+        assert_eq!(session.read_blocks(0, 0, 1, 512).status, 0);
+        let socket = folder.name("sock");
+        let get = |path: &str| Door::Socket(&socket).ask("GET", path, None);
+
+        // The suite `serve` checks the server's answers against this document.
+        let api = get("/openapi.json").json();
+        for (path, methods) in api["paths"].as_object().unwrap() {
+            for (method, operation) in methods.as_object().unwrap() {
+                let route = format!("{} {path}", method.to_uppercase());
+                let parameters = operation["parameters"].as_array().into_iter().flatten();
+                facts.extend(
+                    parameters.map(|parameter| format!("{route}?{}", parameter["name"].as_str().unwrap())),
+                );
+                for (part, body) in
+                    [("request", &operation["requestBody"]), ("response", &operation["responses"]["200"])]
+                {
+                    let schema = &body["content"]["application/json"]["schema"];
+                    schema_fields(&mut facts, &api, &format!("{route} {part} "), schema);
+                }
+                facts.insert(route);
+            }
+        }
+        for path in ["/", "/health", "/v1/status", "/v1/unknown"] {
+            facts.insert(format!("GET {path} answers {}", get(path).status));
+        }
+        fields(&mut facts, "GET /health gives ", &get("/health").json());
+        fields(&mut facts, "GET /v1/unknown gives ", &get("/v1/unknown").json());
+
+        for sample in get("/metrics").body.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let (name, rest) = sample.split_once(['{', ' ']).unwrap();
+            facts.insert(format!("metric {name}"));
+            for (label, _) in rest.split("\",").filter_map(|pair| pair.split_once("=\"")) {
+                facts.insert(format!("metric {name} {{{label}}}"));
+            }
+        }
+        facts
+    });
+}
+
+/// Adds the fields that `schema` describes. Names of schemas and the way they are combined are free to change.
+fn schema_fields(facts: &mut Facts, api: &Value, path: &str, schema: &Value) {
+    if let Some(reference) = schema["$ref"].as_str() {
+        return schema_fields(facts, api, path, api.pointer(&reference[1..]).unwrap());
+    }
+    for part in ["anyOf", "oneOf", "allOf"].iter().filter_map(|key| schema[key].as_array()).flatten() {
+        schema_fields(facts, api, path, part);
+    }
+    for (name, property) in schema["properties"].as_object().into_iter().flatten() {
+        facts.insert(format!("{path}.{name}"));
+        schema_fields(facts, api, &format!("{path}.{name}"), property);
+    }
+    if let Some(items) = schema.get("items") {
+        schema_fields(facts, api, &format!("{path}[]"), items);
+    }
+}

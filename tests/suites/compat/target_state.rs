@@ -1,0 +1,124 @@
+//! The state directory of a LUN: identity, target name, port numbers, reservations, saved parameters and audit trail.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::time::UNIX_EPOCH;
+
+use lunkeep_tests::target::{Folder, Programs, Target};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::fixture;
+use super::tools::{self, TODAY, assert_content, assert_includes, login, serve_unnamed};
+
+const HOLDER: u16 = 1;
+const KEY: u64 = 0x1122_3344_5566_7788;
+const RESERVATION_CONFLICT: u8 = 0x18;
+
+#[test]
+fn state_beside_the_image_is_kept() {
+    check("state-beside-image", "--disk disk.vhdx,size=8M");
+}
+
+#[test]
+fn state_in_a_state_directory_is_kept() {
+    check("state-directory", "--disk disk.img,size=8M --state state");
+}
+
+fn check(name: &str, flags: &str) {
+    for archive in fixture::archives(name, |programs, folder| record(programs, folder, flags)) {
+        // An upgrade leaves the files where they are; a restored backup has other paths and inodes.
+        for in_place in [true, false] {
+            let folder = archive.unpack();
+            if in_place {
+                rebind(&folder);
+            }
+            // The second start reads whatever the first has migrated.
+            for _ in 0..2 {
+                let target = serve_unnamed(TODAY, &folder, flags);
+                assert_includes(&view(TODAY, &target), &tools::read_json(&folder.file("view.json")));
+                assert_content(&target, &[1]);
+                let write = |isid| login(&target, isid).write_blocks(0, 0, &[0; 512], 512).status;
+                assert_eq!((write(HOLDER), write(HOLDER + 1)), (0, RESERVATION_CONFLICT));
+                target.stop();
+            }
+        }
+    }
+}
+
+fn record(programs: Programs, folder: &Folder, flags: &str) {
+    // A registration under another target name takes relative port 1, so that the stored number is not the default.
+    let target = tools::serve(programs, folder, flags);
+    reservation_out(&target, 0x00, (0, KEY + 1));
+    target.stop();
+
+    let target = serve_unnamed(programs, folder, flags);
+    reservation_out(&target, 0x00, (0, KEY));
+    reservation_out(&target, 0x01, (KEY, 0));
+    let mut peer = login(&target, HOLDER);
+    tools::write_pattern(&mut peer, 1);
+    // MODE SELECT(6) with SP: the caching page without WCE.
+    let mut page = peer.command_in(0, &[0x1a, 0x08, 0x08, 0, 255, 0], 255).data;
+    page[..4].fill(0);
+    page[4] &= 0x3f;
+    assert_eq!(page[6] & 0x04, 0x04, "the write cache is on by default");
+    page[6] &= !0x04;
+    let length = u8::try_from(page.len()).unwrap();
+    assert_eq!(peer.command_out(0, &[0x15, 0x11, 0, 0, length, 0], &page).status, 0);
+    // SET IDENTIFYING INFORMATION
+    assert_eq!(peer.command_out(0, &[0xa4, 0x06, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0], b"compat").status, 0);
+    folder.write("view.json", view(programs, &target).to_string());
+    target.stop();
+}
+
+/// PERSISTENT RESERVE OUT of type Write Exclusive, with APTPL.
+fn reservation_out(target: &Target, action: u8, (key, action_key): (u64, u64)) {
+    let list = [&key.to_be_bytes()[..], &action_key.to_be_bytes(), &[0, 0, 0, 0, 1, 0, 0, 0]].concat();
+    let answer = login(target, HOLDER).command_out(0, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &list);
+    assert_eq!(answer.status, 0, "{answer:?}");
+}
+
+/// What initiators and operators see of the stored state.
+fn view(programs: Programs, target: &Target) -> Value {
+    let mut peer = login(target, 50);
+    let mut ask = |cdb: &[u8]| {
+        let answer = peer.command_in(0, cdb, 1024);
+        assert_eq!(answer.status, 0, "{cdb:x?}: {answer:?}");
+        answer.data
+    };
+    let designators = ask(&[0x12, 1, 0x83, 4, 0, 0]);
+    let naa =
+        designators.windows(12).find(|d| d[1..4] == [0x03, 0, 8]).expect("an NAA designator of the LUN");
+    json!({
+        "target": target.iqn(),
+        "naa": naa[4..],
+        "serial": ask(&[0x12, 1, 0x80, 4, 0, 0]),
+        "capacity": ask(&[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
+        // READ FULL STATUS, without the generation: keys, ports, initiators and the reservation.
+        "reservations": ask(&[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0])[4..],
+        "write_cache": ask(&[0x1a, 0x08, 0x08, 0, 255, 0])[6] & 0x04 != 0,
+        "identifying_information": ask(&[0xa3, 0x05, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0]),
+        "history": programs.ctl(target, &["reservations", "0", "--history"])["entries"],
+    })
+}
+
+/// Gives the records the path, inode number and birth time that the unpacked image has, as if it had never moved.
+fn rebind(folder: &Folder) {
+    let here = folder.path().canonicalize().unwrap();
+    let image = tools::find(&here, &|name| name.starts_with("disk."))[0].metadata().unwrap();
+    let born = image.created().ok().map(|time| time.duration_since(UNIX_EPOCH).unwrap().as_nanos());
+    for path in tools::find(&here, &|name| ["identity.json", "image.json", "moved.json"].contains(&name)) {
+        let text = fs::read_to_string(&path).unwrap();
+        let text = text.replace(&fixture::origin(folder), here.to_str().unwrap());
+        let [mut header, mut body] = <[Value; 2]>::try_from(tools::parse(&text)).unwrap();
+        for (key, value) in [("inode", json!(image.ino())), ("born", json!(born))] {
+            if let Some(field) = body.get_mut(key) {
+                *field = value;
+            }
+        }
+        let body = format!("{body:#}\n");
+        header["sha256"] =
+            Sha256::digest(&body).iter().map(|b| format!("{b:02x}")).collect::<String>().into();
+        fs::write(path, format!("{header}\n{body}")).unwrap();
+    }
+}
