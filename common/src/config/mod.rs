@@ -4,6 +4,8 @@
 
 pub mod exposure;
 pub mod nearest;
+pub(crate) mod printable;
 mod problem;
+pub(crate) mod url_secrets;
 
 pub use problem::{ConfigError, Dictionary, Problem};

@@ -5,6 +5,8 @@ use std::fmt;
 use std::ops::Range;
 
 use super::nearest;
+use super::printable::{escape, escape_lines};
+use super::url_secrets::{mask, redact};
 
 /// One thing that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,13 +89,17 @@ impl fmt::Display for ConfigError {
 }
 
 fn show(f: &mut fmt::Formatter<'_>, file: &str, text: &str, problem: &Problem) -> fmt::Result {
+    let (file, message) = (escape(file), escape(&problem.message));
+    let message = redact(&message);
     match &problem.at {
-        None => write!(f, "{file}: {}", problem.message)?,
+        None => write!(f, "{file}: {message}")?,
         Some(at) => {
             let before = text.get(..at.start).unwrap_or_default();
             let number = before.matches('\n').count() + 1;
             let start = before.rfind('\n').map_or(0, |n| n + 1);
-            let line = hide_secret(text.get(start..).unwrap_or_default().lines().next().unwrap_or_default());
+            let line = text.get(start..).unwrap_or_default().lines().next().unwrap_or_default();
+            let line = if may_continue_secret(text, at.start) { "...".into() } else { hide_secret(line) };
+            let line = escape_lines(line);
             let column = before.get(start..).unwrap_or_default().chars().count() + 1;
             let room = line.chars().count().saturating_sub(column - 1).max(1);
             let length =
@@ -103,12 +109,12 @@ fn show(f: &mut fmt::Formatter<'_>, file: &str, text: &str, problem: &Problem) -
             let indent: String =
                 line.chars().take(column - 1).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
             let marks = "^".repeat(length.clamp(1, room));
-            writeln!(f, "{file}:{number}:{column}: {}", problem.message)?;
+            writeln!(f, "{file}:{number}:{column}: {message}")?;
             write!(f, "  {number} | {line}\n  {gutter} | {indent}{marks}")?;
         }
     }
     if !problem.help.is_empty() {
-        write!(f, "\n  help: {}", problem.help)?;
+        write!(f, "\n  help: {}", redact(&escape(&problem.help)))?;
     }
     Ok(())
 }
@@ -119,18 +125,21 @@ fn hide_secret(line: &str) -> Cow<'_, str> {
         Some(shown) => format!("{shown}...").into(),
         None => Cow::from(line),
     };
-    // `iscsi://user%password@host`: all between the two has as many places as before, so that marks stay where they belong.
-    let password = line.split_once("://").and_then(|(scheme, rest)| {
-        let (user, _) = rest.split_once('%')?;
-        let (_, host) = rest.rsplit_once('@')?;
-        let start = scheme.len() + 3 + user.len() + 1;
-        let end = line.len() - host.len() - 1;
-        Some((line.get(..start)?, line.get(start..end)?.chars().count(), line.get(end..)?))
-    });
-    match password {
-        Some((before, len, after)) => format!("{before}{}{after}", "*".repeat(len)).into(),
-        None => line,
-    }
+    // A mask of the same width keeps the marks below what they mark.
+    mask(&line, |secret| "*".repeat(secret.chars().count())).into()
+}
+
+/// Whether the line that contains `at` may belong to a secret that began on an earlier line. The text may not parse, so this goes by looks:
+/// the line is inside a multi-line string, or follows a secret key whose value is such a string or an array.
+fn may_continue_secret(text: &str, at: usize) -> bool {
+    let before = text.get(..at).and_then(|before| before.rsplit_once('\n')).unwrap_or_default().0;
+    let lines = || before.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+    let is_open = |quotes: &str| lines().map(|line| line.matches(quotes).count()).sum::<usize>() % 2 == 1;
+    let goes_on = |line: &str| {
+        let value = secret_value(line).and_then(|start| line.get(start..));
+        value.is_some_and(|value| ["\"\"\"", "'''", "["].iter().any(|start| value.starts_with(start)))
+    };
+    is_open("\"\"\"") || is_open("'''") || lines().any(goes_on)
 }
 
 /// Where the first value of a key for secrets begins. The line may be there because it is wrong: the `=` can be missing, and a word of a
@@ -192,7 +201,8 @@ fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictiona
     if message.starts_with("duplicate key") {
         return Problem::new(at, format!("key `{here}` is there twice {place}"), "remove one of them");
     }
-    let key = at.as_ref().and_then(|at| key_of_value_at(text, at.start));
+    let outside = at.as_ref().filter(|at| !may_continue_secret(text, at.start));
+    let key = outside.and_then(|at| key_of_value_at(text, at.start));
     let misshapen = at.as_ref().and_then(|at| match key {
         Some(key) => misshapen_value(table, key, message, words),
         None => misshapen_header(text, at.start, here, message),
@@ -200,7 +210,7 @@ fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictiona
     if let Some((message, help)) = misshapen {
         return Problem::new(at, message, help);
     }
-    let message = message.trim_end().replace('\n', ", ");
+    let message = redact(message).trim_end().replace('\n', ", ");
     let message = message.replace("expected u16", "expected a number from 0 to 65535");
     let message = message.replace("expected u32", "expected a number from 0 to 4294967295");
     let message = key.map_or(message.clone(), |key| format!("key `{key}`: {message}"));
@@ -293,6 +303,22 @@ fn keys_of(table: &str, words: &Dictionary) -> &'static [&'static str] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_inside_a_multi_line_secret_does_not_show_it() {
+        let words = Dictionary { keys: &[], elsewhere: &[], same_as: &[] };
+        for text in [
+            "secret = \"\"\"\nhunter2\\q\n\"\"\"",
+            "secret = \"\"\"a\\\"\"\"\nb\nhunter2=\\q\"\"\"",
+            "passwords = [\n\"hunter2\\q\"]",
+            "url = \"\"\"iscsi://u%\\\n  hunter2\\q@h/t/0\"\"\"",
+        ] {
+            let at = text.find("\\q").map(|at| at..at + 2);
+            let shown = ConfigError::toml("a\nb", text, at, "bad escape", &words).to_string();
+            assert!(shown.starts_with("a\\nb:") && shown.contains("bad escape"), "{shown}");
+            assert!(!shown.contains("hunter2"), "{shown}");
+        }
+    }
 
     #[test]
     fn no_secret_of_a_line_is_shown_wherever_it_stands_and_however_it_is_written() {

@@ -9,6 +9,8 @@
 //! | [`transfer`] | text that is spread over several PDUs by the C bit |
 //! | [`address`] | `TargetAddress` and the list that answers SendTargets |
 //!
+//! [`escape`] and [`redact`] prepare untrusted text for a terminal or a log.
+//!
 //! Invariants: nothing here panics on what a peer sent, and nothing buffers more than the [`TextBounds`] of a text.
 //!
 //! Deliberately not here: which value a negotiation ends with, which is [`crate::login::negotiation`].
@@ -20,6 +22,8 @@ pub mod keys;
 pub mod pairs;
 pub mod transfer;
 
+pub use crate::config::printable::{escape, escape_lines};
+pub use crate::config::url_secrets::{redact, redact_argument};
 pub use address::{DiscoveredTarget, TargetAddress};
 pub use bounds::TextBounds;
 pub use keys::{Key, KeyRow, Phase, Role};

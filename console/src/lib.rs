@@ -1,0 +1,176 @@
+//! Standard output, standard error and the log of both Lunkeep programs.
+//!
+//! A one-shot command writes directly and waits for its reader. A service calls [`detach`]; from then on its output goes through bounded
+//! queues, so that a stalled pipe, terminal or file cannot stop it.
+//!
+//! Every function here escapes control characters, and those for standard error hide the secrets of iSCSI URLs.
+
+#![forbid(unsafe_code)]
+
+pub mod log;
+mod queue;
+
+use std::io::{self, Write};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use clap::error::ContextValue;
+use lunkeep_common::text::{escape, escape_lines, redact};
+
+pub use queue::{Queue, Sink};
+
+/// Bytes that wait for each stream.
+const CAPACITY: usize = 1 << 20;
+
+/// A message waits this long to be written. That keeps it in order with the other stream and with the output of child processes.
+const ORDERING_WAIT: Duration = Duration::from_millis(50);
+
+/// Pause before retrying on a full stream that the parent process made non-blocking.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+static DETACHED: AtomicBool = AtomicBool::new(false);
+static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);
+static STDOUT: LazyLock<Queue<Stream>> = LazyLock::new(|| Queue::new(Stream::Out, CAPACITY));
+static STDERR: LazyLock<Queue<Stream>> = LazyLock::new(|| Queue::new(Stream::Err, CAPACITY));
+
+/// Flushes the queues when dropped. It does not wait for a stream that has stalled.
+#[derive(Debug)]
+#[must_use]
+pub struct Detached(());
+
+impl Drop for Detached {
+    fn drop(&mut self) {
+        STDOUT.flush();
+        STDERR.flush();
+    }
+}
+
+/// Makes all further output non-blocking, panic messages included. Keep the result until the process ends.
+pub fn detach() -> Detached {
+    DETACHED.store(true, Ordering::Relaxed);
+    std::panic::set_hook(Box::new(|panic| {
+        let backtrace = std::backtrace::Backtrace::capture();
+        let thread = std::thread::current();
+        stderr(&format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>")));
+        if backtrace.status() == std::backtrace::BacktraceStatus::Captured {
+            stderr(&backtrace.to_string());
+        }
+    }));
+    Detached(())
+}
+
+/// Log lines and other messages that standard error has not taken.
+#[must_use]
+pub fn dropped_lines() -> u64 {
+    STDERR.dropped()
+}
+
+/// Whether standard output failed for another reason than that its reader left.
+#[must_use]
+pub fn stdout_failed() -> bool {
+    STDOUT_FAILED.load(Ordering::Relaxed)
+}
+
+/// Prints `text` and a line end to standard output. Line ends within `text` are kept.
+pub fn stdout(text: &str) {
+    Stream::Out.print(format!("{}\n", escape_lines(text)));
+}
+
+/// Prints `text` and a line end to standard error. Line ends within `text` are kept.
+pub fn stderr(text: &str) {
+    Stream::Err.print(format!("{}\n", escape_lines(&redact(text))));
+}
+
+/// As [`stdout`], after clearing the screen if it is a terminal.
+pub fn screen(text: &str) {
+    // Home, erase the display (ECMA-48 §8.3.21, §8.3.39).
+    let clear = if io::IsTerminal::is_terminal(&io::stdout()) { "\u{1b}[H\u{1b}[2J" } else { "" };
+    Stream::Out.print(format!("{clear}{}\n", escape_lines(text)));
+}
+
+/// Prints help, the version or a command line error. An error may quote the arguments.
+pub fn usage(mut error: clap::Error) {
+    let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into()).collect();
+    let is_plain = |word: &String| escape(word) == *word && redact(word) == *word;
+    if !error.use_stderr() || arguments.iter().all(is_plain) {
+        return drop(error.print());
+    }
+    let context: Vec<_> = error.context().map(|(kind, value)| (kind, value.clone())).collect();
+    for (kind, value) in context {
+        if let ContextValue::String(text) = value {
+            error.insert(kind, ContextValue::String(escape(&text)));
+        }
+    }
+    // The message of a value parser is not part of the context.
+    let quoted = arguments.iter().filter(|word| !word.trim().is_empty());
+    stderr(quoted.fold(error.to_string(), |text, word| text.replace(word, &escape(word))).trim_end());
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stream {
+    Out,
+    Err,
+}
+
+impl Stream {
+    fn send(mut self, text: String) {
+        let size = text.len();
+        match self {
+            _ if !DETACHED.load(Ordering::Relaxed) => drop(self.write(text)),
+            Self::Out => STDOUT.push(text, size),
+            Self::Err => STDERR.push(text, size),
+        }
+    }
+
+    fn print(self, text: String) {
+        self.send(text);
+        match self {
+            Self::Out => STDOUT.settle(ORDERING_WAIT),
+            Self::Err => STDERR.settle(ORDERING_WAIT),
+        }
+    }
+}
+
+impl Sink for Stream {
+    type Item = String;
+
+    fn write(&mut self, text: String) -> bool {
+        if matches!(self, Self::Err) {
+            return write_all(&mut io::stderr().lock(), text.as_bytes()).is_ok();
+        }
+        let written = write_all(&mut io::stdout().lock(), text.as_bytes());
+        if let Err(error) = written
+            && error.kind() != io::ErrorKind::BrokenPipe
+            && !STDOUT_FAILED.swap(true, Ordering::Relaxed)
+        {
+            stderr(&format!("error: standard output: {error}"));
+        }
+        true
+    }
+
+    fn report_dropped(&mut self, count: u64) -> bool {
+        if matches!(self, Self::Err) {
+            return self
+                .write(format!("warning: {count} log lines were dropped: standard error was blocked\n"));
+        }
+        // Standard output may be JSON.
+        STDOUT_FAILED.store(true, Ordering::Relaxed);
+        stderr(&format!("warning: {count} lines were dropped: standard output was blocked"));
+        true
+    }
+}
+
+fn write_all(stream: &mut impl Write, mut bytes: &[u8]) -> io::Result<()> {
+    loop {
+        let step = if bytes.is_empty() { stream.flush().map(|()| 0) } else { stream.write(bytes) };
+        match step {
+            Ok(0) if bytes.is_empty() => return Ok(()),
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(len) => bytes = &bytes[len..],
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(RETRY_PAUSE),
+            Err(error) => return Err(error),
+        }
+    }
+}

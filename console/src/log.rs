@@ -1,0 +1,50 @@
+//! The `tracing` log on standard error. Values come from peers and file names, so each event is escaped to one line.
+
+use std::fmt::{self, Debug};
+use std::io::{self, IsTerminal as _};
+
+use lunkeep_common::text::{escape, redact};
+use tracing::field::Field;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::MakeExt as _;
+use tracing_subscriber::fmt::format::{Writer, debug_fn};
+
+use crate::Stream;
+
+/// Logs the events that pass `filter`, with the name of their module if `with_target` is set.
+///
+/// # Errors
+/// The process has a logger already.
+pub fn start(filter: EnvFilter, with_target: bool) -> Result<(), String> {
+    tracing_subscriber::fmt()
+        .fmt_fields(debug_fn(write_field).delimited(" "))
+        .with_env_filter(filter)
+        .with_writer(|| Events)
+        .with_target(with_target)
+        .with_ansi(io::stderr().is_terminal())
+        // These would be written directly, and panic if that fails.
+        .log_internal_errors(false)
+        .try_init()
+        .map_err(|error| error.to_string())
+}
+
+fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt::Result {
+    if field.name() != "message" {
+        write!(writer, "{field}=")?;
+    }
+    writer.write_str(&redact(&escape(format_args!("{value:?}"))))
+}
+
+/// The subscriber writes each event in one call.
+struct Events;
+
+impl io::Write for Events {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        Stream::Err.send(String::from_utf8_lossy(event).into_owned());
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
