@@ -26,6 +26,8 @@ mod interrupted;
 mod kill_workload;
 #[path = "reservations/kills.rs"]
 mod kills;
+#[path = "reservations/late_writes.rs"]
+mod late_writes;
 #[path = "reservations/scenarios.rs"]
 mod scenarios;
 #[path = "reservations/shared.rs"]

@@ -298,6 +298,7 @@ impl ServerHandle {
         tokio::spawn(async move {
             left.await;
             unit.changed().await;
+            unit.keeper.idle().await;
             ended.send_replace(true);
         });
         remaining

@@ -58,6 +58,11 @@ impl Logins {
         }
         LoginPlace { logins: self.clone(), number, displaced }
     }
+
+    /// Ends the oldest connection. Returns false if there is none.
+    pub(crate) fn displace_oldest(&self) -> bool {
+        self.places().taken.pop_first().inspect(|(_, oldest)| oldest.cancel()).is_some()
+    }
 }
 
 impl LoginPlace {

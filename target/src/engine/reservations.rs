@@ -4,17 +4,23 @@
 //! Nothing here goes through the pool of threads that serves the data: that may be full of operations on a medium that has
 //! stalled, and it is then that a cluster wants its disk. Each record is written by a thread of its own; a logical unit writes one at a
 //! time.
+//!
+//! A write that outlasts `drain_timeout` fails its command. It is then dropped before it replaces the record, or undone if it is past that
+//! point, and no other write begins until then.
+
+mod audit;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, Weak};
-use std::time::{Instant, SystemTime};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::{Duration, Instant, SystemTime};
 
 use lunkeep_common::scsi::Status;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use self::audit::Audit;
 use super::config::ReservationConfig;
 use super::events::{Event, EventKind, Events};
 use super::server::Shared;
@@ -27,6 +33,9 @@ use crate::device::{
 };
 use crate::store::{Confirm, Follower, LunStateError, Notice, SwapTicket};
 
+/// Time that the write of a record gets even if the drain has used up `drain_timeout`.
+const RECORD_TIME_MIN: Duration = Duration::from_secs(1);
+
 /// Keeps the record of one logical unit.
 #[derive(Debug)]
 pub(super) struct RecordKeeper {
@@ -34,15 +43,22 @@ pub(super) struct RecordKeeper {
     /// The logical unit, for people.
     place: String,
     events: Arc<Events>,
-    version: std::sync::Mutex<SwapTicket>,
+    audit: Option<Audit>,
+    /// What the store holds. Never locked during I/O.
+    stored: Mutex<(SwapTicket, Record)>,
+    /// The fence that waited last, and its deadline.
+    fence: Mutex<Option<(TaskId, Instant)>>,
+    /// Has a receiver for each write in progress.
+    writes: watch::Sender<()>,
     /// Another keeps the record.
     retired: AtomicBool,
 }
 
 impl RecordKeeper {
     pub(super) fn new(config: ReservationConfig, place: String, events: Arc<Events>) -> Self {
-        let (version, retired) = (std::sync::Mutex::default(), AtomicBool::new(false));
-        Self { config, place, events, version, retired }
+        let audit = config.audit.clone().map(|trail| Audit::new(trail, place.clone()));
+        let (stored, fence, writes) = Default::default();
+        Self { config, place, events, audit, stored, fence, writes, retired: AtomicBool::new(false) }
     }
 
     /// What was kept. A record that is damaged is one that is lost: the unit goes on without its medium until an initiator
@@ -53,26 +69,42 @@ impl RecordKeeper {
         }
         match self.config.store.load() {
             Ok((record, ticket)) => {
-                *self.ticket() = ticket;
+                *self.stored() = (ticket, record.clone());
                 Ok(record)
             }
             Err(LunStateError::Damaged { error, ticket }) => {
                 tracing::error!(lun = %self.place, %error, "the reservations of a LUN are lost: it refuses access to its medium until REPLACE LOST RESERVATION");
-                *self.ticket() = ticket;
+                *self.stored() = (ticket, Record::lost());
                 Ok(Record::lost())
             }
             Err(error) => Err(error),
         }
     }
 
-    fn ticket(&self) -> std::sync::MutexGuard<'_, SwapTicket> {
-        self.version.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn stored(&self) -> MutexGuard<'_, (SwapTicket, Record)> {
+        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn ticket(&self) -> SwapTicket {
+        self.stored().0
+    }
+
+    /// Returns when no write is in progress, not even one whose command has failed.
+    pub(super) async fn idle(&self) {
+        self.writes.closed().await;
+    }
+
+    /// When the record of `task` must be durable. The time that it spent as a fence counts.
+    fn record_deadline(&self, task: TaskId, limit: Duration) -> Instant {
+        let fence = *self.fence.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let deadline = fence.filter(|(of, _)| *of == task).map_or(now + limit, |(_, deadline)| deadline);
+        deadline.max(now + RECORD_TIME_MIN)
     }
 
     /// Whether nobody has replaced the record since that keeper did, or loaded it.
     pub(super) fn follows(&self, earlier: &Self) -> bool {
-        let before = *earlier.ticket();
-        *self.ticket() == before
+        self.ticket() == earlier.ticket()
     }
 
     /// Another takes over: every change that begins later fails.
@@ -96,18 +128,18 @@ impl RecordKeeper {
 
     /// Writes a record that no command asked for: that of a simulated loss of power. Other gateways are not told; a lab has one. Blocks.
     pub(super) fn replace(&self, record: &Record) -> Result<(), LunStateError> {
-        let mut ticket = self.ticket();
-        *ticket = self.config.store.compare_and_swap(*ticket, record)?;
+        let ticket = self.config.store.compare_and_swap(self.ticket(), record)?;
+        *self.stored() = (ticket, record.clone());
         Ok(())
     }
 
     /// A record of another gateway is in force.
-    fn followed(&self, ticket: SwapTicket) {
-        *self.ticket() = ticket;
+    fn followed(&self, ticket: SwapTicket, record: Record) {
+        *self.stored() = (ticket, record);
     }
 
     /// Blocks until the record is durable, and in force at every gateway that can still reach the medium.
-    fn persist(&self, record: &Record, change: Followed) -> Result<(), FenceFailure> {
+    fn persist(&self, record: &Record, change: Followed, timing: &Timing) -> Result<(), FenceFailure> {
         let failed = |error: LunStateError| {
             tracing::error!(lun = %self.place, %error, "a change of reservations was refused: its record could not be kept");
             match error {
@@ -117,11 +149,15 @@ impl RecordKeeper {
             }
         };
         let store = &self.config.store;
-        let ticket = {
-            let mut ticket = self.ticket();
-            *ticket = store.compare_and_swap(*ticket, record).map_err(failed)?;
-            *ticket
-        };
+        let (ticket, previous) = self.stored().clone();
+        let wanted = || timing.get() != Some(&Arrival::Overdue);
+        let ticket = store.compare_and_swap_if(ticket, record, &wanted).map_err(failed)?;
+        let ticket = ticket.ok_or(FenceFailure::Persist)?;
+        *self.stored() = (ticket, record.clone());
+        if *timing.get_or_init(|| Arrival::InTime) == Arrival::Overdue {
+            self.undo(previous, change.event);
+            return Err(FenceFailure::Persist);
+        }
         // From here on the record is written: whatever fails now, it is not known to be as it was.
         let unknown = |error: LunStateError| {
             tracing::error!(lun = %self.place, %error, "a change of reservations is written, but not known to be in force everywhere");
@@ -134,24 +170,43 @@ impl RecordKeeper {
         Ok(())
     }
 
-    /// Writes the record, if it is to be, and the audit trail. Blocks.
-    fn keep(&self, persist: Option<Record>, change: Followed) -> Result<(), FenceFailure> {
-        let event = change.event.clone();
-        let keep = |()| persist.map_or(Ok(()), |record| self.persist(&record, change));
-        let outcome = self.may_change().and_then(keep);
-        self.write_down(&event, outcome);
-        outcome
+    /// Restores `previous` after a write that ended too late. Blocks.
+    fn undo(&self, previous: Record, event: ReservationEvent) {
+        // A lost record would be stored as an empty one and let everybody in. Its replacement admits only the sender.
+        if previous.lost {
+            return;
+        }
+        let event =
+            ReservationEvent { record: Arc::new(previous.clone()), removed: Vec::new(), aborted: 0, ..event };
+        let change = Followed { event, attentions: Vec::new(), abort: Vec::new() };
+        if self.persist(&previous, change, &Timing::new()).is_err() {
+            tracing::error!(lun = %self.place, "cannot undo a late write of the reservation record: until the next change, a restart may apply the failed command");
+        }
     }
 
+    /// Writes the record, if it is to be. Blocks.
+    fn keep(&self, persist: Option<Record>, change: Followed, timing: &Timing) -> Result<(), FenceFailure> {
+        self.may_change()?;
+        persist.map_or(Ok(()), |record| self.persist(&record, change, timing))
+    }
+
+    /// Reports a change in the log, the events and the audit trail. Blocks briefly for the last.
     fn write_down(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
         tell(&self.place, event, outcome);
         self.events.add(event_of(&self.place, event, outcome));
-        if let Some(audit) = &self.config.audit
-            && let Err(error) = audit.append(SystemTime::now(), event, outcome)
-        {
-            tracing::error!(lun = %self.place, %error, "a change of reservations is missing from the audit trail");
+        if let Some(audit) = &self.audit {
+            audit.append(event, outcome);
         }
     }
+}
+
+/// Set once, by the writer or by its timer. Whichever is first answers the command.
+type Timing = OnceLock<Arrival>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Arrival {
+    InTime,
+    Overdue,
 }
 
 /// Begins to wait for those whom a command shuts out. What had to be noted when it was decided is in `waits`.
@@ -159,6 +214,7 @@ pub(super) fn start_fence(shared: &Arc<Shared>, unit: &Arc<Unit>, task: TaskId, 
     let Fence { aborted, event, .. } = fence;
     aborted.gone.iter().chain(&aborted.reading).for_each(|task| drop_task(shared, task));
     let deadline = unit.fence_deadline(task, shared.settings.drain_timeout);
+    *unit.keeper.fence.lock().unwrap_or_else(PoisonError::into_inner) = Some((task, deadline));
     let (shared, unit) = (shared.clone(), unit.clone());
     shared.clone().tasks.spawn(async move {
         let outcome = drain(&shared, *waits.unwrap_or_default(), deadline).await;
@@ -205,6 +261,22 @@ impl Recording {
             |(resumed, waits)| resume(shared, unit, resumed, waits),
         );
     }
+
+    /// Fails the command while its write is still in progress, and admits further changes when that has ended.
+    async fn overdue(self, event: ReservationEvent) {
+        let Self { shared, unit, task, .. } = &self;
+        let lun = &unit.keeper.place;
+        tracing::error!(%lun, "the state directory does not respond: reservation changes fail until it does");
+        write_failure(unit, event, FenceFailure::Persist).await;
+        unit.steps(
+            &Arc::downgrade(shared),
+            |unit| unit.record_overdue(*task),
+            |(resumed, waits)| resume(shared, unit, resumed, waits),
+        );
+        unit.keeper.idle().await;
+        unit.lock().overdue_record_ended();
+        tracing::warn!(%lun, "the state directory responds again");
+    }
 }
 
 /// Makes a change durable and puts it in force. One thread does all of it: under load each hand-over to another waits for a processor.
@@ -221,17 +293,36 @@ pub(super) fn record(shared: &Arc<Shared>, unit: &Arc<Unit>, task: TaskId, chang
         tokio::spawn(async move { recording.end(outcome) });
         return;
     }
-    let (runtime, failed) = (Handle::current(), recording.clone());
-    let work = move || {
-        // What goes on with the change may begin tasks.
-        let _context = runtime.enter();
-        let kept = catch_unwind(AssertUnwindSafe(|| recording.unit.keeper.keep(persist, change)));
-        // After a panic nothing is known of the record.
-        recording.end(kept.unwrap_or(Err(FenceFailure::Persist)));
+    let deadline = unit.keeper.record_deadline(task, shared.settings.drain_timeout);
+    let (runtime, timing, event) = (Handle::current(), Arc::new(Timing::new()), change.event.clone());
+    let (writing, written) = oneshot::channel::<()>();
+    let work = {
+        let (recording, timing, event) = (recording.clone(), timing.clone(), event.clone());
+        let in_progress = unit.keeper.writes.subscribe();
+        move || {
+            // What goes on with the change may begin tasks.
+            let _context = runtime.enter();
+            let _held = (writing, in_progress);
+            let keeper = &recording.unit.keeper;
+            let kept = catch_unwind(AssertUnwindSafe(|| keeper.keep(persist, change, &timing)));
+            if *timing.get_or_init(|| Arrival::InTime) == Arrival::InTime {
+                // After a panic nothing is known of the record.
+                let outcome = kept.unwrap_or(Err(FenceFailure::Persist));
+                keeper.write_down(&event, outcome);
+                recording.end(outcome);
+            }
+        }
     };
     if !start_thread(work) {
-        tokio::spawn(async move { failed.end(Err(FenceFailure::Persist)) });
+        tokio::spawn(async move { recording.end(Err(FenceFailure::Persist)) });
+        return;
     }
+    tokio::spawn(async move {
+        let late = tokio::time::timeout_at(deadline.into(), written).await.is_err();
+        if late && timing.set(Arrival::Overdue).is_ok() {
+            recording.overdue(event).await;
+        }
+    });
 }
 
 /// The pool of threads may be full of operations on a medium that has stalled. `None` when the work was not done.
@@ -311,9 +402,9 @@ impl Follower for UnitFollower {
         let _context = self.runtime.enter();
         let task = TaskId(shared.numbers.next().0);
         let confirm = {
-            let unit = unit.clone();
+            let (unit, record) = (unit.clone(), Record::clone(&change.event.record));
             Box::new(move || {
-                unit.keeper.followed(ticket);
+                unit.keeper.followed(ticket, record);
                 confirm();
             })
         };
@@ -429,11 +520,11 @@ mod tests {
             record: Arc::new(record.clone()),
         };
         let change = Followed { event, attentions: Vec::new(), abort: Vec::new() };
-        assert_eq!(keeper.keep(Some(record.clone()), change.clone()), Ok(()));
+        assert_eq!(keeper.keep(Some(record.clone()), change.clone(), &Timing::new()), Ok(()));
         keeper.retire();
         let later = Record { generation: 2, ..record.clone() };
         for persist in [Some(later), None] {
-            assert_eq!(keeper.keep(persist, change.clone()), Err(FenceFailure::NotMember));
+            assert_eq!(keeper.keep(persist, change.clone(), &Timing::new()), Err(FenceFailure::NotMember));
         }
         assert_eq!(config.store.load().unwrap().0, record);
     }

@@ -36,6 +36,7 @@ use super::view::mapped;
 use crate::device::InvalidShape;
 use crate::limits::{COPIES_MAX, DISCOVERY_SESSIONS_MAX};
 use crate::session::TaskNumbers;
+use crate::store::files::descriptors;
 use crate::store::{LunStateError, StoreError, TooManyPorts};
 
 /// Time between two tries to accept after the host had no file or memory left for a connection.
@@ -257,6 +258,7 @@ impl Server {
         let topology =
             topology::build(config.targets, groups, &config.settings, config.port_numbers, common)?;
         let offer = config.settings.offer.clone().validate()?;
+        descriptors::reserve();
         let listeners = bind_all(&config.portals)?;
         let mut portals = Vec::new();
         for (portal, listener) in config.portals.into_iter().zip(&listeners) {
@@ -327,6 +329,11 @@ fn bind_all(portals: &[PortalConfig]) -> Result<Vec<TcpListener>, StartError> {
     portals.iter().map(bind).collect()
 }
 
+/// Ends the oldest connection that is not part of a normal session. Returns false if there is none.
+fn displace_oldest(shared: &Shared) -> bool {
+    shared.logins.displace_oldest() || shared.discoveries.displace_oldest()
+}
+
 async fn accept(shared: Arc<Shared>, portal: usize, listener: TcpListener) {
     let mut failing = false;
     loop {
@@ -336,6 +343,14 @@ async fn accept(shared: Arc<Shared>, portal: usize, listener: TcpListener) {
         };
         match accepted {
             Ok((stream, peer)) => {
+                let Some(stream) = listener::admit(stream, || displace_oldest(&shared)).await else {
+                    if !std::mem::replace(&mut failing, true) {
+                        tracing::warn!(
+                            "refusing connections: too few file descriptors are left; raise the limit (LimitNOFILE, ulimit -n)"
+                        );
+                    }
+                    continue;
+                };
                 failing = false;
                 // Here, so that the order of places is the order of arrival.
                 let place = shared.logins.enter();

@@ -15,6 +15,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
+use super::files::descriptors::with_file;
 use crate::device::reservation::Holder;
 use crate::device::{FenceFailure, Nexus, ReservationEvent};
 use crate::limits::AUDIT_FILE_LEN_MAX;
@@ -83,7 +84,12 @@ impl AuditTrail {
         if len != 0 && len + line.len() as u64 > self.limit {
             std::fs::rename(&self.path, self.path.with_extension("1.jsonl"))?;
         }
-        OpenOptions::new().append(true).create(true).open(&self.path)?.write_all(&line)
+        let append = |mut file: std::fs::File| {
+            let end = file.metadata()?.len();
+            // Half a line, as a full disk leaves it, would spoil the next one.
+            file.write_all(&line).inspect_err(|_| drop(file.set_len(end)))
+        };
+        with_file(|| OpenOptions::new().append(true).create(true).open(&self.path), append)
     }
 }
 

@@ -1,12 +1,17 @@
 //! The few operations on the host's files that durable state needs, as a seam: tests put a file system behind it that
 //! forgets what was not synced.
 
+pub(crate) mod descriptors;
+
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use rustix::fs::{Access, AtFlags, CWD, RenameFlags, accessat, renameat_with};
+use rustix::fs::{
+    Access, AtFlags, CWD, IFlags, RenameFlags, accessat, ioctl_getflags, ioctl_setflags, renameat_with,
+};
 
+use self::descriptors::with_file;
 use crate::limits::STATE_FILE_LEN_MAX;
 
 /// Operations on files and folders. Nothing is durable before the sync of the file (its bytes) and of its folder (its name).
@@ -23,7 +28,15 @@ pub trait Files {
     /// What the host reports.
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
 
-    /// Puts these bytes over as many at the beginning of the file `path`, whose place on the medium stays what it was.
+    /// As [`Files::write`], for a file that [`Files::overwrite`] must be able to change on a full file system.
+    ///
+    /// # Errors
+    /// What the host reports.
+    fn write_reusable(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        self.write(path, bytes)
+    }
+
+    /// Writes these bytes at the beginning of the existing file `path`, in place. The file grows if it is shorter.
     ///
     /// # Errors
     /// What the host reports; the file may hold part of them then.
@@ -82,13 +95,13 @@ pub struct HostFiles;
 
 impl Files for HostFiles {
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
-        let file = match File::open(path) {
-            Ok(file) => file,
+        let mut bytes = Vec::new();
+        match with_file(|| File::open(path), |file| file.take(STATE_FILE_LEN_MAX + 1).read_to_end(&mut bytes))
+        {
+            Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
-        };
-        let mut bytes = Vec::new();
-        file.take(STATE_FILE_LEN_MAX + 1).read_to_end(&mut bytes)?;
+        }
         if bytes.len() as u64 > STATE_FILE_LEN_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::FileTooLarge,
@@ -99,16 +112,27 @@ impl Files for HostFiles {
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        OpenOptions::new().write(true).create(true).truncate(true).open(path)?.write_all(bytes)
+        with_file(|| File::create(path), |mut file| file.write_all(bytes))
+    }
+
+    fn write_reusable(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        with_file(
+            || File::create(path),
+            |mut file| {
+                // Btrfs needs new space for every overwrite unless the file gets this flag while it is empty. Others refuse it.
+                let _ = ioctl_getflags(&file).and_then(|flags| ioctl_setflags(&file, flags | IFlags::NOCOW));
+                file.write_all(bytes)
+            },
+        )
     }
 
     fn overwrite(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        OpenOptions::new().write(true).open(path)?.write_all(bytes)
+        with_file(|| OpenOptions::new().write(true).open(path), |mut file| file.write_all(bytes))
     }
 
     fn sync_file(&self, path: &Path) -> io::Result<()> {
         // It works on the file, whichever descriptor it is called through, and includes its length.
-        File::open(path)?.sync_data()
+        with_file(|| File::open(path), |file| file.sync_data())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -127,6 +151,6 @@ impl Files for HostFiles {
     }
 
     fn sync_folder(&self, path: &Path) -> io::Result<()> {
-        File::open(path)?.sync_all()
+        with_file(|| File::open(path), |folder| folder.sync_all())
     }
 }

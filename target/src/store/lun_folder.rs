@@ -352,7 +352,7 @@ impl Settled<'_> {
     /// # Errors
     /// Each [`StoreError`].
     pub fn begin(self) -> Result<LunFolder, StoreError> {
-        self.begin_in(&HostFiles)
+        self.begin_in(&HostFiles).inspect(|folder| folder.reservations().allocate())
     }
 
     fn begin_in(self, files: &impl Files) -> Result<LunFolder, StoreError> {

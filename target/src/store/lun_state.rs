@@ -56,6 +56,20 @@ pub trait LunStateStore: Debug + Send + Sync {
     /// written. After any other error it is unknown which of the two records [`LunStateStore::load`] will find at the next start.
     fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError>;
 
+    /// As [`compare_and_swap`](Self::compare_and_swap), for a caller that may give up while the store is blocked. The store calls `wanted`
+    /// just before the step that replaces the record, and returns `None` without taking that step if the answer is false.
+    ///
+    /// # Errors
+    /// As [`compare_and_swap`](Self::compare_and_swap).
+    fn compare_and_swap_if(
+        &self,
+        expected: SwapTicket,
+        record: &Record,
+        wanted: &dyn Fn() -> bool,
+    ) -> Result<Option<SwapTicket>, LunStateError> {
+        wanted().then(|| self.compare_and_swap(expected, record)).transpose()
+    }
+
     /// From now on `follower` is told what others make of the record. A process joins before it serves.
     fn join(&self, _follower: Arc<dyn Follower>) {}
 

@@ -8,6 +8,7 @@
 //! A record is replaced by writing `NAME.new`, syncing it, renaming it over `NAME` and syncing the folder: a power cut at any
 //! moment leaves the old record or the new one. Both syncs wait for the file system's journal. [`Replacer`] spares the first one that, for a record
 //! that is replaced while somebody waits: the two files exchange their names, and the next record is written over the one before the last.
+//! That also needs no free space.
 
 use std::path::{Path, PathBuf};
 
@@ -39,19 +40,15 @@ struct Header {
 /// # Errors
 /// [`StoreError::Host`]. The file at `path` then holds the old record or the new one.
 pub fn save<R: Record>(files: &impl Files, path: &Path, record: &R) -> Result<(), StoreError> {
-    let (new, bytes) = (beside(path), encoded(path, record, 1)?);
+    let (new, bytes) = (beside(path), encoded(path, record, 0)?);
     files.write(&new, &bytes).map_err(StoreError::host("write", &new))?;
     files.sync_file(&new).map_err(StoreError::host("sync", &new))?;
     files.rename(&new, path).map_err(StoreError::host("replace", path))?;
     sync_folder_of(files, path)
 }
 
-fn encoded<R: Record>(path: &Path, record: &R, multiple: usize) -> Result<Vec<u8>, StoreError> {
-    encode(record, multiple).map_err(|source| StoreError::Host {
-        action: "encode",
-        path: path.into(),
-        source,
-    })
+fn encoded<R: Record>(path: &Path, record: &R, min_len: usize) -> Result<Vec<u8>, StoreError> {
+    encode(record, min_len).map_err(|source| StoreError::Host { action: "encode", path: path.into(), source })
 }
 
 /// `NAME.new` for `NAME`.
@@ -66,43 +63,110 @@ fn sync_folder_of(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }
 
-/// Files that [`Replacer`] writes have a multiple of this many bytes, so that one fits where another was.
-const PAGE: usize = 4096;
+/// Files that [`Replacer`] writes are padded to a multiple of this many bytes: room for about 30 registrations.
+const ALLOCATION: usize = 8192;
 
-/// Replaces one record again and again.
+/// Room that is kept for a record to grow in place, as it does when a reservation is taken.
+const SLACK: usize = 256;
+
+/// Replaces one record again and again. `NAME.new` is kept as space for the next version.
 #[derive(Debug, Default)]
 pub struct Replacer {
-    /// Length of the file `NAME`, if it was written here.
-    len: Option<usize>,
-    /// Length of the file `NAME.new`, if a power cut cannot make it `NAME` again.
-    spare: Option<usize>,
+    spare: Spare,
+}
+
+/// Whether a power cut could turn `NAME.new` back into `NAME`. It must not be overwritten then.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Spare {
+    /// An earlier process may have died before it synced the folder.
+    #[default]
+    Unsynced,
+    Safe,
+    /// A rename or a sync of the folder failed. A later sync that succeeds proves nothing.
+    Unsafe,
 }
 
 impl Replacer {
-    /// As [`save`], but faster from the third time on.
+    /// As [`save`], but faster, and without new space unless the record outgrows its files.
     ///
     /// # Errors
     /// As [`save`].
     pub fn save<R: Record>(&mut self, files: &impl Files, path: &Path, record: &R) -> Result<(), StoreError> {
-        let (new, bytes) = (beside(path), encoded(path, record, PAGE)?);
-        // Whatever fails from here on: nobody knows then which of the two files a power cut makes `NAME`, and neither may be written to.
-        let Self { len, spare } = std::mem::take(self);
-        if spare == Some(bytes.len()) {
+        self.stage(files, path, record)?;
+        self.commit(files, path, record)
+    }
+
+    /// Whether both files exist with room for `record`.
+    pub(super) fn has_room<R: Record>(files: &impl Files, path: &Path, record: &R) -> bool {
+        let fits = |path: &Path| {
+            len_of(files, path).zip(allocation(path, record).ok()).is_some_and(|(len, needed)| len >= needed)
+        };
+        fits(path) && fits(&beside(path))
+    }
+
+    /// Makes `record` durable in `NAME.new`, where no reader looks.
+    pub(super) fn stage<R: Record>(
+        &mut self,
+        files: &impl Files,
+        path: &Path,
+        record: &R,
+    ) -> Result<(), StoreError> {
+        let new = beside(path);
+        if self.spare == Spare::Unsynced {
+            self.spare = Spare::Unsafe;
+            sync_folder_of(files, path)?;
+            self.spare = Spare::Safe;
+        }
+        let len = if self.spare == Spare::Safe { len_of(files, &new) } else { None };
+        let mut bytes = encoded(path, record, len.unwrap_or(0))?;
+        if Some(bytes.len()) != len {
+            bytes = encoded(path, record, allocation(path, record)?)?;
+        }
+        if len.is_some() {
             files.overwrite(&new, &bytes).map_err(StoreError::host("write", &new))?;
         } else {
             files.remove(&new).map_err(StoreError::host("remove", &new))?;
-            files.write(&new, &bytes).map_err(StoreError::host("write", &new))?;
+            self.spare = Spare::Safe;
+            files.write_reusable(&new, &bytes).map_err(StoreError::host("write", &new))?;
         }
-        files.sync_file(&new).map_err(StoreError::host("sync", &new))?;
-        let exchanged = files.exchange(&new, path).is_ok();
-        if !exchanged {
+        files.sync_file(&new).map_err(StoreError::host("sync", &new))
+    }
+
+    /// Makes the staged `record` the content of `NAME`, and allocates the space for the next one.
+    pub(super) fn commit<R: Record>(
+        &mut self,
+        files: &impl Files,
+        path: &Path,
+        record: &R,
+    ) -> Result<(), StoreError> {
+        let (new, needed) = (beside(path), allocation(path, record)?);
+        self.spare = Spare::Unsafe;
+        if files.exchange(&new, path).is_err() {
             // There is no `NAME` yet, or the file system cannot do it.
             files.rename(&new, path).map_err(StoreError::host("replace", path))?;
         }
         sync_folder_of(files, path)?;
-        *self = Self { len: Some(bytes.len()), spare: len.filter(|_| exchanged) };
+        self.spare = Spare::Safe;
+        let allocated = match len_of(files, &new) {
+            Some(len) if len >= needed => Ok(()),
+            Some(_) => files.overwrite(&new, &vec![b' '; needed]),
+            None => files.write_reusable(&new, &vec![b' '; needed]),
+        };
+        if let Err(error) = allocated {
+            tracing::warn!(%error, "cannot reserve space in {}", new.display());
+        }
         Ok(())
     }
+}
+
+/// The file length that leaves `record` room to grow.
+fn allocation<R: Record>(path: &Path, record: &R) -> Result<usize, StoreError> {
+    Ok((encoded(path, record, 0)?.len() + SLACK).next_multiple_of(ALLOCATION))
+}
+
+/// `None` if the file is missing or unusable.
+fn len_of(files: &impl Files, path: &Path) -> Option<usize> {
+    files.read(path).ok().flatten().map(|bytes| bytes.len())
 }
 
 /// The record at `path`; `None` when there is no such file.
@@ -135,8 +199,8 @@ enum Fault {
     Damaged(String),
 }
 
-/// The bytes of a record, a multiple of `multiple`: JSON may end in spaces.
-fn encode<R: Record>(record: &R, multiple: usize) -> std::io::Result<Vec<u8>> {
+/// The bytes of a record, padded to `min_len`: JSON may end in spaces.
+fn encode<R: Record>(record: &R, min_len: usize) -> std::io::Result<Vec<u8>> {
     let mut body = serde_json::to_vec_pretty(record)?;
     let header = |body: &[u8]| {
         let sha256 = hex(&Sha256::digest(body));
@@ -144,7 +208,7 @@ fn encode<R: Record>(record: &R, multiple: usize) -> std::io::Result<Vec<u8>> {
     };
     // Two ends of lines.
     let len = header(&body)?.len() + body.len() + 2;
-    body.resize(body.len() + len.next_multiple_of(multiple) - len, b' ');
+    body.resize(body.len() + min_len.saturating_sub(len), b' ');
     body.push(b'\n');
     let mut bytes = header(&body)?;
     bytes.push(b'\n');

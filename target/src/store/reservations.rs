@@ -2,7 +2,7 @@
 //!
 //! The file names the LUN that it belongs to. One that cannot be understood, or belongs to another LUN, is *damaged*, never
 //! *empty*: an empty record would let everybody write whom the lost one kept out. A record without reservations is written like
-//! any other, so that a file is missing only where there never was a record.
+//! any other, so that a file is missing only where the LUN was never served.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -29,6 +29,13 @@ impl FileState {
     pub fn new(path: PathBuf, naa: Naa) -> Self {
         Self(Mutex::new(RecordFile::new(HostFiles, path, naa)))
     }
+
+    /// Allocates the record's files now, so that reservation commands work after the file system has filled up. Blocks.
+    pub(crate) fn allocate(&self) {
+        if let Err(error) = self.0.lock().unwrap_or_else(PoisonError::into_inner).allocate() {
+            tracing::warn!(%error, "cannot reserve space for the reservation record");
+        }
+    }
 }
 
 impl LunStateStore for FileState {
@@ -38,6 +45,15 @@ impl LunStateStore for FileState {
 
     fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).swap(expected, record)
+    }
+
+    fn compare_and_swap_if(
+        &self,
+        expected: SwapTicket,
+        record: &Record,
+        wanted: &dyn Fn() -> bool,
+    ) -> Result<Option<SwapTicket>, LunStateError> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).swap_if(expected, record, wanted)
     }
 }
 
@@ -87,24 +103,47 @@ impl<F: Files> RecordFile<F> {
         Ok(Some((kept, found)))
     }
 
+    /// Rewrites the record unchanged if its files lack room. One that cannot be read is left for [`Self::load`] to report.
+    fn allocate(&mut self) -> Result<(), StoreError> {
+        let Ok(found) = self.read() else { return Ok(()) };
+        let kept = found.map_or_else(|| Kept::new(self.naa, 0, &Record::default()), |(kept, _)| kept);
+        if Replacer::has_room(&self.files, &self.path, &kept) {
+            return Ok(());
+        }
+        self.replacer.save(&self.files, &self.path, &kept)
+    }
+
     pub(super) fn swap(
         &mut self,
         expected: SwapTicket,
         record: &Record,
     ) -> Result<SwapTicket, LunStateError> {
+        self.swap_if(expected, record, &|| true).map(|ticket| ticket.unwrap_or(expected))
+    }
+
+    fn swap_if(
+        &mut self,
+        expected: SwapTicket,
+        record: &Record,
+        wanted: &dyn Fn() -> bool,
+    ) -> Result<Option<SwapTicket>, LunStateError> {
         let found = self.kept.as_ref().map_or(0, |kept| kept.sequence);
         if found != expected.0 {
             return Err(LunStateError::Replaced { expected: expected.0, found });
         }
         let new = Kept::new(self.naa, found + 1, record);
-        if let Err(error) = self.replacer.save(&self.files, &self.path, &new) {
+        self.replacer.stage(&self.files, &self.path, &new)?;
+        if !wanted() {
+            return Ok(None);
+        }
+        if let Err(error) = self.replacer.commit(&self.files, &self.path, &new) {
             self.put_back();
             return Err(error.into());
         }
         let ticket = SwapTicket(new.sequence);
         self.kept = Some(new);
         self.damaged = false;
-        Ok(ticket)
+        Ok(Some(ticket))
     }
 
     /// The command that failed has not happened: as far as the host allows, the file should say so too.

@@ -32,6 +32,13 @@ fn lines(folder: &tempfile::TempDir) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
+/// Waits for a failure in the last line: a failed command does not wait long for its entry.
+fn last_failure(folder: &tempfile::TempDir) -> (String, String, u64) {
+    let pause = |_: &Option<_>| std::thread::sleep(Duration::from_millis(10));
+    let mut looks = (0..3000).map(|_| told(folder).pop()).inspect(pause).flatten();
+    looks.find(|last| last.1 != "done").unwrap()
+}
+
 /// Action, outcome and generation of each line.
 fn told(folder: &tempfile::TempDir) -> Vec<(String, String, u64)> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -106,7 +113,7 @@ fn a_fence_that_fails_or_is_given_up_is_told_with_the_reason() {
     bench.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 1, 2, 1);
     assert_eq!(response(&mut two).bhs[3], CHECK_CONDITION);
-    let last = told(&folder).pop().unwrap();
+    let last = last_failure(&folder);
     assert_eq!(
         (last.0.as_str(), last.1.as_str()),
         ("PREEMPT", "failed: operations on the medium took too long")
@@ -129,7 +136,7 @@ fn a_fence_that_fails_or_is_given_up_is_told_with_the_reason() {
     assert_eq!(two.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], 0);
     bench.disks[0].open();
     drop(bench);
-    let last = told(&folder).pop().unwrap();
+    let last = last_failure(&folder);
     assert_eq!(last.1, "failed: the command was aborted, or another came before it");
 
     let (bench, folder) = audited(Duration::from_secs(30));
@@ -137,6 +144,6 @@ fn a_fence_that_fails_or_is_given_up_is_told_with_the_reason() {
     let (mut one, _two) = bench.registered();
     std::fs::remove_dir_all(folder.path().join("record")).unwrap();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, CHECK_CONDITION);
-    let last = told(&folder).pop().unwrap();
+    let last = last_failure(&folder);
     assert_eq!((last.0.as_str(), last.1.as_str()), ("RESERVE", "failed: the record could not be kept"));
 }

@@ -216,20 +216,26 @@ fn reservations_that_were_made_while_a_target_was_leaving_hold_when_it_is_back()
     target.stop();
 }
 
-/// A node shuts another out, which is written down when somebody reads the trail that this gives.
+/// A PREEMPT fails because the write of its record hangs. The write goes on until [`unblock`] is called with the returned path.
 fn begin_preempt(target: &Target, folder: &Folder) -> (Peer, Peer, std::path::PathBuf) {
     let (mut winner, mut loser) = (login(target, ONE, 1), login(target, ONE, 2));
     assert_eq!([reserve(&mut loser, 0, 0, 0, 0xb, 0), reserve(&mut loser, 0, 1, 0xb, 0, 0)], [GOOD; 2]);
     assert_eq!(reserve(&mut winner, 0, 0, 0, 0xa, 0), GOOD);
-    // Whoever writes to it waits for a reader.
-    let trail = state_of(folder, "a.raw").join("reservations.jsonl");
-    std::fs::remove_file(&trail).unwrap();
-    assert!(std::process::Command::new("mkfifo").arg(&trail).status().unwrap().success());
+    // Whoever reads it waits for a writer.
+    let spare = state_of(folder, "a.raw").join("reservations.json.new");
+    std::fs::remove_file(&spare).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&spare).status().unwrap().success());
     let mut preempt = [0; 24];
     (preempt[7], preempt[15]) = (0xa, 0xb);
     send(&mut winner, &[0x5f, 4, 5, 0, 0, 0, 0, 0, 24, 0], 0xa1, 24, &preempt);
-    until_tasks(target, 1);
-    (winner, loser, trail)
+    assert_eq!(winner.expect(opcode::SCSI_RESPONSE).bhs[3], 2);
+    (winner, loser, spare)
+}
+
+fn unblock(spare: &Path) {
+    let _writer = std::fs::File::options().write(true).open(spare).unwrap();
+    std::fs::remove_file(spare).unwrap();
+    std::fs::write(spare, "").unwrap();
 }
 
 #[test]
@@ -237,7 +243,7 @@ fn a_lun_does_not_come_again_while_a_change_of_its_reservations_is_under_way() {
     let folder = Folder::new();
     let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), "{ path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
-    let (mut winner, _loser, trail) = begin_preempt(&target, &folder);
+    let (winner, _loser, spare) = begin_preempt(&target, &folder);
     assert!(ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]).contains("have not ended"));
 
     // Another server that had the lock would go on with the reservations as they were.
@@ -250,15 +256,14 @@ fn a_lun_does_not_come_again_while_a_change_of_its_reservations_is_under_way() {
     assert!(is_locked.recv_timeout(Duration::from_secs(2)).is_err(), "the state is given back too early");
     let add = ["lun", "add", &folder.name("a.raw"), "--target", ONE];
     ctl_refused(&target, &add);
-    assert!(std::fs::read_to_string(&trail).unwrap().contains("PREEMPT"));
-    assert_eq!(winner.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
+    unblock(&spare);
     target.wait_for_log("a.raw is closed");
     other.join().unwrap();
-    std::fs::remove_file(&trail).unwrap();
     ctl(&target, &add);
-    let mut loser = login(&target, ONE, 2);
-    assert_eq!(loser.write_blocks(0, 0, &[7; BLOCK], BLOCK).status, CONFLICT);
-    drop((winner, loser));
+    let (mut holder, mut stranger) = (login(&target, ONE, 2), login(&target, ONE, 3));
+    assert_eq!(holder.write_blocks(0, 0, &[7; BLOCK], BLOCK).status, GOOD);
+    assert_eq!(stranger.write_blocks(0, 0, &[7; BLOCK], BLOCK).status, CONFLICT);
+    drop((winner, holder, stranger));
     target.stop();
 }
 
@@ -270,12 +275,12 @@ fn the_last_target_that_gives_a_lun_up_waits_for_a_change_of_reservations_throug
         let text =
             config(&one("{ path = \"a.raw\", size = \"1M\" }"), &format!("{{ same_as = \"{ONE}/0\" }}"));
         let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
-        let (winner, loser, trail) = begin_preempt(&target, &folder);
+        let (winner, loser, spare) = begin_preempt(&target, &folder);
         for removal in [&["lun", "remove", &format!("{ONE}/0")][..], second] {
             let reason = ctl_refused(&target, removal);
             assert!(reason.contains("have not ended"), "{removal:?}: {reason}");
         }
-        assert!(std::fs::read_to_string(&trail).unwrap().contains("PREEMPT"));
+        unblock(&spare);
         target.wait_for_log("a.raw is closed");
         drop((winner, loser));
         target.stop();

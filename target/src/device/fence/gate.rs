@@ -77,6 +77,8 @@ pub(in super::super) struct Reservations {
     pub(super) waiting: VecDeque<Waiting>,
     /// A write of the record failed: which one is on the disk is not known.
     pub(super) suspect: bool,
+    /// A write of the record outlasted its command and has not ended. No other may begin.
+    pub(super) overdue: bool,
     known: KnownRelations,
 }
 

@@ -156,7 +156,7 @@ impl LogicalUnit {
     /// Whether a change of reservations is under way.
     #[must_use]
     pub const fn is_changing_reservations(&self) -> bool {
-        self.reservations.is_changing()
+        self.reservations.is_changing() || self.reservations.overdue
     }
 
     /// How a nexus stands to the persistent reservations; `None` where nobody is registered.
@@ -228,6 +228,18 @@ impl LogicalUnit {
         let mut steps = vec![Resumed { nexus: recording.nexus, task, step }];
         steps.extend(self.decide_again());
         self.go_on(steps)
+    }
+
+    /// [`Step::Record`] of `task` takes too long. The command fails, and so does every change that needs the store until
+    /// [`Self::overdue_record_ended`].
+    pub(crate) fn record_overdue(&mut self, task: TaskId) -> Vec<Resumed> {
+        self.reservations.overdue = true;
+        self.recorded(task, Err(FenceFailure::Persist))
+    }
+
+    /// The overdue write has ended and was undone.
+    pub(crate) const fn overdue_record_ended(&mut self) {
+        self.reservations.overdue = false;
     }
 
     /// Gives up a fence whose command was aborted, and goes on with those that waited for it. To be called after every abort, reset
@@ -475,7 +487,8 @@ impl LogicalUnit {
                 };
                 let world = World { ports: self.reservations.ports(), known: &known };
                 let change = apply(&gate.record, world, nexus, out).map_err(Refusal::completion)?;
-                self.reservations.decided(out, change).ok_or_else(Completion::good)
+                let decided = self.reservations.decided(out, change).ok_or_else(Completion::good)?;
+                if self.reservations.overdue { Err(failed(FenceFailure::Persist)) } else { Ok(decided) }
             }
             Request::Reserve | Request::Release => {
                 // SPC-4 §5.13.3: with registrations these do nothing, and say so only to whom it is the truth.

@@ -98,7 +98,7 @@ impl ServerHandle {
         within: Option<u16>,
     ) -> Result<RemovedTarget, ChangeError> {
         let one_at_a_time = self.shared.changes.lock().await;
-        let (sessions, last, held) = {
+        let (sessions, last, held, units) = {
             let mut topology = self.shared.topology_mut();
             let target = topology.targets.get(name).ok_or_else(|| ChangeError::NoTarget(name.clone()))?;
             for (number, unit) in &target.units {
@@ -116,8 +116,8 @@ impl ServerHandle {
             let last: Vec<u16> = removed.units.keys().filter(|number| !elsewhere(number)).copied().collect();
             let own = self.sessions_of(name);
             // Of a target that gave a unit up earlier something may be on it still.
-            let held: Vec<_> = last.iter().filter_map(|number| removed.units.get(number)).collect();
-            let held = held.into_iter().map(|unit| {
+            let units: Vec<_> = last.iter().filter_map(|number| removed.units.get(number).cloned()).collect();
+            let held = units.iter().map(|unit| {
                 let mut others = self.shared.sessions.all();
                 others.retain(|other| {
                     other.view.has(unit) && !own.iter().any(|session| Arc::ptr_eq(session, other))
@@ -126,18 +126,21 @@ impl ServerHandle {
             });
             let held: Vec<_> =
                 held.filter(|(unit, others)| !others.is_empty() || *unit.changing.borrow()).collect();
-            (own, last, held)
+            (own, last, held, units)
         };
         drop(one_at_a_time);
         tracing::info!(target = %name, sessions = sessions.len(), "target removed");
         self.shared.events.tell(EventKind::Configuration, name, "", "target removed");
         let mut remaining = Remaining(sessions.iter().map(|session| session.closed.subscribe()).collect());
         let others: usize = held.iter().map(|(_, others)| others.len()).sum();
-        let elsewhere = Remaining(
+        let mut elsewhere = Remaining(
             held.into_iter().map(|(unit, others)| self.leaving(unit, others, Finishing::nothing())).collect(),
         );
-        remaining.0.extend(elsewhere.0.iter().cloned());
         let ended = self.end_sessions(sessions, within).await;
+        // The write of a reservation record can outlast its command and its session.
+        let writing = units.into_iter().filter(|unit| unit.lock().is_changing_reservations());
+        elsewhere.0.extend(writing.map(|unit| self.leaving(unit, Vec::new(), Finishing::nothing())));
+        remaining.0.extend(elsewhere.0.iter().cloned());
         let waited = tokio::time::timeout(self.shared.settings.drain_timeout, elsewhere.ended()).await;
         let is_over = waited.is_ok();
         let sessions = ended.remaining + if is_over { 0 } else { others };

@@ -99,7 +99,7 @@ impl Files for ForgetfulFiles {
     fn overwrite(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.step("overwrite", |state| {
             let n = state.names[path];
-            assert_eq!(state.contents[n].0.len(), bytes.len());
+            assert!(state.contents[n].0.len() <= bytes.len());
             state.contents[n] = (bytes.to_vec(), false);
         })
     }

@@ -134,7 +134,7 @@ fn a_record_that_contradicts_itself_is_damage_however_good_its_checksum() {
 fn cut_everywhere(trouble: bool, without: Option<&'static str>) -> Vec<String> {
     let records = [1, 2, 3, 4, 5].map(|count| record(count, ReservationType::WriteExclusiveRegistrantsOnly));
     let mut faults = Vec::new();
-    for cut in 0..=30 {
+    for cut in 0..=36 {
         for trouble in if trouble { 1..cut } else { 0..1 } {
             for names_survived in [false, true] {
                 let files = ForgetfulFiles::with_cut(cut, Some(trouble), without);
@@ -178,4 +178,40 @@ fn control_without_syncing_the_file_a_power_cut_damages_the_record() {
 #[test]
 fn control_without_syncing_the_folder_a_power_cut_loses_an_answered_fence() {
     assert_ne!(cut_everywhere(false, Some("sync_folder")), Vec::<String>::new());
+}
+
+#[test]
+fn an_abandoned_write_is_never_found() {
+    let old = record(2, ReservationType::WriteExclusive);
+    for names_survived in [false, true] {
+        let mut file = RecordFile::new(ForgetfulFiles::with_cut(usize::MAX, None, None), path(), naa());
+        let ticket = file.swap(SwapTicket(0), &old).unwrap();
+        assert_eq!(file.swap_if(ticket, &Record::default(), &|| false).unwrap(), None);
+        let files = file.files.after_power_cut(names_survived);
+        assert_eq!(RecordFile::new(files, path(), naa()).load().unwrap(), (old.clone(), ticket));
+    }
+}
+
+#[test]
+fn allocation_keeps_the_record_and_later_changes_reuse_its_files() {
+    use std::os::unix::fs::MetadataExt as _;
+    let folder = tempfile::tempdir().unwrap();
+    let path = file_in(folder.path());
+    let old = record(40, ReservationType::WriteExclusive);
+    record::save(&HostFiles, &path, &Kept::new(naa(), 7, &old)).unwrap();
+    FileState::new(path.clone(), naa()).allocate();
+    let files = || {
+        let found = std::fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap());
+        found.map(|file| (file.ino(), file.len())).collect::<std::collections::BTreeSet<_>>()
+    };
+    let (allocated, store) = (files(), FileState::new(path.clone(), naa()));
+    let (found, mut ticket) = store.load().unwrap();
+    assert_eq!((found, ticket, allocated.len()), (old, SwapTicket(7), 2));
+    for count in [39, 1, 41] {
+        ticket = store.compare_and_swap(ticket, &record(count, ReservationType::WriteExclusive)).unwrap();
+        assert_eq!(files(), allocated);
+    }
+    std::fs::write(&path, "damaged").unwrap();
+    FileState::new(path.clone(), naa()).allocate();
+    assert_eq!(std::fs::read(&path).unwrap(), b"damaged");
 }

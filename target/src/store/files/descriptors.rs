@@ -1,0 +1,56 @@
+//! Spare file descriptors, so that reservations can be recorded when the process has no other left.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::io::Errno;
+
+/// Each writer needs one at a time, and a writer on a hung file system keeps it.
+const SPARES: usize = 8;
+
+/// When all spares are in use, wait for one in steps of [`RETRY_PAUSE`].
+const RETRIES: usize = 500;
+const RETRY_PAUSE: Duration = Duration::from_millis(4);
+
+static POOL: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
+
+fn pool() -> MutexGuard<'static, Vec<OwnedFd>> {
+    POOL.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Fills the pool as far as descriptors are available.
+pub(crate) fn reserve() {
+    let mut pool = pool();
+    let missing = SPARES - pool.len();
+    pool.extend((0..missing).map_while(|_| eventfd(0, EventfdFlags::CLOEXEC).ok()));
+}
+
+/// Whether the process or the host is out of descriptors.
+fn exhausted(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+/// Runs `work` on the file that `open` returns, in the place of a spare descriptor if necessary.
+pub(crate) fn with_file<T>(
+    open: impl Fn() -> io::Result<File>,
+    work: impl FnOnce(File) -> io::Result<T>,
+) -> io::Result<T> {
+    let mut opened = open();
+    let mut retries = 0;
+    while opened.as_ref().is_err_and(exhausted) && retries < RETRIES {
+        if pool().pop().is_none() {
+            std::thread::sleep(RETRY_PAUSE);
+        }
+        retries += 1;
+        opened = open();
+    }
+    let result = opened.and_then(work);
+    if retries > 0 {
+        reserve();
+    }
+    result
+}

@@ -1,0 +1,61 @@
+//! A record whose write ends after its command has failed does not stay in the store.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lunkeep_target::device::reservation::Record;
+use lunkeep_target::engine::config::{ReservationConfig, Settings};
+use lunkeep_target::store::{LunStateError, LunStateStore, MemoryState, SwapTicket};
+
+use super::bench::{Bench, Setup};
+use super::fence::assert_shut_out;
+use super::*;
+
+/// Hangs past the point of no return while `gate` is locked, as a rename on a dead NFS server does.
+#[derive(Debug, Default)]
+struct Hanging {
+    state: MemoryState,
+    gate: Mutex<()>,
+    /// The number of registrations in each record that was stored.
+    history: Mutex<Vec<usize>>,
+}
+
+impl LunStateStore for Hanging {
+    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+        self.state.load()
+    }
+
+    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+        drop(self.gate.lock());
+        self.history.lock().unwrap().push(record.registrations.len());
+        self.state.compare_and_swap(expected, record)
+    }
+}
+
+#[test]
+fn a_late_clear_is_undone_before_the_next_change_is_written() {
+    let store = Arc::new(Hanging::default());
+    let reservations = Some(ReservationConfig { store: store.clone(), ..ReservationConfig::in_memory() });
+    let settings = Settings { drain_timeout: Duration::from_secs(2), ..Settings::default() };
+    let bench = Bench::of(Setup { settings, reservations, ..Setup::default() });
+    bench.disks[0].open();
+    let (mut one, mut two) = bench.registered();
+    let mut stranger = bench.login(3);
+    assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
+    store.history.lock().unwrap().clear();
+
+    let hang = store.gate.lock().unwrap();
+    assert_eq!(persistent_out(&mut two, 0, 3, 0, 2, 0).sense_code(), Some((4, 0x44, 0)));
+    assert_eq!(persistent_out(&mut stranger, 0, 6, 0, 0, 3).sense_code(), Some((4, 0x44, 0)));
+    assert_shut_out(&mut stranger);
+    drop(hang);
+
+    let registered = (0..3000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        persistent_out(&mut stranger, 0, 6, 0, 0, 3).status == GOOD
+    });
+    assert!(registered);
+    assert_eq!(*store.history.lock().unwrap(), [0, 2, 3], "the late CLEAR, its undoing, the REGISTER");
+    assert!(store.load().unwrap().0.reservation.is_some());
+    assert_shut_out(&mut stranger);
+}
