@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use clap::builder::TypedValueParser;
 use clap::error::{ContextValue, ErrorKind};
 use clap::{Arg, Command, Error};
+use lunkeep_common::text::{escape, redact_argument};
 
 /// Reads a URL, or what may be one. In place of clap's own use of a function, whose errors repeat the whole argument.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +36,7 @@ pub(super) fn without_secrets(mut error: Error) -> Error {
     error
 }
 
-/// An argument up to the secret that it may have: `iscsi://user%secret@host`.
+/// An argument up to the secret that it may have.
 fn shown(text: &str) -> String {
-    text.split_once('%').map_or_else(|| text.to_owned(), |(before, _)| format!("{before}%..."))
+    escape(redact_argument(text))
 }

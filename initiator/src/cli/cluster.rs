@@ -378,8 +378,8 @@ fn find_socket() -> Result<PathBuf, Failure> {
         }),
         several => {
             let list: Vec<_> =
-                several.iter().map(|socket| format!("\n  --socket {}", socket.display())).collect();
-            Err(Failure::usage(format!("several node daemons run here; choose one:{}", list.concat())))
+                several.iter().map(|socket| format!("--socket {}", socket.display())).collect();
+            Err(Failure::usage(format!("several node daemons run here; choose one: {}", list.join(", "))))
         }
     }
 }

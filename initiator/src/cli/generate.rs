@@ -33,7 +33,7 @@ pub(super) fn run(what: &What) -> Result<(), Failure> {
             // clap_complete calls the program by two names in what it makes for bash, and finds no command then.
             let text =
                 String::from_utf8_lossy(&text).replace("lunkeep__subcmd__initiator", "lunkeep__initiator");
-            output::line(text.trim_end());
+            output::lines(text.trim_end());
             Ok(())
         }
     }

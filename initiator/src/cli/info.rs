@@ -5,6 +5,7 @@ use std::fmt;
 use clap::Args;
 use lunkeep_common::scsi::designator::{Association, Designator};
 use lunkeep_common::scsi::vpd::{self, BlockLimits, LogicalBlockProvisioning};
+use lunkeep_common::text::escape;
 use serde::Serialize;
 
 use super::connection::{ConnectionArguments, Node};
@@ -113,7 +114,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.connection.json {
         output::json(&document);
     } else {
-        output::line(&document);
+        output::lines(&document);
     }
     Ok(())
 }
@@ -266,7 +267,8 @@ impl fmt::Display for Document {
             rows.push(("Provisioning", format!("{kind}, {unmap}")));
         }
         rows.extend(paths.iter().map(|path| ("Path", path.to_string())));
-        let lines: Vec<String> = rows.into_iter().map(|(name, value)| format!("{name:<14}{value}")).collect();
+        let lines: Vec<String> =
+            rows.into_iter().map(|(name, value)| format!("{name:<14}{}", escape(value))).collect();
         f.write_str(&lines.join("\n"))
     }
 }

@@ -32,7 +32,6 @@ mod transfer;
 
 mod write;
 
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -120,16 +119,31 @@ enum Command {
     Warden,
 }
 
+impl Command {
+    /// Whether others depend on it while it runs, so that it must never wait for the reader of its output.
+    fn is_service(&self) -> bool {
+        match self {
+            Self::Attach(_) | Self::Guard { .. } | Self::Warden => true,
+            Self::Claim(arguments) => !arguments.status,
+            Self::Lock(arguments) => !arguments.list,
+            Self::Node(arguments) => !arguments.check,
+            _ => false,
+        }
+    }
+}
+
 /// Runs `lunkeep-initiator` with the process's arguments. A wrong command line ends with [`Exit::Usage`].
 #[must_use]
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse().map_err(argument::without_secrets) {
         Ok(cli) => cli,
         Err(error) => {
-            drop(error.print());
-            return if error.use_stderr() { Exit::Usage } else { Exit::Success }.into();
+            let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
+            lunkeep_console::usage(error);
+            return exit.into();
         }
     };
+    let _console = cli.command.is_service().then(lunkeep_console::detach);
     start_log();
     match run(cli.command) {
         Ok(code) if code == ExitCode::SUCCESS && output::is_lost() => Exit::Failure.into(),
@@ -143,12 +157,8 @@ pub fn main() -> ExitCode {
 
 fn start_log() {
     let filter = EnvFilter::try_from_env("LUNKEEP_LOG").unwrap_or_else(|_| EnvFilter::new("warn"));
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
-    // It would panic where standard error cannot be written. Fails only when a program around us logs already.
-    drop(log.log_internal_errors(false).try_init());
+    // Fails only when a program around us logs already.
+    drop(lunkeep_console::log::start(filter, true));
 }
 
 fn run(command: Command) -> Result<ExitCode, Failure> {
@@ -207,6 +217,7 @@ mod tests {
             &["info", "iscsi://me%hunter2/iqn.2026-11.org:a/0"],
             &["info", "iscsi://me%a/hunter2@host/iqn.2026-11.org:a/0"],
             &["discover", url],
+            &["discover", "me%hunter2@host?target_password=hunter2"],
             &["discover", "me%hunter2@host"],
             &["claim", url, "--portal", "me%hunter2@host", "--status"],
         ] {

@@ -30,14 +30,20 @@ pub(super) struct Arguments {
     state: Option<PathBuf>,
     /// Check the configuration as a start of this node would, say what it means, and end. `--name` checks it for another node.
     #[arg(long)]
-    check: bool,
+    pub(super) check: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let (cluster, node) = config::load(&arguments.config, arguments.name.as_deref())?;
+    let (cluster, node) = match config::load(&arguments.config, arguments.name.as_deref()) {
+        Ok(loaded) => loaded,
+        Err(error) => {
+            output::error_lines(&error);
+            return Ok(Failure::from(error).exit.into());
+        }
+    };
     for note in config::secrets::exposed(&cluster, node) {
         output::note(format_args!("note: {note}"));
     }

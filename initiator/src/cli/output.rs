@@ -1,14 +1,15 @@
 //! The only place that prints. Results go to standard output, errors and progress to standard error.
 //!
 //! A reader that went away (`lunkeep-initiator ... | head`) is not an error: what it did not want is dropped.
+//! Control characters are escaped here, and the secrets of URLs are hidden on standard error.
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use lunkeep_common::text::escape;
 use serde::Serialize;
 
 /// Standard output for data: without the library's buffer, which passes text on line by line and so cuts a block in two.
@@ -24,40 +25,42 @@ pub(super) fn reader_left(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::BrokenPipe
 }
 
-static LOST: AtomicBool = AtomicBool::new(false);
-
 /// Whether a part of the result could not be written, though somebody wanted it.
 pub(super) fn is_lost() -> bool {
-    LOST.load(Ordering::Relaxed)
+    lunkeep_console::stdout_failed()
 }
 
-/// Prints `text` and a line end to standard output.
+/// Prints `text` as one line to standard output.
 pub(super) fn line(text: impl Display) {
-    let mut out = io::stdout().lock();
-    if let Err(problem) = writeln!(out, "{text}").and_then(|()| out.flush())
-        && !reader_left(&problem)
-        && !LOST.swap(true, Ordering::Relaxed)
-    {
-        error(format_args!("standard output: {problem}"));
-    }
+    lines(escape(text));
+}
+
+/// Prints several lines to standard output. Names and text from peers in them must have been through [`escape`].
+pub(super) fn lines(text: impl Display) {
+    lunkeep_console::stdout(&text.to_string());
 }
 
 /// Prints a document to standard output.
 pub(super) fn json(document: &impl Serialize) {
     match serde_json::to_string_pretty(document) {
-        Ok(text) => line(text),
+        Ok(text) => lines(text),
         Err(problem) => error(problem),
     }
 }
 
 /// Prints a line to standard error.
 pub(super) fn note(text: impl Display) {
-    drop(writeln!(io::stderr().lock(), "{text}"));
+    lunkeep_console::stderr(&escape(text));
 }
 
 /// Prints `error: text` to standard error.
 pub(super) fn error(text: impl Display) {
     note(format_args!("error: {text}"));
+}
+
+/// As [`error`], for several lines whose names are escaped already.
+pub(super) fn error_lines(text: impl Display) {
+    lunkeep_console::stderr(&format!("error: {text}"));
 }
 
 /// A bar that counts to `total` on standard error when that is a terminal and `wanted`, else nothing.

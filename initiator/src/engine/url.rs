@@ -1,8 +1,10 @@
 //! `iscsi://[user[%password]@]host[:port]/target/lun`, as libiscsi and QEMU write it.
+//!
+//! As in libiscsi, a `:` ends the user if there is no `%`. A user with a colon therefore needs a password after it, or another way to be given.
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun;
-use lunkeep_common::text::TargetAddress;
+use lunkeep_common::text::{TargetAddress, redact_argument};
 
 /// The parts of a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,15 +35,29 @@ impl Url {
 /// What is wrong, for clap to print. It never repeats the password.
 pub fn parse(text: &str) -> Result<Url, String> {
     const FORM: &str = "not of the form iscsi://[user[%password]@]host[:port]/target/lun";
+    const NO_ARGUMENTS: &str =
+        "arguments after a ? are not supported; for mutual CHAP use --target-user and --target-secret-file";
     let rest = text.strip_prefix("iscsi://").ok_or(FORM)?;
+    // Wherever it stands: in a malformed URL it could pass for a part of the user.
+    if rest.to_ascii_lowercase().contains("target_password=") {
+        return Err(NO_ARGUMENTS.into());
+    }
     let (authority, path) = rest.split_once('/').ok_or(FORM)?;
     let (target, lun) = path.split_once('/').ok_or(FORM)?;
+    if path.contains('@') {
+        return Err("an @ follows a /; a password with a / cannot stand in a URL".into());
+    }
+    if path.contains('?') {
+        return Err(NO_ARGUMENTS.into());
+    }
     // The last @: a password may have one.
     let (credentials, portal) = match authority.rsplit_once('@') {
         Some((credentials, portal)) => (Some(credentials), portal),
         None => (None, authority),
     };
-    let (user, password) = match credentials.map(|credentials| credentials.split_once('%')) {
+    let (user, password) = match credentials
+        .map(|credentials| credentials.split_once('%').or_else(|| credentials.split_once(':')))
+    {
         None => (None, None),
         Some(None) => (credentials.map(str::to_owned), None),
         Some(Some((user, password))) => (Some(user.to_owned()), Some(password.to_owned())),
@@ -70,11 +86,17 @@ pub fn portal(text: &str) -> Result<TargetAddress, String> {
     if text.contains('%') && !text.starts_with('[') {
         return Err("a portal is host[:port], without a password; in a URL, an @ stands between them".into());
     }
+    // What follows a colon and is no port may be a password whose @ and host are missing.
+    let shown = if text.contains("://") {
+        redact_argument(text)
+    } else {
+        redact_argument(&format!("://{text}")).split_off(3)
+    };
     let address: TargetAddress = text
         .parse()
-        .map_err(|_| format!("portal {text:?} is not host[:port], with an IPv6 address in brackets"))?;
+        .map_err(|_| format!("portal {shown:?} is not host[:port], with an IPv6 address in brackets"))?;
     if address.portal_group.is_some() {
-        return Err(format!("portal {text:?} has a portal group, which is not part of an address"));
+        return Err(format!("portal {shown:?} has a portal group, which is not part of an address"));
     }
     Ok(address)
 }
@@ -98,6 +120,16 @@ mod tests {
     }
 
     #[test]
+    fn a_colon_ends_the_user_unless_a_percent_sign_does() {
+        for (credentials, user, password) in
+            [("me:se:c?ret", "me", "se:c?ret"), ("iqn.2026-11.org:a%s", "iqn.2026-11.org:a", "s")]
+        {
+            let url = parse(&format!("iscsi://{credentials}@host/iqn.2026-11.org:disk/0")).unwrap();
+            assert_eq!((url.user.as_deref(), url.password.as_deref()), (Some(user), Some(password)));
+        }
+    }
+
+    #[test]
     fn what_is_wrong_is_named_and_a_password_is_not() {
         for (url, culprit) in [
             ("http://host/iqn.2026-11.org:a/0", "not of the form"),
@@ -113,6 +145,11 @@ mod tests {
             ("iscsi://me%hunter2@ho st/iqn.2026-11.org:a/0", "ho st"),
             ("iscsi://me%hunter2/iqn.2026-11.org:a/0", "an @"),
             ("iscsi://me%a/hunter2@host/iqn.2026-11.org:a/0", "an @"),
+            ("iscsi://me:1/hunter2@host/iqn.2026-11.org:a/0", "an @"),
+            ("iscsi://me:hunter2/iqn.2026-11.org:a/0", "me:..."),
+            ("iscsi://host/iqn.2026-11.org:a/0?target_user=t&target_password=hunter2", "--target-user"),
+            ("iscsi://host?target_password=hunter2@host/iqn.2026-11.org:a/0", "--target-user"),
+            ("iscsi://host/iqn.2026-11.org:a/0?password=hunter2", "not supported"),
         ] {
             let error = parse(url).unwrap_err();
             assert!(error.contains(culprit), "{url}: {error}");

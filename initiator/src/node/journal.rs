@@ -1,4 +1,6 @@
 //! The event log: a file of JSON lines, the last ones in memory, and a feed for whoever watches.
+//!
+//! The file is written from a queue, so a hung disk does not stop the daemon.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::{self, File, OpenOptions};
@@ -7,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use lunkeep_console::{Queue, Sink};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
@@ -33,11 +36,21 @@ pub struct Record {
     pub detail: String,
 }
 
-struct Inner {
+/// Approximate bytes of records that may wait for the file.
+const BACKLOG_MAX: usize = 4 << 20;
+
+/// Approximate size of a record without its detail.
+const RECORD_OVERHEAD: usize = 256;
+
+struct Writer {
+    path: PathBuf,
     file: File,
     len: u64,
     /// The last record has no end: the disk was full, or the power was cut.
     torn: bool,
+}
+
+struct Inner {
     recent: VecDeque<Record>,
     /// By group: since when lines of its programs are counted, and how many there were.
     output: HashMap<String, (Instant, u32)>,
@@ -46,7 +59,7 @@ struct Inner {
 /// The log of one node.
 pub struct Journal {
     node: String,
-    path: PathBuf,
+    file: Queue<Writer>,
     inner: Mutex<Inner>,
     feed: broadcast::Sender<Record>,
 }
@@ -60,10 +73,11 @@ impl Journal {
         let file = append(path)?;
         let len = file.metadata()?.len();
         let torn = is_torn(path);
-        let inner = Inner { file, len, torn, recent: VecDeque::new(), output: HashMap::new() };
+        let writer = Writer { path: path.to_owned(), file, len, torn };
+        let inner = Inner { recent: VecDeque::new(), output: HashMap::new() };
         Ok(Self {
             node: node.to_owned(),
-            path: path.to_owned(),
+            file: Queue::new(writer, BACKLOG_MAX),
             inner: Mutex::new(inner),
             feed: broadcast::channel(JOURNAL_KEPT).0,
         })
@@ -104,9 +118,7 @@ impl Journal {
         };
         tracing::info!(?event, group, resource, detail = record.detail, "cluster");
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Err(error) = self.write(&mut inner, &record) {
-            tracing::warn!(%error, "{}", self.path.display());
-        }
+        self.file.push(record.clone(), RECORD_OVERHEAD + record.detail.len());
         if inner.recent.len() >= JOURNAL_KEPT {
             make_room(&mut inner.recent);
         }
@@ -122,8 +134,37 @@ impl Journal {
         (inner.recent.iter().cloned().collect(), self.feed.subscribe())
     }
 
-    fn write(&self, inner: &mut Inner, record: &Record) -> io::Result<()> {
-        if inner.len > JOURNAL_LEN_MAX {
+    /// Waits until the file has every record, unless it has stalled.
+    fn flush(&self) {
+        self.file.flush();
+    }
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+impl Sink for Writer {
+    type Item = Record;
+
+    fn write(&mut self, record: Record) -> bool {
+        if let Err(error) = self.append(&record) {
+            tracing::warn!(%error, "{}", self.path.display());
+        }
+        true
+    }
+
+    fn report_dropped(&mut self, count: u64) -> bool {
+        tracing::warn!("{count} events are missing from {}, which was blocked", self.path.display());
+        true
+    }
+}
+
+impl Writer {
+    fn append(&mut self, record: &Record) -> io::Result<()> {
+        if self.len > JOURNAL_LEN_MAX {
             let mut old = self.path.clone().into_os_string();
             old.push(".old");
             match fs::rename(&self.path, old) {
@@ -131,15 +172,15 @@ impl Journal {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 renamed => renamed?,
             }
-            (inner.file, inner.len, inner.torn) = (append(&self.path)?, 0, false);
+            (self.file, self.len, self.torn) = (append(&self.path)?, 0, false);
         }
-        let mut line = if inner.torn { vec![b'\n'] } else { Vec::new() };
+        let mut line = if self.torn { vec![b'\n'] } else { Vec::new() };
         serde_json::to_writer(&mut line, record)?;
         line.push(b'\n');
-        let written = inner.file.write_all(&line);
-        inner.torn = written.is_err() && is_torn(&self.path);
+        let written = self.file.write_all(&line);
+        self.torn = written.is_err() && is_torn(&self.path);
         written?;
-        inner.len += u64::try_from(line.len()).unwrap_or(0);
+        self.len += u64::try_from(line.len()).unwrap_or(0);
         Ok(())
     }
 }
@@ -184,6 +225,7 @@ mod tests {
         let (before, mut feed) = journal.follow();
         journal.tell(Kind::Output, Some("db"), Some("server"), "x".repeat(4000));
         assert_eq!((before.len(), feed.try_recv().unwrap().event), (1, Kind::Output));
+        journal.flush();
         let lines = read(&path);
         assert_eq!((&lines[0], lines.len()), (&before[0], 2));
         for _ in 0..OUTPUT_LINES_MAX + 100 {
@@ -194,6 +236,7 @@ mod tests {
         assert_eq!(kept[0].event, Kind::Online);
         for _ in 0..2 * JOURNAL_LEN_MAX / 4000 {
             journal.tell(Kind::Output, None, None, "x".repeat(4000));
+            journal.flush();
         }
         let len = |path: &Path| path.metadata().unwrap().len();
         assert!(len(&path) <= JOURNAL_LEN_MAX + 5000);
@@ -209,7 +252,22 @@ mod tests {
         let journal = Journal::open(&path, "a").unwrap();
         fs::remove_file(&path).unwrap();
         journal.tell(Kind::Online, None, None, "");
+        journal.flush();
         assert_eq!(read(&path).len(), 1);
+    }
+
+    #[test]
+    fn a_blocked_file_stops_neither_events_nor_the_end() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
+        let (_unread, pipe) = io::pipe().unwrap();
+        let file = File::from(std::os::fd::OwnedFd::from(pipe));
+        let writer = Writer { path: folder.path().join("pipe"), file, len: 0, torn: false };
+        journal.file = Queue::new(writer, 8192);
+        (0..100).for_each(|_| journal.tell(Kind::Output, None, None, "x".repeat(4000)));
+        journal.tell(Kind::Online, None, None, "");
+        assert_eq!(journal.follow().0.last().unwrap().event, Kind::Online);
+        assert!(journal.file.dropped() > 0);
     }
 
     #[test]

@@ -45,13 +45,17 @@ pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            drop(error.print());
-            return if error.use_stderr() { Exit::Usage } else { Exit::Success }.into();
+            let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
+            lunkeep_console::usage(error);
+            return exit.into();
         }
     };
     let ended = match cli.command {
         // What it is for is no text.
-        Command::Serve(args) if !args.check => return serve::run(&args).into(),
+        Command::Serve(args) if !args.check => {
+            let _console = lunkeep_console::detach();
+            return serve::run(&args).into();
+        }
         Command::Serve(args) => serve::run(&args).into(),
         Command::Image(args) => image::run(&args),
         Command::Generate(args) => generate::run(&args).into(),

@@ -1,35 +1,32 @@
 //! The only place that prints. Results go to standard output, errors and notes to standard error.
 //!
 //! A reader that went away (`lunkeep-target ... | head`) is not an error: what it did not want is dropped.
+//!
+//! Control characters are escaped here. Where a function keeps line ends, its caller passes each name through [`escape`].
 
 use std::fmt::Display;
-use std::io::{self, IsTerminal, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
 
-static LOST: AtomicBool = AtomicBool::new(false);
+use lunkeep_common::text::escape;
 
 /// Whether a part of the result could not be written, though somebody wanted it.
 #[must_use]
 pub fn is_lost() -> bool {
-    LOST.load(Ordering::Relaxed)
+    lunkeep_console::stdout_failed()
 }
 
-/// Prints `text` and a line end to standard output, at once.
+/// Prints `text` and a line end to standard output, at once. Keeps line ends.
 pub fn line(text: impl Display) {
-    let mut out = io::stdout().lock();
-    if let Err(problem) = writeln!(out, "{text}").and_then(|()| out.flush())
-        && problem.kind() != io::ErrorKind::BrokenPipe
-        && !LOST.swap(true, Ordering::Relaxed)
-    {
-        error(format_args!("standard output: {problem}"));
-    }
+    lunkeep_console::stdout(&text.to_string());
 }
 
-/// Prints `text` in place of what a terminal shows; elsewhere after it.
+/// Prints `text` as exactly one line to standard output.
+pub(crate) fn row(text: impl Display) {
+    line(escape(text));
+}
+
+/// Prints `text` in place of what a terminal shows; elsewhere after it. Keeps line ends.
 pub fn screen(text: impl Display) {
-    // Home, erase the display (ECMA-48 §8.3.21, §8.3.39).
-    let clear = if io::stdout().is_terminal() { "\u{1b}[H\u{1b}[2J" } else { "" };
-    line(format_args!("{clear}{text}"));
+    lunkeep_console::screen(&text.to_string());
 }
 
 /// Prints `document` as JSON to standard output.
@@ -41,12 +38,17 @@ pub fn json(document: &impl serde::Serialize) -> Result<(), String> {
     Ok(())
 }
 
-/// Prints `error: text` to standard error.
+/// Prints `error: text` as one line to standard error.
 pub fn error(text: impl Display) {
-    drop(writeln!(io::stderr().lock(), "error: {text}"));
+    error_lines(text);
 }
 
-/// Prints `note: text` to standard error.
+/// As [`error`], but keeps line ends.
+pub fn error_lines(text: impl Display) {
+    lunkeep_console::stderr(&format!("error: {text}"));
+}
+
+/// Prints `note: text` as one line to standard error.
 pub fn note(text: impl Display) {
-    drop(writeln!(io::stderr().lock(), "note: {text}"));
+    lunkeep_console::stderr(&format!("note: {}", escape(text)));
 }

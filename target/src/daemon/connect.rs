@@ -163,7 +163,10 @@ fn powershell(word: &str) -> String {
     if !word.is_empty() && word.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:".contains(&b)) {
         word.to_owned()
     } else {
-        format!("'{}'", word.replace('\'', "''"))
+        // PowerShell takes the typographic single quotes for `'` (Language Specification 3.0 §2.3.5.2).
+        let is_quote = |c: char| matches!(c, '\'' | '\u{2018}'..='\u{201b}');
+        let doubled = word.chars().flat_map(|c| std::iter::repeat_n(c, if is_quote(c) { 2 } else { 1 }));
+        format!("'{}'", doubled.collect::<String>())
     }
 }
 
@@ -196,6 +199,13 @@ mod tests {
         lines("open-iscsi", &connect.open_iscsi)
             + &lines("windows", &connect.windows)
             + &lines("libiscsi", &connect.libiscsi)
+    }
+
+    #[test]
+    fn every_quote_that_powershell_knows_is_doubled() {
+        for quote in ['\'', '\u{2018}', '\u{2019}', '\u{201a}', '\u{201b}'] {
+            assert_eq!(powershell(&format!("a{quote};x")), format!("'a{quote}{quote};x'"));
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use lunkeep_common::name::PortalGroupTag;
+use lunkeep_common::text::escape;
 use serde::Serialize;
 
 use super::addresses::reachable;
@@ -227,7 +228,7 @@ impl fmt::Display for Facts {
             writeln!(f, "Status page: {web}")?;
         }
         if let Some(control) = &self.control {
-            let socket = shell(&control.to_string_lossy());
+            let socket = escape(shell(&control.to_string_lossy()));
             writeln!(f, "Changes while it serves: lunkeep-target ctl --socket {socket}")?;
         }
         write!(f, "Ctrl-C stops.")
@@ -238,7 +239,7 @@ impl fmt::Display for TargetFacts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "Target {}", self.name)?;
         if let Some(alias) = &self.alias {
-            writeln!(f, "  {alias}")?;
+            writeln!(f, "  {}", escape(alias))?;
         }
         if let Some(redirect) = &self.redirect {
             writeln!(f, "  initiators are sent to {redirect}")?;
@@ -261,7 +262,7 @@ impl fmt::Display for TargetFacts {
         ];
         for (title, lines) in groups {
             writeln!(f, "\n  {title}")?;
-            lines.iter().try_for_each(|line| writeln!(f, "    {line}"))?;
+            lines.iter().try_for_each(|line| writeln!(f, "    {}", escape(line)))?;
         }
         Ok(())
     }
@@ -281,7 +282,7 @@ impl fmt::Display for LunFacts {
         writeln!(
             f,
             "         {}: {}, {}{flags}; serial {}",
-            self.path.display(),
+            escape(self.path.display()),
             self.format,
             size::display(self.size),
             self.serial

@@ -31,7 +31,10 @@ impl ServiceManager {
         // The watchdog may be meant for another process (sd_watchdog_enabled(3)).
         let own = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
         let watchdog = number("WATCHDOG_USEC").filter(|micros| own && *micros > 0).map(Duration::from_micros);
-        Some(Self { socket: UnixDatagram::unbound().ok()?, address: address.ok()?, watchdog })
+        let socket = UnixDatagram::unbound().ok()?;
+        // A send to a manager that does not read would block once its queue is full.
+        socket.set_nonblocking(true).ok()?;
+        Some(Self { socket, address: address.ok()?, watchdog })
     }
 
     /// How often to call [`ServiceManager::alive`]: twice in the time after which the process is taken for dead.
@@ -88,6 +91,16 @@ mod tests {
             let length = hears.recv(&mut text).unwrap();
             assert_eq!(&text[..length], b"READY=1\nSTATUS=targets 1\n");
         }
+    }
+
+    #[test]
+    fn a_manager_that_does_not_read_blocks_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("notify");
+        let deaf = UnixDatagram::bind(&path).unwrap();
+        let manager = ServiceManager::of_process(&|_| Some(path.clone().into())).unwrap();
+        (0..5000).for_each(|_| manager.alive());
+        assert_eq!(deaf.recv(&mut [0; 100]).unwrap(), "WATCHDOG=1\n".len());
     }
 
     #[test]

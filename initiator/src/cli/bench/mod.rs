@@ -164,7 +164,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.connection.json {
         output::json(&report)
     } else {
-        output::line(&report)
+        output::lines(&report)
     }
     Ok(())
 }

@@ -70,7 +70,7 @@ pub(super) struct Arguments {
     early: bool,
     /// Show who holds the LUN, and what can be done, and claim nothing.
     #[arg(long, conflicts_with_all = ["command", "wait", "force", "socket"])]
-    status: bool,
+    pub(super) status: bool,
     /// Number of this node, 0 to 4095; no other node of the cluster has it [default: made from the initiator name].
     #[arg(long, value_name = "N", value_parser = node)]
     node: Option<NodeId>,

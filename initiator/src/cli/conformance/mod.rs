@@ -109,7 +109,7 @@ impl Reservations {
         if self.connection.json {
             output::json(&report);
         } else {
-            output::line(text(&report));
+            output::lines(text(&report));
         }
         let Totals { failed, .. } = report.totals;
         if failed == 0 {
@@ -165,7 +165,7 @@ impl Reservations {
             return Ok(());
         }
         for case in cases {
-            output::line(format_args!("{}\n    {} ({})", case.name, case.requirement, case.clause));
+            output::lines(format_args!("{}\n    {} ({})", case.name, case.requirement, case.clause));
         }
         output::line(format_args!("{} cases", cases.len()));
         Ok(())
@@ -219,7 +219,7 @@ fn text(report: &Report) -> String {
         lines.push(row(group, Totals::of(report.cases.iter().filter(|case| case.group() == group))));
     }
     lines.push(row("all", report.totals));
-    lines.join("\n")
+    lines.iter().map(lunkeep_common::text::escape).collect::<Vec<_>>().join("\n")
 }
 
 fn row(name: &str, totals: Totals) -> String {

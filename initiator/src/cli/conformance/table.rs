@@ -38,7 +38,7 @@ const VERDICTS: [&str; 4] = ["passed", "failed", "not_supported", "not_run"];
 
 pub(super) fn print(reports: &[(String, PathBuf)]) -> Result<(), Failure> {
     let columns = reports.iter().map(|(heading, path)| load(heading, path)).collect::<Result<Vec<_>, _>>()?;
-    output::line(markdown(&columns).trim_end());
+    output::lines(markdown(&columns).trim_end());
     Ok(())
 }
 
@@ -93,7 +93,7 @@ fn markdown(columns: &[Column]) -> String {
             ));
         }
     }
-    lines.join("\n")
+    lines.iter().map(lunkeep_common::text::escape).collect::<Vec<_>>().join("\n")
 }
 
 /// Names in the order in which they first appear, each once.

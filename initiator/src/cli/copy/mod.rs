@@ -113,7 +113,7 @@ fn place(text: &str) -> Result<Place, String> {
     if text.starts_with("iscsi://") {
         return url::parse(text).map(Place::Lun);
     }
-    if text.is_empty() || text.starts_with("iscsi:") {
+    if text.is_empty() || ["iscsi:", "iser://"].iter().any(|scheme| text.starts_with(scheme)) {
         return Err("neither a file nor a URL, which begins with iscsi://".into());
     }
     if text == "-" {

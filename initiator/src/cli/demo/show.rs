@@ -118,7 +118,7 @@ fn milliseconds(microseconds: u64) -> String {
 }
 
 pub(super) fn takeover(number: u32, takeover: &Takeover) {
-    output::line(timeline(number, takeover));
+    output::lines(timeline(number, takeover));
 }
 
 fn timeline(number: u32, Takeover { fault, from, to, epoch, steps }: &Takeover) -> String {
@@ -186,7 +186,7 @@ pub(super) fn end(takeovers: &[Takeover], acknowledged: u64, json: bool) {
     }
     if is_long(u32::try_from(takeovers.len()).unwrap_or(u32::MAX)) {
         for (fault, what) in Fault::ALL {
-            output::line(format_args!("\n  {what:<9}{:>10}{:>12}{:>12}", "p50", "p99", "max"));
+            output::lines(format_args!("\n  {what:<9}{:>10}{:>12}{:>12}", "p50", "p99", "max"));
             for (at, (step, _)) in STEPS.iter().enumerate() {
                 let times = column(fault, at);
                 let [p50, p99, max] = [50, 99, 100].map(|percent| milliseconds(percentile(&times, percent)));
@@ -194,7 +194,7 @@ pub(super) fn end(takeovers: &[Takeover], acknowledged: u64, json: bool) {
             }
         }
     }
-    output::line(format_args!(
+    output::lines(format_args!(
         "\n{} takeovers, {acknowledged} acknowledged writes: none was lost, and nothing of a former owner landed after its successor's writes",
         takeovers.len()
     ));

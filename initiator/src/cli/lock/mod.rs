@@ -62,7 +62,7 @@ pub(super) struct Arguments {
     patience: u64,
     /// Show who holds what, and who waits.
     #[arg(long, conflicts_with_all = ["name", "shared", "wait", "no_wait", "range", "command"])]
-    list: bool,
+    pub(super) list: bool,
     /// Tag of the cluster, 1 to ffff.
     #[arg(long, value_name = "HEX", env = "LUNKEEP_CLUSTER_TAG", default_value = claim::CLUSTER, value_parser = claim::cluster)]
     cluster: NonZeroU16,

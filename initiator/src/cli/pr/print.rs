@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use lunkeep_common::scsi::persistent::{
     AnyTransportId, Capabilities, FullStatus, ReadKeys, ReadReservation, TransportId,
 };
+use lunkeep_common::text::escape;
 use serde::Serialize;
 
 use super::super::connection::Node;
@@ -111,7 +112,7 @@ pub(super) fn status(
         registrations: full.map(registrations),
         capabilities: capabilities.map(part),
     };
-    if json { output::json(&status) } else { output::line(text(&status).trim_end()) }
+    if json { output::json(&status) } else { output::lines(text(&status).trim_end()) }
 }
 
 fn registrations(full: &FullStatus) -> Vec<Registration> {
@@ -170,7 +171,10 @@ fn text(status: &Status) -> String {
             let _ = writeln!(
                 out,
                 "{:<14}{} {}{isid}, target port {}{ports}{holder}",
-                "Registered", one.key, one.initiator, one.target_port
+                "Registered",
+                one.key,
+                escape(&one.initiator),
+                one.target_port
             );
         }),
     }

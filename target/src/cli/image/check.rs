@@ -106,12 +106,12 @@ fn print(path: &Path, format: Format, report: &CheckReport) {
             Severity::Note => "note",
         };
         let repaired = if finding.repaired { " (repaired)" } else { "" };
-        output::line(format_args!("{name}: {}{repaired}", finding.message));
+        output::row(format_args!("{name}: {}{repaired}", finding.message));
     }
     let summary = match (report.errors, report.leaks, report.repaired) {
         (0, 0, 0) => "no errors".to_owned(),
         (0, 0, repaired) => format!("no errors any more, {repaired} repaired"),
         (errors, leaks, repaired) => format!("{errors} errors, {leaks} leaks, {repaired} repaired"),
     };
-    output::line(format_args!("{}: {format}, {summary}", path.display()));
+    output::row(format_args!("{}: {format}, {summary}", path.display()));
 }

@@ -62,7 +62,7 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
     if args.json {
         output::line(serde_json::to_string_pretty(&document).map_err(|e| e.to_string())?);
     } else {
-        lines(&document).iter().for_each(|(name, value)| output::line(format_args!("{name:<17} {value}")));
+        lines(&document).iter().for_each(|(name, value)| output::row(format_args!("{name:<17} {value}")));
     }
     Ok(())
 }

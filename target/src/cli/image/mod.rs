@@ -17,6 +17,7 @@ use std::process::ExitCode;
 use std::sync::atomic::AtomicBool;
 
 use clap::{Args, Subcommand};
+use lunkeep_common::text::escape;
 
 use super::output;
 use crate::daemon::size;
@@ -97,7 +98,12 @@ impl OutputArgs {
         if self.json {
             return output::json(document);
         }
-        output::line(text);
+        // `text` may have several lines. The names in it are those of `document`.
+        let values = document.as_object().into_iter().flat_map(serde_json::Map::values);
+        let values =
+            values.flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
+        let names = values.filter_map(serde_json::Value::as_str);
+        output::line(names.fold(text.to_string(), |text, name| text.replace(name, &escape(name))));
         Ok(())
     }
 }

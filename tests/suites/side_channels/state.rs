@@ -1,0 +1,131 @@
+//! Reservation commands without descriptors, without space, and with a state directory that hangs.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::path::PathBuf;
+
+use lunkeep_tests::report;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+use super::*;
+
+fn state_file(target: &Target, name: &str) -> PathBuf {
+    Path::new(target.document()["targets"][0]["luns"][0]["state"].as_str().unwrap()).join(name)
+}
+
+#[test]
+fn idle_connections_leave_descriptors_for_fencing_logins_and_control() {
+    let folder = Folder::new();
+    let target = serve(&folder, &folder.file("state"), 60, "ulimit -n 128");
+    let (mut holder, mut other) = two_nodes(&target);
+    let _idle: Vec<_> = (0..300).map(|_| TcpStream::connect(target.portal()).unwrap()).collect();
+    // It is accepted after all of those.
+    assert_eq!(write(&mut login(&target, 3)), CONFLICT);
+    assert_fences(&mut holder, &mut other);
+    PROGRAMS.ctl(&target, &["status"]);
+}
+
+#[test]
+fn fencing_works_when_no_descriptor_is_free() {
+    let folder = Folder::new();
+    let mut target = serve(&folder, &folder.file("state"), 60, "");
+    let (mut holder, mut other) = two_nodes(&target);
+    let id = target.daemon().id();
+    let lowest_free = (0..).find(|fd| std::fs::read_link(format!("/proc/{id}/fd/{fd}")).is_err());
+    let limit = Rlimit { current: lowest_free, maximum: lowest_free };
+    prlimit(Pid::from_raw(id.try_into().unwrap()), Resource::Nofile, limit).unwrap();
+    // More often than there are spares.
+    for _ in 0..12 {
+        assert_eq!(reserve_out(&mut holder, REGISTER, 0, 1).status, GOOD);
+    }
+    assert_fences(&mut holder, &mut other);
+}
+
+#[test]
+fn a_hung_record_fails_changes_and_never_comes_into_force() {
+    let folder = Folder::new();
+    let target = serve(&folder, &folder.file("state"), 3, "");
+    let (mut holder, mut other) = two_nodes(&target);
+    let (record, spare) =
+        (state_file(&target, "reservations.json"), state_file(&target, "reservations.json.new"));
+    let before = std::fs::read(&record).unwrap();
+    // Opening it blocks until the other end is opened.
+    mkfifo(&spare);
+    assert_eq!(reserve_out(&mut other, CLEAR, 2, 0).sense_code(), Some((4, 0x44, 0)));
+    assert_eq!(reserve_out(&mut other, PREEMPT_AND_ABORT, 2, 1).sense_code(), Some((4, 0x44, 0)));
+    assert_eq!((write(&mut holder), write(&mut login(&target, 3))), (GOOD, CONFLICT));
+
+    let other_end = File::options().write(true).open(&spare).unwrap();
+    std::fs::rename(folder.write("empty", ""), &spare).unwrap();
+    drop(other_end);
+    target.wait_for_log("responds again");
+    assert!(std::fs::read(&record).unwrap() == before, "the record was replaced");
+    target.kill();
+    let target = serve(&folder, &folder.file("state"), 60, "");
+    assert_eq!(write(&mut login(&target, 3)), CONFLICT);
+    assert_fences(&mut login(&target, 1), &mut login(&target, 2));
+}
+
+#[test]
+fn a_hung_audit_trail_stops_no_change_and_catches_up() {
+    let folder = Folder::new();
+    let target = serve(&folder, &folder.file("state"), 60, "");
+    let (mut holder, mut other) = two_nodes(&target);
+    let trail = state_file(&target, "reservations.jsonl");
+    mkfifo(&trail);
+    assert_fences(&mut holder, &mut other);
+    assert_eq!(reserve_out(&mut other, CLEAR, 2, 0).status, GOOD);
+    let lines = std::io::BufReader::new(File::options().read(true).write(true).open(&trail).unwrap());
+    let lines: Vec<_> = std::io::BufRead::lines(lines).take(2).map(Result::unwrap).collect();
+    assert!(lines[0].contains("PREEMPT") && lines[1].contains("CLEAR"), "{lines:?}");
+}
+
+/// A file system in an image file, unmounted when dropped.
+struct Mount(PathBuf);
+
+impl Mount {
+    fn new(folder: &Folder, kind: &str) -> Option<Self> {
+        let script = "mkdir mount && if [ $0 = tmpfs ]; then mount -t tmpfs -o size=1m none mount; \
+                      else truncate -s $1 fs && mkfs.$0 -q fs && mount -o loop fs mount; fi";
+        let size = if kind == "ext4" { "8M" } else { "300M" };
+        let made =
+            run(Command::new("sh").args(["-c", script, kind, size]).current_dir(folder.path()), PATIENCE);
+        if !made.success() {
+            report::skip(kind, &format!("cannot mount it: {}", made.stderr.trim()));
+        }
+        made.success().then(|| Self(folder.file("mount")))
+    }
+
+    fn fill(&self) {
+        let mut filler = File::create(self.0.join("filler")).unwrap();
+        for size in [1 << 20, 4096, 4096, 512] {
+            let block = vec![1; size];
+            while filler.write_all(&block).is_ok() {}
+            drop(filler.sync_all());
+        }
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("--lazy").arg(&self.0).status());
+    }
+}
+
+#[test]
+fn reservations_work_on_a_file_system_that_filled_up_before_the_first_command() {
+    let large = if report::full() { &["xfs", "btrfs"][..] } else { &[] };
+    for kind in ["tmpfs", "ext4"].iter().chain(large) {
+        let folder = Folder::new();
+        let Some(mount) = Mount::new(&folder, kind) else { continue };
+        let target = serve(&folder, &mount.0.join("state"), 60, "");
+        mount.fill();
+        let (mut holder, mut other) = two_nodes(&target);
+        // Takes whatever those commands have freed.
+        let more = File::options().append(true).open(mount.0.join("filler"));
+        assert!(more.unwrap().write_all(&vec![1; 16 << 20]).is_err(), "{kind} is not full");
+        assert_fences(&mut holder, &mut other);
+        target.kill();
+    }
+}
