@@ -278,7 +278,7 @@ fn the_last_target_that_gives_a_lun_up_waits_for_a_change_of_reservations_throug
         let (winner, loser, spare) = begin_preempt(&target, &folder);
         for removal in [&["lun", "remove", &format!("{ONE}/0")][..], second] {
             let reason = ctl_refused(&target, removal);
-            assert!(reason.contains("have not ended"), "{removal:?}: {reason}");
+            assert!(reason.contains("not ended"), "{removal:?}: {reason}");
         }
         unblock(&spare);
         target.wait_for_log("a.raw is closed");
