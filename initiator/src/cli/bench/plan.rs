@@ -27,6 +27,8 @@ pub(super) enum Pattern {
     RandRead,
     /// Write at random addresses.
     RandWrite,
+    /// Write at random addresses with FUA (force unit access).
+    FuaWrite,
     /// Read and write at random addresses.
     Mixed,
 }
@@ -48,6 +50,7 @@ impl fmt::Display for Pattern {
             Self::SeqWrite => "seqwrite",
             Self::RandRead => "randread",
             Self::RandWrite => "randwrite",
+            Self::FuaWrite => "fuawrite",
             Self::Mixed => "mixed",
         })
     }
@@ -102,7 +105,7 @@ impl Plan {
         let data: Vec<u8> = (0..size.div_ceil(8)).flat_map(|_| random.next().to_le_bytes()).collect();
         let read_share = match arguments.pattern {
             Pattern::SeqRead | Pattern::RandRead => 100,
-            Pattern::SeqWrite | Pattern::RandWrite => 0,
+            Pattern::SeqWrite | Pattern::RandWrite | Pattern::FuaWrite => 0,
             Pattern::Mixed => arguments.read_share.unwrap_or(READ_SHARE).into(),
         };
         Ok(Self {
@@ -129,6 +132,7 @@ impl Plan {
             sequential: self.pattern.is_sequential().then_some(Sequence { begin, end, next: begin }),
             places: self.places,
             read_share: self.read_share,
+            force_unit_access: self.pattern == Pattern::FuaWrite,
             block_len: self.block_len,
             blocks: self.blocks,
             depth: self.depth,
@@ -157,6 +161,7 @@ pub(super) struct Share {
     sequential: Option<Sequence>,
     places: u64,
     read_share: u64,
+    force_unit_access: bool,
     block_len: u32,
     blocks: u32,
     pub(super) depth: usize,
@@ -195,7 +200,8 @@ impl Share {
         match direction {
             Direction::Read => Read { lba, blocks, block_len, force_unit_access: false }.request(),
             Direction::Write => {
-                Write { lba, data: self.data.clone(), block_len, force_unit_access: false }.request()
+                Write { lba, data: self.data.clone(), block_len, force_unit_access: self.force_unit_access }
+                    .request()
             }
         }
     }

@@ -28,7 +28,7 @@ fn plan(flags: &str) -> Result<Plan, Failure> {
 
 #[test]
 fn nothing_is_written_unless_that_is_asked_for() {
-    for pattern in ["seqwrite", "randwrite", "mixed"] {
+    for pattern in ["seqwrite", "randwrite", "fuawrite", "mixed"] {
         let failure = plan(&format!("--pattern {pattern}")).unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
         assert!(failure.message.contains("--destructive"), "{failure}");
@@ -37,6 +37,17 @@ fn nothing_is_written_unless_that_is_asked_for() {
     for pattern in ["seqread", "randread"] {
         let mut share = plan(&format!("--pattern {pattern} --destructive")).unwrap().share(0);
         assert!((0..10_000).all(|_| share.next().0 == Direction::Read));
+    }
+}
+
+#[test]
+fn only_fuawrite_sets_the_fua_bit() {
+    for (pattern, fua) in [("fuawrite", true), ("randwrite", false)] {
+        let mut share = plan(&format!("--pattern {pattern} --destructive")).unwrap().share(0);
+        let (direction, place) = share.next();
+        assert_eq!(direction, Direction::Write);
+        // Byte 1, bit 3 of the CDB (SBC-3, WRITE(16)).
+        assert_eq!(share.request(direction, place).unwrap().cdb[1] & 0x08 != 0, fua, "{pattern}");
     }
 }
 
