@@ -17,7 +17,11 @@ use lunkeep_tests::target::{Programs, Target};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::{Settings, beside, median, warm_disk};
+use crate::images::{Format, Images};
+use crate::loads::Cache;
+use crate::report::median;
+use crate::settings::Settings;
+use crate::subjects::beside;
 
 /// Sessions whose processor time is measured while they are idle.
 const IDLE: u16 = 100;
@@ -172,8 +176,9 @@ fn luns(settings: &Settings) -> Vec<Value> {
 }
 
 /// Measures everything.
-pub(super) fn run(settings: &Settings) -> Vec<Value> {
-    let disk = warm_disk(settings, "scale").to_str().expect("a UTF-8 path").to_owned();
+pub(super) fn run(settings: &Settings, images: &mut Images) -> Vec<Value> {
+    let disk = images.prepare(Format::Raw, Cache::Warm, settings.size(Cache::Warm));
+    let disk = disk.to_str().expect("a UTF-8 path").to_owned();
     let mut target = serve(&settings.dir, &[disk]);
     let mut lines = idle(settings, &mut target);
     lines.extend(answers_under_load(settings, &target));

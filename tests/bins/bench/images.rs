@@ -1,0 +1,163 @@
+//! The images that the subjects serve, and their state in the page cache.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use lunkeep_tests::foreign;
+use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::random::Random;
+use rustix::fs::{Advice, fadvise};
+
+use crate::loads::Cache;
+
+/// Limit for converting an image.
+const CONVERSION: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    Raw,
+    Vhdx,
+}
+
+impl Format {
+    pub(crate) fn extension(self) -> &'static str {
+        match self {
+            Self::Raw => "raw",
+            Self::Vhdx => "vhdx",
+        }
+    }
+}
+
+/// The images in one folder. All subjects of one format use the same file, one after the other.
+pub(crate) struct Images {
+    dir: PathBuf,
+    /// The `lunkeep-target` that converts raw to VHDX.
+    converter: String,
+    /// Bytes per write that brings a warm image into the page cache.
+    pieces: usize,
+    /// Images that this process has cached, whose folio size is therefore known.
+    cached: HashSet<PathBuf>,
+}
+
+impl Images {
+    pub(crate) fn new(dir: &Path, converter: String, pieces: usize) -> Self {
+        fs::create_dir_all(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+        Self { dir: dir.to_owned(), converter, pieces, cached: HashSet::new() }
+    }
+
+    /// A fully allocated image of `size` MiB without dirty pages, wholly in the page cache or not at all. No process may have it open.
+    pub(crate) fn prepare(&mut self, format: Format, cache: Cache, size: u64) -> PathBuf {
+        let stem = self.dir.join(format!("{}-{size}m", if cache == Cache::Warm { "warm" } else { "cold" }));
+        let path = stem.with_extension(format.extension());
+        let mut prepare = || {
+            if !path.exists() {
+                self.create(&stem, size)?;
+            }
+            match cache {
+                Cache::Warm => self.warm(&path),
+                Cache::Cold => evict(&path),
+            }
+        };
+        prepare().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        path
+    }
+
+    /// Creates both formats. The VHDX comes from fresh data, because a load may write zeroes, which a conversion leaves unallocated.
+    fn create(&mut self, stem: &Path, size: u64) -> io::Result<()> {
+        eprintln!("tests/bench: creating {}.raw and .vhdx", stem.display());
+        let partial = stem.with_extension("partial.raw");
+        let mut file = File::create(&partial)?;
+        let mut chunk = vec![0; 1 << 20];
+        Random::new(1).fill(&mut chunk);
+        for mebibyte in 0..size {
+            // No two pages are equal, in case the storage deduplicates.
+            chunk.chunks_mut(4096).for_each(|page| page[..8].copy_from_slice(&mebibyte.to_le_bytes()));
+            file.write_all(&chunk)?;
+        }
+        drop(file);
+        let vhdx = stem.with_extension("vhdx");
+        let mut convert = Command::new(&self.converter);
+        run(convert.args(["image", "convert", "--force"]).args([&partial, &vhdx]), CONVERSION)
+            .expect_success();
+        sync(&vhdx)?;
+        sync(&partial)?;
+        self.cached.clear();
+        fs::rename(partial, stem.with_extension("raw"))
+    }
+
+    /// Brings an image into the page cache by rewriting it, so that the size of its folios follows from `pieces` and not from how it was
+    /// made or last read. On ext4 a 4 KiB write to a large folio costs 25 us and more, which would hide what the targets do.
+    fn warm(&mut self, path: &Path) -> io::Result<()> {
+        // A subject that uses O_DIRECT drops the pages it writes.
+        if self.cached.contains(path) && resident(path)? >= fs::metadata(path)?.len() {
+            return sync(path);
+        }
+        let content = fs::read(path)?;
+        drop_pages(path)?;
+        let mut file = File::options().write(true).open(path)?;
+        content.chunks(self.pieces).try_for_each(|piece| file.write_all(piece))?;
+        self.cached.insert(path.to_owned());
+        file.sync_all()
+    }
+}
+
+/// Writes back the dirty pages of a file.
+pub(crate) fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// POSIX_FADV_DONTNEED skips dirty and mapped pages (posix_fadvise(2)).
+fn drop_pages(path: &Path) -> io::Result<()> {
+    sync(path)?;
+    Ok(fadvise(File::open(path)?, 0, None, Advice::DontNeed)?)
+}
+
+/// Removes a file from the page cache, or fails.
+fn evict(path: &Path) -> io::Result<()> {
+    let mut left = 0;
+    // Readahead that the previous subject started may still be in flight.
+    for _ in 0..10 {
+        drop_pages(path)?;
+        left = resident(path)?;
+        if left == 0 {
+            return Ok(());
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Err(io::Error::other(format!("{left} bytes stay in the page cache; is the file on tmpfs, or in use?")))
+}
+
+/// Bytes of a file that are in the page cache.
+fn resident(path: &Path) -> io::Result<u64> {
+    let fincore = foreign::find("fincore");
+    let fincore = fincore.ok_or_else(|| io::Error::other("fincore is missing (Debian: util-linux-extra)"))?;
+    let mut command = Command::new(fincore);
+    let text = run(command.args(["--bytes", "--noheadings", "--output", "RES"]).arg(path), PATIENCE);
+    text.expect_success().trim().parse().map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_is_checked_and_warming_keeps_the_content() {
+        if !foreign::available(&["fincore"]) {
+            return;
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("disk");
+        let mut content = vec![0; 1 << 20];
+        Random::new(1).fill(&mut content);
+        fs::write(&path, &content).unwrap();
+        // On tmpfs nothing can be evicted, and that must be an error.
+        assert_eq!(evict(&path).is_ok(), resident(&path).unwrap() == 0);
+        Images::new(folder.path(), String::new(), 4096).warm(&path).unwrap();
+        assert_eq!(resident(&path).unwrap(), 1 << 20);
+        assert!(fs::read(&path).unwrap() == content);
+    }
+}

@@ -1,0 +1,89 @@
+//! The workloads, and the ratios to tgt that the target must reach in them.
+
+/// The state of the page cache when a measurement starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cache {
+    /// The whole of a small image is cached.
+    Warm,
+    /// Nothing of a large image is cached.
+    Cold,
+}
+
+/// What `--required` checks, for raw and VHDX alike.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Requirement {
+    /// Lowest ratio of IOPS to those of tgt.
+    pub(crate) ratio: f64,
+    /// Most microseconds of CPU time per command.
+    pub(crate) cpu_us: Option<f64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Load {
+    pub(crate) name: &'static str,
+    pub(crate) cache: Cache,
+    /// Flags of `lunkeep-initiator bench`.
+    pub(crate) flags: &'static str,
+    pub(crate) required: Option<Requirement>,
+    /// Also measured with `cache=none`, which may then meet the requirement.
+    pub(crate) direct: bool,
+}
+
+const fn warm(name: &'static str, flags: &'static str) -> Load {
+    Load { name, cache: Cache::Warm, flags, required: None, direct: false }
+}
+
+const fn cold(name: &'static str, flags: &'static str) -> Load {
+    Load { cache: Cache::Cold, ..warm(name, flags) }
+}
+
+impl Load {
+    const fn requires(self, ratio: f64) -> Self {
+        Self { required: Some(Requirement { ratio, cpu_us: None }), ..self }
+    }
+
+    const fn requires_with_cpu(self, ratio: f64, cpu_us: f64) -> Self {
+        Self { required: Some(Requirement { ratio, cpu_us: Some(cpu_us) }), ..self }
+    }
+
+    const fn also_direct(self) -> Self {
+        Self { direct: true, ..self }
+    }
+
+    pub(crate) fn is_sequential(&self) -> bool {
+        self.flag("--pattern").is_some_and(|pattern| pattern.starts_with("seq"))
+    }
+
+    /// The value of one of the flags.
+    pub(crate) fn flag(&self, name: &str) -> Option<&'static str> {
+        self.flags.split_whitespace().skip_while(|flag| *flag != name).nth(1)
+    }
+}
+
+#[rustfmt::skip]
+pub(crate) const LOADS: &[Load] = &[
+    cold("cold-randread-4k-qd1", "--pattern randread --block-size 4K --queue-depth 1"),
+    cold("cold-randread-4k-qd32", "--pattern randread --block-size 4K --queue-depth 32").requires_with_cpu(3.0, 25.0),
+    cold("cold-randwrite-512-qd32", "--pattern randwrite --block-size 512 --queue-depth 32").requires(3.0).also_direct(),
+    cold("fua-randwrite-4k-qd32", "--pattern fuawrite --block-size 4K --queue-depth 32").requires(1.6),
+    cold("cold-seqread-128k-qd8", "--pattern seqread --block-size 128K --queue-depth 8").requires(1.0),
+    cold("cold-seqread-1m-qd8", "--pattern seqread --block-size 1M --queue-depth 8").requires(1.0),
+    cold("cold-seqwrite-128k-qd8", "--pattern seqwrite --block-size 128K --queue-depth 8").requires(1.0),
+    cold("cold-seqwrite-1m-qd8", "--pattern seqwrite --block-size 1M --queue-depth 8").requires(1.0),
+    warm("randread-4k-qd1", "--pattern randread --block-size 4K --queue-depth 1"),
+    warm("randread-4k-qd32", "--pattern randread --block-size 4K --queue-depth 32").requires(6.0),
+    warm("randwrite-4k-qd32", "--pattern randwrite --block-size 4K --queue-depth 32").requires(3.5),
+    warm("mixed-4k-qd32", "--pattern mixed --block-size 4K --queue-depth 32"),
+    warm("randread-4k-qd32-digests", "--pattern randread --block-size 4K --queue-depth 32 --digests"),
+    warm("randread-4k-qd32-16-sessions", "--pattern randread --block-size 4K --queue-depth 32 --sessions 16"),
+    warm("randread-4k-qd32-256-sessions", "--pattern randread --block-size 4K --queue-depth 32 --sessions 256"),
+    warm("randread-4k-qd32-1000-sessions", "--pattern randread --block-size 4K --queue-depth 32 --sessions 1000"),
+    warm("randwrite-4k-qd256-4-sessions", "--pattern randwrite --block-size 4K --queue-depth 256 --sessions 4"),
+    warm("seqread-128k-qd8", "--pattern seqread --block-size 128K --queue-depth 8").requires(1.0),
+    warm("seqread-1m-qd8", "--pattern seqread --block-size 1M --queue-depth 8").requires(1.0),
+    warm("seqwrite-128k-qd8", "--pattern seqwrite --block-size 128K --queue-depth 8").requires(1.0),
+    warm("seqwrite-1m-qd8", "--pattern seqwrite --block-size 1M --queue-depth 8").requires(1.0),
+];
+
+/// The loads of `--quick`.
+pub(crate) const QUICK: &[&str] = &["randread-4k-qd32", "randwrite-4k-qd32", "seqread-128k-qd8"];

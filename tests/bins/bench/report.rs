@@ -1,0 +1,204 @@
+//! Medians and ratios of the rounds, as JSON and as Markdown tables.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::loads::Load;
+use crate::subjects::{Kind, Subject};
+
+/// A subject and its result in each round.
+pub(crate) type Measured = (Subject, Vec<Value>);
+
+/// One document per subject: medians of the rounds, and the rounds.
+pub(crate) fn summary(load: &Load, measured: &[Measured]) -> Vec<Value> {
+    let baseline =
+        measured.iter().find(|(subject, _)| matches!(subject.kind, Kind::Tgt)).unwrap_or(&measured[0]);
+    let fio = measured.iter().find(|(subject, _)| matches!(subject.kind, Kind::Fio));
+    let documents = measured.iter().map(|(subject, rounds)| {
+        let middle = |pointer: &str| median_of(rounds, |round| round.pointer(pointer)?.as_f64());
+        let latency: BTreeMap<_, _> = ["p50", "p90", "p99", "p99.9", "max"]
+            .map(|key| (key, middle(&format!("/total/latency_us/{key}"))))
+            .into();
+        let mut document = json!({
+            "load": load.name,
+            "target": subject.name,
+            "iops": middle("/total/iops"),
+            "mb_per_s": middle("/total/mb_per_s"),
+            "baseline": baseline.0.name,
+            "ratio": ratio(rounds, &baseline.1),
+            "share_of_fio": fio.map(|(_, fio)| ratio(rounds, fio)),
+            "cpu_us": middle("/process/cpu_us_per_command"),
+            "latency_us": latency,
+            "generator": middle("/generator/processors"),
+            "spread": median_of(rounds, spread),
+            "rounds": rounds,
+        });
+        if let (Some(required), Kind::Judged(_), Kind::Tgt) = (load.required, &subject.kind, &baseline.0.kind)
+        {
+            let fast = document["ratio"].as_f64().is_some_and(|ratio| ratio >= required.ratio);
+            let cheap =
+                required.cpu_us.is_none_or(|most| document["cpu_us"].as_f64().is_some_and(|cpu| cpu <= most));
+            document["required"] = json!({
+                "format": subject.format.extension(),
+                "ratio": required.ratio,
+                "cpu_us": required.cpu_us,
+                "met": fast && cheap,
+            });
+        }
+        document
+    });
+    documents.collect()
+}
+
+/// The median of the rounds' ratios, so that only runs that were neighbours in time are compared.
+fn ratio(rounds: &[Value], others: &[Value]) -> f64 {
+    let iops =
+        |round: &Value| round["total"]["iops"].as_f64().unwrap_or_else(|| panic!("no IOPS in {round:#}"));
+    median(rounds.iter().zip(others).map(|(round, other)| iops(round) / iops(other)))
+}
+
+/// IOPS of the fastest session over those of the slowest.
+fn spread(round: &Value) -> Option<f64> {
+    Some(round["session_iops"][1].as_f64()? / round["session_iops"][0].as_f64()?)
+}
+
+fn median_of(rounds: &[Value], field: impl Fn(&Value) -> Option<f64>) -> Option<f64> {
+    Some(median(rounds.iter().map(field).collect::<Option<Vec<_>>>()?.into_iter()))
+}
+
+pub(crate) fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    let middle = values.len() / 2;
+    if values.len() % 2 == 1 { values[middle] } else { f64::midpoint(values[middle - 1], values[middle]) }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+fn fixed(value: &Value, digits: usize) -> String {
+    value.as_f64().map(|value| format!("{value:.digits$}")).unwrap_or_default()
+}
+
+fn percent(value: &Value) -> String {
+    value.as_f64().map(|value| format!("{:.0} %", value * 100.0)).unwrap_or_default()
+}
+
+fn row(cells: &[String]) -> String {
+    format!("| {} |", cells.join(" | "))
+}
+
+/// Rows of the table of all results.
+pub(crate) fn table(results: &[Value], with_head: bool) -> String {
+    let head = with_head.then(|| {
+        format!(
+            "| load | target | IOPS | MB/s | to {} | of fio | CPU us | p50 | p90 | p99 | p99.9 | generator | spread |\n|---|---|{}",
+            text(&results[0]["baseline"]),
+            "--:|".repeat(11)
+        )
+    });
+    let rows = results.iter().map(|result| {
+        let latency = |key: &str| fixed(&result["latency_us"][key], 0);
+        row(&[
+            text(&result["load"]),
+            text(&result["target"]),
+            fixed(&result["iops"], 0),
+            fixed(&result["mb_per_s"], 0),
+            fixed(&result["ratio"], 2),
+            percent(&result["share_of_fio"]),
+            fixed(&result["cpu_us"], 1),
+            latency("p50"),
+            latency("p90"),
+            latency("p99"),
+            latency("p99.9"),
+            fixed(&result["generator"], 2),
+            fixed(&result["spread"], 1),
+        ])
+    });
+    head.into_iter().chain(rows).collect::<Vec<_>>().join("\n")
+}
+
+/// Required beside measured ratios: one row per load and format, with the faster subject where `cache=none` is allowed.
+pub(crate) fn requirements(results: &[Value]) -> String {
+    let mut best: Vec<&Value> = Vec::new();
+    for result in results.iter().filter(|result| result["required"].is_object()) {
+        let same = |other: &&mut &Value| {
+            other["load"] == result["load"] && other["required"]["format"] == result["required"]["format"]
+        };
+        match best.iter_mut().find(same) {
+            Some(other) if other["ratio"].as_f64() < result["ratio"].as_f64() => *other = result,
+            Some(_) => {}
+            None => best.push(result),
+        }
+    }
+    let head = "| load | target | to tgt | required | CPU us | at most | of fio | result |\n|---|---|--:|--:|--:|--:|--:|---|";
+    let rows = best.iter().map(|result| {
+        row(&[
+            text(&result["load"]),
+            text(&result["target"]),
+            fixed(&result["ratio"], 2),
+            fixed(&result["required"]["ratio"], 1),
+            fixed(&result["cpu_us"], 1),
+            fixed(&result["required"]["cpu_us"], 0),
+            percent(&result["share_of_fio"]),
+            if result["required"]["met"] == true { "met" } else { "SHORT" }.to_owned(),
+        ])
+    });
+    std::iter::once(head.to_owned()).chain(rows).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::{Call, parse};
+    use crate::subjects;
+
+    /// The results of a load in which each subject has these IOPS in the first round and three times as many in the second.
+    fn results(flags: &str, iops: &[f64], cpu_us: f64) -> Vec<Value> {
+        let Ok(Call::Run(settings)) = parse(flags.split(' ').map(str::to_owned)) else { panic!("{flags}") };
+        let load = settings.loads()[0];
+        let round =
+            |iops: f64| json!({ "total": { "iops": iops }, "process": { "cpu_us_per_command": cpu_us } });
+        let subjects = subjects::of(&settings, load);
+        assert_eq!(subjects.len(), iops.len(), "{subjects:?}");
+        let rounds = iops.iter().map(|&iops| vec![round(iops), round(iops * 3.0)]);
+        summary(load, &subjects.into_iter().zip(rounds).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn ratios_are_to_tgt_and_fio() {
+        assert_eq!((median([3.0, 1.0, 2.0].into_iter()), median([4.0, 1.0].into_iter())), (2.0, 2.5));
+        let text = table(&results("--only cold-randread-4k-qd32", &[400.0, 200.0, 100.0, 800.0], 9.0), true);
+        assert!(
+            text.contains("| to tgt |") && text.contains("| lunkeep raw | 800 |  | 4.00 | 50 % | 9.0 |"),
+            "{text}"
+        );
+        let text =
+            table(&results("--only cold-randread-4k-qd32 --no-tgt --no-fio", &[400.0, 200.0], 9.0), true);
+        assert!(text.contains("| to lunkeep raw |") && text.contains("| 400 |  | 0.50 |  | 9.0 |"), "{text}");
+    }
+
+    #[test]
+    fn requirements_cover_ratio_and_cpu_time() {
+        let met = |cpu_us| {
+            let results = results("--only cold-randread-4k-qd32", &[300.0, 299.0, 100.0, 800.0], cpu_us);
+            results.iter().map(|result| result["required"]["met"].as_bool()).collect::<Vec<_>>()
+        };
+        assert_eq!(met(25.0), [Some(true), Some(false), None, None]);
+        assert_eq!(met(26.0), [Some(false), Some(false), None, None]);
+    }
+
+    #[test]
+    fn cache_none_may_meet_a_requirement_but_a_variant_may_not() {
+        let iops = [100.0, 200.0, 400.0, 150.0, 900.0, 900.0, 100.0];
+        let text = requirements(&results("--only 512 --no-fio --variant x=--no-control", &iops, 9.0));
+        let [_, _, raw, vhdx] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };
+        assert!(
+            raw.contains("| lunkeep cache=none raw | 4.00 | 3.0 |") && raw.ends_with("| met |"),
+            "{text}"
+        );
+        assert!(vhdx.contains("| lunkeep vhdx | 2.00 | 3.0 |") && vhdx.ends_with("| SHORT |"), "{text}");
+    }
+}

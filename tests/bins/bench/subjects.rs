@@ -1,0 +1,227 @@
+//! What is compared, and one measurement of it. Each measurement starts a new target process.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::target::Target;
+use lunkeep_tests::tgt::Tgt;
+use serde_json::Value;
+
+use crate::images::{self, Format, Images};
+use crate::loads::{Cache, Load};
+use crate::settings::Settings;
+use crate::{bare, fio};
+
+/// Without these tgt splits all data into PDUs of 8 KiB.
+const TGT_TUNING: &[(&str, &str)] = &[
+    ("MaxRecvDataSegmentLength", "262144"),
+    ("InitialR2T", "No"),
+    ("FirstBurstLength", "262144"),
+    ("MaxBurstLength", "1048576"),
+];
+
+/// A command waits for those of all other sessions, so a short run with many sessions would measure little but its own start.
+const SESSIONS_PER_SECOND: f64 = 400.0;
+
+/// MiB per second up to which a cold sequential run does not reach the end of its image.
+const SEQUENTIAL_RATE_MAX: f64 = 5120.0;
+
+/// Time that one run may need beyond what it measures.
+const SLACK: Duration = Duration::from_secs(60);
+
+/// A program that Cargo built beside this one.
+pub(crate) fn beside(name: &str) -> String {
+    let this = std::env::current_exe().expect("the path of this program");
+    this.with_file_name(name).to_str().expect("a UTF-8 path").to_owned()
+}
+
+/// A `lunkeep-target` and how it is started.
+#[derive(Debug, Clone)]
+pub(crate) struct Build {
+    pub(crate) name: String,
+    pub(crate) program: String,
+    /// Appended to the path of `--disk`.
+    pub(crate) disk_options: Option<String>,
+    pub(crate) serve_flags: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(crate) enum Kind {
+    /// Ours with default settings, or with `cache=none` where the load allows that: what `--required` judges.
+    Judged(Build),
+    /// From `--program` or `--variant`.
+    Other(Build),
+    Tgt,
+    /// From `--target`.
+    Running {
+        url: String,
+        pid: Option<u32>,
+    },
+    Fio,
+    Bare(bare::Load),
+}
+
+#[derive(Debug)]
+pub(crate) struct Subject {
+    pub(crate) name: String,
+    pub(crate) format: Format,
+    pub(crate) kind: Kind,
+}
+
+/// The subjects of a load, ours first.
+pub(crate) fn of(settings: &Settings, load: &Load) -> Vec<Subject> {
+    let ours = |name: &str, disk_options: Option<&str>| Build {
+        name: name.into(),
+        program: beside("lunkeep-target"),
+        disk_options: disk_options.map(str::to_owned),
+        serve_flags: Vec::new(),
+    };
+    let mut subjects = Vec::new();
+    let mut each_format = |build: &Build, kind: fn(Build) -> Kind| {
+        subjects.extend(settings.formats.iter().map(|&format| Subject {
+            name: format!("{} {}", build.name, format.extension()),
+            format,
+            kind: kind(build.clone()),
+        }));
+    };
+    each_format(&ours("lunkeep", None), Kind::Judged);
+    if load.direct {
+        each_format(&ours("lunkeep cache=none", Some("cache=none")), Kind::Judged);
+    }
+    settings.builds.iter().for_each(|build| each_format(build, Kind::Other));
+    let mut add = |name: &str, kind| subjects.push(Subject { name: name.into(), format: Format::Raw, kind });
+    if settings.tgt {
+        add("tgt", Kind::Tgt);
+    }
+    match load.cache {
+        Cache::Cold if settings.fio => add("fio", Kind::Fio),
+        Cache::Cold => {}
+        Cache::Warm => {
+            for (name, url, pid) in &settings.targets {
+                add(name, Kind::Running { url: url.clone(), pid: *pid });
+            }
+            if let Some(load) = bare::Load::from_flags(load.flags).filter(|_| !settings.required) {
+                add("bare", Kind::Bare(load));
+            }
+        }
+    }
+    subjects
+}
+
+impl Build {
+    fn serve(&self, settings: &Settings, image: &Path) -> Command {
+        let options = self.disk_options.as_ref().map(|options| format!(",{options}")).unwrap_or_default();
+        let mut command = Command::new(&self.program);
+        command
+            .args(["serve", "--json", "--listen", "127.0.0.1:0", "--log", "warn"])
+            .args(["--disk", &format!("{}{options}", image.display())])
+            .arg("--state")
+            .arg(settings.dir.join("target.state"))
+            .args(&self.serve_flags);
+        command
+    }
+}
+
+impl Subject {
+    /// Fails if the subject is `cache=none` and the target does not start with that, as on a file system without O_DIRECT.
+    pub(crate) fn check(&self, settings: &Settings, images: &mut Images, load: &Load) -> Result<(), String> {
+        let Kind::Judged(build @ Build { disk_options: Some(_), .. }) = &self.kind else { return Ok(()) };
+        let image = images.prepare(self.format, load.cache, settings.size(load.cache));
+        let mut daemon = Daemon::start(&mut build.serve(settings, &image));
+        let document =
+            daemon.find_output(PATIENCE, |lines| serde_json::from_str::<Value>(&lines.join("\n")).ok());
+        if document.is_some_and(|document| document.get("portals").is_some()) {
+            daemon.interrupt(PATIENCE);
+            return Ok(());
+        }
+        daemon.wait(PATIENCE);
+        Err(format!("{}{}", daemon.log(), daemon.output()))
+    }
+
+    /// One round, in the format of `lunkeep-initiator bench --json`. Only fio returns an error; a target that fails ends the benchmark.
+    pub(crate) fn measure(
+        &self,
+        settings: &Settings,
+        images: &mut Images,
+        load: &Load,
+    ) -> Result<Value, String> {
+        let image = images.prepare(self.format, load.cache, settings.size(load.cache));
+        let result = match &self.kind {
+            Kind::Judged(build) | Kind::Other(build) => {
+                let mut target = Target::start(build.serve(settings, &image));
+                let result = generate(settings, load, &target.url(0), Some(target.daemon().id()));
+                // Before the stop, which has a time limit that gigabytes of dirty pages could exceed.
+                images::sync(&image).expect("the image can be synced");
+                target.stop();
+                result
+            }
+            Kind::Tgt => {
+                let tgt = Tgt::serve(&settings.dir, &image);
+                tgt.allow_digests();
+                TGT_TUNING.iter().for_each(|(key, value)| tgt.set(key, value));
+                generate(settings, load, &tgt.url(), Some(tgt.id()))
+            }
+            Kind::Running { url, pid } => generate(settings, load, url, *pid),
+            Kind::Fio => {
+                let seconds = cold_time(settings, load);
+                fio::measure(&image, load, seconds, limit(seconds))?
+            }
+            Kind::Bare(load) => bare::measure(&image, *load, settings.time),
+        };
+        // The next subject may use another file, and must not share the disk with this one's writeback.
+        images::sync(&image).expect("the image can be synced");
+        Ok(result)
+    }
+}
+
+/// Seconds of a cold measurement, the same for all subjects.
+fn cold_time(settings: &Settings, load: &Load) -> f64 {
+    let one_pass = (settings.size(Cache::Cold) as f64 / SEQUENTIAL_RATE_MAX).max(0.1);
+    if load.is_sequential() { settings.cold_time.min(one_pass) } else { settings.cold_time }
+}
+
+fn limit(seconds: f64) -> Duration {
+    Duration::from_secs_f64(seconds * 2.0) + SLACK
+}
+
+/// Runs the load generator. It takes CPU time from /proc/PID/stat, which sums all threads of the process, also those that have
+/// exited and the kernel's io_uring workers.
+fn generate(settings: &Settings, load: &Load, url: &str, pid: Option<u32>) -> Value {
+    let (seconds, warmup) = match load.cache {
+        Cache::Cold => (cold_time(settings, load), 0.0),
+        Cache::Warm => {
+            let sessions = load.flag("--sessions").map_or(1.0, |text| text.parse().expect("a number"));
+            let seconds = settings.time.max(sessions / SESSIONS_PER_SECOND);
+            (seconds, seconds / 4.0)
+        }
+    };
+    let mut command = Command::new(beside("lunkeep-initiator"));
+    command
+        .args(["bench", url, "--json", "--destructive"])
+        .args(["--time", &seconds.to_string(), "--warmup", &warmup.to_string()])
+        .args(["--span", &format!("{}M", settings.size(load.cache))])
+        .args(load.flags.split_whitespace())
+        .arg("--state")
+        .arg(settings.dir.join("initiator.state"));
+    if let Some(pid) = pid {
+        command.args(["--pid", &pid.to_string()]);
+    }
+    let text = run(&mut command, limit(seconds)).expect_success();
+    let result: Value = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
+    if load.cache == Cache::Cold && revisits_pages(load, &result) {
+        eprintln!(
+            "tests/bench: {}: part of the run hit the page cache; raise --cold-size or lower --cold-time",
+            load.name
+        );
+    }
+    result
+}
+
+/// Whether a sequential run wrapped around, or a random one touched so many pages that over a tenth of its commands were cache hits.
+fn revisits_pages(load: &Load, result: &Value) -> bool {
+    let number = |pointer| result.pointer(pointer).and_then(Value::as_u64).expect("a number");
+    let touched = number("/total/commands") * number("/block_size").max(4096);
+    touched > number("/span") / if load.is_sequential() { 1 } else { 4 }
+}
