@@ -264,7 +264,11 @@ impl BlockFile for HostFile {
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buf, offset)
+        if self.is_on_ramfs() {
+            self.read_around_holes(buf, offset)
+        } else {
+            self.file.read_exact_at(buf, offset)
+        }
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {

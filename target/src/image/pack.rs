@@ -9,6 +9,7 @@ use std::io;
 use std::ops::{ControlFlow, Range};
 
 use super::BlockFile;
+use super::copy::data_runs;
 use super::error::OpenError;
 use super::tools::Progress;
 use crate::limits::PACK_BATCH_BYTES;
@@ -137,7 +138,11 @@ fn copy(file: &dyn BlockFile, range: Range<u64>, to: u64, buffer: &mut [u8]) -> 
             let len = usize::try_from(end - at).unwrap_or(usize::MAX).min(buffer.len());
             let part = buffer.get_mut(..len).unwrap_or_default();
             file.read_exact_at(part, at)?;
-            file.write_all_at(part, to + (at - range.start))?;
+            // Storage that cannot report holes calls them data.
+            for run in data_runs(part) {
+                let offset = to + (at - range.start) + run.start as u64;
+                file.write_all_at(part.get(run).unwrap_or_default(), offset)?;
+            }
             at += u64::try_from(len).unwrap_or(u64::MAX / 2);
         }
     }

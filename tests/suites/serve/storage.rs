@@ -209,7 +209,7 @@ fn a_device_that_only_discards_frees_space_and_does_not_promise_zeros() {
     assert_eq!(stored(&mut peer), 1 << 18);
     assert_eq!(unmap(&mut peer, 255, 32_000), 0);
     assert_eq!(stored(&mut peer), 1 << 17);
-    assert_eq!(peer.read_blocks(0, 255, 1, 512).data, [7; 512], "UNMAP only discards whole units");
+    assert!(peer.read_blocks(0, 255, 1, 512).data == [7; 512], "UNMAP only discards whole units");
     // WRITE SAME must read back, also where the discard does not reach.
     assert_eq!(write_same_unmap(&mut peer, 1, 32_000, 512), 0);
     assert_eq!(stored(&mut peer), 4096);

@@ -49,6 +49,23 @@ fn zeroing_and_punching_change_only_their_range_and_keep_the_length() {
 }
 
 #[test]
+fn without_hole_punching_only_existing_data_is_overwritten() {
+    let folder = folder();
+    let file = HostFile::create_new(&folder.path().join("f")).unwrap();
+    file.cannot_punch.store(true, Ordering::Relaxed);
+    assert_eq!(file.deallocation(), Deallocation::Unsupported);
+    file.set_len(8 << 20).unwrap();
+    for at in [0, 12_288, (1 << 20) - 4096, 1 << 20, 5 << 20] {
+        file.write_all_at(&[7; 4096], at).unwrap();
+    }
+    let blocks = || file.sync_data().and_then(|()| file.file.metadata()).unwrap().blocks();
+    let before = blocks();
+    file.punch_hole(100..8 << 20).unwrap();
+    assert_eq!(blocks(), before);
+    assert!(read(&file, 0, 8 << 20) == [vec![7; 100], vec![0; (8 << 20) - 100]].concat());
+}
+
+#[test]
 fn holes_are_skipped_and_the_last_hole_is_the_end() {
     let folder = folder();
     let file = HostFile::create_new(&folder.path().join("f")).unwrap();

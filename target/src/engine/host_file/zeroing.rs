@@ -174,9 +174,7 @@ impl HostFile {
         if range.is_empty() || self.device.is_some() {
             return Ok(Some(range).filter(|range| !range.is_empty()));
         }
-        let is_ramfs =
-            || fstatfs(&self.file).is_ok_and(|fs| i128::from(fs.f_type) & 0xffff_ffff == RAMFS_MAGIC.into());
-        if *self.is_ramfs.get_or_init(is_ramfs) {
+        if self.is_on_ramfs() {
             return self.resident_in(&range);
         }
         let start = match seek(&self.file, SeekFrom::Data(range.start)) {
@@ -192,6 +190,27 @@ impl HostFile {
         };
         // Another thread may punch between the two questions; then the answer only has to be usable.
         Ok(Some(start..end.max(start.saturating_add(1)).min(range.end)).filter(|r| !r.is_empty()))
+    }
+
+    pub(super) fn is_on_ramfs(&self) -> bool {
+        let ask =
+            || fstatfs(&self.file).is_ok_and(|fs| i128::from(fs.f_type) & 0xffff_ffff == RAMFS_MAGIC.into());
+        self.device.is_none() && *self.is_ramfs.get_or_init(ask)
+    }
+
+    /// Reads without touching holes, which on ramfs would allocate them.
+    pub(super) fn read_around_holes(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        let (mut at, end) = (offset, offset.saturating_add(buf.len() as u64));
+        if end > self.len()? && !buf.is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        buf.fill(0);
+        while let Some(data) = self.data_in(at..end)? {
+            self.file
+                .read_exact_at(&mut buf[length(&(offset..data.start))..][..length(&data)], data.start)?;
+            at = data.end;
+        }
+        Ok(())
     }
 
     /// ramfs reports no holes, and reading one allocates it. But its pages are never evicted, so those that are not in memory are the holes.

@@ -228,6 +228,9 @@ impl Journal {
 
     fn append(&mut self, change: &Change) -> io::Result<()> {
         if self.sidecar.is_none() {
+            if self.image.is_device() {
+                return Err(io::Error::other("a block device has no directory for it"));
+            }
             let Some(file) = self.image.companion(true)? else {
                 self.enabled = false;
                 return Ok(());
