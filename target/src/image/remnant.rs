@@ -10,6 +10,7 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use uuid::Uuid;
@@ -78,6 +79,7 @@ pub struct Remnant {
     image: Arc<dyn BlockFile>,
     pages: u64,
     open: Mutex<Option<Open>>,
+    failed: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -141,7 +143,17 @@ impl Remnant {
     /// For an image with so many pages of tables.
     #[must_use]
     pub fn new(image: Arc<dyn BlockFile>, pages: u64) -> Self {
-        Self { image, pages, open: Mutex::new(None) }
+        Self { image, pages, open: Mutex::new(None), failed: AtomicBool::new(false) }
+    }
+
+    /// Whether the sidecar was wanted and could not be written.
+    pub(super) fn has_failed(&self) -> bool {
+        self.failed.load(Ordering::SeqCst)
+    }
+
+    fn fail(&self, error: &io::Error) {
+        self.failed.store(true, Ordering::SeqCst);
+        tracing::warn!(%error, "cannot write the sidecar of a VHDX; allocating writes wait for a flush instead");
     }
 
     fn place_of(&self, page: u64) -> u64 {
@@ -155,6 +167,9 @@ impl Remnant {
             if mark.boot.is_nil() {
                 return Ok(None);
             }
+            if self.image.is_device() {
+                return Err(io::Error::other("a block device has no directory for it"));
+            }
             let Some(file) = self.image.companion(true)? else { return Ok(None) };
             file.set_len(0)?;
             file.set_len(self.place_of(self.pages))?;
@@ -163,7 +178,7 @@ impl Remnant {
             Ok(Some(open))
         };
         let begun = begun().unwrap_or_else(|error| {
-            tracing::warn!(%error, "a kill of this process would undo what nobody has flushed");
+            self.fail(&error);
             None
         });
         *self.open.lock().unwrap_or_else(PoisonError::into_inner) = begun;
@@ -176,7 +191,7 @@ impl Remnant {
         let Some(kept_in) = &mut *open else { return };
         // A page that is missing makes what is there worse than nothing.
         if let Err(error) = kept_in.keep(page, words, (first, old), self.place_of(page)) {
-            tracing::warn!(%error, "a kill of this process would undo what nobody has flushed");
+            self.fail(&error);
             let _ = kept_in.file.set_len(0);
             *open = None;
         }

@@ -227,6 +227,33 @@ fn a_killed_target_loses_nothing_of_a_differencing_vhd_that_was_acknowledged() {
     kill_again_and_again("disk.vhd", &["--size", "64M", "--block-size", "512K"], true, times(4, 100));
 }
 
+#[test]
+fn acknowledged_writes_survive_a_kill_when_the_sidecar_cannot_be_written() {
+    let folder = Folder::new();
+    for name in ["disk.vhdx", "disk.vhd"] {
+        let image = folder.name(name);
+        PROGRAMS.target(["image", "create", &image, "--size", "64M"]).expect_success();
+        let inode = std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(&image).unwrap());
+        let serve = || {
+            let target = Target::serve(PROGRAMS, ["--disk", &image]);
+            let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+            assert!(peer.is_ready(0));
+            (target, peer)
+        };
+        let (target, mut peer) = serve();
+        // A directory in its place stops root too.
+        let sidecar = folder.file(&format!(".lunkeep-open-{inode}"));
+        std::fs::create_dir(&sidecar).unwrap();
+        assert_eq!(peer.write_blocks(0, 9, &content(9, 1), SECTOR).status, 0);
+        target.kill();
+        std::fs::remove_dir(sidecar).unwrap();
+        let (target, mut peer) = serve();
+        assert!(peer.read_blocks(0, 9, 1, 512).data == content(9, 1), "{name}");
+        drop(peer);
+        target.stop();
+    }
+}
+
 /// Formats with tables have news in memory, and who comes back after the kill may flush only then.
 #[test]
 fn what_nobody_flushes_survives_a_kill_a_moment_later() {

@@ -66,6 +66,8 @@ pub(super) struct Vhdx {
     pub(super) started: AtomicBool,
     /// Whether payload was written since the last sync began.
     pub(super) unsynced: AtomicBool,
+    /// Whether a running flush has taken changed pages that are not durable yet.
+    pub(super) committing: AtomicBool,
 }
 
 /// Opens a VHDX file. Opened read-write, a log that a crash left is replayed in place; read-only, in memory.
@@ -137,6 +139,7 @@ impl Vhdx {
         let bitmaps = BatPages::bitmaps(Arc::clone(&file), chunks).kept_in(&remnant, table_pages(&shape));
         Ok(Self {
             remnant,
+            committing: AtomicBool::new(false),
             bitmaps,
             new_bitmap: Mutex::new(()),
             backing,
@@ -343,11 +346,13 @@ impl Disk for Vhdx {
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
-        transfer::write(self, bufs, offset)
+        transfer::write(self, bufs, offset)?;
+        self.flush_if_unprotected()
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
-        super::unmap::write_zeroes(self, offset, len, may_deallocate)
+        super::unmap::write_zeroes(self, offset, len, may_deallocate)?;
+        self.flush_if_unprotected()
     }
 
     fn flush(&self) -> Result<(), DiskError> {

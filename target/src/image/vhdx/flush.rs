@@ -13,7 +13,7 @@ use super::header::Headers;
 use super::log_entry::{PageImage, Ring};
 use super::log_writer::LogWriter;
 use crate::image::remnant::Mark;
-use crate::image::{Access, DiskError};
+use crate::image::{Access, Disk, DiskError};
 use crate::limits::{MAX_VHDX_DIRTY_PAGES, MAX_VHDX_FREED};
 
 /// Places that a flush gives back to the host after it was answered; the rest waits for the next.
@@ -152,7 +152,28 @@ impl Vhdx {
         Ok(())
     }
 
+    /// Without its sidecar, only a flush makes changed tables survive a kill of the process.
+    ///
+    /// # Errors
+    /// As [`crate::image::Disk::flush`].
+    pub(super) fn flush_if_unprotected(&self) -> Result<(), DiskError> {
+        // In this order, because pages move to a flush and back again if it fails.
+        let changed = || self.is_volatile() || self.committing.load(Ordering::SeqCst) || self.is_volatile();
+        if self.remnant.as_ref().is_some_and(|remnant| remnant.has_failed()) && changed() {
+            flush(self)
+        } else {
+            Ok(())
+        }
+    }
+
     fn flush_now(&self) -> Result<(), DiskError> {
+        self.committing.store(true, Ordering::SeqCst);
+        let committed = self.commit();
+        self.committing.store(false, Ordering::SeqCst);
+        committed
+    }
+
+    fn commit(&self) -> Result<(), DiskError> {
         if self.health.is_poisoned() {
             return Err(DiskError::Poisoned);
         }
@@ -165,6 +186,7 @@ impl Vhdx {
         let table = self.images(pages.iter().rev().map(|page| Page::Bat(*page)));
         let bitmaps = self.bitmaps.take_dirty().pages;
         let bitmaps_images = self.images(bitmaps.iter().map(|page| Page::Bitmap(*page)));
+        self.committing.store(!pages.is_empty() || !bitmaps.is_empty(), Ordering::SeqCst);
         let unsynced = self.unsynced.swap(false, Ordering::AcqRel);
         // Images that an earlier flush logged before it failed wait for a sync, too.
         if pages.is_empty() && bitmaps.is_empty() && !unsynced && writer.durable == writer.images.len() {
