@@ -240,7 +240,7 @@ impl Lab {
     }
 }
 
-/// The log of a node on a disk that can hang: a pipe. It stands for the whole disk, since what hangs there stops the daemon, and not its heartbeats.
+/// The log of a node on a disk that can hang: a pipe.
 pub(crate) struct HangingLog(File);
 
 impl HangingLog {

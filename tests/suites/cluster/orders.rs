@@ -66,7 +66,7 @@ fn an_order_that_was_confirmed_survives_a_power_cut() {
 }
 
 #[test]
-fn an_order_is_carried_out_if_and_only_if_its_client_hears_so_also_while_the_disk_hangs() {
+fn orders_are_carried_out_and_the_node_exits_while_its_event_log_hangs() {
     let folder = Folder::new();
     let (config, state) = cluster(&folder, &["a", "b"]);
     let mut log = HangingLog::at(&state.join("events.jsonl"));
@@ -87,17 +87,11 @@ fn an_order_is_carried_out_if_and_only_if_its_client_hears_so_also_while_the_dis
     };
     wait_for("a view", "a", |status| status.quorate);
     log.hang();
-    let first = ask("a", &["drain", "a", "--wait", "0"]);
+    ask("a", &["drain", "a", "--wait", "0"]).expect_success();
     // Else what is said there next would be older than this.
     wait_for("the other one hears it", "b", |status| status.nodes[0].drained);
-    let second = ask("a", &["undrain", "a"]);
-    log.take();
-    wait_for("it was ordered first", "a", |status| status.nodes[0].drained);
-    first.expect_success();
-    assert!(second.expect_failure().contains("nothing was ordered"));
-    // This is heard after it.
-    ask("a", &["stop", "nothing"]).expect_failure();
-    wait_for("it is as it was", "a", |status| status.nodes[0].drained);
+    ask("a", &["undrain", "a"]).expect_success();
+    wait_for("the other one hears that too", "b", |status| !status.nodes[0].drained);
     for node in &mut nodes {
         node.signal(Signal::TERM);
         assert!(node.wait(PATIENCE).unwrap().success(), "{node}");

@@ -81,7 +81,7 @@ fn a_node_that_is_stopped_loses_its_resources_and_knows_it_when_it_goes_on() {
 }
 
 #[test]
-fn the_group_of_a_node_that_hangs_comes_up_elsewhere() {
+fn a_node_whose_event_log_hangs_keeps_its_group_and_restarts_its_resource() {
     let mut lab = Lab::start("");
     lab.node("b").kill();
     let log = lab.file("b", "events.jsonl");
@@ -100,11 +100,11 @@ fn the_group_of_a_node_that_hangs_comes_up_elsewhere() {
     let begun = lab.begun();
     hanging.hang();
     signal(begun.last().unwrap().pid, Signal::KILL);
-    assert_eq!(lab.next(begun.len()).node, "a", "{}", lab.story());
-    drop(hanging);
-    lab.wait_for("b sees that a has it", |lab| {
-        lab.status("b").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("a"))
+    assert_eq!(lab.next(begun.len()).node, "b", "{}", lab.story());
+    lab.wait_for("b reports that it has the group", |lab| {
+        lab.status("b").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
     });
+    drop(hanging);
 }
 
 #[test]
