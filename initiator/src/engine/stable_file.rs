@@ -1,23 +1,90 @@
-//! Files that are there after a power cut: as they were before, or as they are to be.
+//! Files that are there after a power cut or a failed replacement: as they were before, or as they are to be.
+//!
+//! A rename that fails on SMB may have unlinked its destination (`cifs_rename2` in Linux). A missing file would be read as "nothing was ever
+//! stored", so the old content is kept as `NAME.lunkeep-old` during the rename, and read from there while `NAME` is missing.
 
-use std::fs::File;
-use std::io::{self, Write as _};
-use std::path::Path;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
 
 /// Puts `content` in the place of a file. It is on stable storage when this returns.
 ///
 /// # Errors
-/// The file is as it was, or, if only the folder could not be synced, may be that after a power cut.
+/// [`read`] gives the old content or the new one.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let folder = folder(path);
+    let (folder, backup) = (folder(path), backup(path));
     let mut temporary = tempfile::NamedTempFile::new_in(folder)?;
     temporary.write_all(content)?;
     temporary.as_file().sync_all()?;
+    // Unlike `stat`, `open` asks the server of a network file system.
+    match File::open(path).map(drop) {
+        Ok(()) => {
+            remove_if_present(&backup)?;
+            // Not every file system has hard links.
+            fs::hard_link(path, &backup).or_else(|_| fs::rename(path, &backup))?;
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
     temporary.persist(path)?;
+    // If it stays, the new file hides it.
+    drop(fs::remove_file(&backup));
     File::open(folder)?.sync_all()
+}
+
+/// What [`replace`] has stored.
+///
+/// # Errors
+/// What the host reports; `NotFound` when nothing is stored.
+pub(crate) fn read(path: &Path) -> io::Result<String> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => fs::read_to_string(backup(path)),
+        read => read,
+    }
+}
+
+/// Removes what is stored, if anything is.
+///
+/// # Errors
+/// What the host reports.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    remove_if_present(&backup(path))?;
+    remove_if_present(path)
 }
 
 /// The folder that a file is in.
 pub(crate) fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn backup(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".lunkeep-old");
+    name.into()
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn content_whose_name_was_lost_is_read_until_it_is_replaced_or_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("state");
+        fs::write(backup(&path), "old").unwrap();
+        assert_eq!(read(&path).unwrap(), "old");
+        for content in ["new", "newer"] {
+            replace(&path, content.as_bytes()).unwrap();
+            assert_eq!(read(&path).unwrap(), content);
+            assert_eq!(folder.path().read_dir().unwrap().count(), 1);
+        }
+        fs::write(backup(&path), "old").unwrap();
+        remove(&path).unwrap();
+        assert_eq!(read(&path).unwrap_err().kind(), ErrorKind::NotFound);
+    }
 }

@@ -45,8 +45,8 @@ fn file(folder: &Path) -> PathBuf {
 /// It cannot be read. Taken for nothing it would start what was ordered to be down.
 pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
     let path = file(folder);
-    let wishes = match std::fs::read(&path) {
-        Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
+    let wishes = match stable_file::read(&path) {
+        Ok(text) => serde_json::from_str(&text).map_err(io::Error::from),
         Err(absent) if absent.kind() == ErrorKind::NotFound => Ok(Wishes::default()),
         Err(error) => Err(error),
     };

@@ -1,6 +1,5 @@
 //! How far a copy is, in a file: what is needed to go on safely after it was interrupted.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -65,7 +64,7 @@ impl Checkpoint {
             length: part.len,
             flushed: 0,
         };
-        let text = match fs::read_to_string(path) {
+        let text = match stable_file::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(Self { path: path.to_owned(), state });
@@ -110,12 +109,8 @@ impl Checkpoint {
 
     /// The copy is done.
     pub(super) fn remove(self) -> Result<(), Failure> {
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(Failure::local(format!("{}: {error}", self.path.display())))
-            }
-            _ => Ok(()),
-        }
+        stable_file::remove(&self.path)
+            .map_err(|error| Failure::local(format!("{}: {error}", self.path.display())))
     }
 }
 
@@ -138,6 +133,8 @@ fn difference(found: &State, expected: &State) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::block::BlockDevice as _;
     use crate::block::testing::MemoryDevice;

@@ -34,13 +34,15 @@ pub(super) struct DestinationFile {
 impl DestinationFile {
     /// Opens the file; the copy ends at byte `end` of it.
     pub(super) fn open(path: &Path, end: u64, content: Content) -> Result<Self, Failure> {
-        let made = !path.exists();
-        if !made && !path.is_file() {
+        if path.exists() && !path.is_file() {
             return Err(Failure::local(format!("{}: not a regular file", path.display())));
         }
         file::refuse_image_name(path)?;
+        // Only an exclusive create proves that the file is ours: `stat` may fail, or answer from a cache.
+        let created = File::create_new(path).is_ok();
         let file = file::open(path)?;
         let (identity, metadata) = identity(path, &file)?;
+        let made = created && metadata.len() == 0;
         let len = match content {
             Content::Goes => end,
             Content::Stays => metadata.len().max(end),
@@ -69,7 +71,7 @@ impl DestinationFile {
 
     /// There will be no copy.
     pub(super) fn give_up(&self) {
-        if self.made {
+        if self.made && self.path.metadata().is_ok_and(|found| found.len() == 0) {
             // It is empty, and no harm where it cannot be removed.
             let _ = fs::remove_file(&self.path);
         }

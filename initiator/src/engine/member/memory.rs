@@ -110,7 +110,7 @@ impl Memory {
 
 /// What is in the file, which is the memory of this node or of none.
 pub(super) fn read(path: &Path, number: NodeId) -> Result<Option<Durable>, MemoryError> {
-    let content = match fs::read_to_string(path) {
+    let content = match stable_file::read(path) {
         Ok(content) => content,
         Err(absent) if absent.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(MemoryError::Io { path: path.to_owned(), source }),
