@@ -1,13 +1,16 @@
 //! Making a differencing disk, for `image create --parent`, and for snapshots and resets, whether the image is served or not.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_common::text::escape;
+
 use super::connect::shell;
 use super::images;
-use crate::engine::new_file::{Existing, NewFile};
+use crate::engine::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::engine::{HostEnvironment, HostFile, ParentFolders, host_parents};
-use crate::image::{Access, BlockFile, ChildOptions, Environment, Format, decide};
+use crate::image::{Access, BlockFile, ChildOptions, Environment, Format, chain, decide};
 use crate::limits::MAX_CHAIN_DEPTH;
 
 /// Checks that `image` can have a child; `depth` is the number of files in its own chain.
@@ -62,6 +65,22 @@ pub fn create(
     existing: Existing,
     proceed: impl FnOnce() -> Result<(), String>,
 ) -> Result<(u64, Arc<HostFile>), String> {
+    let (size, new) = build(path, format, parent, (size, block_size), parents, existing)?;
+    proceed()?;
+    let file = new.file();
+    new.commit(existing).map_err(|e| e.to_string())?;
+    Ok((size, file))
+}
+
+/// The child that [`create`] makes, still under its temporary name, and the size of its disk.
+fn build(
+    path: &Path,
+    format: Format,
+    parent: &Path,
+    (size, block_size): (Option<u64>, Option<u64>),
+    parents: &Arc<ParentFolders>,
+    existing: Existing,
+) -> Result<(u64, NewFile), String> {
     let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", parent.display());
     make_whole(parent)?;
     let file = HostFile::open(parent, Access::ReadOnly).map_err(|e| e.to_string())?;
@@ -111,10 +130,99 @@ pub fn create(
     format
         .create_child(&*new.file(), &options, &HostEnvironment)
         .map_err(|e| format!("{}: {e}", path.display()))?;
-    proceed()?;
-    let file = new.file();
-    new.commit(existing).map_err(|e| e.to_string())?;
-    Ok((size, file))
+    Ok((size, new))
+}
+
+/// An image that is to give its name to an empty child, for a snapshot or a reset. Its file is locked for writing and its disk is closed.
+pub(crate) struct Current<'a> {
+    pub(crate) path: &'a Path,
+    pub(crate) format: Format,
+    pub(crate) file: &'a Arc<HostFile>,
+    pub(crate) parents: &'a Arc<ParentFolders>,
+}
+
+/// Why an image was not replaced.
+pub(crate) struct NotReplaced {
+    pub(crate) message: String,
+    /// The image has its name again, durably, and may be written.
+    pub(crate) restored: bool,
+}
+
+impl From<String> for NotReplaced {
+    fn from(message: String) -> Self {
+        Self { message, restored: true }
+    }
+}
+
+impl Current<'_> {
+    /// Keeps the image as `base` and puts a child of that in its place. `proceed` is asked before the child gets the name, and `open` is given its
+    /// file and size afterwards. If either fails the snapshot is undone.
+    pub(crate) fn snapshot<T>(
+        &self,
+        base: &Path,
+        proceed: impl FnOnce() -> Result<(), String>,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+    ) -> Result<T, NotReplaced> {
+        // The child is made over it, which reads it. Nobody may write it, or give its name away, before the child has that name.
+        self.file.share().map_err(|error| self.failed(error))?;
+        let child = |swap: &mut Swap| {
+            swap.back_up().map_err(|error| format!("{}: {error}", base.display()))?;
+            let child = build(self.path, self.format, base, (None, None), self.parents, Existing::Replace)?;
+            proceed().map(|()| child)
+        };
+        self.replace(Some(base), child, open)
+    }
+
+    /// Puts an empty child of its parent in its place. `proceed` and `open` are as for [`snapshot`](Self::snapshot).
+    pub(crate) fn reset<T>(
+        &self,
+        proceed: impl FnOnce() -> Result<(), String>,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+    ) -> Result<T, NotReplaced> {
+        let parent = self.parent()?;
+        let content: Arc<dyn BlockFile> = self.file.clone();
+        let info = self.format.inspect(&content).map_err(|error| self.failed(error))?;
+        let like = (Some(info.virtual_size), info.block_size);
+        let child = build(self.path, self.format, &parent, like, self.parents, Existing::Replace)?;
+        proceed()?;
+        self.replace(None, |_| Ok(child), open)
+    }
+
+    /// The path of its parent.
+    pub(crate) fn parent(&self) -> Result<PathBuf, String> {
+        let lineage = self.parents.lineage(self.file).map_err(|error| self.failed(error))?;
+        let content: Arc<dyn BlockFile> = self.file.clone();
+        let (ancestors, broken) = chain::ancestors(self.format, &content, &lineage);
+        match (ancestors.into_iter().next(), broken) {
+            (Some(parent), _) => Ok(parent.label.into()),
+            (None, Some(error)) => Err(self.failed(error)),
+            (None, None) => Err(self.failed("it has no parent")),
+        }
+    }
+
+    fn replace<T>(
+        &self,
+        keep: Option<&Path>,
+        child: impl FnOnce(&mut Swap) -> Result<(u64, NewFile), String>,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+    ) -> Result<T, NotReplaced> {
+        let old = self.file.key().map_err(|error| self.failed(error))?;
+        // Locked until the rollback is over: what another process wrote to it would be lost.
+        let mut held = None;
+        let work = |swap: &mut Swap| {
+            let (size, new) = held.insert(child(swap).map_err(io::Error::other)?);
+            new.install(swap).map_err(|error| io::Error::other(self.failed(error)))?;
+            open(new.file(), *size).map_err(io::Error::other)
+        };
+        new_file::replace(self.path, old, keep, work).map_err(|error| NotReplaced {
+            restored: !error.get_ref().is_some_and(|inner| inner.is::<RollbackFailed>()),
+            message: error.to_string(),
+        })
+    }
+
+    fn failed(&self, error: impl std::fmt::Display) -> String {
+        format!("{}: {error}", self.path.display())
+    }
 }
 
 /// For people, a line for each of `children`, which look for their parent under the name that it had before a snapshot. What they read does not
@@ -126,7 +234,7 @@ pub fn parent_has_moved(children: &[PathBuf], parent: &Path) -> String {
         format!(
             "\n{}: a child of that state, and does not open until it is told the new name: \
              lunkeep-target image rebase --unsafe --parent {} {}",
-            child.display(),
+            escape(child.display()),
             word(parent),
             word(child)
         )

@@ -115,7 +115,7 @@ impl HostFile {
             // Without O_CREAT this asks the kernel for a device that nothing else uses, a mount for example (open(2)).
             options.custom_flags(OFlags::EXCL.bits().cast_signed());
         }
-        let file = Self::locked(options.open(path).map_err(io)?, path, access)?;
+        let file = Self::locked(host_lock::open(&options, path).map_err(io)?, path, access)?;
         // Whoever gives the name to another file has this one locked until then. Now it may be a parent, which is never written.
         if file.is_at(path) { Ok(file) } else { Err(HostFileError::Replaced { path: path.to_owned() }) }
     }

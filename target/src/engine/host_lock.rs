@@ -7,16 +7,22 @@
 //!
 //! Both kinds belong to the open file and not to the process (fcntl(2), "open file description locks"). So one process cannot open an image twice
 //! either, and loses no lock when it closes another descriptor of the same file.
+//!
+//! On SMB both kinds are byte-range locks of the server and conflict with each other, even through one descriptor (flock(2), "CIFS details").
+//! There the byte-range locks alone exclude everybody.
 
-use std::fs::File;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::path::Path;
 
 use libc::off_t;
 use nix::fcntl::{FcntlArg, fcntl};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, flock, fstatfs, statfs};
 use rustix::io::Errno;
 use rustix::process::{FlockOffsetType, FlockType};
 
 use crate::image::Access;
+use crate::store::replace::{is_smb, probe};
 
 /// QEMU's first byte for what a process does.
 const USED: off_t = 100;
@@ -42,6 +48,15 @@ const READER: &[Bytes] = &[
     (FlockType::Unlocked, DENIED + RESIZE + 1, 0),
 ];
 
+/// Opens a file that is to be locked.
+///
+/// The SMB client reuses the newest handle of a file for an open with the same flags (`cifs_open`), and closing either descriptor then removes the
+/// locks that this process holds on the server through the other. So a handle with other flags is opened first.
+pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<File> {
+    let _newest = is_smb(statfs(path)).then(|| probe(path));
+    options.open(path)
+}
+
 /// Takes the locks for `access`. `Ok(false)`: another process has the file.
 ///
 /// A file system without locks (some network and FUSE file systems) is taken as it is: there is nobody to ask.
@@ -50,13 +65,24 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
         Access::ReadOnly => (FlockOperation::NonBlockingLockShared, READER),
         Access::ReadWrite => (FlockOperation::NonBlockingLockExclusive, WRITER),
     };
-    if !taken(flock(file, operation))? {
+    let smb = is_smb(fstatfs(file));
+    if smb {
+        // The server neither converts nor splits a lock. This gives up ours there, while the local kernel keeps it.
+        let _ = flock(file, FlockOperation::Unlock);
+    } else if !taken(flock(file, operation))? {
         return Ok(false);
     }
     for bytes in locks {
         if !taken(lock(file, *bytes))? {
             return Ok(false);
         }
+    }
+    // EACCES is the conflict with the ranges just locked. A mount with `nobrl` has local locks, which say EWOULDBLOCK and need both kinds.
+    if smb
+        && flock(file, FlockOperation::NonBlockingLockExclusive) != Err(Errno::ACCESS)
+        && !taken(flock(file, operation))?
+    {
+        return Ok(false);
     }
     Ok(access == Access::ReadWrite || !qemu_changes(file))
 }
@@ -65,7 +91,10 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
 /// moment still holds a copy of the descriptor.
 pub(super) fn release(file: &File) {
     // There is nobody to tell, and closing follows.
-    let _ = lock(file, (FlockType::Unlocked, 0, 0));
+    // On SMB this would also remove the locks of other processes that share the handle; the `flock` removes only ours.
+    if !is_smb(fstatfs(file)) {
+        let _ = lock(file, (FlockType::Unlocked, 0, 0));
+    }
     let _ = flock(file, FlockOperation::Unlock);
 }
 

@@ -1,5 +1,5 @@
 //! A file that gets its name when it is whole and durable. Until then it has a temporary name beside it, and dropping it
-//! leaves nothing.
+//! leaves nothing. The file that it replaces stays until that has succeeded.
 
 use std::fs::{File, Permissions, hard_link};
 use std::io;
@@ -11,10 +11,17 @@ use std::time::Duration;
 use tempfile::TempPath;
 
 use super::{HostFile, HostFileError};
-use crate::image::{Access, BlockFile};
+use crate::image::{Access, BlockFile, FileKey};
+use crate::store::replace::{Replacement, file_at, is_smb, leads_to, rename_new};
 
 /// How temporary names begin.
 const PREFIX: &str = ".lunkeep-new-";
+
+/// Appended to the name of an image while it is replaced. Such a file may be the only copy, so it is visible and never swept.
+const BACKUP: &str = ".lunkeep-old";
+
+/// Bytes of an image's name that go into that of its backup, which must fit `NAME_MAX`.
+const BACKUP_STEM_MAX: usize = 200;
 
 /// What a name that is taken means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,19 +71,115 @@ impl NewFile {
     /// Makes content and name durable.
     ///
     /// # Errors
-    /// [`HostFileError`], which names the file; then nothing is left of it. With [`Existing::Keep`] also when the name is
+    /// [`HostFileError`], which names the file; a file that was there is kept then. With [`Existing::Keep`] also when the name is
     /// taken.
-    pub fn commit(self, existing: Existing) -> Result<(), HostFileError> {
-        let Self { temporary, file, path } = self;
+    pub fn commit(mut self, existing: Existing) -> Result<(), HostFileError> {
+        let path = self.path.clone();
         let failed = |source: io::Error| HostFileError::Io { path: path.clone(), source };
-        file.sync_data().map_err(failed)?;
-        match existing {
-            Existing::Keep => temporary.persist_noclobber(&path),
-            Existing::Replace => temporary.persist(&path),
+        if existing == Existing::Replace {
+            match file_at(&path) {
+                Ok(old) => return replace(&path, old, None, |swap| self.install(swap)).map_err(failed),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(failed(error)),
+            }
         }
-        .map_err(|e| failed(e.error))?;
+        self.file.sync_data().map_err(failed)?;
+        rename_new(&self.temporary, &path).map_err(failed)?;
+        self.temporary.disable_cleanup(true);
         HostFile::sync_folder_of(&path).map_err(failed)
     }
+
+    /// Puts it in place of the old file. It must outlive [`replace`], whose rollback gives it its temporary name again.
+    pub(crate) fn install(&self, swap: &mut Swap) -> io::Result<()> {
+        self.file.sync_data()?;
+        swap.install(&self.temporary)
+    }
+}
+
+/// The steps of [`replace`], each durable before the next.
+#[derive(Debug)]
+pub(crate) struct Swap {
+    replacement: Replacement,
+    path: PathBuf,
+    begun: bool,
+}
+
+impl Swap {
+    /// Gives the old file its backup name, unless it has it already.
+    pub(crate) fn back_up(&mut self) -> io::Result<()> {
+        if !std::mem::replace(&mut self.begun, true) {
+            self.replacement.back_up()?;
+            HostFile::sync_folder_of(self.replacement.backup())?;
+        }
+        Ok(())
+    }
+
+    /// Gives the file at `from` the name of the old one.
+    pub(crate) fn install(&mut self, from: &Path) -> io::Result<()> {
+        self.back_up()?;
+        self.replacement.install(from)?;
+        HostFile::sync_folder_of(&self.path)?;
+        if folder_of(from) == folder_of(&self.path) { Ok(()) } else { HostFile::sync_folder_of(from) }
+    }
+
+    fn roll_back(&self) -> io::Result<()> {
+        if !self.begun {
+            return Ok(());
+        }
+        self.replacement.roll_back()?;
+        if self.replacement.has_renamed() { HostFile::sync_folder_of(&self.path) } else { Ok(()) }
+    }
+}
+
+/// A replacement that failed and could not be undone durably: what the name leads to after a power cut is unknown.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}; the rollback failed too: {rollback}")]
+pub(crate) struct RollbackFailed {
+    cause: io::Error,
+    rollback: io::Error,
+}
+
+/// Replaces `old`, the file at `path`, by the one that `work` installs. The old file stays under the name `keep`, if there is one. When `work`
+/// fails, before or after installing, both files get their former names back.
+///
+/// # Errors
+/// That of `work`, or one that wraps [`RollbackFailed`].
+pub(crate) fn replace<T>(
+    path: &Path,
+    old: FileKey,
+    keep: Option<&Path>,
+    work: impl FnOnce(&mut Swap) -> io::Result<T>,
+) -> io::Result<T> {
+    let backup = keep.map_or_else(|| backup_name(path, old), Path::to_owned);
+    let mut swap =
+        Swap { replacement: Replacement::new(path, old, backup), path: path.to_owned(), begun: false };
+    let done = work(&mut swap).map_err(|cause| match swap.roll_back() {
+        Ok(()) => cause,
+        Err(rollback) => io::Error::other(RollbackFailed { cause, rollback }),
+    })?;
+    if keep.is_none()
+        && let Err(error) = swap.replacement.discard_backup().and_then(|()| HostFile::sync_folder_of(path))
+    {
+        let backup = swap.replacement.backup().display();
+        tracing::warn!(%error, "{backup} may remain; it holds the previous content of {}", path.display());
+    }
+    Ok(done)
+}
+
+/// A free name for the backup of `old`, the file at `path`.
+fn backup_name(path: &Path, old: FileKey) -> PathBuf {
+    let mut stem = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    while stem.len() > BACKUP_STEM_MAX {
+        stem.pop();
+    }
+    let numbered = |number: u32| match number {
+        1 => path.with_file_name(format!("{stem}{BACKUP}")),
+        _ => path.with_file_name(format!("{stem}{BACKUP}-{number}")),
+    };
+    // An interrupted replacement leaves a second name of the image. Any other file may be needed still.
+    let reclaim =
+        |name: &Path| leads_to(name, old) && leads_to(path, old) && std::fs::remove_file(name).is_ok();
+    (1..).map(numbered).find(|name| !name.exists() || reclaim(name)).unwrap_or_default()
 }
 
 /// Where the file is that a new one under the name `path` replaces: a link stays, and leads to the new one.
@@ -104,6 +207,11 @@ pub fn folder_of(path: &Path) -> &Path {
 /// which goes away at once, meets the same limits (link(2), rename(2)).
 #[must_use]
 pub fn can_be_renamed(from: &Path, to: &Path) -> bool {
+    // Unlinking a name of an open file is not harmless on SMB, where each mount is a device of its own.
+    if is_smb(rustix::fs::statfs(from)) {
+        let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        return device(from) == device(to);
+    }
     let second = tempfile::Builder::new().prefix(PREFIX).make_in(folder_of(to), |name| hard_link(from, name));
     !second.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
 }
@@ -132,7 +240,9 @@ fn sweep(folder: &Path) {
         let is_old =
             written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > Duration::from_secs(60)));
         // Who writes one has it locked. Where there are no locks, nobody can tell.
-        let free = || File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
+        // NFS locks exclusively only what is open for writing (flock(2)).
+        let open = || File::options().write(true).open(entry.path());
+        let free = || open().is_ok_and(|file| file.try_lock().is_ok());
         if is_old && free() {
             // Whoever cannot remove it has nothing to do with it.
             let _ = std::fs::remove_file(entry.path());
@@ -223,6 +333,28 @@ mod tests {
         NewFile::beside(&path).unwrap().commit(Existing::Replace).unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"");
         assert_eq!(names(folder.path()), ["a.raw"]);
+    }
+
+    #[test]
+    fn a_backup_that_was_left_is_removed_only_if_it_is_the_image_itself() {
+        let folder = tempfile::tempdir().unwrap();
+        let [path, first, second] =
+            ["a.raw", "a.raw.lunkeep-old", "a.raw.lunkeep-old-2"].map(|name| folder.path().join(name));
+        std::fs::write(&path, "old").unwrap();
+        std::fs::write(&first, "older").unwrap();
+        hard_link(&path, &second).unwrap();
+        NewFile::beside(&path).unwrap().commit(Existing::Replace).unwrap();
+        assert_eq!(std::fs::read(&first).unwrap(), b"older");
+        assert!(!second.exists());
+    }
+
+    #[test]
+    fn a_file_with_the_longest_name_can_be_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("€".repeat(85));
+        std::fs::write(&path, "old").unwrap();
+        NewFile::beside(&path).unwrap().commit(Existing::Replace).unwrap();
+        assert_eq!(names(folder.path()), ["€".repeat(85)]);
     }
 
     #[test]

@@ -96,8 +96,10 @@ pub struct HostFiles;
 impl Files for HostFiles {
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::new();
-        match with_file(|| File::open(path), |file| file.take(STATE_FILE_LEN_MAX + 1).read_to_end(&mut bytes))
-        {
+        match with_file(
+            || super::replace::open_record(path),
+            |file| file.take(STATE_FILE_LEN_MAX + 1).read_to_end(&mut bytes),
+        ) {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
@@ -136,7 +138,7 @@ impl Files for HostFiles {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        std::fs::rename(from, to)
+        super::replace::rename_record(from, to)
     }
 
     fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {
@@ -144,7 +146,7 @@ impl Files for HostFiles {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        match std::fs::remove_file(path) {
+        match super::replace::remove_record(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }

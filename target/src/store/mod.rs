@@ -30,6 +30,7 @@ pub mod lun_state;
 pub mod parameters;
 pub mod ports;
 pub mod record;
+pub(crate) mod replace;
 pub mod reservations;
 
 pub use audit::AuditTrail;

@@ -1,7 +1,6 @@
 //! `image snapshot`, `reset`, `merge`: the life of a differencing disk.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -10,14 +9,14 @@ use serde_json::json;
 
 use super::open::Opened;
 use super::tools::ImageArg;
-use super::{OutputArgs, bytes, child, work};
-use crate::daemon::child::{may_have_child, parent_has_moved, snapshot_path};
-use crate::engine::new_file::{Existing, can_be_renamed, folder_of, imitate};
-use crate::engine::{HostFile, host_children, host_parents};
+use super::{OutputArgs, bytes, work};
+use crate::daemon::child::{Current, may_have_child, parent_has_moved, snapshot_path};
+use crate::engine::new_file::{can_be_renamed, folder_of, imitate, replace};
+use crate::engine::{host_children, host_parents};
 use crate::image::{Access, BlockFile, Lineage, chain, merge};
 
-/// Keeps the state of an image: its file gets the name of the snapshot, and a new differencing disk takes its place. The new
-/// name appears first, then the image is replaced in one step; stopped in between, nothing has happened but the second name.
+/// Keeps the state of an image: its file gets the name of the snapshot, and a new differencing disk takes its place. If
+/// the command fails, the image keeps its name.
 /// Children that the image had have to be told the new name: those beside it are listed, with the command for that
 #[derive(Clone, Debug, Args)]
 pub(super) struct SnapshotArgs {
@@ -40,46 +39,26 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     let disk = opened.disk(Access::ReadWrite).map_err(|e| image.failed(e))?;
     disk.close().map_err(|e| image.failed(e))?;
     may_have_child(&path, format, disk.chain_depth())?;
-    // The child is made over it, which reads it. Nobody may write it, or give its name away, before the child has that name.
-    opened.host.share().map_err(|e| image.failed(e))?;
-    let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", base.display());
-    fs::hard_link(&path, &base).map_err(|e| failed(&e))?;
-    HostFile::sync_folder_of(&base).map_err(|e| failed(&e))?;
-    let how = (Existing::Replace, stop);
-    match child::create(&path, format, &base, (None, None), &image.parents, how) {
-        Ok(size) => {
-            let children = host_children::beside(&path, format, &opened.file);
-            args.output.say(
-                &json!({
-                    "file": image.path, "format": format, "virtual_size": size, "snapshot": base,
-                    "children": children,
-                }),
-                format_args!(
-                    "{}: {format} differencing, {}\n{}: its state until now, which must not change{}",
-                    image.path.display(),
-                    bytes(size),
-                    base.display(),
-                    parent_has_moved(&children, &base)
-                ),
-            )
-        }
-        Err(e) => {
-            // If the image is as it was, only the second name goes. Else that is its only one.
-            if opened.host.is_at(&path) {
-                let _ = fs::remove_file(&base);
-            }
-            Err(e)
-        }
-    }
+    let proceed = || work::unless_stopped(stop, &path);
+    let size = current(&path, &opened).snapshot(&base, proceed, |_, size| Ok(size)).map_err(|e| e.message)?;
+    let children = host_children::beside(&path, format, &opened.file);
+    args.output.say(
+        &json!({
+            "file": image.path, "format": format, "virtual_size": size, "snapshot": base,
+            "children": children,
+        }),
+        format_args!(
+            "{}: {format} differencing, {}\n{}: its state until now, which must not change{}",
+            image.path.display(),
+            bytes(size),
+            base.display(),
+            parent_has_moved(&children, &base)
+        ),
+    )
 }
 
-fn parent_path(image: &ImageArg, opened: &Opened) -> Result<PathBuf, String> {
-    let (members, broken) = chain::ancestors(opened.format, &opened.file, &opened.lineage);
-    match (members.into_iter().next(), broken) {
-        (Some(parent), _) => Ok(parent.label.into()),
-        (None, Some(e)) => Err(image.failed(e)),
-        (None, None) => Err(image.failed("it has no parent")),
-    }
+fn current<'a>(path: &'a Path, opened: &'a Opened) -> Current<'a> {
+    Current { path, format: opened.format, file: &opened.host, parents: &opened.folders }
 }
 
 /// Throws away all that a differencing disk holds, so that it reads as its parent again. Takes the same time for every size
@@ -94,12 +73,10 @@ pub(super) struct ResetArgs {
 pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result<(), String> {
     let image = &args.image;
     let opened = image.open(Access::ReadWrite)?;
-    let parent = parent_path(image, &opened)?;
-    let info = opened.format.inspect(&opened.file).map_err(|e| image.failed(e))?;
-    let like = (Some(info.virtual_size), info.block_size);
-    // The lock of the old file is held until the new one has its name.
-    let how = (Existing::Replace, stop);
-    child::create(&image.real()?, opened.format, &parent, like, &image.parents, how)?;
+    let path = image.real()?;
+    let current = current(&path, &opened);
+    let parent = current.parent()?;
+    current.reset(|| work::unless_stopped(stop, &path), |_, _| Ok(())).map_err(|e| e.message)?;
     drop(opened);
     args.output.say(
         &json!({ "file": image.path, "parent": parent }),
@@ -124,7 +101,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     let image = &args.image;
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
-    let parent = parent_path(image, &opened)?;
+    let parent = current(&path, &opened).parent()?;
     let info = opened.format.inspect(&opened.file).map_err(|e| image.failed(e))?;
     let file = opened.folders.writable(&parent).map_err(|e| e.to_string())?;
     // Held until the parent has its new name.
@@ -158,9 +135,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
         if let Some(file) = lock.host_file().map_err(failed)? {
             imitate(&file, &path);
         }
-        fs::rename(&parent, &path).map_err(failed)?;
-        HostFile::sync_folder_of(&path).map_err(failed)?;
-        HostFile::sync_folder_of(&parent).map_err(failed)?;
+        replace(&path, opened.key, None, |swap| swap.install(&parent)).map_err(|e| image.failed(e))?;
         drop(lock);
         args.output.say(
             &json!({ "file": image.path, "merged": image.path, "parent": parent }),

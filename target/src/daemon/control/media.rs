@@ -4,18 +4,17 @@
 //! closed, its file changed as the offline tools change it, and opened again. When something fails on the way, what was there before is
 //! served again.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Refusal;
+use crate::daemon::child::{Current, NotReplaced};
 use crate::daemon::images::{ImageError, OpenImage};
 use crate::daemon::prepare::{LunImage, PreparedLun};
 use crate::daemon::spec::LunSpec;
 use crate::daemon::{child, images};
 use crate::engine::medium::{ExchangeError, Exchanged};
-use crate::engine::new_file::Existing;
 use crate::engine::{HostEnvironment, HostFile, ParentFolders, ServerHandle, host_children};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
@@ -23,9 +22,6 @@ use crate::store::{LunFolder, StateLocation};
 
 /// How long operations on the disk may take to end before a change gives up. New ones wait that long at most.
 const PATIENCE: Duration = Duration::from_secs(10);
-
-/// A disk that is in place of another, and its file.
-type Opened = (Arc<dyn Disk>, Arc<HostFile>);
 
 /// Why the image of this LUN cannot be changed, before anything is begun.
 fn writable(lun: &PreparedLun) -> Result<(LunImage, Arc<HostFile>), String> {
@@ -186,58 +182,9 @@ pub(super) fn snapshot(
     base: &Path,
 ) -> Result<Vec<PathBuf>, String> {
     let (image, file) = writable(lun)?;
-    let path = &image.spec.path;
-    named(&image, &file)?;
-    let way_back = WayBack { image: &image, file: &file, parents };
-    let work = |disk: Arc<dyn Disk>| {
-        let _parents = match way_back.leave(disk) {
-            Ok(parents) => parents,
-            Err(given_up) => return given_up,
-        };
-        match put_child(&image, &file, base, parents) {
-            Ok((disk, file)) => (Some(disk), Ok(file)),
-            Err(error) => match restore(path, base, &file) {
-                Ok(()) => way_back.after(error),
-                Err(after) => (None, Err(format!("{error}; it is not served any more: {after}"))),
-            },
-        }
-    };
-    let new = exchange(lun, work)?;
-    lun.image().file = Some(new);
-    lun.keep_image();
-    let content: Arc<dyn BlockFile> = file.clone();
-    Ok(host_children::beside(path, image.format, &content))
-}
-
-fn put_child(
-    image: &LunImage,
-    file: &HostFile,
-    base: &Path,
-    parents: &Arc<ParentFolders>,
-) -> Result<Opened, String> {
-    let path = &image.spec.path;
-    let failed = |error: std::io::Error| format!("{}: {error}", base.display());
-    file.share().map_err(|error| format!("{}: {error}", path.display()))?;
-    fs::hard_link(path, base).map_err(failed)?;
-    HostFile::sync_folder_of(base).map_err(failed)?;
-    // Locked from the beginning: what another process had written to it would be lost if we went back.
-    let (_, new) =
-        child::create(path, image.format, base, (None, None), parents, Existing::Replace, || Ok(()))?;
-    let open = images::open_file(&image.spec, new, Access::ReadWrite, parents);
-    open.map(|open| (open.disk, open.file)).map_err(|error| error.to_string())
-}
-
-/// Gives `file`, which is the parent under the name `base`, its own name back.
-fn restore(path: &Path, base: &Path, file: &HostFile) -> Result<(), String> {
-    let undone = match (file.is_at(path), file.is_at(base)) {
-        // Renaming one name of a file over another of the same file does nothing.
-        (true, true) => fs::remove_file(base),
-        (false, true) => fs::rename(base, path),
-        (_, false) => Ok(()),
-    };
-    undone
-        .and_then(|()| HostFile::sync_folder_of(path))
-        .map_err(|error| format!("{}: {error}", base.display()))
+    replace(lun, parents, |current, open| current.snapshot(base, || Ok(()), open))?;
+    let content: Arc<dyn BlockFile> = file;
+    Ok(host_children::beside(&image.spec.path, image.format, &content))
 }
 
 /// Throws away what the image holds beyond its parent.
@@ -245,53 +192,39 @@ fn restore(path: &Path, base: &Path, file: &HostFile) -> Result<(), String> {
 /// # Errors
 /// A sentence. All is as before then, unless the text says otherwise.
 pub(super) fn reset(lun: &PreparedLun, parents: &Arc<ParentFolders>) -> Result<(), String> {
+    replace(lun, parents, |current, open| current.reset(|| Ok(()), open))
+}
+
+/// Opens the file that has taken the place of a served image.
+type Open<'a> = &'a dyn Fn(Arc<HostFile>, u64) -> Result<OpenImage, String>;
+
+/// Closes the image, has `change` put another file in its place, and serves that.
+fn replace(
+    lun: &PreparedLun,
+    parents: &Arc<ParentFolders>,
+    change: impl FnOnce(Current<'_>, Open<'_>) -> Result<OpenImage, NotReplaced>,
+) -> Result<(), String> {
     let (image, file) = writable(lun)?;
     named(&image, &file)?;
     let way_back = WayBack { image: &image, file: &file, parents };
+    let open = |new, _| {
+        images::open_file(&image.spec, new, Access::ReadWrite, parents).map_err(|error| error.to_string())
+    };
     let work = |disk: Arc<dyn Disk>| {
         let _parents = match way_back.leave(disk) {
             Ok(parents) => parents,
             Err(given_up) => return given_up,
         };
-        let open = match put_empty_child(&image, &file, parents) {
-            Ok(new) => images::open_file(&image.spec, new, Access::ReadWrite, parents),
-            Err(error) if file.is_at(&image.spec.path) => return way_back.after(error),
-            Err(error) => {
-                // The new one has the name already, and only the old one could be lost by going back.
-                tracing::warn!(%error, "a reset may not outlast a loss of power");
-                images::open(&image.spec, None, Access::ReadWrite, parents)
-            }
-        };
-        match open {
-            Ok(open) => (Some(open.disk), Ok(open.file)),
-            Err(error) => (None, Err(format!("it is not served any more: {error}"))),
+        match change(Current { path: &image.spec.path, format: image.format, file: &file, parents }, &open) {
+            Ok(new) => (Some(new.disk), Ok(new.file)),
+            Err(NotReplaced { message, restored: true }) => way_back.after(message),
+            Err(NotReplaced { message, .. }) => (None, Err(format!("{message}; it is not served any more"))),
         }
     };
     let new = exchange(lun, work)?;
     lun.image().file = Some(new);
     lun.keep_image();
     Ok(())
-}
-
-fn put_empty_child(
-    image: &LunImage,
-    file: &Arc<HostFile>,
-    parents: &Arc<ParentFolders>,
-) -> Result<Arc<HostFile>, String> {
-    let path = &image.spec.path;
-    let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let lineage = parents.lineage(file).map_err(|error| failed(&error))?;
-    let content: Arc<dyn BlockFile> = file.clone();
-    let (ancestors, broken) = chain::ancestors(image.format, &content, &lineage);
-    let parent: PathBuf = match (ancestors.into_iter().next(), broken) {
-        (Some(parent), _) => parent.label.into(),
-        (None, Some(error)) => return Err(failed(&error)),
-        (None, None) => return Err(failed(&"it has no parent that it could be reset to")),
-    };
-    let info = image.format.inspect(&content).map_err(|error| failed(&error))?;
-    let like = (Some(info.virtual_size), info.block_size);
-    let made = child::create(path, image.format, &parent, like, parents, Existing::Replace, || Ok(()));
-    made.map(|(_, new)| new)
 }
 
 /// Whether the image of a LUN is a differencing disk.

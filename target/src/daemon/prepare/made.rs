@@ -24,7 +24,8 @@ impl Made {
     pub(super) fn make(lun: &LunSpec, state: &StateLocation) -> Result<Option<Self>, ImageError> {
         let path = real_name(&lun.path);
         let mut older = states_of(&path, state);
-        older.retain(|folder| folder.exists());
+        // A folder that cannot be looked at may be there, and must not be removed as ours.
+        older.retain(|folder| folder.try_exists().unwrap_or(true));
         let made = images::create_if_missing(lun)?;
         Ok(made.map(|key| Self { path, key, state: state.clone(), older }))
     }

@@ -12,14 +12,15 @@ use std::path::{Path, PathBuf};
 
 use super::place::{Found, Place, aside_of, is_marked, is_same};
 use super::{
-    IDENTITY, IMAGE, LOCK, MOVED, PARAMETERS, PORTS, READER, StateLocation, TARGET, lock, make_folder,
-    reservations,
+    IDENTITY, IMAGE, LOCK, MOVED, PARAMETERS, PORTS, READER, SECTOR_SIZE, StateLocation, TARGET, lock,
+    make_folder, reservations,
 };
 use crate::image::Access;
 use crate::store::error::StoreError;
 use crate::store::files::Files;
 use crate::store::identity::{LunIdentity, Moved, Naa};
 use crate::store::record;
+use crate::store::replace::RECORD_BACKUP;
 
 /// How often a record is copied that is another one before it is whole.
 const COPIES_MAX: usize = 5;
@@ -201,7 +202,8 @@ impl Place<'_> {
         random: [u8; 8],
     ) -> Result<(LunIdentity, Vec<PathBuf>), StoreError> {
         save_move(files, &self.folder, found)?;
-        let records = [IDENTITY, IMAGE, PARAMETERS, PORTS, TARGET].map(|name| self.folder.join(name));
+        let records =
+            [IDENTITY, IMAGE, PARAMETERS, PORTS, SECTOR_SIZE, TARGET].map(|name| self.folder.join(name));
         for old in records.into_iter().chain([reservations::file_in(&self.folder)]) {
             files.remove(&old).map_err(StoreError::host("remove", &old))?;
         }
@@ -210,7 +212,9 @@ impl Place<'_> {
         for entry in from.read_dir().map_err(StoreError::host("read", from))? {
             let entry = entry.map_err(StoreError::host("read", from))?;
             let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
-            if is_file && ![IDENTITY, LOCK, MOVED, READER].iter().any(|name| entry.file_name() == *name) {
+            let name = entry.file_name();
+            let name = name.to_string_lossy();
+            if is_file && ![IDENTITY, LOCK, MOVED, READER].contains(&name.trim_end_matches(RECORD_BACKUP)) {
                 let copy = self.folder.join(entry.file_name());
                 if copy_file(files, &entry.path(), &copy)? {
                     files.sync_file(&copy).map_err(StoreError::host("sync", &copy))?;

@@ -1,0 +1,217 @@
+//! Replacing a file so that no failure destroys it.
+//!
+//! rename(2) is not atomic everywhere. When an SMB server refuses to rename over an open file, the Linux client unlinks the destination and tries
+//! again, which fails too (`cifs_rename2` in `fs/smb/client/inode.c`). Cached `stat` results still show the destination afterwards. So:
+//!
+//! * the old file gets a backup name before anything is renamed over it;
+//! * a name is removed only after a fresh open has found the file that should remain;
+//! * on SMB, and without hard links, nothing is renamed over a file: the old one is moved to its backup name first.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, OFlags, RenameFlags, StatFs, renameat_with, statfs};
+use rustix::io::Errno;
+
+use super::files::descriptors::with_file;
+use crate::image::FileKey;
+
+/// Appended to the name of a record while it is replaced.
+pub(super) const RECORD_BACKUP: &str = ".old";
+
+/// `SMB2_MAGIC_NUMBER` and `CIFS_MAGIC_NUMBER` of statfs(2).
+const SMB_TYPES: [i128; 2] = [0xfe53_4d42, 0xff53_4d42];
+
+/// Whether this is a mount of the kernel's SMB client.
+pub(crate) fn is_smb(file_system: rustix::io::Result<StatFs>) -> bool {
+    file_system.is_ok_and(|found| SMB_TYPES.contains(&(i128::from(found.f_type) & 0xffff_ffff)))
+}
+
+/// Opens `path` only to see what is there. Unlike `stat`, `open` asks the server of a network file system.
+pub(crate) fn probe(path: &Path) -> io::Result<File> {
+    // O_NONBLOCK: a FIFO would block, and the SMB client reuses an open handle that has the same flags.
+    File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)
+}
+
+/// The file that `path` names now.
+pub(crate) fn file_at(path: &Path) -> io::Result<FileKey> {
+    with_file(|| probe(path), |file| file.metadata())
+        .map(|found| FileKey { device: found.dev(), inode: found.ino() })
+}
+
+/// Whether a fresh open of `path` finds `file`.
+pub(crate) fn leads_to(path: &Path, file: FileKey) -> bool {
+    file_at(path).is_ok_and(|found| found == file)
+}
+
+/// Whether `link` failed because this file cannot have hard links (link(2)).
+fn has_no_links(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS | Errno::MLINK))
+}
+
+/// Renames `from` unless the name `to` is taken.
+pub(crate) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        // NFS and many FUSE file systems take no flags.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {}
+        renamed => return Ok(renamed?),
+    }
+    match fs::hard_link(from, to) {
+        Ok(()) if file_at(to)? == file_at(from)? => fs::remove_file(from),
+        Ok(()) => Err(ErrorKind::AlreadyExists.into()),
+        Err(error) if !has_no_links(&error) => Err(error),
+        Err(_) if to.try_exists()? => Err(ErrorKind::AlreadyExists.into()),
+        Err(_) => fs::rename(from, to),
+    }
+}
+
+/// One replacement of the file at `path`: [`back_up`](Self::back_up), [`install`](Self::install), then [`discard_backup`](Self::discard_backup)
+/// unless the backup is to stay. After any error: [`roll_back`](Self::roll_back). The caller syncs the folders.
+#[derive(Debug)]
+pub(crate) struct Replacement {
+    path: PathBuf,
+    backup: PathBuf,
+    old: FileKey,
+    /// The old file keeps `path` until another is renamed over it. Otherwise `path` is vacant meanwhile.
+    linked: bool,
+    /// The new file and its former name, once it may have been renamed.
+    new: Option<(PathBuf, FileKey)>,
+}
+
+impl Replacement {
+    /// Plans to replace `old`, the file at `path`, and to keep it as `backup`.
+    pub(crate) fn new(path: &Path, old: FileKey, backup: PathBuf) -> Self {
+        Self { path: path.to_owned(), backup, old, linked: false, new: None }
+    }
+
+    pub(crate) fn backup(&self) -> &Path {
+        &self.backup
+    }
+
+    /// Whether the name may have gone to another file, or to none.
+    pub(crate) fn has_renamed(&self) -> bool {
+        !self.linked || self.new.is_some()
+    }
+
+    /// Gives the old file its backup name, which must be free.
+    pub(crate) fn back_up(&mut self) -> io::Result<()> {
+        self.linked = add_name(&self.path, &self.backup)?;
+        if file_at(&self.backup)? == self.old {
+            return Ok(());
+        }
+        Err(io::Error::other("another program has replaced the file"))
+    }
+
+    /// Renames the file at `from` to the name of the old one.
+    pub(crate) fn install(&mut self, from: &Path) -> io::Result<()> {
+        self.new = Some((from.to_owned(), file_at(from)?));
+        take_name(from, &self.path, self.linked)
+    }
+
+    /// Removes the backup name, if the new file is in place.
+    pub(crate) fn discard_backup(&self) -> io::Result<()> {
+        let found = file_at(&self.path)?;
+        if self.new.as_ref().is_some_and(|(_, new)| *new == found) {
+            return fs::remove_file(&self.backup);
+        }
+        Err(io::Error::other("another program has replaced the file"))
+    }
+
+    /// Gives both files their former names. It looks at what is there, because a call that failed may have done any part of its work.
+    ///
+    /// # Errors
+    /// A sentence that says where the old file is.
+    pub(crate) fn roll_back(&self) -> io::Result<()> {
+        let (path, backup) = (self.path.display(), self.backup.display());
+        let told = |error: io::Error, text: String| io::Error::new(error.kind(), format!("{text} ({error})"));
+        let backed_up = match file_at(&self.backup) {
+            Ok(found) => found == self.old,
+            Err(error) if error.kind() == ErrorKind::NotFound => false,
+            Err(error) => return Err(told(error, format!("the data of {path} may be in {backup}"))),
+        };
+        if !backed_up {
+            return Ok(());
+        }
+        let restored = match (file_at(&self.path), &self.new) {
+            (Ok(found), _) if found == self.old => {
+                let left = || format!("{backup} remains as a second name of {path}; remove it");
+                return fs::remove_file(&self.backup).map_err(|error| told(error, left()));
+            }
+            (Ok(found), Some((from, new))) if found == *new => {
+                add_name(&self.path, from).and_then(|linked| take_name(&self.backup, &self.path, linked))
+            }
+            _ => rename_new(&self.backup, &self.path),
+        };
+        restored.map_err(|error| {
+            told(error, format!("the data of {path} is in {backup}, which could not be renamed back"))
+        })
+    }
+}
+
+/// Gives the file at `path` the free name `second`. Answers whether it also still has the first.
+fn add_name(path: &Path, second: &Path) -> io::Result<bool> {
+    if !is_smb(statfs(path)) {
+        match fs::hard_link(path, second) {
+            Err(error) if has_no_links(&error) => {}
+            linked => return linked.map(|()| true),
+        }
+    }
+    rename_new(path, second).map(|()| false)
+}
+
+/// Renames `from` to a name that [`add_name`] has left `linked` or vacant.
+fn take_name(from: &Path, to: &Path, linked: bool) -> io::Result<()> {
+    if linked { fs::rename(from, to) } else { rename_new(from, to) }
+}
+
+fn record_backup(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(RECORD_BACKUP);
+    name.into()
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Renames `from` over the record `to`. Whatever fails, [`open_record`] finds the old record or the new one.
+pub(super) fn rename_record(from: &Path, to: &Path) -> io::Result<()> {
+    let backup = record_backup(to);
+    let old = match file_at(to) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            fs::rename(from, to)?;
+            // From now on the record hides a backup that an earlier failure has left.
+            drop(fs::remove_file(backup));
+            return Ok(());
+        }
+        old => old?,
+    };
+    remove_if_present(&backup)?;
+    let mut replacement = Replacement::new(to, old, backup);
+    let replaced = replacement.back_up().and_then(|()| replacement.install(from));
+    // A backup that stays is either hidden by the record or read in its place.
+    drop(if replaced.is_ok() { replacement.discard_backup() } else { replacement.roll_back() });
+    replaced
+}
+
+/// Opens a record, or its backup if a replacement has left the name vacant.
+pub(super) fn open_record(path: &Path) -> io::Result<File> {
+    let or_open = |error: io::Error, other: &Path| match error.kind() {
+        ErrorKind::NotFound => File::open(other),
+        _ => Err(error),
+    };
+    // The third attempt: another process may have finished its replacement between the first two.
+    File::open(path).or_else(|e| or_open(e, &record_backup(path))).or_else(|e| or_open(e, path))
+}
+
+/// Removes a record, and first a backup that would be read in its place.
+pub(super) fn remove_record(path: &Path) -> io::Result<()> {
+    remove_if_present(&record_backup(path))?;
+    fs::remove_file(path)
+}
+
+#[cfg(test)]
+mod tests;
