@@ -1,0 +1,326 @@
+//! Every command that changes an image, with each of its file system calls failing in turn.
+//!
+//! A command that reports success has done its work. One that fails has left the data under its name; if the fault lasts, so that the rollback
+//! fails too, the data may instead be in a file that the error names. `--full` tries every fault, the default run a sample.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use lunkeep_target::image::Format;
+use lunkeep_target::store::{LunFolder, StateLocation};
+use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::random::{Random, seed};
+use lunkeep_tests::target::Target;
+use lunkeep_tests::wire::Peer;
+use lunkeep_tests::{report, scratch, traced_folder};
+
+use crate::PROGRAMS;
+use crate::images::{MIB, PIECE, Pieces, holds, write};
+use crate::inject::{Effect, Features, Tracer};
+
+const EMPTY: &Pieces = &[];
+const BASE: &Pieces = &[(0, 1), (MIB, 2)];
+/// A child of `base`, except in the format raw. One of its blocks holds only zeros, for `compact`.
+const DISK: &Pieces = &[(0, 1), (MIB, 2), (MIB + MIB / 2, 0), (PIECE, 3), (2 * MIB, 4)];
+const OTHER: &Pieces = &[(MIB, 0), (0, 5), (2 * MIB + PIECE, 6)];
+/// Written to the LUN after an online command.
+const LATER: (usize, u8) = (2 * PIECE, 7);
+
+const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];
+const CHAINS: &[Format] = &[Format::Vhd, Format::Vhdx];
+
+/// Faults of each command in the default run, besides every rename that unlinks its destination.
+const SAMPLE: usize = 3;
+
+/// What an image holds before a command (`None`: it is missing, or need not be kept), and after one that succeeds, with its size in MiB.
+struct Image(&'static str, Option<&'static Pieces>, &'static Pieces, u64);
+
+const fn kept(name: &'static str, pieces: &'static Pieces) -> Image {
+    Image(name, Some(pieces), pieces, 4)
+}
+
+/// How a command is run.
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Offline,
+    /// A `serve`, which is stopped once it is ready. The image `disk` has a persistent registration.
+    Start,
+    /// `ctl` while `disk` is served and has one.
+    Online,
+    /// No command line: the initiator changes the key of that registration.
+    Register,
+}
+
+struct Case {
+    kind: Kind,
+    formats: &'static [Format],
+    /// `@NAME` stands for the path of an image, and `%` for the folder.
+    line: &'static str,
+    /// The first is the one that the command is about.
+    images: &'static [Image],
+}
+
+/// A folder of images that can be put back as it was made.
+struct Bench {
+    root: tempfile::TempDir,
+    folder: PathBuf,
+    format: Format,
+}
+
+impl Bench {
+    fn new(case: &Case, format: Format) -> Self {
+        let root = scratch::folder();
+        let bench = Self { folder: root.path().join("images"), root, format };
+        fs::create_dir_all(bench.folder.join("sub")).unwrap();
+        let blocks = match format {
+            Format::Vhd => " --block-size 512K",
+            Format::Vhdx => " --block-size 1M",
+            _ => "",
+        };
+        let disk = if format == Format::Raw { "--size 4M" } else { "--parent @base" };
+        for (name, how, pieces) in [
+            ("base", format!("--size 4M{blocks}"), BASE),
+            ("disk", format!("{disk}{blocks}"), DISK),
+            ("other", format!("--size 4M{blocks}"), OTHER),
+            ("damaged", format!("--size 4M{blocks}"), OTHER),
+            ("fixed", "--size 4M --fixed".into(), OTHER),
+        ] {
+            if matches!(name, "base" | "disk") || case.line.contains(&format!("@{name}")) {
+                PROGRAMS.target(bench.words(&format!("image create @{name} {how}"))).expect_success();
+                write(&bench.path(name), format, pieces);
+            }
+        }
+        if let Ok(file) = File::options().write(true).open(bench.path("damaged")) {
+            // A bad copy of the footer, or space that nothing uses.
+            let at = if format == Format::Vhd { 24 } else { file.metadata().unwrap().len() + (2 << 20) - 8 };
+            file.write_all_at(&[0xff; 8], at).unwrap();
+        }
+        if case.kind != Kind::Offline {
+            let target = bench.serve();
+            assert!(register(&mut login(&target), 1));
+            target.stop();
+        }
+        copy(&bench.folder, &bench.root.path().join("pristine"));
+        bench
+    }
+
+    fn restore(&self) {
+        fs::remove_dir_all(&self.folder).unwrap();
+        copy(&self.root.path().join("pristine"), &self.folder);
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.join(format!("{name}.{}", self.format))
+    }
+
+    fn words(&self, line: &str) -> Vec<String> {
+        let word = |word: &str| match word.strip_prefix('@') {
+            Some(image) => {
+                let (name, options) = image.split_at(image.find(',').unwrap_or(image.len()));
+                format!("{}{options}", self.path(name).display())
+            }
+            None => word.replace('%', self.folder.to_str().unwrap()),
+        };
+        line.split_whitespace().map(word).collect()
+    }
+
+    fn serve(&self) -> Target {
+        Target::serve(PROGRAMS, self.words("--disk @disk"))
+    }
+
+    /// Runs the command of `case` under `tracer`.
+    fn run(&self, case: &Case, tracer: &Tracer<'_>) -> Ran {
+        let words = self.words(case.line);
+        if matches!(case.kind, Kind::Offline | Kind::Start) {
+            return tracer.run(PROGRAMS.target, &words, |daemon| to_end(daemon, case.kind));
+        }
+        let mut target = self.serve();
+        let mut peer = login(&target);
+        let socket = target.document()["control"].as_str().unwrap().to_owned();
+        let (success, said) = tracer.attach(target.daemon().id(), || {
+            if case.kind == Kind::Register {
+                return (register(&mut peer, 2), String::new());
+            }
+            let outcome = PROGRAMS.target([&["ctl".into(), "--socket".into(), socket], &words[..]].concat());
+            assert!(outcome.code().is_some(), "{outcome}");
+            (outcome.success(), outcome.stderr)
+        });
+        let lba = u32::try_from(LATER.0 / 512).unwrap();
+        let written = peer.is_ready(0) && peer.write_blocks(0, lba, &[LATER.1; PIECE], 512).status == 0;
+        let flushed = written && peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status == 0;
+        target.assert_healthy();
+        target.kill();
+        Ran { success, said, written, flushed }
+    }
+
+    /// Whether the data is where `ran` says it is.
+    fn judge(&self, case: &Case, ran: &Ran, lasting: bool) -> Result<(), String> {
+        for Image(name, before, after, size) in case.images {
+            let holds = |path: &Path, pieces: &Pieces| {
+                let (old, new) = (|| holds(path, self.format, pieces), [pieces, &[LATER]].concat());
+                match (*name == "disk" && ran.written, ran.flushed) {
+                    (true, true) => holds(path, self.format, &new),
+                    (true, false) => holds(path, self.format, &new).or_else(|_| old()),
+                    (false, _) => old(),
+                }
+            };
+            let path = self.path(name);
+            if ran.success {
+                let found = holds(&path, after)?;
+                if found != size << 20 {
+                    return Err(format!("{name} has {found} bytes after a success"));
+                }
+            } else if let Some(before) = before {
+                let mut named = ran.said.split([' ', ',', ';', '\n']).filter(|word| word.starts_with('/'));
+                if !(lasting && named.any(|word| holds(word.as_ref(), before).is_ok())) {
+                    holds(&path, before)?;
+                }
+            } else if path.exists()
+                && !self.root.path().join("pristine").join(path.file_name().unwrap()).exists()
+            {
+                // A new image is whole or missing. A snapshot's name that could not be taken back is a second name of the image.
+                holds(&path, after).or_else(|error| if lasting { Ok(0) } else { Err(error) })?;
+            }
+        }
+        if case.kind != Kind::Offline && self.path("disk").exists() {
+            let state = match case.kind {
+                Kind::Start => StateLocation::Folder(self.folder.join("sub")),
+                _ => StateLocation::BesideImage,
+            };
+            let kept = LunFolder::peek_reservations(&state, &self.path("disk")).map_err(|e| e.to_string())?;
+            if kept.is_none_or(|(_, record)| record.registrations.len() != 1) {
+                return Err("the persistent registration is gone".into());
+            }
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug, Default)]
+struct Ran {
+    success: bool,
+    said: String,
+    /// Whether the LUN took [`LATER`] afterwards, and flushed it.
+    written: bool,
+    flushed: bool,
+}
+
+fn to_end(daemon: &mut Daemon, kind: Kind) -> Ran {
+    let is_document = |lines: &[String]| serde_json::from_str::<serde_json::Value>(&lines.join("\n")).ok();
+    let ready = kind == Kind::Start && daemon.find_output(PATIENCE, is_document).is_some();
+    if ready {
+        daemon.signal(rustix::process::Signal::INT);
+    }
+    let status = daemon.wait(PATIENCE).unwrap_or_else(|| panic!("it hangs: {daemon}"));
+    assert!(!daemon.log().contains("panicked at"), "{daemon}");
+    Ran { success: ready || status.success(), said: daemon.log(), ..Ran::default() }
+}
+
+fn login(target: &Target) -> Peer {
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!(peer.is_ready(0));
+    peer
+}
+
+/// REGISTER AND IGNORE EXISTING KEY, with APTPL.
+fn register(peer: &mut Peer, key: u8) -> bool {
+    let mut parameters = [0; 24];
+    (parameters[15], parameters[20]) = (key, 1);
+    peer.command_out(0, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &parameters).status == 0
+}
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to), PATIENCE).expect_success();
+}
+
+fn survives_every_fault(case: &Case) {
+    if !traced_folder::available() {
+        return;
+    }
+    let seed = seed(case.line);
+    let mut random = Random::new(seed);
+    let mut formats = case.formats;
+    if !report::full() {
+        formats = &formats[random.index(formats.len())..][..1];
+    }
+    let mut violations = Vec::new();
+    for &format in formats {
+        let bench = Bench::new(case, format);
+        let trace = bench.root.path().join("trace");
+        let (mut tried, mut fired, mut failed) = (0, 0, 0);
+        for features in [Features::All, Features::NoHardLinks, Features::NoRenameFlags] {
+            let tracer = Tracer { trace: trace.clone(), features, fault: None };
+            bench.restore();
+            let ran = bench.run(case, &tracer);
+            assert!(ran.success, "{format}, {features:?}, without a fault: {}", ran.said);
+            bench.judge(case, &ran, false).unwrap();
+            let mut faults = tracer.faults(&bench.folder);
+            let renames = faults.iter().any(|fault| fault.changes_names());
+            if !report::full() {
+                let sample: Vec<_> = (0..SAMPLE).map(|_| random.index(faults.len())).collect();
+                let mut index = 0..;
+                faults.retain(|f| sample.contains(&index.next().unwrap()) || f.effect == Effect::Unlinked);
+            }
+            for fault in &faults {
+                let tracer = Tracer { trace: trace.clone(), features, fault: Some(fault) };
+                bench.restore();
+                let ran = bench.run(case, &tracer);
+                tried += 1;
+                fired += usize::from(tracer.fired());
+                failed += usize::from(!ran.success);
+                if let Err(violation) = bench.judge(case, &ran, fault.lasting) {
+                    let trace = tracer.text();
+                    let call = trace.lines().find(|line| line.contains("EIO")).unwrap_or_default();
+                    violations
+                        .push(format!("{format}, {features:?}, {fault:?}: {violation}\n  {call}\n  {ran:?}"));
+                }
+            }
+            if !renames {
+                break;
+            }
+        }
+        println!("{}, {format}: {tried} faults, {fired} met, {failed} failed the command", case.line);
+        // A server may share the calls among its threads in another way each time.
+        assert!(if report::full() { fired * 2 > tried && failed > 0 } else { tried > 0 }, "seed {seed}");
+    }
+    assert!(violations.is_empty(), "seed {seed}:\n{}", violations.join("\n"));
+}
+
+macro_rules! cases {
+    ($($name:ident: $kind:ident, $formats:expr, $line:literal, $images:expr;)*) => {$(
+        #[test]
+        fn $name() {
+            const CASE: Case = Case { kind: Kind::$kind, formats: $formats, line: $line, images: &$images };
+            survives_every_fault(&CASE);
+        }
+    )*};
+}
+
+cases! {
+    image_create: Offline, ALL, "image create @new --size 4M", [Image("new", None, EMPTY, 4)];
+    image_create_child: Offline, CHAINS, "image create @new --parent @disk", [Image("new", None, DISK, 4), kept("disk", DISK)];
+    image_convert: Offline, ALL, "image convert @disk @new", [Image("new", None, DISK, 4), kept("disk", DISK)];
+    image_convert_force: Offline, ALL, "image convert --force @disk @other", [Image("other", Some(OTHER), DISK, 4), kept("disk", DISK)];
+    image_grow: Offline, ALL, "image resize @disk --size 8M", [Image("disk", Some(DISK), DISK, 8)];
+    image_grow_fixed: Offline, CHAINS, "image resize @fixed --size 8M", [Image("fixed", Some(OTHER), OTHER, 8)];
+    image_shrink: Offline, ALL, "image resize @other --shrink --size 3M", [Image("other", Some(OTHER), OTHER, 3)];
+    image_shrink_fixed: Offline, CHAINS, "image resize @fixed --shrink --size 3M", [Image("fixed", Some(OTHER), OTHER, 3)];
+    image_compact: Offline, ALL, "image compact @other", [kept("other", OTHER)];
+    image_repair: Offline, CHAINS, "image check --repair @damaged", [kept("damaged", OTHER)];
+    image_snapshot: Offline, CHAINS, "image snapshot @disk --name s", [kept("disk", DISK), Image("disk.s", None, DISK, 4)];
+    image_reset: Offline, CHAINS, "image reset @disk", [Image("disk", Some(DISK), BASE, 4), kept("base", BASE)];
+    image_merge: Offline, CHAINS, "image merge @disk", [kept("disk", DISK), Image("base", None, DISK, 4)];
+    image_merge_replace: Offline, CHAINS, "image merge --replace @disk", [kept("disk", DISK)];
+    image_rebase: Offline, CHAINS, "image rebase @disk --parent @other", [kept("disk", DISK), kept("other", OTHER)];
+    serve_creates_an_image_and_moves_state: Start, ALL,
+        "serve --json --listen 127.0.0.1:0 --state %/sub --disk @disk --disk @new,size=4M", [Image("new", None, EMPTY, 4), kept("disk", DISK)];
+    lun_add: Online, ALL, "lun add @other,size=4M", [kept("other", OTHER), kept("disk", DISK)];
+    lun_add_new: Online, ALL, "lun add @new,size=4M", [Image("new", None, EMPTY, 4), kept("disk", DISK)];
+    lun_remove: Online, ALL, "lun remove 0", [kept("disk", DISK)];
+    lun_grow: Online, ALL, "lun grow 0 8M", [Image("disk", Some(DISK), DISK, 8)];
+    lun_snapshot: Online, CHAINS, "lun snapshot 0 --name s", [kept("disk", DISK), Image("disk.s", None, DISK, 4)];
+    lun_reset: Online, CHAINS, "lun reset 0", [Image("disk", Some(DISK), BASE, 4), kept("base", BASE)];
+    reservation_record: Register, &[Format::Raw], "PERSISTENT RESERVE OUT", [kept("disk", DISK)];
+}
