@@ -83,7 +83,7 @@ fn the_page_has_every_task_management_function_and_tells_those_that_are_not_ther
     // What SAM has a bit for is there when the bit says so.
     let bits = good(Bench::new().run(&[0xa3, 0x0d, 0, 0, 0, 0, 0, 0, 0, 0xff, 0, 0]))[0];
     for ([name, ..], bit) in rows.iter().zip([7, 6, 5, 4, 3]) {
-        assert_eq!(!name.ends_with("(not there)"), bits >> bit & 1 != 0, "{name}");
+        assert_eq!(!name.ends_with("(not supported)"), bits >> bit & 1 != 0, "{name}");
     }
 }
 
