@@ -1,5 +1,7 @@
-//! docs/guide.md and docs/cluster.md, command by command, as they stand there.
+//! Runs the `sh` blocks of the README and the guides as written, and checks the links of the manual.
 
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -10,15 +12,22 @@ use lunkeep_tests::target::{Folder, Programs};
 
 const PROGRAMS: Programs = programs!();
 
-/// The commands of a page: what stands in its blocks of shell.
+/// The pages use port 3260, which may be taken. After a failure, background servers would outlive the shell and keep its pipes open.
+const NAMESPACES: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
+
+fn repository() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+}
+
+/// The contents of a page's `sh` blocks.
 fn commands(page: &str) -> String {
     let mut all = String::new();
     let mut inside = false;
     for line in page.lines() {
-        match line {
+        match line.trim_start() {
             "```sh" => inside = true,
             "```" => inside = false,
-            line if inside => {
+            _ if inside => {
                 all.push_str(line);
                 all.push('\n');
             }
@@ -28,72 +37,128 @@ fn commands(page: &str) -> String {
     all
 }
 
-/// Runs the commands of a page. In a quick run the programs are those that this suite was built with, and `cargo build` in the page finds them
-/// built; with `--full` the checkout is cloned and Cargo builds it. `None`: this machine cannot.
+/// Runs a page's commands in one shell; `None` if the test was skipped.
+///
+/// The programs are those built for this suite, except that `--full` really runs `cargo install` in a fresh clone.
 fn follow(page: &str) -> Option<Outcome> {
-    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let script = commands(&std::fs::read_to_string(format!("{repository}/docs/{page}")).unwrap());
-    assert!(
-        script.lines().count() > 20
-            && script.contains("cargo build --release -p lunkeep-target -p lunkeep-initiator\n")
-    );
-    // The pages have the usual port, which another test, or a server of this machine, may have: so they run in a network of their own.
-    if !Command::new("unshare").args(["--net", "true"]).status().is_ok_and(|status| status.success()) {
-        skip(page, "needs `unshare --net`, and so root");
+    let script = commands(&std::fs::read_to_string(repository().join(page)).unwrap());
+    assert!(script.lines().count() > 10, "{page} has too few commands: {script}");
+    if !Command::new("unshare").args(NAMESPACES).arg("true").status().is_ok_and(|status| status.success()) {
+        skip(page, "needs network and PID namespaces, and so root");
         return None;
     }
     let folder = Folder::new();
-    let checkout = folder.file("checkout");
-    if full() {
-        let clone = Command::new("git").args(["clone", "-q", repository]).arg(&checkout).status().unwrap();
-        assert!(clone.success());
+    let (checkout, bin) = (folder.file("checkout"), folder.file("bin"));
+    let installs = full() && script.contains("cargo install");
+    if installs {
+        let clone = Command::new("git").args(["clone", "-q"]).arg(repository()).arg(&checkout).status();
+        assert!(clone.unwrap().success());
     } else {
-        let built = checkout.join(".build/release");
-        std::fs::create_dir_all(&built).unwrap();
-        std::os::unix::fs::symlink(PROGRAMS.target, built.join("lunkeep-target")).unwrap();
-        std::os::unix::fs::symlink(PROGRAMS.initiator, built.join("lunkeep-initiator")).unwrap();
+        std::fs::create_dir(&checkout).unwrap();
+        for name in ["packaging", "tests"] {
+            symlink(repository().join(name), checkout.join(name)).unwrap();
+        }
+        std::fs::create_dir(&bin).unwrap();
+        symlink(PROGRAMS.target, bin.join("lunkeep-target")).unwrap();
+        symlink(PROGRAMS.initiator, bin.join("lunkeep-initiator")).unwrap();
     }
-    // The shell stops at the first command that fails, and says which.
-    let cargo = if full() { "" } else { "cargo() { :; }\n" };
+    let cargo = if installs { "" } else { "cargo() { :; }" };
+    // `tests/run` would run this test again, so it only checks its arguments.
     let whole = format!(
-        "set -eEuo pipefail\ntrap 'echo \"FAILED: $BASH_COMMAND\" >&2' ERR\nip link set lo up\n{cargo}{script}echo REACHED THE END\n"
+        r#"set -eEuo pipefail
+trap 'echo "FAILED: $BASH_COMMAND" >&2' ERR
+ip link set lo up
+PATH=$CARGO_INSTALL_ROOT/bin:$PATH
+tests/run() {{ command tests/run "$@" --list; }}
+{cargo}
+{script}echo REACHED THE END
+"#
     );
     let mut command = Command::new("unshare");
-    command.args(["--net", "bash", "-c", &whole]).current_dir(&checkout).env("HOME", folder.path());
+    command.args(NAMESPACES).args(["bash", "-c", &whole]);
+    command.current_dir(&checkout).env("HOME", folder.path());
+    command.env("CARGO_INSTALL_ROOT", folder.path()).env("CARGO_NET_OFFLINE", "true");
     command.env_remove("XDG_STATE_HOME").env_remove("LUNKEEP_LOG");
-    let outcome = process::run(&mut command, Duration::from_secs(if full() { 1800 } else { 120 }));
+    let outcome = process::run(&mut command, Duration::from_secs(if installs { 1800 } else { 120 }));
     assert!(outcome.success() && outcome.stdout.ends_with("REACHED THE END\n"), "{outcome}");
     Some(outcome)
 }
 
 #[test]
-fn each_command_of_the_guide_works_as_written() {
-    let Some(outcome) = follow("guide.md") else { return };
+fn readme_commands_work() {
+    let Some(outcome) = follow("README.md") else { return };
+    assert!(outcome.stdout.contains("node B owns the disk"), "{outcome}");
+    assert!(outcome.stdout.contains("node A was fenced: exit code 10"), "{outcome}");
+}
+
+#[test]
+fn tutorial_commands_work() {
+    let Some(outcome) = follow("docs/guide.md") else { return };
     assert!(outcome.stdout.contains("hello from node a"), "{outcome}");
     assert!(outcome.stdout.contains("PREEMPT AND ABORT"), "{outcome}");
 }
 
 #[test]
-fn each_command_of_the_page_about_clusters_works_as_written() {
-    let Some(outcome) = follow("cluster.md") else { return };
+fn howto_commands_work() {
+    let Some(outcome) = follow("docs/howto.md") else { return };
+    assert!(outcome.stdout.contains("guest.installed.vhdx"), "{outcome}");
+}
+
+#[test]
+fn cluster_commands_work() {
+    let Some(outcome) = follow("docs/cluster.md") else { return };
     assert!(outcome.stdout.contains("b     member, drained"), "{outcome}");
     assert!(outcome.stdout.contains("b online data"), "{outcome}");
 }
 
 #[test]
-fn every_page_that_a_page_names_is_there() {
-    let docs = std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs"));
-    for entry in std::fs::read_dir(docs).unwrap() {
-        let path = entry.unwrap().path();
-        if path.extension().is_none_or(|end| end != "md") {
-            continue;
-        }
-        let text = std::fs::read_to_string(&path).unwrap();
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let file = link.split('#').next().unwrap();
-            if !file.is_empty() && !file.contains("://") {
-                assert!(docs.join(file).exists(), "{}: {link}", path.display());
+fn readme_states_the_guarantees_verbatim() {
+    let [readme, page] = ["README.md", "docs/guarantees.md"].map(|page| {
+        let text = std::fs::read_to_string(repository().join(page)).unwrap();
+        let section = text.split("\n## Guarantees\n\n").nth(1).unwrap();
+        section.split("\n\n").next().unwrap().to_owned()
+    });
+    assert!(page.starts_with("1. "), "{page}");
+    assert_eq!(readme, page);
+}
+
+/// The Markdown files in a directory of the repository.
+fn pages(directory: &str) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = std::fs::read_dir(repository().join(directory)).unwrap();
+    entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"))
+}
+
+/// Whether a heading of the page has this anchor, by GitHub's rules.
+fn has_anchor(page: &Path, anchor: &str) -> bool {
+    let text = std::fs::read_to_string(page).unwrap();
+    text.lines().filter(|line| line.starts_with('#')).any(|line| {
+        let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).eq(anchor.chars())
+    })
+}
+
+#[test]
+fn links_and_anchors_resolve() {
+    let mut broken = Vec::new();
+    for page in pages(".").chain(pages("docs")) {
+        let text = std::fs::read_to_string(&page).unwrap();
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            if !target.exists() || !(anchor.is_empty() || has_anchor(&target, anchor)) {
+                broken.push(format!("{}: {link}", page.display()));
             }
         }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn readme_lists_every_page() {
+    let readme = std::fs::read_to_string(repository().join("README.md")).unwrap();
+    for page in pages("docs") {
+        let link = format!("(docs/{})", page.file_name().unwrap().display());
+        assert!(readme.contains(&link), "README.md has no link {link}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// How a command ended, for the caller of the process. docs/serve.md and README.md list the same codes.
+/// How a command ended, for the caller of the process. docs/serve.md lists the same codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
