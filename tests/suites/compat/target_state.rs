@@ -1,14 +1,14 @@
 //! The state directory of a LUN: identity, target name, port numbers, reservations, saved parameters and audit trail.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::UNIX_EPOCH;
 
 use lunkeep_tests::target::{Folder, Programs, Target};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::fixture;
+use super::fixture::{self, Archive};
 use super::tools::{self, TODAY, assert_content, assert_includes, login, serve_unnamed};
 
 const HOLDER: u16 = 1;
@@ -22,11 +22,27 @@ fn state_beside_the_image_is_kept() {
 
 #[test]
 fn state_in_a_state_directory_is_kept() {
-    check("state-directory", "--disk disk.img,size=8M --state state");
+    const FLAGS: &str = "--disk disk.img,size=8M --state state";
+    for archive in check("state-directory", FLAGS) {
+        // Without `--state`, only `moved.json` leads to the state.
+        let folder = archive.unpack();
+        rebind(&folder);
+        let target = serve_unnamed(TODAY, &folder, "--disk disk.img");
+        assert_includes(&view(TODAY, &target), &tools::read_json(&folder.file("view.json")));
+
+        // Only `image.json` says that a disk is raw once an initiator has written a VHDX signature to it.
+        let folder = archive.unpack();
+        rebind(&folder);
+        let image = fs::OpenOptions::new().write(true).open(folder.file("disk.img")).unwrap();
+        image.write_all_at(b"vhdxfile", 0).unwrap();
+        let target = serve_unnamed(TODAY, &folder, FLAGS);
+        assert!(login(&target, HOLDER).read_blocks(0, 0, 1, 512).data.starts_with(b"vhdxfile"));
+    }
 }
 
-fn check(name: &str, flags: &str) {
-    for archive in fixture::archives(name, |programs, folder| record(programs, folder, flags)) {
+fn check(name: &str, flags: &str) -> Vec<Archive> {
+    let archives = fixture::archives(name, |programs, folder| record(programs, folder, flags));
+    for archive in &archives {
         // An upgrade leaves the files where they are; a restored backup has other paths and inodes.
         for in_place in [true, false] {
             let folder = archive.unpack();
@@ -44,13 +60,22 @@ fn check(name: &str, flags: &str) {
             }
         }
     }
+    archives
 }
 
 fn record(programs: Programs, folder: &Folder, flags: &str) {
-    // A registration under another target name takes relative port 1, so that the stored number is not the default.
-    let target = tools::serve(programs, folder, flags);
+    // Another target name takes relative port 1 first, so that only `ports.json` has the number of the real one.
+    let old_flags = flags.replace("disk.", "old.");
+    let target = tools::serve(programs, folder, &old_flags);
     reservation_out(&target, 0x00, (0, KEY + 1));
     target.stop();
+
+    // The target is named after its image, so after a rename only `target.json` has that name.
+    serve_unnamed(programs, folder, &old_flags).stop();
+    for entry in fs::read_dir(folder.path()).unwrap().collect::<Result<Vec<_>, _>>().unwrap() {
+        let name = entry.file_name().into_string().unwrap();
+        fs::rename(entry.path(), folder.file(&name.replace("old.", "disk."))).unwrap();
+    }
 
     let target = serve_unnamed(programs, folder, flags);
     reservation_out(&target, 0x00, (0, KEY));
