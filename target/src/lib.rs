@@ -1,19 +1,29 @@
 //! The Lunkeep target: serves virtual disk images as iSCSI LUNs.
 //!
-//! | floor | modules | what |
-//! |---|---|---|
-//! | 5 | [`cli`], [`daemon`] | policy: command line, configuration |
-//! | 4 | [`engine`], [`store`] | sockets, files, clocks, durable state |
-//! | 3 | [`session`], [`device`], [`image`] | state machines without I/O of their own |
-//! | 0 | [`limits`] | bounds |
+//! | module | what |
+//! |---|---|
+//! | [`server`] | starts a server and changes what it serves |
+//! | [`backend`] | storage behind a LUN: the asynchronous [`Backend`](backend::Backend) interface, host files |
+//! | [`image`] | VHDX, VHD and raw formats over the blocking [`Disk`](image::Disk) interface |
+//! | [`store`] | durable state: identities and reservations |
+//! | [`session`], [`device`] | the iSCSI and SCSI state machines, without I/O |
+//! | [`cli`], [`daemon`] | the program: command line, configuration, control socket |
+//! | [`limits`] | bounds |
 //!
 //! ARCHITECTURE.md at the root of the repository tells how a command travels through these.
 
+pub mod backend;
+mod budget;
 pub mod cli;
 pub mod daemon;
 pub mod device;
+#[doc(hidden)]
 pub mod engine;
 pub mod image;
+mod iscsi;
 pub mod limits;
+mod lun;
+pub mod server;
 pub mod session;
 pub mod store;
+mod telemetry;

@@ -74,27 +74,33 @@ pub const UNMAP_BLOCKS_MAX: u32 = 1 << 20;
 /// Descriptors in one UNMAP: each is at least one change of an image's metadata, and a PREEMPT waits for all of them.
 pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 
-/// Operations that run on one logical unit's medium at a time, each on a thread that blocks. More gain nothing on any medium.
+/// Requests that one logical unit has in its backend at a time, and so the most threads of its pool. A fence waits for at most this many writes.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
 
-/// Such threads that all units share. Tokio has 512 in all.
+/// I/O threads of the process beyond those that each unit has for itself.
 pub const SHARED_THREADS: usize = 256;
 
-/// Those that each unit has for itself, so that a disk that stalls with a hundred images leaves some to the others.
+/// I/O threads that each unit may start whatever the others do.
 pub const UNIT_THREADS: usize = 2;
 
-/// Writes longer than [`LANE_WRITE_MAX`] that run on one medium at a time. A file takes one after another anyway.
+/// Default memory budget for data in flight, over all sessions.
+pub const MEMORY_BUDGET_DEFAULT: u64 = 1 << 30;
+
+/// Smallest memory budget: a quarter of it must hold one command of [`TRANSFER_LEN_MAX`].
+pub const MEMORY_BUDGET_MIN: u64 = 128 << 20;
+
+/// WRITE SAME commands of more than 1 MiB that run on one medium at a time. They need no memory, so nothing else bounds what a fence has to wait for.
 pub const LONG_WRITES_MAX: usize = 4;
 
 /// Buffers of at most 1 MiB that the server keeps for reads to come: what eight sessions with a queue depth of 4 use.
 pub const BUFFERS_KEPT_MAX: usize = 32;
 
-/// Windows of 64 MiB into the page cache that the server has at a time, over all images. Linux lets a process have 65,530 maps, and its allocator
-/// needs some too.
+/// Unused; kept for compatibility.
+#[doc(hidden)]
 pub const PAGE_WINDOWS_MAX: usize = 4096;
 
-/// Longest write in bytes that waits its turn behind others in a logical unit's lane. A longer one gets a thread of its own, so that
-/// short ones never wait for its copy.
+/// Unused; kept for compatibility.
+#[doc(hidden)]
 pub const LANE_WRITE_MAX: usize = 256 << 10;
 
 /// Connections that have not finished their login; the oldest has to go when another comes. All nodes of a large cluster may come back

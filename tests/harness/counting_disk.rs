@@ -1,4 +1,4 @@
-//! A disk that counts how often each tagged write reached it, which shows that a command was carried out once, how often it has lent pages, and
+//! A disk that counts how often each tagged write reached it, which shows that a command was carried out once, and
 //! how many questions and changes of ranges there were.
 
 use std::collections::HashMap;
@@ -6,7 +6,7 @@ use std::io::IoSlice;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use lunkeep_target::image::{BlockStatus, Disk, DiskError, Geometry, Loan};
+use lunkeep_target::image::{BlockStatus, Disk, DiskError, Geometry};
 
 /// Bytes at the beginning of a write that tell it from every other.
 pub const TAG_LEN: usize = 16;
@@ -19,24 +19,18 @@ pub type Tag = [u8; TAG_LEN];
 pub struct CountingDisk {
     inner: Arc<dyn Disk>,
     writes: Mutex<HashMap<Tag, u32>>,
-    lent: AtomicUsize,
     ranges: AtomicUsize,
 }
 
 impl CountingDisk {
     /// Counts what reaches `inner`.
     pub fn new(inner: Arc<dyn Disk>) -> Self {
-        Self { inner, writes: Mutex::default(), lent: AtomicUsize::new(0), ranges: AtomicUsize::new(0) }
+        Self { inner, writes: Mutex::default(), ranges: AtomicUsize::new(0) }
     }
 
     /// How often the write with this tag came.
     pub fn times(&self, tag: &Tag) -> u32 {
         self.writes.lock().unwrap().get(tag).copied().unwrap_or_default()
-    }
-
-    /// Reads whose data was lent.
-    pub fn lent(&self) -> usize {
-        self.lent.load(Ordering::Relaxed)
     }
 
     /// How often its status was asked for, or zeros were to be made.
@@ -57,12 +51,6 @@ impl Disk for CountingDisk {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
         self.inner.read_at(buf, offset)
-    }
-
-    fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
-        let loan = self.inner.lend(offset, len);
-        self.lent.fetch_add(usize::from(loan.is_some()), Ordering::Relaxed);
-        loan
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {

@@ -1,5 +1,7 @@
 //! The engine over real sockets with a medium that stalls or fails: what must wait for it, and what must not.
 
+#[path = "engine/admission.rs"]
+mod admission;
 #[path = "engine/atomic.rs"]
 mod atomic;
 #[path = "engine/connections.rs"]
@@ -10,12 +12,12 @@ mod copy;
 mod endings;
 #[path = "engine/erase.rs"]
 mod erase;
-#[path = "engine/lending.rs"]
-mod lending;
 #[path = "engine/online.rs"]
 mod online;
 #[path = "engine/portals.rs"]
 mod portals;
+#[path = "engine/reads.rs"]
+mod reads;
 #[path = "engine/scopes.rs"]
 mod scopes;
 #[path = "engine/slow_links.rs"]
@@ -37,6 +39,8 @@ use lunkeep_target::engine::config::{
 };
 use lunkeep_target::engine::{HostEnvironment, Server, StartError};
 use lunkeep_target::image::{Access, Disk, Environment, Format, MemoryFile};
+use lunkeep_target::server::config::IoConfig;
+use lunkeep_target::server::counters::Operation;
 use lunkeep_target::store::{MemoryParameters, PortNumbers};
 use lunkeep_tests::gated_disk::GatedDisk;
 use lunkeep_tests::relay::{Passed, Relay};
@@ -63,12 +67,16 @@ impl Bench {
     }
 
     fn with(change: impl FnOnce(&mut ServerConfig)) -> Self {
-        // Writes of both units may stall in place, and one thread is left.
-        let runtime = Builder::new_multi_thread().worker_threads(3).enable_all().build().unwrap();
+        Self::with_io(IoConfig::default(), change)
+    }
+
+    fn with_io(io: IoConfig, change: impl FnOnce(&mut ServerConfig)) -> Self {
+        // A single worker: if it ever blocked on a disk, everything would stop.
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let disks: Vec<_> = (0..2).map(|_| Arc::new(GatedDisk::new(memory_disk()))).collect();
         let mut config = config(&disks);
         change(&mut config);
-        let server = runtime.block_on(Server::start(config)).unwrap();
+        let server = runtime.block_on(Server::start_with(config, io)).unwrap();
         let portal = server.portals()[0];
         Self { runtime, server: Some(server), portal, disks }
     }
@@ -91,6 +99,14 @@ impl Drop for Bench {
             assert!(report.complete || std::thread::panicking(), "{report:?}");
         }
     }
+}
+
+fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let held = (0..30_000).any(|_| {
+        std::thread::sleep(Duration::from_millis(2));
+        holds()
+    });
+    assert!(held, "timed out waiting until {what}");
 }
 
 fn memory_disk() -> Arc<dyn Disk> {

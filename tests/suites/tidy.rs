@@ -6,6 +6,7 @@
 
 mod tidy {
     pub(crate) mod build_folder;
+    pub(crate) mod cycles;
     pub(crate) mod floors;
     pub(crate) mod packages;
     pub(crate) mod source;
@@ -15,7 +16,7 @@ mod tidy {
 use std::fs;
 
 use tidy::source::{self, Tree};
-use tidy::{build_folder, floors, packages, text};
+use tidy::{build_folder, cycles, floors, packages, text};
 
 /// Fails with all violations at once: one run shows everything that is to be mended.
 fn assert_none(violations: &[String]) {
@@ -28,6 +29,7 @@ fn imports_go_down_only() {
     let files: Vec<_> = tree.files.iter().filter_map(floors::SourceFile::of).collect();
     assert!(files.len() > 20, "only {} source files found: the walk is broken", files.len());
     assert_none(&floors::violations(&files));
+    assert_none(&cycles::violations(&files));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::Loan;
+use super::{Extent, Loan};
 
 /// How storage gives space back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,9 +58,30 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
-    /// Lends the pages of a range, to be sent from where they lie. `None`: the host does not have all of them at hand, or none to lend; read them.
-    fn lend(&self, _offset: u64, _len: usize) -> Option<Loan> {
+    /// A copy of a range, if it can be read without blocking. The server does not use it.
+    #[doc(hidden)]
+    fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
+        Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
+    }
+
+    /// Whether [`BlockFile::extent`] can succeed at all. Must not block.
+    fn has_extents(&self) -> bool {
+        false
+    }
+
+    /// A range of the file for asynchronous I/O, if that is possible. Must not block.
+    fn extent(&self, _offset: u64, _len: u64) -> Option<Extent> {
         None
+    }
+
+    /// Switches to direct I/O for a disk with logical blocks of `block` bytes, or with `None` back to the page cache. No I/O may be running.
+    ///
+    /// # Errors
+    /// `Unsupported` with the reason, or what the host reports.
+    fn set_direct_io(&self, block: Option<u32>) -> io::Result<()> {
+        block.map_or(Ok(()), |_| {
+            Err(io::Error::new(io::ErrorKind::Unsupported, "this file has no direct I/O"))
+        })
     }
 
     /// Writes all of `bufs`, one after another, at `offset`, growing the file where needed.

@@ -259,6 +259,15 @@ impl Backing {
         if there.is_empty() { Ok(true) } else { self.disk.read_cached_at(there, offset) }
     }
 
+    /// As [`Disk::map`], for a read.
+    pub(super) fn map(&self, offset: u64, len: u64) -> Option<super::Extent> {
+        if offset.saturating_add(len) <= self.size {
+            self.disk.map(offset, len, super::Access::ReadOnly)
+        } else {
+            None
+        }
+    }
+
     /// The status at `offset`, and for how many bytes it holds, at most `len`.
     ///
     /// # Errors

@@ -1,11 +1,12 @@
 //! The seam to the medium: a virtual disk, addressed by byte.
 
+use std::any::Any;
 use std::fmt;
 use std::io::{self, IoSlice};
 
-use super::Loan;
+use super::{Access, Extent, Loan};
 
-/// Shape of a virtual disk. It does not change while the disk is open, unless that says otherwise (`engine::Medium`, which gives way to
+/// Shape of a virtual disk. It does not change while the disk is open, unless that says otherwise (`backend::SwappableDisk`, which gives way to
 /// another disk).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
@@ -89,8 +90,49 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
-    /// Lends the pages of the file that hold a range, when that cannot block. `None`: use another way to read.
-    fn lend(&self, _offset: u64, _len: usize) -> Option<Loan> {
+    /// A copy of a range, if it can be read without blocking. The server does not use it.
+    #[doc(hidden)]
+    fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
+        Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
+    }
+
+    /// Whether [`Disk::map`] can succeed at all. Must not block.
+    fn has_extents(&self) -> bool {
+        false
+    }
+
+    /// Where a range lies in a host file, if it can be read there, or written with `Access::ReadWrite`, without a change of metadata. Must not block.
+    /// `None`: use [`Disk::read_at`] or [`Disk::write_at`].
+    fn map(&self, _offset: u64, _len: u64, _access: Access) -> Option<Extent> {
+        None
+    }
+
+    /// Switches the image's file to direct I/O, which bypasses the host's page cache, or back. No other operation may be running. Parents stay cached.
+    ///
+    /// # Errors
+    /// `Unsupported` with the reason, or what the host reports.
+    fn set_direct_io(&self, direct: bool) -> io::Result<()> {
+        if direct {
+            Err(io::Error::new(io::ErrorKind::Unsupported, "this kind of image has no direct I/O"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Changes the size of the open disk. Images in files are closed and resized by [`Format::resize`](super::Format::resize) instead.
+    ///
+    /// # Errors
+    /// [`DiskError::Write`], of kind `Unsupported` by default.
+    fn resize(&self, _size: u64) -> Result<(), DiskError> {
+        Err(DiskError::Write(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "this disk cannot be resized while it is open",
+        )))
+    }
+
+    /// Lets the server recognise a disk that wraps a backend.
+    #[doc(hidden)]
+    fn as_any(&self) -> Option<&dyn Any> {
         None
     }
 

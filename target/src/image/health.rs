@@ -44,6 +44,11 @@ impl Health {
         }
     }
 
+    /// Whether the disk may be read, or with `Access::ReadWrite` changed.
+    pub(super) fn allows(&self, access: Access) -> bool {
+        if access == Access::ReadWrite { self.writable().is_ok() } else { self.readable().is_ok() }
+    }
+
     /// What the disk was opened for.
     #[must_use]
     pub fn access(&self) -> Access {

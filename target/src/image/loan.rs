@@ -1,7 +1,6 @@
-//! Pages of an image's file that are lent to be sent from where they lie.
+//! Counts of ranges that are in use outside their disk, and must keep their place in the file ([`Loans`]).
 //!
-//! A loan is short, and nobody may wait for its end while a connection depends on it. What it lies in has to stay in its place until then; who
-//! moves things asks [`Loans::any`] first, and does it another way when there is one.
+//! [`Loan`] remains for callers of `Disk::lend`, and holds a copy.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -25,6 +24,12 @@ impl Loan {
     #[must_use]
     pub fn new(pages: Arc<dyn Pages>, start: usize) -> Self {
         Self { pages, start, held: [None, None] }
+    }
+
+    /// A copy of `len` bytes, if `read` can fill them without blocking.
+    pub(super) fn copied(len: usize, read: impl FnOnce(&mut [u8]) -> bool) -> Option<Self> {
+        let mut bytes = vec![0; len];
+        read(&mut bytes).then(|| Self::new(Arc::new(Copied(bytes.into())), 0))
     }
 
     /// Counts it as one of `place` too, until it is dropped.
@@ -54,6 +59,19 @@ impl Loan {
     }
 }
 
+#[derive(Debug)]
+struct Copied(Bytes);
+
+impl Pages for Copied {
+    fn io_slice(&self, range: Range<usize>) -> IoSlice<'_> {
+        IoSlice::new(&self.0[range])
+    }
+
+    fn read(&self, range: Range<usize>) -> io::Result<Bytes> {
+        Ok(self.0.slice(range))
+    }
+}
+
 /// How many loans lie in each of several places.
 #[derive(Clone, Debug)]
 pub struct Loans(Arc<[AtomicUsize]>);
@@ -71,7 +89,7 @@ impl Loans {
         self.0.get(place).is_some_and(|count| count.load(Ordering::Acquire) > 0)
     }
 
-    fn hold(&self, place: usize) -> Held {
+    pub(super) fn hold(&self, place: usize) -> Held {
         if let Some(count) = self.0.get(place) {
             count.fetch_add(1, Ordering::Relaxed);
         }
@@ -81,7 +99,7 @@ impl Loans {
 
 /// One loan's share in a count.
 #[derive(Debug)]
-struct Held {
+pub(super) struct Held {
     loans: Loans,
     place: usize,
 }

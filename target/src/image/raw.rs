@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::Health;
 use super::{
     Access, Allocation, BlockFile, BlockStatus, CheckReport, CreateError, CreateOptions, Deallocation, Disk,
-    DiskError, Environment, FileSize, FlushGate, Format, Geometry, ImageInfo, Lineage, Loan, OpenError,
+    DiskError, Environment, Extent, FileSize, FlushGate, Format, Geometry, ImageInfo, Lineage, OpenError,
     Severity,
 };
 
@@ -250,10 +250,17 @@ impl Disk for RawDisk {
         self.file.read_cached_at(self.pad(buf, offset), offset).map_err(DiskError::Read)
     }
 
-    fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
-        self.health.readable().ok()?;
-        let is_stored = self.in_file(offset, len as u64).end == offset.saturating_add(len as u64);
-        if is_stored { self.file.lend(offset, len) } else { None }
+    fn has_extents(&self) -> bool {
+        self.file.has_extents()
+    }
+
+    fn set_direct_io(&self, direct: bool) -> std::io::Result<()> {
+        self.file.set_direct_io(direct.then_some(self.geometry.logical_block))
+    }
+
+    fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
+        let is_stored = self.in_file(offset, len).end == offset.saturating_add(len);
+        if is_stored && self.health.allows(access) { self.file.extent(offset, len) } else { None }
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {

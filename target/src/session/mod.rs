@@ -20,6 +20,7 @@ mod data_in;
 mod data_out;
 mod event;
 mod fence;
+mod memory;
 mod receive;
 mod recovery;
 mod state;
@@ -34,6 +35,7 @@ mod unseen;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -51,10 +53,13 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use connection::Connection;
 use data_out::BurstLimits;
 use fence::Fences;
+use memory::{Admission, Memory};
 use task::Task;
 use task_management::Cutoff;
 use transmit::{Item, Message};
 use unseen::Unseen;
+
+use crate::budget::{Account, Kind};
 
 pub use event::{Event, ManagementScope, ScsiRequest};
 pub use recovery::LostTask;
@@ -144,7 +149,7 @@ pub struct Session {
     /// MaxCmdSN of the last PDU that left.
     told_max_cmd_sn: CmdSn,
     /// Commands that arrived ahead of a hole in the CmdSN sequence.
-    held: FxHashMap<CmdSn, (Cid, Bhs, InitiatorPdu)>,
+    held: FxHashMap<CmdSn, (Cid, Bhs, InitiatorPdu, Admission)>,
     /// Their unsolicited data.
     early_data: FxHashMap<InitiatorTaskTag, Vec<(DataOut, Bytes)>>,
     connections: Vec<Connection>,
@@ -161,6 +166,8 @@ pub struct Session {
     /// Tasks that wait for room in `solicited_bytes_max`.
     waiting_for_room: VecDeque<TaskHandle>,
     solicited_bytes: u64,
+    /// `None`: there is no server-wide limit.
+    memory: Option<Memory>,
     /// Tasks whose response was sent and is not acknowledged; only above error recovery level 0.
     answered: FxHashMap<TaskHandle, Box<Task>>,
     answered_by_itt: FxHashMap<InitiatorTaskTag, TaskHandle>,
@@ -245,6 +252,7 @@ impl Session {
             stale_tags: VecDeque::new(),
             waiting_for_room: VecDeque::new(),
             solicited_bytes: 0,
+            memory: None,
             answered: FxHashMap::default(),
             answered_by_itt: FxHashMap::default(),
             lost: Vec::new(),
@@ -256,6 +264,20 @@ impl Session {
             ending: false,
             mistakes_logged: 0,
         }
+    }
+
+    /// Counts write data in `account`. After `waker` is woken, [`Session::handle_memory`] must be called.
+    pub(crate) fn set_account(&mut self, account: Arc<Account>, waker: Waker) {
+        self.memory = Some(Memory { account, waker });
+    }
+
+    /// Asks for the data of tasks whose memory has been granted.
+    pub(crate) fn handle_memory(&mut self) {
+        let waits = |task: &Task| task.leases.solicited.as_ref().is_some_and(|lease| !lease.is_granted());
+        let mut waiting: Vec<_> =
+            self.tasks.values().filter(|task| waits(task)).map(|task| task.handle).collect();
+        waiting.sort_unstable();
+        waiting.into_iter().for_each(|handle| self.progress(handle));
     }
 
     /// Adds a connection that has just logged in. One with the same CID must have been removed before.
@@ -572,7 +594,8 @@ impl Session {
             }
         } else if task.out.is_complete() && !task.delivered {
             task.delivered = true;
-            let data = task.out.take_data();
+            let mut data = task.out.take_data();
+            task.leases.attach(&mut data);
             self.events.push_back(Event::DataOut { task: handle, lun: task.lun, data });
         } else {
             self.send_r2ts(handle);
@@ -581,7 +604,7 @@ impl Session {
 
     /// Sends as many R2Ts for a task as MaxOutstandingR2T allows, once it has its room.
     fn send_r2ts(&mut self, handle: TaskHandle) {
-        if !self.takes_room(handle) {
+        if !self.takes_room(handle) || !self.has_memory(handle) {
             return;
         }
         loop {
@@ -601,7 +624,7 @@ impl Session {
             return false;
         };
         let wanted = u64::from(task.out.left_to_request());
-        if task.solicited > 0 || wanted == 0 {
+        if task.solicited > 0 || wanted == 0 || task.is_exempt {
             return true;
         }
         if self.first_with_room([&handle]).is_none() {
@@ -611,8 +634,16 @@ impl Session {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.solicited = wanted;
             self.solicited_bytes += wanted;
+            let class = (Kind::Solicited, task.lun.0);
+            task.leases.solicited = self.memory.as_ref().map(|memory| memory.account.take(class, wanted));
         }
         true
+    }
+
+    /// Whether the server's budget has room for the data that a task asks for.
+    fn has_memory(&mut self, handle: TaskHandle) -> bool {
+        let lease = self.tasks.get_mut(&handle).and_then(|task| task.leases.solicited.as_mut());
+        lease.zip(self.memory.as_ref()).is_none_or(|(lease, memory)| memory.is_granted(lease))
     }
 
     /// Which of several tasks is the first that may ask for its data. Without room it is one whose LUN has none on its way: a disk that hangs keeps what

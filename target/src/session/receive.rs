@@ -11,15 +11,16 @@ use lunkeep_common::pdu::{
     Ahs, Bhs, DataOut, InitiatorHeader, InitiatorPdu, InitiatorTaskTag, LogoutRequest, NopOut, Pdu,
     ScsiCommand, TargetTransferTag,
 };
-use lunkeep_common::scsi::{Asc, Sense, SenseKey};
+use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 use lunkeep_common::serial::{CmdSn, StatSn};
 use lunkeep_common::window::Arrival;
 use smallvec::SmallVec;
 
 use super::data_out::{DataOutTransfer, Taken};
 use super::event::{Event, ScsiRequest};
+use super::memory::{self, Admission, Leases};
 use super::state::AfterLogout;
-use super::task::Task;
+use super::task::{Task, TaskResult};
 use super::transmit::{Item, LogoutEnds};
 use super::{ConnectionFault, PendingRequest, Session, SessionKind};
 use crate::limits;
@@ -81,7 +82,7 @@ impl Session {
                 self.deliver_held()
             }
             Arrival::Future => {
-                self.held.insert(cmd_sn, (cid, bhs, pdu));
+                self.hold(cmd_sn, cid, bhs, pdu);
                 Ok(())
             }
             Arrival::Duplicate if self.take_rejected(cmd_sn) => self.replace_rejected(cid, cmd_sn, bhs, pdu),
@@ -131,7 +132,7 @@ impl Session {
     ) -> Result<(), ConnectionFault> {
         if cmd_sn >= self.window.exp_cmd_sn() {
             // The turn of its number is still to come.
-            self.held.insert(cmd_sn, (cid, bhs, pdu));
+            self.hold(cmd_sn, cid, bhs, pdu);
             return Ok(());
         }
         self.window.take_beyond();
@@ -198,13 +199,13 @@ impl Session {
         while let Some(cmd_sn) = self.window.release() {
             match self.held.remove(&cmd_sn) {
                 // It was sent before the logout, or the function, which ends it without an answer (RFC 7143 §11.14, §4.2.3.3).
-                Some((cid, _, pdu)) if self.is_ended_by_logout(cid) || self.is_cut_off(&pdu.header) => {
+                Some((cid, _, pdu, _)) if self.is_ended_by_logout(cid) || self.is_cut_off(&pdu.header) => {
                     if let InitiatorHeader::ScsiCommand(command) = &pdu.header {
                         self.early_data.remove(&command.itt);
                     }
                     self.window.reopen();
                 }
-                Some((cid, bhs, pdu)) => self.carry_out(cid, bhs, pdu, None)?,
+                Some((cid, bhs, pdu, admission)) => self.carry_out(cid, bhs, pdu, None, admission)?,
                 // It was rejected, or aborted before its turn.
                 None => self.window.reopen(),
             }
@@ -213,9 +214,22 @@ impl Session {
     }
 
     /// Takes a PDU whose turn it is as it arrives.
-    fn deliver(&mut self, cid: Cid, bhs: Bhs, pdu: InitiatorPdu) -> Result<(), ConnectionFault> {
+    fn deliver(&mut self, cid: Cid, bhs: Bhs, mut pdu: InitiatorPdu) -> Result<(), ConnectionFault> {
         let after_logout = self.after_logout(cid, &pdu.header);
-        self.carry_out(cid, bhs, pdu, after_logout)
+        let is_command = matches!(pdu.header, InitiatorHeader::ScsiCommand(_));
+        let admission = if is_command { self.admit(&mut pdu) } else { Admission::Kept(None) };
+        self.carry_out(cid, bhs, pdu, after_logout, admission)
+    }
+
+    /// Keeps a PDU that arrived ahead of its turn.
+    fn hold(&mut self, cmd_sn: CmdSn, cid: Cid, bhs: Bhs, mut pdu: InitiatorPdu) {
+        let admission = self.admit(&mut pdu);
+        self.held.insert(cmd_sn, (cid, bhs, pdu, admission));
+    }
+
+    fn admit(&self, pdu: &mut InitiatorPdu) -> Admission {
+        let first_burst_length = self.bursts.first_burst_length;
+        self.memory.as_ref().map_or(Admission::Kept(None), |memory| memory.admit(pdu, first_burst_length))
     }
 
     fn carry_out(
@@ -224,6 +238,7 @@ impl Session {
         bhs: Bhs,
         pdu: InitiatorPdu,
         after_logout: Option<AfterLogout>,
+        admission: Admission,
     ) -> Result<(), ConnectionFault> {
         let Pdu { header, ahs, data } = pdu;
         let normal = self.kind == SessionKind::Normal;
@@ -240,7 +255,9 @@ impl Session {
                 self.reject(cid, RejectReason::ProtocolError, bhs);
                 return Err(ConnectionFault::LoginInFullFeature);
             }
-            InitiatorHeader::ScsiCommand(command) if normal => self.receive_command(cid, command, &ahs, data),
+            InitiatorHeader::ScsiCommand(command) if normal => {
+                self.receive_command(cid, command, &ahs, data, admission)
+            }
             InitiatorHeader::DataOut(header) if normal => self.receive_data_out(cid, &header, data),
             InitiatorHeader::TaskManagementRequest(request) if normal => {
                 self.receive_task_management(cid, &request)
@@ -335,6 +352,7 @@ impl Session {
         command: ScsiCommand,
         ahs: &[Ahs],
         immediate: Bytes,
+        admission: Admission,
     ) -> Result<(), RejectReason> {
         // It goes with its command, also when that is rejected: the next one with this tag has data of its own.
         let early_data = self.early_data.remove(&command.itt).unwrap_or_default();
@@ -356,7 +374,14 @@ impl Session {
         let handle = self.numbers.next();
         let cdb = SmallVec::from_slice(&command.full_cdb(ahs));
         let mut out = DataOutTransfer::new(expected_out, immediate, unsolicited_follows);
-        let data = out.hand_over();
+        let mut leases = Leases::default();
+        let is_refused = matches!(admission, Admission::Refused);
+        match admission {
+            Admission::Kept(lease) => leases.unsolicited = lease,
+            Admission::Refused => out.abandon(),
+        }
+        let mut data = out.hand_over();
+        leases.attach(data.as_deref_mut().unwrap_or_default());
         self.tasks.insert(
             handle,
             Box::new(Task {
@@ -372,6 +397,8 @@ impl Session {
                 out_length: 0,
                 delivered: false,
                 solicited: 0,
+                leases,
+                is_exempt: memory::is_exempt(&command),
                 takes_place: !command.immediate,
                 answer: None,
                 answering: false,
@@ -385,6 +412,10 @@ impl Session {
             self.forget_answered(old);
         }
         self.by_itt.insert(itt, handle);
+        if is_refused {
+            self.complete(handle, TaskResult::without_data(Status::TaskSetFull));
+            return Ok(());
+        }
         self.events.push_back(Event::Command(ScsiRequest {
             task: handle,
             lun: command.lun,
@@ -460,9 +491,10 @@ impl Session {
 
     /// Unsolicited data of a command that waits for its turn: what the turn depends on may come on another connection, after it.
     fn keep_early_data(&mut self, cid: Cid, header: &DataOut, data: Bytes) {
-        let waits = self.held.values().any(|(owner, _, pdu)| {
+        let waits = self.held.values().any(|(owner, _, pdu, admission)| {
             let is_own = |command: &ScsiCommand| *owner == cid && command.itt == header.itt;
             matches!(&pdu.header, InitiatorHeader::ScsiCommand(command) if is_own(command))
+                && matches!(admission, Admission::Kept(_))
         });
         if !waits {
             return;

@@ -304,9 +304,9 @@ impl Session {
 
     /// Drops requests that wait for their turn, and the data that came for them. Returns their numbers, whose turn comes all the same.
     pub(super) fn drop_held(&mut self, drops: impl Fn(Cid, &InitiatorHeader) -> bool) -> Vec<CmdSn> {
-        let dropped = self.held.extract_if(|_, (cid, _, pdu)| drops(*cid, &pdu.header));
+        let dropped = self.held.extract_if(|_, (cid, _, pdu, _)| drops(*cid, &pdu.header));
         dropped
-            .map(|(cmd_sn, (_, _, pdu))| {
+            .map(|(cmd_sn, (_, _, pdu, _))| {
                 if let InitiatorHeader::ScsiCommand(command) = &pdu.header {
                     self.early_data.remove(&command.itt);
                 }

@@ -13,6 +13,7 @@ use lunkeep_common::serial::StatSn;
 use super::TaskHandle;
 use super::data_in::{DataInTransfer, residual};
 use super::data_out::DataOutTransfer;
+use super::memory::Leases;
 
 /// How the device server ended a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +88,9 @@ pub(super) struct Task {
     pub(super) delivered: bool,
     /// Bytes of the session's room that this task holds: all that it had to ask for when it began to.
     pub(super) solicited: u64,
+    pub(super) leases: Leases,
+    /// Its data counts against no limit.
+    pub(super) is_exempt: bool,
     /// Commands that are not immediate take a place in the command window.
     pub(super) takes_place: bool,
     pub(super) answer: Option<Answer>,

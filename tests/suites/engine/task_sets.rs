@@ -255,7 +255,7 @@ fn what_has_not_reached_the_medium_when_it_is_aborted_never_does() {
 fn a_long_write_ends_between_two_parts_when_it_is_aborted() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
-    (0..20).for_each(|lba| begin_write_same(&mut owner, lba));
+    (0..20).for_each(|index| begin_write_same(&mut owner, index % 8 * 4096));
     owner.ping();
     bench.disks[0].await_writes(LONG_WRITES_MAX);
     let reset = manage(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);

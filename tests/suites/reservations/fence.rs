@@ -87,7 +87,8 @@ fn preempt_and_abort_waits_for_the_writes_of_a_registrant_and_ends_them_in_silen
 /// Sends eight WRITE SAMEs, each of which is written in two parts. Two reach the medium.
 fn queue_long_writes(bench: &Bench, peer: &mut Peer) {
     for lba in 0..8 {
-        let frame = peer.command_frame(0, &rw10(0x41, lba, 4096), 0xa1, 512).data(vec![0xee; BLOCK]);
+        let frame =
+            peer.command_frame(0, &rw10(0x41, lba % 2 * 4096, 4096), 0xa1, 512).data(vec![0xee; BLOCK]);
         peer.send(&frame);
     }
     peer.ping();

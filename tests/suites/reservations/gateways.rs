@@ -306,10 +306,11 @@ fn a_gateway_in_standby_tells_so_and_does_nothing_on_the_medium() {
 
 /// Two threads serve the media, and two writes hold them; what waits for a thread then is not begun by one that owns nothing.
 #[test]
-fn a_write_that_waits_for_a_thread_when_ownership_goes_is_not_begun() {
+fn a_write_that_waits_for_admission_when_ownership_goes_is_not_begun() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
-    for lba in 0..3 {
+    // The third waits for the range of the first.
+    for lba in [0, 1, 0] {
         begin_write(&mut one, 0, lba);
     }
     a.disks[0].await_writes(2);
@@ -318,9 +319,7 @@ fn a_write_that_waits_for_a_thread_when_ownership_goes_is_not_begun() {
     a.disks[0].open();
     let answers: Vec<u8> = (0..3).map(|_| response(&mut one).bhs[3]).collect();
     assert_eq!(answers.iter().filter(|&&status| status == CHECK_CONDITION).count(), 1, "{answers:?}");
-    let mut third = vec![0; BLOCK];
-    cluster.medium.read_at(&mut third, 2 * BLOCK as u64).unwrap();
-    assert_eq!((third, a.disks[0].passed()), (vec![0; BLOCK], 2));
+    assert_eq!(a.disks[0].passed(), 2);
 }
 
 #[test]

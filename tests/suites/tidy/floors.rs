@@ -9,12 +9,15 @@ use std::collections::BTreeSet;
 use super::source::{File, code_only};
 
 /// Floors from the ground up, as ARCHITECTURE.md shows them.
-const FLOORS: [&[&str]; 6] = [
+const FLOORS: [&[&str]; 9] = [
     &["serial", "name", "limits"],
     &["pdu", "text", "scsi"],
     &["login", "window"],
     &["session", "device", "claim", "membership", "lock", "image"],
-    &["engine", "store"],
+    &["backend", "store", "telemetry"],
+    &["lun"],
+    &["iscsi"],
+    &["server", "engine"],
     &["cli", "daemon", "node"],
 ];
 
@@ -26,15 +29,16 @@ const NO_NEIGHBOURS: usize = 3;
 /// such a machine, as `redirect` is, its block device and its conformance suites stand on its engine, and `random` has the numbers of loads and
 /// tests.
 const UNLISTED: &[(&str, usize)] = &[
-    ("block", 4),
+    ("block", 7),
+    ("budget", 0),
     ("claim_format", 1),
     ("commands", 3),
     ("config", 0),
-    ("conformance", 4),
+    ("conformance", 7),
     ("delivery", 3),
     ("io", 3),
     ("keys", 3),
-    ("nbd", 4),
+    ("nbd", 7),
     ("random", 0),
     ("redirect", 3),
 ];
@@ -48,11 +52,11 @@ fn floor_of(module: &str) -> Option<usize> {
 
 /// A source file of one of the three crates.
 pub(crate) struct SourceFile {
-    name: String,
-    krate: &'static str,
+    pub(super) name: String,
+    pub(super) krate: &'static str,
     /// Path of the module below the crate root; empty for the root itself.
-    module: Vec<String>,
-    code: String,
+    pub(super) module: Vec<String>,
+    pub(super) code: String,
 }
 
 impl SourceFile {
@@ -64,7 +68,7 @@ impl SourceFile {
         Self::new(file.path.to_str()?, &file.text)
     }
 
-    fn new(name: &str, text: &str) -> Option<Self> {
+    pub(super) fn new(name: &str, text: &str) -> Option<Self> {
         let (krate, path) = CRATES.iter().find_map(|krate| {
             let path = name.strip_prefix(krate)?.strip_prefix("/src/")?;
             Some((*krate, path))
@@ -188,7 +192,7 @@ fn references(file: &SourceFile) -> Vec<Reference> {
 }
 
 /// The first path components at `at`: one identifier, or those of a `{…}` group.
-fn heads(tokens: &[(usize, String)], at: usize) -> Vec<(usize, String)> {
+pub(super) fn heads(tokens: &[(usize, String)], at: usize) -> Vec<(usize, String)> {
     let Some((line, token)) = tokens.get(at) else { return Vec::new() };
     if token != "{" {
         return vec![(*line, token.clone())];
@@ -218,7 +222,7 @@ fn heads(tokens: &[(usize, String)], at: usize) -> Vec<(usize, String)> {
 }
 
 /// Identifiers, `::` and single other characters, each with its line (from 1).
-fn tokens(code: &str) -> Vec<(usize, String)> {
+pub(super) fn tokens(code: &str) -> Vec<(usize, String)> {
     let mut found: Vec<(usize, String)> = Vec::new();
     for (line, text) in code.lines().enumerate() {
         let mut rest = text.trim_start();
@@ -307,9 +311,9 @@ mod tests {
 
     #[test]
     fn two_modules_of_one_floor_never_import_each_other() {
-        let one_way = ("target/src/engine/mod.rs", "use crate::store::Identity;");
+        let one_way = ("target/src/backend/mod.rs", "use crate::store::Identity;");
         assert!(check(&[one_way]).is_empty());
-        assert_eq!(check(&[one_way, ("target/src/store/mod.rs", "use crate::engine::X;")]).len(), 1);
+        assert_eq!(check(&[one_way, ("target/src/store/mod.rs", "use crate::backend::X;")]).len(), 1);
     }
 
     #[test]

@@ -31,10 +31,14 @@ use super::space::Space;
 use super::table::{Fullness, Table};
 use crate::image::chain::Backing;
 use crate::image::io_slices::IoCursor;
-use crate::image::{Access, BlockFile, BlockStatus, Disk, DiskError, FlushGate, Geometry, Health};
+use crate::image::{
+    Access, BlockFile, BlockStatus, Disk, DiskError, Extent, FlushGate, Geometry, Health, Loans,
+};
 
 /// Locks for blocks. More than threads that are likely to write new blocks at the same time.
 const STRIPES: u32 = 64;
+/// Counters of extents. A block whose counter is in use keeps its space when it is unmapped.
+const PIN_PLACES: usize = 1024;
 /// Blocks that one call to `block_status` looks at.
 const STATUS_BLOCKS: usize = 4096;
 
@@ -50,7 +54,9 @@ pub(super) struct DynamicDisk {
     gate: FlushGate,
     pub(super) health: Health,
     /// Whether the file was changed since the last sync began.
-    pub(super) unsynced: AtomicBool,
+    pub(super) unsynced: Arc<AtomicBool>,
+    /// Extents in use, by [`pin_place_of`] their block.
+    pins: Loans,
     pub(super) bits: Bitmaps,
     /// The parent of a differencing disk.
     pub(super) backing: Option<Backing>,
@@ -94,7 +100,8 @@ impl DynamicDisk {
             space: Mutex::new(space),
             gate: FlushGate::default(),
             health: Health::new(access),
-            unsynced: AtomicBool::new(false),
+            unsynced: Arc::default(),
+            pins: Loans::new(PIN_PLACES),
             bits: Bitmaps::new(shape.bitmap_len),
             backing,
             metadata_end: layout.metadata_end,
@@ -128,6 +135,11 @@ impl DynamicDisk {
 
     pub(super) fn exclude(&self, block: u32) -> Option<RwLockWriteGuard<'_, ()>> {
         self.stripe(block).map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Whether an extent of `block` may be in use. The caller holds the block alone.
+    pub(super) fn is_pinned(&self, block: u32) -> bool {
+        self.pins.any(pin_place_of(block))
     }
 
     pub(super) fn lock_space(&self) -> MutexGuard<'_, Space> {
@@ -249,6 +261,10 @@ impl DynamicDisk {
     }
 }
 
+const fn pin_place_of(block: u32) -> usize {
+    block as usize % PIN_PLACES
+}
+
 impl Disk for DynamicDisk {
     fn geometry(&self) -> Geometry {
         self.geometry
@@ -302,6 +318,33 @@ impl Disk for DynamicDisk {
             }
         }
         Ok(true)
+    }
+
+    fn has_extents(&self) -> bool {
+        self.file.has_extents()
+    }
+
+    fn set_direct_io(&self, direct: bool) -> std::io::Result<()> {
+        self.file.set_direct_io(direct.then_some(self.geometry.logical_block))
+    }
+
+    fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
+        let piece = self.pieces(offset, len).next().filter(|piece| piece.len == len)?;
+        let _shared = self.stripe(piece.block)?.try_read().ok().filter(|_| self.health.allows(access))?;
+        let writes = access == Access::ReadWrite;
+        match self.table.get(piece.block) {
+            Some(at) if self.table.fullness(piece.block) == Fullness::Full => {
+                // The write must wait for the flush that makes its block's place survive a kill.
+                if writes && self.space.try_lock().ok()?.journal.is_incomplete() {
+                    return None;
+                }
+                let extent = self.file.extent(self.payload(at, piece.within), len)?;
+                let extent = extent.pinned(&self.pins, pin_place_of(piece.block))?;
+                Some(if writes { extent.marking(&self.unsynced) } else { extent })
+            }
+            None if !writes => self.backing.as_ref()?.map(offset, len),
+            _ => None,
+        }
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {

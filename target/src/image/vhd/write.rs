@@ -120,7 +120,7 @@ impl DynamicDisk {
     pub(super) fn zero_piece(&self, piece: &Piece, may_deallocate: bool) -> Result<(), DiskError> {
         let empty_below = self.is_empty_below(piece)?;
         if may_deallocate && empty_below && self.covers_block(piece) {
-            return self.free(piece.block);
+            return self.free(piece);
         }
         {
             let _shared = self.share(piece.block);
@@ -151,13 +151,18 @@ impl DynamicDisk {
     }
 
     /// Takes the block's place away; it reads as what is below it from now on, which is zero.
-    fn free(&self, block: u32) -> Result<(), DiskError> {
+    fn free(&self, piece: &Piece) -> Result<(), DiskError> {
+        let block = piece.block;
         if self.table.get(block).is_none() {
             return Ok(());
         }
         let _alone = self.exclude(block);
         self.health.writable()?;
         if let Some(at) = self.table.get(block) {
+            // I/O through an extent may be in flight: the block keeps its place, without space in the host's file.
+            if self.is_pinned(block) {
+                return self.zero_here(piece, at, true);
+            }
             let mut space = self.lock_space();
             let old = self.table.raw(block);
             space.journal.record(&Change { block, old, new: UNALLOCATED, sectors: 0..0 });

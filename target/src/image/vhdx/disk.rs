@@ -2,8 +2,8 @@
 //!
 //! Each block belongs to one of [`STRIPES`] locks. Whoever reads or writes a block that has space holds its lock shared for
 //! as long as the bytes move; whoever gives a block space or takes it away holds it alone. So of two writers to a block
-//! without space the second finds the place of the first, and no place changes hands while bytes move to or from it. A block of which pages are
-//! lent keeps its place too.
+//! without space the second finds the place of the first, and no place changes hands while bytes move to or from it. A block that is
+//! pinned by an extent keeps its place too.
 //! Nobody waits for a second such lock while holding one.
 
 use std::io::IoSlice;
@@ -22,14 +22,14 @@ use super::{MIB, transfer};
 use crate::image::chain::Backing;
 use crate::image::{
     Access, BlockFile, BlockStatus, Disk, DiskError, Environment, FlushGate, Format, Geometry, Health,
-    Lineage, Loan, Loans, OpenError, Remnant,
+    Lineage, Loans, OpenError, Remnant,
 };
 use crate::limits::MAX_VHDX_FREE_PLACES;
 
 const STRIPES: usize = 256;
 
-/// Places in which loans are counted. There are more than locks, since a block whose place has a loan keeps its space when it is unmapped.
-const LOAN_PLACES: usize = 4096;
+/// Counters of extents. There are more than locks, since a block whose counter is in use keeps its space when it is unmapped.
+const PIN_PLACES: usize = 4096;
 
 /// Blocks that one call to `block_status` looks at.
 const STATUS_BLOCKS: u64 = 4096;
@@ -58,14 +58,14 @@ pub(super) struct Vhdx {
     pub(super) backing: Option<Backing>,
     pub(super) space: Space,
     stripes: Vec<RwLock<()>>,
-    /// Pages that are lent, by the lock of their block.
-    loans: Loans,
+    /// Extents in use, by block.
+    pins: Loans,
     pub(super) gate: FlushGate,
     pub(super) writer: Mutex<Writer>,
     /// Whether the file's headers tell of this session.
     pub(super) started: AtomicBool,
     /// Whether payload was written since the last sync began.
-    pub(super) unsynced: AtomicBool,
+    pub(super) unsynced: Arc<AtomicBool>,
     /// Whether a running flush has taken changed pages that are not durable yet.
     pub(super) committing: AtomicBool,
 }
@@ -154,11 +154,11 @@ impl Vhdx {
             bat,
             space: Space::new(shape.block_size(), len, next),
             stripes: (0..STRIPES).map(|_| RwLock::new(())).collect(),
-            loans: Loans::new(LOAN_PLACES),
+            pins: Loans::new(PIN_PLACES),
             gate: FlushGate::default(),
             writer: Mutex::new(Writer::new(container.headers, container.ring, len)),
             started: AtomicBool::new(false),
-            unsynced: AtomicBool::new(false),
+            unsynced: Arc::default(),
             file,
         })
     }
@@ -305,14 +305,14 @@ impl Vhdx {
         }
     }
 
-    /// Counts a loan of pages of `block`, which the caller holds.
-    pub(super) fn lent(&self, block: u64, loan: Loan) -> Loan {
-        loan.within(&self.loans, loan_place_of(block))
+    /// Keeps `block`, which the caller holds, in its place for as long as `extent` lives.
+    pub(super) fn pin(&self, block: u64, extent: crate::image::Extent) -> Option<crate::image::Extent> {
+        extent.pinned(&self.pins, pin_place_of(block))
     }
 
-    /// Whether pages of `block` may be lent. The caller holds it alone.
-    pub(super) fn is_lent(&self, block: u64) -> bool {
-        self.loans.any(loan_place_of(block))
+    /// Whether an extent of `block` may be in use. The caller holds the block alone.
+    pub(super) fn is_pinned(&self, block: u64) -> bool {
+        self.pins.any(pin_place_of(block))
     }
 
     fn stripe(&self, block: u64) -> &RwLock<()> {
@@ -324,8 +324,8 @@ fn stripe_of(block: u64) -> usize {
     usize::try_from(block % STRIPES as u64).unwrap_or_default()
 }
 
-fn loan_place_of(block: u64) -> usize {
-    usize::try_from(block % LOAN_PLACES as u64).unwrap_or_default()
+fn pin_place_of(block: u64) -> usize {
+    usize::try_from(block % PIN_PLACES as u64).unwrap_or_default()
 }
 
 impl Disk for Vhdx {
@@ -341,8 +341,16 @@ impl Disk for Vhdx {
         transfer::read_cached(self, buf, offset)
     }
 
-    fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
-        transfer::lend(self, offset, len)
+    fn has_extents(&self) -> bool {
+        self.file.has_extents()
+    }
+
+    fn set_direct_io(&self, direct: bool) -> std::io::Result<()> {
+        self.file.set_direct_io(direct.then_some(self.geometry.logical_block))
+    }
+
+    fn map(&self, offset: u64, len: u64, access: Access) -> Option<crate::image::Extent> {
+        transfer::map(self, offset, len, access)
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {

@@ -157,13 +157,14 @@ impl Vhdx {
     /// # Errors
     /// As [`crate::image::Disk::flush`].
     pub(super) fn flush_if_unprotected(&self) -> Result<(), DiskError> {
+        if self.is_unprotected() { flush(self) } else { Ok(()) }
+    }
+
+    /// Whether a kill of the process would undo a change of the tables.
+    pub(super) fn is_unprotected(&self) -> bool {
         // In this order, because pages move to a flush and back again if it fails.
         let changed = || self.is_volatile() || self.committing.load(Ordering::SeqCst) || self.is_volatile();
-        if self.remnant.as_ref().is_some_and(|remnant| remnant.has_failed()) && changed() {
-            flush(self)
-        } else {
-            Ok(())
-        }
+        self.remnant.as_ref().is_some_and(|remnant| remnant.has_failed()) && changed()
     }
 
     fn flush_now(&self) -> Result<(), DiskError> {

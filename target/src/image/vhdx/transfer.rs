@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::bat::Entry;
 use super::disk::{Mapping, Vhdx};
-use crate::image::{Disk, DiskError, Loan};
+use crate::image::{Access, Disk, DiskError, Extent};
 
 /// The part of a range that falls into one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,21 +129,26 @@ pub(super) fn read_cached(disk: &Vhdx, buf: &mut [u8], offset: u64) -> Result<bo
     Ok(true)
 }
 
-/// Lends a range of one block that has a place of its own, when nothing has to be waited for.
-pub(super) fn lend(disk: &Vhdx, offset: u64, len: usize) -> Option<Loan> {
-    let mut pieces = disk.pieces(offset, bytes_of(len));
-    let (Some(piece), None) = (pieces.next(), pieces.next()) else { return None };
-    if !disk.in_range(offset, piece.len) {
-        return None;
-    }
+/// The extent of a range within one block that is wholly in this file, or for a read wholly in the parent.
+pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<Extent> {
+    let piece =
+        disk.pieces(offset, len).next().filter(|piece| piece.len == len && disk.in_range(offset, len))?;
     let _held = disk.try_share(piece.block)?;
-    disk.health.readable().ok()?;
-    let Mapping::At(place) = disk.cached_mapping(piece.block)?.ok()? else { return None };
-    let at = place + piece.within;
-    if at.saturating_add(piece.len) > disk.space.len() {
+    // The first write updates the headers.
+    let writes = access == Access::ReadWrite;
+    if !disk.health.allows(access) || writes && !disk.started.load(Ordering::Acquire) {
         return None;
     }
-    Some(disk.lent(piece.block, disk.file.lend(at, len)?))
+    match disk.cached_mapping(piece.block)?.ok()? {
+        // The write must wait for the flush that makes its block's place survive a kill.
+        Mapping::At(_) if writes && disk.is_unprotected() => None,
+        Mapping::At(place) if (place + piece.within).saturating_add(len) <= disk.space.len() => {
+            let extent = disk.pin(piece.block, disk.file.extent(place + piece.within, len)?)?;
+            Some(if writes { extent.marking(&disk.unsynced) } else { extent })
+        }
+        Mapping::Parent if !writes => disk.backing.as_ref()?.map(offset, len),
+        _ => None,
+    }
 }
 
 /// Writes `bufs` at `offset`.

@@ -54,8 +54,8 @@ impl Vhdx {
         match self.mapping(piece.block)? {
             Mapping::Zero => Ok(()),
             Mapping::Parent => self.set_entry(piece.block, Entry::ZERO, None),
-            // Nobody can be waited for here who sends its pages: it keeps its place, without space in the host's file.
-            Mapping::At(_) | Mapping::Partial(_) if self.is_lent(piece.block) => {
+            // I/O through an extent may be in flight: it keeps its place, without space in the host's file.
+            Mapping::At(_) | Mapping::Partial(_) if self.is_pinned(piece.block) => {
                 self.zero_here(piece, true).map(|_| ())
             }
             Mapping::At(place) | Mapping::Partial(place) => {

@@ -1,0 +1,448 @@
+//! A file or block device of the host as a [`BlockFile`].
+//!
+//! What a file system cannot do (punch holes, zero ranges, read without waiting) is found out by trying, remembered per
+//! file, and done the next best way (`zeroing`); a block device is asked (`device`). An error that means "no space left" keeps its kind, so that the disk can tell it
+//! from a broken medium.
+
+use std::fs::{self, File, Metadata, OpenOptions};
+use std::io::{self, IoSlice, IoSliceMut};
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fdatasync};
+use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev};
+use smallvec::SmallVec;
+
+use self::device::Device;
+use self::direct::Direct;
+use super::{host_lock, lock_holder};
+use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey};
+
+mod device;
+mod direct;
+mod sys;
+mod zeroing;
+
+/// Buffers that the kernel takes in one call (`UIO_MAXIOV`).
+const MAX_BUFFERS: usize = 1024;
+
+/// How long to wait for a lock whose process has gone, and how often to look.
+const ORPHANED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const ORPHANED_LOCK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Why a file of the host could not be opened or made.
+#[derive(Debug, thiserror::Error)]
+pub enum HostFileError {
+    /// The host refused.
+    #[error("{}: {source}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// What the host said.
+        source: io::Error,
+    },
+    /// A lock on the file is held.
+    #[error("{} is in use: {} has it open{}", path.display(), holder.as_deref().unwrap_or("another process"), way_out(holder.as_deref(), *access))]
+    InUse {
+        /// The file.
+        path: PathBuf,
+        /// What it was to be opened for.
+        access: Access,
+        /// Who has it, where the host tells.
+        holder: Option<String>,
+    },
+    /// Another file has the name already.
+    #[error("{} was replaced while it was being opened; try again", path.display())]
+    Replaced {
+        /// The path.
+        path: PathBuf,
+    },
+    /// A directory, a pipe or the like.
+    #[error("{} is neither a file nor a block device", path.display())]
+    NotABlockFile {
+        /// The path.
+        path: PathBuf,
+    },
+}
+
+/// What to do about a file that `holder` has open, and that was to be opened for `access`.
+fn way_out(holder: Option<&str>, access: Access) -> &'static str {
+    match access {
+        _ if holder == Some(&lock_holder::myself()) => ": it serves it as a LUN, or was given it twice",
+        Access::ReadOnly => " for writing; stop that one first",
+        Access::ReadWrite => "; stop that one first, or open the image read-only in both",
+    }
+}
+
+/// Stops reads from updating the access time, for which even a read from the page cache can wait for the journal. Only the owner may ask for that.
+fn keep_access_time(file: &File) {
+    let _ = fcntl_getfl(file).and_then(|flags| fcntl_setfl(file, flags | OFlags::NOATIME));
+}
+
+/// Which file `metadata` is of.
+pub(super) fn key_of(metadata: &Metadata) -> FileKey {
+    FileKey { device: metadata.dev(), inode: metadata.ino() }
+}
+
+/// An open, locked file or block device.
+#[derive(Debug)]
+pub struct HostFile {
+    file: Arc<File>,
+    path: PathBuf,
+    /// Which file it is. Asked once: its file system may cease to answer.
+    key: OnceLock<FileKey>,
+    /// `None` for a regular file.
+    device: Option<Device>,
+    is_ramfs: OnceLock<bool>,
+    cannot_read_without_waiting: AtomicBool,
+    cannot_punch: AtomicBool,
+    cannot_zero: AtomicBool,
+    /// Whether it may have a second file beside it.
+    has_companion: AtomicBool,
+    /// Whether asynchronous I/O is safe. A request can outlive a killed process, and only the lock on the file, which the kernel keeps until the
+    /// request has ended, stops the next process from answering a fence before that.
+    has_extents: bool,
+    direct: Direct,
+}
+
+impl HostFile {
+    /// Opens and locks an existing file. Several may read it at the same time, or one write.
+    ///
+    /// # Errors
+    /// [`HostFileError`], which names the file.
+    pub fn open(path: &Path, access: Access) -> Result<Self, HostFileError> {
+        let io = |source| HostFileError::Io { path: path.to_owned(), source };
+        // Asked before opening: opening a pipe would wait for its other end.
+        let kind = fs::metadata(path).map_err(io)?.file_type();
+        if !kind.is_file() && !kind.is_block_device() {
+            return Err(HostFileError::NotABlockFile { path: path.to_owned() });
+        }
+        let mut options = OpenOptions::new();
+        options.read(true).write(access == Access::ReadWrite);
+        if kind.is_block_device() && access == Access::ReadWrite {
+            // Without O_CREAT this asks the kernel for a device that nothing else uses, a mount for example (open(2)).
+            options.custom_flags(OFlags::EXCL.bits().cast_signed());
+        }
+        let file = Self::locked(host_lock::open(&options, path).map_err(io)?, path, access)?;
+        // Whoever gives the name to another file has this one locked until then. Now it may be a parent, which is never written.
+        if file.is_at(path) { Ok(file) } else { Err(HostFileError::Replaced { path: path.to_owned() }) }
+    }
+
+    /// Makes a new, empty file and locks it for writing. It must not exist.
+    ///
+    /// # Errors
+    /// [`HostFileError`], which names the file.
+    pub fn create_new(path: &Path) -> Result<Self, HostFileError> {
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(path)
+            .map_err(|source| HostFileError::Io { path: path.to_owned(), source })?;
+        Self::locked(file, path, Access::ReadWrite)
+    }
+
+    /// Takes over an open file, such as a temporary one, and locks it.
+    ///
+    /// # Errors
+    /// [`HostFileError`], which calls the file `path`.
+    pub fn locked(file: File, path: &Path, access: Access) -> Result<Self, HostFileError> {
+        let io = |source| HostFileError::Io { path: path.to_owned(), source };
+        let take = || host_lock::take(&file, access).map_err(|e| io(e.into()));
+        if !take()? {
+            let holder = lock_holder::name(&file);
+            // The last requests of a killed process keep its lock until they have ended.
+            let until = Instant::now() + ORPHANED_LOCK_TIMEOUT;
+            while holder.is_none() && lock_holder::is_orphaned(&file) && Instant::now() < until {
+                std::thread::sleep(ORPHANED_LOCK_INTERVAL);
+            }
+            if holder.is_some() || !take()? {
+                return Err(HostFileError::InUse { path: path.to_owned(), access, holder });
+            }
+        }
+        let kind = file.metadata().map_err(io)?.file_type();
+        let device = kind.is_block_device().then(|| Device::of(&file)).transpose().map_err(io)?;
+        keep_access_time(&file);
+        let mut found = Self::unlocked(file, path);
+        found.device = device;
+        // On ramfs a plain read of a hole allocates it.
+        found.has_extents = lock_holder::is_locked(&found.file) && !found.is_on_ramfs();
+        Ok(found)
+    }
+
+    /// A file to be looked at while others may write it: nobody is kept from it, and what is read may be half of a change.
+    pub(crate) fn unlocked(file: File, path: &Path) -> Self {
+        Self {
+            file: Arc::new(file),
+            has_extents: false,
+            direct: Direct::default(),
+            path: path.to_owned(),
+            key: OnceLock::new(),
+            device: None,
+            is_ramfs: OnceLock::new(),
+            cannot_read_without_waiting: AtomicBool::new(false),
+            cannot_punch: AtomicBool::new(false),
+            cannot_zero: AtomicBool::new(false),
+            has_companion: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether the format may keep beside it what it has in memory, for the case that this process is killed.
+    pub fn allow_companion(&self, allowed: bool) {
+        self.has_companion.store(allowed && self.device.is_none(), Ordering::Relaxed);
+    }
+
+    /// Whether a process that was allowed to do so has not come to its end.
+    #[must_use]
+    pub fn was_left(&self) -> bool {
+        self.companion_path().is_ok_and(|path| path.exists())
+    }
+
+    /// In the folder where the file is now, by its inode: whoever comes next may open it by another name, and another file may have this one.
+    fn companion_path(&self) -> io::Result<PathBuf> {
+        let now = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
+        Ok(now.with_file_name(format!(".lunkeep-open-{}", self.key()?.inode)))
+    }
+
+    /// The name it was opened by.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Which file it is, whatever its names.
+    ///
+    /// # Errors
+    /// What the host reports.
+    pub fn key(&self) -> io::Result<FileKey> {
+        if let Some(key) = self.key.get() {
+            return Ok(*key);
+        }
+        let key = self.file.metadata().map(|m| key_of(&m))?;
+        Ok(*self.key.get_or_init(|| key))
+    }
+
+    /// Whether `path` leads to this file.
+    #[must_use]
+    pub fn is_at(&self, path: &Path) -> bool {
+        path.metadata().is_ok_and(|found| self.key().is_ok_and(|key| key == key_of(&found)))
+    }
+
+    /// Lets others read the file beside us from now on: it is written no more.
+    ///
+    /// # Errors
+    /// What the host reports.
+    pub fn share(&self) -> io::Result<()> {
+        self.relock(Access::ReadOnly)
+    }
+
+    /// Takes the file back from those who might read it, to write it again.
+    ///
+    /// # Errors
+    /// What the host reports; `ResourceBusy` when somebody else has it open.
+    pub fn own(&self) -> io::Result<()> {
+        self.relock(Access::ReadWrite)
+    }
+
+    fn relock(&self, access: Access) -> io::Result<()> {
+        if host_lock::take(&self.file, access)? { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
+    }
+
+    /// Makes the name of a new or renamed file durable: syncs the folder it is in.
+    ///
+    /// # Errors
+    /// What the host reports.
+    pub fn sync_folder_of(path: &Path) -> io::Result<()> {
+        let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        File::open(folder)?.sync_all()
+    }
+
+    /// The open file, for a monitor that must not keep the lock on it.
+    pub(crate) fn descriptor(&self) -> std::sync::Weak<File> {
+        Arc::downgrade(&self.file)
+    }
+
+    /// The logical sector size of a block device.
+    pub(crate) fn sector_size(&self) -> Option<u32> {
+        self.device.as_ref().map(|device| device.sector)
+    }
+}
+
+impl Drop for HostFile {
+    fn drop(&mut self) {
+        host_lock::release(&self.file);
+    }
+}
+
+impl BlockFile for HostFile {
+    fn len(&self) -> io::Result<u64> {
+        match &self.device {
+            Some(device) => Ok(device.len()),
+            None => self.file.metadata().map(|m| m.len()),
+        }
+    }
+
+    fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        if let Some(alignment) = self.direct.alignment() {
+            direct::read(&self.file, alignment, buf, offset)
+        } else if self.is_on_ramfs() {
+            self.read_around_holes(buf, offset)
+        } else {
+            self.file.read_exact_at(buf, offset)
+        }
+    }
+
+    fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
+        // A direct read waits for the device, also with RWF_NOWAIT.
+        if self.cannot_read_without_waiting.load(Ordering::Relaxed) || self.direct.alignment().is_some() {
+            return Ok(false);
+        }
+        let len = buf.len();
+        match preadv2(&self.file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
+            // Short: the rest is not in the cache, or past the end, which the blocking read will tell.
+            Ok(n) => Ok(n == len),
+            Err(Errno::AGAIN | Errno::INTR) => Ok(false),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
+                self.cannot_read_without_waiting.store(true, Ordering::Relaxed);
+                Ok(false)
+            }
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    fn has_extents(&self) -> bool {
+        self.has_extents
+    }
+
+    fn extent(&self, offset: u64, len: u64) -> Option<Extent> {
+        let alignment = self.direct.alignment().unwrap_or(1);
+        let is_aligned = (offset | len).is_multiple_of(alignment as u64);
+        (self.has_extents && is_aligned).then(|| Extent::new(self.file.clone(), offset, alignment))
+    }
+
+    fn set_direct_io(&self, block: Option<u32>) -> io::Result<()> {
+        self.direct.set(&self.file, block)
+    }
+
+    fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+        if let Some(alignment) = self.direct.alignment() {
+            return self.direct.write(&self.file, alignment, bufs, offset);
+        }
+        let mut offset = offset;
+        for bufs in bufs.chunks(MAX_BUFFERS) {
+            let mut rest: SmallVec<[IoSlice<'_>; 4]> = SmallVec::from_slice(bufs);
+            let mut rest = rest.as_mut_slice();
+            IoSlice::advance_slices(&mut rest, 0);
+            while !rest.is_empty() {
+                match pwritev(&self.file, rest, offset) {
+                    Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                    Ok(n) => {
+                        IoSlice::advance_slices(&mut rest, n);
+                        offset = offset.saturating_add(u64::try_from(n).unwrap_or(u64::MAX));
+                    }
+                    Err(Errno::INTR) => {}
+                    Err(e) => return Err(e.into()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn companion(&self, create: bool) -> io::Result<Option<Arc<dyn BlockFile>>> {
+        if !self.has_companion.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let path = match self.companion_path() {
+            // Where it cannot be found none was made.
+            Err(_) if !create => return Ok(None),
+            path => path?,
+        };
+        match OpenOptions::new().read(true).write(true).create(create).truncate(false).mode(0o600).open(&path)
+        {
+            Ok(file) => Ok(Some(Arc::new(Self::unlocked(file, &path)))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn drop_companion(&self) {
+        if self.has_companion.load(Ordering::Relaxed) {
+            // What it would bring back has come to its end.
+            let _ = self.companion_path().and_then(fs::remove_file);
+        }
+    }
+
+    fn host_file(&self) -> io::Result<Option<File>> {
+        self.file.try_clone().map(Some)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        match self.device.as_ref().map(Device::len) {
+            None => self.file.set_len(len),
+            Some(fixed) if fixed == len => Ok(()),
+            Some(fixed) => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                format!("a block device of {fixed} bytes cannot be made {len} bytes long"),
+            )),
+        }
+    }
+
+    fn is_device(&self) -> bool {
+        self.device.is_some()
+    }
+
+    fn set_usable_len(&self, len: u64) -> io::Result<()> {
+        match &self.device {
+            Some(device) => device.grow(&self.file, len),
+            None => self.set_len(len),
+        }
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        loop {
+            match fdatasync(&self.file) {
+                Err(Errno::INTR) => {}
+                other => return other.map_err(io::Error::from),
+            }
+        }
+    }
+
+    fn zero_range(&self, range: Range<u64>) -> io::Result<()> {
+        self.zero(range)
+    }
+
+    fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
+        self.punch(range)
+    }
+
+    fn deallocation(&self) -> Deallocation {
+        self.probe_deallocation()
+    }
+
+    fn discard(&self, range: Range<u64>) -> io::Result<()> {
+        match self.device.as_ref().map(|device| device.deallocation) {
+            Some(Deallocation::Discarding { granularity }) => self.discard_units(&range, granularity),
+            _ => self.punch(range),
+        }
+    }
+
+    fn reserve(&self, range: Range<u64>) -> io::Result<()> {
+        if self.device.is_some() || range.is_empty() {
+            return Ok(());
+        }
+        // Where the host cannot reserve, writes find out about a full disk as without it.
+        self.allocate(&AtomicBool::new(false), FallocateFlags::KEEP_SIZE, &range).map(|_| ())
+    }
+
+    fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
+        self.data_in(offset..self.len()?)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,132 @@
+//! Direct I/O (`O_DIRECT`), which needs aligned memory, offsets and lengths.
+//!
+//! All I/O of the file goes this way, metadata included: Linux can lose writes where cached and direct I/O meet in one page (open(2), "O_DIRECT").
+//! Unaligned requests are bounced through an aligned buffer.
+
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_getfl, fcntl_setfl, statx};
+
+use crate::backend::buffer::Buffer;
+
+/// Longest bounce buffer of a read.
+const READ_CHUNK: usize = 1 << 20;
+
+/// The direct I/O state of one open file.
+#[derive(Debug, Default)]
+pub(super) struct Direct {
+    /// Zero while the file uses the page cache.
+    alignment: AtomicUsize,
+    /// Held by a write that has to read the rest of a sector first.
+    partial_write: Mutex<()>,
+}
+
+impl Direct {
+    pub(super) fn alignment(&self) -> Option<usize> {
+        Some(self.alignment.load(Ordering::Relaxed)).filter(|alignment| *alignment > 0)
+    }
+
+    /// See [`BlockFile::set_direct_io`](crate::image::BlockFile::set_direct_io).
+    pub(super) fn set(&self, file: &File, block: Option<u32>) -> io::Result<()> {
+        let cached = fcntl_getfl(file)? - OFlags::DIRECT;
+        let enabled = block.map(|block| enable(file, cached, block as usize)).transpose();
+        let alignment = *enabled.as_ref().unwrap_or(&None);
+        if alignment.is_none() {
+            fcntl_setfl(file, cached)?;
+        }
+        self.alignment.store(alignment.unwrap_or(0), Ordering::Relaxed);
+        enabled.map(drop)
+    }
+
+    pub(super) fn write(
+        &self,
+        file: &File,
+        alignment: usize,
+        bufs: &[IoSlice<'_>],
+        offset: u64,
+    ) -> io::Result<()> {
+        let data = Buffer::gather(bufs, alignment);
+        let head = within(offset, alignment);
+        if data.is_empty() || head == 0 && data.len().is_multiple_of(alignment) {
+            return file.write_all_at(&data, offset);
+        }
+        // Only metadata gets here: the payload is written in logical blocks, which `enable` has checked.
+        let _alone = self.partial_write.lock().unwrap_or_else(PoisonError::into_inner);
+        let start = offset - head as u64;
+        let mut whole = Buffer::aligned((head + data.len()).next_multiple_of(alignment), alignment);
+        let stored = read_up_to(file, alignment, &mut whole, start)?;
+        whole[stored..].fill(0);
+        whole[head..head + data.len()].copy_from_slice(&data);
+        file.write_all_at(&whole, start)?;
+        if stored < whole.len() {
+            // The padding has extended the file.
+            file.set_len(start + stored.max(head + data.len()) as u64)?;
+        }
+        Ok(())
+    }
+}
+
+/// Sets `O_DIRECT`, and returns the alignment that it needs.
+fn enable(file: &File, cached: OFlags, block: usize) -> io::Result<usize> {
+    let unsupported = |reason: String| io::Error::new(io::ErrorKind::Unsupported, reason);
+    let no_direct_io = || unsupported("its file system has no direct I/O".into());
+    fcntl_setfl(file, cached | OFlags::DIRECT).map_err(|_| no_direct_io())?;
+    let alignment = reported_alignment(file).or_else(|| probed_alignment(file)).ok_or_else(no_direct_io)?;
+    if alignment > block {
+        return Err(unsupported(format!(
+            "direct I/O on its storage needs blocks of {alignment} bytes, and the LUN has blocks of {block}"
+        )));
+    }
+    // Cached pages are of no use any more, and every direct write would have to invalidate them.
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
+    Ok(alignment)
+}
+
+/// From Linux 6.1, on some file systems (statx(2), `STATX_DIOALIGN`).
+fn reported_alignment(file: &File) -> Option<usize> {
+    let found = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
+    let is_reported = found.stx_mask & StatxFlags::DIOALIGN.bits() != 0 && found.stx_dio_offset_align > 0;
+    is_reported.then_some(found.stx_dio_offset_align.max(found.stx_dio_mem_align) as usize)
+}
+
+/// The shortest read that the kernel accepts.
+fn probed_alignment(file: &File) -> Option<usize> {
+    [512, 4096].into_iter().find(|&len| file.read_at(&mut Buffer::aligned(len, 4096), 0).is_ok())
+}
+
+pub(super) fn read(file: &File, alignment: usize, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    let mut at = offset;
+    for part in buf.chunks_mut(READ_CHUNK) {
+        let head = within(at, alignment);
+        let mut whole = Buffer::aligned((head + part.len()).next_multiple_of(alignment), alignment);
+        if read_up_to(file, alignment, &mut whole, at - head as u64)? < head + part.len() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        part.copy_from_slice(&whole[head..head + part.len()]);
+        at += part.len() as u64;
+    }
+    Ok(())
+}
+
+/// Reads until `buf` is full or the file ends, and returns the count.
+fn read_up_to(file: &File, alignment: usize, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+    let mut count = 0;
+    // An unaligned count means that the file ends there.
+    while count < buf.len() && count.is_multiple_of(alignment) {
+        match file.read_at(&mut buf[count..], offset + count as u64) {
+            Ok(0) => break,
+            Ok(read) => count += read,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(count)
+}
+
+fn within(offset: u64, alignment: usize) -> usize {
+    usize::try_from(offset % alignment as u64).unwrap_or(0)
+}

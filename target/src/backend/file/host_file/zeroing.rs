@@ -1,0 +1,242 @@
+//! Zeroing, deallocating and finding holes, on storage that supports any subset of these.
+//!
+//! Deallocating never allocates. Where the storage cannot punch a hole, the range is read and only what is not zero is overwritten.
+
+use std::fs::OpenOptions;
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, fstatfs, seek};
+use rustix::io::Errno;
+
+use super::{HostFile, sys};
+use crate::image::copy::data_runs;
+use crate::image::{BlockFile, Deallocation};
+
+const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
+const ZERO: FallocateFlags = FallocateFlags::ZERO_RANGE.union(FallocateFlags::KEEP_SIZE);
+
+/// Zeros are written in pieces of this size.
+static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
+
+/// Bytes read at a time when looking for data to overwrite.
+const SCAN: u64 = 1 << 20;
+
+/// What file systems allocate in; also the alignment of a buffer for direct I/O.
+const PAGE: usize = 4096;
+
+/// From `linux/magic.h`.
+const RAMFS_MAGIC: u32 = 0x8584_58f6;
+
+/// Pages per `mincore` call.
+const RESIDENCY_PAGES: u64 = 4096;
+
+fn length(range: &Range<u64>) -> usize {
+    usize::try_from(range.end - range.start).unwrap_or(usize::MAX)
+}
+
+impl HostFile {
+    /// Tries `flags` unless the host is known not to support them. `Ok(false)`: it does not.
+    pub(super) fn allocate(
+        &self,
+        unable: &AtomicBool,
+        flags: FallocateFlags,
+        range: &Range<u64>,
+    ) -> io::Result<bool> {
+        if unable.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        loop {
+            match fallocate(&self.file, flags, range.start, range.end.saturating_sub(range.start)) {
+                Ok(()) => return Ok(true),
+                Err(Errno::INTR) => {}
+                Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NODEV) => {
+                    unable.store(true, Ordering::Relaxed);
+                    return Ok(false);
+                }
+                // A device whose sectors are larger than the range's alignment: only this range cannot.
+                Err(Errno::INVAL) => return Ok(false),
+                Err(e) => return Err(e.into()),
+            }
+        }
+    }
+
+    /// Asks a file system by punching a hole past the end of the file. A read-only file cannot be asked, and is never punched.
+    pub(super) fn probe_deallocation(&self) -> Deallocation {
+        if let Some(device) = &self.device {
+            return device.deallocation;
+        }
+        if let Ok(len) = self.len() {
+            let start = len.next_multiple_of(PAGE as u64);
+            // Any other error says nothing about the support for holes.
+            drop(self.allocate(&self.cannot_punch, PUNCH, &(start..start + PAGE as u64)));
+        }
+        if self.cannot_punch.load(Ordering::Relaxed) {
+            Deallocation::Unsupported
+        } else {
+            Deallocation::Zeroing
+        }
+    }
+
+    /// See [`BlockFile::zero_range`].
+    pub(super) fn zero(&self, range: Range<u64>) -> io::Result<()> {
+        if range.is_empty()
+            || self.allocate(&self.cannot_zero, ZERO, &range)?
+            || self.allocate(&self.cannot_punch, PUNCH, &range)?
+        {
+            return Ok(());
+        }
+        self.write_zeros(range)
+    }
+
+    /// See [`BlockFile::punch_hole`].
+    pub(super) fn punch(&self, range: Range<u64>) -> io::Result<()> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let Some(device) = &self.device else {
+            if self.allocate(&self.cannot_punch, PUNCH, &range)? {
+                return Ok(());
+            }
+            return self.overwrite_data(|buf, at| BlockFile::read_exact_at(self, buf, at), 1, range);
+        };
+        let sector = u64::from(device.sector);
+        let mut rest = [range.clone(), 0..0];
+        match device.deallocation {
+            Deallocation::Zeroing => {
+                let whole = whole_units(&range, sector);
+                if !whole.is_empty() && self.allocate(&self.cannot_punch, PUNCH, &whole)? {
+                    rest = [range.start..whole.start, whole.end..range.end];
+                }
+            }
+            Deallocation::Discarding { granularity } => self.discard_units(&range, granularity)?,
+            // It may be thin below all the same, so write-zeroes could allocate.
+            Deallocation::Unsupported => {}
+        }
+        for range in rest.into_iter().filter(|range| !range.is_empty()) {
+            // A discard or a failed punch zeroes parts of cached pages without dirtying them, so the page cache cannot tell what the device holds.
+            let direct = OpenOptions::new()
+                .read(true)
+                .custom_flags(OFlags::DIRECT.bits().cast_signed())
+                .open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
+            self.overwrite_data(|buf, at| direct.read_exact_at(buf, at), sector, range)?;
+        }
+        Ok(())
+    }
+
+    /// Discards the whole units of a block device that lie within `range`.
+    pub(super) fn discard_units(&self, range: &Range<u64>, granularity: u32) -> io::Result<()> {
+        let whole = whole_units(range, granularity.into());
+        if whole.is_empty() {
+            return Ok(());
+        }
+        match sys::discard(&self.file, &whole) {
+            // A discard is a hint, and a stacked device can lose the support for it.
+            Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Writes zeros over the pages of `range` that are not zero: those have their space already. Reads `source` in multiples of `sector`.
+    fn overwrite_data(
+        &self,
+        source: impl Fn(&mut [u8], u64) -> io::Result<()>,
+        sector: u64,
+        range: Range<u64>,
+    ) -> io::Result<()> {
+        let end = range.end.min(self.len()?);
+        let mut memory = vec![0; length(&(0..SCAN.min(range.end - range.start) + 2 * sector)) + PAGE];
+        let misaligned = memory.as_ptr().align_offset(PAGE).min(PAGE);
+        let buffer = &mut memory[misaligned..];
+        let mut at = range.start;
+        while let Some(data) = self.data_in(at..end)? {
+            // Pieces must not straddle pages of the file, of which one may be a hole.
+            let step = if data.start.is_multiple_of(PAGE as u64) { SCAN } else { PAGE as u64 };
+            let part = data.start..data.end.min((data.start / step + 1) * step);
+            let read = part.start / sector * sector..part.end.next_multiple_of(sector);
+            source(&mut buffer[..length(&read)], read.start)?;
+            let bytes = &buffer[length(&(read.start..part.start))..][..length(&part)];
+            for run in data_runs(bytes) {
+                self.write_zeros(part.start + run.start as u64..part.start + run.end as u64)?;
+            }
+            at = part.end;
+        }
+        Ok(())
+    }
+
+    fn write_zeros(&self, range: Range<u64>) -> io::Result<()> {
+        for at in range.clone().step_by(ZEROS.len()) {
+            BlockFile::write_all_at(self, &ZEROS[..length(&(at..range.end)).min(ZEROS.len())], at)?;
+        }
+        Ok(())
+    }
+
+    /// The first part of `range`, which lies within the file, that may hold data.
+    pub(super) fn data_in(&self, range: Range<u64>) -> io::Result<Option<Range<u64>>> {
+        if range.is_empty() || self.device.is_some() {
+            return Ok(Some(range).filter(|range| !range.is_empty()));
+        }
+        if self.is_on_ramfs() {
+            return self.resident_in(&range);
+        }
+        let start = match seek(&self.file, SeekFrom::Data(range.start)) {
+            Ok(start) => start,
+            Err(Errno::NXIO) => return Ok(None),
+            Err(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(Some(range)),
+            Err(e) => return Err(e.into()),
+        };
+        let end = match seek(&self.file, SeekFrom::Hole(start)) {
+            Ok(end) => end,
+            Err(Errno::NXIO | Errno::INVAL | Errno::OPNOTSUPP) => range.end,
+            Err(e) => return Err(e.into()),
+        };
+        // Another thread may punch between the two questions; then the answer only has to be usable.
+        Ok(Some(start..end.max(start.saturating_add(1)).min(range.end)).filter(|r| !r.is_empty()))
+    }
+
+    pub(super) fn is_on_ramfs(&self) -> bool {
+        let ask =
+            || fstatfs(&self.file).is_ok_and(|fs| i128::from(fs.f_type) & 0xffff_ffff == RAMFS_MAGIC.into());
+        self.device.is_none() && *self.is_ramfs.get_or_init(ask)
+    }
+
+    /// Reads without touching holes, which on ramfs would allocate them.
+    pub(super) fn read_around_holes(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        let (mut at, end) = (offset, offset.saturating_add(buf.len() as u64));
+        if end > self.len()? && !buf.is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        buf.fill(0);
+        while let Some(data) = self.data_in(at..end)? {
+            self.file
+                .read_exact_at(&mut buf[length(&(offset..data.start))..][..length(&data)], data.start)?;
+            at = data.end;
+        }
+        Ok(())
+    }
+
+    /// ramfs reports no holes, and reading one allocates it. But its pages are never evicted, so those that are not in memory are the holes.
+    fn resident_in(&self, range: &Range<u64>) -> io::Result<Option<Range<u64>>> {
+        let page = sys::page_size();
+        let (mut first, end) = (range.start / page, range.end.div_ceil(page));
+        while first < end {
+            let window = first..end.min(first + RESIDENCY_PAGES);
+            let pages = sys::resident_pages(&self.file, first, length(&window))?;
+            let mut resident = window.clone().zip(pages).skip_while(|(_, resident)| !resident);
+            if let Some((start, _)) = resident.next() {
+                let stop = resident.find(|(_, resident)| !resident).map_or(window.end, |(stop, _)| stop);
+                return Ok(Some((start * page).max(range.start)..(stop * page).min(range.end)));
+            }
+            first = window.end;
+        }
+        Ok(None)
+    }
+}
+
+/// The multiples of `unit` within `range`; may be empty.
+fn whole_units(range: &Range<u64>, unit: u64) -> Range<u64> {
+    range.start.next_multiple_of(unit)..range.end / unit * unit
+}

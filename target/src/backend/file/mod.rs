@@ -1,0 +1,15 @@
+//! Files and block devices of the host: opening, locking, creating, and finding the parents of an image.
+
+pub mod environment;
+pub mod host_children;
+pub mod host_file;
+mod host_lock;
+pub mod host_parents;
+mod lock_holder;
+pub mod new_file;
+#[allow(dead_code, reason = "the monitor that uses it follows")]
+mod open_parents;
+
+pub use environment::HostEnvironment;
+pub use host_file::{HostFile, HostFileError};
+pub use host_parents::ParentFolders;

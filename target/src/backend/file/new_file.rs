@@ -1,0 +1,370 @@
+//! A file that gets its name when it is whole and durable. Until then it has a temporary name beside it, and dropping it
+//! leaves nothing. The file that it replaces stays until that has succeeded.
+
+use std::fs::{File, Permissions, hard_link};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tempfile::TempPath;
+
+use super::host_file::{HostFile, HostFileError};
+use crate::image::{Access, BlockFile, FileKey};
+use crate::store::replace::{Replacement, file_at, is_smb, leads_to, rename_new};
+
+/// How temporary names begin.
+const PREFIX: &str = ".lunkeep-new-";
+
+/// Appended to the name of an image while it is replaced. Such a file may be the only copy, so it is visible and never swept.
+const BACKUP: &str = ".lunkeep-old";
+
+/// Bytes of an image's name that go into that of its backup, which must fit `NAME_MAX`.
+const BACKUP_STEM_MAX: usize = 200;
+
+/// What a name that is taken means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Existing {
+    /// It is an error, and the file there stays as it is.
+    Keep,
+    /// It is replaced.
+    Replace,
+}
+
+/// A file on its way.
+#[derive(Debug)]
+pub struct NewFile {
+    temporary: TempPath,
+    file: Arc<HostFile>,
+    path: PathBuf,
+}
+
+impl NewFile {
+    /// An empty file for `path`, beside it under another name, with owner and permissions of what is there already. Removes what others have left in
+    /// that folder who were killed at this.
+    ///
+    /// # Errors
+    /// [`HostFileError`], which names `path`; also as [`place_of`].
+    pub fn beside(path: &Path) -> Result<Self, HostFileError> {
+        let failed = |source| HostFileError::Io { path: path.to_owned(), source };
+        place_of(path)?;
+        let folder = folder_of(path);
+        sweep(folder);
+        let temporary = tempfile::Builder::new()
+            .prefix(PREFIX)
+            .permissions(Permissions::from_mode(0o666))
+            .tempfile_in(folder)
+            .map_err(failed)?;
+        let (file, temporary) = temporary.into_parts();
+        imitate(&file, path);
+        let file = Arc::new(HostFile::locked(file, path, Access::ReadWrite)?);
+        Ok(Self { temporary, file, path: path.to_owned() })
+    }
+
+    /// The file, open and locked for writing.
+    #[must_use]
+    pub fn file(&self) -> Arc<HostFile> {
+        Arc::clone(&self.file)
+    }
+
+    /// Makes content and name durable.
+    ///
+    /// # Errors
+    /// [`HostFileError`], which names the file; a file that was there is kept then. With [`Existing::Keep`] also when the name is
+    /// taken.
+    pub fn commit(mut self, existing: Existing) -> Result<(), HostFileError> {
+        let path = self.path.clone();
+        let failed = |source: io::Error| HostFileError::Io { path: path.clone(), source };
+        if existing == Existing::Replace {
+            match file_at(&path) {
+                Ok(old) => return replace(&path, old, None, |swap| self.install(swap)).map_err(failed),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(failed(error)),
+            }
+        }
+        self.file.sync_data().map_err(failed)?;
+        rename_new(&self.temporary, &path).map_err(failed)?;
+        self.temporary.disable_cleanup(true);
+        HostFile::sync_folder_of(&path).map_err(failed)
+    }
+
+    /// Puts it in place of the old file. It must outlive [`replace`], whose rollback gives it its temporary name again.
+    pub(crate) fn install(&self, swap: &mut Swap) -> io::Result<()> {
+        self.file.sync_data()?;
+        swap.install(&self.temporary)
+    }
+}
+
+/// The steps of [`replace`], each durable before the next.
+#[derive(Debug)]
+pub(crate) struct Swap {
+    replacement: Replacement,
+    path: PathBuf,
+    begun: bool,
+}
+
+impl Swap {
+    /// Gives the old file its backup name, unless it has it already.
+    pub(crate) fn back_up(&mut self) -> io::Result<()> {
+        if !std::mem::replace(&mut self.begun, true) {
+            self.replacement.back_up()?;
+            HostFile::sync_folder_of(self.replacement.backup())?;
+        }
+        Ok(())
+    }
+
+    /// Gives the file at `from` the name of the old one.
+    pub(crate) fn install(&mut self, from: &Path) -> io::Result<()> {
+        self.back_up()?;
+        self.replacement.install(from)?;
+        HostFile::sync_folder_of(&self.path)?;
+        if folder_of(from) == folder_of(&self.path) { Ok(()) } else { HostFile::sync_folder_of(from) }
+    }
+
+    fn roll_back(&self) -> io::Result<()> {
+        if !self.begun {
+            return Ok(());
+        }
+        self.replacement.roll_back()?;
+        if self.replacement.has_renamed() { HostFile::sync_folder_of(&self.path) } else { Ok(()) }
+    }
+}
+
+/// A replacement that failed and could not be undone durably: what the name leads to after a power cut is unknown.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}; the rollback failed too: {rollback}")]
+pub(crate) struct RollbackFailed {
+    cause: io::Error,
+    rollback: io::Error,
+}
+
+/// Replaces `old`, the file at `path`, by the one that `work` installs. The old file stays under the name `keep`, if there is one. When `work`
+/// fails, before or after installing, both files get their former names back.
+///
+/// # Errors
+/// That of `work`, or one that wraps [`RollbackFailed`].
+pub(crate) fn replace<T>(
+    path: &Path,
+    old: FileKey,
+    keep: Option<&Path>,
+    work: impl FnOnce(&mut Swap) -> io::Result<T>,
+) -> io::Result<T> {
+    let backup = keep.map_or_else(|| backup_name(path, old), Path::to_owned);
+    let mut swap =
+        Swap { replacement: Replacement::new(path, old, backup), path: path.to_owned(), begun: false };
+    let done = work(&mut swap).map_err(|cause| match swap.roll_back() {
+        Ok(()) => cause,
+        Err(rollback) => io::Error::other(RollbackFailed { cause, rollback }),
+    })?;
+    if keep.is_none()
+        && let Err(error) = swap.replacement.discard_backup().and_then(|()| HostFile::sync_folder_of(path))
+    {
+        let backup = swap.replacement.backup().display();
+        tracing::warn!(%error, "{backup} may remain; it holds the previous content of {}", path.display());
+    }
+    Ok(done)
+}
+
+/// A free name for the backup of `old`, the file at `path`.
+fn backup_name(path: &Path, old: FileKey) -> PathBuf {
+    let mut stem = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    while stem.len() > BACKUP_STEM_MAX {
+        stem.pop();
+    }
+    let numbered = |number: u32| match number {
+        1 => path.with_file_name(format!("{stem}{BACKUP}")),
+        _ => path.with_file_name(format!("{stem}{BACKUP}-{number}")),
+    };
+    // An interrupted replacement leaves a second name of the image. Any other file may be needed still.
+    let reclaim =
+        |name: &Path| leads_to(name, old) && leads_to(path, old) && std::fs::remove_file(name).is_ok();
+    (1..).map(numbered).find(|name| !name.exists() || reclaim(name)).unwrap_or_default()
+}
+
+/// Where the file is that a new one under the name `path` replaces: a link stays, and leads to the new one.
+///
+/// # Errors
+/// [`HostFileError`] when something else has the name. What is written in place of a device would never reach it.
+pub fn place_of(path: &Path) -> Result<PathBuf, HostFileError> {
+    let failed = |source| HostFileError::Io { path: path.to_owned(), source };
+    match path.metadata() {
+        Ok(found) if !found.is_file() => {
+            Err(failed(io::Error::other("it is no regular file, and none can take its place")))
+        }
+        Ok(_) if path.is_symlink() => path.canonicalize().map_err(failed),
+        _ => Ok(path.to_owned()),
+    }
+}
+
+/// The folder that `path` names a file in.
+#[must_use]
+pub fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Whether the file at `from` can be renamed to `to`: not into another file system, and not into another mount of the same. A second name,
+/// which goes away at once, meets the same limits (link(2), rename(2)).
+#[must_use]
+pub fn can_be_renamed(from: &Path, to: &Path) -> bool {
+    // Unlinking a name of an open file is not harmless on SMB, where each mount is a device of its own.
+    if is_smb(rustix::fs::statfs(from)) {
+        let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        return device(from) == device(to);
+    }
+    let second = tempfile::Builder::new().prefix(PREFIX).make_in(folder_of(to), |name| hard_link(from, name));
+    !second.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
+}
+
+/// Gives `file` the owner, the group and the permissions of the one at `path`, if there is one, and as far as user and file system allow it.
+pub fn imitate(file: &File, path: &Path) {
+    let (Ok(old), Ok(new)) = (path.metadata(), file.metadata()) else { return };
+    // Each for itself, since a user may be allowed one of them; and only where there is a difference, since a service may not even ask.
+    if old.uid() != new.uid() {
+        let _ = fchown(file, Some(old.uid()), None);
+    }
+    if old.gid() != new.gid() {
+        let _ = fchown(file, None, Some(old.gid()));
+    }
+    if old.mode() != new.mode() {
+        let _ = file.set_permissions(Permissions::from_mode(old.mode() & 0o777));
+    }
+}
+
+/// Removes files that never got their name, and that nobody writes any more.
+fn sweep(folder: &Path) {
+    let Ok(entries) = folder.read_dir() else { return };
+    for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
+        // A new one may not be locked yet.
+        let written = entry.metadata().and_then(|found| found.modified());
+        let is_old =
+            written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > Duration::from_secs(60)));
+        // Who writes one has it locked. Where there are no locks, nobody can tell.
+        // NFS locks exclusively only what is open for writing (flock(2)).
+        let open = || File::options().write(true).open(entry.path());
+        let free = || open().is_ok_and(|file| file.try_lock().is_ok());
+        if is_old && free() {
+            // Whoever cannot remove it has nothing to do with it.
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    fn names(folder: &Path) -> Vec<String> {
+        let names = std::fs::read_dir(folder).unwrap();
+        names.map(|e| e.unwrap().file_name().into_string().unwrap()).collect()
+    }
+
+    #[test]
+    fn the_name_appears_with_the_whole_content_or_not_at_all() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        let new = NewFile::beside(&path).unwrap();
+        new.file().write_all_at(b"content", 0).unwrap();
+        assert!(!path.exists());
+        drop(new);
+        assert!(names(folder.path()).is_empty(), "given up without a trace");
+        let new = NewFile::beside(&path).unwrap();
+        new.file().write_all_at(b"content", 0).unwrap();
+        new.commit(Existing::Keep).unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"content");
+        assert_eq!(names(folder.path()), ["a.raw"]);
+    }
+
+    #[test]
+    fn a_new_file_that_is_written_on_is_still_locked_for_qemu_when_it_has_its_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        let new = NewFile::beside(&path).unwrap();
+        let _file = new.file();
+        new.commit(Existing::Keep).unwrap();
+        let locks = std::fs::read_to_string("/proc/locks").unwrap();
+        let inode = format!(":{} ", path.metadata().unwrap().ino());
+        let own: Vec<_> = locks.lines().filter(|line| line.contains(&inode)).collect();
+        assert!(own.iter().any(|line| line.contains("OFDLCK")), "{own:?}");
+    }
+
+    #[test]
+    fn the_next_one_removes_what_a_killed_program_has_left() {
+        let folder = tempfile::tempdir().unwrap();
+        let left = |name: &str, age: u64| {
+            let file = File::create(folder.path().join(name)).unwrap();
+            file.set_modified(SystemTime::now() - Duration::from_secs(age)).unwrap();
+        };
+        left(".lunkeep-new-old", 100);
+        left(".lunkeep-new-fresh", 0);
+        left(".other", 100);
+        let written = NewFile::beside(&folder.path().join("a.raw")).unwrap();
+        let opened = File::options().write(true).open(&written.temporary).unwrap();
+        opened.set_modified(SystemTime::now() - Duration::from_secs(100)).unwrap();
+        NewFile::beside(&folder.path().join("b.raw")).unwrap().commit(Existing::Keep).unwrap();
+        written.commit(Existing::Keep).unwrap();
+        let mut left = names(folder.path());
+        left.sort();
+        assert_eq!(left, [".lunkeep-new-fresh", ".other", "a.raw", "b.raw"]);
+    }
+
+    #[test]
+    fn a_file_in_place_of_another_is_for_the_same_users() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        std::fs::write(&path, "old").unwrap();
+        for mode in [0o600, 0o640, 0o664] {
+            std::fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+            NewFile::beside(&path).unwrap().commit(Existing::Replace).unwrap();
+            assert_eq!(path.metadata().unwrap().mode() & 0o777, mode);
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_there_is_replaced_only_when_asked_for() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        std::fs::write(&path, "old").unwrap();
+        let error = NewFile::beside(&path).unwrap().commit(Existing::Keep).unwrap_err().to_string();
+        assert!(error.contains("a.raw"), "{error}");
+        assert_eq!(std::fs::read(&path).unwrap(), b"old");
+        NewFile::beside(&path).unwrap().commit(Existing::Replace).unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"");
+        assert_eq!(names(folder.path()), ["a.raw"]);
+    }
+
+    #[test]
+    fn a_backup_that_was_left_is_removed_only_if_it_is_the_image_itself() {
+        let folder = tempfile::tempdir().unwrap();
+        let [path, first, second] =
+            ["a.raw", "a.raw.lunkeep-old", "a.raw.lunkeep-old-2"].map(|name| folder.path().join(name));
+        std::fs::write(&path, "old").unwrap();
+        std::fs::write(&first, "older").unwrap();
+        hard_link(&path, &second).unwrap();
+        NewFile::beside(&path).unwrap().commit(Existing::Replace).unwrap();
+        assert_eq!(std::fs::read(&first).unwrap(), b"older");
+        assert!(!second.exists());
+    }
+
+    #[test]
+    fn a_file_with_the_longest_name_can_be_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("€".repeat(85));
+        std::fs::write(&path, "old").unwrap();
+        NewFile::beside(&path).unwrap().commit(Existing::Replace).unwrap();
+        assert_eq!(names(folder.path()), ["€".repeat(85)]);
+    }
+
+    #[test]
+    fn no_file_takes_the_place_of_what_is_none() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("device");
+        // Stands for a device, which only root can make.
+        let _socket = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        let error = NewFile::beside(&path).unwrap_err().to_string();
+        assert!(error.contains("device: it is no regular file"), "{error}");
+        assert_eq!(names(folder.path()), ["device"]);
+    }
+}

@@ -1,0 +1,47 @@
+//! Remembers which file each open differencing disk uses as its parent, so that the health monitor can watch those files.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::host_file::HostFile;
+use crate::image::FileKey;
+
+/// The parents that are open. It keeps none of them open.
+#[derive(Debug, Default)]
+pub(crate) struct OpenParents(Mutex<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// Oldest first: that is the one which the children share.
+    files: Vec<(FileKey, Weak<HostFile>)>,
+    parent_of: HashMap<FileKey, FileKey>,
+}
+
+impl OpenParents {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a file that was opened as a possible parent.
+    pub(super) fn opened(&self, key: FileKey, file: &Arc<HostFile>) {
+        let Inner { files, parent_of } = &mut *self.lock();
+        let before = files.len();
+        files.retain(|(_, file)| file.strong_count() > 0);
+        if files.len() < before {
+            parent_of.retain(|_, parent| files.iter().any(|(key, _)| key == parent));
+        }
+        files.push((key, Arc::downgrade(file)));
+    }
+
+    /// Records that `parent` is the parent of `child`.
+    pub(super) fn link(&self, child: FileKey, parent: FileKey) {
+        self.lock().parent_of.insert(child, parent);
+    }
+
+    /// The open parent of `child`.
+    pub(crate) fn of(&self, child: FileKey) -> Option<Arc<HostFile>> {
+        let inner = self.lock();
+        let parent = inner.parent_of.get(&child)?;
+        inner.files.iter().filter(|(key, _)| key == parent).find_map(|(_, file)| file.upgrade())
+    }
+}

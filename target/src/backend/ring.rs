@@ -1,0 +1,195 @@
+//! A LUN's io_uring and the thread that drives it.
+//!
+//! Each LUN has its own thread because the kernel's workers belong to the submitting thread: with a shared one, writes that hang on one file would
+//! hold up others (io-wq runs buffered writes whose inodes hash alike one after another). The thread starts with the first request and exits when idle.
+//!
+//! The ring only handles plain success. A request that has no [`Extent`](crate::image::Extent), fails or transfers less than it should goes to the
+//! thread pool, where the disk repeats it with all its error handling.
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::task::Wake;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::batch::{self, Batch};
+use super::buffer::Buffer;
+use super::threads::{Job, Op, Threads};
+use super::uring::{self, Finished, Transfer, Uring};
+use crate::image::Access;
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long the thread pool is used after the host had no thread, descriptor or memory for a ring.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+
+/// Pause after the kernel refused a submission, usually for lack of memory.
+const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// The thread calls nothing that goes deep.
+const STACK_SIZE: usize = 256 << 10;
+
+/// Why this host offers no io_uring; `None` if it does.
+pub(super) fn unavailable() -> Option<&'static io::Error> {
+    static PROBE: LazyLock<Option<io::Error>> = LazyLock::new(|| uring::setup().err());
+    PROBE.as_ref()
+}
+
+pub(super) struct Ring {
+    threads: Threads,
+    state: Mutex<State>,
+    /// The last start failed.
+    failed: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    queue: VecDeque<Job>,
+    /// The doorbell of the thread, while there is one.
+    doorbell: Option<Arc<OwnedFd>>,
+    /// The thread will look at the queue without another wake-up.
+    notified: bool,
+    failed_at: Option<Instant>,
+}
+
+impl Ring {
+    pub(super) fn new(threads: Threads) -> Arc<Self> {
+        Arc::new(Self { threads, state: Mutex::default(), failed: AtomicBool::new(false) })
+    }
+
+    /// False while the thread pool runs every job, because the ring could not be started.
+    pub(super) fn is_working(&self) -> bool {
+        !self.failed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn submit(self: &Arc<Self>, job: Job) {
+        let mut state = self.lock();
+        if state.failed_at.is_some_and(|at| at.elapsed() < RESTART_DELAY) {
+            drop(state);
+            return self.threads.run(job);
+        }
+        state.queue.push_back(job);
+        if !std::mem::replace(&mut state.notified, true) {
+            drop(state);
+            batch::wake(self.clone().into());
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn start(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
+        let doorbell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let (ring, own) = (self.clone(), doorbell.clone());
+        let thread = std::thread::Builder::new().name("lun-uring".into()).stack_size(STACK_SIZE);
+        thread.spawn(move || match Uring::new(own) {
+            Ok(uring) => ring.drive(uring),
+            Err(error) => ring.failed_to_start(&error),
+        })?;
+        (state.doorbell, state.failed_at) = (Some(doorbell), None);
+        Ok(())
+    }
+
+    fn failed_to_start(&self, error: &io::Error) {
+        if !self.failed.swap(true, Ordering::Relaxed) {
+            tracing::warn!(%error, "cannot set up io_uring for a LUN; it uses threads meanwhile");
+        }
+        let mut state = self.lock();
+        (state.doorbell, state.notified, state.failed_at) = (None, false, Some(Instant::now()));
+        let queue = std::mem::take(&mut state.queue);
+        drop(state);
+        queue.into_iter().for_each(|job| self.threads.run(job));
+    }
+
+    fn drive(&self, mut uring: Uring<Job>) {
+        self.failed.store(false, Ordering::Relaxed);
+        let (mut backlog, mut finished) = (VecDeque::new(), Vec::new());
+        let mut timed_out = false;
+        loop {
+            {
+                let mut state = self.lock();
+                if timed_out && state.queue.is_empty() {
+                    (state.doorbell, state.notified) = (None, false);
+                    return;
+                }
+                backlog.append(&mut state.queue);
+                state.notified = false;
+            }
+            let batch = Batch::begin();
+            while uring.has_room()
+                && let Some(job) = backlog.pop_front()
+            {
+                // A panic drops the job, which reports it.
+                drop(catch_unwind(AssertUnwindSafe(|| self.queue(&mut uring, job))));
+            }
+            drop(batch);
+            timed_out = match uring.wait((uring.in_flight() == 0).then_some(IDLE_TIMEOUT)) {
+                Ok(woken) => !woken,
+                Err(error) => {
+                    tracing::debug!(%error, "io_uring submission failed and is repeated");
+                    std::thread::sleep(SUBMIT_RETRY_DELAY);
+                    false
+                }
+            };
+            uring.reap(&mut finished);
+            let _batch = Batch::begin();
+            finished.drain(..).for_each(|finished| self.finish(finished));
+        }
+    }
+
+    fn queue(&self, uring: &mut Uring<Job>, job: Job) {
+        let access = if matches!(job.op, Op::Read { .. }) { Access::ReadOnly } else { Access::ReadWrite };
+        let Some(extent) = job.disk.map(job.offset, len_of(&job) as u64, access) else {
+            return self.threads.run(job);
+        };
+        let transfer = match (&job.op, extent.alignment()) {
+            (Op::Read { len, .. }, alignment) => Transfer::Read(Buffer::aligned(*len, alignment)),
+            (Op::Write { data, .. }, 1) => Transfer::Write(data.iter().cloned().collect()),
+            (Op::Write { data, .. }, alignment) => {
+                Transfer::Write([Buffer::gather(data, alignment).freeze(())].into_iter().collect())
+            }
+        };
+        if let Err(job) = uring.push(extent, transfer, job) {
+            self.threads.run(job);
+        }
+    }
+
+    fn finish(&self, Finished { read, result, context: job }: Finished<Job>) {
+        if result.is_ok_and(|transferred| transferred == len_of(&job)) {
+            self.threads.complete(job, Ok(read));
+        } else {
+            self.threads.run(job);
+        }
+    }
+}
+
+impl Wake for Ring {
+    /// Gets the thread to look at the queue.
+    fn wake(self: Arc<Self>) {
+        let mut state = self.lock();
+        if let Some(doorbell) = state.doorbell.clone() {
+            drop(state);
+            // It fails only when the counter is full, after 2^64 calls.
+            let _ = rustix::io::write(&*doorbell, &1_u64.to_ne_bytes());
+        } else if !state.queue.is_empty()
+            && let Err(error) = self.start(&mut state)
+        {
+            drop(state);
+            self.failed_to_start(&error);
+        }
+    }
+}
+
+fn len_of(job: &Job) -> usize {
+    match &job.op {
+        Op::Read { len, .. } => *len,
+        Op::Write { data, .. } => data.iter().map(Bytes::len).sum(),
+    }
+}

@@ -1,0 +1,322 @@
+//! A [`Disk`] that can be swapped for another between operations.
+//!
+//! During a swap operations wait; none fails, and each runs on one disk from start to end. The swap begins when the old disk has no operation and no
+//! extent in use, so the caller can close it, change its file and open it again.
+
+use std::io::{self, IoSlice};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans};
+
+/// How often a swap checks whether extents are still in use.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Why a disk was not exchanged. The old one is in and serves.
+#[derive(Debug, thiserror::Error)]
+pub enum ExchangeError<E> {
+    /// Operations did not leave the old disk in time.
+    #[error("operations on the medium did not end within {0:?}; it is as it was")]
+    Busy(Duration),
+    /// There is no disk any more.
+    #[error("the medium is closed")]
+    Closed,
+    /// The work itself failed.
+    #[error(transparent)]
+    Work(E),
+}
+
+/// What the work on an old disk gives: the disk to serve from now on, which may be the old one opened again, and what came of it.
+pub type Exchanged<T, E> = (Option<Arc<dyn Disk>>, Result<T, E>);
+
+/// A place for a disk.
+#[derive(Debug)]
+pub struct SwappableDisk {
+    state: Mutex<State>,
+    changed: Condvar,
+    /// Extents of the current disk that are in use.
+    pins: Loans,
+    has_extents: AtomicBool,
+    /// Applies to later disks too.
+    direct_io: AtomicBool,
+}
+
+#[derive(Debug)]
+struct State {
+    disk: Option<Arc<dyn Disk>>,
+    /// Shape of the disk that is or was in.
+    geometry: Geometry,
+    depth: usize,
+    discard_zeroes: bool,
+    /// Operations on the disk.
+    users: usize,
+    /// Somebody exchanges the disk, or waits to.
+    exchanging: bool,
+}
+
+/// An operation on the disk that is in.
+struct Use<'a> {
+    medium: &'a SwappableDisk,
+    disk: Option<Arc<dyn Disk>>,
+}
+
+impl Drop for Use<'_> {
+    fn drop(&mut self) {
+        // Gone before the count says so: who exchanges the disk must be the last to have it.
+        self.disk = None;
+        let mut state = self.medium.lock();
+        state.users -= 1;
+        if state.users == 0 && state.exchanging {
+            self.medium.changed.notify_all();
+        }
+    }
+}
+
+impl Use<'_> {
+    fn disk(&self) -> Result<&dyn Disk, DiskError> {
+        self.disk.as_deref().ok_or_else(|| DiskError::Read(closed()))
+    }
+}
+
+fn closed() -> io::Error {
+    io::Error::other("the image is closed")
+}
+
+impl SwappableDisk {
+    /// With this disk in it.
+    #[must_use]
+    pub fn new(disk: Arc<dyn Disk>) -> Self {
+        let (geometry, depth, discard_zeroes) = (disk.geometry(), disk.chain_depth(), disk.discard_zeroes());
+        let has_extents = AtomicBool::new(disk.has_extents());
+        let state = State { disk: Some(disk), geometry, depth, discard_zeroes, users: 0, exchanging: false };
+        Self {
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+            pins: Loans::new(1),
+            has_extents,
+            direct_io: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether the current disk bypasses the host's page cache; see [`Disk::set_direct_io`].
+    #[must_use]
+    pub fn is_direct_io(&self) -> bool {
+        self.direct_io.load(Ordering::Relaxed)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn enter(&self) -> Use<'_> {
+        let mut state = self.lock();
+        while state.exchanging {
+            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+        }
+        state.users += 1;
+        Use { medium: self, disk: state.disk.clone() }
+    }
+
+    fn try_enter(&self) -> Option<Use<'_>> {
+        let mut state = self.lock();
+        if state.exchanging {
+            return None;
+        }
+        state.users += 1;
+        Some(Use { medium: self, disk: state.disk.clone() })
+    }
+
+    /// Waits until no operation is on the disk, and hands it to `work`, which answers with the disk to serve from then on. Operations
+    /// that come meanwhile wait. Blocks.
+    ///
+    /// # Errors
+    /// [`ExchangeError`]. After [`ExchangeError::Work`] the disk that `work` answered with is in; without one the medium is closed.
+    pub fn exchange<T, E>(
+        &self,
+        timeout: Duration,
+        work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, E>,
+    ) -> Result<T, ExchangeError<E>> {
+        let old = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
+        let mut reopens = Reopens(self);
+        let Some(old) = old else { return Err(ExchangeError::Closed) };
+        let (disk, result) = work(old);
+        reopens.put(disk);
+        result.map_err(ExchangeError::Work)
+    }
+
+    /// Takes the disk out when no operation is on it. From then on operations wait, until [`Reopens`] is dropped.
+    fn take(&self, timeout: Duration) -> Result<Option<Arc<dyn Disk>>, TooLong> {
+        let until = Instant::now() + timeout;
+        let mut state = self.lock();
+        while state.exchanging {
+            state = self.wait(state, until, timeout)?;
+        }
+        state.exchanging = true;
+        while state.users > 0 {
+            state = match self.wait(state, until, timeout) {
+                Ok(state) => state,
+                Err(late) => {
+                    self.resume();
+                    return Err(late);
+                }
+            };
+        }
+        drop(state);
+        // Dropping an extent wakes no one.
+        while self.pins.any(0) {
+            if Instant::now() >= until {
+                self.resume();
+                return Err(TooLong(timeout));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(self.lock().disk.take())
+    }
+
+    /// Lets operations go on.
+    fn resume(&self) {
+        self.lock().exchanging = false;
+        self.changed.notify_all();
+    }
+
+    fn wait<'a>(
+        &'a self,
+        state: MutexGuard<'a, State>,
+        until: Instant,
+        timeout: Duration,
+    ) -> Result<MutexGuard<'a, State>, TooLong> {
+        let left = until.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(TooLong(timeout));
+        }
+        Ok(self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0)
+    }
+}
+
+struct TooLong(Duration);
+
+/// Lets operations go on when it is dropped, also when the work panicked.
+struct Reopens<'a>(&'a SwappableDisk);
+
+impl Reopens<'_> {
+    fn put(&mut self, disk: Option<Arc<dyn Disk>>) {
+        if let Some(disk) = disk.as_ref().filter(|_| self.0.is_direct_io())
+            && let Err(error) = disk.set_direct_io(true)
+        {
+            tracing::warn!(%error, "cannot use cache=none for the new image; it goes through the page cache");
+            self.0.direct_io.store(false, Ordering::Relaxed);
+        }
+        let mut state = self.0.lock();
+        if let Some(disk) = &disk {
+            self.0.has_extents.store(disk.has_extents(), Ordering::Relaxed);
+            (state.geometry, state.depth) = (disk.geometry(), disk.chain_depth());
+            state.discard_zeroes = disk.discard_zeroes();
+        }
+        state.disk = disk;
+    }
+}
+
+impl Drop for Reopens<'_> {
+    fn drop(&mut self) {
+        self.0.resume();
+    }
+}
+
+/// How long closing or switching the cache mode waits for operations on the disk.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Disk for SwappableDisk {
+    /// The shape of the disk that is in, or was in last. It changes only in an exchange.
+    fn geometry(&self) -> Geometry {
+        self.lock().geometry
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
+        self.enter().disk()?.read_at(buf, offset)
+    }
+
+    fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
+        match self.try_enter() {
+            Some(entered) => entered.disk()?.read_cached_at(buf, offset),
+            None => Ok(false),
+        }
+    }
+
+    fn has_extents(&self) -> bool {
+        self.has_extents.load(Ordering::Relaxed)
+    }
+
+    fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
+        let entered = self.try_enter()?;
+        entered.disk().ok()?.map(offset, len, access)?.pinned(&self.pins, 0)
+    }
+
+    /// Waits for running operations, so it may be called while the disk is served.
+    fn set_direct_io(&self, direct: bool) -> io::Result<()> {
+        if direct == self.is_direct_io() {
+            return Ok(());
+        }
+        let switch = |disk: Arc<dyn Disk>| {
+            let switched =
+                disk.set_direct_io(direct).inspect(|()| self.direct_io.store(direct, Ordering::Relaxed));
+            (Some(disk), switched)
+        };
+        self.exchange(DRAIN_TIMEOUT, switch).map_err(|error| match error {
+            ExchangeError::Work(error) => error,
+            error => io::Error::other(error.to_string()),
+        })
+    }
+
+    fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
+        self.enter().disk()?.write_at(bufs, offset)
+    }
+
+    fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
+        self.enter().disk()?.write_zeroes(offset, len, may_deallocate)
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+        self.enter().disk()?.discard(offset, len)
+    }
+
+    fn discard_zeroes(&self) -> bool {
+        self.lock().discard_zeroes
+    }
+
+    fn flush(&self) -> Result<(), DiskError> {
+        self.enter().disk()?.flush()
+    }
+
+    fn is_volatile(&self) -> bool {
+        self.enter().disk().is_ok_and(|disk| disk.is_volatile())
+    }
+
+    fn block_status(&self, offset: u64, len: u64) -> Result<(BlockStatus, u64), DiskError> {
+        self.enter().disk()?.block_status(offset, len)
+    }
+
+    fn holds(&self, offset: u64, len: u64) -> Result<(bool, u64), DiskError> {
+        self.enter().disk()?.holds(offset, len)
+    }
+
+    fn chain_depth(&self) -> usize {
+        self.lock().depth
+    }
+
+    /// Closes the disk and lets go of it, and so of its file and the locks on that.
+    fn close(&self) -> Result<(), DiskError> {
+        let result = self.exchange(DRAIN_TIMEOUT, |disk| (None, disk.close()));
+        match result {
+            // Closed before.
+            Ok(()) | Err(ExchangeError::Closed) => Ok(()),
+            Err(ExchangeError::Work(error)) => Err(error),
+            Err(error @ ExchangeError::Busy(_)) => {
+                Err(DiskError::Write(io::Error::new(io::ErrorKind::TimedOut, error.to_string())))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,299 @@
+//! The server-wide memory budget for data in flight. Pure accounting: it allocates no buffers and does no I/O.
+//!
+//! Each session has an [`Account`] and holds a [`Lease`] for every buffer. The budget has two equal pools, so that a write never waits for memory of
+//! the pool in which it already holds some:
+//!
+//! * data that the target asks for ([`Kind::Read`], [`Kind::Solicited`]), for which commands wait;
+//! * data that initiators send unasked ([`Kind::Unsolicited`]), whose commands are refused when there is no room.
+//!
+//! A stalled session does not return its memory, so each pool keeps room for the sessions that come later. See [`Pool::admits`].
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use rustc_hash::FxHashMap;
+
+/// What memory is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Kind {
+    /// Data read from storage that the initiator has not taken yet.
+    Read,
+    /// Write data that is requested by R2T.
+    Solicited,
+    /// Immediate and unsolicited write data.
+    Unsolicited,
+}
+
+impl Kind {
+    const fn pool(self) -> usize {
+        matches!(self, Self::Unsolicited) as usize
+    }
+}
+
+/// A kind of memory, and a number that identifies the LUN within the session.
+pub(crate) type Class = (Kind, u64);
+
+/// The budget of one server.
+#[derive(Debug)]
+pub(crate) struct Budget(Mutex<State>);
+
+#[derive(Debug)]
+struct State {
+    pools: [Pool; 2],
+    accounts: FxHashMap<u64, Usage>,
+    /// Accounts with leases that wait.
+    waiting: BTreeSet<u64>,
+    /// The account that was served last, for round robin.
+    served: u64,
+    last_id: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pool {
+    size: u64,
+    /// Reserved for each session.
+    floor: u64,
+    used: u64,
+}
+
+impl Pool {
+    /// Whether a session that holds `held` bytes gets `bytes` more. `first`: it holds none for this LUN.
+    ///
+    /// Deep queues share the first half of the pool; a session stops growing when it holds as much as is left there. The third quarter admits one
+    /// request per session and LUN, short ones for longer than long ones. The last quarter is divided among all possible sessions.
+    fn admits(&self, held: u64, bytes: u64, first: bool) -> bool {
+        let limit = if first { self.size / 4 * 3 } else { self.size / 2 };
+        let headroom = bytes.min((self.size / 2).saturating_sub(bytes));
+        self.used + held + bytes + headroom <= limit
+            || held + bytes <= self.floor && self.used + bytes <= self.size
+            || self.used == 0
+    }
+}
+
+/// What one session holds and waits for.
+#[derive(Debug, Default)]
+struct Usage {
+    /// By pool.
+    held: [u64; 2],
+    reads: u64,
+    reads_max: u64,
+    classes: FxHashMap<Class, Queue>,
+    waiters: usize,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    held: u64,
+    /// In order of their tickets.
+    waiters: VecDeque<Waiter>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    ticket: u64,
+    bytes: u64,
+    waker: Option<Waker>,
+}
+
+impl Usage {
+    /// Takes the memory if the pool and the session's own limit for reads allow it.
+    fn take(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) -> bool {
+        let (kind, first) = (class.0, self.classes.get(&class).is_none_or(|queue| queue.held == 0));
+        let (pool, held) = (&mut pools[kind.pool()], &mut self.held[kind.pool()]);
+        // Reads on a hung LUN keep their memory, so other LUNs may exceed the limit by one read each.
+        let within_session = kind != Kind::Read
+            || self.reads + bytes <= self.reads_max
+            || first && self.reads < self.reads_max / 2 * 3;
+        if !within_session || !pool.admits(*held, bytes, first) {
+            return false;
+        }
+        pool.used += bytes;
+        *held += bytes;
+        self.classes.entry(class).or_default().held += bytes;
+        self.reads += if kind == Kind::Read { bytes } else { 0 };
+        true
+    }
+
+    /// Grants the first waiter of each class where possible, and tells whether there was one.
+    fn grant(&mut self, pools: &mut [Pool; 2], wakers: &mut Vec<Waker>) -> bool {
+        let heads =
+            self.classes.iter().filter_map(|(class, queue)| Some((*class, queue.waiters.front()?.bytes)));
+        let before = self.waiters;
+        for (class, bytes) in heads.collect::<smallvec::SmallVec<[_; 4]>>() {
+            if self.take(pools, class, bytes) {
+                let waiter = self.classes.get_mut(&class).and_then(|queue| queue.waiters.pop_front());
+                wakers.extend(waiter.and_then(|waiter| waiter.waker));
+                self.waiters -= 1;
+            }
+        }
+        self.waiters < before
+    }
+}
+
+impl State {
+    /// Serves waiting accounts in turn until none fits. Returns the wakers, to be called without the lock.
+    fn grant(&mut self) -> Vec<Waker> {
+        let mut wakers = Vec::new();
+        let (mut refused, mut last) = (0, self.served);
+        while refused < self.waiting.len() {
+            let next = self.waiting.range(last + 1..).next().or(self.waiting.first());
+            let Some(&id) = next else { break };
+            last = id;
+            let Some(usage) = self.accounts.get_mut(&id) else { break };
+            if usage.grant(&mut self.pools, &mut wakers) {
+                (refused, self.served) = (0, id);
+            } else {
+                refused += 1;
+            }
+            if usage.waiters == 0 {
+                self.waiting.remove(&id);
+            }
+        }
+        wakers
+    }
+}
+
+impl Budget {
+    /// A budget of `bytes` for at most `sessions` sessions.
+    pub(crate) fn new(bytes: u64, sessions: usize) -> Arc<Self> {
+        let pool = Pool { size: bytes / 2, floor: bytes / 8 / sessions.max(1) as u64, used: 0 };
+        let (accounts, waiting) = Default::default();
+        Arc::new(Self(Mutex::new(State { pools: [pool; 2], accounts, waiting, served: 0, last_id: 0 })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.lock().pools.iter().map(|pool| pool.size).sum()
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        self.lock().pools.iter().map(|pool| pool.used).sum()
+    }
+
+    /// Opens the account of a session that may hold `reads_max` bytes of read data.
+    pub(crate) fn open(self: &Arc<Self>, reads_max: u64) -> Arc<Account> {
+        let mut state = self.lock();
+        state.last_id += 1;
+        let id = state.last_id;
+        state.accounts.insert(id, Usage { reads_max, ..Usage::default() });
+        Arc::new(Account { budget: self.clone(), id })
+    }
+}
+
+/// A session's share of the budget.
+#[derive(Debug)]
+pub(crate) struct Account {
+    budget: Arc<Budget>,
+    id: u64,
+}
+
+impl Account {
+    /// Memory that is available now.
+    pub(crate) fn try_take(self: &Arc<Self>, class: Class, bytes: u64) -> Option<Lease> {
+        let state = &mut *self.budget.lock();
+        let taken = state.accounts.get_mut(&self.id)?.take(&mut state.pools, class, bytes);
+        taken.then(|| Lease { account: self.clone(), class, bytes, ticket: None })
+    }
+
+    /// Memory that may have to be waited for with [`Lease::poll_granted`]. Leases of one class are granted in order.
+    pub(crate) fn take(self: &Arc<Self>, class: Class, bytes: u64) -> Lease {
+        let state = &mut *self.budget.lock();
+        let usage = state.accounts.entry(self.id).or_default();
+        let queued =
+            usage.waiters > 0 && usage.classes.get(&class).is_some_and(|queue| !queue.waiters.is_empty());
+        let mut ticket = None;
+        if queued || !usage.take(&mut state.pools, class, bytes) {
+            state.last_id += 1;
+            ticket = Some(state.last_id);
+            let waiter = Waiter { ticket: state.last_id, bytes, waker: None };
+            usage.classes.entry(class).or_default().waiters.push_back(waiter);
+            usage.waiters += 1;
+            state.waiting.insert(self.id);
+        }
+        Lease { account: self.clone(), class, bytes, ticket }
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.budget.lock().accounts.remove(&self.id);
+    }
+}
+
+/// Memory that is held, or waited for, until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    account: Arc<Account>,
+    class: Class,
+    bytes: u64,
+    /// Its place in the queue, unless it is known to be granted.
+    ticket: Option<u64>,
+}
+
+impl Lease {
+    /// Whether it is known to be granted, without looking at the budget.
+    pub(crate) const fn is_granted(&self) -> bool {
+        self.ticket.is_none()
+    }
+
+    /// Ready when the memory may be used. The waker is called by whoever releases memory, possibly under that caller's locks.
+    pub(crate) fn poll_granted(&mut self, context: &Context<'_>) -> Poll<()> {
+        let Some(ticket) = self.ticket else { return Poll::Ready(()) };
+        let mut state = self.account.budget.lock();
+        let queue =
+            state.accounts.get_mut(&self.account.id).and_then(|usage| usage.classes.get_mut(&self.class));
+        if let Some(queue) = queue
+            && let Ok(at) = queue.waiters.binary_search_by_key(&ticket, |waiter| waiter.ticket)
+        {
+            queue.waiters[at].waker = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        self.ticket = None;
+        Poll::Ready(())
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let mut guard = self.account.budget.lock();
+        let state = &mut *guard;
+        let Some(usage) = state.accounts.get_mut(&self.account.id) else { return };
+        let Some(queue) = usage.classes.get_mut(&self.class) else { return };
+        let place = |ticket| queue.waiters.binary_search_by_key(&ticket, |waiter| waiter.ticket).ok();
+        let kind = self.class.0;
+        let waited_at = self.ticket.and_then(place);
+        if let Some(at) = waited_at {
+            queue.waiters.remove(at);
+            usage.waiters -= 1;
+        } else {
+            queue.held -= self.bytes;
+            usage.held[kind.pool()] -= self.bytes;
+            usage.reads -= if kind == Kind::Read { self.bytes } else { 0 };
+            state.pools[kind.pool()].used -= self.bytes;
+        }
+        // Initiators choose the LUN numbers, so empty classes are not kept.
+        if queue.held == 0 && queue.waiters.is_empty() {
+            usage.classes.remove(&self.class);
+        }
+        // A waiter frees no memory. The first of its class may have been in the way of a shorter request of the same account.
+        let mut wakers = Vec::new();
+        match waited_at {
+            None => wakers = state.grant(),
+            Some(0) => while usage.grant(&mut state.pools, &mut wakers) {},
+            Some(_) => {}
+        }
+        if waited_at.is_some() && state.accounts.get(&self.account.id).is_some_and(|usage| usage.waiters == 0)
+        {
+            state.waiting.remove(&self.account.id);
+        }
+        drop(guard);
+        wakers.into_iter().for_each(Waker::wake);
+    }
+}
+
+#[cfg(test)]
+mod tests;

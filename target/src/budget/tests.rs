@@ -1,0 +1,103 @@
+//! The bound, fairness and liveness of the budget.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const READ: Class = (Kind::Read, 0);
+
+fn granted(lease: &mut Lease) -> bool {
+    lease.poll_granted(&Context::from_waker(Waker::noop())).is_ready()
+}
+
+/// A session that asks for 128 requests and never releases one.
+fn stall(budget: &Arc<Budget>, class: Class, bytes: u64) -> Vec<Lease> {
+    let account = budget.open(64 * MIB);
+    (0..128).map(|_| account.take(class, bytes)).collect()
+}
+
+#[test]
+fn stalled_sessions_leave_room_for_a_newcomer() {
+    // Number of stalled sessions, length of their requests, and what the next session still gets.
+    for (sessions, bytes, next) in
+        [(100, MIB, MIB), (1000, 32 * MIB, MIB), (1023, MIB, 64 << 10), (1023, 4096, 64 << 10)]
+    {
+        let budget = Budget::new(1024 * MIB, 1024);
+        let stalled: Vec<_> = (0..sessions).map(|_| stall(&budget, READ, bytes)).collect();
+        assert!(budget.used() <= 512 * MIB);
+        assert!(budget.open(64 * MIB).take(READ, next).is_granted(), "{sessions} sessions of {bytes}");
+        // Waiters first, or each would be granted in turn.
+        let (_held, waiting): (Vec<_>, Vec<_>) = stalled.into_iter().flatten().partition(Lease::is_granted);
+        waiting.into_iter().rev().for_each(drop);
+    }
+}
+
+#[test]
+fn a_hung_lun_leaves_room_for_the_other_luns_of_its_session() {
+    let account = Budget::new(1024 * MIB, 1024).open(64 * MIB);
+    let hung: Vec<_> = (0..128).map(|_| account.take(READ, MIB)).collect();
+    assert_eq!(hung.iter().filter(|lease| lease.is_granted()).count(), 64);
+    assert!(account.take((Kind::Read, 1), 32 * MIB).is_granted());
+}
+
+#[test]
+fn busy_sessions_converge_to_equal_shares() {
+    let budget = Budget::new(256 * MIB, 16);
+    let accounts: Vec<_> = (0..4).map(|_| budget.open(1024 * MIB)).collect();
+    let ask = |account: &Arc<Account>| account.take(READ, MIB);
+    let mut queues: Vec<VecDeque<_>> =
+        accounts.iter().map(|account| (0..128).map(|_| ask(account)).collect()).collect();
+    let shares = |queues: &mut Vec<VecDeque<Lease>>| -> Vec<usize> {
+        queues
+            .iter_mut()
+            .map(|queue| queue.iter_mut().map(granted).filter(|granted| *granted).count())
+            .collect()
+    };
+    let before = shares(&mut queues);
+    assert!(before[0] > 4 * before[3], "{before:?}");
+    for _ in 0..200 {
+        for (queue, account) in queues.iter_mut().zip(&accounts) {
+            assert!(granted(&mut queue.pop_front().unwrap()));
+            queue.push_back(ask(account));
+        }
+    }
+    let after = shares(&mut queues);
+    assert!(after.iter().max().unwrap() - after.iter().min().unwrap() <= 2, "{after:?}");
+}
+
+#[test]
+fn unsolicited_data_does_not_take_the_room_of_solicited_data() {
+    let budget = Budget::new(128 * MIB, 8);
+    let accounts: Vec<_> = (0..8).map(|_| budget.open(64 * MIB)).collect();
+    let fill =
+        |account| std::iter::from_fn(move || Account::try_take(account, (Kind::Unsolicited, 0), 256 << 10));
+    let _held: Vec<_> = accounts.iter().flat_map(fill).collect();
+    assert!(budget.used() <= 64 * MIB);
+    assert!(accounts[0].take((Kind::Solicited, 0), 32 * MIB).is_granted());
+}
+
+proptest! {
+    #[test]
+    fn the_budget_is_never_exceeded_and_every_lease_is_granted_in_the_end(
+        steps in prop::collection::vec((0..6_usize, 0..3_u64, 9..=25_u32, prop::option::of(0..400_usize)), 1..400),
+    ) {
+        let budget = Budget::new(128 * MIB, 6);
+        let accounts: Vec<_> = (0..6).map(|_| budget.open(16 * MIB)).collect();
+        let mut leases = Vec::new();
+        for (account, lun, shift, release) in steps {
+            let kind = if lun == 0 { Kind::Solicited } else { Kind::Read };
+            leases.push(accounts[account].take((kind, lun), 1 << shift));
+            if let Some(at) = release.filter(|at| at % 3 == 0) {
+                leases.swap_remove(at % leases.len());
+            }
+            prop_assert!(budget.used() <= 64 * MIB);
+        }
+        while !leases.is_empty() {
+            let at = leases.iter_mut().position(granted);
+            prop_assert!(at.is_some(), "{} leases wait although nothing is held", leases.len());
+            leases.swap_remove(at.unwrap());
+        }
+        prop_assert_eq!(budget.used(), 0);
+    }
+}

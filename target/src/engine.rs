@@ -1,0 +1,21 @@
+//! The paths of release 0.1.0. New code uses [`server`](crate::server) and [`backend`](crate::backend).
+
+pub use crate::backend::file::{
+    HostEnvironment, HostFile, HostFileError, ParentFolders, environment, host_children, host_file,
+    host_parents, new_file,
+};
+pub use medium::Medium;
+
+pub(crate) use crate::iscsi::logins;
+pub(crate) use crate::lun::health;
+pub use crate::server::{
+    ChangeError, FaultError, LoggedOut, LunStatus, Remaining, RemovedLun, RemovedTarget, Server,
+    ServerHandle, ServerTotals, SessionStatus, ShutdownReport, StartError, TargetSettings, TargetStatus,
+    Which, config, counters, events, faults, shape_of, trace,
+};
+pub(crate) use crate::telemetry::log_limit;
+
+/// Now in [`backend`](crate::backend).
+pub mod medium {
+    pub use crate::backend::{ExchangeError, Exchanged, SwappableDisk as Medium};
+}

@@ -1,0 +1,216 @@
+//! Takes a session's SCSI commands through the steps of their logical unit.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use lunkeep_common::scsi::Lun;
+
+use super::faults::{Met, Struck};
+use super::session::SessionHandle;
+use super::sessions::Sessions;
+use super::view::Seen;
+use crate::device::{
+    self, AbortedTask, Command, Completion, CopyTotals, LogicalUnit, MediaOp, MediaReply, NexusId, Resumed,
+    Step, TaskId, absent,
+};
+use crate::lun::context::now_ms;
+use crate::lun::unit::{Transport, Unit, Waits};
+use crate::lun::{copy, erase, request, reservations};
+use crate::session::{ScsiRequest, TaskHandle};
+
+pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
+    let task = TaskId(request.task.0);
+    let operation = request.cdb.first();
+    let _span = tracing::trace_span!("command", task = task.0, lun = %request.lun, ?operation).entered();
+    let seen = session.view.now();
+    if session.faults.are_armed() && is_struck(session, &request, &seen) {
+        return;
+    }
+    if device::reports_luns(&request.cdb) {
+        return begin_report_luns(session, &request, task);
+    }
+    let Some(unit) = seen.resolve(request.lun) else {
+        return session.complete(task, absent::answer(request.lun, &request.cdb, &seen.inventory));
+    };
+    // Data that came with the command goes to the device at once, where that takes all of it. Not when another command could end this one
+    // before the session knows how much was taken: its answer would have a false residual.
+    let at_once = !device::decides_access(&request.cdb);
+    let (data, took) = (Cell::new(request.data.take()), Cell::new(None));
+    let begin =
+        |unit: &mut LogicalUnit| match (unit.begin(command(session, &request, &seen.inventory)), data.take())
+        {
+            (Step::DataOut(wanted), Some(all)) if at_once && wanted >= request.expected_out.into() => {
+                took.set(Some(wanted));
+                unit.data_out(task, all)
+            }
+            (step, all) => {
+                data.set(all);
+                step
+            }
+        };
+    unit.step(task, begin, |step, waits| {
+        if let Some(wanted) = took.get() {
+            session.counters.received(request.expected_out as usize);
+            session.lock().took_data(request.task, wanted);
+        } else if let Some(data) = data.take() {
+            session.lock().keep_data(request.task, data);
+        }
+        take_step(session, unit, task, step, waits);
+    });
+}
+
+/// Whether a fault that was injected took the command.
+fn is_struck(session: &Arc<SessionHandle>, request: &ScsiRequest, seen: &Seen) -> bool {
+    let Some(unit) = seen.resolve(request.lun) else { return false };
+    let task = TaskId(request.task.0);
+    let target = session.target.as_ref().map(|port| &port.name);
+    let met = Met { task, initiator: &session.initiator.name, target, unit, cdb: &request.cdb };
+    match session.faults.meet(&met) {
+        None => return false,
+        Some(Struck::Answered(completion)) => {
+            let sense = completion.sense.clone();
+            let answer = sense.map(|sense| unit.lock().check_condition(sense));
+            session.complete(task, answer.unwrap_or(completion));
+        }
+        Some(Struck::Dropped) => unit.lock().lose(session.nexus, task),
+    }
+    true
+}
+
+/// REPORT LUNS tells the whole inventory, so the nexus need not be told on any unit any more that it changed. A change that comes
+/// meanwhile waits, and is told of again.
+fn begin_report_luns(session: &Arc<SessionHandle>, request: &ScsiRequest, task: TaskId) {
+    let seen = session.view.hold();
+    seen.units.values().for_each(|unit| unit.lock().inventory_told(session.nexus));
+    let Some(unit) = seen.resolve(request.lun) else {
+        let answer = absent::answer(request.lun, &request.cdb, &seen.inventory);
+        drop(seen);
+        return session.complete(task, answer);
+    };
+    let unit = unit.clone();
+    let mut taken = None;
+    let begin = |unit: &mut LogicalUnit| unit.begin(command(session, request, &seen.inventory));
+    unit.step(task, begin, |step, waits| taken = Some((step, waits)));
+    drop(seen);
+    if let Some((step, waits)) = taken {
+        take_step(session, &unit, task, step, waits);
+    }
+}
+
+fn command<'a>(session: &SessionHandle, request: &'a ScsiRequest, luns: &'a [Lun]) -> Command<'a> {
+    Command {
+        nexus: session.nexus,
+        task: TaskId(request.task.0),
+        cdb: &request.cdb,
+        attribute: request.attribute,
+        expected_in: request.expected_in,
+        expected_out: request.expected_out,
+        knows_unit: request.knows_unit,
+        now_ms: if device::needs_clock(&request.cdb) { now_ms() } else { 0 },
+        luns,
+    }
+}
+
+pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lun, data: Vec<Bytes>) {
+    session.counters.received(data.iter().map(Bytes::len).sum());
+    // Without a unit the task was answered when that was taken out.
+    let seen = session.view.now();
+    let Some(unit) = seen.resolve(lun) else { return };
+    let task = TaskId(handle.0);
+    unit.step(
+        task,
+        |unit| unit.data_out(task, data),
+        |step, waits| take_step(session, unit, task, step, waits),
+    );
+}
+
+/// Does what the logical unit asks for next.
+fn take_step(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, step: Step, waits: Waits) {
+    match step {
+        Step::DataOut(wanted) => session.lock().solicit(TaskHandle(task.0), wanted),
+        Step::Media(op) => start_request(session, unit, task, op),
+        Step::Fence(fence) => reservations::start_fence(unit, task, *fence, waits),
+        Step::Record(change) => reservations::record(unit, task, *change),
+        Step::Erase(erase) => erase::start(session.nexus, unit, *erase, waits),
+        Step::Copy(copy) => {
+            let origin = copy::Origin {
+                nexus: session.nexus,
+                initiator: session.initiator.clone(),
+                units: session.view.now().units.values().cloned().collect(),
+                copies: session.copies.clone(),
+            };
+            copy::start(origin, unit, task, *copy);
+        }
+        Step::Waiting => {}
+        Step::Done(completion) => session.complete(task, completion),
+        Step::Aborted => unit.left_medium(task),
+    }
+}
+
+fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, op: MediaOp) {
+    let since = Instant::now();
+    let hold = session.faults.are_armed().then(|| session.faults.hold(task)).flatten();
+    let (own, unit) = (session.clone(), unit.clone());
+    session.executor.start(async move {
+        let session = own;
+        if let Some(hold) = hold {
+            // An injected delay counts as time on the medium: a fence waits for it.
+            Box::pin(hold.over()).await;
+        }
+        let result =
+            request::run(&unit, Some(task), op, since, Some(&session.account)).await.map_err(|error| {
+                if let Some(left_out) = unit.failures.admit(Instant::now()) {
+                    let (lun, initiator) = (unit.health.label(), &session.initiator);
+                    tracing::error!(%error, %lun, %initiator, left_out, "an operation on the medium failed");
+                }
+                error.failure()
+            });
+        unit.step(
+            task,
+            |device| device.media_done(task, result),
+            |step, waits| {
+                unit.left_medium(task);
+                take_step(&session, &unit, task, step, waits);
+            },
+        );
+    });
+}
+
+impl Transport for Sessions {
+    fn complete(&self, nexus: NexusId, task: TaskId, completion: Completion) {
+        if let Some(session) = self.of_nexus(nexus) {
+            session.complete(task, completion);
+        }
+    }
+
+    fn drop_task(&self, task: &AbortedTask) {
+        if let Some(session) = self.of_nexus(task.nexus) {
+            session.drop_task(task);
+        }
+    }
+
+    fn resume(&self, unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, waits: Waits) {
+        match (self.of_nexus(nexus), step) {
+            (Some(session), step) => {
+                take_step(&session, unit, task, step, waits);
+                // A write may ask for its data now, which none of its connections knows.
+                session.wake();
+            }
+            (None, Step::Erase(erase)) => erase::start(nexus, unit, *erase, waits),
+            // The others were aborted when their session ended, and never run.
+            (None, Step::Media(_)) => {
+                let end = |device: &mut LogicalUnit| device.media_done(task, Ok(MediaReply::GivenUp));
+                unit.step(task, end, |_, _| unit.left_medium(task));
+            }
+            (None, Step::Copy(_)) => {
+                let end = |device: &mut LogicalUnit| {
+                    device.copy_done(task, CopyTotals::default(), Err(Completion::good()))
+                };
+                unit.step(task, end, |_, _| unit.left_medium(task));
+            }
+            (None, _) => unit.left_medium(task),
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Carries out the events of a session's state machine.
+
+use std::sync::Arc;
+
+use lunkeep_common::scsi::{Lun, Sense};
+
+use super::session::SessionHandle;
+use super::shared::Shared;
+use super::{commands, lifecycle, task_management};
+use crate::backend::batch::Batch;
+use crate::device::{Completion, TaskId};
+use crate::lun::unit::Ended;
+use crate::session::{Event, TaskHandle};
+
+/// Carries out everything that the session asks for now. The requests among it reach their backends as one batch.
+pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) {
+    let _batch = Batch::begin();
+    let _one_at_a_time = session.pumping();
+    loop {
+        let event = session.lock().poll_event();
+        match event {
+            None => return,
+            Some(Event::Command(request)) => commands::begin(session, request),
+            Some(Event::DataOut { task, lun, data }) => commands::data_out(session, task, lun, data),
+            Some(Event::Abandon { task, lun, sense }) => abandon(session, shared, task, lun, sense),
+            Some(Event::TaskManagement { cid, itt, function, scope }) => {
+                task_management::start(shared, session, cid, itt, function, scope);
+            }
+            Some(Event::Logout { cid, itt, reason, subject }) => {
+                lifecycle::log_out(session, shared, cid, itt, reason, subject);
+            }
+        }
+    }
+}
+
+/// The initiator broke a task. It may be changing the medium already: then it is answered when that is over.
+fn abandon(session: &Arc<SessionHandle>, shared: &Arc<Shared>, handle: TaskHandle, lun: Lun, sense: Sense) {
+    let task = TaskId(handle.0);
+    let (seen, mut ended) = (session.view.now(), Ended::default());
+    for unit in seen.resolve_task(lun) {
+        ended.merge(unit.abort(|unit| unit.abort_task(session.nexus, task)));
+    }
+    // It is answered here.
+    ended.gone.clear();
+    let draining = task_management::drop_gone(shared, ended);
+    // Also what the session found wrong is laid out as the unit's control mode page says (D_SENSE).
+    let completion = seen.resolve(lun).map_or_else(
+        || Completion::check_condition(sense.clone()),
+        |unit| unit.lock().check_condition(sense.clone()),
+    );
+    if draining.is_empty() {
+        return session.complete(task, completion);
+    }
+    let session = session.clone();
+    shared.tasks.spawn(async move {
+        for (_, left) in draining {
+            // An error means that the unit is gone, and the task with it.
+            let _ = left.await;
+        }
+        session.complete(task, completion);
+    });
+}

@@ -1,0 +1,28 @@
+//! The iSCSI transport: sockets, logins and sessions. It drives the protocol state machine (`session`) and passes SCSI commands to `lun`.
+//!
+//! One task serves each `connection`. It hands PDUs to its `session`, whose events `dispatch` carries out: `commands` go to their logical unit,
+//! `task_management` and `lifecycle` (logout, loss of a connection) have modules of their own. `topology` is what is served, `shared` what every
+//! connection can reach.
+
+mod busy_poll;
+mod commands;
+pub(crate) mod config;
+pub(crate) mod connection;
+mod directory;
+mod dispatch;
+pub(crate) mod error;
+pub mod faults;
+mod lifecycle;
+mod login;
+pub(crate) mod logins;
+pub(crate) mod session;
+pub(crate) mod sessions;
+pub(crate) mod shared;
+pub(crate) mod stored;
+pub(crate) mod target;
+mod task_management;
+pub(crate) mod topology;
+pub mod trace;
+mod transmit;
+mod view;
+mod wire;

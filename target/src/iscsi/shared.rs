@@ -1,0 +1,113 @@
+//! What every connection and session of a server can reach.
+
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+
+use lunkeep_common::login::offer::ValidOffer;
+use lunkeep_common::login::target_side::Authentication;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::busy_poll::Turns;
+use super::config::{PortalConfig, Settings};
+use super::faults::Faults;
+use super::logins::Logins;
+use super::sessions::Sessions;
+use super::topology::Topology;
+use super::trace::Traces;
+use crate::budget::Budget;
+use crate::limits::DISCOVERY_SESSIONS_MAX;
+use crate::lun::context::Context;
+use crate::lun::unit::Transport;
+use crate::session::TaskNumbers;
+use crate::telemetry::counters::Counters;
+use crate::telemetry::events::Events;
+use crate::telemetry::log_limit::LogLimit;
+
+/// What every connection and session knows.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) portals: Vec<BoundPortal>,
+    /// What is served now.
+    pub(crate) topology: RwLock<Topology>,
+    /// Held by a step that changes what is served, but not while somebody waits for a medium or for sessions to end.
+    pub(crate) changes: tokio::sync::Mutex<()>,
+    pub(crate) discovery_authentication: RwLock<Authentication>,
+    pub(crate) settings: Settings,
+    pub(crate) offer: ValidOffer,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) events: Arc<Events>,
+    pub(crate) faults: Arc<Faults>,
+    /// For connections that end before their time.
+    pub(crate) failures: LogLimit,
+    pub(crate) traces: Arc<Traces>,
+    pub(crate) logins: Arc<Logins>,
+    /// Discovery sessions.
+    pub(crate) discoveries: Arc<Logins>,
+    pub(super) turns: Turns,
+    pub(crate) numbers: TaskNumbers,
+    /// Everything that runs for the server; shutdown waits for it.
+    pub(crate) tasks: TaskTracker,
+    pub(crate) stop: CancellationToken,
+    /// Nobody may log in.
+    pub(crate) draining: AtomicBool,
+}
+
+/// A portal and the address it was bound to.
+#[derive(Clone, Debug)]
+pub(crate) struct BoundPortal {
+    pub(crate) config: PortalConfig,
+    pub(crate) bound: SocketAddr,
+}
+
+impl Shared {
+    pub(crate) fn new(
+        portals: Vec<BoundPortal>,
+        topology: Topology,
+        (settings, offer, discovery_authentication): (Settings, ValidOffer, Authentication),
+        sessions: Arc<Sessions>,
+        budget: Arc<Budget>,
+        context: &Context,
+    ) -> Self {
+        Self {
+            portals,
+            topology: RwLock::new(topology),
+            changes: tokio::sync::Mutex::new(()),
+            discovery_authentication: RwLock::new(discovery_authentication),
+            sessions,
+            budget,
+            counters: context.counters.clone(),
+            events: context.events.clone(),
+            faults: Arc::default(),
+            failures: LogLimit::default(),
+            traces: Arc::default(),
+            logins: Arc::new(Logins::new(settings.logins_max)),
+            discoveries: Arc::new(Logins::new(DISCOVERY_SESSIONS_MAX)),
+            turns: Turns::new(Handle::current().metrics().num_workers()),
+            settings,
+            offer,
+            numbers: TaskNumbers::default(),
+            tasks: context.tasks.clone(),
+            stop: CancellationToken::new(),
+            draining: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn transport(&self) -> Weak<dyn Transport> {
+        Arc::<Sessions>::downgrade(&self.sessions)
+    }
+
+    /// What is served now. A session may be locked when this is called, so none is locked while it is held.
+    pub(crate) fn topology(&self) -> RwLockReadGuard<'_, Topology> {
+        self.topology.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The same, to be changed.
+    pub(crate) fn topology_mut(&self) -> RwLockWriteGuard<'_, Topology> {
+        self.topology.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}

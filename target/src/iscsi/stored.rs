@@ -1,0 +1,110 @@
+//! Loads the durable state of logical units that are about to be served.
+//!
+//! A state directory can hang, so this runs on a thread of its own and under no lock.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use lunkeep_common::name::IscsiName;
+
+use super::config::LunConfig;
+use super::error::StartError;
+use crate::device::LogicalUnit;
+use crate::device::reservation::Record;
+use crate::lun::config::UnitConfig;
+use crate::lun::record_keeper::RecordKeeper;
+use crate::lun::reservations::on_own_thread;
+use crate::store::LunStateError;
+use crate::telemetry::events::Events;
+
+/// A unit and where it is exported.
+pub(super) struct Export {
+    pub(super) unit: Arc<UnitConfig>,
+    /// The place that errors name.
+    pub(super) first: (IscsiName, u16),
+    /// The LUN that it has in each target.
+    pub(super) places: BTreeMap<IscsiName, u16>,
+}
+
+/// Every unit once, in the order in which they are given.
+pub(super) fn exports<'a>(
+    targets: impl IntoIterator<Item = (&'a IscsiName, &'a [LunConfig])>,
+) -> Result<Vec<Export>, StartError> {
+    let mut found: Vec<Export> = Vec::new();
+    let mut index: HashMap<*const UnitConfig, usize> = HashMap::new();
+    for (name, luns) in targets {
+        let mut numbers = BTreeSet::new();
+        for lun in luns {
+            let (name, number) = (name.clone(), lun.number);
+            if !numbers.insert(number) {
+                return Err(StartError::DuplicateLun { name, number });
+            }
+            let at = *index.entry(Arc::as_ptr(&lun.unit)).or_insert_with(|| {
+                let first = (name.clone(), number);
+                found.push(Export { unit: lun.unit.clone(), first, places: BTreeMap::new() });
+                found.len() - 1
+            });
+            if let Some(first) = found[at].places.insert(name.clone(), number) {
+                return Err(StartError::UnitTwice { name, first, second: number });
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The units whose state is to be loaded.
+pub(crate) struct LoadPlan {
+    pub(super) exports: Vec<Export>,
+    pub(super) departures: u64,
+    pub(super) events: Arc<Events>,
+}
+
+/// What a [`LoadPlan`] found.
+pub(crate) struct Stored {
+    pub(super) units: Vec<StoredUnit>,
+    pub(super) departures: u64,
+}
+
+pub(super) struct StoredUnit {
+    pub(super) export: Export,
+    pub(super) device: LogicalUnit,
+    pub(super) keeper: RecordKeeper,
+    pub(super) record: Record,
+}
+
+impl LoadPlan {
+    pub(crate) async fn load(self) -> Result<Stored, StartError> {
+        let Self { exports, departures, events } = self;
+        let Some((name, number)) = exports.first().map(|export| export.first.clone()) else {
+            return Ok(Stored { units: Vec::new(), departures });
+        };
+        let loaded =
+            on_own_thread(move || exports.into_iter().map(|export| load_unit(export, &events)).collect());
+        let units = loaded.await.unwrap_or_else(|| {
+            let source = LunStateError::NotOwner("no thread could load its state".into());
+            Err(StartError::Reservations { name, number, source })
+        })?;
+        Ok(Stored { units, departures })
+    }
+}
+
+fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartError> {
+    let (name, number) = export.first.clone();
+    let UnitConfig { device, reservations, parameters, .. } = &*export.unit;
+    let mut device = device.clone();
+    match parameters.load() {
+        Ok(Some(saved)) => device.saved = Some(saved),
+        Ok(None) => {}
+        Err(source) => return Err(StartError::Parameters { name, number, source }),
+    }
+    let device = match LogicalUnit::new(device) {
+        Ok(device) => device,
+        Err(source) => return Err(StartError::Shape { name, number, source }),
+    };
+    let places: Vec<_> = export.places.iter().map(|(name, number)| format!("{name} LUN {number}")).collect();
+    let keeper = RecordKeeper::new(reservations.clone(), places.join(", "), events.clone());
+    match keeper.load() {
+        Ok(record) => Ok(StoredUnit { export, device, keeper, record }),
+        Err(source) => Err(StartError::Reservations { name, number, source }),
+    }
+}

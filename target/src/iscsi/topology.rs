@@ -1,0 +1,326 @@
+//! Targets, their ports and the logical units behind them: which unit is reached through which ports, and how that changes.
+//!
+//! A unit is built once, however many targets export it, so its reservations, its tasks and its unit attentions are one.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
+
+use lunkeep_common::login::target_side::LoginRefusal;
+use lunkeep_common::name::{InitiatorPort, IscsiName, PortalGroupTag, TargetPort};
+
+use super::config::{LunConfig, PortalGroups, Settings, TargetConfig};
+use super::error::StartError;
+use super::stored::{Export, LoadPlan, Stored, StoredUnit, exports};
+use super::target::Target;
+use crate::device::{ExportPort, Nexus, ReservationSetup};
+use crate::limits::TARGETS_REMOVED_REMEMBERED_MAX;
+use crate::lun::config::UnitConfig;
+use crate::lun::context::Context;
+use crate::lun::unit::{LunView, Transport, Unit};
+use crate::store::{PortNumbers, TooManyPorts};
+
+/// Units by the address of their configuration.
+type Units = HashMap<*const UnitConfig, Arc<Unit>>;
+
+/// What is served.
+#[derive(Debug)]
+pub(crate) struct Topology {
+    pub(crate) targets: BTreeMap<IscsiName, Arc<Target>>,
+    /// Relative target port identifiers; every port of a target has one.
+    pub(crate) port_numbers: PortNumbers,
+    /// Targets that were removed since the server started, for those who ask for them.
+    removed: BTreeSet<IscsiName>,
+    /// Units that no target exports any more, by their designators: those that initiators are registered with, or may yet be. What ends when the
+    /// power fails is in no store, and the power has not failed when they come again. Each has its state on the host, which bounds their number.
+    left: BTreeMap<Vec<u8>, Arc<Unit>>,
+    /// The portal groups of the server.
+    groups: Vec<PortalGroupTag>,
+    /// Incremented when a unit stops being served, which can outdate state that is being loaded.
+    departures: u64,
+    context: Arc<Context>,
+    transport: Weak<dyn Transport>,
+}
+
+impl Topology {
+    /// Without targets.
+    pub(crate) fn new(
+        groups: Vec<PortalGroupTag>,
+        port_numbers: PortNumbers,
+        context: Arc<Context>,
+        transport: Weak<dyn Transport>,
+    ) -> Self {
+        let (targets, removed, left) = Default::default();
+        Self { targets, port_numbers, removed, left, groups, departures: 0, context, transport }
+    }
+
+    /// The target of that name.
+    pub(crate) fn target(&self, name: &IscsiName) -> Result<&Arc<Target>, LoginRefusal> {
+        self.targets.get(name).ok_or_else(|| {
+            if self.removed.contains(name) { LoginRefusal::TargetRemoved } else { LoginRefusal::NotFound }
+        })
+    }
+
+    /// A nexus by value.
+    pub(crate) fn nexus(&self, initiator: &InitiatorPort, port: &TargetPort) -> Nexus {
+        Nexus {
+            initiator: initiator.clone(),
+            target: port.clone(),
+            // Every port of a target that is served has a number.
+            relative_target_port: self.port_numbers.of(port).unwrap_or_default(),
+        }
+    }
+
+    /// Every unit once.
+    pub(crate) fn units(&self) -> impl Iterator<Item = &Arc<Unit>> {
+        let mut seen = BTreeSet::new();
+        let all = self.targets.values().flat_map(|target| target.units.values());
+        all.filter(move |unit| seen.insert(Arc::as_ptr(unit)))
+    }
+
+    /// The target ports that a target has in these portal groups: one in each that the server has.
+    pub(crate) fn ports_in(&self, name: &IscsiName, groups: &PortalGroups) -> Vec<TargetPort> {
+        ports_in(&self.groups, name, groups)
+    }
+
+    /// The target ports of a target that is served.
+    fn ports_of(&self, target: &Target) -> Vec<TargetPort> {
+        self.ports_in(&target.name, &target.portal_groups)
+    }
+
+    /// Gives ports numbers, those that are known from before when they are free, and tells all numbers.
+    pub(crate) fn number(
+        &mut self,
+        ports: Vec<TargetPort>,
+        known: &PortNumbers,
+    ) -> Result<&PortNumbers, TooManyPorts> {
+        let mut numbers = self.port_numbers.clone();
+        numbers.adopt(known.iter().map(|(port, number)| (port.clone(), number)));
+        numbers.assign(ports)?;
+        numbers.assign(known.iter().map(|(port, _)| port.clone()))?;
+        self.port_numbers = numbers;
+        Ok(&self.port_numbers)
+    }
+
+    /// What must be loaded before [`Topology::add_targets`].
+    pub(crate) fn plan_targets(&self, configs: &[TargetConfig]) -> Result<LoadPlan, StartError> {
+        self.ports_of_new(configs)?;
+        self.plan(exports(configs.iter().map(|config| (&config.name, &config.luns[..])))?)
+    }
+
+    /// What must be loaded before [`Topology::add_lun`].
+    pub(crate) fn plan_lun(&self, target: &Target, lun: &LunConfig) -> Result<LoadPlan, StartError> {
+        check_new_lun(target, lun)?;
+        self.plan(exports([(&target.name, std::slice::from_ref(lun))])?)
+    }
+
+    fn plan(&self, mut exports: Vec<Export>) -> Result<LoadPlan, StartError> {
+        let served = self.served();
+        exports.retain(|export| !served.contains_key(&Arc::as_ptr(&export.unit)));
+        for Export { unit, first: (name, number), .. } in &exports {
+            // From here on the unit that had this state before does not change it any more.
+            if self.left.get(&unit.device.identity.naa).is_some_and(|before| !before.give_way()) {
+                return Err(StartError::ReservationsChange { name: name.clone(), number: *number });
+            }
+        }
+        Ok(LoadPlan { exports, departures: self.departures, events: self.context.events.clone() })
+    }
+
+    /// Whether `stored` may be used. If not, it must be planned and loaded again.
+    pub(crate) const fn is_current(&self, stored: &Stored) -> bool {
+        stored.departures == self.departures
+    }
+
+    /// The ports of targets that are to be added.
+    fn ports_of_new(
+        &self,
+        configs: &[TargetConfig],
+    ) -> Result<BTreeMap<IscsiName, Vec<TargetPort>>, StartError> {
+        let mut all = BTreeMap::new();
+        for config in configs {
+            let (name, ports) = (config.name.clone(), self.ports_in(&config.name, &config.portal_groups));
+            if self.targets.contains_key(&name) || all.contains_key(&name) {
+                return Err(StartError::DuplicateTarget { name });
+            }
+            if ports.is_empty() {
+                return Err(StartError::NoPortalOfTarget { name });
+            }
+            all.insert(name, ports);
+        }
+        Ok(all)
+    }
+
+    /// Adds targets with their units.
+    ///
+    /// # Errors
+    /// [`StartError`]; then nothing was changed.
+    pub(crate) fn add_targets(
+        &mut self,
+        configs: Vec<TargetConfig>,
+        settings: &Settings,
+        stored: Stored,
+    ) -> Result<(), StartError> {
+        let ports = self.ports_of_new(&configs)?;
+        let in_order = configs.iter().filter_map(|config| ports.get(&config.name)).flatten();
+        self.number(in_order.cloned().collect(), &PortNumbers::default())?;
+        let units = self.build(stored, &ports, settings)?;
+        for config in configs {
+            let luns = config.luns.iter();
+            let view: LunView = luns
+                .filter_map(|lun| Some((lun.number, units.get(&Arc::as_ptr(&lun.unit))?.clone())))
+                .collect();
+            self.removed.remove(&config.name);
+            self.targets.insert(config.name.clone(), Arc::new(Target::new(config, view)));
+        }
+        self.refresh_ports();
+        Ok(())
+    }
+
+    /// Takes a target out, and gives it.
+    pub(crate) fn remove_target(&mut self, name: &IscsiName) -> Option<Arc<Target>> {
+        let target = self.targets.remove(name)?;
+        if self.removed.len() < TARGETS_REMOVED_REMEMBERED_MAX {
+            self.removed.insert(name.clone());
+        }
+        for unit in target.units.values() {
+            self.leave(unit);
+        }
+        self.refresh_ports();
+        Some(target)
+    }
+
+    /// Adds a LUN to a target that is there.
+    ///
+    /// # Errors
+    /// [`StartError`]; then nothing was changed.
+    pub(crate) fn add_lun(
+        &mut self,
+        target: &Arc<Target>,
+        lun: &LunConfig,
+        settings: &Settings,
+        stored: Stored,
+    ) -> Result<(), StartError> {
+        check_new_lun(target, lun)?;
+        let ports = BTreeMap::from([(target.name.clone(), self.ports_of(target))]);
+        let unit = self.build(stored, &ports, settings)?.remove(&Arc::as_ptr(&lun.unit));
+        let mut changed = Target::clone(target);
+        changed.units.extend(unit.map(|unit| (lun.number, unit)));
+        self.targets.insert(target.name.clone(), Arc::new(changed));
+        self.refresh_ports();
+        Ok(())
+    }
+
+    /// Takes a LUN out of a target that is there, and tells whether another target still exports its unit.
+    pub(crate) fn remove_lun(&mut self, target: &Arc<Target>, number: u16) -> bool {
+        let mut changed = Target::clone(target);
+        let unit = changed.units.remove(&number);
+        self.targets.insert(changed.name.clone(), Arc::new(changed));
+        self.refresh_ports();
+        unit.is_some_and(|unit| !self.leave(&unit))
+    }
+
+    /// A target has ceased to export a unit. Tells whether it was the last, and keeps what nobody else knows of the unit then.
+    fn leave(&mut self, unit: &Arc<Unit>) -> bool {
+        let last = !self.units().any(|other| Arc::ptr_eq(other, unit));
+        if last {
+            self.departures += 1;
+            // Sessions can register until they have ended, and then nobody else has the unit.
+            self.left.retain(|_, other| Arc::strong_count(other) > 1 || is_registered_with(other));
+            self.left.insert(unit.config.device.identity.naa.clone(), unit.clone());
+        }
+        last
+    }
+
+    /// Whether initiators are registered with the unit of this designator. Of one that nobody exports any more no store may tell.
+    pub(crate) fn has_registrations(&self, naa: &[u8]) -> bool {
+        let mut own = self.units().chain(self.left.values());
+        own.any(|unit| unit.config.device.identity.naa == naa && is_registered_with(unit))
+    }
+
+    /// The power fails: what is in no store is gone.
+    pub(crate) fn forget_left(&mut self) {
+        self.left.clear();
+    }
+
+    fn served(&self) -> Units {
+        self.units().map(|unit| (Arc::as_ptr(&unit.config), unit.clone())).collect()
+    }
+
+    /// Builds the units of `stored` that are not served by now. Returns them together with those that are.
+    fn build(
+        &mut self,
+        stored: Stored,
+        ports: &BTreeMap<IscsiName, Vec<TargetPort>>,
+        settings: &Settings,
+    ) -> Result<Units, StartError> {
+        let (mut units, mut returned) = (self.served(), Vec::new());
+        for StoredUnit { export, device, keeper, record } in stored.units {
+            if units.contains_key(&Arc::as_ptr(&export.unit)) {
+                continue;
+            }
+            // A unit that was served before goes on with the reservations that it had, if the store has not changed since.
+            let naa = export.unit.device.identity.naa.clone();
+            let before = self.left.get(&naa).filter(|before| keeper.follows(&before.keeper));
+            let record = before.map_or(record, |before| before.lock().reservation_record().clone());
+            // Registrations through ports that are not served any more keep a number that no other port has.
+            let (numbers, registered) = (&mut self.port_numbers, record.registrations.keys());
+            numbers.adopt(registered.clone().map(|nexus| (nexus.target.clone(), nexus.relative_target_port)));
+            numbers.assign(registered.map(|nexus| nexus.target.clone()))?;
+            let record = record.with_port_numbers(|port| numbers.of(port));
+            let ports =
+                numbered(export.places.keys().filter_map(|name| ports.get(name)).flatten().cloned(), numbers);
+            let device = device.with_reservations(ReservationSetup {
+                ports,
+                force_persist: settings.force_aptpl,
+                record,
+            });
+            let unit = Unit::new(device, export.unit.clone(), keeper, &self.context, self.transport.clone());
+            units.insert(Arc::as_ptr(&export.unit), Arc::new(unit));
+            returned.push(naa);
+        }
+        returned.iter().for_each(|naa| drop(self.left.remove(naa)));
+        Ok(units)
+    }
+
+    /// Tells every unit which ports lead to it now.
+    fn refresh_ports(&self) {
+        let mut ports: HashMap<*const Unit, Vec<TargetPort>> = HashMap::new();
+        for target in self.targets.values() {
+            let own = self.ports_of(target);
+            for unit in target.units.values() {
+                ports.entry(Arc::as_ptr(unit)).or_default().extend(own.iter().cloned());
+            }
+        }
+        for unit in self.units() {
+            let own = ports.remove(&Arc::as_ptr(unit)).unwrap_or_default();
+            unit.lock().set_ports(numbered(own, &self.port_numbers));
+        }
+    }
+}
+
+fn is_registered_with(unit: &Unit) -> bool {
+    !unit.lock().reservation_record().registrations.is_empty()
+}
+
+fn ports_in(all: &[PortalGroupTag], name: &IscsiName, groups: &PortalGroups) -> Vec<TargetPort> {
+    let own = all.iter().filter(|group| groups.contains(**group));
+    own.map(|&portal_group| TargetPort { name: name.clone(), portal_group }).collect()
+}
+
+fn numbered(ports: impl IntoIterator<Item = TargetPort>, numbers: &PortNumbers) -> Vec<ExportPort> {
+    let numbered = ports.into_iter().filter_map(|target| {
+        let relative = numbers.of(&target)?;
+        Some(ExportPort { target, relative })
+    });
+    numbered.collect()
+}
+
+fn check_new_lun(target: &Target, lun: &LunConfig) -> Result<(), StartError> {
+    let (name, number) = (target.name.clone(), lun.number);
+    if target.units.contains_key(&number) {
+        return Err(StartError::DuplicateLun { name, number });
+    }
+    match target.number_of(&lun.unit) {
+        Some(first) => Err(StartError::UnitTwice { name, first, second: number }),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,95 @@
+//! A socket with its receive and transmit buffers.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::time::Instant;
+
+use bytes::BufMut;
+use lunkeep_common::login::target_side::LoginOutcome;
+use lunkeep_common::name::Cid;
+use lunkeep_common::pdu::{Digests, FrameLimits, Framer};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+
+use super::trace::{Route, Tap};
+use super::transmit::TransmitBuffer;
+use crate::session::Session;
+
+/// Most bytes that a busy poll takes: a command with a write of 8 KiB.
+const POLL_BYTES: usize = 48 + (8 << 10);
+
+/// A socket with what waits on its way in and out.
+#[derive(Debug)]
+pub(super) struct Wire {
+    pub(super) route: Route,
+    pub(super) stream: TcpStream,
+    pub(super) framer: Framer,
+    pub(super) out: TransmitBuffer,
+    pub(super) digests: Digests,
+}
+
+impl Wire {
+    /// Digests and lengths that login agreed on hold from here.
+    pub(super) fn enter_full_feature(&mut self, login: &LoginOutcome) {
+        let parameters = &login.connection;
+        self.digests = parameters.digests;
+        self.framer.set_digests(self.digests);
+        let data_segment_len = parameters.max_recv_data_segment_length;
+        self.framer.set_limits(FrameLimits { data_segment_len, ..FrameLimits::default() });
+    }
+
+    /// Waits for bytes and takes them; false when the peer closed the connection.
+    pub(super) async fn read(&mut self) -> io::Result<bool> {
+        Ok(self.stream.read_buf(&mut self.framer.room()).await? > 0)
+    }
+
+    /// Polls the socket until something came or the time is over; `None` when nothing came. It keeps the thread, and
+    /// the runtime learns of what came as well, and finds nothing then.
+    pub(super) fn poll_until(&mut self, until: Instant) -> io::Result<Option<usize>> {
+        let mut room = self.framer.room();
+        let mut bytes = [MaybeUninit::uninit(); POLL_BYTES];
+        let most = room.remaining_mut().min(POLL_BYTES);
+        loop {
+            match recv(&self.stream, &mut bytes[..most], RecvFlags::DONTWAIT) {
+                Ok(((came, _), _)) => {
+                    room.put_slice(came);
+                    return Ok(Some(came.len()));
+                }
+                Err(Errno::AGAIN | Errno::INTR) if Instant::now() < until => std::hint::spin_loop(),
+                Err(Errno::AGAIN | Errno::INTR) => return Ok(None),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Writes until the queue is empty.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        loop {
+            self.out.write_to(&self.stream)?;
+            if self.out.is_empty() {
+                return Ok(());
+            }
+            self.stream.writable().await?;
+        }
+    }
+
+    /// Moves PDUs that the session has ready into the queue, until that holds `most` bytes. True when the session may have more.
+    pub(super) fn fill(&mut self, session: &mut Session, tap: &Tap, cid: Cid, most: usize) -> bool {
+        while self.out.len() < most {
+            let Some(pdu) = session.poll_transmit(cid) else { return false };
+            if tap.is_on()
+                && let Ok(read) = pdu.clone().read()
+            {
+                tap.sent(cid, self.route, &read);
+            }
+            match pdu.encode(self.digests) {
+                Ok(pdu) => self.out.push(pdu),
+                // Cannot happen for what a session makes; the peer will miss an answer and recover.
+                Err(error) => tracing::error!(%error, "cannot encode a PDU"),
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,181 @@
+//! The one point where requests wait before they reach the backend.
+//!
+//! In order: the LUN's IOPS and bandwidth limits, memory for the data, a slot in the LUN's queue, the range lock. Each stage holds only what later ones
+//! do not wait for, so they cannot deadlock. A request that is aborted or fenced while it waits ends at once, so a fence never waits for a limit.
+
+use std::future::poll_fn;
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::error::RequestError;
+use super::range_lock::{Mode, RangeGuard};
+use super::unit::Unit;
+use crate::backend::allocated_len;
+use crate::budget::{Account, Kind, Lease};
+use crate::device::{AccessState, LogicalUnit, MediaOp, TaskId};
+use crate::telemetry::counters::Operation;
+
+/// Bytes that long operations handle at a time: enough to hide the cost of a request, few enough to stay in a processor cache.
+pub(super) const CHUNK: usize = 1 << 20;
+
+/// What an admitted request holds until it ends.
+pub(super) struct Admitted<'a> {
+    /// Covers the data that the request reads.
+    pub(super) memory: Option<Lease>,
+    _slots: (SemaphorePermit<'a>, Option<SemaphorePermit<'a>>),
+    _range: Option<RangeGuard<'a>>,
+}
+
+/// Waits until `op` may be submitted. Without a `task` it cannot be cancelled, and without an `account` its memory is the caller's to bound.
+pub(super) async fn admit<'a>(
+    unit: &'a Arc<Unit>,
+    task: Option<TaskId>,
+    op: &MediaOp,
+    account: Option<&Arc<Account>>,
+) -> Result<Admitted<'a>, RequestError> {
+    if unit.throttle.is_enabled()
+        && let Some(bytes) = charged_bytes(op)
+    {
+        Box::pin(throttle(unit, task, bytes)).await?;
+    }
+    let class = (Kind::Read, Arc::as_ptr(unit).addr() as u64);
+    let mut memory = account.zip(read_memory(op)).map(|(account, bytes)| account.take(class, bytes as u64));
+    if let Some(lease) = memory.as_mut().filter(|lease| !lease.is_granted()) {
+        Box::pin(wait_for_memory(unit, task, lease)).await?;
+    }
+    let long_write = match op {
+        MediaOp::WriteSame { len, .. } if *len > CHUNK as u64 => {
+            Some(acquire(unit, task, &unit.long_writes).await?)
+        }
+        _ => None,
+    };
+    let slot = acquire(unit, task, &unit.queue).await?;
+    let range = match locked_range(op) {
+        Some((range, mode)) => Some(unless_cancelled(unit, task, unit.ranges.lock(range, mode)).await?),
+        None => None,
+    };
+    check_served(unit)?;
+    if task.is_some_and(|task| !unit.may_begin(task)) {
+        return Err(RequestError::Cancelled);
+    }
+    Ok(Admitted { memory, _slots: (slot, long_write), _range: range })
+}
+
+/// Whether this process still serves the unit.
+pub(super) fn check_served(unit: &Unit) -> Result<(), RequestError> {
+    match unit.keeper.access() {
+        AccessState::Active => Ok(()),
+        access => Err(RequestError::NotServed(access)),
+    }
+}
+
+async fn acquire<'a>(
+    unit: &Unit,
+    task: Option<TaskId>,
+    slots: &'a Semaphore,
+) -> Result<SemaphorePermit<'a>, RequestError> {
+    // It is never closed.
+    unless_cancelled(unit, task, slots.acquire()).await?.map_err(|_| RequestError::Stopped)
+}
+
+async fn throttle(unit: &Unit, task: Option<TaskId>, bytes: u64) -> Result<(), RequestError> {
+    // The removal of a LUN, a change of its medium and an erasure wait for writes without cancelling them.
+    let is_awaited = async {
+        loop {
+            let interrupted = unit.interrupted.notified();
+            if task.is_some_and(|task| unit.is_awaited(task)) {
+                return;
+            }
+            interrupted.await;
+        }
+    };
+    let passes = async {
+        tokio::select! {
+            biased;
+            () = unit.throttle.pass(bytes) => {}
+            () = is_awaited => {}
+        }
+    };
+    unless_cancelled(unit, task, passes).await
+}
+
+async fn wait_for_memory(
+    unit: &Arc<Unit>,
+    task: Option<TaskId>,
+    lease: &mut Lease,
+) -> Result<(), RequestError> {
+    // An initiator that does not take its data must not hold up the ORDERED tasks of others.
+    let mark = |device: &mut LogicalUnit, waits| {
+        task.into_iter().for_each(|task| device.awaits_initiator(task, waits))
+    };
+    unit.with(|device| mark(device, true), |()| ());
+    let granted = unless_cancelled(unit, task, poll_fn(|context| lease.poll_granted(context))).await;
+    mark(&mut unit.lock(), false);
+    granted
+}
+
+/// Awaits `wait`, unless the command is aborted or fenced first.
+async fn unless_cancelled<T>(
+    unit: &Unit,
+    task: Option<TaskId>,
+    wait: impl Future<Output = T>,
+) -> Result<T, RequestError> {
+    let mut wait = pin!(wait);
+    if let Poll::Ready(ready) = poll_fn(|context| Poll::Ready(wait.as_mut().poll(context))).await {
+        return Ok(ready);
+    }
+    let Some(task) = task else { return Ok(wait.await) };
+    loop {
+        let interrupted = unit.interrupted.notified();
+        if !unit.lock().may_begin(task) {
+            return Err(RequestError::Cancelled);
+        }
+        tokio::select! {
+            biased;
+            () = interrupted => {}
+            ready = &mut wait => return Ok(ready),
+        }
+    }
+}
+
+/// Bytes that count against the bandwidth limit; `None` for an operation that is not limited at all.
+fn charged_bytes(op: &MediaOp) -> Option<u64> {
+    match (op, Operation::of(op)) {
+        (MediaOp::WriteSame { pattern, .. }, _) if pattern.iter().all(|&byte| byte == 0) => Some(0),
+        (MediaOp::ReadForCopy { .. }, (_, bytes)) => Some(bytes.min(CHUNK as u64)),
+        (_, (Operation::Read | Operation::Write, bytes)) => Some(bytes),
+        (_, (Operation::Unmap, _)) => Some(0),
+        (_, (Operation::Flush | Operation::Other, _)) => None,
+    }
+}
+
+/// Memory for the data that `op` reads. Writes that read as well do without: their own data, which is no shorter, has been admitted already.
+fn read_memory(op: &MediaOp) -> Option<usize> {
+    match op {
+        MediaOp::Read { len, .. } => Some(allocated_len(*len as usize)),
+        MediaOp::Verify { len, .. } | MediaOp::Prefetch { len, .. } => {
+            Some(allocated_len(usize::try_from(*len).map_or(CHUNK, |len| len.min(CHUNK))))
+        }
+        _ => None,
+    }
+}
+
+fn locked_range(op: &MediaOp) -> Option<(Range<u64>, Mode)> {
+    match op {
+        MediaOp::Read { offset, len } => Some((*offset..offset + u64::from(*len), Mode::Read)),
+        MediaOp::ReadForCopy { offset, len, .. }
+        | MediaOp::Verify { offset, len, .. }
+        | MediaOp::Prefetch { offset, len } => Some((*offset..offset + len, Mode::Read)),
+        MediaOp::Write { .. }
+        | MediaOp::WriteSame { .. }
+        | MediaOp::WriteAndVerify { .. }
+        | MediaOp::CompareAndWrite { .. }
+        | MediaOp::OrWrite { .. } => Some((op.touches(), Mode::Write)),
+        // UNMAP locks one descriptor at a time; they may be far apart.
+        MediaOp::Unmap { .. } | MediaOp::BlockStatus { .. } | MediaOp::Save(_) | MediaOp::Flush => None,
+    }
+}

@@ -1,0 +1,57 @@
+//! Runs the requests of one session.
+//!
+//! A request is polled once where it is started, so one that the page cache answers never leaves the connection's task. Requests that have to wait
+//! share one task, which handles all completions that are ready before the connection sends the responses. That task outlives the connections: a
+//! request always runs to its end.
+
+use std::pin::Pin;
+use std::sync::OnceLock;
+use std::task::{Context, Poll, Waker};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::unconstrained;
+
+use crate::backend::batch::Batch;
+
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The task set limits bound its queue.
+#[derive(Debug, Default)]
+pub(crate) struct Executor(OnceLock<UnboundedSender<Task>>);
+
+impl Executor {
+    /// Starts `request`. Call it inside the runtime, and without locks that the request takes.
+    pub(crate) fn start(&self, request: impl Future<Output = ()> + Send + 'static) {
+        let mut task: Task = Box::pin(unconstrained(request));
+        if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+            return;
+        }
+        let sender = self.0.get_or_init(|| {
+            let (sender, receiver) = unbounded_channel();
+            tokio::spawn(run(receiver));
+            sender
+        });
+        // It fails only when the runtime shuts down.
+        drop(sender.send(task));
+    }
+}
+
+/// Ends when the executor is gone and its last request has ended.
+async fn run(mut incoming: UnboundedReceiver<Task>) {
+    let mut tasks = FuturesUnordered::new();
+    std::future::poll_fn(|context| {
+        let _batch = Batch::begin();
+        let is_closed = loop {
+            match incoming.poll_recv(context) {
+                Poll::Ready(Some(task)) => tasks.push(task),
+                Poll::Ready(None) => break true,
+                Poll::Pending => break false,
+            }
+        };
+        while let Poll::Ready(Some(())) = tasks.poll_next_unpin(context) {}
+        if is_closed && tasks.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}

@@ -1,0 +1,281 @@
+//! Keeps the reservation record of a logical unit in its store, and reports each change in the log, the events and the audit trail.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use tokio::sync::watch;
+
+use super::audit::Audit;
+use super::config::ReservationConfig;
+use crate::device::reservation::{Holder, Record};
+use crate::device::{AccessState, FenceFailure, Followed, ReservationEvent, TaskId};
+use crate::store::{Follower, LunStateError, Notice, SwapTicket};
+use crate::telemetry::events::{Event, EventKind, Events};
+
+/// Time that the write of a record gets even if the drain has used up `drain_timeout`.
+const RECORD_TIME_MIN: Duration = Duration::from_secs(1);
+
+/// Keeps the record of one logical unit.
+#[derive(Debug)]
+pub(crate) struct RecordKeeper {
+    pub(super) config: ReservationConfig,
+    /// The logical unit, for people.
+    pub(super) place: String,
+    events: Arc<Events>,
+    audit: Option<Audit>,
+    /// What the store holds. Never locked during I/O.
+    stored: Mutex<(SwapTicket, Record)>,
+    /// The fence that waited last, and its deadline.
+    pub(super) fence: Mutex<Option<(TaskId, Instant)>>,
+    /// Has a receiver for each write in progress.
+    pub(super) writes: watch::Sender<()>,
+    /// Another keeps the record.
+    retired: AtomicBool,
+}
+
+impl RecordKeeper {
+    pub(crate) fn new(config: ReservationConfig, place: String, events: Arc<Events>) -> Self {
+        let audit = config.audit.clone().map(|trail| Audit::new(trail, place.clone()));
+        let (stored, fence, writes) = Default::default();
+        Self { config, place, events, audit, stored, fence, writes, retired: AtomicBool::new(false) }
+    }
+
+    /// What was kept. A record that is damaged is one that is lost: the unit goes on without its medium until an initiator
+    /// replaces it (SPC-5 §5.14.5.4).
+    pub(crate) fn load(&self) -> Result<Record, LunStateError> {
+        if self.access() == AccessState::Unavailable {
+            return Err(LunStateError::NotOwner("it has not joined, or was fenced".into()));
+        }
+        match self.config.store.load() {
+            Ok((record, ticket)) => {
+                *self.stored() = (ticket, record.clone());
+                Ok(record)
+            }
+            Err(LunStateError::Damaged { error, ticket }) => {
+                tracing::error!(lun = %self.place, %error, "the reservations of a LUN are lost: it refuses access to its medium until REPLACE LOST RESERVATION");
+                *self.stored() = (ticket, Record::lost());
+                Ok(Record::lost())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn stored(&self) -> MutexGuard<'_, (SwapTicket, Record)> {
+        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn ticket(&self) -> SwapTicket {
+        self.stored().0
+    }
+
+    /// Returns when no write is in progress, not even one whose command has failed.
+    pub(crate) async fn idle(&self) {
+        self.writes.closed().await;
+    }
+
+    /// When the record of `task` must be durable. The time that it spent as a fence counts.
+    pub(super) fn record_deadline(&self, task: TaskId, limit: Duration) -> Instant {
+        let fence = *self.fence.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let deadline = fence.filter(|(of, _)| *of == task).map_or(now + limit, |(_, deadline)| deadline);
+        deadline.max(now + RECORD_TIME_MIN)
+    }
+
+    /// Whether nobody has replaced the record since that keeper did, or loaded it.
+    pub(crate) fn follows(&self, earlier: &Self) -> bool {
+        self.ticket() == earlier.ticket()
+    }
+
+    /// Another takes over: every change that begins later fails.
+    pub(crate) fn retire(&self) {
+        self.retired.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn may_change(&self) -> Result<(), FenceFailure> {
+        if self.retired.load(Ordering::SeqCst) { Err(FenceFailure::NotMember) } else { Ok(()) }
+    }
+
+    /// Whether this process may serve the unit now.
+    pub(crate) fn access(&self) -> AccessState {
+        self.config.ownership.access()
+    }
+
+    /// From now on others' changes come to `follower`.
+    pub(crate) fn join(&self, follower: Arc<dyn Follower>) {
+        self.config.store.join(follower);
+    }
+
+    /// Writes a record that no command asked for: that of a simulated loss of power. Other gateways are not told; a lab has one. Blocks.
+    pub(crate) fn replace(&self, record: &Record) -> Result<(), LunStateError> {
+        let ticket = self.config.store.compare_and_swap(self.ticket(), record)?;
+        *self.stored() = (ticket, record.clone());
+        Ok(())
+    }
+
+    /// A record of another gateway is in force.
+    pub(super) fn followed(&self, ticket: SwapTicket, record: Record) {
+        *self.stored() = (ticket, record);
+    }
+
+    /// Blocks until the record is durable, and in force at every gateway that can still reach the medium.
+    fn persist(&self, record: &Record, change: Followed, timing: &Timing) -> Result<(), FenceFailure> {
+        let failed = |error: LunStateError| {
+            tracing::error!(lun = %self.place, %error, "a change of reservations was refused: its record could not be kept");
+            match error {
+                LunStateError::Replaced { .. } => FenceFailure::Replaced,
+                LunStateError::NotOwner(_) => FenceFailure::NotMember,
+                _ => FenceFailure::Persist,
+            }
+        };
+        let store = &self.config.store;
+        let (ticket, previous) = self.stored().clone();
+        let wanted = || timing.get() != Some(&Arrival::Overdue);
+        let ticket = store.compare_and_swap_if(ticket, record, &wanted).map_err(failed)?;
+        let ticket = ticket.ok_or(FenceFailure::Persist)?;
+        *self.stored() = (ticket, record.clone());
+        if *timing.get_or_init(|| Arrival::InTime) == Arrival::Overdue {
+            self.undo(previous, change.event);
+            return Err(FenceFailure::Persist);
+        }
+        // From here on the record is written: whatever fails now, it is not known to be as it was.
+        let unknown = |error: LunStateError| {
+            tracing::error!(lun = %self.place, %error, "a change of reservations is written, but not known to be in force everywhere");
+            FenceFailure::Persist
+        };
+        for member in store.publish(&Notice { ticket, change }).map_err(unknown)? {
+            tracing::warn!(lun = %self.place, ?member, "a gateway did not answer and is fenced");
+            store.fence(member).map_err(unknown)?;
+        }
+        Ok(())
+    }
+
+    /// Restores `previous` after a write that ended too late. Blocks.
+    fn undo(&self, previous: Record, event: ReservationEvent) {
+        // A lost record would be stored as an empty one and let everybody in. Its replacement admits only the sender.
+        if previous.lost {
+            return;
+        }
+        let event =
+            ReservationEvent { record: Arc::new(previous.clone()), removed: Vec::new(), aborted: 0, ..event };
+        let change = Followed { event, attentions: Vec::new(), abort: Vec::new() };
+        if self.persist(&previous, change, &Timing::new()).is_err() {
+            tracing::error!(lun = %self.place, "cannot undo a late write of the reservation record: until the next change, a restart may apply the failed command");
+        }
+    }
+
+    /// Writes the record, if it is to be. Blocks.
+    pub(super) fn keep(
+        &self,
+        persist: Option<Record>,
+        change: Followed,
+        timing: &Timing,
+    ) -> Result<(), FenceFailure> {
+        self.may_change()?;
+        persist.map_or(Ok(()), |record| self.persist(&record, change, timing))
+    }
+
+    /// Reports a change in the log, the events and the audit trail. Blocks briefly for the last.
+    pub(super) fn write_down(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
+        tell(&self.place, event, outcome);
+        self.events.add(event_of(&self.place, event, outcome));
+        if let Some(audit) = &self.audit {
+            audit.append(event, outcome);
+        }
+    }
+}
+
+/// Set once, by the writer or by its timer. Whichever is first answers the command.
+pub(super) type Timing = OnceLock<Arrival>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Arrival {
+    InTime,
+    Overdue,
+}
+
+/// One event for each change, for people and for programs.
+fn event_of(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
+    let removed = event.removed.iter().map(|(nexus, _)| nexus.initiator.to_string()).collect::<Vec<_>>();
+    let mut text = event.action.to_owned();
+    if !removed.is_empty() {
+        text.push_str(&format!(", out are {}", removed.join(" ")));
+    }
+    if event.aborted > 0 {
+        text.push_str(&format!(", aborted commands {}", event.aborted));
+    }
+    if outcome.is_err() {
+        text.push_str(", which failed: nothing was changed");
+    }
+    let holder = event.record.reservation.as_ref().map(|reservation| match &reservation.holder {
+        Holder::AllRegistrants => "all registrants".into(),
+        Holder::One(nexus) => nexus.initiator.to_string(),
+    });
+    Event {
+        number: 0,
+        time: SystemTime::now(),
+        kind: EventKind::Reservation,
+        initiator: event.nexus.initiator.to_string(),
+        subject: lun.to_owned(),
+        text,
+        holder: outcome.is_ok().then_some(holder),
+    }
+}
+
+pub(super) fn tell(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
+    let removed: Vec<String> =
+        event.removed.iter().map(|(nexus, key)| format!("{} {key}", nexus.initiator)).collect();
+    tracing::info!(
+        target: "lunkeep::reservations",
+        lun,
+        action = event.action,
+        initiator = %event.nexus.initiator,
+        port = %event.nexus.target,
+        key = %event.key,
+        service_action_key = %event.service_action_key,
+        ?removed,
+        aborted = event.aborted,
+        generation = event.record.generation,
+        reservation = ?event.record.reservation.as_ref().map(|reservation| reservation.kind),
+        failure = ?outcome.err(),
+        "reservations"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use lunkeep_common::name::{InitiatorPort, Isid, PortalGroupTag, TargetPort};
+    use lunkeep_common::scsi::persistent::Key;
+
+    use super::*;
+    use crate::device::Nexus;
+
+    #[test]
+    fn a_keeper_whose_record_another_keeps_changes_nothing_any_more() {
+        let config = ReservationConfig::in_memory();
+        let keeper = RecordKeeper::new(config.clone(), "LUN 0".into(), Arc::default());
+        let name = |text: &str| format!("iqn.2026-11.org.example:{text}").parse().unwrap();
+        let record = Record { generation: 1, ..Record::default() };
+        let event = ReservationEvent {
+            action: "REGISTER",
+            nexus: Nexus {
+                initiator: InitiatorPort { name: name("node"), isid: Isid([0x80, 0, 0, 0, 0, 1]) },
+                target: TargetPort { name: name("disks"), portal_group: PortalGroupTag(1) },
+                relative_target_port: 1,
+            },
+            key: Key(0),
+            service_action_key: Key(1),
+            removed: Vec::new(),
+            aborted: 0,
+            record: Arc::new(record.clone()),
+        };
+        let change = Followed { event, attentions: Vec::new(), abort: Vec::new() };
+        assert_eq!(keeper.keep(Some(record.clone()), change.clone(), &Timing::new()), Ok(()));
+        keeper.retire();
+        let later = Record { generation: 2, ..record.clone() };
+        for persist in [Some(later), None] {
+            assert_eq!(keeper.keep(persist, change.clone(), &Timing::new()), Err(FenceFailure::NotMember));
+        }
+        assert_eq!(config.store.load().unwrap().0, record);
+    }
+}

@@ -1,0 +1,116 @@
+//! The life of a request: admission, the backend, and the accounting of the result.
+
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+
+use super::error::RequestError;
+use super::health::Io;
+use super::unit::Unit;
+use super::{admission, operations};
+use crate::budget::Account;
+use crate::device::{MediaOp, MediaReply, TaskId};
+use crate::image::DiskError;
+use crate::telemetry::counters::Operation;
+
+/// How long completed writes may stay where a kill of the process would lose them.
+const BACKGROUND_FLUSH_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs one operation of `task`, which has been waiting since `since`. Data that it reads is counted in `account`.
+///
+/// The caller must poll it to its end, because it holds the range lock for the backend.
+pub(crate) async fn run(
+    unit: &Arc<Unit>,
+    task: Option<TaskId>,
+    op: MediaOp,
+    since: Instant,
+    account: Option<&Arc<Account>>,
+) -> Result<MediaReply, RequestError> {
+    let counted = Operation::of(&op);
+    let io = match &op {
+        // It goes to the state directory, not to the image.
+        MediaOp::Save(_) => None,
+        MediaOp::Flush => Some(Io::Flush),
+        op if op.changes_medium() => Some(Io::Write),
+        _ => Some(Io::Read),
+    };
+    let result = match admission::admit(unit, task, &op, account).await {
+        Ok(mut admitted) => {
+            let memory = admitted.memory.take();
+            // A COMPARE AND WRITE that wrote nothing says nothing about writes.
+            let proves_health = |reply: &MediaReply| !matches!(reply, MediaReply::Miscompare { .. });
+            monitored(unit, io, || operations::perform(unit, task, op, memory), proves_health).await
+        }
+        Err(error) => Err(error),
+    };
+    if io == Some(Io::Write) {
+        schedule_background_flush(unit);
+    }
+    if matches!(result, Err(RequestError::Cancelled)) {
+        return Ok(MediaReply::GivenUp);
+    }
+    unit.counters.ended(counted, result.is_ok(), since.elapsed());
+    result
+}
+
+/// Runs `work` unless the unit's health forbids I/O of this kind, and reports its outcome there.
+pub(super) async fn monitored<T, F: Future<Output = Result<T, RequestError>>>(
+    unit: &Unit,
+    io: Option<Io>,
+    work: impl FnOnce() -> F,
+    proves_health: impl FnOnce(&T) -> bool,
+) -> Result<T, RequestError> {
+    // What a panic left half changed is as unsafe to build on as metadata that could not be written.
+    if io != Some(Io::Read) && unit.defective.load(Ordering::Acquire) {
+        return Err(RequestError::Panicked);
+    }
+    let _in_flight = io.map(|io| unit.health.admit(io)).transpose()?;
+    // A command that is never answered would hold up its nexus, every fence and the shutdown.
+    let result = AssertUnwindSafe(work()).catch_unwind().await.unwrap_or(Err(RequestError::Panicked));
+    match (&result, io) {
+        (Ok(reply), Some(io)) if proves_health(reply) => unit.health.observe(io, Ok(())),
+        (Err(RequestError::Disk(error)), Some(io)) => unit.health.observe(io, Err(error)),
+        (Err(RequestError::Panicked), _) => {
+            unit.defective.store(true, Ordering::Release);
+            let error = DiskError::Write(io::Error::other("internal error (panic); see the log"));
+            unit.health.observe(Io::Write, Err(&error));
+        }
+        _ => {}
+    }
+    result
+}
+
+/// Flushes soon if the backend keeps completed writes in this process's memory. An initiator that reconnects after a kill and then flushes would
+/// otherwise be told that lost writes are stable.
+fn schedule_background_flush(unit: &Arc<Unit>) {
+    if unit.flush_scheduled.load(Ordering::Relaxed) || unit.flush_scheduled.swap(true, Ordering::AcqRel) {
+        return;
+    }
+    // A LUN that is removed meanwhile must release its image at once.
+    let unit = Arc::downgrade(unit);
+    tokio::spawn(async move {
+        tokio::time::sleep(BACKGROUND_FLUSH_DELAY).await;
+        let Some(unit) = unit.upgrade() else { return };
+        let is_volatile = || async { unit.backend.is_volatile().await.unwrap_or(false) };
+        let flushed = match is_volatile().await {
+            true => run(&unit, None, MediaOp::Flush, Instant::now(), None).await.map(drop),
+            false => Ok(()),
+        };
+        unit.flush_scheduled.store(false, Ordering::Release);
+        match flushed {
+            // Writes that completed during the flush.
+            Ok(()) if is_volatile().await => schedule_background_flush(&unit),
+            Ok(()) => {}
+            // The next flush of an initiator fails too.
+            Err(error) => {
+                if let Some(left_out) = unit.failures.admit(Instant::now()) {
+                    tracing::error!(%error, lun = %unit.health.label(), left_out, "background flush failed");
+                }
+            }
+        }
+    });
+}

@@ -1,0 +1,248 @@
+//! Carries out changes of reservations: waits for requests in flight, has the record written, and resumes the commands that waited.
+//!
+//! Each record is written by a thread of its own. The LUN's I/O threads may all be stuck on a hung image, and that is when a cluster needs to fence.
+//!
+//! A write that outlasts `drain_timeout` fails its command. It is then dropped before it replaces the record, or undone if it is past that
+//! point, and no other write begins until then.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, PoisonError, Weak};
+use std::time::Instant;
+
+use lunkeep_common::scsi::Status;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::record_keeper::{Arrival, Timing, tell};
+use super::unit::{FenceWaits, Unit, Waits};
+use crate::device::reservation::Record;
+use crate::device::{
+    Fence, FenceFailure, Followed, LogicalUnit, NexusId, Recorded, ReservationEvent, Resumed, Step, TaskId,
+};
+use crate::store::{Confirm, Follower, Notice};
+
+/// Subscribes a unit to the changes that other gateways make. Once, however many targets export it.
+pub(crate) fn join(unit: &Arc<Unit>) {
+    unit.joined.call_once(|| {
+        unit.keeper.join(Arc::new(UnitFollower { unit: Arc::downgrade(unit), runtime: Handle::current() }));
+    });
+}
+
+/// Begins to wait for those whom a command shuts out. What had to be noted when it was decided is in `waits`.
+pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: Waits) {
+    let Fence { aborted, event, .. } = fence;
+    aborted.gone.iter().chain(&aborted.reading).for_each(|task| unit.drop_task(task));
+    let deadline = unit.fence_deadline(task, unit.context.drain_timeout);
+    *unit.keeper.fence.lock().unwrap_or_else(PoisonError::into_inner) = Some((task, deadline));
+    let unit = unit.clone();
+    unit.context.tasks.clone().spawn(async move {
+        let outcome = drain(&unit, *waits.unwrap_or_default(), deadline).await;
+        if let Err(failure) = outcome {
+            write_failure(&unit, event.clone(), failure).await;
+        }
+        // The medium may have become quiet in the moment in which the command was aborted.
+        let mut over = false;
+        let drained = |unit: &mut LogicalUnit| {
+            over = !unit.waits_with(task);
+            unit.fence_drained(task, outcome)
+        };
+        let go_on = |(resumed, waits)| resume(&unit, resumed, waits);
+        unit.steps(drained, go_on);
+        if over && outcome.is_ok() {
+            write_failure(&unit, event, FenceFailure::GivenUp).await;
+        }
+    });
+}
+
+async fn write_failure(unit: &Arc<Unit>, event: ReservationEvent, failure: FenceFailure) {
+    let unit = unit.clone();
+    // What goes wrong with the trail does not change the outcome.
+    let _ = on_own_thread(move || unit.keeper.write_down(&event, Err(failure))).await;
+}
+
+/// A change that is being made durable.
+#[derive(Clone)]
+struct Recording {
+    unit: Arc<Unit>,
+    task: TaskId,
+    /// Dropped last: when the server has ended, nothing of it is in use any more.
+    _running: TaskTrackerToken,
+}
+
+impl Recording {
+    /// The change is in force, or is not to be.
+    fn end(self, outcome: Result<(), FenceFailure>) {
+        let Self { unit, task, .. } = &self;
+        unit.steps(|unit| unit.recorded(*task, outcome), |(resumed, waits)| resume(unit, resumed, waits));
+    }
+
+    /// Fails the command while its write is still in progress, and admits further changes when that has ended.
+    async fn overdue(self, event: ReservationEvent) {
+        let Self { unit, task, .. } = &self;
+        let lun = &unit.keeper.place;
+        tracing::error!(%lun, "the state directory does not respond: reservation changes fail until it does");
+        write_failure(unit, event, FenceFailure::Persist).await;
+        unit.steps(|unit| unit.record_overdue(*task), |(resumed, waits)| resume(unit, resumed, waits));
+        unit.keeper.idle().await;
+        unit.lock().overdue_record_ended();
+        tracing::warn!(%lun, "the state directory responds again");
+    }
+}
+
+/// Makes a change durable and puts it in force. One thread does all of it: under load each hand-over to another waits for a processor.
+pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
+    let Recorded { persist, aborted, event, attentions, abort } = change;
+    aborted.all().for_each(|task| unit.drop_task(task));
+    let change = Followed { event, attentions, abort };
+    let recording = Recording { unit: unit.clone(), task, _running: unit.context.tasks.token() };
+    if persist.is_none() && unit.keeper.config.audit.is_none() {
+        let outcome = unit.keeper.may_change();
+        tell(&unit.keeper.place, &change.event, outcome);
+        // Not within the caller, who may be the end of another change.
+        tokio::spawn(async move { recording.end(outcome) });
+        return;
+    }
+    let deadline = unit.keeper.record_deadline(task, unit.context.drain_timeout);
+    let (runtime, timing, event) = (Handle::current(), Arc::new(Timing::new()), change.event.clone());
+    let (writing, written) = oneshot::channel::<()>();
+    let work = {
+        let (recording, timing, event) = (recording.clone(), timing.clone(), event.clone());
+        let in_progress = unit.keeper.writes.subscribe();
+        move || {
+            // What goes on with the change may begin tasks.
+            let _context = runtime.enter();
+            let _held = (writing, in_progress);
+            let keeper = &recording.unit.keeper;
+            let kept = catch_unwind(AssertUnwindSafe(|| keeper.keep(persist, change, &timing)));
+            if *timing.get_or_init(|| Arrival::InTime) == Arrival::InTime {
+                // After a panic nothing is known of the record.
+                let outcome = kept.unwrap_or(Err(FenceFailure::Persist));
+                keeper.write_down(&event, outcome);
+                recording.end(outcome);
+            }
+        }
+    };
+    if !start_thread(work) {
+        tokio::spawn(async move { recording.end(Err(FenceFailure::Persist)) });
+        return;
+    }
+    tokio::spawn(async move {
+        let late = tokio::time::timeout_at(deadline.into(), written).await.is_err();
+        if late && timing.set(Arrival::Overdue).is_ok() {
+            recording.overdue(event).await;
+        }
+    });
+}
+
+/// The pool of threads may be full of operations on a medium that has stalled. `None` when the work was not done.
+pub(crate) async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let (sender, done) = oneshot::channel();
+    // Nobody waits any more when the server was dropped.
+    start_thread(move || drop(sender.send(work())));
+    done.await.ok()
+}
+
+/// Whether there was a thread for it.
+fn start_thread(work: impl FnOnce() + Send + 'static) -> bool {
+    let started = std::thread::Builder::new().name("reservations".into()).spawn(work);
+    if let Err(error) = &started {
+        tracing::error!(%error, "no thread for a change of reservations");
+    }
+    started.is_ok()
+}
+
+/// Waits until nothing that is shut out can touch the medium any more.
+async fn drain(unit: &Unit, waits: FenceWaits, deadline: Instant) -> Result<(), FenceFailure> {
+    let (limit, over) = (tokio::time::sleep_until(deadline.into()), waits.over);
+    let over = async move {
+        match over {
+            Some(over) => drop(over.await),
+            None => std::future::pending().await,
+        }
+    };
+    tokio::pin!(limit, over);
+    let mut failure = None;
+    for left in waits.shut_out {
+        if failure.is_none() {
+            failure = tokio::select! {
+                biased;
+                _ = left => None,
+                () = &mut over => Some(FenceFailure::GivenUp),
+                () = &mut limit => Some(FenceFailure::DrainTimeout),
+            };
+        }
+    }
+    for (task, mut left) in waits.aborted {
+        if failure.is_none() {
+            failure = tokio::select! {
+                biased;
+                _ = &mut left => None,
+                () = &mut over => Some(FenceFailure::GivenUp),
+                () = &mut limit => Some(FenceFailure::DrainTimeout),
+            };
+            if failure.is_none() {
+                unit.drop_task(&task);
+                continue;
+            }
+        }
+        // It is over when it has left the medium, whatever became of the fence.
+        unit.drop_later(task, left);
+    }
+    if failure == Some(FenceFailure::DrainTimeout) {
+        tracing::error!(
+            limit = ?unit.context.drain_timeout,
+            "operations on the medium of nexuses that were to be shut out took too long"
+        );
+    }
+    failure.map_or(Ok(()), Err)
+}
+
+/// A unit as the other gateways see it.
+#[derive(Debug)]
+struct UnitFollower {
+    unit: Weak<Unit>,
+    runtime: Handle,
+}
+
+impl Follower for UnitFollower {
+    fn follow(&self, Notice { ticket, change }: Notice, confirm: Confirm) {
+        let Some(unit) = self.unit.upgrade() else { return };
+        let _context = self.runtime.enter();
+        let task = unit.context.internal_task();
+        let confirm = {
+            let (unit, record) = (unit.clone(), Record::clone(&change.event.record));
+            Box::new(move || {
+                unit.keeper.followed(ticket, record);
+                confirm();
+            })
+        };
+        unit.followed.lock().unwrap_or_else(PoisonError::into_inner).insert(task, confirm);
+        unit.step(
+            task,
+            |unit| unit.follow(task, change),
+            |step, waits| resume(&unit, Resumed { nexus: NexusId(0), task, step }, waits),
+        );
+    }
+}
+
+/// What comes out of a change for a task, whose session may be another than the one that the change was for.
+pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, waits: Waits) {
+    match step {
+        Step::Fence(fence) => return start_fence(unit, task, *fence, waits),
+        Step::Record(change) => return record(unit, task, *change),
+        Step::Waiting => return,
+        Step::Done(completion) => {
+            let followed = unit.followed.lock().unwrap_or_else(PoisonError::into_inner).remove(&task);
+            if let Some(confirm) = followed.filter(|_| completion.status == Status::Good) {
+                confirm();
+            } else {
+                unit.complete(nexus, task, completion);
+            }
+        }
+        // A change is not followed by these.
+        Step::Aborted | Step::DataOut(_) | Step::Media(_) | Step::Erase(_) | Step::Copy(_) => {}
+    }
+    // Whoever aborted it waits for it as for an operation on the medium.
+    unit.left_medium(task);
+}

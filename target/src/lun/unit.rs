@@ -1,0 +1,387 @@
+//! A logical unit: the SCSI state machine behind a lock, with its backend and its queues.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tokio::task::JoinHandle;
+
+use super::config::UnitConfig;
+use super::context::Context;
+use super::drains::Drains;
+use super::health::Health;
+use super::range_lock::RangeLock;
+use super::record_keeper::RecordKeeper;
+use super::throttle::Throttle;
+use crate::backend::pool::Pool;
+use crate::backend::{self, Backend};
+use crate::device::{
+    Aborted, AbortedTask, ChangeRefusal, Completion, Interrupted, LogicalUnit, NexusId, Resumed, Step, TaskId,
+};
+use crate::limits::{LONG_WRITES_MAX, UNIT_OPERATIONS_MAX};
+use crate::telemetry::counters::UnitCounters;
+use crate::telemetry::log_limit::LogLimit;
+
+/// The sessions of a server as its logical units see them. A nexus that has gone is ignored.
+pub(crate) trait Transport: Send + Sync {
+    /// Answers a task.
+    fn complete(&self, nexus: NexusId, task: TaskId, completion: Completion);
+
+    /// Ends an aborted task, with the status that the device gave it or with no response.
+    fn drop_task(&self, task: &AbortedTask);
+
+    /// Continues a task that had to wait for other tasks.
+    fn resume(&self, unit: &Arc<Unit>, resumed: Resumed, waits: Waits);
+}
+
+/// A logical unit that several sessions share.
+pub(crate) struct Unit {
+    state: Mutex<LogicalUnit>,
+    /// What it was made from.
+    pub(crate) config: Arc<UnitConfig>,
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) keeper: RecordKeeper,
+    pub(super) context: Arc<Context>,
+    transport: Weak<dyn Transport>,
+    /// For the state directory, which can hang while the image does not, and the other way round.
+    pub(super) state_threads: Pool,
+
+    pub(crate) throttle: Throttle,
+    /// One permit for each request that the backend may have at a time.
+    pub(super) queue: Semaphore,
+    pub(super) long_writes: Semaphore,
+    pub(super) ranges: RangeLock,
+    drains: Drains,
+    /// Tells requests that wait for admission that they may have been aborted or fenced.
+    pub(super) interrupted: Notify,
+    pub(super) flush_scheduled: AtomicBool,
+
+    /// Whether the operator is changing the medium.
+    pub(crate) changing: watch::Sender<bool>,
+    pub(super) joined: Once,
+    /// Of the fence that waits.
+    deadline: Mutex<Option<(TaskId, Instant)>>,
+    /// To be called when a change of another gateway is in force.
+    pub(super) followed: Mutex<HashMap<TaskId, Box<dyn FnOnce() + Send>>>,
+
+    /// A request panicked: reads may go on, nothing else.
+    pub(crate) defective: AtomicBool,
+    pub(crate) health: Arc<Health>,
+    pub(crate) counters: Arc<UnitCounters>,
+    /// For requests that fail.
+    pub(crate) failures: LogLimit,
+}
+
+/// What a session sees: LUN number to logical unit.
+pub(crate) type LunView = BTreeMap<u16, Arc<Unit>>;
+
+/// Tasks whose operation on the medium is still running.
+pub(crate) type Draining = Vec<(AbortedTask, oneshot::Receiver<()>)>;
+
+/// What a fence, or an erasure, waits for.
+#[derive(Debug, Default)]
+pub(crate) struct FenceWaits {
+    /// Operations of nexuses that are shut out, or all that write; those that have begun end as they would have.
+    pub(crate) shut_out: Vec<oneshot::Receiver<()>>,
+    /// Commands that were aborted.
+    pub(crate) aborted: Draining,
+    /// Ends when the fence is over, whatever became of it.
+    pub(crate) over: Option<oneshot::Receiver<()>>,
+}
+
+/// The same of any step: most wait for nothing.
+pub(crate) type Waits = Option<Box<FenceWaits>>;
+
+/// Tasks that an abort ended, and those whose operation on the medium must be waited for.
+#[derive(Debug, Default)]
+pub(crate) struct Ended {
+    /// Their sessions can drop them at once.
+    pub(crate) gone: Vec<AbortedTask>,
+    /// Each is over when its receiver ends.
+    pub(crate) draining: Draining,
+    /// Commands that waited for one that ended.
+    pub(crate) resumed: Vec<(Arc<Unit>, Resumed, Waits)>,
+}
+
+/// Commands that a change by the operator interrupted.
+#[derive(Debug)]
+pub(crate) struct Finishing {
+    /// To be answered now.
+    pub(crate) refused: Vec<AbortedTask>,
+    /// Each ends when a command has left the medium.
+    pub(crate) finishing: Vec<oneshot::Receiver<()>>,
+    /// Commands that waited for one that was interrupted.
+    pub(crate) resumed: Vec<(Arc<Unit>, Resumed, Waits)>,
+    /// The answer of the refused ones, when the medium is what changes.
+    pub(crate) answer: Completion,
+}
+
+impl Finishing {
+    /// Nothing was interrupted.
+    pub(crate) fn nothing() -> Self {
+        let answer = Completion::good();
+        Self { refused: Vec::new(), finishing: Vec::new(), resumed: Vec::new(), answer }
+    }
+}
+
+impl Ended {
+    /// Adds what another logical unit ended.
+    pub(crate) fn merge(&mut self, mut other: Self) {
+        self.gone.append(&mut other.gone);
+        self.draining.append(&mut other.draining);
+        self.resumed.append(&mut other.resumed);
+    }
+}
+
+impl std::fmt::Debug for Unit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Unit")
+            .field("state", &self.state)
+            .field("keeper", &self.keeper)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Unit {
+    pub(crate) fn new(
+        mut device: LogicalUnit,
+        config: Arc<UnitConfig>,
+        keeper: RecordKeeper,
+        context: &Arc<Context>,
+        transport: Weak<dyn Transport>,
+    ) -> Self {
+        let backend = backend::open(&config.disk, context.io_engine);
+        device.set_unmapped_reads_zero(backend.unmap_zeroes());
+        Self {
+            state: Mutex::new(device),
+            config,
+            backend,
+            keeper,
+            context: context.clone(),
+            transport,
+            state_threads: Pool::new(),
+            throttle: Throttle::default(),
+            queue: Semaphore::new(UNIT_OPERATIONS_MAX),
+            long_writes: Semaphore::new(LONG_WRITES_MAX),
+            ranges: RangeLock::default(),
+            drains: Drains::default(),
+            interrupted: Notify::new(),
+            flush_scheduled: AtomicBool::new(false),
+            changing: watch::Sender::new(false),
+            joined: Once::new(),
+            deadline: Mutex::default(),
+            followed: Mutex::default(),
+            defective: AtomicBool::new(false),
+            health: Arc::default(),
+            counters: context.counters.for_unit(),
+            failures: LogLimit::default(),
+        }
+    }
+
+    /// Answers a task of any session.
+    pub(crate) fn complete(&self, nexus: NexusId, task: TaskId, completion: Completion) {
+        if let Some(transport) = self.transport.upgrade() {
+            transport.complete(nexus, task, completion);
+        }
+    }
+
+    /// Ends an aborted task in its session.
+    pub(super) fn drop_task(&self, task: &AbortedTask) {
+        if let Some(transport) = self.transport.upgrade() {
+            transport.drop_task(task);
+        }
+    }
+
+    /// See [`drop_later`].
+    pub(super) fn drop_later(&self, task: AbortedTask, left: oneshot::Receiver<()>) {
+        drop_later(self.transport.clone(), task, left);
+    }
+
+    /// Returns when the operator does not change the medium any more.
+    pub(crate) async fn changed(&self) {
+        // It is told as long as the unit is there.
+        let _ = self.changing.subscribe().wait_for(|&changing| !changing).await;
+    }
+
+    /// The device's state machine, which knows whether this process serves the unit now.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, LogicalUnit> {
+        // The state machine does not panic; should it, the state is what its last complete step left.
+        let mut unit = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        unit.set_access(self.keeper.access());
+        unit
+    }
+
+    /// Another unit is to take its place and go on with its reservations: from now on nobody changes them here. Tells whether it can; not while a change is under
+    /// way, which its initiator is told of when it is in force.
+    pub(crate) fn give_way(&self) -> bool {
+        let unit = self.lock();
+        let settled = !unit.is_changing_reservations();
+        if settled {
+            self.keeper.retire();
+        }
+        settled
+    }
+
+    /// Does something that a task can end with, then `then` with what came of it. Only after that, so that answers leave in the order of
+    /// the tasks, those go on whose turn has come.
+    pub(crate) fn with<T, R>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut LogicalUnit) -> T,
+        then: impl FnOnce(T) -> R,
+    ) -> R {
+        let mut unit = self.lock();
+        let done = change(&mut unit);
+        // One that comes later does not wait for what has ended here.
+        let has_dormant = unit.has_dormant();
+        drop(unit);
+        let result = then(done);
+        if has_dormant {
+            let resumed = self.with_waits(self.lock().resume());
+            self.resume(resumed);
+        }
+        result
+    }
+
+    /// Continues tasks whose turn has come. Not within the caller: a long line of tasks that each end at once would recurse.
+    fn resume(self: &Arc<Self>, resumed: Vec<(Resumed, Waits)>) {
+        let Some(transport) = self.transport.upgrade().filter(|_| !resumed.is_empty()) else { return };
+        let unit = self.clone();
+        self.context.tasks.spawn(async move {
+            resumed.into_iter().for_each(|(resumed, waits)| transport.resume(&unit, resumed, waits));
+        });
+    }
+
+    /// Runs an abort and notes, under the same lock, which tasks must be waited for.
+    pub(crate) fn abort(self: &Arc<Self>, abort: impl FnOnce(&mut LogicalUnit) -> Aborted) -> Ended {
+        let noted = |unit: &mut LogicalUnit| {
+            let mut aborted = abort(unit);
+            let draining = std::mem::take(&mut aborted.draining).into_iter();
+            let draining = draining.map(|task| (task, self.drains.wait_for(task.task))).collect();
+            self.interrupted.notify_waiters();
+            let resumed = self.with_waits(unit.after_abort());
+            (aborted, draining, resumed)
+        };
+        let (aborted, draining, resumed) = self.with(noted, |noted| noted);
+        // Nothing has to wait for a read: what it brings is dropped when it comes.
+        let gone = aborted.gone.into_iter().chain(aborted.reading).collect();
+        let resumed = resumed.into_iter().map(|(resumed, waits)| (self.clone(), resumed, waits)).collect();
+        Ended { gone, draining, resumed }
+    }
+
+    /// Runs what interrupts commands, and notes under the same lock when those that finish have left the medium.
+    pub(crate) fn interrupt(
+        self: &Arc<Self>,
+        interrupt: impl FnOnce(&mut LogicalUnit) -> Result<Interrupted, ChangeRefusal>,
+    ) -> Result<Finishing, ChangeRefusal> {
+        let noted = |unit: &mut LogicalUnit| {
+            let Interrupted { refused, finishing } = interrupt(unit)?;
+            let finishing = finishing.into_iter().map(|task| self.drains.wait_for(task)).collect();
+            self.interrupted.notify_waiters();
+            let resumed = self.with_waits(unit.after_abort()).into_iter();
+            let resumed = resumed.map(|(resumed, waits)| (self.clone(), resumed, waits)).collect();
+            Ok(Finishing { refused, finishing, resumed, answer: unit.interrupted() })
+        };
+        self.with(noted, |noted| noted)
+    }
+
+    /// Takes a step of the state machine. What a fence must wait for is noted under the same lock, so that no task can leave
+    /// the medium unseen in between.
+    pub(crate) fn step(
+        self: &Arc<Self>,
+        task: TaskId,
+        step: impl FnOnce(&mut LogicalUnit) -> Step,
+        then: impl FnOnce(Step, Waits),
+    ) {
+        let noted = |unit: &mut LogicalUnit| {
+            let step = step(unit);
+            let waits = self.waits_of(task, &step);
+            (step, waits)
+        };
+        self.with(noted, |(step, waits)| then(step, waits));
+    }
+
+    /// As [`Unit::step`], for what gives several.
+    pub(crate) fn steps(
+        self: &Arc<Self>,
+        steps: impl FnOnce(&mut LogicalUnit) -> Vec<Resumed>,
+        then: impl FnMut((Resumed, Waits)),
+    ) {
+        let noted = |unit: &mut LogicalUnit| self.with_waits(steps(unit));
+        self.with(noted, |steps| steps.into_iter().for_each(then));
+    }
+
+    fn with_waits(&self, steps: Vec<Resumed>) -> Vec<(Resumed, Waits)> {
+        let noted = |resumed: Resumed| {
+            let waits = self.waits_of(resumed.task, &resumed.step);
+            (resumed, waits)
+        };
+        steps.into_iter().map(noted).collect()
+    }
+
+    fn waits_of(&self, task: TaskId, step: &Step) -> Waits {
+        let left = |tasks: &[TaskId]| tasks.iter().map(|&task| self.drains.wait_for(task)).collect();
+        let waits = match step {
+            Step::Fence(fence) => {
+                let draining = fence.aborted.draining.iter();
+                FenceWaits {
+                    shut_out: left(&fence.drain),
+                    aborted: draining.map(|&task| (task, self.drains.wait_for(task.task))).collect(),
+                    over: Some(self.drains.wait_for(task)),
+                }
+            }
+            Step::Erase(erase) => FenceWaits { shut_out: left(&erase.drain), ..FenceWaits::default() },
+            Step::Record(_) => FenceWaits::default(),
+            _ => return None,
+        };
+        self.interrupted.notify_waiters();
+        Some(Box::new(waits))
+    }
+
+    /// When the fence of `task` must be over; the time begins with the first call for it.
+    pub(crate) fn fence_deadline(&self, task: TaskId, limit: Duration) -> Instant {
+        let mut deadline = self.deadline.lock().unwrap_or_else(PoisonError::into_inner);
+        match *deadline {
+            Some((of, until)) if of == task => until,
+            _ => deadline.insert((task, Instant::now() + limit)).1,
+        }
+    }
+
+    /// Whether the medium may begin to work for a task. The device is asked only while somebody waits for the medium: what is carried out in
+    /// vain is waited for.
+    pub(crate) fn may_begin(&self, task: TaskId) -> bool {
+        !self.drains.any() || self.lock().may_begin(task)
+    }
+
+    /// The same of an operation that has begun, between two parts of it.
+    pub(crate) fn may_go_on(&self, task: TaskId) -> bool {
+        !self.drains.any() || self.lock().may_go_on(task)
+    }
+
+    /// Whether anything waits for `task` to leave the medium.
+    pub(super) fn is_awaited(&self, task: TaskId) -> bool {
+        self.drains.awaits(task)
+    }
+
+    /// A task left the medium.
+    pub(crate) fn left_medium(&self, task: TaskId) {
+        self.drains.left(task);
+    }
+}
+
+/// Drops a task from its session when it has left the medium, whether or not anything still waits for that. Until then it keeps its tag and its place
+/// in the command window.
+pub(crate) fn drop_later(
+    transport: Weak<dyn Transport>,
+    task: AbortedTask,
+    left: oneshot::Receiver<()>,
+) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        // An error means that the unit is gone, and the task with it.
+        let _ = left.await;
+        if let Some(transport) = transport.upgrade() {
+            transport.drop_task(&task);
+        }
+    })
+}

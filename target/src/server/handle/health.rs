@@ -1,0 +1,40 @@
+//! Access to the health of LUNs for the daemon's monitor, and the notifications that initiators get about it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use lunkeep_common::name::IscsiName;
+use lunkeep_common::scsi::Asc;
+
+use super::ServerHandle;
+use crate::lun::health::Health;
+use crate::lun::unit::Unit;
+
+impl ServerHandle {
+    fn unit_at(&self, target: &IscsiName, number: u16) -> Option<Arc<Unit>> {
+        self.shared.topology().targets.get(target)?.units.get(&number).cloned()
+    }
+
+    /// The health of a LUN. Targets that export the same unit share it.
+    pub(crate) fn health(&self, target: &IscsiName, number: u16) -> Option<Arc<Health>> {
+        Some(self.unit_at(target, number)?.health.clone())
+    }
+
+    /// Raises the unit attention for a soft threshold on every nexus (SBC-3 §4.7.3.8).
+    pub(crate) fn warn_low_space(&self, target: &IscsiName, number: u16) {
+        if let Some(unit) = self.unit_at(target, number) {
+            unit.lock().establish_unit_attention(Asc::SOFT_THRESHOLD_REACHED, None);
+        }
+    }
+
+    /// Records that a LUN has a freshly opened disk. Call it before the change of medium ends. With `writes_lost`, the previous disk could
+    /// not be flushed, and initiators learn that from their next flush.
+    pub(crate) fn reopened(&self, target: &IscsiName, number: u16, writes_lost: bool) {
+        let Some(unit) = self.unit_at(target, number) else { return };
+        if writes_lost {
+            unit.lock().lose_unflushed_writes();
+        }
+        unit.defective.store(false, Ordering::Release);
+        unit.health.reset();
+    }
+}

@@ -1,0 +1,16 @@
+//! The server: start it with [`Server::start`], inspect and change it through its [`ServerHandle`].
+
+pub mod config;
+mod handle;
+mod listener;
+mod run;
+
+pub use handle::{
+    ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, Remaining, RemovedLun,
+    RemovedTarget, ServerHandle, ServerTotals, SessionStatus, TargetSettings, TargetStatus, Which, shape_of,
+};
+pub use run::{Server, ShutdownReport};
+
+pub use crate::iscsi::error::StartError;
+pub use crate::iscsi::{faults, trace};
+pub use crate::telemetry::{counters, events};

@@ -1,0 +1,152 @@
+//! The server: binds the portals, accepts connections, ends everything in order.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+
+use super::config::{IoConfig, PortalConfig, ServerConfig};
+use super::handle::ServerHandle;
+use super::listener;
+use crate::budget::Budget;
+use crate::iscsi::connection;
+use crate::iscsi::error::StartError;
+use crate::iscsi::sessions::Sessions;
+use crate::iscsi::shared::{BoundPortal, Shared};
+use crate::iscsi::topology::Topology;
+use crate::limits::MEMORY_BUDGET_MIN;
+use crate::lun::context::Context;
+use crate::lun::reservations;
+use crate::store::files::descriptors;
+
+/// Time between two tries to accept after the host had no file or memory left for a connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A running server. Dropping it without [`Server::shutdown`] leaves its tasks running.
+#[derive(Debug)]
+pub struct Server {
+    shared: Arc<Shared>,
+}
+
+/// How a shutdown went.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShutdownReport {
+    /// Sessions that were open.
+    pub sessions: usize,
+    /// Whether everything ended within the time given. When false, operations on a medium may still be running.
+    pub complete: bool,
+}
+
+impl Server {
+    /// Binds every portal and begins to serve. Call it inside a tokio runtime.
+    ///
+    /// # Errors
+    /// [`StartError`]; then nothing is left bound.
+    pub async fn start(config: ServerConfig) -> Result<Self, StartError> {
+        Self::start_with(config, IoConfig::default()).await
+    }
+
+    /// As [`Server::start`], with a choice of I/O engine and memory budget.
+    ///
+    /// # Errors
+    /// [`StartError`]; then nothing is left bound.
+    pub async fn start_with(config: ServerConfig, io: IoConfig) -> Result<Self, StartError> {
+        let groups: BTreeSet<_> = config.portals.iter().map(|portal| portal.group).collect();
+        let context = Arc::new(Context::new(config.settings.drain_timeout, io.engine));
+        let sessions = Arc::new(Sessions::new(config.settings.sessions_max));
+        let transport = Arc::downgrade(&sessions);
+        let mut topology =
+            Topology::new(groups.into_iter().collect(), config.port_numbers, context.clone(), transport);
+        let stored = topology.plan_targets(&config.targets)?.load().await?;
+        topology.add_targets(config.targets, &config.settings, stored)?;
+        let offer = config.settings.offer.clone().validate()?;
+        descriptors::reserve();
+        let listeners = bind_all(&config.portals)?;
+        let mut portals = Vec::new();
+        for (portal, listener) in config.portals.into_iter().zip(&listeners) {
+            let bound = listener
+                .local_addr()
+                .map_err(|source| StartError::Bind { address: portal.listen, source })?;
+            portals.push(BoundPortal { config: portal, bound });
+        }
+        let budget = Budget::new(io.memory_budget.max(MEMORY_BUDGET_MIN), config.settings.sessions_max);
+        let rules = (config.settings, offer, config.discovery_authentication);
+        let shared = Arc::new(Shared::new(portals, topology, rules, sessions, budget, &context));
+        shared.topology().units().for_each(reservations::join);
+        for (index, listener) in listeners.into_iter().enumerate() {
+            shared.tasks.spawn(accept(shared.clone(), index, listener));
+        }
+        Ok(Self { shared })
+    }
+
+    /// A handle to look at the server and to change what it serves.
+    #[must_use]
+    pub fn handle(&self) -> ServerHandle {
+        ServerHandle::new(self.shared.clone())
+    }
+
+    /// The addresses that were bound, in the order of the portals.
+    #[must_use]
+    pub fn portals(&self) -> Vec<SocketAddr> {
+        self.shared.portals.iter().map(|portal| portal.bound).collect()
+    }
+
+    /// Takes no more connections, tells the initiators, ends their sessions and waits until no operation touches a medium.
+    pub async fn shutdown(self, grace: Duration) -> ShutdownReport {
+        let sessions = self.shared.sessions.all().len();
+        self.shared.stop.cancel();
+        self.shared.topology().units().for_each(|unit| unit.lock().stop_erase());
+        self.shared.tasks.close();
+        let complete = tokio::time::timeout(grace, self.shared.tasks.wait()).await.is_ok();
+        ShutdownReport { sessions, complete }
+    }
+}
+
+fn bind_all(portals: &[PortalConfig]) -> Result<Vec<TcpListener>, StartError> {
+    if portals.is_empty() {
+        return Err(StartError::NoPortal);
+    }
+    let bind = |portal: &PortalConfig| {
+        listener::bind(portal.listen).map_err(|source| StartError::Bind { address: portal.listen, source })
+    };
+    portals.iter().map(bind).collect()
+}
+
+/// Ends the oldest connection that is not part of a normal session. Returns false if there is none.
+fn displace_oldest(shared: &Shared) -> bool {
+    shared.logins.displace_oldest() || shared.discoveries.displace_oldest()
+}
+
+async fn accept(shared: Arc<Shared>, portal: usize, listener: TcpListener) {
+    let mut failing = false;
+    loop {
+        let accepted = tokio::select! {
+            () = shared.stop.cancelled() => return,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok((stream, peer)) => {
+                let Some(stream) = listener::admit(stream, || displace_oldest(&shared)).await else {
+                    if !std::mem::replace(&mut failing, true) {
+                        tracing::warn!(
+                            "refusing connections: too few file descriptors are left; raise the limit (LimitNOFILE, ulimit -n)"
+                        );
+                    }
+                    continue;
+                };
+                failing = false;
+                // Here, so that the order of places is the order of arrival.
+                let place = shared.logins.enter();
+                shared.tasks.spawn(connection::serve(shared.clone(), portal, stream, peer, place));
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut failing, true) {
+                    tracing::warn!(%error, "cannot accept connections");
+                }
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Write data in the server's memory budget.
+//!
+//! Solicited data is held back by delaying the R2T. Unsolicited data cannot be held back: the command window that permits it cannot be closed again (RFC
+//! 7143 §4.2.2.1), and not reading the socket would also stop task management. A command whose unsolicited data finds no room therefore ends with TASK
+//! SET FULL (SAM-5 §5.3.1), and the initiator repeats it.
+
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use bytes::Bytes;
+use lunkeep_common::limits::DATA_SEGMENT_LEN_DEFAULT;
+use lunkeep_common::pdu::{InitiatorHeader, InitiatorPdu, ScsiCommand};
+use lunkeep_common::scsi::Lun;
+use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation};
+
+use crate::budget::{Account, Kind, Lease};
+use crate::limits::RESERVATION_LIST_LEN_MAX;
+
+/// A session's account, and whom to wake when a lease is granted.
+#[derive(Debug)]
+pub(super) struct Memory {
+    pub(super) account: Arc<Account>,
+    pub(super) waker: Waker,
+}
+
+/// Whether the data that came with a request is kept.
+#[derive(Debug)]
+pub(super) enum Admission {
+    Kept(Option<Lease>),
+    /// The data was dropped.
+    Refused,
+}
+
+impl Memory {
+    /// Accounts for the data of `pdu` and for the unsolicited data that it announces, or drops the data.
+    pub(super) fn admit(&self, pdu: &mut InitiatorPdu, first_burst_length: u32) -> Admission {
+        let (lun, bytes) = match &pdu.header {
+            InitiatorHeader::ScsiCommand(command) if is_exempt(command) => return Admission::Kept(None),
+            InitiatorHeader::ScsiCommand(command) if !command.is_final => {
+                let announced = command.expected_data_transfer_length.min(first_burst_length);
+                (command.lun, pdu.data.len().max(announced as usize))
+            }
+            InitiatorHeader::ScsiCommand(command) => (command.lun, pdu.data.len()),
+            _ if pdu.data.len() <= DATA_SEGMENT_LEN_DEFAULT as usize => return Admission::Kept(None),
+            _ => (Lun::default(), pdu.data.len()),
+        };
+        if bytes == 0 {
+            return Admission::Kept(None);
+        }
+        let lease = self.account.try_take((Kind::Unsolicited, lun.0), bytes as u64);
+        if lease.is_none() {
+            pdu.data = Bytes::new();
+            return Admission::Refused;
+        }
+        Admission::Kept(lease)
+    }
+
+    pub(super) fn is_granted(&self, lease: &mut Lease) -> bool {
+        lease.poll_granted(&Context::from_waker(&self.waker)).is_ready()
+    }
+}
+
+/// PERSISTENT RESERVE OUT never waits for memory: a fence must get through when data commands have taken all of it.
+pub(super) fn is_exempt(command: &ScsiCommand) -> bool {
+    const RESERVE_OUT: OpcodeSet = OpcodeSet::of(&[Operation::PersistentReserveOutRegister]);
+    RESERVE_OUT.contains(command.cdb[0]) && command.expected_data_transfer_length <= RESERVATION_LIST_LEN_MAX
+}
+
+/// The memory of one command's write data.
+#[derive(Debug, Default)]
+pub(super) struct Leases {
+    pub(super) unsolicited: Option<Lease>,
+    pub(super) solicited: Option<Lease>,
+}
+
+impl Leases {
+    /// Moves the leases into `data`, which can outlive its task and its session.
+    pub(super) fn attach(&mut self, data: &mut [Bytes]) {
+        struct Leased(Bytes, #[expect(dead_code, reason = "held for its drop")] Leases);
+        impl AsRef<[u8]> for Leased {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        if let Some(last) = data.last_mut()
+            && (self.unsolicited.is_some() || self.solicited.is_some())
+        {
+            *last = Bytes::from_owner(Leased(std::mem::take(last), std::mem::take(self)));
+        }
+    }
+}

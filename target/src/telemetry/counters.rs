@@ -1,0 +1,354 @@
+//! What the server counts while it works, for metrics and the status page.
+//!
+//! Each logical unit and each session has counters of its own, changed by relaxed atomic additions, so that no two of them share a
+//! cache line on the data path; sums are made only when somebody asks. Counters of units and sessions that are gone are kept in the sum, so it
+//! never gets smaller. Times of operations include their wait for memory and for a thread.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use lunkeep_common::scsi::Status;
+
+use crate::device::MediaOp;
+
+/// What is done to a medium, as it is counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Reads, comparisons included.
+    Read,
+    /// Writes of any kind but those of zeroes by UNMAP.
+    Write,
+    /// Deallocations.
+    Unmap,
+    /// What is waited for until all that was written is on stable storage.
+    Flush,
+    /// Anything else: looks at the image's metadata, saved parameters.
+    Other,
+}
+
+impl Operation {
+    /// Every one, in the order of [`Totals::operations`].
+    pub const ALL: [Self; 5] = [Self::Read, Self::Write, Self::Unmap, Self::Flush, Self::Other];
+
+    /// Its name in metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Unmap => "unmap",
+            Self::Flush => "flush",
+            Self::Other => "other",
+        }
+    }
+
+    /// What an operation counts as, and its bytes.
+    pub(crate) fn of(op: &MediaOp) -> (Self, u64) {
+        let total = |data: &[bytes::Bytes]| data.iter().map(|part| part.len() as u64).sum();
+        match op {
+            MediaOp::Read { len, .. } => (Self::Read, (*len).into()),
+            MediaOp::ReadForCopy { len, .. }
+            | MediaOp::Verify { len, .. }
+            | MediaOp::Prefetch { len, .. } => (Self::Read, *len),
+            MediaOp::Write { data, .. }
+            | MediaOp::WriteAndVerify { data, .. }
+            | MediaOp::OrWrite { data, .. }
+            | MediaOp::CompareAndWrite { write: data, .. } => (Self::Write, total(data)),
+            MediaOp::WriteSame { len, .. } => (Self::Write, *len),
+            MediaOp::Unmap { ranges } => (Self::Unmap, ranges.iter().map(|(_, len)| *len).sum()),
+            MediaOp::Flush => (Self::Flush, 0),
+            MediaOp::BlockStatus { .. } | MediaOp::Save(_) => (Self::Other, 0),
+        }
+    }
+}
+
+/// Upper bounds of the latency histogram in microseconds; one more bucket has what takes longer.
+pub const LATENCY_BOUNDS: [u64; 14] =
+    [50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 500_000, 1_000_000, 10_000_000];
+
+/// Buckets of the histogram.
+pub const LATENCY_BUCKETS: usize = LATENCY_BOUNDS.len() + 1;
+
+/// What was counted of one kind of operation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OperationTotals {
+    /// Operations that ended.
+    pub count: u64,
+    /// Those of them that failed.
+    pub errors: u64,
+    /// Bytes of those that did not fail.
+    pub bytes: u64,
+    /// Time that all of them took, in nanoseconds.
+    pub nanos: u64,
+    /// How many took how long; see [`LATENCY_BOUNDS`].
+    pub buckets: [u64; LATENCY_BUCKETS],
+}
+
+/// What was counted of a logical unit, or of all of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Totals {
+    /// By kind, in the order of [`Operation::ALL`].
+    pub operations: [OperationTotals; 5],
+}
+
+impl Totals {
+    /// What was counted of one kind.
+    #[must_use]
+    pub const fn of(&self, operation: Operation) -> &OperationTotals {
+        &self.operations[operation as usize]
+    }
+
+    fn add(&mut self, other: &Self) {
+        for (sum, part) in self.operations.iter_mut().zip(&other.operations) {
+            sum.count += part.count;
+            sum.errors += part.errors;
+            sum.bytes += part.bytes;
+            sum.nanos += part.nanos;
+            sum.buckets.iter_mut().zip(part.buckets).for_each(|(sum, part)| *sum += part);
+        }
+    }
+}
+
+/// The counters of one logical unit.
+#[derive(Debug, Default)]
+pub(crate) struct UnitCounters([OperationCounters; 5]);
+
+#[derive(Debug, Default)]
+struct OperationCounters {
+    errors: AtomicU64,
+    bytes: AtomicU64,
+    nanos: AtomicU64,
+    buckets: [AtomicU64; LATENCY_BUCKETS],
+}
+
+impl UnitCounters {
+    /// An operation ended.
+    pub(crate) fn ended(&self, (operation, bytes): (Operation, u64), ok: bool, took: Duration) {
+        let counters = &self.0[operation as usize];
+        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        let bucket = LATENCY_BOUNDS.partition_point(|bound| bound * 1000 < nanos);
+        counters.buckets[bucket].fetch_add(1, Ordering::Relaxed);
+        counters.nanos.fetch_add(nanos, Ordering::Relaxed);
+        let (counter, count) = if ok { (&counters.bytes, bytes) } else { (&counters.errors, 1) };
+        counter.fetch_add(count, Ordering::Relaxed);
+    }
+
+    /// What was counted until now.
+    pub(crate) fn totals(&self) -> Totals {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let operations = std::array::from_fn(|at| {
+            let own = &self.0[at];
+            let buckets = std::array::from_fn(|at| read(&own.buckets[at]));
+            OperationTotals {
+                count: buckets.iter().sum(),
+                errors: read(&own.errors),
+                bytes: read(&own.bytes),
+                nanos: read(&own.nanos),
+                buckets,
+            }
+        });
+        Totals { operations }
+    }
+}
+
+/// What was counted of a session, or of all of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CommandTotals {
+    /// Commands that were answered, whatever with.
+    pub commands: u64,
+    /// With CHECK CONDITION.
+    pub check_conditions: u64,
+    /// With RESERVATION CONFLICT.
+    pub reservation_conflicts: u64,
+    /// With BUSY or TASK SET FULL.
+    pub busy: u64,
+    /// With TASK ABORTED.
+    pub aborted: u64,
+    /// Bytes of data that initiators were given.
+    pub bytes_out: u64,
+    /// Bytes of data that came from initiators.
+    pub bytes_in: u64,
+}
+
+impl CommandTotals {
+    fn add(&mut self, other: &Self) {
+        self.commands += other.commands;
+        self.check_conditions += other.check_conditions;
+        self.reservation_conflicts += other.reservation_conflicts;
+        self.busy += other.busy;
+        self.aborted += other.aborted;
+        self.bytes_out += other.bytes_out;
+        self.bytes_in += other.bytes_in;
+    }
+}
+
+/// The counters of one session.
+#[derive(Debug, Default)]
+pub(crate) struct SessionCounters {
+    commands: AtomicU64,
+    check_conditions: AtomicU64,
+    reservation_conflicts: AtomicU64,
+    busy: AtomicU64,
+    aborted: AtomicU64,
+    bytes_out: AtomicU64,
+    bytes_in: AtomicU64,
+}
+
+impl SessionCounters {
+    /// A command was answered.
+    pub(crate) fn answered(&self, status: Status, data: usize) {
+        self.commands.fetch_add(1, Ordering::Relaxed);
+        self.bytes_out.fetch_add(data as u64, Ordering::Relaxed);
+        let special = match status {
+            Status::Good | Status::ConditionMet | Status::AcaActive => return,
+            Status::CheckCondition => &self.check_conditions,
+            Status::ReservationConflict => &self.reservation_conflicts,
+            Status::Busy | Status::TaskSetFull => &self.busy,
+            Status::TaskAborted => &self.aborted,
+        };
+        special.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Data of a command came.
+    pub(crate) fn received(&self, bytes: usize) {
+        self.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// What was counted until now.
+    pub(crate) fn totals(&self) -> CommandTotals {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        CommandTotals {
+            commands: read(&self.commands),
+            check_conditions: read(&self.check_conditions),
+            reservation_conflicts: read(&self.reservation_conflicts),
+            busy: read(&self.busy),
+            aborted: read(&self.aborted),
+            bytes_out: read(&self.bytes_out),
+            bytes_in: read(&self.bytes_in),
+        }
+    }
+}
+
+/// All counters of a server.
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    units: Mutex<Kept<UnitCounters, Totals>>,
+    sessions: Mutex<Kept<SessionCounters, CommandTotals>>,
+    /// Sessions that began.
+    pub(crate) sessions_begun: AtomicU64,
+    /// Connections that ended before their time, or whose login failed.
+    pub(crate) connections_failed: AtomicU64,
+    /// Erasures that ended as they should.
+    pub(crate) erasures: AtomicU64,
+    /// Erasures that failed.
+    pub(crate) erasures_failed: AtomicU64,
+}
+
+/// Counters that are in use, and the sum of those that are not any more.
+#[derive(Debug, Default)]
+struct Kept<C, T> {
+    live: Vec<Arc<C>>,
+    gone: T,
+}
+
+impl<C: Default, T: Default + Copy> Kept<C, T> {
+    fn make(&mut self, totals: impl Fn(&C) -> T, add: impl Fn(&mut T, &T)) -> Arc<C> {
+        self.fold(totals, add);
+        let counters = Arc::new(C::default());
+        self.live.push(counters.clone());
+        counters
+    }
+
+    /// Counters that nobody else holds cannot change any more.
+    fn fold(&mut self, totals: impl Fn(&C) -> T, add: impl Fn(&mut T, &T)) {
+        let gone = &mut self.gone;
+        self.live.retain(|counters| {
+            let used = Arc::strong_count(counters) > 1;
+            if !used {
+                add(gone, &totals(counters));
+            }
+            used
+        });
+    }
+
+    fn sum(&self, totals: impl Fn(&C) -> T, add: impl Fn(&mut T, &T)) -> T {
+        let mut sum = self.gone;
+        self.live.iter().for_each(|counters| add(&mut sum, &totals(counters)));
+        sum
+    }
+}
+
+fn lock<T>(kept: &Mutex<T>) -> MutexGuard<'_, T> {
+    kept.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Counters {
+    /// Counters for one more logical unit.
+    pub(crate) fn for_unit(&self) -> Arc<UnitCounters> {
+        lock(&self.units).make(UnitCounters::totals, Totals::add)
+    }
+
+    /// Counters for one more session.
+    pub(crate) fn for_session(&self) -> Arc<SessionCounters> {
+        lock(&self.sessions).make(SessionCounters::totals, CommandTotals::add)
+    }
+
+    /// What was counted of all units.
+    pub(crate) fn units(&self) -> Totals {
+        lock(&self.units).sum(UnitCounters::totals, Totals::add)
+    }
+
+    /// What was counted of all sessions.
+    pub(crate) fn sessions(&self) -> CommandTotals {
+        lock(&self.sessions).sum(SessionCounters::totals, CommandTotals::add)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sum_never_gets_smaller_when_a_unit_goes() {
+        let counters = Counters::default();
+        for round in 1..=3 {
+            let unit = counters.for_unit();
+            unit.ended((Operation::Write, 512), true, Duration::from_micros(60));
+            unit.ended((Operation::Read, 512), false, Duration::from_secs(60));
+            let (before, totals) = (counters.units(), unit.totals());
+            drop(unit);
+            assert_eq!(counters.units(), before);
+            assert_eq!(totals.of(Operation::Write).buckets[1], 1);
+            assert_eq!(totals.of(Operation::Read).buckets[LATENCY_BUCKETS - 1], 1);
+            let (written, read) = (before.of(Operation::Write), before.of(Operation::Read));
+            assert_eq!((written.count, written.bytes, written.errors), (round, 512 * round, 0));
+            assert_eq!((read.count, read.bytes, read.errors), (round, 0, round));
+        }
+        assert_eq!(lock(&counters.units).live.len(), 1, "those that are gone take no memory");
+    }
+
+    #[test]
+    fn a_latency_at_a_bound_is_within_it() {
+        let unit = UnitCounters::default();
+        unit.ended((Operation::Flush, 0), true, Duration::from_micros(50));
+        unit.ended((Operation::Flush, 0), true, Duration::from_nanos(50_001));
+        let flushes = unit.totals().operations[Operation::Flush as usize];
+        assert_eq!(flushes.buckets[..3], [1, 1, 0]);
+        assert_eq!((flushes.count, flushes.nanos), (2, 100_001));
+    }
+
+    #[test]
+    fn answers_are_counted_by_their_status() {
+        let counters = Counters::default();
+        let session = counters.for_session();
+        for status in [Status::Good, Status::CheckCondition, Status::ReservationConflict, Status::Busy] {
+            session.answered(status, 100);
+        }
+        session.received(7);
+        drop(session);
+        let sum = counters.sessions();
+        assert_eq!((sum.commands, sum.check_conditions, sum.reservation_conflicts, sum.busy), (4, 1, 1, 1));
+        assert_eq!((sum.bytes_out, sum.bytes_in, sum.aborted), (400, 7, 0));
+    }
+}

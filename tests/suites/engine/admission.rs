@@ -1,0 +1,172 @@
+//! The memory budget and the I/O limits: they hold, and fences and aborts get past them.
+
+use std::num::NonZeroU64;
+
+use lunkeep_target::limits::MEMORY_BUDGET_MIN;
+use lunkeep_target::server::ServerHandle;
+use lunkeep_target::server::config::IoLimits;
+
+use super::*;
+
+const TASK_SET_FULL: u8 = 0x28;
+const RESERVATION_CONFLICT: u8 = 0x18;
+const PREEMPT: u8 = 4;
+const MIB: u32 = 1 << 20;
+
+fn with_budget(bytes: u64) -> (Bench, ServerHandle) {
+    let mut io = IoConfig::default();
+    io.memory_budget = bytes;
+    let bench = Bench::with_io(io, |config| config.settings.sessions_max = 32);
+    let handle = bench.server.as_ref().unwrap().handle();
+    (bench, handle)
+}
+
+/// PERSISTENT RESERVE OUT for a Write Exclusive, Registrants Only reservation on LUN 0.
+fn reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) -> u8 {
+    let list = [key.to_be_bytes(), other.to_be_bytes(), [0; 8]].concat();
+    peer.command_out(0, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list).status
+}
+
+/// Sessions that each queue 96 commands and then stall.
+fn stalled(bench: &Bench, count: u16, frame: impl Fn(&mut Peer) -> Frame) -> Vec<Peer> {
+    let stall = |isid| {
+        let mut peer = bench.login(100 + isid);
+        for _ in 0..96 {
+            let frame = frame(&mut peer);
+            peer.send(&frame);
+        }
+        peer
+    };
+    let peers = (0..count).map(stall).collect();
+    let handle = bench.server.as_ref().unwrap().handle();
+    let arrived = |session: &&lunkeep_target::server::SessionStatus| session.tasks >= 64;
+    wait_until("the commands have arrived", || {
+        handle.sessions().iter().filter(arrived).count() == usize::from(count)
+    });
+    peers
+}
+
+fn long_read(peer: &mut Peer) -> Frame {
+    peer.command_frame(0, &rw10(0x28, 0, 2048), 0xc1, MIB)
+}
+
+fn long_write(peer: &mut Peer) -> Frame {
+    peer.command_frame(0, &rw10(0x2a, 0, 2048), 0xa1, MIB)
+}
+
+#[test]
+fn stalled_sessions_stay_within_the_budget_and_another_session_is_served() {
+    for frame in [long_read, long_write] {
+        let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
+        bench.disks[0].open();
+        let peers = stalled(&bench, 8, frame);
+        let mut other = bench.login(1);
+        assert_eq!(other.write_blocks(0, 0, &vec![5; MIB as usize], BLOCK).status, GOOD);
+        assert_eq!(other.read_blocks(0, 0, 2048, 512).data, vec![5; MIB as usize]);
+        assert!((1..=MEMORY_BUDGET_MIN / 2).contains(&handle.memory().used), "{:?}", handle.memory());
+        drop(peers);
+        wait_until("the memory is returned", || handle.memory().used == 0);
+    }
+}
+
+#[test]
+fn control_with_a_large_budget_the_same_sessions_take_more() {
+    for frame in [long_read, long_write] {
+        let (bench, handle) = with_budget(16 << 30);
+        let _peers = stalled(&bench, 8, frame);
+        wait_until("they exceed the small budget", || handle.memory().used > MEMORY_BUDGET_MIN);
+    }
+}
+
+#[test]
+fn a_write_that_waits_for_memory_gets_its_r2t_when_another_session_ends() {
+    let (bench, _) = with_budget(MEMORY_BUDGET_MIN);
+    bench.disks[0].open();
+    let half_the_disk = |peer: &mut Peer| peer.command_frame(0, &rw10(0x2a, 0, 1 << 15), 0xa1, 16 * MIB);
+    let mut holders = [1, 2].map(|isid| bench.login(isid));
+    for holder in &mut holders {
+        let write = half_the_disk(holder);
+        holder.send(&write);
+        holder.expect(opcode::R2T);
+    }
+    let mut waiting = bench.login(3);
+    let write = half_the_disk(&mut waiting);
+    waiting.send(&write);
+    stays_unanswered(&mut waiting);
+    drop(holders);
+    waiting.expect(opcode::R2T);
+}
+
+#[test]
+fn unsolicited_data_beyond_the_budget_gets_task_set_full_and_reservations_still_work() {
+    const LEN: u32 = 256 << 10;
+    let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
+    let keys = [("FirstBurstLength", "262144")];
+    let mut peer = Peer::login_with(bench.portal, TARGET, 1, &keys).unwrap();
+    assert!(peer.is_ready(0));
+    // The gate is closed, so every accepted write keeps its data.
+    let sent = 100;
+    for _ in 0..sent {
+        let write = peer.command_frame(0, &rw10(0x2a, 0, 512), 0xa1, LEN).data(vec![1; LEN as usize]);
+        peer.send(&write);
+    }
+    let accepted = || handle.memory().used / u64::from(LEN);
+    let mut refused = 0;
+    while accepted() + refused < sent {
+        assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], TASK_SET_FULL);
+        refused += 1;
+    }
+    assert!(refused > 0 && handle.memory().used <= MEMORY_BUDGET_MIN / 2);
+    assert_eq!(reserve_out(&mut peer, 0, 0, 1), GOOD);
+    bench.disks[0].open();
+    (refused..sent).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
+    assert_eq!(bench.disks[0].passed() as u64, sent - refused);
+}
+
+/// A server whose LUN 0 has used up its bandwidth for the next eight minutes, and a registered session with two writes that wait for the limit.
+fn throttled() -> (Bench, ServerHandle, Peer, [u32; 2]) {
+    let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
+    bench.disks.iter().for_each(|disk| disk.open());
+    let mut limits = IoLimits::default();
+    limits.bandwidth = NonZeroU64::new(1);
+    handle.set_io_limits(&TARGET.parse().unwrap(), 0, limits).unwrap();
+    let mut peer = bench.login(1);
+    assert_eq!([reserve_out(&mut peer, 0, 0, 1), reserve_out(&mut peer, 1, 1, 0)], [GOOD; 2]);
+    assert_eq!(peer.read_blocks(0, 0, 1, 512).status, GOOD);
+    let tags = [0, 1].map(|lba| begin_write(&mut peer, 0, lba));
+    stays_unanswered(&mut peer);
+    (bench, handle, peer, tags)
+}
+
+#[test]
+fn a_limit_holds_up_its_own_lun_only_until_it_is_lifted() {
+    let (bench, handle, mut peer, _) = throttled();
+    assert_eq!(peer.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, GOOD);
+    assert_eq!(bench.disks[0].passed(), 0);
+    handle.set_io_limits(&TARGET.parse().unwrap(), 0, IoLimits::default()).unwrap();
+    (0..2).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
+}
+
+#[test]
+fn a_fence_does_not_wait_for_throttled_writes_and_they_never_land() {
+    let (bench, handle, mut peer, _) = throttled();
+    let mut other = bench.login(2);
+    assert_eq!([reserve_out(&mut other, 0, 0, 2), reserve_out(&mut other, PREEMPT, 2, 1)], [GOOD; 2]);
+    (0..2).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], RESERVATION_CONFLICT));
+    handle.set_io_limits(&TARGET.parse().unwrap(), 0, IoLimits::default()).unwrap();
+    assert_eq!(other.read_blocks(0, 0, 2, 512).data, [0; 2 * BLOCK]);
+}
+
+#[test]
+fn an_abort_does_not_wait_for_a_throttled_write() {
+    let (bench, _, mut peer, [_, second]) = throttled();
+    let abort = manage(&mut peer, 1, 0, second);
+    assert_eq!((management_result(&mut peer, abort), bench.disks[0].passed()), (0, 0));
+}
+
+#[test]
+fn removing_a_lun_does_not_wait_for_its_limit() {
+    let (bench, handle, _peer, _) = throttled();
+    bench.runtime.block_on(handle.remove_lun(&TARGET.parse().unwrap(), 0)).unwrap();
+    assert_eq!(bench.disks[0].passed(), 2);
+}

@@ -1,0 +1,129 @@
+//! A read returns what the medium held at one instant, whatever the disk below guarantees.
+
+use std::io::IoSlice;
+
+use lunkeep_target::image::{BlockStatus, DiskError, Geometry};
+
+use super::*;
+
+/// Writes in two halves of every block with a pause between them, as a page cache may.
+#[derive(Debug)]
+struct TearingDisk {
+    bytes: std::sync::Mutex<Vec<u8>>,
+    geometry: Geometry,
+}
+
+impl TearingDisk {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { bytes: vec![0; 16 << 20].into(), geometry: memory_disk().geometry() })
+    }
+}
+
+impl Disk for TearingDisk {
+    fn geometry(&self) -> Geometry {
+        self.geometry
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
+        buf.copy_from_slice(&self.bytes.lock().unwrap()[usize::try_from(offset).unwrap()..][..buf.len()]);
+        Ok(())
+    }
+
+    fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
+        self.read_at(buf, offset).map(|()| true)
+    }
+
+    fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
+        let data: Vec<u8> = bufs.iter().flat_map(|buf| buf.iter().copied()).collect();
+        for (at, half) in (usize::try_from(offset).unwrap()..).step_by(BLOCK / 2).zip(data.chunks(BLOCK / 2))
+        {
+            self.bytes.lock().unwrap()[at..at + half.len()].copy_from_slice(half);
+            std::thread::sleep(Duration::from_micros(200));
+        }
+        Ok(())
+    }
+
+    fn write_zeroes(&self, offset: u64, len: u64, _: bool) -> Result<(), DiskError> {
+        self.write_at(&[IoSlice::new(&vec![0; usize::try_from(len).unwrap()])], offset)
+    }
+
+    fn flush(&self) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    fn block_status(&self, _: u64, len: u64) -> Result<(BlockStatus, u64), DiskError> {
+        Ok((BlockStatus::Mapped, len))
+    }
+
+    fn close(&self) -> Result<(), DiskError> {
+        Ok(())
+    }
+}
+
+const LEN: usize = 2 * BLOCK;
+
+/// Changes the first two blocks from one uniform value to the next, with every command that can.
+fn change_repeatedly(peer: &mut Peer) {
+    let compare_and_write = [0x89, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0];
+    let or_write = [0x8b, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0];
+    let unmap_list = [[0, 22, 0, 16, 0, 0, 0, 0], [0; 8], [0, 0, 0, 2, 0, 0, 0, 0]].concat();
+    for _ in 0..20 {
+        for (cdb, data) in [
+            (&rw10(0x2a, 0, 2)[..], vec![1; LEN]),
+            (&compare_and_write, [[1; LEN], [2; LEN]].concat()),
+            (&or_write, vec![4; LEN]),
+            (&rw10(0x41, 0, 2), vec![9; BLOCK]),
+            (&[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], unmap_list.clone()),
+        ] {
+            assert_eq!(peer.command_out(0, cdb, &data).status, GOOD, "{cdb:x?}");
+        }
+    }
+}
+
+/// How many results of `read` were not uniform while another session kept writing.
+fn torn_reads(disk: &Arc<TearingDisk>, mut read: impl FnMut(&mut Peer) -> Vec<u8>) -> usize {
+    let bench = Bench::with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
+    let (mut reader, mut writer) = (bench.login(1), bench.login(2));
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(|| {
+            change_repeatedly(&mut writer);
+        });
+        let reads = std::iter::from_fn(|| (!writing.is_finished()).then(|| read(&mut reader)));
+        reads.filter(|data| data.iter().any(|byte| *byte != data[0])).count()
+    })
+}
+
+#[test]
+fn a_read_sees_all_of_a_write_or_none() {
+    assert_eq!(torn_reads(&TearingDisk::new(), |peer| peer.read_blocks(0, 0, 2, 512).data), 0);
+}
+
+#[test]
+fn control_a_read_past_the_range_lock_is_torn() {
+    let disk = TearingDisk::new();
+    assert!(torn_reads(&disk, |_| disk.bytes.lock().unwrap()[..LEN].to_vec()) > 0);
+}
+
+#[test]
+fn an_ordered_write_does_not_change_earlier_reads_and_does_not_wait_for_a_slow_reader() {
+    const READS: usize = 12;
+    const ORDERED_WRITE: u8 = 0xa2;
+    let bench = Bench::new();
+    bench.disks[0].open();
+    let (mut reader, mut writer) = (bench.login(1), bench.login(2));
+    // More than the sockets take, so that some of it waits in the target.
+    for _ in 0..READS {
+        let read = reader.command_frame(0, &rw10(0x28, 0, 2048), 0xc1, 1 << 20);
+        reader.send(&read);
+    }
+    let handle = bench.server.as_ref().unwrap().handle();
+    wait_until("the reads have run", || handle.totals().operations.of(Operation::Read).count == READS as u64);
+    let write = writer.command_frame(0, &rw10(0x2a, 2047, 1), ORDERED_WRITE, 512).data(vec![2; BLOCK]);
+    writer.send(&write);
+    assert_eq!(writer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
+    let mut data = Vec::new();
+    while data.len() < READS << 20 {
+        data.extend(reader.expect(opcode::DATA_IN).data);
+    }
+    assert!(data.iter().all(|byte| *byte == 0));
+}

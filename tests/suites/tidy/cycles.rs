@@ -1,0 +1,91 @@
+//! No import cycle between the modules inside the target's run-time layers.
+//!
+//! A module counts together with its submodules. Naming an item that the layer's `mod.rs` re-exports would hide an import, so it counts as one of that
+//! file, which imports every module. Unit tests are left out.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::floors::{SourceFile, heads, tokens};
+
+const LAYERS: [&str; 5] = ["backend", "iscsi", "lun", "server", "telemetry"];
+
+type Imports = BTreeMap<String, BTreeSet<String>>;
+
+/// One line for each layer that has a cycle.
+pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
+    LAYERS
+        .iter()
+        .filter_map(|layer| cycle(imports(files, layer)).map(|cycle| format!("`{layer}`: {cycle}")))
+        .collect()
+}
+
+/// The modules of `layer`, each with those of the layer that it names.
+fn imports(files: &[SourceFile], layer: &str) -> Imports {
+    let in_layer = |file: &&SourceFile| {
+        file.krate == "target"
+            && file.module.len() > 1
+            && file.module[0] == layer
+            && !file.module.contains(&"tests".into())
+    };
+    let mut imports: Imports =
+        files.iter().filter(in_layer).map(|file| (file.module[1].clone(), BTreeSet::new())).collect();
+    let modules: BTreeSet<String> = imports.keys().cloned().collect();
+    for file in files.iter().filter(in_layer) {
+        let tokens = tokens(file.code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default());
+        let words: Vec<&str> = tokens.iter().map(|(_, word)| word.as_str()).collect();
+        let relative = ["super", "::"].repeat(file.module.len() - 1);
+        for prefix in [&["crate", "::", layer, "::"][..], &relative] {
+            let starts = (0..words.len())
+                .filter(|&at| words[at..].starts_with(prefix) && (at == 0 || words[at - 1] != "::"));
+            for (_, name) in starts.flat_map(|at| heads(&tokens, at + prefix.len())) {
+                let name = if modules.contains(&name) { name } else { "mod.rs".into() };
+                if name != file.module[1] {
+                    imports.entry(file.module[1].clone()).or_default().insert(name);
+                }
+            }
+        }
+    }
+    imports.insert("mod.rs".into(), modules);
+    imports
+}
+
+/// The modules that are left when those outside every cycle have been taken away.
+fn cycle(mut imports: Imports) -> Option<String> {
+    for _ in 0..imports.len() {
+        let left = imports.clone();
+        imports.retain(|name, named| {
+            named.iter().any(|other| left.contains_key(other))
+                && left.values().any(|named| named.contains(name))
+        });
+    }
+    (!imports.is_empty()).then(|| format!("import cycle among {:?}", imports.keys().collect::<Vec<_>>()))
+}
+
+#[test]
+fn a_cycle_is_found_however_it_is_spelt() {
+    let check = |last: (&str, &str)| {
+        let files = [
+            ("a.rs", "use super::b::B;"),
+            ("b.rs", "use super::{c, d::D};"),
+            ("c.rs", ""),
+            ("d.rs", ""),
+            last,
+        ];
+        violations(
+            &files.map(|(name, text)| SourceFile::new(&format!("target/src/lun/{name}"), text).unwrap()),
+        )
+    };
+    for bad in [
+        ("c.rs", "use super::a::A;"),
+        ("d.rs", "fn f() { crate::lun::a::f() }"),
+        ("c/inner.rs", "use super::super::b;"),
+        ("c.rs", "use super::ReExported;"),
+    ] {
+        assert_eq!(check(bad).len(), 1, "{bad:?}");
+    }
+    for good in
+        [("c.rs", "use super::d::D;"), ("c/inner.rs", "use super::C;"), ("c/tests.rs", "use crate::lun::a;")]
+    {
+        assert_eq!(check(good), [""; 0], "{good:?}");
+    }
+}
