@@ -77,7 +77,7 @@ pub(crate) const LOADS: &[Load] = &[
     warm("randread-4k-qd32-digests", "--pattern randread --block-size 4K --queue-depth 32 --digests"),
     warm("randread-4k-qd32-16-sessions", "--pattern randread --block-size 4K --queue-depth 32 --sessions 16"),
     warm("randread-4k-qd32-256-sessions", "--pattern randread --block-size 4K --queue-depth 32 --sessions 256"),
-    warm("randread-4k-qd32-1000-sessions", "--pattern randread --block-size 4K --queue-depth 32 --sessions 1000"),
+    warm("randread-4k-qd32-750-sessions", "--pattern randread --block-size 4K --queue-depth 32 --sessions 750"),
     warm("randwrite-4k-qd256-4-sessions", "--pattern randwrite --block-size 4K --queue-depth 256 --sessions 4"),
     warm("seqread-128k-qd8", "--pattern seqread --block-size 128K --queue-depth 8").requires(1.0),
     warm("seqread-1m-qd8", "--pattern seqread --block-size 1M --queue-depth 8").requires(1.0),

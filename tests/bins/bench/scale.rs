@@ -56,7 +56,8 @@ async fn log_in(target: &Target, from: u16, to: u16) -> Vec<Session> {
     let mut sessions = Vec::new();
     for number in from..to {
         let [high, low] = number.to_be_bytes();
-        let name = "iqn.2024-01.invalid.lunkeep:scale".parse().expect("a name");
+        // One initiator may have only three quarters of all sessions.
+        let name = format!("iqn.2024-01.invalid.lunkeep:scale{number}").parse().expect("a name");
         let config = Config::new(Identity { name, isid: Isid([0x80, 0, 0, 1, high, low]) });
         let portal = target.portal().to_string().parse().expect("a portal");
         let name = target.iqn().parse().expect("a name");

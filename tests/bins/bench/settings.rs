@@ -24,7 +24,7 @@ Loads:
   --scale            instead of loads: memory and CPU time of idle sessions, memory of many LUNs, and the latency of
                      a reservation and an abort while 32 sessions load the LUN
   --rounds N         rounds of each load (5)
-  --time SECONDS     length of a warm measurement (2); at least 2.5 with 1,000 sessions
+  --time SECONDS     length of a warm measurement (2); at least 1 for every 400 sessions
   --cold-time SECONDS  length of a cold or FUA measurement (1.5); sequential ones at most 0.2 per GiB of image
 
 Images, which are kept for the next run:
