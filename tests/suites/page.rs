@@ -140,6 +140,15 @@ fn the_page_shows_what_the_interface_tells_and_follows_a_takeover() {
     let lun = "{ luns: [{ naa: '3a', counted: { reads: 2 } }] }";
     let reads = browser.value(&format!("counted({{ targets: [{lun}, {lun}] }}).reads"));
     assert_eq!(reads, 2, "a LUN of two targets is one");
+    let axis = |id: &str| format!("document.getElementById('{id}').innerText");
+    assert!(browser.value(&axis("throughput-y")).as_str().unwrap().ends_with("iB/s"));
+    assert!(browser.value(&axis("latency-x")).as_str().unwrap().contains("s ago"));
+    let image = status["targets"][0]["luns"][1]["path"].as_str().unwrap();
+    let aside = format!("{image}.aside");
+    std::fs::rename(image, &aside).unwrap();
+    std::fs::write(image, "another file").unwrap();
+    browser.wait("document.querySelector('[data-lun$=\"cluster/1\"] [data-health=failed]')?.innerText.includes('replaced')");
+    assert_eq!(browser.value(&axis("state")), "serving, 1 LUN failed");
     keep("status-page.png", &browser.picture());
     browser.open("about:blank", (1280, 900), "light");
     browser.open(&lab.url(), (390, 844), "dark");
@@ -150,6 +159,7 @@ fn the_page_shows_what_the_interface_tells_and_follows_a_takeover() {
     keep("status-page-phone.png", &browser.picture());
     assert!(browser.complaints.is_empty(), "{:?}", browser.complaints);
     drop((browser, b));
+    std::fs::rename(aside, image).unwrap();
     lab.target.stop();
 }
 

@@ -145,6 +145,19 @@ impl SwappableDisk {
         result.map_err(ExchangeError::Work)
     }
 
+    /// As [`Medium::exchange`], but a closed medium can get a disk again.
+    pub(crate) fn replace<T, E>(
+        &self,
+        timeout: Duration,
+        work: impl FnOnce(Option<Arc<dyn Disk>>) -> Exchanged<T, E>,
+    ) -> Result<T, ExchangeError<E>> {
+        let old = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
+        let mut reopens = Reopens(self);
+        let (disk, result) = work(old);
+        reopens.put(disk);
+        result.map_err(ExchangeError::Work)
+    }
+
     /// Takes the disk out when no operation is on it. From then on operations wait, until [`Reopens`] is dropped.
     fn take(&self, timeout: Duration) -> Result<Option<Arc<dyn Disk>>, TooLong> {
         let until = Instant::now() + timeout;

@@ -75,6 +75,14 @@ impl State {
             Self::Failed => "failed",
         }
     }
+
+    /// Its name in text for people.
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::LowSpace => "low on space",
+            other => other.name(),
+        }
+    }
 }
 
 /// Which requests are refused.

@@ -364,6 +364,7 @@ impl ServerHandle {
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
         // Runs to its end whatever becomes of the caller, and only then is the change over.
         let worked = self.shared.tasks.spawn_blocking(move || {
+            let _maintenance = unit.health.maintenance();
             let result = work(&*unit.config.disk);
             let shape = result.is_ok().then(|| shape_of(unit.backend.geometry()));
             let told = guard.end(shape);
@@ -401,6 +402,7 @@ impl ServerHandle {
         let flushing = unit.config.disk.clone();
         let read_only = flushing.geometry().read_only;
         if !read_only {
+            let _maintenance = unit.health.maintenance();
             // Writes that began before are made stable by whoever wants that of them.
             let flushed = self.shared.tasks.spawn_blocking(move || flushing.flush()).await;
             flushed.map_err(|error| failed(error.to_string()))?.map_err(|error| {

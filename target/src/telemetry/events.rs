@@ -57,7 +57,8 @@ pub struct Event {
 /// The ring.
 #[derive(Debug)]
 pub struct Events {
-    ring: Mutex<VecDeque<Event>>,
+    /// Each with the name of its kind, which can be one that [`EventKind`] lacks.
+    ring: Mutex<VecDeque<(Event, &'static str)>>,
     last: watch::Sender<u64>,
 }
 
@@ -68,18 +69,30 @@ impl Default for Events {
 }
 
 impl Events {
-    fn ring(&self) -> MutexGuard<'_, VecDeque<Event>> {
+    fn ring(&self) -> MutexGuard<'_, VecDeque<(Event, &'static str)>> {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds an event; its number is given here.
     pub fn add(&self, event: Event) {
+        let kind = event.kind.name();
+        self.add_named(event, kind);
+    }
+
+    /// Adds an event of the kind `health`. [`Events::after`] shows it as [`EventKind::Fault`].
+    pub(crate) fn health_changed(&self, lun: impl ToString, text: String) {
+        let (time, kind, subject) = (SystemTime::now(), EventKind::Fault, lun.to_string());
+        let event = Event { number: 0, time, kind, initiator: String::new(), subject, text, holder: None };
+        self.add_named(event, "health");
+    }
+
+    fn add_named(&self, event: Event, kind: &'static str) {
         let mut ring = self.ring();
-        let number = ring.back().map_or(1, |last| last.number + 1);
+        let number = ring.back().map_or(1, |(last, _)| last.number + 1);
         if ring.len() == EVENTS_KEPT_MAX {
             ring.pop_front();
         }
-        ring.push_back(Event { number, ..event });
+        ring.push_back((Event { number, ..event }, kind));
         self.last.send_replace(number);
     }
 
@@ -98,7 +111,12 @@ impl Events {
     /// Those after number `after` that are still there, the oldest first.
     #[must_use]
     pub fn after(&self, after: u64) -> Vec<Event> {
-        self.ring().iter().filter(|event| event.number > after).cloned().collect()
+        self.named_after(after).into_iter().map(|(event, _)| event).collect()
+    }
+
+    /// The same, each with the name of its kind.
+    pub(crate) fn named_after(&self, after: u64) -> Vec<(Event, &'static str)> {
+        self.ring().iter().filter(|(event, _)| event.number > after).cloned().collect()
     }
 
     /// The number of the last one; 0 when there is none.

@@ -127,6 +127,7 @@ fn every_route_answers_in_the_form_that_its_description_has() {
         ("POST", "/v1/luns/remove".into(), serde_json::json!({"lun": "7"})),
         ("POST", "/v1/luns/snapshot".into(), serde_json::json!({"lun": "0", "name": "one"})),
         ("POST", "/v1/luns/reset".into(), serde_json::json!({"lun": "0", "force": true})),
+        ("POST", "/v1/luns/reopen".into(), serde_json::json!({"lun": "0", "force": true})),
         ("POST", "/v1/luns/eject".into(), serde_json::json!({"lun": "1"})),
         ("POST", "/v1/luns/insert".into(), serde_json::json!({"lun": "1"})),
         ("POST", "/v1/targets".into(), serde_json::json!({"name": name, "luns": [{"path": more}]})),

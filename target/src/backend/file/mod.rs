@@ -7,7 +7,6 @@ mod host_lock;
 pub mod host_parents;
 mod lock_holder;
 pub mod new_file;
-#[allow(dead_code, reason = "the monitor that uses it follows")]
 mod open_parents;
 
 pub use environment::HostEnvironment;

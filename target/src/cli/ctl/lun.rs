@@ -20,6 +20,7 @@ pub(super) enum Command {
     Grow(GrowArgs),
     Snapshot(SnapshotArgs),
     Reset(ForceArgs),
+    Reopen(ReopenArgs),
     Eject(EjectArgs),
     Insert(InsertArgs),
 }
@@ -75,6 +76,16 @@ pub(super) struct ForceArgs {
     /// TARGET/NUMBER, or NUMBER where one target is served
     lun: String,
     /// Also while an initiator has it reserved
+    #[arg(long)]
+    force: bool,
+}
+
+/// Close the image of a failed LUN and open it again. Writes that could not be flushed are lost
+#[derive(Debug, Args)]
+pub(super) struct ReopenArgs {
+    /// TARGET/NUMBER, or NUMBER where one target is served
+    lun: String,
+    /// Also if the LUN has not failed, or its image was replaced or overwritten
     #[arg(long)]
     force: bool,
 }
@@ -136,6 +147,10 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
         Command::Reset(ForceArgs { lun, force }) => {
             let request = model::ForceLun { lun: lun.clone(), force: *force };
             asking.post("/v1/luns/reset", &request, show::lun_changed("as its parent again"))
+        }
+        Command::Reopen(ReopenArgs { lun, force }) => {
+            let request = model::ForceLun { lun: lun.clone(), force: *force };
+            asking.post("/v1/luns/reopen", &request, show::lun_changed("reopened"))
         }
         Command::Eject(EjectArgs { lun, force }) => {
             let request = model::ForceLun { lun: lun.clone(), force: *force };

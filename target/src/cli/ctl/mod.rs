@@ -5,6 +5,7 @@ mod fault;
 mod lun;
 mod session;
 mod show;
+mod table;
 mod target;
 
 use std::path::{Path, PathBuf};
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hyper::Method;
+use lunkeep_common::text::escape;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -71,13 +73,13 @@ struct Place {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// What is served: targets, LUNs, images
+    /// Show targets and LUNs with their health
     Status,
     Reservations(ReservationsArgs),
     Events(EventsArgs),
     Reload(ReloadArgs),
     Drain(DrainArgs),
-    /// LUNs: add, remove, grow, snapshot, reset, eject, insert
+    /// LUNs: add, remove, grow, snapshot, reset, reopen, eject, insert
     #[command(subcommand)]
     Lun(lun::Command),
     /// Targets: add, remove
@@ -176,7 +178,7 @@ impl Asking {
         if self.json {
             output::line(value);
         } else {
-            output::line(show(&serde_json::from_value(value).map_err(Failure::nonsense)?));
+            output::line(show(&serde_json::from_value(printable(value)).map_err(Failure::nonsense)?));
         }
         Ok(())
     }
@@ -191,7 +193,9 @@ impl Asking {
                 if self.json {
                     output::line(&value);
                 } else {
-                    output::screen(show(&serde_json::from_value(value.clone()).map_err(Failure::nonsense)?));
+                    output::screen(show(
+                        &serde_json::from_value(printable(value.clone())).map_err(Failure::nonsense)?,
+                    ));
                 }
                 last = Some(value);
             }
@@ -227,7 +231,7 @@ impl Asking {
                 if self.json {
                     output::line(serde_json::to_string(event).map_err(Failure::nonsense)?);
                 } else {
-                    output::line(show::event(event));
+                    output::row(show::event(event));
                 }
             }
             // A server that was started again numbers anew.
@@ -264,7 +268,7 @@ pub fn run(args: &CtlArgs) -> Exit {
         let watch = args.watch.map(Duration::from_secs);
         let asking = Asking { client: Client::new(socket), json: args.json, watch };
         match &args.command {
-            Command::Status => asking.get::<model::Status>("/v1/status", show::status),
+            Command::Status => asking.get("/v1/status", table::status),
             Command::Reservations(ReservationsArgs { lun: Some(lun), history: Some(limit) }) => {
                 let path = format!("/v1/reservations/history?lun={}&limit={limit}", escaped(lun));
                 asking.get::<model::History>(&path, show::history)
@@ -297,9 +301,24 @@ pub fn run(args: &CtlArgs) -> Exit {
     match done {
         Ok(()) => Exit::Success,
         Err(failure) => {
-            output::error(&failure);
+            // A reload can fail for several reasons, one per line; the server has escaped each.
+            match args.command {
+                Command::Reload(_) => output::error_lines(&failure),
+                _ => output::error(&failure),
+            }
             failure.exit()
         }
+    }
+}
+
+/// Escapes the control characters in every string of an answer, before it is laid out in lines and columns.
+fn printable(value: serde_json::Value) -> serde_json::Value {
+    use serde_json::Value;
+    match value {
+        Value::String(text) => escape(text).into(),
+        Value::Array(items) => items.into_iter().map(printable).collect(),
+        Value::Object(members) => members.into_iter().map(|(name, value)| (name, printable(value))).collect(),
+        other => other,
     }
 }
 

@@ -91,7 +91,7 @@ fn trace(asking: &Asking, args: &TraceArgs) -> Result<(), Failure> {
                 let told = model::TracedPdu { bytes: None, ..pdu.clone() };
                 output::line(serde_json::to_string(&told).map_err(Failure::nonsense)?);
             } else {
-                output::line(show::pdu(pdu));
+                output::row(show::pdu(pdu));
             }
             left -= 1;
             if left == 0 {

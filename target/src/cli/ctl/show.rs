@@ -4,57 +4,13 @@ use crate::daemon::child::parent_has_moved;
 use crate::daemon::control::model;
 use crate::daemon::size;
 
-pub(super) fn status(status: &model::Status) -> String {
-    let draining = if status.draining { ", initiators are kept out" } else { "" };
-    let mut lines = vec![format!("process {}, portals {}{draining}", status.pid, status.portals.join("  "))];
-    for target in &status.targets {
-        lines.push(format!("{}  sessions {}", target.name, target.sessions));
-        lines.extend(target.alias.as_ref().map(|alias| format!("  {alias}")));
-        lines.extend(target.portal_groups.as_ref().map(|groups| format!("  portal groups {groups:?}")));
-        lines.extend(target.redirect.as_ref().map(|redirect| format!("  {}", sent(redirect))));
-        lines.extend(target.luns.iter().map(lun));
-    }
-    lines.join("\n")
-}
-
-fn lun(lun: &model::Lun) -> String {
-    let chain = format!("chain of {}", lun.chain);
-    let registrations = format!("registrations {}", lun.registrations);
-    let claimed = lun.claim.as_ref().map(claim).unwrap_or_default();
-    let erasing = format!("being erased, {:.0} % done", lun.erasing.unwrap_or_default() * 100.0);
-    let holder = lun.holder.as_ref().map(|holder| format!("held by {holder}")).unwrap_or_default();
-    let flags = [
-        (!lun.medium, "ejected"),
-        (lun.chain > 1, chain.as_str()),
-        (lun.thin, "thin"),
-        (lun.block_size != 512, "4096-byte blocks"),
-        (lun.read_only, "read-only"),
-        (lun.removable, "removable"),
-        (lun.holder.is_some(), holder.as_str()),
-        (lun.reserved && lun.holder.is_none(), "reserved"),
-        (lun.registrations > 0, registrations.as_str()),
-        (lun.claim.is_some(), claimed.as_str()),
-        (lun.erasing.is_some(), erasing.as_str()),
-    ];
-    let flags: String = flags.iter().filter(|(on, _)| *on).map(|(_, text)| format!(", {text}")).collect();
-    format!(
-        "  LUN {}  {}: {}, {}{flags}; serial {}, NAA {}",
-        lun.number,
-        lun.path.display(),
-        lun.format,
-        size::display(lun.size),
-        lun.serial,
-        lun.naa
-    )
-}
-
-fn sent(redirect: &model::Redirect) -> String {
-    let how = if redirect.permanent { "from now on" } else { "for now" };
-    format!("initiators are sent to {}, {how}", redirect.to)
+pub(super) fn redirect(redirect: &model::Redirect) -> String {
+    let how = if redirect.permanent { "permanently" } else { "temporarily" };
+    format!("redirected {how} to {}", redirect.to)
 }
 
 pub(super) fn redirected(target: &model::TargetRedirected) -> String {
-    let what = target.redirect.as_ref().map_or_else(|| "takes initiators in again".into(), sent);
+    let what = target.redirect.as_ref().map_or_else(|| "no longer redirected".into(), redirect);
     format!("{}: {what}", target.name)
 }
 
@@ -233,7 +189,7 @@ pub(super) fn hit(hit: &model::SessionsHit) -> String {
 }
 
 /// The claim on a LUN.
-fn claim(claim: &model::Claim) -> String {
+pub(super) fn claim(claim: &model::Claim) -> String {
     let ended = if claim.in_force { "" } else { ", not in force" };
     format!("claimed by node {}, epoch {}{ended}", claim.node, claim.epoch)
 }

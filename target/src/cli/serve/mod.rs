@@ -35,6 +35,10 @@ const GRACE: Duration = Duration::from_secs(5);
 /// What was written is made stable for so long before they are asked to leave.
 const EARLY_FLUSH: Duration = Duration::from_secs(20);
 
+/// When a slow shutdown first says what it is waiting for, and how often it repeats that.
+const FIRST_WAIT_REPORT: Duration = Duration::from_secs(2);
+const NEXT_WAIT_REPORT: Duration = Duration::from_secs(10);
+
 /// Runs `serve`.
 pub fn run(args: &ServeArgs) -> Exit {
     if let Err(error) = log::start(&args.log) {
@@ -44,7 +48,7 @@ pub fn run(args: &ServeArgs) -> Exit {
     let spec = match read(args) {
         Ok(spec) => spec,
         Err(error) => {
-            output::error(error);
+            output::error_lines(error);
             return Exit::Usage;
         }
     };
@@ -157,6 +161,9 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs) -> Exit {
     let reader = Box::new(move || read(&reader));
     let manager = Manager::new(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), reader);
     let manager = Arc::new(manager);
+    if let Err(error) = manager.start_monitor() {
+        tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
+    }
     let stop_control = CancellationToken::new();
     if let Some(hangups) = hangups {
         tokio::spawn(reload_at(hangups, manager.clone()));
@@ -181,6 +188,8 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs) -> Exit {
         "stopping: sessions are ended and images closed; a second signal ends the process at once"
     );
     stop_control.cancel();
+    manager.stop_monitor();
+    tokio::spawn(report_waits(manager.clone()));
     let handle = server.handle();
     let ending = async {
         // Initiators go on meanwhile, and those that flush before they leave are done soon. A disk that hangs keeps nobody waiting for longer.
@@ -208,6 +217,19 @@ async fn stay_alive(service: Arc<ServiceManager>, manager: Arc<Manager>) {
         // It stands still where somebody holds a lock for good.
         let _ = manager.luns();
         service.alive();
+    }
+}
+
+/// Logs the images that hold up the shutdown, until the process ends.
+async fn report_waits(manager: Arc<Manager>) {
+    let mut pause = FIRST_WAIT_REPORT;
+    loop {
+        tokio::time::sleep(pause).await;
+        let images = manager.busy_images();
+        for image in &images {
+            tracing::warn!(image = %image.display(), "shutdown is waiting for I/O on this image");
+        }
+        pause = if images.is_empty() { FIRST_WAIT_REPORT } else { NEXT_WAIT_REPORT };
     }
 }
 

@@ -3,11 +3,10 @@
 //! Changes of different things run side by side, and none holds a lock while it waits for a file. The inventory has every image that is served; one that the
 //! engine has let go of is `leaving` until it is closed.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::scsi::Lun as WireLun;
@@ -15,16 +14,17 @@ use lunkeep_common::scsi::Lun as WireLun;
 use super::changes::{Change, Changes, NotNow, Scope};
 use super::claims::Claims;
 use super::leaving::Leaving;
+use super::monitor::Monitor;
 use super::requests::{authentication, free_number, lun_spec, medium_spec, parsed, redirect};
-use super::{Refusal, media, model};
+use super::shutdown::BusyImages;
+use super::{Refusal, health, media, model};
 use crate::daemon::prepare::{CloseError, OpenLun, Prepared, PreparedLun, PreparedTarget, refuse_twin};
 use crate::daemon::server_config::target_config;
-use crate::daemon::side_by_side::side_by_side;
 use crate::daemon::spec::{Access, Authentication, LunAddress, LunSpec, LunView, ServeSpec, alias};
 use crate::device::MediumChange;
 use crate::engine::config::{LunConfig, PortalGroups};
 use crate::engine::{ChangeError, LoggedOut, ParentFolders, Remaining, RemovedTarget, ServerHandle};
-use crate::image::Disk as _;
+use crate::image::Disk;
 use crate::store::StateLocation;
 
 /// The running server, its images, and what is needed to open more.
@@ -41,6 +41,8 @@ pub struct Manager {
     /// Held while users of targets change: what a target proves itself with must be the secret of none.
     pub(super) users: tokio::sync::Mutex<()>,
     pub(super) leaving: Leaving,
+    pub(super) busy: BusyImages,
+    pub(super) monitor: Monitor,
     pub(super) claims: Arc<Claims>,
     /// The configuration, and how to read it again.
     pub(super) configuration: Configuration,
@@ -106,7 +108,7 @@ impl Named {
         Scope::Unit(self.lun.naa, self.address())
     }
 
-    fn changed(&self) -> model::LunChanged {
+    pub(super) fn changed(&self) -> model::LunChanged {
         let path = self.lun.image().spec.path.clone();
         model::LunChanged { lun: self.name(), path, size: self.lun.disk.geometry().size }
     }
@@ -114,12 +116,6 @@ impl Named {
 
 /// How long a removal waits until its image is closed. A disk may have much to write before that, and may never answer.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(120);
-
-/// How long the end of the server waits for a change that is being made: one that a file system does not answer must not keep all images open.
-const CHANGE_PATIENCE: Duration = Duration::from_secs(30);
-
-/// How long it waits for operations that hold images of LUNs that were removed: one that never ends must not keep the process from ending.
-const LEAVING_PATIENCE: Duration = Duration::from_secs(30);
 
 impl Manager {
     /// Takes over what was prepared and is served by `server`, which listens on `portals`.
@@ -146,28 +142,11 @@ impl Manager {
             additions: tokio::sync::Mutex::default(),
             users: tokio::sync::Mutex::default(),
             leaving: Leaving::default(),
+            busy: BusyImages::default(),
+            monitor: Monitor::default(),
             claims: Arc::default(),
             configuration,
         }
-    }
-
-    /// Closes every image. Answers with those that could not be closed. Blocks.
-    #[must_use]
-    pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
-        self.changes.close(CHANGE_PATIENCE);
-        let (mut seen, until) = (HashSet::new(), Instant::now() + LEAVING_PATIENCE);
-        let served = self.served().into_iter().map(|(_, lun)| lun);
-        let luns = served.filter(|lun| seen.insert(Arc::as_ptr(lun))).collect();
-        let closed = side_by_side(luns, |lun| {
-            let path = lun.image().spec.path.clone();
-            // A close waits for operations, but not for as long as a disk may need that has much to write.
-            drop(lun.disk.flush());
-            lun.close().err().map(|error| (path, error))
-        });
-        let mut failed: Vec<_> = closed.into_iter().flatten().collect();
-        let held = self.leaving.wait(until).into_iter();
-        failed.extend(held.map(|lun| (lun.image().spec.path.clone(), CloseError::Held)));
-        failed
     }
 
     pub(super) fn inventory(&self) -> MutexGuard<'_, BTreeMap<IscsiName, PreparedTarget>> {
@@ -378,17 +357,29 @@ impl Manager {
         Ok(named.changed())
     }
 
-    async fn change<T: Send + 'static>(
+    pub(super) async fn change<T: Send + 'static>(
         &self,
         named: &Named,
         change: MediumChange,
         work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, String> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let (lun, parents) = (named.lun.clone(), self.parents.clone());
-        let changed = self
-            .server
-            .change_medium(&named.target, named.number, change, move |_| work(&lun, &parents))
-            .await;
+        let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
+        let health = self.health_of(named)?;
+        let (server, LunAddress { target, number }) = (self.server.clone(), named.address());
+        let work = move |_: &dyn Disk| {
+            let file = || lun.image().file.as_ref().map(Arc::downgrade).unwrap_or_default();
+            let before = file();
+            let done = busy.during(&lun, || work(&lun, &parents))?;
+            if !before.ptr_eq(&file()) {
+                server.reopened(&target, number, false);
+            }
+            Ok(done)
+        };
+        let changed = self.server.change_medium(&named.target, named.number, change, work).await;
+        if let Err(ChangeError::Work { .. }) = changed {
+            health::probe(named.lun.clone(), health);
+        }
+        self.monitor.wake();
         Ok(changed?)
     }
 
@@ -435,7 +426,7 @@ impl Manager {
             };
             failed.push(format!("{}: it is served no more, but {reason}", path.display()));
         }
-        if failed.is_empty() { Ok(()) } else { Err(Refusal::failed(failed.join("\n"))) }
+        if failed.is_empty() { Ok(()) } else { Err(Refusal::failed(failed.join("; "))) }
     }
 
     /// Takes a target out of the inventory, and gives its LUNs of these numbers.
@@ -470,7 +461,7 @@ impl Manager {
     }
 
     /// Begins a change of a LUN.
-    fn begin(&self, lun: &str) -> Result<(Named, Change<'_>), Refusal> {
+    pub(super) fn begin(&self, lun: &str) -> Result<(Named, Change<'_>), Refusal> {
         let named = self.named(lun)?;
         let change = self.changes.begin(named.touched())?;
         Ok((self.still(named)?, change))
@@ -627,18 +618,6 @@ impl Manager {
         opening.await.map_err(|error| Refusal::failed(error.to_string()))?
     }
 
-    /// Makes stable what was written until now.
-    pub(crate) async fn flush(&self) {
-        let luns = self.served();
-        // What fails here fails again when the image is closed, and is told then.
-        let flushing = tokio::task::spawn_blocking(move || {
-            luns.iter()
-                .filter(|(_, lun)| !lun.disk.geometry().read_only)
-                .for_each(|(_, lun)| drop(lun.disk.flush()));
-        });
-        drop(flushing.await);
-    }
-
     /// Every LUN that is served, with its name.
     pub(super) fn served(&self) -> Vec<(String, Arc<PreparedLun>)> {
         self.served_where(|_| true)
@@ -649,15 +628,18 @@ impl Manager {
         &self,
         wanted: impl Fn(&LunAddress) -> bool,
     ) -> Vec<(String, Arc<PreparedLun>)> {
+        let all = self.inventoried().into_iter();
+        all.filter(|(own, _)| wanted(own)).map(|(own, lun)| (own.to_string(), lun)).collect()
+    }
+
+    /// Every LUN in the inventory.
+    pub(super) fn inventoried(&self) -> Vec<(LunAddress, Arc<PreparedLun>)> {
         let inventory = self.inventory();
         let all = inventory.values().flat_map(|target| {
-            let name = &target.name;
-            target
-                .luns
-                .iter()
-                .map(move |(number, lun)| (LunAddress { target: name.clone(), number: *number }, lun.clone()))
+            let at = |number: &u16| LunAddress { target: target.name.clone(), number: *number };
+            target.luns.iter().map(move |(number, lun)| (at(number), lun.clone()))
         });
-        all.filter(|(own, _)| wanted(own)).map(|(own, lun)| (own.to_string(), lun)).collect()
+        all.collect()
     }
 
     /// Compares what each target proves itself with to the secrets of all users, with `new` targets, or new users of old ones, and
@@ -697,6 +679,7 @@ impl Manager {
             }
             self.server.add_target(target_config(&target)).await?;
             self.inventory().insert(name, target);
+            self.monitor.wake();
             Ok::<_, Refusal>(())
         };
         let added = adding.await;
@@ -726,6 +709,7 @@ impl Manager {
             if let Some(own) = self.inventory().get_mut(target) {
                 own.luns.insert(number, lun.clone());
             }
+            self.monitor.wake();
             Ok(())
         };
         match adding.await {

@@ -8,6 +8,7 @@ use std::fmt::Write;
 use super::Manager;
 use crate::engine::TargetStatus;
 use crate::engine::counters::{LATENCY_BOUNDS, Operation, OperationTotals};
+use crate::engine::health::State;
 use crate::image::Disk as _;
 use crate::limits::METRICS_LUNS_MAX;
 
@@ -45,6 +46,12 @@ pub(super) fn of(manager: &Manager) -> String {
         "Faults that were injected and are in force.",
         manager.server.faults().iter().filter(|fault| !fault.over).count(),
     );
+    text.single(
+        "log_lines_dropped_total",
+        "counter",
+        "Log lines dropped because standard error was blocked.",
+        lunkeep_console::dropped_lines(),
+    );
     text.head("erasures_total", "counter", "Erasures of a medium (FORMAT UNIT, SANITIZE) that ended.");
     text.value("erasures_total", &[("outcome", "done")], totals.erasures);
     text.value("erasures_total", &[("outcome", "failed")], totals.erasures_failed);
@@ -70,6 +77,21 @@ pub(super) fn of(manager: &Manager) -> String {
     );
     for operation in Operation::ALL {
         text.histogram("operation_duration_seconds", operation.name(), totals.operations.of(operation));
+    }
+    let states = manager.with_health().into_iter().map(|(at, _, health)| (at, health.report().state));
+    let states: Vec<_> = states.collect();
+    text.head("luns_by_health", "gauge", "LUNs in each health state.");
+    for state in State::ALL {
+        let count = states.iter().filter(|(_, own)| *own == state).count();
+        text.value("luns_by_health", &[("state", state.name())], count);
+    }
+    text.head("lun_health", "gauge", "1 for the health state that the LUN is in, 0 for the others.");
+    for (at, own) in states.iter().take(METRICS_LUNS_MAX) {
+        for state in State::ALL {
+            let labels =
+                [("target", at.target.as_str()), ("lun", &at.number.to_string()), ("state", state.name())];
+            text.value("lun_health", &labels, u8::from(*own == state));
+        }
     }
     luns(&mut text, manager, &targets);
     text.0

@@ -7,7 +7,8 @@
 //! * [`Manager`] does it: it owns the open images, and brings the engine and the files together. [`media`] has what is done to the image
 //!   of a LUN.
 //! * `faults` has what labs do to it, when the operator allows that; `claims` who has claimed a LUN.
-//! * `leaving` closes the images of what is served no more.
+//! * `monitor` checks the health of LUNs, `health` reports it, and `reopen` recovers a failed LUN.
+//! * `leaving` closes the images of removed LUNs, `shutdown` all others.
 //! * `changes` keeps two changes of one thing apart; `reload` puts a configuration in force that was read again, by the `plan` of what
 //!   is different. `writable` tells whether an image that was only read can be written.
 //! * [`listen`] is the socket, [`address`] where it is; [`web`] the listener for the network, which only a [`token`] opens; `accept` is what
@@ -20,6 +21,7 @@ pub mod address;
 mod changes;
 mod claims;
 mod faults;
+pub(crate) mod health;
 mod http;
 mod leaving;
 pub mod listen;
@@ -27,15 +29,18 @@ pub mod manager;
 pub mod media;
 mod metrics;
 pub mod model;
+mod monitor;
 mod openapi;
 mod pages;
 mod plan;
 pub mod refusal;
 mod reload;
+mod reopen;
 mod requests;
 pub mod routes;
 pub mod schema;
 mod schemas;
+mod shutdown;
 pub mod token;
 mod traces;
 mod views;

@@ -73,6 +73,11 @@ fn operation(route: &'static Route, known: &mut BTreeMap<&'static str, &'static 
     if route.public {
         operation["security"] = json!([]);
     }
+    if route.path == "/health" {
+        let content = json!({"application/json": {"schema": reference(&schemas::ERROR)}});
+        operation["responses"]["503"] =
+            json!({"description": "With `strict`: a LUN is stalled or failed", "content": content});
+    }
     if route.method == Method::GET {
         let parameter = |field: &Field| {
             json!({"name": field.name, "in": "query", "required": field.required, "description": field.about,

@@ -12,6 +12,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
+use lunkeep_common::text::escape;
 
 use super::changes::{self, NotNow, Scope};
 use super::manager::{Named, all_ended};
@@ -40,6 +41,11 @@ enum Use {
 
 /// LUNs that are open for the new configuration and not yet served.
 type Opened = BTreeMap<IscsiName, BTreeMap<u16, OpenLun>>;
+
+/// One reason per line, whatever characters the file names in them have.
+fn lines(reasons: &[String]) -> String {
+    reasons.iter().map(escape).collect::<Vec<_>>().join("\n")
+}
 
 impl Manager {
     /// Reads the configuration again and puts it in force.
@@ -245,7 +251,7 @@ impl Manager {
             wrong
         });
         wrong.extend(looking.await.map_err(|error| Refusal::failed(error.to_string()))?);
-        if wrong.is_empty() { Ok(()) } else { Err(Refusal::conflict(wrong.join("\n"))) }
+        if wrong.is_empty() { Ok(()) } else { Err(Refusal::conflict(lines(&wrong))) }
     }
 
     /// LUNs that `ctl` has added where the plan adds one, and the image that the configuration has there.
@@ -395,7 +401,7 @@ impl Manager {
         }
         Err(Refusal::failed(format!(
             "the configuration is in force but for this; reload again when it is mended:\n{}",
-            failed.join("\n")
+            lines(&failed)
         )))
     }
 

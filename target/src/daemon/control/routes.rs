@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::schema::Schema;
 use super::schemas as s;
-use super::{Manager, Refusal, model};
+use super::{Manager, Refusal, health, model};
 
 /// What a question is answered with.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
@@ -63,9 +63,10 @@ macro_rules! route {
 pub static ROUTES: &[Route] = &[
     Route {
         public: true,
-        ..route!(GET "/health" health(NOTHING: model::Nothing) -> HEALTH: model::Health, "Whether the server serves")
+        ..route!(GET "/health" health(HEALTH_ASKED: health::HealthAsked) -> HEALTH: health::ServerHealth,
+            "Whether the server is up and its LUNs are healthy")
     },
-    route!(GET "/v1/status" status(NOTHING: model::Nothing) -> STATUS: model::Status, "What is served now"),
+    route!(GET "/v1/status" status(NOTHING: model::Nothing) -> STATUS: health::Status, "What is served now"),
     route!(GET "/v1/sessions" sessions(NOTHING: model::Nothing) -> SESSIONS: model::Sessions, "Who is logged in"),
     route!(GET "/v1/sessions/trace" trace(TRACE_ASKED: model::TraceAsked) -> TRACE: model::Trace,
         "What passes on the connections of a session, PDU by PDU; the first question begins the trace"),
@@ -95,6 +96,8 @@ pub static ROUTES: &[Route] = &[
         "Keep the state of a LUN: its image becomes the parent of a new one"),
     route!(POST "/v1/luns/reset" reset_lun(FORCE_LUN: model::ForceLun) -> LUN_CHANGED: model::LunChanged,
         "Throw away what a LUN holds beyond the parent of its image"),
+    route!(POST "/v1/luns/reopen" reopen_lun(REOPEN_LUN: model::ForceLun) -> LUN_CHANGED: model::LunChanged,
+        "Close the image of a failed LUN and open it again"),
     route!(POST "/v1/luns/eject" eject_medium(FORCE_LUN: model::ForceLun) -> LUN_CHANGED: model::LunChanged,
         "Eject the medium of a removable LUN"),
     route!(POST "/v1/luns/insert" insert_medium(INSERT_MEDIUM: model::InsertMedium) -> LUN_CHANGED: model::LunChanged,

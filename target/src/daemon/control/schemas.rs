@@ -132,6 +132,10 @@ schemas! {
     ]
     LUN_NAME "LunName" "Names a LUN." [LUN]
     FORCE_LUN "ForceLun" "Names a LUN." [LUN, FORCE]
+    REOPEN_LUN "ReopenLun" "A LUN to reopen." [
+        LUN,
+        may("force", Flag, "Also if it has not failed, or its image was replaced or overwritten"),
+    ]
     GROW_LUN "GrowLun" "A LUN and its new size." [LUN, must("size", U64, "Its new size")]
     SNAPSHOT_LUN "SnapshotLun" "A LUN to be kept as it is." [
         LUN,
@@ -194,6 +198,14 @@ schemas! {
         must("serial", Text, "Serial number"),
         must("naa", Text, "NAA designator, in hexadecimal digits"),
         must("counted", Object(&COUNTED), "What was counted since it is served"),
+        may("health", Object(&LUN_HEALTH), "Its health"),
+    ]
+    LUN_HEALTH "LunHealth" "The health of a LUN." [
+        must("state", Text, "`ok`, `low_space`, `stalled` or `failed`"),
+        may("reason", Text, "Why; with `ok`, a warning or null"),
+        may("since", Text, "When the LUN entered this state, in UTC; null with `ok`"),
+        must("reads_refused", Flag, "Whether reads are refused because the image or a parent was overwritten"),
+        must("writes_refused", Flag, "Whether writes are refused because the image or a parent was deleted, replaced or overwritten"),
     ]
     COUNTED "Counted" "Operations on a medium." [
         must("reads", U64, "Reads"),
@@ -310,7 +322,7 @@ schemas! {
     EVENT "Event" "Something that happened." [
         must("number", U64, "Numbers have no gaps: what is missing was forgotten"),
         must("time", Text, "When, in UTC"),
-        must("kind", Text, "`session`, `reservation`, `configuration` or `fault`"),
+        must("kind", Text, "`session`, `reservation`, `configuration`, `fault` or `health`"),
         must("subject", Text, "The target or LUN, or empty"),
         must("initiator", Text, "The initiator port, or empty"),
         must("text", Text, "What happened"),
@@ -367,8 +379,12 @@ schemas! {
         may("only_aptpl", Flag, "Keep registrations only where APTPL asked for it"),
     ]
     SESSIONS_HIT "SessionsHit" "What was done to sessions at once." [must("sessions", U64, "To how many")]
-    HEALTH "Health" "Whether the server serves." [
-        must("status", Text, "`ok`, or `draining` while initiators are kept out"),
+    HEALTH_ASKED "HealthAsked" "How to report a problem." [
+        may("strict", Flag, "Answer 503 if a LUN is stalled or failed"),
+    ]
+    HEALTH "Health" "Whether the server is up and its LUNs are healthy." [
+        must("status", Text, "`draining` while logins are refused, else `degraded` if a LUN is stalled or failed, else `ok`"),
+        must("storage", Text, "The worst state of any LUN: `ok`, `low_space`, `stalled` or `failed`"),
         must("version", Text, "Of the program"),
     ]
     ERROR "Error" "Why something was not done." [must("error", Text, "A sentence")]

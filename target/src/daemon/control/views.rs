@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::ReservationType;
 
+use super::health::{self, LunHealth};
 use super::manager::{Named, sessions_ended};
 use super::{Manager, Refusal, model};
 use crate::daemon::spec::LunAddress;
@@ -28,18 +29,12 @@ impl Manager {
         self.inventory().values().map(|target| target.luns.len()).sum()
     }
 
-    /// Whether the server serves.
-    pub(super) async fn health(self: Arc<Self>, _: model::Nothing) -> Result<model::Health, Refusal> {
-        let status = if self.server.is_draining() { "draining" } else { "ok" };
-        Ok(model::Health { status: status.into(), version: env!("CARGO_PKG_VERSION").into() })
-    }
-
     /// What is served now.
-    pub(super) async fn status(self: Arc<Self>, _: model::Nothing) -> Result<model::Status, Refusal> {
+    pub(super) async fn status(self: Arc<Self>, _: model::Nothing) -> Result<health::Status, Refusal> {
         let targets = self.server.targets();
         self.look_for_claims(&targets).await;
         let targets = targets.into_iter().map(|target| self.target_view(target));
-        Ok(model::Status {
+        Ok(health::Status {
             version: env!("CARGO_PKG_VERSION").into(),
             pid: std::process::id(),
             draining: self.server.is_draining(),
@@ -64,13 +59,15 @@ impl Manager {
         self.claims.look(luns).await;
     }
 
-    fn target_view(&self, target: TargetStatus) -> model::Target {
+    fn target_view(&self, target: TargetStatus) -> health::Target {
+        let health = |lun: &LunStatus| Some(LunHealth::of(&*self.server.health(&target.name, lun.number)?));
+        let health: Vec<_> = target.luns.iter().map(health).collect();
         let inventory = self.inventory();
         let own = inventory.get(&target.name);
-        let luns = target.luns.iter().filter_map(|status| {
+        let luns = target.luns.iter().zip(health).filter_map(|(status, health)| {
             let lun = own?.luns.get(&status.number)?;
             let (geometry, image) = (lun.disk.geometry(), lun.image());
-            Some(model::Lun {
+            let lun = model::Lun {
                 number: status.number,
                 path: image.spec.path.clone(),
                 format: image.format.name().to_owned(),
@@ -90,9 +87,10 @@ impl Manager {
                 serial: lun.serial.clone(),
                 naa: lun.naa.to_string(),
                 counted: counted(&status.totals),
-            })
+            };
+            Some(health::Lun { lun, health })
         });
-        model::Target {
+        health::Target {
             name: target.name.to_string(),
             alias: target.alias.clone(),
             portal_groups: match &target.portal_groups {
@@ -216,14 +214,14 @@ impl Manager {
             // Without one the answer is an empty list.
             let _ = tokio::time::timeout(patience, events.wait(after)).await;
         }
-        let mut found = events.after(after);
-        let last = found.last().map_or(after.min(events.last()), |event| event.number);
+        let mut found = events.named_after(after);
+        let last = found.last().map_or(after.min(events.last()), |(event, _)| event.number);
         let surplus = found.len().saturating_sub(request.limit.unwrap_or(usize::MAX));
         found.drain(..surplus);
-        let events = found.into_iter().map(|event| model::Event {
+        let events = found.into_iter().map(|(event, kind)| model::Event {
             number: event.number,
             time: timestamp(event.time),
-            kind: event.kind.name().into(),
+            kind: kind.into(),
             subject: event.subject,
             initiator: event.initiator,
             text: event.text,

@@ -20,6 +20,10 @@ impl ServerHandle {
         Some(self.unit_at(target, number)?.health.clone())
     }
 
+    pub(crate) fn has_medium(&self, target: &IscsiName, number: u16) -> bool {
+        self.unit_at(target, number).is_some_and(|unit| unit.lock().has_medium())
+    }
+
     /// Raises the unit attention for a soft threshold on every nexus (SBC-3 §4.7.3.8).
     pub(crate) fn warn_low_space(&self, target: &IscsiName, number: u16) {
         if let Some(unit) = self.unit_at(target, number) {

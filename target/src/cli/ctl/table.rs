@@ -1,0 +1,103 @@
+//! `ctl status`: a table of LUNs for each target.
+
+use super::show;
+use crate::daemon::control::health::{Lun, LunHealth, Status, Target};
+use crate::daemon::size;
+use crate::engine::health::State;
+
+const HEADINGS: [&str; 9] =
+    ["LUN", "HEALTH", "SIZE", "FORMAT", "OPTIONS", "RESERVATION", "SERIAL", "NAA", "IMAGE"];
+
+pub(super) fn status(status: &Status) -> String {
+    let draining = if status.draining { ", draining (logins are refused)" } else { "" };
+    let mut lines =
+        vec![format!("Process {}, listening on {}{draining}", status.pid, status.portals.join(" "))];
+    for target in &status.targets {
+        lines.extend([String::new(), heading(target)]);
+        if !target.luns.is_empty() {
+            let rows = [HEADINGS.map(String::from)].into_iter().chain(target.luns.iter().map(row));
+            lines.extend(aligned(&rows.collect::<Vec<_>>()));
+        }
+        lines.extend(target.luns.iter().flat_map(notes));
+    }
+    lines.join("\n")
+}
+
+fn heading(target: &Target) -> String {
+    let alias = target.alias.as_ref().map(|alias| format!(" ({alias})")).unwrap_or_default();
+    let plural = if target.sessions == 1 { "" } else { "s" };
+    let mut line = format!("Target {}{alias}, {} session{plural}", target.name, target.sessions);
+    line.extend(target.portal_groups.as_ref().map(|groups| format!(", portal groups {groups:?}")));
+    line.extend(target.redirect.as_ref().map(|redirect| format!(", {}", show::redirect(redirect))));
+    line
+}
+
+fn state(health: &LunHealth) -> &str {
+    State::ALL
+        .into_iter()
+        .find(|state| state.name() == health.state)
+        .map_or(&health.state, |state| state.label())
+}
+
+fn row(Lun { lun, health }: &Lun) -> [String; HEADINGS.len()] {
+    let options = [
+        (!lun.medium).then(|| "ejected".to_owned()),
+        lun.read_only.then(|| "ro".into()),
+        lun.thin.then(|| "thin".into()),
+        lun.removable.then(|| "removable".into()),
+        (lun.block_size != 512).then(|| format!("block={}", lun.block_size)),
+        (lun.chain > 1).then(|| format!("parents={}", lun.chain - 1)),
+    ];
+    let reservation = [
+        lun.reserved.then(|| "held".to_owned()),
+        (lun.registrations > 0).then(|| format!("keys={}", lun.registrations)),
+    ];
+    let list = |items: &[Option<String>]| match items.iter().flatten().cloned().collect::<Vec<_>>() {
+        items if items.is_empty() => "-".to_owned(),
+        items => items.join(","),
+    };
+    [
+        lun.number.to_string(),
+        health.as_ref().map_or("-", state).to_owned(),
+        size::display(lun.size),
+        lun.format.clone(),
+        list(&options),
+        list(&reservation),
+        lun.serial.clone(),
+        lun.naa.clone(),
+        lun.path.display().to_string(),
+    ]
+}
+
+/// What is too long for a column.
+fn notes(Lun { lun, health }: &Lun) -> Vec<String> {
+    let problem = health.as_ref().and_then(|health| {
+        let refused = match (health.reads_refused, health.writes_refused && !lun.read_only) {
+            (true, _) => "; all I/O is refused",
+            (false, true) => "; writes are refused",
+            (false, false) => "",
+        };
+        let what = match &health.since {
+            None => "warning".to_owned(),
+            Some(since) => format!("{} since {since}", state(health)),
+        };
+        Some(format!("{what}: {}{refused}", health.reason.as_ref()?))
+    });
+    let notes = [
+        problem,
+        lun.holder.as_ref().map(|holder| format!("held by {holder}")),
+        lun.claim.as_ref().map(show::claim),
+        lun.erasing.map(|part| format!("being erased, {:.0}% done", part * 100.0)),
+    ];
+    notes.into_iter().flatten().map(|note| format!("LUN {}: {note}", lun.number)).collect()
+}
+
+fn aligned<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: [usize; N] = std::array::from_fn(width);
+    let line = |row: &[String; N]| {
+        let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        cells.join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(line).collect()
+}

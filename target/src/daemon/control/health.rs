@@ -1,0 +1,123 @@
+//! The health of LUNs in the control interface: `/health`, and the types that add health to the public [`model`].
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+
+use super::manager::Named;
+use super::{Manager, Refusal, model};
+use crate::daemon::prepare::PreparedLun;
+use crate::daemon::spec::LunAddress;
+use crate::engine::health::{Health, Io, Report, State};
+use crate::image::Disk as _;
+use crate::store::audit::timestamp;
+
+/// The parameters of `/health`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct HealthAsked {
+    strict: bool,
+}
+
+/// The answer of `/health`. It needs no token, so it names no LUN.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ServerHealth {
+    #[serde(flatten)]
+    server: model::Health,
+    storage: String,
+}
+
+/// [`model::Status`] with health.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Status {
+    pub(crate) version: String,
+    pub(crate) pid: u32,
+    pub(crate) draining: bool,
+    pub(crate) portals: Vec<String>,
+    pub(crate) targets: Vec<Target>,
+}
+
+/// [`model::Target`] with health.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Target {
+    pub(crate) name: String,
+    pub(crate) alias: Option<String>,
+    pub(crate) portal_groups: Option<Vec<u16>>,
+    pub(crate) redirect: Option<model::Redirect>,
+    pub(crate) sessions: usize,
+    pub(crate) luns: Vec<Lun>,
+}
+
+/// [`model::Lun`] with health.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Lun {
+    #[serde(flatten)]
+    pub(crate) lun: model::Lun,
+    /// `ctl` may be talking to a server that is too old to report it.
+    pub(crate) health: Option<LunHealth>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LunHealth {
+    pub(crate) state: String,
+    pub(crate) reason: Option<String>,
+    pub(crate) since: Option<String>,
+    pub(crate) reads_refused: bool,
+    pub(crate) writes_refused: bool,
+}
+
+impl LunHealth {
+    pub(super) fn of(health: &Health) -> Self {
+        let Report { state, reason, since } = health.report();
+        Self {
+            state: state.name().into(),
+            reason: (!reason.is_empty()).then_some(reason),
+            since: (state != State::Ok).then(|| timestamp(since)),
+            reads_refused: !health.allows(Io::Read),
+            writes_refused: !health.allows(Io::Write),
+        }
+    }
+}
+
+impl Manager {
+    /// The status code is 200 unless the client asks for `strict`: a liveness probe that restarted the server for one failed LUN would
+    /// interrupt the others, and lose the data of a deleted image.
+    pub(super) async fn health(self: Arc<Self>, asked: HealthAsked) -> Result<ServerHealth, Refusal> {
+        let states = self.with_health().into_iter().map(|(.., health)| health.report().state);
+        let worst = states.max().unwrap_or_default();
+        let is_degraded = worst >= State::Stalled;
+        if asked.strict && is_degraded {
+            let reason = format!("a LUN is {}", worst.label());
+            return Err(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, reason });
+        }
+        let status = match (self.server.is_draining(), is_degraded) {
+            (true, _) => "draining",
+            (false, true) => "degraded",
+            (false, false) => "ok",
+        };
+        let server = model::Health { status: status.into(), version: env!("CARGO_PKG_VERSION").into() };
+        Ok(ServerHealth { server, storage: worst.name().into() })
+    }
+
+    /// Every LUN that the engine serves.
+    pub(super) fn with_health(&self) -> Vec<(LunAddress, Arc<PreparedLun>, Arc<Health>)> {
+        let luns = self.inventoried().into_iter();
+        luns.filter_map(|(at, lun)| self.server.health(&at.target, at.number).map(|health| (at, lun, health)))
+            .collect()
+    }
+
+    pub(super) fn health_of(&self, named: &Named) -> Result<Arc<Health>, Refusal> {
+        let health = self.server.health(&named.target, named.number);
+        health.ok_or_else(|| Refusal::absent(format!("there is no LUN {}", named.name())))
+    }
+}
+
+/// Finds out in the background whether a failed change has left the disk poisoned or closed.
+pub(super) fn probe(lun: Arc<PreparedLun>, health: Arc<Health>) {
+    tokio::task::spawn_blocking(move || {
+        if let Ok(_in_flight) = health.admit(Io::Flush) {
+            health.observe(Io::Flush, lun.disk.flush().as_ref().copied());
+        }
+    });
+}

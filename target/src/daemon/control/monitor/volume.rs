@@ -1,0 +1,133 @@
+//! One thread for each file system that holds images. It runs the file checks and watches the free space.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::file::Watch;
+use crate::engine::health::{Block, Finding, STALL_AFTER, State};
+
+/// A file system is low on space below this share of free space, and recovers above the second.
+pub(super) const LOW_PERCENT: u64 = 10;
+const RECOVERED_PERCENT: u64 = 12;
+
+/// A check starts just after a round of the monitor; without this its stall would be seen one round late.
+const SLACK: Duration = Duration::from_millis(200);
+
+/// The file systems, by device number.
+#[derive(Default)]
+pub(super) struct Volumes(HashMap<u64, Volume>);
+
+/// Its thread ends when this is dropped.
+struct Volume {
+    jobs: mpsc::Sender<Vec<Arc<Watch>>>,
+    busy: Busy,
+}
+
+/// When the running check started.
+#[derive(Clone, Default)]
+struct Busy(Arc<Mutex<Option<Instant>>>);
+
+impl Busy {
+    fn since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Volumes {
+    /// Starts checking these files, except on file systems that are still busy with the last round. Wakes the calling thread when a
+    /// result changes.
+    pub(super) fn check<'a>(&mut self, files: impl Iterator<Item = &'a Arc<Watch>>) {
+        let mut jobs: HashMap<u64, Vec<_>> = HashMap::new();
+        files.for_each(|file| jobs.entry(file.key.device).or_default().push(file.clone()));
+        self.0.retain(|device, volume| jobs.contains_key(device) || volume.busy.since().is_some());
+        for (device, job) in jobs {
+            let volume = match self.0.entry(device) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(place) => match Volume::start() {
+                    Ok(volume) => place.insert(volume),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot start a thread to check images");
+                        continue;
+                    }
+                },
+            };
+            let mut since = volume.busy.since();
+            if since.is_none() && volume.jobs.send(job).is_ok() {
+                *since = Some(Instant::now());
+            }
+        }
+    }
+
+    /// Reports if the file system of `file` does not respond.
+    pub(super) fn stall(&self, file: &Watch) -> Option<Finding> {
+        let since = (*self.0.get(&file.key.device)?.busy.since())?;
+        (since.elapsed() + SLACK >= STALL_AFTER).then(|| Finding {
+            state: State::Stalled,
+            block: Block::Nothing,
+            reason: format!("the file system of {} does not respond", file.name()),
+        })
+    }
+}
+
+impl Volume {
+    fn start() -> io::Result<Self> {
+        let (jobs, queue) = mpsc::channel::<Vec<Arc<Watch>>>();
+        let (busy, monitor) = (Busy::default(), thread::current());
+        let progress = busy.clone();
+        thread::Builder::new().name("health-check".into()).spawn(move || {
+            let mut is_low = false;
+            for files in queue {
+                let mut changed = false;
+                is_low = is_low_on_space(&files, is_low);
+                for file in files {
+                    changed |= file.check(is_low);
+                    *progress.since() = Some(Instant::now());
+                }
+                *progress.since() = None;
+                if changed {
+                    monitor.unpark();
+                }
+            }
+        })?;
+        Ok(Self { jobs, busy })
+    }
+}
+
+fn is_low_on_space(files: &[Arc<Watch>], was_low: bool) -> bool {
+    let Some((free, total)) = files.iter().find_map(|file| file.free_space()) else { return false };
+    is_low(free, total, was_low, || files.iter().map(|file| file.unallocated()).fold(0, u64::saturating_add))
+}
+
+/// Little free space matters only if the images can outgrow it.
+fn is_low(free: u64, total: u64, was_low: bool, unallocated: impl FnOnce() -> u64) -> bool {
+    let percent = if was_low { RECOVERED_PERCENT } else { LOW_PERCENT };
+    free < total / 100 * percent && free / percent * LOW_PERCENT < unallocated()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn space_is_low_only_when_images_can_fill_it_and_recovers_with_a_margin() {
+        for (free, unallocated, was_low, expected) in [
+            (900, 5000, false, true),
+            (1100, 5000, false, false),
+            (1100, 5000, true, true),
+            (1300, 5000, true, false),
+            (900, 800, false, false),
+            (900, 800, true, true),
+            (0, 0, true, false),
+        ] {
+            assert_eq!(
+                is_low(free, 10_000, was_low, || unallocated),
+                expected,
+                "{free} {unallocated} {was_low}"
+            );
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Flushes and closes the images when the server stops, and knows which of them it is waiting for.
+
+use std::collections::{BTreeSet, HashSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::Manager;
+use crate::daemon::prepare::{CloseError, PreparedLun};
+use crate::daemon::side_by_side::side_by_side;
+use crate::engine::health::{Block, Health};
+use crate::image::{Disk as _, DiskError};
+
+/// How long the shutdown waits for a change in progress: one that hangs must not keep all images open.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long it waits for I/O on the images of removed LUNs.
+const LEAVING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The images that are being flushed, closed or changed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct BusyImages(Arc<Mutex<Vec<PathBuf>>>);
+
+impl BusyImages {
+    fn lock(&self) -> MutexGuard<'_, Vec<PathBuf>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lists the image of `lun` while `work` runs.
+    pub(super) fn during<T>(&self, lun: &PreparedLun, work: impl FnOnce() -> T) -> T {
+        let path = lun.image().spec.path.clone();
+        self.lock().push(path.clone());
+        let result = work();
+        let mut paths = self.lock();
+        if let Some(at) = paths.iter().position(|other| *other == path) {
+            paths.swap_remove(at);
+        }
+        result
+    }
+}
+
+impl Manager {
+    /// Closes every image. Answers with those that could not be closed. Blocks.
+    #[must_use]
+    pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
+        self.stop_monitor();
+        self.changes.close(CHANGE_TIMEOUT);
+        let until = Instant::now() + LEAVING_TIMEOUT;
+        let closed = side_by_side(self.units(), |(lun, health)| {
+            let path = lun.image().spec.path.clone();
+            let closed = self.busy.during(&lun, || {
+                // A close waits for operations, but not for as long as a disk may need that has much to write.
+                drop(lun.disk.flush());
+                lun.close()
+            });
+            // The monitor has closed such a disk already.
+            let finding = health.finding();
+            let overwritten = (finding.block == Block::Everything && !lun.disk.geometry().read_only)
+                .then(|| DiskError::Write(io::Error::other(finding.reason)).into());
+            closed.err().or(overwritten).map(|error| (path, error))
+        });
+        let mut failed: Vec<_> = closed.into_iter().flatten().collect();
+        let held = self.leaving.wait(until).into_iter();
+        failed.extend(held.map(|lun| (lun.image().spec.path.clone(), CloseError::Held)));
+        failed
+    }
+
+    /// Flushes every image.
+    pub(crate) async fn flush(&self) {
+        let (mut units, busy) = (self.units(), self.busy.clone());
+        units.retain(|(lun, _)| !lun.disk.geometry().read_only);
+        // What fails here fails again when the image is closed, and is reported then.
+        let flush = move || side_by_side(units, |(lun, _)| drop(busy.during(&lun, || lun.disk.flush())));
+        drop(tokio::task::spawn_blocking(flush).await);
+    }
+
+    /// The images that a shutdown has to wait for at this moment.
+    pub(crate) fn busy_images(&self) -> BTreeSet<PathBuf> {
+        let leaving = self.leaving.wait(Instant::now());
+        let mut paths: BTreeSet<_> = leaving.iter().map(|lun| lun.image().spec.path.clone()).collect();
+        paths.extend(self.busy.lock().iter().cloned());
+        paths
+    }
+
+    /// Each unit once, however many targets export it.
+    fn units(&self) -> Vec<(Arc<PreparedLun>, Arc<Health>)> {
+        let mut seen = HashSet::new();
+        let once = self.inventoried().into_iter().filter(|(_, lun)| seen.insert(Arc::as_ptr(lun)));
+        // A LUN that is being removed has left the engine, and must be closed all the same.
+        once.map(|(at, lun)| (lun, self.server.health(&at.target, at.number).unwrap_or_default())).collect()
+    }
+}

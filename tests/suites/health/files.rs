@@ -1,0 +1,215 @@
+//! Images and parents that another process deletes, replaces, renames or overwrites.
+
+use std::os::unix::fs::FileExt;
+use std::process::Command;
+
+use super::*;
+
+fn open(path: &Path) -> fs::File {
+    fs::OpenOptions::new().write(true).open(path).unwrap()
+}
+
+/// Puts a copy of `from` in place of `to`, as a new file.
+fn replace(from: &Path, to: &Path) {
+    let temporary = to.with_extension("new");
+    fs::copy(from, &temporary).unwrap();
+    fs::rename(temporary, to).unwrap();
+}
+
+/// PERSISTENT RESERVE OUT, write exclusive.
+fn reserve(peer: &mut Peer, lun: u8, action: u8, key: u8, new: u8) -> Sense {
+    let mut list = [0; 24];
+    (list[7], list[15]) = (key, new);
+    sense(&peer.command_out(lun, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &list))
+}
+
+#[test]
+fn a_deleted_image_shows_everywhere_and_refuses_only_writes() {
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&[new_disk(&folder, "good.raw"), new_disk(&folder, "gone.vhdx")]);
+    assert_eq!((lab.write(1, 7), lab.flush(1)), (None, None));
+    assert_eq!(lab.get("/health?strict=true").json()["status"], "ok");
+    fs::remove_file(folder.file("gone.vhdx")).unwrap();
+    lab.await_health(1, "failed", "the image was deleted");
+
+    assert_eq!((lab.write(1, 8), lab.flush(1), lab.read(1)), (WRITE_ERROR, WRITE_ERROR, Ok(7)));
+    assert_eq!((reserve(&mut lab.peer, 1, 0, 0, 5), reserve(&mut lab.peer, 1, 1, 5, 0)), (None, None));
+    assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
+
+    let health = lab.get("/health");
+    assert_eq!(health.status, 200);
+    assert_eq!([&health.json()["status"], &health.json()["storage"]], ["degraded", "failed"]);
+    assert_eq!(lab.get("/health?strict=true").status, 503);
+    let metrics = lab.get("/metrics").body;
+    for series in
+        [r#"lun="1",state="failed"} 1"#, r#"lun="0",state="ok"} 1"#, r#"by_health{state="failed"} 1"#]
+    {
+        assert!(metrics.contains(series), "{series}\n{metrics}");
+    }
+    let table = lab.ctl(&["status"]).expect_success();
+    let column = table.lines().find_map(|line| line.find("HEALTH")).unwrap();
+    let row = table.lines().find(|line| line.ends_with("gone.vhdx")).unwrap();
+    assert!(row[column..].starts_with("failed") && table.contains("deleted; writes are refused"), "{table}");
+    lab.target.wait_for_log("LUN is failed");
+    let log = lab.target.log();
+    let line = log.lines().find(|line| line.contains("LUN is failed")).unwrap();
+    assert!(line.contains("gone.vhdx") && line.contains(&format!("{}/1", lab.target.iqn())), "{line}");
+    assert!(lab.events().contains(&"LUN is failed: the image was deleted".into()));
+
+    let refused = lab.ctl(&["lun", "reopen", "1", "--force"]).expect_failure();
+    assert!(refused.contains("does not exist"), "{refused}");
+    assert_eq!(lab.read(1), Ok(7), "the data can still be rescued");
+    lab.stop_with_failure();
+}
+
+#[test]
+fn a_replaced_image_is_reopened_only_by_force_and_old_writes_are_not_reported_as_flushed() {
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);
+    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("has not failed"));
+    assert_eq!((reserve(&mut lab.peer, 0, 0, 0, 5), reserve(&mut lab.peer, 0, 1, 5, 0)), (None, None));
+    assert_eq!(lab.write(0, 7), None);
+    replace(&folder.write("backup", vec![3; 1 << 20]), &folder.file("a.raw"));
+    lab.await_health(0, "failed", "replaced");
+    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
+    assert_eq!(lab.read(0), Ok(7));
+
+    lab.reopen(0, &["--force"]);
+    assert_eq!(lab.read(0), Ok(3));
+    // A write does not end the errors before the initiator has seen one, and a retry does not either.
+    assert_eq!((lab.write(0, 8), lab.flush(0), lab.flush(0)), (None, WRITES_LOST, WRITES_LOST));
+    assert_eq!((lab.write(0, 9), lab.flush(0)), (None, None));
+    assert_eq!(lab.get("/v1/status").json()["targets"][0]["luns"][0]["reserved"], true);
+    lab.stop();
+    assert_eq!(fs::read(folder.file("a.raw")).unwrap()[0], 9);
+}
+
+#[test]
+fn harmless_changes_leave_io_running() {
+    let folder = Folder::new();
+    let names = ["moved.vhdx", "touched.vhdx", "longer.raw", "linked.vhd"];
+    let mut lab = Lab::serve(&names.map(|name| new_disk(&folder, name)));
+    std::thread::sleep(TWO_ROUNDS);
+    open(&folder.file("longer.raw")).set_len(32 << 20).unwrap();
+    fs::hard_link(folder.file("linked.vhd"), folder.file("second")).unwrap();
+    assert!(Command::new("touch").arg(folder.file("touched.vhdx")).status().unwrap().success());
+    fs::rename(folder.file("moved.vhdx"), folder.file("new.vhdx")).unwrap();
+    lab.await_health(0, "ok", "was moved to");
+    lab.await_health(1, "ok", "was touched");
+    for lun in 0..4 {
+        assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None));
+    }
+    fs::rename(folder.file("new.vhdx"), folder.file("moved.vhdx")).unwrap();
+    lab.await_health(0, "ok", "");
+    assert!(!lab.events().iter().any(|event| event.contains("failed")), "{:?}", lab.events());
+    lab.stop();
+}
+
+#[test]
+fn a_truncated_or_overwritten_image_refuses_all_io_and_is_not_written_again() {
+    let folder = Folder::new();
+    PROGRAMS.target(["image", "create", "--size", "16M", &folder.name("backup.vhdx")]).expect_success();
+    let mut lab = Lab::serve(
+        &["short.raw", "short.vhd", "restored.vhdx", "patched.raw"].map(|name| new_disk(&folder, name)),
+    );
+    (0..4).for_each(|lun| assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None)));
+    // It is known to be idle only after the background flush and one more check.
+    std::thread::sleep(TWO_ROUNDS * 2);
+    open(&folder.file("short.raw")).set_len(8 << 20).unwrap();
+    open(&folder.file("short.vhd")).set_len(4096).unwrap();
+    let backup = fs::read(folder.file("backup.vhdx")).unwrap();
+    open(&folder.file("restored.vhdx")).write_all_at(&backup, 0).unwrap();
+    open(&folder.file("patched.raw")).write_all_at(&[3], 0).unwrap();
+    for (lun, reason) in [(0, "truncated"), (1, "truncated"), (2, "modified")] {
+        lab.await_health(lun, "failed", reason);
+        assert_eq!(
+            (lab.read(lun), lab.write(lun, 8), lab.flush(lun)),
+            (Err(READ_ERROR), WRITE_ERROR, WRITE_ERROR)
+        );
+    }
+    // Raw I/O is neither lost nor wrong after this.
+    lab.await_health(3, "failed", "modified");
+    assert_eq!((lab.read(3), lab.write(3, 8)), (Ok(3), None));
+    lab.reopen(3, &[]);
+    assert_eq!(lab.flush(3), None, "nothing was lost");
+
+    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
+    lab.reopen(0, &["--force"]);
+    assert_eq!(lab.read(0), Ok(7));
+    let log = lab.stop_with_failure();
+    assert!(log.contains("restored.vhdx: cannot write the image: the image was modified"), "{log}");
+    assert!(fs::read(folder.file("restored.vhdx")).unwrap().starts_with(&backup));
+}
+
+#[test]
+fn parents_are_watched_too() {
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&["a.vhdx", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));
+    for (lun, name) in [(0, "base"), (0, "middle"), (1, "base"), (2, "base")] {
+        assert_eq!(lab.write(lun, 7), None);
+        lab.ctl(&["lun", "snapshot", &lun.to_string(), "--name", name]).expect_success();
+    }
+    std::thread::sleep(TWO_ROUNDS);
+    fs::copy(folder.file("a.base.vhdx"), folder.file("saved")).unwrap();
+    fs::remove_file(folder.file("a.base.vhdx")).unwrap();
+    open(&folder.file("b.base.vhdx")).write_all_at(&[1; 4096], 64 << 10).unwrap();
+    replace(&folder.file("c.base.vhd"), &folder.file("c.base.vhd"));
+
+    lab.await_health(0, "failed", "a.base.vhdx was deleted");
+    assert_eq!((lab.write(0, 8), lab.read(0)), (WRITE_ERROR, Ok(7)));
+    lab.ctl(&["lun", "reopen", "0"]).expect_failure();
+    assert_eq!(lab.read(0), Ok(7), "a reopen that cannot succeed closes nothing");
+    fs::rename(folder.file("saved"), folder.file("a.base.vhdx")).unwrap();
+    lab.await_health(0, "ok", "replaced by a copy");
+    assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
+
+    lab.await_health(1, "failed", "b.base.vhdx was modified");
+    assert_eq!(lab.read(1), Err(READ_ERROR));
+    lab.await_health(2, "ok", "replaced by a copy");
+    lab.stop_with_failure();
+}
+
+#[test]
+fn our_own_changes_raise_no_alarm() {
+    let folder = Folder::new();
+    let media = [folder.write("one.raw", vec![1; 1 << 20]), folder.write("two.raw", vec![2; 2 << 20])];
+    let removable = format!("{},removable", media[0].display());
+    let disks = [
+        new_disk(&folder, "a.vhdx"),
+        new_disk(&folder, "b.vhd"),
+        removable,
+        new_disk(&folder, "erased.vhdx"),
+    ];
+    let mut lab = Lab::serve(&disks);
+    let (start, mut round) = (Instant::now(), 0);
+    while start.elapsed() < TWO_ROUNDS {
+        round += 1;
+        let (size, medium) = (format!("{}M", 16 + round), media[round % 2].to_str().unwrap());
+        let changes: [&[&str]; 5] = [
+            &["snapshot", "0"],
+            &["reset", "0"],
+            &["grow", "1", &size],
+            &["eject", "2"],
+            &["insert", "2", medium],
+        ];
+        for change in changes {
+            lab.ctl(&[&["lun"], change].concat()).expect_success();
+        }
+        for lun in 0..3 {
+            clear_attentions(&mut lab.peer, lun);
+            assert_eq!(lab.write(lun, 7), None);
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    // SANITIZE with OVERWRITE on a LUN that has been idle.
+    let overwrite = [0x48, 0x01, 0, 0, 0, 0, 0, 0, 8, 0];
+    assert_eq!(sense(&lab.peer.command_out(3, &overwrite, &[1, 0, 0, 4, 9, 9, 9, 9])), None);
+    lab.ctl(&["lun", "eject", "2"]).expect_success();
+    fs::remove_file(&media[round % 2]).unwrap();
+    std::thread::sleep(TWO_ROUNDS);
+    lab.ctl(&["lun", "insert", "2", media[(round + 1) % 2].to_str().unwrap()]).expect_success();
+    // A busy machine may stall a request.
+    let events = lab.events();
+    assert!(events.iter().all(|event| event.contains("stalled") || event == "LUN is ok"), "{events:?}");
+    lab.stop();
+}

@@ -1,0 +1,152 @@
+//! Host storage that fills up, fails or hangs. These tests mount file systems and need root.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use lunkeep_tests::{process, report};
+
+use super::*;
+
+fn run(program: &str, arguments: &[&str]) -> Outcome {
+    process::run(Command::new(program).args(arguments), PATIENCE)
+}
+
+/// A file system that is thawed and unmounted when this is dropped.
+struct Mount(PathBuf);
+
+impl Mount {
+    fn new(point: PathBuf, arguments: &[&str]) -> Option<Self> {
+        fs::create_dir(&point).unwrap();
+        let mounted = run("mount", &[arguments, &[point.to_str().unwrap()]].concat());
+        if !mounted.success() {
+            report::skip("failing host storage", &format!("cannot mount: {}", mounted.stderr.trim()));
+            return None;
+        }
+        Some(Self(point))
+    }
+
+    fn tmpfs(folder: &Folder, size: &str) -> Option<Self> {
+        Self::new(folder.file("tmpfs"), &["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
+    }
+
+    /// ext4 in a sparse file. Without a journal it survives write errors.
+    fn ext4(folder: &Folder, backing: &str) -> Option<Self> {
+        fs::File::create(backing).unwrap().set_len(256 << 20).unwrap();
+        run("mkfs.ext4", &["-q", "-b", "4096", "-O", "^has_journal", "-E", "lazy_itable_init=0", backing])
+            .expect_success();
+        Self::new(folder.file("ext4"), &["-o", "loop,errors=continue", backing])
+    }
+
+    fn path(&self) -> &str {
+        self.0.to_str().unwrap()
+    }
+
+    fn name(&self, file: &str) -> String {
+        format!("{}/{file}", self.path())
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        run("umount", &["--lazy", self.path()]);
+    }
+}
+
+/// Thaws the file system when it is dropped.
+struct Frozen<'a>(&'a Mount);
+
+impl<'a> Frozen<'a> {
+    fn new(mount: &'a Mount) -> Self {
+        run("fsfreeze", &["--freeze", mount.path()]).expect_success();
+        Self(mount)
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        run("fsfreeze", &["--unfreeze", self.0.path()]);
+    }
+}
+
+#[test]
+fn a_filling_file_system_warns_the_initiators_of_images_that_can_grow() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "32M") else { return };
+    let disks =
+        [format!("{},size=64M", host.name("thin.raw")), format!("{},size=1M,fixed", host.name("fixed.raw"))];
+    let mut lab = Lab::serve(&disks);
+    assert_eq!(lab.health(0)["state"], "ok");
+    fs::write(host.name("filler"), vec![1; 29 << 20]).unwrap();
+    lab.await_health(0, "low_space", "less than 10% free");
+    assert_eq!((lab.write(0, 7), lab.write(0, 7)), (Some((6, 0x38, 0x07)), None));
+    assert_eq!((lab.write(1, 7), &lab.health(1)["state"]), (None, &"ok".into()));
+    let health = lab.get("/health?strict=true").json();
+    assert_eq!([&health["status"], &health["storage"]], ["ok", "low_space"]);
+    fs::remove_file(host.name("filler")).unwrap();
+    lab.await_health(0, "ok", "");
+    assert_eq!(lab.write(0, 7), None);
+    lab.stop();
+}
+
+#[test]
+fn a_failed_fsync_fails_the_lun_and_a_reopen_serves_what_is_on_the_disk() {
+    let folder = Folder::new();
+    let Some(below) = Mount::tmpfs(&folder, "32M") else { return };
+    let Some(host) = Mount::ext4(&folder, &below.name("device")) else { return };
+    let mut lab = Lab::serve_with(
+        &[format!("{},size=16M", host.name("sick.raw"))],
+        &["--state", &folder.name("state")],
+    );
+    let name = [("InitiatorName", "iqn.2026-11.org.example:other")];
+    let mut other = Peer::login_with(lab.target.portal(), &lab.target.iqn(), 2, &name).unwrap();
+    clear_attentions(&mut other, 0);
+    assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
+
+    // The loop device cannot write new blocks any more.
+    fs::write(below.name("filler"), vec![1; 32 << 20]).unwrap_err();
+    assert_eq!(other.write_blocks(0, 8192, &[8; 4096], 512).status, 0);
+    assert_eq!(lab.flush(0), WRITE_ERROR);
+    lab.await_health(0, "failed", "a flush failed");
+    lab.target.wait_for_log("sick.raw");
+    assert_eq!((lab.write(0, 9), lab.read(0)), (WRITE_ERROR, Ok(7)));
+
+    fs::remove_file(below.name("filler")).unwrap();
+    lab.reopen(0, &[]);
+    clear_attentions(&mut other, 0);
+    // Depending on the kernel, the block reads as zeros or fails.
+    let lost = other.read_blocks(0, 8192, 8, 512);
+    assert_ne!(lost.data.first(), Some(&8), "the lost write was served from the page cache");
+    assert_eq!(lab.flush(0), WRITES_LOST);
+    assert_eq!((lab.read(0), lab.write(0, 9), lab.flush(0)), (Ok(7), None, None));
+    assert_eq!(flush(&mut other, 0), WRITES_LOST, "each initiator learns of the loss itself");
+    drop(other);
+    lab.stop();
+}
+
+#[test]
+fn a_hung_write_stalls_its_lun_and_the_shutdown_names_the_image() {
+    let folder = Folder::new();
+    let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
+    let mut lab = Lab::serve(&[new_disk(&folder, "good.raw"), format!("{},size=16M", host.name("hung.raw"))]);
+    let mut writer = Peer::login(lab.target.portal(), &lab.target.iqn(), 2);
+    clear_attentions(&mut writer, 1);
+    let frozen = Frozen::new(&host);
+    // Not the blocks that are read below: a read waits for a write that it overlaps.
+    let write = writer.command_frame(1, &lunkeep_tests::wire::rw10(0x2a, 64, 1), 0xa1, 512).data([7; 512]);
+    writer.send(&write);
+    lab.await_health(1, "stalled", "a write has not completed");
+    assert_eq!((lab.read(1), lab.write(0, 7)), (Ok(0), None));
+    assert_eq!(lab.get("/health?strict=true").status, 503);
+
+    let Lab { mut target, peer } = lab;
+    drop((peer, writer));
+    target.daemon().signal(Signal::TERM);
+    target.wait_for_log("shutdown is waiting");
+    let log = target.log();
+    assert!(
+        log.lines().any(|line| line.contains("shutdown is waiting") && line.contains("hung.raw")),
+        "{log}"
+    );
+    drop(frozen);
+    await_exit(target, 0);
+}
