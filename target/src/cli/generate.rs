@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use clap::{Args, CommandFactory, Subcommand};
+use clap::{Args, Subcommand};
 use clap_complete::Shell;
 
-use super::{Cli, Exit, output};
+use super::{Exit, output};
 
 /// What is to be made.
 #[derive(Debug, Args)]
@@ -42,7 +42,7 @@ pub fn run(args: &GenerateArgs) -> Exit {
         },
         What::Completions { shell } => {
             let mut text = Vec::new();
-            clap_complete::generate(*shell, &mut Cli::command(), "lunkeep-target", &mut text);
+            clap_complete::generate(*shell, &mut super::command(), "lunkeep-target", &mut text);
             // clap_complete calls the program by two names in what it makes for bash, and finds no command then.
             let text = String::from_utf8_lossy(&text).replace("lunkeep__subcmd__target", "lunkeep__target");
             output::line(text.trim_end());
@@ -53,7 +53,7 @@ pub fn run(args: &GenerateArgs) -> Exit {
 
 fn pages(folder: &Path) -> io::Result<()> {
     std::fs::create_dir_all(folder)?;
-    clap_mangen::generate_to(Cli::command(), folder)
+    clap_mangen::generate_to(super::command(), folder)
 }
 
 #[cfg(test)]

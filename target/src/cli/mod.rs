@@ -12,7 +12,7 @@ pub mod serve;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use exit::Exit;
 
@@ -39,11 +39,22 @@ pub enum Command {
     Ctl(ctl::CtlArgs),
 }
 
+/// The whole command line: [`Cli`], and the flags that its public types have no fields for.
+fn command() -> clap::Command {
+    Cli::command().mut_subcommand("serve", serve::IoArgs::add_to)
+}
+
+fn parse() -> Result<(Cli, serve::IoArgs), clap::Error> {
+    let matches = command().try_get_matches()?;
+    let io = matches.subcommand_matches("serve").map(serve::IoArgs::of).transpose()?;
+    Ok((Cli::from_arg_matches(&matches)?, io.unwrap_or_default()))
+}
+
 /// Runs `lunkeep-target` with the process's arguments. A wrong command line ends with [`Exit::Usage`].
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
+    let (cli, io) = match parse() {
+        Ok(parsed) => parsed,
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
             lunkeep_console::usage(error);
@@ -54,9 +65,9 @@ pub fn main() -> ExitCode {
         // What it is for is no text.
         Command::Serve(args) if !args.check => {
             let _console = lunkeep_console::detach();
-            return serve::run(&args).into();
+            return serve::run_with_io(&args, &io).into();
         }
-        Command::Serve(args) => serve::run(&args).into(),
+        Command::Serve(args) => serve::run_with_io(&args, &io).into(),
         Command::Image(args) => image::run(&args),
         Command::Generate(args) => generate::run(&args).into(),
         Command::Ctl(args) => ctl::run(&args).into(),
@@ -67,10 +78,9 @@ pub fn main() -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn the_definition_of_the_command_line_is_sound() {
-        Cli::command().debug_assert();
+        command().debug_assert();
     }
 }

@@ -1,18 +1,26 @@
-//! `--disk PATH[,size=10G][,format=vhdx][,fixed][,ro][,removable][,block=4096][,serial=TEXT]`.
+//! `--disk PATH[,size=10G][,format=vhdx][,fixed][,ro][,removable][,block=4096][,serial=TEXT][,cache=none][,iops=N][,bandwidth=SIZE]`.
 
 use std::str::FromStr;
 
+use super::io::{self, LunIo};
 use super::size;
 use super::spec::{CreateSpec, LunSpec};
 use crate::image::Allocation;
 use lunkeep_common::config::nearest;
 
-/// A `--disk` flag.
+/// A `--disk` flag without the I/O options `cache`, `iops` and `bandwidth`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskFlag(pub LunSpec);
 
+/// A `--disk` flag with all its options.
+#[derive(Clone, Debug)]
+pub(crate) struct DiskOptions {
+    pub(crate) spec: LunSpec,
+    pub(crate) io: LunIo,
+}
+
 /// Options by name, each with how it is written.
-const OPTIONS: [(&str, &str); 7] = [
+const OPTIONS: [(&str, &str); 10] = [
     ("size", "size=10G"),
     ("format", "format=vhdx"),
     ("fixed", "fixed"),
@@ -20,9 +28,24 @@ const OPTIONS: [(&str, &str); 7] = [
     ("removable", "removable"),
     ("block", "block=4096"),
     ("serial", "serial=TEXT"),
+    ("cache", "cache=none"),
+    ("iops", "iops=1000"),
+    ("bandwidth", "bandwidth=100M"),
 ];
 
 impl FromStr for DiskFlag {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let DiskOptions { spec, io } = text.parse()?;
+        if io != LunIo::default() {
+            return Err("the options cache, iops and bandwidth are not supported here".into());
+        }
+        Ok(Self(spec))
+    }
+}
+
+impl FromStr for DiskOptions {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -37,7 +60,7 @@ impl FromStr for DiskFlag {
             removable: false,
             serial: None,
         };
-        let (mut size, mut fixed) = (None, false);
+        let (mut size, mut fixed, mut io) = (None, false, LunIo::default());
         let mut seen = Vec::new();
         for part in parts {
             let (name, value) = match part.split_once('=') {
@@ -52,6 +75,9 @@ impl FromStr for DiskFlag {
                 ("format", Some(value)) => lun.format = Some(value.parse()?),
                 ("block", Some(value)) => lun.logical_block = Some(logical_block(&value)?),
                 ("serial", Some(value)) => lun.serial = Some(value.parse()?),
+                ("cache", Some(value)) => io.cache = value.parse()?,
+                ("iops", Some(value)) => io.limits.iops = io::iops(&value)?,
+                ("bandwidth", Some(value)) => io.limits.bandwidth = io::bandwidth(&value)?,
                 ("fixed", None) => fixed = true,
                 ("ro", None) => lun.read_only = true,
                 ("removable", None) => lun.removable = true,
@@ -71,7 +97,7 @@ impl FromStr for DiskFlag {
                 );
             }
         }
-        Ok(Self(lun))
+        Ok(Self { spec: lun, io })
     }
 }
 
@@ -167,6 +193,7 @@ mod tests {
             ("a,block=1024,size=1G", "512 or 4096"),
             ("a,fixed", "give its size"),
             ("a,ro,ro", "twice"),
+            ("a,cache=none", "not supported here"),
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");

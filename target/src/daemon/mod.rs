@@ -13,6 +13,7 @@ pub mod control;
 pub mod disk_flag;
 pub mod facts;
 pub mod images;
+pub(crate) mod io;
 pub mod name;
 pub mod notify;
 pub mod prepare;

@@ -11,6 +11,7 @@ use lunkeep_common::scsi::Lun;
 use crate::daemon::config::{self, secret};
 use crate::daemon::control::token::Token;
 use crate::daemon::disk_flag::DiskFlag;
+use crate::daemon::io::IoSpec;
 use crate::daemon::spec::{
     Access, Announce, Authentication, Control, Credential, LunSource, LunView, PortalSpec, ServeSpec,
     TargetSpec, WebSpec, default_portals, parse_listen, parse_web,
@@ -37,7 +38,8 @@ pub struct ServeArgs {
     #[arg(value_name = "CONFIG.toml")]
     pub config: Option<PathBuf>,
 
-    /// An image to serve, with options after commas: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT.
+    /// An image to serve, with options after commas: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT,
+    /// cache=none, iops=N, bandwidth=SIZE.
     /// With a size a missing image is created: its format is that of its name, VHDX without an extension
     #[arg(long, value_name = "PATH[,OPTIONS]")]
     pub disk: Vec<DiskFlag>,
@@ -118,11 +120,15 @@ impl ServeArgs {
     /// # Errors
     /// A text for the user, of one or more lines.
     pub fn spec(&self) -> Result<ServeSpec, String> {
-        let mut spec = match &self.config {
-            Some(path) => {
-                config::load(path, &|name| std::env::var(name).ok()).map_err(|error| error.to_string())?
-            }
-            None => self.spec_of_flags()?,
+        self.spec_with_io().map(|(spec, _)| spec)
+    }
+
+    /// Also gives the I/O settings of the configuration file.
+    pub(super) fn spec_with_io(&self) -> Result<(ServeSpec, IoSpec), String> {
+        let (mut spec, io) = match &self.config {
+            Some(path) => config::load_with_io(path, &|name| std::env::var(name).ok())
+                .map_err(|error| error.to_string())?,
+            None => (self.spec_of_flags()?, IoSpec::default()),
         };
         if !self.listen.is_empty() {
             spec.default_portals = false;
@@ -144,7 +150,7 @@ impl ServeArgs {
         }
         spec.faults |= self.allow_faults;
         spec.parent_dirs.extend(self.parent_dir.iter().cloned());
-        Ok(spec)
+        Ok((spec, io))
     }
 
     fn portal(&self, listen: SocketAddr) -> PortalSpec {
@@ -277,7 +283,7 @@ mod tests {
     #[test]
     fn the_documentation_describes_every_flag() {
         let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/serve.md")).unwrap();
-        let command = <Serve as clap::CommandFactory>::command();
+        let command = super::super::IoArgs::add_to(<Serve as clap::CommandFactory>::command());
         for flag in command.get_arguments().filter_map(clap::Arg::get_long) {
             assert!(page.contains(&format!("`--{flag}")), "--{flag}");
         }

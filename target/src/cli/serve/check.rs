@@ -5,6 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::{Exit, output};
+use crate::daemon::io::IoSpec;
 use crate::daemon::prepare;
 use crate::daemon::spec::{LunSource, ServeSpec, TargetSpec};
 
@@ -44,9 +45,9 @@ impl<'a> Target<'a> {
 }
 
 /// Checks what flags, or the file `config`, say. Errors go to standard error, with `json` too.
-pub(super) fn run(spec: &ServeSpec, config: Option<&Path>, json: bool) -> Exit {
+pub(super) fn run(spec: &ServeSpec, io: &IoSpec, config: Option<&Path>, json: bool) -> Exit {
     let errors = prepare::check(spec).err().unwrap_or_default();
-    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).chain(io.config().err()).collect();
     errors.iter().for_each(output::error);
     let exit = if errors.is_empty() { Exit::Success } else { Exit::Failure };
     if json {

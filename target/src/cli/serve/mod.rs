@@ -2,10 +2,11 @@
 
 mod args;
 mod check;
+mod io;
 mod log;
 mod signals;
 
-use std::io;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 pub use args::ServeArgs;
+pub(super) use io::IoArgs;
 use signals::{Hangups, Signals};
 
 use super::{Exit, output};
@@ -22,11 +24,11 @@ use crate::daemon::control::Manager;
 use crate::daemon::control::listen::{ControlError, ControlSocket};
 use crate::daemon::control::web::WebListener;
 use crate::daemon::facts::{Doors, Facts};
+use crate::daemon::io::IoSpec;
 use crate::daemon::notify::ServiceManager;
 use crate::daemon::prepare::{CloseError, Prepared};
-use crate::daemon::server_config::server_config;
 use crate::daemon::spec::{PortalSpec, ServeSpec};
-use crate::engine::{Server, ShutdownReport, StartError};
+use crate::engine::{ShutdownReport, StartError};
 use crate::limits::LOGOUT_SECONDS;
 
 /// How long the sessions of the others get to end after that.
@@ -41,12 +43,16 @@ const NEXT_WAIT_REPORT: Duration = Duration::from_secs(10);
 
 /// Runs `serve`.
 pub fn run(args: &ServeArgs) -> Exit {
+    run_with_io(args, &IoArgs::default())
+}
+
+pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
     if let Err(error) = log::start(&args.log) {
         output::error(error);
         return Exit::Usage;
     }
-    let spec = match read(args) {
-        Ok(spec) => spec,
+    let (spec, io) = match read(args, io_args) {
+        Ok(read) => read,
         Err(error) => {
             output::error_lines(error);
             return Exit::Usage;
@@ -54,7 +60,12 @@ pub fn run(args: &ServeArgs) -> Exit {
     };
     spec.notes.iter().for_each(output::note);
     if args.check {
-        return check::run(&spec, args.config.as_deref(), args.json);
+        return check::run(&spec, &io, args.config.as_deref(), args.json);
+    }
+    // Before any image is created.
+    if let Err(error) = io.config() {
+        output::error(error);
+        return Exit::Failure;
     }
     raise_open_files();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
@@ -64,20 +75,21 @@ pub fn run(args: &ServeArgs) -> Exit {
             return Exit::Failure;
         }
     };
-    let exit = runtime.block_on(serve(&Arc::new(spec), args));
+    let exit = runtime.block_on(serve(&Arc::new(spec), io, args, io_args));
     // A media operation that hangs in the host must not keep the process.
     runtime.shutdown_background();
     exit
 }
 
 /// What flags and configuration say now.
-fn read(args: &ServeArgs) -> Result<ServeSpec, String> {
-    let mut spec = args.spec()?;
+fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<(ServeSpec, IoSpec), String> {
+    let (mut spec, io) = args.spec_with_io()?;
+    let io = io_args.over(io, &spec);
     if spec.default_portals && !addresses::has_ipv6() {
         spec.portals.retain(|portal| portal.listen.is_ipv4());
     }
     spec.check_addresses()?;
-    Ok(spec)
+    Ok((spec, io))
 }
 
 /// Each session and each image needs a file descriptor; the usual soft limit of 1024 is soon used up.
@@ -92,7 +104,7 @@ fn raise_open_files() {
     }
 }
 
-async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs) -> Exit {
+async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &IoArgs) -> Exit {
     let mut signals = match Signals::new(args.config.is_none()) {
         Ok(signals) => signals,
         Err(error) => {
@@ -147,18 +159,18 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs) -> Exit {
             }
         },
     };
-    let server = match Server::start(server_config(spec, &prepared)).await {
+    let server = match io::start(spec, &io, &prepared).await {
         Ok(server) => server,
         Err(error) => {
-            output::error(explain(&error));
+            output::error(error);
             return close(Closing::Prepared(prepared), None, &mut signals).await;
         }
     };
     let at = control.as_ref().map(ControlSocket::path);
     let doors = Doors { socket: at, web: web.as_ref().map(WebListener::address) };
     announce(spec, &prepared, &server.portals(), doors, args.json);
-    let reader = args.clone();
-    let reader = Box::new(move || read(&reader));
+    let reader = (args.clone(), io_args.clone());
+    let reader = Box::new(move || read(&reader.0, &reader.1).map(|(spec, _)| spec));
     let manager = Manager::new(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), reader);
     let manager = Arc::new(manager);
     if let Err(error) = manager.start_monitor() {
@@ -329,14 +341,14 @@ fn killed() -> Exit {
 fn explain(error: &StartError) -> String {
     let StartError::Bind { address, source } = error else { return error.to_string() };
     let advice = match source.kind() {
-        io::ErrorKind::AddrInUse => {
+        ErrorKind::AddrInUse => {
             "another program listens there. Stop it, or choose another port with --listen ADDR:PORT (or `listen` in the \
              configuration); port 0 takes any free one"
         }
-        io::ErrorKind::AddrNotAvailable => {
+        ErrorKind::AddrNotAvailable => {
             "this host has no such address; 0.0.0.0 and [::] stand for all that it has"
         }
-        io::ErrorKind::PermissionDenied => "ports below 1024 need a privilege; 3260 does not",
+        ErrorKind::PermissionDenied => "ports below 1024 need a privilege; 3260 does not",
         _ => return error.to_string(),
     };
     format!("cannot listen on {address}: {advice}")
@@ -370,7 +382,7 @@ mod tests {
     #[test]
     fn a_port_in_use_is_told_with_its_address_and_what_to_do() {
         let address = "127.0.0.1:3260".parse().unwrap();
-        let error = StartError::Bind { address, source: io::ErrorKind::AddrInUse.into() };
+        let error = StartError::Bind { address, source: ErrorKind::AddrInUse.into() };
         let text = explain(&error);
         assert!(text.contains("127.0.0.1:3260") && text.contains("--listen"), "{text}");
     }

@@ -6,6 +6,7 @@
 //!
 //! docs/serve.md describes every key; a test holds it and [`tables::KEYS`] together.
 
+mod io_keys;
 pub mod resolve;
 pub mod secret;
 pub mod tables;
@@ -13,16 +14,27 @@ pub mod tables;
 use std::path::Path;
 
 pub use lunkeep_common::config::ConfigError;
+use serde::Deserialize;
+use toml::de::{DeTable, Deserializer};
 
+use self::io_keys::IoKeys;
+use super::io::IoSpec;
 use super::spec::ServeSpec;
 use crate::limits::CONFIG_LEN_MAX;
 
 /// Reads the configuration file at `path`. Relative paths in it start at its folder. `variable` looks up an environment
-/// variable (for `secret_env`).
+/// variable (for `secret_env`). The I/O keys (docs/io.md) are checked, but are not part of the result.
 ///
 /// # Errors
 /// [`ConfigError`] with every problem that was found.
 pub fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<ServeSpec, ConfigError> {
+    load_with_io(path, variable).map(|(spec, _)| spec)
+}
+
+pub(crate) fn load_with_io(
+    path: &Path,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<(ServeSpec, IoSpec), ConfigError> {
     let name = path.display().to_string();
     let unreadable = |reason: String| ConfigError::unreadable(name.clone(), &reason);
     let length = path.metadata().map_err(|error| unreadable(error.to_string()))?.len();
@@ -31,7 +43,7 @@ pub fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<Se
     }
     let text = std::fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
     let folder = path.parent().unwrap_or(Path::new(""));
-    parse(&name, &text, folder, variable)
+    parse_with_io(&name, &text, folder, variable)
 }
 
 /// Reads configuration `text`; `name` is what errors call it.
@@ -44,10 +56,22 @@ pub fn parse(
     folder: &Path,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ServeSpec, ConfigError> {
-    let tables: tables::File = toml::from_str(text).map_err(|error: toml::de::Error| {
-        ConfigError::toml(name, text, error.span(), error.message(), &tables::WORDS)
-    })?;
-    resolve::resolve(tables, folder, variable).map_err(|problems| ConfigError::new(name, text, problems))
+    parse_with_io(name, text, folder, variable).map(|(spec, _)| spec)
+}
+
+fn parse_with_io(
+    name: &str,
+    text: &str,
+    folder: &Path,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<(ServeSpec, IoSpec), ConfigError> {
+    let explain =
+        |error: toml::de::Error| ConfigError::toml(name, text, error.span(), error.message(), &tables::WORDS);
+    let mut document = DeTable::parse(text).map_err(explain)?;
+    let io_keys = IoKeys::take(document.get_mut()).map_err(explain)?;
+    let tables = tables::File::deserialize(Deserializer::from(document)).map_err(explain)?;
+    resolve::resolve_with_io(tables, io_keys, folder, variable)
+        .map_err(|problems| ConfigError::new(name, text, problems))
 }
 
 #[cfg(test)]

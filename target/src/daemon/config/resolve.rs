@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::num::NonZeroU64;
 use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 use std::str::FromStr;
@@ -12,9 +13,11 @@ use lunkeep_common::limits::KEY_VALUE_LEN_MAX;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::scsi::Lun as WireLun;
 
+use super::io_keys::{IoKeys, LunKeys};
 use super::secret;
 use super::tables::{At, Chap, File, Initiator, Limits, Lun, LunMap, Portal, Reservations, Target, Web};
 use crate::daemon::control::token::Token;
+use crate::daemon::io::{self, IoSpec, LunIo};
 use crate::daemon::size;
 use crate::daemon::spec::{
     Access, Authentication, Control, CreateSpec, Credential, LunAddress, LunSource, LunSpec, LunView,
@@ -35,10 +38,20 @@ pub fn resolve(
     folder: &Path,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ServeSpec, Vec<Problem>> {
-    let (problems, notes) = (Vec::new(), Vec::new());
-    let mut resolver = Resolver { folder, variable, problems, notes, groups: BTreeSet::new() };
+    resolve_with_io(file, IoKeys::default(), folder, variable).map(|(spec, _)| spec)
+}
+
+pub(super) fn resolve_with_io(
+    file: File,
+    io_keys: IoKeys,
+    folder: &Path,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<(ServeSpec, IoSpec), Vec<Problem>> {
+    let (problems, notes, io) = (Vec::new(), Vec::new(), IoSpec::default());
+    let mut resolver = Resolver { folder, variable, problems, notes, groups: BTreeSet::new(), io_keys, io };
     let spec = resolver.file(file);
-    if resolver.problems.is_empty() { Ok(spec) } else { Err(resolver.problems) }
+    resolver.server_io();
+    if resolver.problems.is_empty() { Ok((spec, resolver.io)) } else { Err(resolver.problems) }
 }
 
 struct Resolver<'a> {
@@ -48,6 +61,9 @@ struct Resolver<'a> {
     notes: Vec<String>,
     /// Portal groups of the portals.
     groups: BTreeSet<PortalGroupTag>,
+    /// Those that are not resolved yet.
+    io_keys: IoKeys,
+    io: IoSpec,
 }
 
 impl Resolver<'_> {
@@ -164,6 +180,29 @@ impl Resolver<'_> {
         settings
     }
 
+    fn server_io(&mut self) {
+        if let Some(engine) = self.io_keys.engine.take().and_then(|engine| self.parsed(&engine)) {
+            self.io.engine = engine;
+        }
+        let budget = self.io_keys.memory_budget.take();
+        if let Some(bytes) = budget.and_then(|size| self.keep(size.span(), io::memory_budget(size.get_ref())))
+        {
+            self.io.memory_budget = bytes;
+        }
+    }
+
+    fn lun_io(&mut self, keys: LunKeys) -> LunIo {
+        let mut lun = LunIo {
+            cache: keys.cache.and_then(|mode| self.parsed(&mode)).unwrap_or_default(),
+            ..LunIo::default()
+        };
+        lun.limits.iops =
+            self.within(keys.iops.as_ref(), 1..=u32::MAX).and_then(|iops| NonZeroU64::new(iops.into()));
+        lun.limits.bandwidth =
+            keys.bandwidth.and_then(|size| self.keep(size.span(), io::bandwidth(size.get_ref()))?);
+        lun
+    }
+
     fn reservations(&mut self, table: &Reservations, settings: &mut Settings) {
         if let Some(force) = table.force_aptpl {
             settings.force_aptpl = force;
@@ -274,7 +313,12 @@ impl Resolver<'_> {
                     format!("LUN numbers go from 0 to {}", WireLun::NUMBER_MAX),
                 );
             }
-            let Some(source) = self.lun(lun) else { continue };
+            let io_keys = self.io_keys.luns.remove(&lun.span().start).unwrap_or_default();
+            let Some(source) = self.lun(lun, &io_keys) else { continue };
+            if let LunSource::Image(_) = source {
+                let io = self.lun_io(io_keys);
+                self.io.luns.insert((name.clone(), number), io);
+            }
             if luns.insert(number, source).is_some() {
                 self.problem(
                     at,
@@ -316,11 +360,11 @@ impl Resolver<'_> {
         PortalGroups::Only(groups.get_ref().iter().map(|group| PortalGroupTag(*group.get_ref())).collect())
     }
 
-    fn lun(&mut self, table: &At<Lun>) -> Option<LunSource> {
+    fn lun(&mut self, table: &At<Lun>, io_keys: &LunKeys) -> Option<LunSource> {
         match (&table.get_ref().path, &table.get_ref().same_as) {
             (Some(path), None) => Some(LunSource::Image(self.image(table.get_ref(), path))),
             (None, Some(same_as)) => {
-                self.refuse_shape(table.get_ref());
+                self.refuse_shape(table.get_ref(), io_keys);
                 let address = self.parsed::<LunAddress>(same_as)?;
                 Some(LunSource::SameAs(address))
             }
@@ -344,7 +388,7 @@ impl Resolver<'_> {
     }
 
     /// What says how an image is made or served has no place where a logical unit is that of another target.
-    fn refuse_shape(&mut self, table: &Lun) {
+    fn refuse_shape(&mut self, table: &Lun, io_keys: &LunKeys) {
         let keys = [
             table.format.as_ref().map(|key| key.span()),
             table.size.as_ref().map(|key| key.span()),
@@ -353,6 +397,9 @@ impl Resolver<'_> {
             table.read_only.as_ref().map(|key| key.span()),
             table.removable.as_ref().map(|key| key.span()),
             table.serial.as_ref().map(|key| key.span()),
+            io_keys.cache.as_ref().map(|key| key.span()),
+            io_keys.iops.as_ref().map(|key| key.span()),
+            io_keys.bandwidth.as_ref().map(|key| key.span()),
         ];
         for at in keys.into_iter().flatten() {
             self.problem(

@@ -1,0 +1,81 @@
+//! The I/O flags of `serve`, which the public [`ServeArgs`](super::ServeArgs) has no fields for, and starting the server with them.
+
+use std::ffi::OsStr;
+
+use clap::{ArgMatches, Args, FromArgMatches};
+
+use crate::daemon::disk_flag::{DiskFlag, DiskOptions};
+use crate::daemon::io::{self, Cache, Engine, IoSpec, LunIo};
+use crate::daemon::prepare::Prepared;
+use crate::daemon::server_config::server_config;
+use crate::daemon::spec::ServeSpec;
+use crate::server::Server;
+use crate::server::config::IoEngine;
+
+// No doc comment: clap would take it for the description of `serve`.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct IoArgs {
+    /// How images are read and written; auto uses io_uring where the host allows it [default: auto]
+    #[arg(long, value_name = "ENGINE", env = "LUNKEEP_IO_ENGINE")]
+    io_engine: Option<Engine>,
+
+    /// Memory for data in flight, over all sessions; at least 128M [default: 1G]
+    #[arg(long, value_name = "SIZE", value_parser = io::memory_budget)]
+    memory_budget: Option<u64>,
+
+    /// The I/O options of each `--disk`.
+    #[arg(skip)]
+    disks: Vec<LunIo>,
+}
+
+impl IoArgs {
+    /// Adds the flags to `serve`, and the I/O options to its `--disk`.
+    pub(crate) fn add_to(serve: clap::Command) -> clap::Command {
+        let disk = |text: &str| text.parse().map(|disk: DiskOptions| DiskFlag(disk.spec));
+        Self::augment_args(serve).mut_arg("disk", |arg| arg.value_parser(disk))
+    }
+
+    pub(crate) fn of(serve: &ArgMatches) -> Result<Self, clap::Error> {
+        // `add_to` has checked them.
+        let disks = serve.get_raw("disk").into_iter().flatten().filter_map(OsStr::to_str);
+        let disks = disks.flat_map(str::parse::<DiskOptions>).map(|disk| disk.io).collect();
+        Ok(Self { disks, ..Self::from_arg_matches(serve)? })
+    }
+
+    /// Puts the flags over the settings of the configuration file.
+    pub(super) fn over(&self, mut io: IoSpec, spec: &ServeSpec) -> IoSpec {
+        io.engine = self.io_engine.unwrap_or(io.engine);
+        io.memory_budget = self.memory_budget.unwrap_or(io.memory_budget);
+        let target = spec.targets.first().and_then(|target| target.name.as_ref());
+        io.luns
+            .extend((0..=u16::MAX).zip(&self.disks).map(|(number, lun)| ((target.cloned(), number), *lun)));
+        io
+    }
+}
+
+/// Starts the server, with the cache mode and limits of each LUN.
+pub(super) async fn start(spec: &ServeSpec, io: &IoSpec, prepared: &Prepared) -> Result<Server, String> {
+    let mut luns = Vec::new();
+    for (wanted, target) in spec.targets.iter().zip(&prepared.targets) {
+        for (&number, lun) in &target.luns {
+            luns.extend(
+                io.luns.get(&(wanted.name.clone(), number)).map(|io| (&target.name, number, lun, io)),
+            );
+        }
+    }
+    let direct = luns.iter().filter(|(.., io)| io.cache == Cache::None);
+    let direct: Vec<_> = direct.map(|&(_, _, lun, _)| lun.clone()).collect();
+    let switching =
+        tokio::task::spawn_blocking(move || direct.iter().try_for_each(|lun| Cache::None.apply(lun)));
+    switching.await.map_err(|error| error.to_string())??;
+
+    if let Some(error) = (io.engine == Engine::Auto).then(IoEngine::io_uring_error).flatten() {
+        tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
+    }
+    let server = Server::start_with(server_config(spec, prepared), io.config()?).await;
+    let server = server.map_err(|error| super::explain(&error))?;
+    for (target, number, _, io) in luns {
+        server.handle().set_io_limits(target, number, io.limits).map_err(|error| error.to_string())?;
+    }
+    Ok(server)
+}

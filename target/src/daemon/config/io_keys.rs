@@ -1,0 +1,58 @@
+//! The I/O keys of the configuration file. The public [`tables`](super::tables) cannot have more fields, so these keys are taken out of
+//! the document before the rest is read.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use toml::de::{DeTable, DeValue, Error, ValueDeserializer};
+
+use super::tables::At;
+
+#[derive(Debug, Default)]
+pub(super) struct IoKeys {
+    pub(super) engine: Option<At<String>>,
+    pub(super) memory_budget: Option<At<String>>,
+    /// By the offset of the LUN's table in the file.
+    pub(super) luns: BTreeMap<usize, LunKeys>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LunKeys {
+    pub(super) cache: Option<At<String>>,
+    pub(super) iops: Option<At<u32>>,
+    pub(super) bandwidth: Option<At<String>>,
+}
+
+impl IoKeys {
+    /// Tables of the wrong shape are left for the reader of the rest to report.
+    pub(super) fn take(document: &mut DeTable<'_>) -> Result<Self, Error> {
+        let mut keys = Self { engine: take(document, "io_engine")?, ..Self::default() };
+        if let Some(DeValue::Table(limits)) = document.get_mut("limits").map(At::get_mut) {
+            keys.memory_budget = take(limits, "memory_budget")?;
+        }
+        for (offset, lun) in tables(document, "target").flat_map(|(_, target)| tables(target, "lun")) {
+            let (cache, iops, bandwidth) = (take(lun, "cache")?, take(lun, "iops")?, take(lun, "bandwidth")?);
+            keys.luns.insert(offset, LunKeys { cache, iops, bandwidth });
+        }
+        Ok(keys)
+    }
+}
+
+fn take<'i, T: Deserialize<'i>>(table: &mut DeTable<'i>, key: &str) -> Result<Option<T>, Error> {
+    table.remove(key).map(|value| T::deserialize(ValueDeserializer::from(value))).transpose()
+}
+
+/// The tables in the array `key`, each with its offset in the file.
+fn tables<'a, 'i>(
+    parent: &'a mut DeTable<'i>,
+    key: &'static str,
+) -> impl Iterator<Item = (usize, &'a mut DeTable<'i>)> {
+    let items: &mut [At<DeValue<'i>>] = match parent.get_mut(key).map(At::get_mut) {
+        Some(DeValue::Array(items)) => items,
+        _ => &mut [],
+    };
+    items.iter_mut().filter_map(|item| match (item.span().start, item.get_mut()) {
+        (offset, DeValue::Table(table)) => Some((offset, table)),
+        _ => None,
+    })
+}

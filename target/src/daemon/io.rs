@@ -1,0 +1,119 @@
+//! I/O settings: the server's engine and memory budget, and each LUN's cache mode and limits (docs/io.md).
+//!
+//! They are kept beside [`ServeSpec`](super::spec::ServeSpec), whose fields are public and so cannot be extended.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::str::FromStr;
+
+use lunkeep_common::name::IscsiName;
+
+use super::prepare::PreparedLun;
+use super::size;
+use crate::image::Disk as _;
+use crate::limits::{MEMORY_BUDGET_DEFAULT, MEMORY_BUDGET_MIN};
+use crate::server::config::{IoConfig, IoEngine, IoLimits};
+
+/// The I/O settings of the command line and the configuration file.
+#[derive(Clone, Debug)]
+pub(crate) struct IoSpec {
+    pub(crate) engine: Engine,
+    pub(crate) memory_budget: u64,
+    /// The LUNs that have an image, by target and number. The target of `--disk` has no name without `--iqn`.
+    pub(crate) luns: BTreeMap<(Option<IscsiName>, u16), LunIo>,
+}
+
+impl Default for IoSpec {
+    fn default() -> Self {
+        Self { engine: Engine::Auto, memory_budget: MEMORY_BUDGET_DEFAULT, luns: BTreeMap::new() }
+    }
+}
+
+impl IoSpec {
+    /// The settings to start the server with. Fails if io_uring is required and unavailable.
+    pub(crate) fn config(&self) -> Result<IoConfig, String> {
+        let engine = match self.engine {
+            Engine::Auto => IoEngine::Auto,
+            Engine::Threads => IoEngine::Threads,
+            Engine::IoUring => IoEngine::io_uring_error().map_or(Ok(IoEngine::Auto), |error| {
+                Err(format!("io_uring is unavailable: {error}; set the I/O engine to auto or threads"))
+            })?,
+        };
+        Ok(IoConfig { engine, memory_budget: self.memory_budget })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Engine {
+    Auto,
+    #[value(name = "io_uring")]
+    IoUring,
+    Threads,
+}
+
+impl FromStr for Engine {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        clap::ValueEnum::from_str(text, false)
+            .map_err(|_| format!("I/O engine {text:?} must be auto, io_uring or threads"))
+    }
+}
+
+/// The I/O settings of one LUN.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LunIo {
+    pub(crate) cache: Cache,
+    pub(crate) limits: IoLimits,
+}
+
+/// Whether an image goes through the host's page cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Cache {
+    #[default]
+    Writeback,
+    None,
+}
+
+impl Cache {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Writeback => "writeback",
+            Self::None => "none",
+        }
+    }
+
+    /// Switches `lun` to this mode. Blocks until its running requests have completed.
+    pub(crate) fn apply(self, lun: &PreparedLun) -> Result<(), String> {
+        lun.disk.set_direct_io(self == Self::None).map_err(|error| {
+            format!("{}: cannot use cache={}: {error}", lun.image().spec.path.display(), self.name())
+        })
+    }
+}
+
+impl FromStr for Cache {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = [Self::Writeback, Self::None].into_iter().find(|mode| mode.name() == text);
+        found.ok_or_else(|| format!("cache mode {text:?} must be writeback or none"))
+    }
+}
+
+/// Parses an IOPS limit, or `off`.
+pub(crate) fn iops(text: &str) -> Result<Option<NonZeroU64>, String> {
+    let wrong = |_| format!("IOPS limit {text:?} must be a whole number above 0, or off");
+    (text != "off").then(|| text.parse().map_err(wrong)).transpose()
+}
+
+/// Parses a bandwidth limit, or `off`.
+pub(crate) fn bandwidth(text: &str) -> Result<Option<NonZeroU64>, String> {
+    let wrong = || format!("bandwidth limit {text:?} must be bytes per second above 0, such as 100M, or off");
+    (text != "off").then(|| size::parse(text).ok().and_then(NonZeroU64::new).ok_or_else(wrong)).transpose()
+}
+
+pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
+    size::parse(text).ok().filter(|bytes| *bytes >= MEMORY_BUDGET_MIN).ok_or_else(|| {
+        format!("memory budget {text:?} must be a size of at least {}M", MEMORY_BUDGET_MIN >> 20)
+    })
+}
