@@ -546,7 +546,6 @@ impl Daemon {
         self.report = report;
     }
 
-    /// The log is written last, since it takes as long as its disk hangs: the others know of the order then, and so do orders that they are given.
     fn order(&mut self, asked: Asked) {
         let wishes = match self.wishes_with(&asked.order) {
             Ok(wishes) => wishes,
