@@ -40,7 +40,7 @@ pub fn json(document: &impl serde::Serialize) -> Result<(), String> {
 
 /// Prints `error: text` as one line to standard error.
 pub fn error(text: impl Display) {
-    error_lines(text);
+    error_lines(escape(text));
 }
 
 /// As [`error`], but keeps line ends.

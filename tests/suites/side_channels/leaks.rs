@@ -88,6 +88,7 @@ fn file_names_are_escaped_in_results_and_errors() {
         PROGRAMS.target(["image", "info", &image]),
         PROGRAMS.target(["image", "check", &image]),
         PROGRAMS.target(["serve", &missing]),
+        PROGRAMS.target(["image", "info", &missing]),
         PROGRAMS.target([NAME]),
         PROGRAMS.initiator(["node", &missing]),
         PROGRAMS.initiator(["copy", &missing, &image]),
@@ -108,4 +109,7 @@ fn file_names_are_escaped_in_results_and_errors() {
     ]));
     server.wait_for_output(|lines| lines.iter().any(|line| line.contains("Ctrl-C")).then_some(()));
     assert_escaped(&(server.output() + &server.log()));
+    let socket = format!("{image}.lunkeep/control.sock");
+    assert_escaped(&PROGRAMS.target(["ctl", "--socket", &socket, "status"]).expect_success());
+    assert_escaped(&PROGRAMS.target(["ctl", "--socket", &socket, "lun", "add", &missing]).expect_failure());
 }
