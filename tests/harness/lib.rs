@@ -20,6 +20,7 @@ pub mod http;
 pub mod lab;
 pub mod liar;
 pub mod load;
+pub mod mount;
 pub mod nz4k;
 pub mod peers;
 pub mod process;

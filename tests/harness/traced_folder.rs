@@ -100,7 +100,8 @@ impl Recording {
             "-e",
             "signal=none",
         ]);
-        strace.arg("-o").arg(&self.trace).arg(program);
+        // strace does not see what goes through io_uring.
+        strace.env("LUNKEEP_IO_ENGINE", "threads").arg("-o").arg(&self.trace).arg(program);
         strace
     }
 

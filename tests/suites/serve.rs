@@ -8,6 +8,8 @@ mod control;
 mod faults;
 #[path = "serve/formats.rs"]
 mod formats;
+#[path = "serve/hung.rs"]
+mod hung;
 #[path = "serve/kills.rs"]
 mod kills;
 #[path = "serve/power_cuts.rs"]

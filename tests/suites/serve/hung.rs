@@ -1,0 +1,145 @@
+//! Writes that hang in the kernel, with both I/O engines. Needs root.
+
+use std::fs;
+use std::time::Duration;
+
+use lunkeep_target::server::config::IoEngine;
+use lunkeep_tests::mount::Mount;
+use lunkeep_tests::report;
+use lunkeep_tests::wire::{opcode, rw10};
+
+use super::*;
+
+const ENGINES: [&str; 2] = ["auto", "threads"];
+const GOOD: u8 = 0;
+const PREEMPT_AND_ABORT: u8 = 5;
+
+fn serve(folder: &Folder, engine: &str, disks: &[String]) -> Target {
+    let state = folder.name("state");
+    let disks = disks.iter().flat_map(|disk| ["--disk", disk]);
+    Target::serve(PROGRAMS, ["--io-engine", engine, "--state", &state].into_iter().chain(disks))
+}
+
+fn login(target: &Target, isid: u16, lun: u8) -> Peer {
+    let mut peer = Peer::login(target.portal(), &target.iqn(), isid);
+    assert!(peer.is_ready(lun));
+    peer
+}
+
+/// Sends a write of 4 KiB and returns when the target has taken it up.
+fn begin_write(peer: &mut Peer, lun: u8, lba: u32, byte: u8) {
+    let write = peer.command_frame(lun, &rw10(0x2a, lba, 8), 0xa1, 4096).data([byte; 4096]);
+    peer.send(&write);
+    peer.ping();
+}
+
+/// PERSISTENT RESERVE OUT for a Write Exclusive, Registrants Only reservation.
+fn send_reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) {
+    let list = [key.to_be_bytes(), other.to_be_bytes(), [0; 8]].concat();
+    let command = peer.command_frame(0, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], 0xa1, 24).data(list);
+    peer.send(&command);
+}
+
+fn status(peer: &mut Peer) -> u8 {
+    peer.expect(opcode::SCSI_RESPONSE).bhs[3]
+}
+
+fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let held = (0..6000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        holds()
+    });
+    assert!(held, "timed out waiting until {what}");
+}
+
+/// Threads of the target that sleep uninterruptibly, as those do that wait for a frozen file system.
+fn hung_threads(target: &mut Target) -> usize {
+    let threads = fs::read_dir(format!("/proc/{}/task", target.daemon().id())).unwrap();
+    let stats = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+    stats.filter(|stat| stat.contains(") D ")).count()
+}
+
+#[test]
+fn a_fence_waits_for_a_write_that_hangs_in_the_kernel() {
+    for engine in ENGINES {
+        let folder = Folder::new();
+        let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
+        let mut target = serve(&folder, engine, &[format!("{},size=16M", host.name("disk.raw"))]);
+        let (mut owner, mut other) = (login(&target, 1, 0), login(&target, 2, 0));
+        for (peer, action, key, new) in [(0, 0, 0, 1), (1, 0, 0, 2), (0, 1, 1, 0)] {
+            let peer = if peer == 0 { &mut owner } else { &mut other };
+            send_reserve_out(peer, action, key, new);
+            assert_eq!(status(peer), GOOD);
+        }
+        let frozen = host.freeze();
+        begin_write(&mut owner, 0, 0, 7);
+        wait_until("the write hangs", || hung_threads(&mut target) > 0);
+        send_reserve_out(&mut other, PREEMPT_AND_ABORT, 2, 1);
+        (0..100).for_each(|_| other.ping());
+        drop(frozen);
+        assert_eq!(status(&mut other), GOOD, "{engine}");
+        assert_eq!(fs::read(host.name("disk.raw")).unwrap()[..4096], [7; 4096], "it landed before the answer");
+        drop((owner, other));
+        target.stop();
+    }
+}
+
+#[test]
+fn many_hung_luns_do_not_stall_a_healthy_one() {
+    // More than the kernel has hash buckets for buffered writes, and with 8 writes each more than the shared threads.
+    const HUNG: u8 = 70;
+    for engine in ENGINES {
+        let folder = Folder::new();
+        let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
+        let mut disks = vec![format!("{},size=1M", folder.name("healthy.raw"))];
+        disks.extend((0..HUNG).map(|lun| format!("{},size=1M", host.name(&format!("{lun}.raw")))));
+        let mut target = serve(&folder, engine, &disks);
+        let mut hung: Vec<_> = (1..=HUNG).map(|lun| login(&target, lun.into(), lun)).collect();
+        let frozen = host.freeze();
+        for (lun, peer) in (1..).zip(&mut hung) {
+            (0..8).for_each(|index| begin_write(peer, lun, index * 8, 7));
+        }
+        wait_until("every LUN hangs", || hung_threads(&mut target) >= HUNG.into());
+        let mut healthy = login(&target, 1000, 0);
+        assert_eq!(healthy.write_blocks(0, 0, &[9; 4096], 512).status, GOOD);
+        assert_eq!(healthy.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, GOOD);
+        assert_eq!(healthy.read_blocks(0, 0, 2048, 512).data[..4096], [9; 4096]);
+        drop(frozen);
+        hung.iter_mut().for_each(|peer| (0..8).for_each(|_| assert_eq!(status(peer), GOOD, "{engine}")));
+        drop((hung, healthy));
+        target.stop();
+    }
+}
+
+#[test]
+fn a_write_that_outlives_a_killed_target_keeps_the_next_one_out() {
+    if let Some(error) = IoEngine::io_uring_error() {
+        return report::skip("", &format!("no io_uring: {error}"));
+    }
+    // The image is on a loop device whose backing file system freezes, so a direct write hangs in the block layer and in no thread of the target.
+    let (folder, upper_folder) = (Folder::new(), Folder::new());
+    let Some(lower) = Mount::ext4(&folder, &folder.name("device")) else { return };
+    let Some(upper) = Mount::ext4(&upper_folder, &lower.name("device")) else { return };
+    let image = upper.name("disk.raw");
+    fs::write(&image, vec![1; 1 << 20]).unwrap();
+    let disk = [format!("{image},cache=none")];
+    let target = serve(&folder, "io_uring", &disk);
+    let mut peer = login(&target, 1, 0);
+    assert_eq!(peer.write_blocks(0, 0, &[2; 4096], 512).status, GOOD);
+    rustix::fs::syncfs(fs::File::open(upper.path()).unwrap()).unwrap();
+    let device = fs::metadata(&image).map(|file| std::os::unix::fs::MetadataExt::dev(&file)).unwrap();
+    let in_flight = format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
+    let frozen = lower.freeze();
+    begin_write(&mut peer, 0, 0, 7);
+    wait_until("the write is in the device", || !fs::read_to_string(&in_flight).unwrap().trim().ends_with(" 0"));
+    target.kill();
+
+    let state = folder.name("state");
+    let arguments = ["serve", "--listen", "127.0.0.1:0", "--state", &state, "--disk", &disk[0]];
+    assert!(refused(&arguments, 1).contains("is in use"));
+    drop(frozen);
+    // The control: the write does land after the death of its process, so a fence answered meanwhile would have been false.
+    let target = serve(&folder, "io_uring", &disk);
+    assert_eq!(login(&target, 1, 0).read_blocks(0, 0, 8, 512).data, [7; 4096]);
+    target.stop();
+}
