@@ -6,8 +6,9 @@
 //! * data that the target asks for ([`Kind::Read`], [`Kind::Solicited`]), for which commands wait;
 //! * data that initiators send unasked ([`Kind::Unsolicited`]), whose commands are refused when there is no room.
 //!
-//! A stalled session does not return its memory, so each pool keeps room for the sessions that come later. See [`Pool::admits`].
+//! A stalled session does not return its memory, so each pool keeps room for the sessions that come later. See [`Pool::threshold`].
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -42,12 +43,13 @@ pub(crate) struct Budget(Mutex<State>);
 struct State {
     pools: [Pool; 2],
     accounts: FxHashMap<u64, Usage>,
-    /// Accounts with leases that wait.
-    waiting: BTreeSet<u64>,
-    /// The account that was served last, for round robin.
-    served: u64,
+    /// The accounts that wait for the pool of requested data; the last is the next to be served.
+    waiting: BTreeSet<Rank>,
     last_id: u64,
 }
+
+/// An account's first waiter to be admitted: its [`Pool::threshold`], its ticket, and the account.
+type Rank = (u64, Reverse<u64>, u64);
 
 #[derive(Clone, Copy, Debug)]
 struct Pool {
@@ -58,16 +60,17 @@ struct Pool {
 }
 
 impl Pool {
-    /// Whether a session that holds `held` bytes gets `bytes` more. `first`: it holds none for this LUN.
+    /// The most that may be in use for a session that holds `held` bytes to get `bytes` more. `first`: it holds none for this LUN.
     ///
     /// Deep queues share the first half of the pool; a session stops growing when it holds as much as is left there. The third quarter admits one
     /// request per session and LUN, short ones for longer than long ones. The last quarter is divided among all possible sessions.
-    fn admits(&self, held: u64, bytes: u64, first: bool) -> bool {
+    fn threshold(&self, held: u64, bytes: u64, first: bool) -> u64 {
+        if held + bytes <= self.floor {
+            return self.size - bytes;
+        }
         let limit = if first { self.size / 4 * 3 } else { self.size / 2 };
-        let headroom = bytes.min((self.size / 2).saturating_sub(bytes));
-        self.used + held + bytes + headroom <= limit
-            || held + bytes <= self.floor && self.used + bytes <= self.size
-            || self.used == 0
+        let headroom = bytes.min((self.size / 4).saturating_sub(bytes));
+        limit.saturating_sub(held + bytes + headroom)
     }
 }
 
@@ -80,6 +83,8 @@ struct Usage {
     reads_max: u64,
     classes: FxHashMap<Class, Queue>,
     waiters: usize,
+    /// Its entry in `State::waiting`, and the class of that waiter.
+    rank: Option<(Rank, Class)>,
 }
 
 #[derive(Debug, Default)]
@@ -97,58 +102,61 @@ struct Waiter {
 }
 
 impl Usage {
-    /// Takes the memory if the pool and the session's own limit for reads allow it.
-    fn take(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) -> bool {
+    /// [`Pool::threshold`] for a request; `None` while the session's own limit for reads forbids it.
+    fn threshold(&self, pools: &[Pool; 2], class: Class, bytes: u64) -> Option<u64> {
         let (kind, first) = (class.0, self.classes.get(&class).is_none_or(|queue| queue.held == 0));
-        let (pool, held) = (&mut pools[kind.pool()], &mut self.held[kind.pool()]);
         // Reads on a hung LUN keep their memory, so other LUNs may exceed the limit by one read each.
         let within_session = kind != Kind::Read
             || self.reads + bytes <= self.reads_max
             || first && self.reads < self.reads_max / 2 * 3;
-        if !within_session || !pool.admits(*held, bytes, first) {
+        within_session.then(|| pools[kind.pool()].threshold(self.held[kind.pool()], bytes, first))
+    }
+
+    /// Takes the memory if it may be had now.
+    fn take(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) -> bool {
+        let kind = class.0;
+        if self.threshold(pools, class, bytes).is_none_or(|threshold| pools[kind.pool()].used > threshold) {
             return false;
         }
-        pool.used += bytes;
-        *held += bytes;
+        pools[kind.pool()].used += bytes;
+        self.held[kind.pool()] += bytes;
         self.classes.entry(class).or_default().held += bytes;
         self.reads += if kind == Kind::Read { bytes } else { 0 };
         true
     }
 
-    /// Grants the first waiter of each class where possible, and tells whether there was one.
-    fn grant(&mut self, pools: &mut [Pool; 2], wakers: &mut Vec<Waker>) -> bool {
-        let heads =
-            self.classes.iter().filter_map(|(class, queue)| Some((*class, queue.waiters.front()?.bytes)));
-        let before = self.waiters;
-        for (class, bytes) in heads.collect::<smallvec::SmallVec<[_; 4]>>() {
-            if self.take(pools, class, bytes) {
-                let waiter = self.classes.get_mut(&class).and_then(|queue| queue.waiters.pop_front());
-                wakers.extend(waiter.and_then(|waiter| waiter.waker));
-                self.waiters -= 1;
-            }
+    /// Brings its entry in `waiting` up to date. Needed after every change.
+    fn update_rank(&mut self, id: u64, pools: &[Pool; 2], waiting: &mut BTreeSet<Rank>) {
+        if let Some((rank, _)) = self.rank.take() {
+            waiting.remove(&rank);
         }
-        self.waiters < before
+        if self.waiters == 0 {
+            return;
+        }
+        let ranks = self.classes.iter().filter_map(|(class, queue)| {
+            let head = queue.waiters.front()?;
+            Some(((self.threshold(pools, *class, head.bytes)?, Reverse(head.ticket), id), *class))
+        });
+        self.rank = ranks.max_by_key(|(rank, _)| *rank);
+        waiting.extend(self.rank.map(|(rank, _)| rank));
     }
 }
 
 impl State {
-    /// Serves waiting accounts in turn until none fits. Returns the wakers, to be called without the lock.
+    /// Grants every waiter that fits, those of sessions that hold least first. Returns the wakers, to be called without the lock.
     fn grant(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
-        let (mut refused, mut last) = (0, self.served);
-        while refused < self.waiting.len() {
-            let next = self.waiting.range(last + 1..).next().or(self.waiting.first());
-            let Some(&id) = next else { break };
-            last = id;
-            let Some(usage) = self.accounts.get_mut(&id) else { break };
-            if usage.grant(&mut self.pools, &mut wakers) {
-                (refused, self.served) = (0, id);
-            } else {
-                refused += 1;
-            }
-            if usage.waiters == 0 {
-                self.waiting.remove(&id);
-            }
+        while let Some(&(threshold, _, id)) = self.waiting.last()
+            && self.pools[Kind::Read.pool()].used <= threshold
+            && let Some(usage) = self.accounts.get_mut(&id)
+            && let Some((_, class)) = usage.rank
+            && let Some(waiter) = usage.classes.get_mut(&class).and_then(|queue| queue.waiters.pop_front())
+        {
+            // It fits: that is what its rank says.
+            usage.take(&mut self.pools, class, waiter.bytes);
+            usage.waiters -= 1;
+            usage.update_rank(id, &self.pools, &mut self.waiting);
+            wakers.extend(waiter.waker);
         }
         wakers
     }
@@ -159,7 +167,7 @@ impl Budget {
     pub(crate) fn new(bytes: u64, sessions: usize) -> Arc<Self> {
         let pool = Pool { size: bytes / 2, floor: bytes / 8 / sessions.max(1) as u64, used: 0 };
         let (accounts, waiting) = Default::default();
-        Arc::new(Self(Mutex::new(State { pools: [pool; 2], accounts, waiting, served: 0, last_id: 0 })))
+        Arc::new(Self(Mutex::new(State { pools: [pool; 2], accounts, waiting, last_id: 0 })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -192,14 +200,15 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Memory that is available now.
-    pub(crate) fn try_take(self: &Arc<Self>, class: Class, bytes: u64) -> Option<Lease> {
+    /// Memory for unsolicited data, if it is available now.
+    pub(crate) fn try_take(self: &Arc<Self>, lun: u64, bytes: u64) -> Option<Lease> {
+        let class = (Kind::Unsolicited, lun);
         let state = &mut *self.budget.lock();
         let taken = state.accounts.get_mut(&self.id)?.take(&mut state.pools, class, bytes);
         taken.then(|| Lease { account: self.clone(), class, bytes, ticket: None })
     }
 
-    /// Memory that may have to be waited for with [`Lease::poll_granted`]. Leases of one class are granted in order.
+    /// Memory for requested data, which may have to be waited for with [`Lease::poll_granted`]. Leases of one class are granted in order.
     pub(crate) fn take(self: &Arc<Self>, class: Class, bytes: u64) -> Lease {
         let state = &mut *self.budget.lock();
         let usage = state.accounts.entry(self.id).or_default();
@@ -212,8 +221,8 @@ impl Account {
             let waiter = Waiter { ticket: state.last_id, bytes, waker: None };
             usage.classes.entry(class).or_default().waiters.push_back(waiter);
             usage.waiters += 1;
-            state.waiting.insert(self.id);
         }
+        usage.update_rank(self.id, &state.pools, &mut state.waiting);
         Lease { account: self.clone(), class, bytes, ticket }
     }
 }
@@ -265,8 +274,7 @@ impl Drop for Lease {
         let Some(queue) = usage.classes.get_mut(&self.class) else { return };
         let place = |ticket| queue.waiters.binary_search_by_key(&ticket, |waiter| waiter.ticket).ok();
         let kind = self.class.0;
-        let waited_at = self.ticket.and_then(place);
-        if let Some(at) = waited_at {
+        if let Some(at) = self.ticket.and_then(place) {
             queue.waiters.remove(at);
             usage.waiters -= 1;
         } else {
@@ -279,17 +287,8 @@ impl Drop for Lease {
         if queue.held == 0 && queue.waiters.is_empty() {
             usage.classes.remove(&self.class);
         }
-        // A waiter frees no memory. The first of its class may have been in the way of a shorter request of the same account.
-        let mut wakers = Vec::new();
-        match waited_at {
-            None => wakers = state.grant(),
-            Some(0) => while usage.grant(&mut state.pools, &mut wakers) {},
-            Some(_) => {}
-        }
-        if waited_at.is_some() && state.accounts.get(&self.account.id).is_some_and(|usage| usage.waiters == 0)
-        {
-            state.waiting.remove(&self.account.id);
-        }
+        usage.update_rank(self.account.id, &state.pools, &mut state.waiting);
+        let wakers = state.grant();
         drop(guard);
         wakers.into_iter().for_each(Waker::wake);
     }

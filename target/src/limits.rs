@@ -86,8 +86,8 @@ pub const UNIT_THREADS: usize = 2;
 /// Default memory budget for data in flight, over all sessions.
 pub const MEMORY_BUDGET_DEFAULT: u64 = 1 << 30;
 
-/// Smallest memory budget: a quarter of it must hold one command of [`TRANSFER_LEN_MAX`].
-pub const MEMORY_BUDGET_MIN: u64 = 128 << 20;
+/// Smallest memory budget: the eighth of it that deep queues cannot take must hold one command of [`TRANSFER_LEN_MAX`].
+pub const MEMORY_BUDGET_MIN: u64 = 256 << 20;
 
 /// WRITE SAME commands of more than 1 MiB that run on one medium at a time. They need no memory, so nothing else bounds what a fence has to wait for.
 pub const LONG_WRITES_MAX: usize = 4;

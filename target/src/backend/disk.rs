@@ -118,6 +118,10 @@ impl Backend for DiskBackend {
         request
     }
 
+    fn emulates_fua(&self) -> bool {
+        true
+    }
+
     fn flush(&self) -> Request<()> {
         let (completer, request) = Request::pending();
         self.threads.flushes.push(self.disk.clone(), completer);

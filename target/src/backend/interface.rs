@@ -29,6 +29,11 @@ pub trait Backend: Send + Sync + Debug {
     /// Writes the parts of `data` one after another. With `fua` they are on stable storage at completion, otherwise after the next flush.
     fn write(&self, offset: u64, data: Vec<Bytes>, fua: bool) -> Request<()>;
 
+    /// Whether `fua` does no more than a flush after the write. The server then does that itself, so the blocks are not locked during the flush.
+    fn emulates_fua(&self) -> bool {
+        false
+    }
+
     /// Makes every change stable that completed before this call.
     fn flush(&self) -> Request<()>;
 

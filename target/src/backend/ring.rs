@@ -3,8 +3,8 @@
 //! Each LUN has its own thread because the kernel's workers belong to the submitting thread: with a shared one, writes that hang on one file would
 //! hold up others (io-wq runs buffered writes whose inodes hash alike one after another). The thread starts with the first request and exits when idle.
 //!
-//! The ring only handles plain success. A request that has no [`Extent`](crate::image::Extent), fails or transfers less than it should goes to the
-//! thread pool, where the disk repeats it with all its error handling.
+//! A request that has no [`Extent`](crate::image::Extent), transfers less than it should or is turned away by io_uring itself goes to the thread
+//! pool, where the disk repeats it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,12 +17,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rustix::event::{EventfdFlags, eventfd};
+use rustix::io::Errno;
 
 use super::batch::{self, Batch};
 use super::buffer::Buffer;
 use super::threads::{Job, Op, Threads};
 use super::uring::{self, Finished, Transfer, Uring};
-use crate::image::Access;
+use crate::image::{Access, DiskError};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -162,10 +163,18 @@ impl Ring {
     }
 
     fn finish(&self, Finished { read, result, context: job }: Finished<Job>) {
-        if result.is_ok_and(|transferred| transferred == len_of(&job)) {
-            self.threads.complete(job, Ok(read));
-        } else {
-            self.threads.run(job);
+        let is_transient = |error: &io::Error| {
+            let transient = [Errno::AGAIN, Errno::INTR, Errno::CANCELED, Errno::INVAL, Errno::OPNOTSUPP];
+            Errno::from_io_error(error).is_some_and(|errno| transient.contains(&errno))
+        };
+        match result {
+            Ok(transferred) if transferred == len_of(&job) => self.threads.complete(job, Ok(read)),
+            // A repetition could succeed and hide it: some file systems report an earlier failure once.
+            Err(error) if !is_transient(&error) => {
+                let error = if read.is_some() { DiskError::Read(error) } else { DiskError::of_write(error) };
+                self.threads.complete(job, Err(error));
+            }
+            _ => self.threads.run(job),
         }
     }
 }

@@ -252,3 +252,19 @@ fn direct_io_handles_unaligned_metadata_and_keeps_the_length() {
     }
     assert_eq!(file.read_exact_at(&mut [0; 2], 6000).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 }
+
+#[test]
+fn an_inline_read_that_misses_the_cache_starts_no_io() {
+    let (image, _) = new_image(Format::Raw);
+    image.file.write_all_at(&[1; 4096], 0).unwrap();
+    image.file.sync_data().unwrap();
+    let file = image.file.host_file().unwrap().unwrap();
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    // Had the first attempt started a read, a later one would find the page.
+    let hits = (0..50).map(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(2));
+        image.file.read_cached_at(&mut [0; 4096], 0).unwrap()
+    });
+    let hits: Vec<bool> = hits.collect();
+    assert!(hits.iter().all(|hit| *hit == hits[0]), "{hits:?}");
+}

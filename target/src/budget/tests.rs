@@ -24,12 +24,9 @@ fn stalled_sessions_leave_room_for_a_newcomer() {
         [(100, MIB, MIB), (1000, 32 * MIB, MIB), (1023, MIB, 64 << 10), (1023, 4096, 64 << 10)]
     {
         let budget = Budget::new(1024 * MIB, 1024);
-        let stalled: Vec<_> = (0..sessions).map(|_| stall(&budget, READ, bytes)).collect();
+        let _stalled: Vec<_> = (0..sessions).map(|_| stall(&budget, READ, bytes)).collect();
         assert!(budget.used() <= 512 * MIB);
         assert!(budget.open(64 * MIB).take(READ, next).is_granted(), "{sessions} sessions of {bytes}");
-        // Waiters first, or each would be granted in turn.
-        let (_held, waiting): (Vec<_>, Vec<_>) = stalled.into_iter().flatten().partition(Lease::is_granted);
-        waiting.into_iter().rev().for_each(drop);
     }
 }
 
@@ -67,13 +64,22 @@ fn busy_sessions_converge_to_equal_shares() {
 }
 
 #[test]
+fn deep_queues_cannot_starve_the_longest_command() {
+    let budget = Budget::new(crate::limits::MEMORY_BUDGET_MIN, 1024);
+    let _busy: Vec<_> = (0..8)
+        .map(|_| stall(&budget, READ, 4096))
+        .chain([stall(&budget, READ, MIB), stall(&budget, READ, MIB)])
+        .collect();
+    assert!(budget.open(64 * MIB).take(READ, crate::limits::TRANSFER_LEN_MAX.into()).is_granted());
+}
+
+#[test]
 fn unsolicited_data_does_not_take_the_room_of_solicited_data() {
-    let budget = Budget::new(128 * MIB, 8);
+    let budget = Budget::new(256 * MIB, 8);
     let accounts: Vec<_> = (0..8).map(|_| budget.open(64 * MIB)).collect();
-    let fill =
-        |account| std::iter::from_fn(move || Account::try_take(account, (Kind::Unsolicited, 0), 256 << 10));
+    let fill = |account| std::iter::from_fn(move || Account::try_take(account, 0, 256 << 10));
     let _held: Vec<_> = accounts.iter().flat_map(fill).collect();
-    assert!(budget.used() <= 64 * MIB);
+    assert!(budget.used() <= 128 * MIB);
     assert!(accounts[0].take((Kind::Solicited, 0), 32 * MIB).is_granted());
 }
 
@@ -82,7 +88,7 @@ proptest! {
     fn the_budget_is_never_exceeded_and_every_lease_is_granted_in_the_end(
         steps in prop::collection::vec((0..6_usize, 0..3_u64, 9..=25_u32, prop::option::of(0..400_usize)), 1..400),
     ) {
-        let budget = Budget::new(128 * MIB, 6);
+        let budget = Budget::new(256 * MIB, 6);
         let accounts: Vec<_> = (0..6).map(|_| budget.open(16 * MIB)).collect();
         let mut leases = Vec::new();
         for (account, lun, shift, release) in steps {
@@ -91,7 +97,7 @@ proptest! {
             if let Some(at) = release.filter(|at| at % 3 == 0) {
                 leases.swap_remove(at % leases.len());
             }
-            prop_assert!(budget.used() <= 64 * MIB);
+            prop_assert!(budget.used() <= 128 * MIB);
         }
         while !leases.is_empty() {
             let at = leases.iter_mut().position(granted);

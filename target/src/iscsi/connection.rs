@@ -100,6 +100,7 @@ async fn log_in(
         framer: Framer::new(FrameLimits::default()),
         out: TransmitBuffer::default(),
         digests: Digests::NONE,
+        longest_segment: 0,
     };
     let limit = shared.settings.login_timeout;
     let login = tokio::time::timeout(limit, login::log_in(shared, portal, &mut wire));
@@ -294,7 +295,8 @@ fn receive(session: &Arc<SessionHandle>, cid: Cid, wire: &mut Wire) -> Result<()
         let framed = wire.framer.next_pdu();
         match framed {
             Ok(None) => return Ok(()),
-            Ok(Some(pdu)) => {
+            Ok(Some(mut pdu)) => {
+                wire.detach(&mut pdu.data);
                 if session.tap.is_on() {
                     session.trace_received(cid, wire.route, &pdu);
                 }

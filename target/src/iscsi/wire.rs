@@ -4,9 +4,10 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::time::Instant;
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use lunkeep_common::login::target_side::LoginOutcome;
 use lunkeep_common::name::Cid;
+use lunkeep_common::pdu::framer::READ_CHUNK;
 use lunkeep_common::pdu::{Digests, FrameLimits, Framer};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
@@ -28,6 +29,8 @@ pub(super) struct Wire {
     pub(super) framer: Framer,
     pub(super) out: TransmitBuffer,
     pub(super) digests: Digests,
+    /// The longest data segment so far, which bounds the size of the receive buffers.
+    pub(super) longest_segment: usize,
 }
 
 impl Wire {
@@ -38,6 +41,14 @@ impl Wire {
         self.framer.set_digests(self.digests);
         let data_segment_len = parameters.max_recv_data_segment_length;
         self.framer.set_limits(FrameLimits { data_segment_len, ..FrameLimits::default() });
+    }
+
+    /// Copies a data segment that would keep more than four times its length of receive buffer alive, so that the memory budget stays meaningful.
+    pub(super) fn detach(&mut self, data: &mut Bytes) {
+        self.longest_segment = self.longest_segment.max(data.len());
+        if !data.is_empty() && data.len() * 4 < self.longest_segment + READ_CHUNK {
+            *data = Bytes::copy_from_slice(data);
+        }
     }
 
     /// Waits for bytes and takes them; false when the peer closed the connection.

@@ -26,18 +26,19 @@ pub(super) const CHUNK: usize = 1 << 20;
 pub(super) struct Admitted<'a> {
     /// Covers the data that the request reads.
     pub(super) memory: Option<Lease>,
-    _slots: (SemaphorePermit<'a>, Option<SemaphorePermit<'a>>),
-    _range: Option<RangeGuard<'a>>,
+    _slots: [Option<SemaphorePermit<'a>>; 2],
+    pub(super) range: Option<RangeGuard<'a>>,
 }
 
-/// Waits until `op` may be submitted. Without a `task` it cannot be cancelled, and without an `account` its memory is the caller's to bound.
+/// Waits until `op` may be submitted. Without a `task` it cannot be cancelled, and without an `account` memory and limits are the caller's concern.
 pub(super) async fn admit<'a>(
     unit: &'a Arc<Unit>,
     task: Option<TaskId>,
     op: &MediaOp,
     account: Option<&Arc<Account>>,
 ) -> Result<Admitted<'a>, RequestError> {
-    if unit.throttle.is_enabled()
+    if account.is_some()
+        && unit.throttle.is_enabled()
         && let Some(bytes) = charged_bytes(op)
     {
         Box::pin(throttle(unit, task, bytes)).await?;
@@ -53,7 +54,11 @@ pub(super) async fn admit<'a>(
         }
         _ => None,
     };
-    let slot = acquire(unit, task, &unit.queue).await?;
+    // Flushes share one request in the backend, and may wait for long.
+    let slot = match op {
+        MediaOp::Flush | MediaOp::Save(_) => None,
+        _ => Some(acquire(unit, task, &unit.queue).await?),
+    };
     let range = match locked_range(op) {
         Some((range, mode)) => Some(unless_cancelled(unit, task, unit.ranges.lock(range, mode)).await?),
         None => None,
@@ -62,7 +67,7 @@ pub(super) async fn admit<'a>(
     if task.is_some_and(|task| !unit.may_begin(task)) {
         return Err(RequestError::Cancelled);
     }
-    Ok(Admitted { memory, _slots: (slot, long_write), _range: range })
+    Ok(Admitted { memory, _slots: [slot, long_write], range })
 }
 
 /// Whether this process still serves the unit.
@@ -124,6 +129,24 @@ async fn unless_cancelled<T>(
     task: Option<TaskId>,
     wait: impl Future<Output = T>,
 ) -> Result<T, RequestError> {
+    while_wanted(unit, task, LogicalUnit::may_begin, wait).await
+}
+
+/// Awaits `wait` for a command that has begun, which only an abort ends.
+pub(super) async fn unless_aborted<T>(
+    unit: &Unit,
+    task: Option<TaskId>,
+    wait: impl Future<Output = T>,
+) -> Result<T, RequestError> {
+    while_wanted(unit, task, |device, task| device.may_go_on(task), wait).await
+}
+
+async fn while_wanted<T>(
+    unit: &Unit,
+    task: Option<TaskId>,
+    is_wanted: fn(&mut LogicalUnit, TaskId) -> bool,
+    wait: impl Future<Output = T>,
+) -> Result<T, RequestError> {
     let mut wait = pin!(wait);
     if let Poll::Ready(ready) = poll_fn(|context| Poll::Ready(wait.as_mut().poll(context))).await {
         return Ok(ready);
@@ -131,7 +154,7 @@ async fn unless_cancelled<T>(
     let Some(task) = task else { return Ok(wait.await) };
     loop {
         let interrupted = unit.interrupted.notified();
-        if !unit.lock().may_begin(task) {
+        if !is_wanted(&mut unit.lock(), task) {
             return Err(RequestError::Cancelled);
         }
         tokio::select! {
@@ -146,7 +169,6 @@ async fn unless_cancelled<T>(
 fn charged_bytes(op: &MediaOp) -> Option<u64> {
     match (op, Operation::of(op)) {
         (MediaOp::WriteSame { pattern, .. }, _) if pattern.iter().all(|&byte| byte == 0) => Some(0),
-        (MediaOp::ReadForCopy { .. }, (_, bytes)) => Some(bytes.min(CHUNK as u64)),
         (_, (Operation::Read | Operation::Write, bytes)) => Some(bytes),
         (_, (Operation::Unmap, _)) => Some(0),
         (_, (Operation::Flush | Operation::Other, _)) => None,
@@ -175,7 +197,8 @@ fn locked_range(op: &MediaOp) -> Option<(Range<u64>, Mode)> {
         | MediaOp::WriteAndVerify { .. }
         | MediaOp::CompareAndWrite { .. }
         | MediaOp::OrWrite { .. } => Some((op.touches(), Mode::Write)),
-        // UNMAP locks one descriptor at a time; they may be far apart.
-        MediaOp::Unmap { .. } | MediaOp::BlockStatus { .. } | MediaOp::Save(_) | MediaOp::Flush => None,
+        // It locks one descriptor at a time; they may be far apart.
+        MediaOp::Unmap { ranges } => ranges.first().map(|(offset, len)| (*offset..offset + len, Mode::Write)),
+        MediaOp::BlockStatus { .. } | MediaOp::Save(_) | MediaOp::Flush => None,
     }
 }

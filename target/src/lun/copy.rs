@@ -21,6 +21,7 @@ use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 use lunkeep_common::name::InitiatorPort;
 use tokio::sync::Semaphore;
 
+use super::admission::unless_aborted;
 use super::context::now_ms;
 use super::request;
 use super::unit::Unit;
@@ -277,8 +278,21 @@ impl Manager {
         if goes_on { Ok(()) } else { Err(Stop::Ended) }
     }
 
+    /// Waits for the I/O limits of an operand, unless the command is aborted first.
+    async fn throttle(&self, operand: &Operand, bytes: u64) -> Result<(), Stop> {
+        if !operand.unit.throttle.is_enabled() {
+            return Ok(());
+        }
+        self.may_read()?;
+        let passes = operand.unit.throttle.pass(bytes);
+        unless_aborted(&self.unit, Some(self.task), passes).await.map_err(|_| Stop::Ended)
+    }
+
     /// Writes, if the command still may.
     async fn write(&mut self, to: &Operand, leg: Leg) -> Result<(), Stop> {
+        // Before the command counts as writing, from when on a fence waits for it.
+        let bytes = if let Leg::Write { data, .. } = &leg { data.len() as u64 } else { 0 };
+        self.throttle(to, bytes).await?;
         let goes_on = self.unit.lock().copy_writes(self.task);
         if !goes_on {
             return Err(Stop::Ended);
@@ -341,6 +355,7 @@ impl Manager {
     /// What the first of these bytes are; the length of what comes is a multiple of `granule`.
     async fn read(&self, from: &Operand, offset: u64, len: u64, granule: u64) -> Result<Found, Stop> {
         let granule = u32::try_from(granule).unwrap_or(COPY_CHUNK);
+        self.throttle(from, len.min(COPY_CHUNK.into())).await?;
         match self.leg(from, Leg::Read { offset, len, granule }).await {
             Ok(Some(MediaReply::Data(data))) if !data.is_empty() => Ok(Found::Data(data)),
             Ok(Some(MediaReply::Hole(len))) if len > 0 => Ok(Found::Hole(len)),

@@ -4,12 +4,11 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::admission::{CHUNK, check_served};
+use super::admission::{Admitted, CHUNK, check_served, unless_aborted};
 use super::error::RequestError;
 use super::range_lock::Mode;
 use super::unit::Unit;
 use crate::backend::{Backend, Buffer};
-use crate::budget::Lease;
 use crate::device::{MediaOp, MediaReply, SavedParameters, TaskId};
 use crate::image::{BlockStatus, DiskError};
 use crate::limits::COPY_CHUNK;
@@ -22,15 +21,26 @@ const PATTERN_LEN: usize = 64 << 10;
 
 type Reply = Result<MediaReply, RequestError>;
 
-/// `memory` stays with the data of a read.
-pub(super) async fn perform(unit: &Unit, task: Option<TaskId>, op: MediaOp, memory: Option<Lease>) -> Reply {
+pub(super) async fn perform(
+    unit: &Unit,
+    task: Option<TaskId>,
+    op: MediaOp,
+    mut admitted: Admitted<'_>,
+) -> Reply {
     let backend = &*unit.backend;
+    let mut flushes = false;
+    let mut fua = |wanted: bool| {
+        flushes = wanted && backend.emulates_fua();
+        wanted && !flushes
+    };
     match op {
         MediaOp::Read { offset, len } => {
-            return Ok(MediaReply::Data(read(backend, offset, len as usize).await?.freeze(memory)));
+            return Ok(MediaReply::Data(
+                read(backend, offset, len as usize).await?.freeze(admitted.memory.take()),
+            ));
         }
         MediaOp::Write { offset, data, force_unit_access } => {
-            backend.write(offset, data, force_unit_access).await?
+            backend.write(offset, data, fua(force_unit_access)).await?
         }
         MediaOp::ReadForCopy { offset, len, granule } => {
             return read_for_copy(backend, offset, len, granule.into()).await;
@@ -40,14 +50,16 @@ pub(super) async fn perform(unit: &Unit, task: Option<TaskId>, op: MediaOp, memo
             return verify(backend, offset, total(&data), compare.then_some(&data)).await;
         }
         MediaOp::CompareAndWrite { offset, expected, write, force_unit_access } => {
-            if let Some(at) = backend.compare_and_write(offset, expected, write, force_unit_access).await? {
+            if let Some(at) =
+                backend.compare_and_write(offset, expected, write, fua(force_unit_access)).await?
+            {
                 return Ok(MediaReply::Miscompare { at });
             }
         }
         MediaOp::OrWrite { offset, data, force_unit_access } => {
             let mut merged = read(backend, offset, data.iter().map(Bytes::len).sum()).await?;
             merged.iter_mut().zip(data.iter().flatten()).for_each(|(old, new)| *old |= new);
-            backend.write(offset, vec![merged.freeze(())], force_unit_access).await?;
+            backend.write(offset, vec![merged.freeze(())], fua(force_unit_access)).await?;
         }
         MediaOp::Verify { offset, len, compare } => {
             return verify(backend, offset, len, compare.as_deref()).await;
@@ -65,7 +77,13 @@ pub(super) async fn perform(unit: &Unit, task: Option<TaskId>, op: MediaOp, memo
         }
         MediaOp::Unmap { ranges } => {
             for (offset, len) in ranges {
-                let _range = unit.ranges.lock(offset..offset + len, Mode::Write).await;
+                let _range = match admitted.range.take() {
+                    Some(first) => first,
+                    None => {
+                        unless_aborted(unit, task, unit.ranges.lock(offset..offset + len, Mode::Write))
+                            .await?
+                    }
+                };
                 check_wanted(unit, task)?;
                 backend.unmap(offset, len).await?;
             }
@@ -74,7 +92,11 @@ pub(super) async fn perform(unit: &Unit, task: Option<TaskId>, op: MediaOp, memo
             return block_status(backend, offset, len, parts).await;
         }
         MediaOp::Save(parameters) => save(unit, *parameters).await?,
-        MediaOp::Flush => backend.flush().await?,
+        MediaOp::Flush => flushes = true,
+    }
+    drop(admitted);
+    if flushes {
+        backend.flush().await?;
     }
     Ok(MediaReply::Done)
 }

@@ -39,11 +39,10 @@ pub(crate) async fn run(
         _ => Some(Io::Read),
     };
     let result = match admission::admit(unit, task, &op, account).await {
-        Ok(mut admitted) => {
-            let memory = admitted.memory.take();
+        Ok(admitted) => {
             // A COMPARE AND WRITE that wrote nothing says nothing about writes.
             let proves_health = |reply: &MediaReply| !matches!(reply, MediaReply::Miscompare { .. });
-            monitored(unit, io, || operations::perform(unit, task, op, memory), proves_health).await
+            monitored(unit, io, || operations::perform(unit, task, op, admitted), proves_health).await
         }
         Err(error) => Err(error),
     };

@@ -13,7 +13,7 @@ use lunkeep_common::pdu::{InitiatorHeader, InitiatorPdu, ScsiCommand};
 use lunkeep_common::scsi::Lun;
 use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation};
 
-use crate::budget::{Account, Kind, Lease};
+use crate::budget::{Account, Lease};
 use crate::limits::RESERVATION_LIST_LEN_MAX;
 
 /// A session's account, and whom to wake when a lease is granted.
@@ -35,7 +35,11 @@ impl Memory {
     /// Accounts for the data of `pdu` and for the unsolicited data that it announces, or drops the data.
     pub(super) fn admit(&self, pdu: &mut InitiatorPdu, first_burst_length: u32) -> Admission {
         let (lun, bytes) = match &pdu.header {
-            InitiatorHeader::ScsiCommand(command) if is_exempt(command) => return Admission::Kept(None),
+            InitiatorHeader::ScsiCommand(command)
+                if is_exempt(command) && pdu.data.len() <= RESERVATION_LIST_LEN_MAX as usize =>
+            {
+                return Admission::Kept(None);
+            }
             InitiatorHeader::ScsiCommand(command) if !command.is_final => {
                 let announced = command.expected_data_transfer_length.min(first_burst_length);
                 (command.lun, pdu.data.len().max(announced as usize))
@@ -47,7 +51,7 @@ impl Memory {
         if bytes == 0 {
             return Admission::Kept(None);
         }
-        let lease = self.account.try_take((Kind::Unsolicited, lun.0), bytes as u64);
+        let lease = self.account.try_take(lun.0, bytes as u64);
         if lease.is_none() {
             pdu.data = Bytes::new();
             return Admission::Refused;

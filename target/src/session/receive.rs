@@ -248,6 +248,11 @@ impl Session {
         let outcome = match header {
             _ if after_logout == Some(AfterLogout::Refused) => Err(RejectReason::ProtocolError),
             _ if after_logout == Some(AfterLogout::Dropped) => Ok(()),
+            InitiatorHeader::NopOut(_) | InitiatorHeader::TextRequest(_)
+                if matches!(admission, Admission::Refused) =>
+            {
+                Err(RejectReason::LongOperationReject)
+            }
             InitiatorHeader::NopOut(nop) => self.receive_nop(cid, &nop, data),
             InitiatorHeader::TextRequest(text) => self.receive_text(cid, &text, &data),
             InitiatorHeader::LogoutRequest(logout) => self.receive_logout(cid, &logout),
@@ -413,7 +418,15 @@ impl Session {
         }
         self.by_itt.insert(itt, handle);
         if is_refused {
-            self.complete(handle, TaskResult::without_data(Status::TaskSetFull));
+            // TASK SET FULL tells the initiator to wait for one of its own tasks (SAM-5 §5.3.1).
+            let has_others = self
+                .tasks
+                .values()
+                .any(|task| task.lun == command.lun && !task.has_result() && task.handle != handle);
+            self.complete(
+                handle,
+                TaskResult::without_data(if has_others { Status::TaskSetFull } else { Status::Busy }),
+            );
             return Ok(());
         }
         self.events.push_back(Event::Command(ScsiRequest {
@@ -491,17 +504,20 @@ impl Session {
 
     /// Unsolicited data of a command that waits for its turn: what the turn depends on may come on another connection, after it.
     fn keep_early_data(&mut self, cid: Cid, header: &DataOut, data: Bytes) {
-        let waits = self.held.values().any(|(owner, _, pdu, admission)| {
-            let is_own = |command: &ScsiCommand| *owner == cid && command.itt == header.itt;
-            matches!(&pdu.header, InitiatorHeader::ScsiCommand(command) if is_own(command))
-                && matches!(admission, Admission::Kept(_))
-        });
-        if !waits {
-            return;
-        }
+        // Only what the command announced has been counted in the memory budget.
+        let announced =
+            self.held.values().find_map(|(owner, _, pdu, admission)| match (&pdu.header, admission) {
+                (InitiatorHeader::ScsiCommand(command), Admission::Kept(_))
+                    if *owner == cid && command.itt == header.itt && !command.is_final =>
+                {
+                    Some(command.expected_data_transfer_length.min(self.bursts.first_burst_length))
+                }
+                _ => None,
+            });
+        let Some(announced) = announced else { return };
         let kept = self.early_data.entry(header.itt).or_default();
         let bytes: usize = kept.iter().map(|(_, data)| data.len()).sum();
-        let room = (self.bursts.first_burst_length as usize).saturating_sub(bytes);
+        let room = (announced as usize).saturating_sub(bytes);
         if data.len() <= room && kept.len() < limits::EARLY_DATA_PDUS_MAX {
             kept.push((header.clone(), data));
         }

@@ -59,7 +59,7 @@ fn stalled_sessions_stay_within_the_budget_and_another_session_is_served() {
     for frame in [long_read, long_write] {
         let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
         bench.disks[0].open();
-        let peers = stalled(&bench, 8, frame);
+        let peers = stalled(&bench, 10, frame);
         let mut other = bench.login(1);
         assert_eq!(other.write_blocks(0, 0, &vec![5; MIB as usize], BLOCK).status, GOOD);
         assert_eq!(other.read_blocks(0, 0, 2048, 512).data, vec![5; MIB as usize]);
@@ -73,7 +73,7 @@ fn stalled_sessions_stay_within_the_budget_and_another_session_is_served() {
 fn control_with_a_large_budget_the_same_sessions_take_more() {
     for frame in [long_read, long_write] {
         let (bench, handle) = with_budget(16 << 30);
-        let _peers = stalled(&bench, 8, frame);
+        let _peers = stalled(&bench, 10, frame);
         wait_until("they exceed the small budget", || handle.memory().used > MEMORY_BUDGET_MIN);
     }
 }
@@ -83,7 +83,7 @@ fn a_write_that_waits_for_memory_gets_its_r2t_when_another_session_ends() {
     let (bench, _) = with_budget(MEMORY_BUDGET_MIN);
     bench.disks[0].open();
     let half_the_disk = |peer: &mut Peer| peer.command_frame(0, &rw10(0x2a, 0, 1 << 15), 0xa1, 16 * MIB);
-    let mut holders = [1, 2].map(|isid| bench.login(isid));
+    let mut holders = [1, 2, 4, 5, 6].map(|isid| bench.login(isid));
     for holder in &mut holders {
         let write = half_the_disk(holder);
         holder.send(&write);
@@ -101,16 +101,22 @@ fn a_write_that_waits_for_memory_gets_its_r2t_when_another_session_ends() {
 fn unsolicited_data_beyond_the_budget_gets_task_set_full_and_reservations_still_work() {
     const LEN: u32 = 256 << 10;
     let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
+    // With this session, the next one cannot fill its window.
+    let _other = stalled(&bench, 1, |peer| {
+        peer.command_frame(1, &rw10(0x2a, 0, 128), 0xa1, 64 << 10).data(vec![1; 64 << 10])
+    });
+    let before = 96 * (64 << 10);
+    wait_until("its data has arrived", || handle.memory().used == before);
     let keys = [("FirstBurstLength", "262144")];
     let mut peer = Peer::login_with(bench.portal, TARGET, 1, &keys).unwrap();
     assert!(peer.is_ready(0));
     // The gate is closed, so every accepted write keeps its data.
-    let sent = 100;
+    let sent = 127;
     for _ in 0..sent {
         let write = peer.command_frame(0, &rw10(0x2a, 0, 512), 0xa1, LEN).data(vec![1; LEN as usize]);
         peer.send(&write);
     }
-    let accepted = || handle.memory().used / u64::from(LEN);
+    let accepted = || (handle.memory().used - before) / u64::from(LEN);
     let mut refused = 0;
     while accepted() + refused < sent {
         assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], TASK_SET_FULL);

@@ -11,11 +11,16 @@ use super::*;
 struct TearingDisk {
     bytes: std::sync::Mutex<Vec<u8>>,
     geometry: Geometry,
+    flush_gate: std::sync::Mutex<()>,
 }
 
 impl TearingDisk {
     fn new() -> Arc<Self> {
-        Arc::new(Self { bytes: vec![0; 16 << 20].into(), geometry: memory_disk().geometry() })
+        Arc::new(Self {
+            bytes: vec![0; 16 << 20].into(),
+            geometry: memory_disk().geometry(),
+            flush_gate: ().into(),
+        })
     }
 }
 
@@ -48,6 +53,7 @@ impl Disk for TearingDisk {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
+        drop(self.flush_gate.lock());
         Ok(())
     }
 
@@ -126,4 +132,23 @@ fn an_ordered_write_does_not_change_earlier_reads_and_does_not_wait_for_a_slow_r
         data.extend(reader.expect(opcode::DATA_IN).data);
     }
     assert!(data.iter().all(|byte| *byte == 0));
+}
+
+#[test]
+fn a_fua_write_does_not_lock_its_blocks_during_the_flush() {
+    let disk = TearingDisk::new();
+    let bench = Bench::with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
+    let (mut writer, mut reader) = (bench.login(1), bench.login(2));
+    let flush_hangs = disk.flush_gate.lock().unwrap();
+    let mut fua = rw10(0x2a, 0, 1);
+    fua[1] = 0x08;
+    // More than the LUN's queue takes.
+    for _ in 0..100 {
+        let write = writer.command_frame(0, &fua, 0xa1, 512).data(vec![3; BLOCK]);
+        writer.send(&write);
+    }
+    stays_unanswered(&mut writer);
+    assert_eq!(reader.read_blocks(0, 0, 1, 512).data, [3; BLOCK]);
+    drop(flush_hangs);
+    (0..100).for_each(|_| assert_eq!(writer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
 }

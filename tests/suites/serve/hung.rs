@@ -78,7 +78,11 @@ fn a_fence_waits_for_a_write_that_hangs_in_the_kernel() {
         (0..100).for_each(|_| other.ping());
         drop(frozen);
         assert_eq!(status(&mut other), GOOD, "{engine}");
-        assert_eq!(fs::read(host.name("disk.raw")).unwrap()[..4096], [7; 4096], "it landed before the answer");
+        assert_eq!(
+            fs::read(host.name("disk.raw")).unwrap()[..4096],
+            [7; 4096],
+            "it landed before the answer"
+        );
         drop((owner, other));
         target.stop();
     }
@@ -128,10 +132,13 @@ fn a_write_that_outlives_a_killed_target_keeps_the_next_one_out() {
     assert_eq!(peer.write_blocks(0, 0, &[2; 4096], 512).status, GOOD);
     rustix::fs::syncfs(fs::File::open(upper.path()).unwrap()).unwrap();
     let device = fs::metadata(&image).map(|file| std::os::unix::fs::MetadataExt::dev(&file)).unwrap();
-    let in_flight = format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
+    let in_flight =
+        format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
     let frozen = lower.freeze();
     begin_write(&mut peer, 0, 0, 7);
-    wait_until("the write is in the device", || !fs::read_to_string(&in_flight).unwrap().trim().ends_with(" 0"));
+    wait_until("the write is in the device", || {
+        !fs::read_to_string(&in_flight).unwrap().trim().ends_with(" 0")
+    });
     target.kill();
 
     let state = folder.name("state");

@@ -105,6 +105,10 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
         for reference in references(file) {
             let Reference { krate, module, line } = &reference;
             let at = format!("{}:{line}", file.name);
+            // Its queue has threads, so only modules above the state machines may use it.
+            if krate == "console" && own_floor > NO_NEIGHBOURS {
+                continue;
+            }
             if krate != file.krate && krate != "common" {
                 found.push(format!("{at}: `{}` must not import `lunkeep_{krate}`", file.krate));
                 continue;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fdatasync};
+use rustix::fs::{FallocateFlags, NFS_SUPER_MAGIC, OFlags, fcntl_getfl, fcntl_setfl, fdatasync, fstatfs};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev};
 use smallvec::SmallVec;
 
@@ -108,6 +108,10 @@ pub struct HostFile {
     /// request has ended, stops the next process from answering a fence before that.
     has_extents: bool,
     direct: Direct,
+    /// NFS reports a failed writeback to the next write, and then not to the next sync (`nfs_file_write` in Linux).
+    is_on_nfs: bool,
+    writeback_failed: AtomicBool,
+    cannot_ask_cache: AtomicBool,
 }
 
 impl HostFile {
@@ -170,8 +174,10 @@ impl HostFile {
         keep_access_time(&file);
         let mut found = Self::unlocked(file, path);
         found.device = device;
-        // On ramfs a plain read of a hole allocates it.
-        found.has_extents = lock_holder::is_locked(&found.file) && !found.is_on_ramfs();
+        found.is_on_nfs =
+            found.device.is_none() && fstatfs(&found.file).is_ok_and(|fs| fs.f_type == NFS_SUPER_MAGIC);
+        // On ramfs a plain read of a hole allocates it, and on NFS this file has to see the errors of writes.
+        found.has_extents = lock_holder::is_locked(&found.file) && !found.is_on_ramfs() && !found.is_on_nfs;
         Ok(found)
     }
 
@@ -181,6 +187,9 @@ impl HostFile {
             file: Arc::new(file),
             has_extents: false,
             direct: Direct::default(),
+            is_on_nfs: false,
+            writeback_failed: AtomicBool::new(false),
+            cannot_ask_cache: AtomicBool::new(false),
             path: path.to_owned(),
             key: OnceLock::new(),
             device: None,
@@ -303,6 +312,14 @@ impl BlockFile for HostFile {
             return Ok(false);
         }
         let len = buf.len();
+        // On recent kernels a miss submits the read even with RWF_NOWAIT, and that waits while the device's queue is full.
+        if !self.cannot_ask_cache.load(Ordering::Relaxed) {
+            match sys::is_cached(&self.file, offset, len as u64) {
+                Ok(true) => {}
+                Ok(false) => return Ok(false),
+                Err(_) => self.cannot_ask_cache.store(true, Ordering::Relaxed),
+            }
+        }
         match preadv2(&self.file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
             // Short: the rest is not in the cache, or past the end, which the blocking read will tell.
             Ok(n) => Ok(n == len),
@@ -346,7 +363,10 @@ impl BlockFile for HostFile {
                         offset = offset.saturating_add(u64::try_from(n).unwrap_or(u64::MAX));
                     }
                     Err(Errno::INTR) => {}
-                    Err(e) => return Err(e.into()),
+                    Err(e) => {
+                        self.writeback_failed.fetch_or(self.is_on_nfs, Ordering::SeqCst);
+                        return Err(e.into());
+                    }
                 }
             }
         }
@@ -407,6 +427,9 @@ impl BlockFile for HostFile {
         loop {
             match fdatasync(&self.file) {
                 Err(Errno::INTR) => {}
+                Ok(()) if self.writeback_failed.swap(false, Ordering::SeqCst) => {
+                    return Err(io::Error::other("the NFS server has rejected earlier writes"));
+                }
                 other => return other.map_err(io::Error::from),
             }
         }

@@ -22,6 +22,8 @@ impl Signals {
     /// From now on the signals come here and do not end the process. With `hangup` SIGHUP is one of them: the terminal went away in which all of it was
     /// started.
     pub(super) fn new(hangup: bool) -> io::Result<Self> {
+        // A write past RLIMIT_FSIZE is to fail, and not to end the process. Tokio keeps a handler installed.
+        drop(signal(SignalKind::from_raw(libc::SIGXFSZ))?);
         let hangup = (hangup && !ignores_hangup()).then(|| signal(SignalKind::hangup())).transpose()?;
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,

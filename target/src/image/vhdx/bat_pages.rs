@@ -206,17 +206,20 @@ impl BatPages {
     /// What the host reports.
     pub(super) fn get(&self, index: u64) -> io::Result<Lookup> {
         loop {
-            if let Some(found) = self.peek(index) {
+            if let Some(found) = self.find(&read(&self.shard(place(index).0).pages), index) {
                 return Ok(found);
             }
             self.load(place(index).0)?;
         }
     }
 
-    /// The entry at `index`, if its page is in memory.
+    /// The entry at `index`, if that needs no waiting. A change holds its shard while it writes the sidecar.
     pub(super) fn peek(&self, index: u64) -> Option<Lookup> {
+        self.find(&*self.shard(place(index).0).pages.try_read().ok()?, index)
+    }
+
+    fn find(&self, pages: &HashMap<u32, Page>, index: u64) -> Option<Lookup> {
         let (page, within) = place(index);
-        let pages = read(&self.shard(page).pages);
         let slot = pages.get(&page)?;
         if !slot.used.load(Ordering::Relaxed) {
             slot.used.store(true, Ordering::Relaxed);

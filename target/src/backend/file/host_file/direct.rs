@@ -5,11 +5,13 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_getfl, fcntl_setfl, statx};
+use rustix::fs::{
+    Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_getfl, fcntl_setfl, major, minor, statx,
+};
 
 use crate::backend::buffer::Buffer;
 
@@ -93,9 +95,16 @@ fn reported_alignment(file: &File) -> Option<usize> {
     is_reported.then_some(found.stx_dio_offset_align.max(found.stx_dio_mem_align) as usize)
 }
 
-/// The shortest read that the kernel accepts.
+/// The shortest read that the kernel accepts, but no less than the sectors of the device below: a read of a hole is accepted at any length.
 fn probed_alignment(file: &File) -> Option<usize> {
-    [512, 4096].into_iter().find(|&len| file.read_at(&mut Buffer::aligned(len, 4096), 0).is_ok())
+    let device = file.metadata().ok()?.dev();
+    let disk = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+    // A partition has no queue of its own.
+    let sector = ["queue", "../queue"].into_iter().find_map(|queue| {
+        std::fs::read_to_string(format!("{disk}/{queue}/logical_block_size")).ok()?.trim().parse().ok()
+    });
+    let is_accepted = |len| file.read_at(&mut Buffer::aligned(len, 4096), 0).is_ok();
+    [512, 4096].into_iter().find(|&len| len >= sector.unwrap_or(0) && is_accepted(len))
 }
 
 pub(super) fn read(file: &File, alignment: usize, buf: &mut [u8], offset: u64) -> io::Result<()> {
