@@ -185,14 +185,10 @@ impl HostFile {
         let start = match seek(&self.file, SeekFrom::Data(range.start)) {
             Ok(start) => start,
             Err(Errno::NXIO) => return Ok(None),
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(Some(range)),
-            Err(e) => return Err(e.into()),
+            // "Data" is always a safe answer. On SMB the call fails with EIO when several extents follow.
+            Err(_) => return Ok(Some(range)),
         };
-        let end = match seek(&self.file, SeekFrom::Hole(start)) {
-            Ok(end) => end,
-            Err(Errno::NXIO | Errno::INVAL | Errno::OPNOTSUPP) => range.end,
-            Err(e) => return Err(e.into()),
-        };
+        let end = seek(&self.file, SeekFrom::Hole(start)).unwrap_or(range.end);
         // Another thread may punch between the two questions; then the answer only has to be usable.
         Ok(Some(start..end.max(start.saturating_add(1)).min(range.end)).filter(|r| !r.is_empty()))
     }
