@@ -61,8 +61,13 @@ pub(super) fn open(path: &Path) -> Result<File, Failure> {
     // Who may write it need not be one who may read it.
     let file =
         opened.or_else(|_| OpenOptions::new().write(true).open(path)).map_err(|error| failed(&error))?;
-    // Where there are no locks, there is nobody to ask.
-    if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+    let is_locked = match file.try_lock() {
+        Ok(()) => false,
+        Err(TryLockError::WouldBlock) => true,
+        // SMB reports a conflict as EACCES. Where there are no locks, there is nobody to ask.
+        Err(TryLockError::Error(error)) => error.kind() == std::io::ErrorKind::PermissionDenied,
+    };
+    if is_locked {
         return Err(failed(
             &"another program uses this file, perhaps a target that serves it; nothing was written",
         ));

@@ -7,13 +7,23 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
+use tempfile::NamedTempFile;
+
 /// Puts `content` in the place of a file. It is on stable storage when this returns.
 ///
 /// # Errors
 /// [`read`] gives the old content or the new one.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+    replace_by(path, content, |temporary| Ok(temporary.persist(path).map(drop)?))
+}
+
+fn replace_by(
+    path: &Path,
+    content: &[u8],
+    rename: impl FnOnce(NamedTempFile) -> io::Result<()>,
+) -> io::Result<()> {
     let (folder, backup) = (folder(path), backup(path));
-    let mut temporary = tempfile::NamedTempFile::new_in(folder)?;
+    let mut temporary = NamedTempFile::new_in(folder)?;
     temporary.write_all(content)?;
     temporary.as_file().sync_all()?;
     // Unlike `stat`, `open` asks the server of a network file system.
@@ -26,7 +36,7 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    temporary.persist(path)?;
+    rename(temporary)?;
     // If it stays, the new file hides it.
     drop(fs::remove_file(&backup));
     File::open(folder)?.sync_all()
@@ -76,8 +86,12 @@ mod tests {
     fn content_whose_name_was_lost_is_read_until_it_is_replaced_or_removed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("state");
-        fs::write(backup(&path), "old").unwrap();
-        assert_eq!(read(&path).unwrap(), "old");
+        replace(&path, b"old").unwrap();
+        for _ in 0..2 {
+            let as_on_smb = |_| remove_if_present(&path).and(Err(ErrorKind::PermissionDenied.into()));
+            replace_by(&path, b"lost", as_on_smb).unwrap_err();
+            assert_eq!(read(&path).unwrap(), "old");
+        }
         for content in ["new", "newer"] {
             replace(&path, content.as_bytes()).unwrap();
             assert_eq!(read(&path).unwrap(), content);

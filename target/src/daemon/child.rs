@@ -163,6 +163,8 @@ impl Current<'_> {
         proceed: impl FnOnce() -> Result<(), String>,
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
     ) -> Result<T, NotReplaced> {
+        // Before its name is touched: a device node cannot be replaced.
+        new_file::place_of(self.path).map_err(|error| error.to_string())?;
         // The child is made over it, which reads it. Nobody may write it, or give its name away, before the child has that name.
         self.file.share().map_err(|error| self.failed(error))?;
         let child = |swap: &mut Swap| {

@@ -29,10 +29,11 @@ pub(crate) fn is_smb(file_system: rustix::io::Result<StatFs>) -> bool {
     file_system.is_ok_and(|found| SMB_TYPES.contains(&(i128::from(found.f_type) & 0xffff_ffff)))
 }
 
-/// Opens `path` only to see what is there. Unlike `stat`, `open` asks the server of a network file system.
+/// Opens `path` to look at it without locks. Unlike `stat`, `open` asks the server of a network file system.
 pub(crate) fn probe(path: &Path) -> io::Result<File> {
-    // O_NONBLOCK: a FIFO would block, and the SMB client reuses an open handle that has the same flags.
-    File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)
+    // A FIFO would block. O_SYNC keeps the SMB client from reusing the handle of an open image, whose locks our close would remove.
+    let flags = OFlags::NONBLOCK | OFlags::SYNC;
+    File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
 
 /// The file that `path` names now.

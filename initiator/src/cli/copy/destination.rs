@@ -81,3 +81,23 @@ impl DestinationFile {
         Failure::local(format!("{}: {error}", self.path.display()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn giving_up_removes_only_a_new_file_that_is_still_empty() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        let open = || DestinationFile::open(&path, 512, Content::Goes).unwrap();
+        open().give_up();
+        assert!(!path.exists());
+        let destination = open();
+        fs::write(&path, "another program's").unwrap();
+        destination.give_up();
+        drop(destination);
+        open().give_up();
+        assert_eq!(fs::read(&path).unwrap(), b"another program's");
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! Nothing is locked for that, so nobody who wants to open one of these files meanwhile is refused.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::host_file::HostFile;
 use super::host_parents::NAMES_MAX;
 use crate::image::{BlockFile, Format};
+use crate::store::replace::probe;
 
 /// The images in the folder of `path` that are children of `file` as long as that has this name, in the order of their names. What cannot be read
 /// is left out.
@@ -34,7 +35,7 @@ pub fn beside(path: &Path, format: Format, file: &Arc<dyn BlockFile>) -> Vec<Pat
 
 /// The last parts of the names that the image at `path` has for its parent, in lower case, and the identities that this may have.
 fn made_of(path: &Path, format: Format) -> Option<(Vec<String>, Vec<Uuid>)> {
-    let file: Arc<dyn BlockFile> = Arc::new(HostFile::unlocked(File::open(path).ok()?, path));
+    let file: Arc<dyn BlockFile> = Arc::new(HostFile::unlocked(probe(path).ok()?, path));
     let link = format.link(&file).ok()??;
     let last = |name: &String| name.rsplit(['/', '\\']).next().map(str::to_lowercase);
     Some((link.names.iter().filter_map(last).collect(), link.ids))
