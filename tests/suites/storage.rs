@@ -2,10 +2,16 @@
 
 #[path = "storage/failures.rs"]
 mod failures;
+#[path = "storage/hosts.rs"]
+mod hosts;
 #[path = "storage/images.rs"]
 mod images;
 #[path = "storage/inject.rs"]
 mod inject;
+#[path = "storage/life.rs"]
+mod life;
+#[path = "storage/locks.rs"]
+mod locks;
 
 use lunkeep_tests::target::Programs;
 

@@ -1,0 +1,283 @@
+//! The life of an image on each kind of storage, with QEMU as the initiator. Every step works or is refused with its cause, the whole disk is read
+//! back after each, and the results are the table in `docs/storage.md`.
+
+use std::fs;
+
+use lunkeep_tests::{foreign, report};
+use serde_json::Value;
+
+use crate::PROGRAMS;
+use crate::hosts::Host;
+
+/// Size of a new disk and after it has grown, in MiB.
+const SIZE: usize = 64;
+const GROWN: usize = 96;
+
+/// What UNMAP may add to a file: VHDX writes its log.
+const METADATA_BYTES: u64 = 256 << 10;
+
+/// The refusals that the table knows: part of the error, and the cell.
+const CAUSES: &[(&str, &str)] = &[
+    ("is a raw image, which can have no differencing disk", "no: raw"),
+    ("is no differencing disk", "no: no parent"),
+    ("it is no regular file", "no: device"),
+    ("a VHD on a block device cannot be resized", "no: device"),
+    ("exists already", "no: device"),
+];
+
+struct Life<'a> {
+    host: &'a mut Host,
+    name: String,
+    /// What follows the path in the command line of `serve`.
+    flags: String,
+    document: Value,
+    /// The byte that fills each MiB; `None` after an UNMAP that promises no zeros.
+    content: Vec<Option<u8>>,
+}
+
+impl Life<'_> {
+    /// Runs `lunkeep-target`, and gives the cell for what it did.
+    #[track_caller]
+    fn cell(&mut self, arguments: &str) -> &'static str {
+        let said = self.host.attempt(&format!("\"$TARGET\" {arguments}"));
+        let cause = CAUSES.iter().find(|(text, _)| said.text.contains(text));
+        match (said.code, cause) {
+            (0, _) => "yes",
+            (_, Some((_, cell))) => cell,
+            _ => panic!("{arguments}: {}\n{}", said.text, self.host.attempt("tail -n 5 ./*.log").text),
+        }
+    }
+
+    #[track_caller]
+    fn ctl(&mut self, arguments: &str) -> &'static str {
+        self.cell(&format!("ctl --socket {} {arguments}", self.document["control"]))
+    }
+
+    fn start(&mut self) {
+        let script =
+            format!("start --listen {} --disk mount/{}{}", self.host.portal(), self.name, self.flags);
+        self.document = serde_json::from_str(&self.host.run(&script)).unwrap();
+    }
+
+    fn url(&self) -> String {
+        self.document["targets"][0]["luns"][0]["urls"][0].as_str().unwrap().into()
+    }
+
+    #[track_caller]
+    fn initiator(&mut self, arguments: &[&str]) -> String {
+        let url = self.url();
+        self.host.client(PROGRAMS.initiator, &[arguments, &["--json", &url]].concat())
+    }
+
+    /// With the cache mode `unsafe` QEMU sends no flush.
+    #[track_caller]
+    fn qemu(&mut self, cache: &str, commands: &[String]) {
+        let url = self.url();
+        let mut arguments = vec!["-f", "raw", "-d", "unmap", "-t", cache, &url];
+        arguments.extend(commands.iter().flat_map(|command| ["-c", command]));
+        self.host.client("qemu-io", &arguments);
+    }
+
+    #[track_caller]
+    fn write(&mut self, cache: &str, at: usize, len: usize, byte: u8) {
+        self.qemu(cache, &[format!("write -P {byte} {at}M {len}M")]);
+        self.content[at..at + len].fill(Some(byte));
+    }
+
+    /// Reads all that was written, and the beginning of every other MiB.
+    #[track_caller]
+    fn verify(&mut self) {
+        let read = |(at, byte): (usize, &Option<u8>)| {
+            byte.map(|byte| format!("read -q -P {byte} {at}M {}", if byte == 0 { "4k" } else { "1M" }))
+        };
+        let reads: Vec<_> = self.content.iter().enumerate().filter_map(read).collect();
+        self.qemu("none", &reads);
+    }
+
+    /// The health monitor has found nothing. It looks once a second, and twice before it judges a network file system.
+    #[track_caller]
+    fn is_healthy(&mut self) {
+        let pause = if report::full() { "sleep 3;" } else { "" };
+        let script = format!("{pause} \"$TARGET\" ctl --json --socket {} status", self.document["control"]);
+        let status: Value = serde_json::from_str(&self.host.run(&script)).unwrap();
+        let health = &status["targets"][0]["luns"][0]["health"];
+        assert!(health["state"] == "ok" && health["reason"].is_null(), "{health}");
+    }
+
+    fn used(&mut self) -> u64 {
+        self.host.run(&format!("used {}", self.name)).parse().unwrap()
+    }
+
+    fn unmap(&mut self) -> &'static str {
+        let info: Value = serde_json::from_str(&self.initiator(&["info"])).unwrap();
+        let offers = |what: &str| info["provisioning"][what].as_bool().unwrap();
+        let before = self.used();
+        self.qemu("none", &[format!("discard 8M {}M", SIZE - 8), "flush".into()]);
+        let between = self.used();
+        assert!(between <= before + METADATA_BYTES, "UNMAP of empty space: {before} bytes, then {between}");
+        self.qemu("none", &["discard 2M 4M".into(), "flush".into()]);
+        let after = self.used();
+        assert!(after <= between + METADATA_BYTES, "UNMAP of data: {between} bytes, then {after}");
+        if !offers("unmap") {
+            return "not offered";
+        }
+        self.content[2..6].fill(offers("unmapped_blocks_read_zero").then_some(0));
+        if after + (3 << 20) < between { "frees space" } else { "keeps space" }
+    }
+
+    /// Each offline command that renames or moves data, where the format has it.
+    fn tools(&mut self) -> &'static str {
+        let path = format!("mount/{}", self.name);
+        let mut commands = vec![format!("convert {path} mount/copy-{}", self.name)];
+        commands.push(format!("convert --force mount/copy-{} {path}", self.name));
+        if !self.name.ends_with("raw") {
+            let chain = ["snapshot", "reset", "merge --replace", "compact", "check"];
+            commands.splice(0..0, chain.map(|command| format!("{command} {path}")));
+        }
+        for command in commands {
+            self.host.run(&format!("\"$TARGET\" image {command}"));
+        }
+        self.host.run("ls -A backing | { ! grep -e lunkeep-old -e lunkeep-new; }");
+        "yes"
+    }
+}
+
+/// The cells of one row.
+fn live(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
+    let (name, flags) = match is_device {
+        true => ("disk".into(), format!(",format={format} --state state")),
+        false => (format!("{format}.{format}"), String::new()),
+    };
+    let blocks = if format == "vhdx" { "--block-size 2M" } else { "" };
+    let options = format!("--size {SIZE}M --format {format} {blocks}");
+    let mut life = Life { host, name, flags, document: Value::Null, content: vec![Some(0); SIZE] };
+    let create = life.cell(&format!("image create mount/{} {options}", life.name));
+    match format {
+        // Its footer must end the device, so it cannot grow there.
+        "vhd" if is_device => drop(life.host.run(&format!("load 0 {options} --fixed"))),
+        "vhdx" if is_device => drop(life.host.run(&format!("load {} {options}", GROWN << 20))),
+        _ => {}
+    }
+
+    life.start();
+    life.write("none", 0, 8, 1);
+    for key in ["1", "2", "3"] {
+        life.initiator(&["pr", "register", "--ignore", "--aptpl", "--key", key]);
+    }
+    for command in ["resize --size 1G", "digest"] {
+        let second =
+            life.host.attempt(&format!("\"$TARGET\" image {command} -f {format} mount/{}", life.name));
+        assert!(second.text.contains("in use") || second.text.contains("busy"), "{command}: {}", second.text);
+    }
+    life.verify();
+
+    let unmap = life.unmap();
+    life.verify();
+
+    if is_device && format == "raw" {
+        life.host.run(&format!("resize {}", GROWN << 20));
+    }
+    let grow = life.ctl(&format!("lun grow 0 {GROWN}M"));
+    if grow == "yes" {
+        life.content.resize(GROWN, Some(0));
+    }
+    life.write("none", life.content.len() - 1, 1, 2);
+    life.verify();
+
+    let snapshot = life.ctl("lun snapshot 0");
+    let kept = life.content.clone();
+    life.write("none", 1, 2, 3);
+    life.is_healthy();
+    life.verify();
+    let reset = life.ctl("lun reset 0");
+    if reset == "yes" {
+        life.content = kept;
+    }
+    life.verify();
+
+    life.write("none", 20, 1, 4);
+    life.is_healthy();
+    life.write("unsafe", 40, 1, 5);
+    life.host.run("stop KILL 137");
+    life.start();
+    life.verify();
+    life.is_healthy();
+    let keys = life.initiator(&["pr", "keys"]);
+    assert!(keys.contains("03\""), "the persistent registration is gone: {keys}");
+    life.host.run("stop INT 0");
+
+    let tools = if is_device {
+        life.cell(&format!("image convert --force -f {format} --format raw mount/disk mount/disk"))
+    } else {
+        life.tools()
+    };
+    life.start();
+    life.verify();
+    life.host.run("stop INT 0");
+    vec![create, "yes", unmap, grow, snapshot, reset, "yes", tools]
+}
+
+fn matches_the_docs(storage: &str, host: fn() -> Option<Host>, prepare: &str) {
+    let kind = prepare.split(' ').next().unwrap();
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    if matches!(kind, "ext4" | "xfs" | "btrfs") {
+        if !foreign::available(&[&format!("mkfs.{kind}")]) {
+            return;
+        }
+        let module = std::process::Command::new("modinfo").arg(kind).output();
+        if !fs::read_to_string("/proc/filesystems").unwrap().contains(kind)
+            && !module.is_ok_and(|module| module.status.success())
+        {
+            return report::skip("", &format!("the kernel has no {kind}"));
+        }
+    }
+    let Some(mut host) = host() else { return };
+    host.run(&format!("prepare {prepare}"));
+    let is_device = matches!(kind, "loop" | "thin");
+    let labels = if is_device { ["raw", "fixed VHD", "VHDX"] } else { ["raw", "VHD, VHDX", "VHD, VHDX"] };
+    let row = |(label, format)| {
+        let row = format!("| {storage} | {label} | {} |", live(&mut host, format, is_device).join(" | "));
+        println!("{format}: {row}");
+        row
+    };
+    let rows: Vec<String> = labels.into_iter().zip(["raw", "vhd", "vhdx"]).map(row).collect();
+    let docs = fs::read_to_string(foreign::root().join("docs/storage.md")).unwrap();
+    for row in rows {
+        assert!(docs.lines().any(|line| line == row), "docs/storage.md lacks the row\n{row}");
+    }
+}
+
+macro_rules! storage {
+    ($($test:ident: $storage:literal, $host:ident, $prepare:literal;)*) => {
+        $(#[test]
+        fn $test() {
+            matches_the_docs($storage, Host::$host, $prepare);
+        })*
+
+        #[test]
+        fn the_docs_list_no_storage_that_is_not_tested() {
+            let docs = fs::read_to_string(foreign::root().join("docs/storage.md")).unwrap();
+            let table = docs.lines().skip_while(|line| !line.starts_with("| Storage |")).skip(2);
+            let rows = table.take_while(|line| line.starts_with('|'));
+            let mut listed: Vec<_> = rows.map(|row| row.split('|').nth(1).unwrap().trim()).collect();
+            listed.dedup();
+            assert_eq!(listed, [$($storage),*]);
+        }
+    };
+}
+
+storage! {
+    ext4: "ext4", local, "ext4";
+    xfs: "XFS", local, "xfs";
+    btrfs: "Btrfs", local, "btrfs";
+    tmpfs: "tmpfs", local, "tmpfs";
+    nfs_4_2: "NFS 4.2", guest, "nfs vers=4.2";
+    nfs_4_1: "NFS 4.1", guest, "nfs vers=4.1";
+    nfs_3: "NFS 3", guest, "nfs vers=3";
+    smb: "SMB 3", guest, "smb vers=3";
+    smb_nobrl: "SMB 3, `nobrl`", guest, "smb vers=3,nobrl";
+    loop_device: "Loop device", local, "loop";
+    dm_thin: "dm-thin", guest, "thin";
+}
