@@ -60,15 +60,23 @@ fn secrets(line: &str) -> Vec<Range<usize>> {
 
 /// The password in `rest`, which follows a scheme and may go on after the URL.
 fn password(rest: &str) -> Option<Range<usize>> {
-    // An IPv6 address, or the `[user[%password]@]` of a usage message.
-    if rest.starts_with('[') {
+    let authority = rest.split('/').next()?;
+    // As the URL parser does: both the user and the password may contain an `@`.
+    let (credentials, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+    // The `[user[%password]@]` of a usage message.
+    if credentials.starts_with('[') && credentials.ends_with(']') && host.starts_with(']') {
         return None;
     }
-    let authority = rest.split(['/', '@']).next()?;
     let start = authority.find(['%', ':'])? + 1;
+    let in_host = start > credentials.len();
+    // An IPv6 address.
+    if in_host && host.starts_with('[') {
+        return None;
+    }
     let word_end = rest[start..].find(char::is_whitespace).map_or(rest.len(), |len| start + len);
     let digits = rest[start..].bytes().take_while(u8::is_ascii_digit).count();
-    let is_port = authority[..start].ends_with(':')
+    let is_port = in_host
+        && authority[..start].ends_with(':')
         && (1..=5).contains(&digits)
         && !rest[start + digits..].starts_with(char::is_alphanumeric)
         && !rest[start..word_end].contains('@');
@@ -86,6 +94,9 @@ mod tests {
         for (text, shown) in [
             ("iscsi://u%hunter2@h/t/0: no", "iscsi://u%...@h/t/0: no"),
             ("iscsi://u:hunter2@h:3260/t/0", "iscsi://u:...@h:3260/t/0"),
+            ("iscsi://me@corp%hunter2@h/t/0", "iscsi://me@corp%...@h/t/0"),
+            ("iscsi://me@corp:hunter2/t/0", "iscsi://me@corp:..."),
+            ("iscsi://[me]:1 hunter2@h/t/0", "iscsi://[me]:...@h/t/0"),
             ("ISER://u:hun ter/2@x@h/t/0\nnext", "ISER://u:...@h/t/0\nnext"),
             ("/srv/iscsi:/u:123/45@h/t/0", "/srv/iscsi:/u:...@h/t/0"),
             ("iscsi://u:hunter2/t/0 is wrong", "iscsi://u:... is wrong"),
@@ -107,6 +118,7 @@ mod tests {
             "iscsi://h:3260/iqn.2026-11.org:a/0: 5% done",
             "iscsi://u@h:3260/iqn.2026-11.org:a/0",
             "iscsi://[fe80::1%eth0]:3260/iqn.2026-11.org:a/0",
+            "iscsi://me@corp@[fe80::1%eth0]:3260/iqn.2026-11.org:a/0",
             "iscsi://[user[%password]@]host[:port]/target/lun",
             "iqn.2026-11.org:a",
         ] {

@@ -193,6 +193,11 @@ impl ConnectionArguments {
             }
             return Ok(InitiatorAuthentication::None);
         };
+        if password.is_some() && self.chap_secret_file.is_some() {
+            output::note(
+                "note: the URL has a password, so --chap-secret-file is ignored; give a user name that contains a colon with --chap-user",
+            );
+        }
         let ours = match password {
             Some(password) => ChapSecret::new(password),
             None => secret("--chap-secret-file", self.chap_secret_file.as_deref(), "LUNKEEP_CHAP_SECRET")?,

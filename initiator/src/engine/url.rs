@@ -1,6 +1,6 @@
 //! `iscsi://[user[%password]@]host[:port]/target/lun`, as libiscsi and QEMU write it.
 //!
-//! As in libiscsi, a `:` ends the user if there is no `%`. A user with a colon therefore needs a password after it, or another way to be given.
+//! As in libiscsi, a `:` ends the user if there is no `%`. The exception is an IQN, which is a common CHAP user and contains a colon.
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun;
@@ -55,12 +55,9 @@ pub fn parse(text: &str) -> Result<Url, String> {
         Some((credentials, portal)) => (Some(credentials), portal),
         None => (None, authority),
     };
-    let (user, password) = match credentials
-        .map(|credentials| credentials.split_once('%').or_else(|| credentials.split_once(':')))
-    {
+    let (user, password) = match credentials.map(split_credentials).transpose()? {
+        Some((user, password)) => (Some(user.to_owned()), password.map(str::to_owned)),
         None => (None, None),
-        Some(None) => (credentials.map(str::to_owned), None),
-        Some(Some((user, password))) => (Some(user.to_owned()), Some(password.to_owned())),
     };
     if user.as_deref() == Some("") {
         return Err("the user before the @ is empty".into());
@@ -75,6 +72,24 @@ pub fn parse(text: &str) -> Result<Url, String> {
         target: target.parse().map_err(|error| format!("{error}"))?,
         lun: Lun::from_number(lun).ok_or_else(|| format!("LUN {lun} is above {}", Lun::NUMBER_MAX))?,
     })
+}
+
+/// The user, and the password if there is one.
+fn split_credentials(text: &str) -> Result<(&str, Option<&str>), &'static str> {
+    const AMBIGUOUS: &str = "cannot tell whether the IQN before the @ is followed by a password; write \
+        user%password, or remove the user from the URL and give it with --chap-user (`user` in a node configuration)";
+    if let Some((user, password)) = text.split_once('%') {
+        return Ok((user, Some(password)));
+    }
+    let Some((user, password)) = text.split_once(':') else { return Ok((text, None)) };
+    if !user.to_ascii_lowercase().starts_with("iqn.") {
+        Ok((user, Some(password)))
+    } else if !password.contains(':') && text.parse::<IscsiName>().is_ok() {
+        Ok((text, None))
+    } else {
+        // The user is sent in clear text, so a guess could disclose a password.
+        Err(AMBIGUOUS)
+    }
 }
 
 /// Reads a portal: `host[:port]`, an IPv6 address in brackets.
@@ -103,6 +118,8 @@ pub fn portal(text: &str) -> Result<TargetAddress, String> {
 
 #[cfg(test)]
 mod tests {
+    use lunkeep_common::text::{escape, redact};
+
     use super::*;
 
     #[test]
@@ -130,6 +147,33 @@ mod tests {
     }
 
     #[test]
+    fn an_iqn_with_one_colon_is_a_user() {
+        for user in ["iqn.2026-11.org:node1", "iqn.1991-05.com.microsoft:Node1.example.org"] {
+            let url = parse(&format!("iscsi://{user}@host/iqn.2026-11.org:disk/0")).unwrap();
+            assert_eq!((url.user.as_deref(), url.password), (Some(user), None));
+        }
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config::with_cases(2000))]
+
+        #[test]
+        fn no_part_of_a_parsed_password_survives_redaction(
+            pattern in r"(iqn\.2026-11\.org)?(X|X|X|[@%:\[\] 1?\n]){1,12}",
+            portal in r"host|host:3260|\[fe80::1\]:3260",
+        ) {
+            // Each X becomes a letter that occurs only once.
+            let credentials: String =
+                pattern.chars().zip('\u{4e00}'..).map(|(c, unique)| if c == 'X' { unique } else { c }).collect();
+            let url = format!("iscsi://{credentials}@{portal}/iqn.2026-11.org:disk/0");
+            let password = parse(&url).ok().and_then(|url| url.password).unwrap_or_default();
+            for shown in [redact_argument(&url), redact(&escape(format!("cannot open {url}: refused")))] {
+                assert!(!shown.contains(|c: char| !c.is_ascii() && password.contains(c)), "{url}: {shown}");
+            }
+        }
+    }
+
+    #[test]
     fn what_is_wrong_is_named_and_a_password_is_not() {
         for (url, culprit) in [
             ("http://host/iqn.2026-11.org:a/0", "not of the form"),
@@ -146,6 +190,8 @@ mod tests {
             ("iscsi://me%hunter2/iqn.2026-11.org:a/0", "an @"),
             ("iscsi://me%a/hunter2@host/iqn.2026-11.org:a/0", "an @"),
             ("iscsi://me:1/hunter2@host/iqn.2026-11.org:a/0", "an @"),
+            ("iscsi://iqn.2026-11.org:a:hunter2@host/iqn.2026-11.org:a/0", "--chap-user"),
+            ("iscsi://iqn.2026-11.org:hunter2$@host/iqn.2026-11.org:a/0", "user%password"),
             ("iscsi://me:hunter2/iqn.2026-11.org:a/0", "me:..."),
             ("iscsi://host/iqn.2026-11.org:a/0?target_user=t&target_password=hunter2", "--target-user"),
             ("iscsi://host?target_password=hunter2@host/iqn.2026-11.org:a/0", "--target-user"),

@@ -27,6 +27,8 @@ fn no_error_repeats_the_secret_of_a_url() {
     for url in [
         format!("iscsi://u:{SECRET}@127.0.0.1/{IQN}"),
         format!("iscsi://u%{SECRET}@127.0.0.1/{IQN}/x"),
+        format!("iscsi://me@corp%{SECRET}@127.0.0.1/{IQN}/x"),
+        format!("iscsi://iqn.2026-11.org:node1:{SECRET}@127.0.0.1/{IQN}/0"),
         format!("iscsi://u:{SECRET}/{IQN}/0"),
         format!("iscsi://u:1/{SECRET}@127.0.0.1/{IQN}/0"),
         format!("iser://u:{SECRET}@127.0.0.1/{IQN}/0"),

@@ -384,7 +384,7 @@ impl Resolver<'_> {
             self.problem(
                 table.url.span(),
                 "a secret does not stand in this file",
-                "put it into a file of its own (`secret_file`)",
+                "put it into a file of its own (`secret_file`); give a user name that contains a colon as `user`",
             );
         }
         if let Some(user) = &table.user {

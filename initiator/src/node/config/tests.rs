@@ -114,6 +114,8 @@ fn every_mistake_is_named_with_its_place_and_what_to_do() {
         (group("preferred = \"a\""), "`nodes` is in the order of preference"),
         (group("").replace("iscsi://", "http://"), "not of the form iscsi://"),
         (group("").replace("10.0.0.9", "me%secret@10.0.0.9"), "a secret does not stand in this file"),
+        (group("").replace("10.0.0.9", "me:secret@10.0.0.9"), "contains a colon as `user`"),
+        (group("").replace("10.0.0.9", "iqn.2026-11.org:a:secret@10.0.0.9"), "`user` in a node"),
         (group("").replace("10.0.0.9", "me@10.0.0.9"), "CHAP needs a `user` and a `secret_file`"),
         (format!("{}[[group]]\nname = \"h\"\n{LUN}\n", group("")), "group \"g\" has this LUN already"),
         (
@@ -153,6 +155,14 @@ fn every_mistake_is_named_with_its_place_and_what_to_do() {
         assert!(error.contains(expected), "expected {expected:?} in\n{error}");
         assert!(!error.contains("secret@"), "{error}");
     }
+}
+
+#[test]
+fn an_iqn_in_a_url_is_the_chap_user() {
+    let lun =
+        LUN.replace("10.0.0.9", "iqn.2026-11.org:node1@10.0.0.9").replace(" }", ", secret_file = \"chap\" }");
+    let cluster = good(&format!("[[group]]\nname = \"g\"\n{lun}\n"));
+    assert_eq!(cluster.groups[0].luns[0].url.user.as_deref(), Some("iqn.2026-11.org:node1"));
 }
 
 #[test]
