@@ -267,6 +267,11 @@ impl TaskSet {
         }
     }
 
+    /// Whether the task's running operation changes blocks.
+    pub(super) fn is_writing(&self, task: TaskId) -> bool {
+        matches!(self.tasks.get(&task), Some(Task { phase: Phase::Medium { touches, .. }, .. }) if !touches.is_empty())
+    }
+
     /// Ends a task whose medium has answered, and says whether it was aborted meanwhile.
     pub(super) fn end_medium(&mut self, task: TaskId) -> Option<bool> {
         let (.., aborted) = self.take_medium(task)?;

@@ -265,6 +265,7 @@ impl LogicalUnit {
     }
 
     fn after_media(&mut self, task: TaskId, result: Result<MediaReply, MediaFailure>) -> Step {
+        let is_write_after_failed_flush = self.lost.has_notified() && self.tasks.is_writing(task);
         let Some((nexus, rule, then, aborted)) = self.tasks.take_medium(task) else { return Step::Aborted };
         if let Err(failure) = result {
             self.state.count_failure(failure);
@@ -279,6 +280,8 @@ impl LogicalUnit {
         }
         if matches!(then, Then::Synchronized) {
             self.note_flush(nexus, result == Err(MediaFailure::Write));
+        } else if is_write_after_failed_flush && result.is_ok() {
+            self.note_write(nexus);
         }
         let outcome = match result {
             Ok(reply) => self.after_medium(then, reply),

@@ -21,8 +21,14 @@ const LOST: Sense = Sense::new(SenseKey::HardwareError, Asc::WRITE_ERROR);
 pub(super) struct LostWrites {
     /// Initiators whose flushes fail.
     affected: HashSet<IscsiName>,
-    /// Initiators whose last flush failed.
+    /// Initiators whose last flush failed, and that have completed no write since.
     notified: HashSet<IscsiName>,
+}
+
+impl LostWrites {
+    pub(super) fn has_notified(&self) -> bool {
+        !self.notified.is_empty()
+    }
 }
 
 impl LogicalUnit {
@@ -45,6 +51,13 @@ impl LogicalUnit {
             self.lost.affected.remove(name);
         }
         None
+    }
+
+    /// Records a successful write. An earlier failed flush says nothing about the loss of this one.
+    pub(super) fn note_write(&mut self, nexus: NexusId) {
+        if let Some(attached) = self.nexuses.get(&nexus) {
+            self.lost.notified.remove(&attached.nexus.initiator.name);
+        }
     }
 
     /// Records the result that an initiator gets for SYNCHRONIZE CACHE.
