@@ -5,7 +5,8 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::path::PathBuf;
 
-use lunkeep_tests::report;
+use lunkeep_tests::mount::Mount;
+use lunkeep_tests::{foreign, report};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use super::*;
@@ -81,35 +82,26 @@ fn a_hung_audit_trail_stops_no_change_and_catches_up() {
     assert!(lines[0].contains("PREEMPT") && lines[1].contains("CLEAR"), "{lines:?}");
 }
 
-/// A file system in an image file, unmounted when dropped.
-struct Mount(PathBuf);
-
-impl Mount {
-    fn new(folder: &Folder, kind: &str) -> Option<Self> {
-        let script = "mkdir mount && if [ $0 = tmpfs ]; then mount -t tmpfs -o size=1m none mount; \
-                      else truncate -s $1 fs && mkfs.$0 -q fs && mount -o loop fs mount; fi";
-        let size = if kind == "ext4" { "8M" } else { "300M" };
-        let made =
-            run(Command::new("sh").args(["-c", script, kind, size]).current_dir(folder.path()), PATIENCE);
-        if !made.success() {
-            report::skip(kind, &format!("cannot mount it: {}", made.stderr.trim()));
-        }
-        made.success().then(|| Self(folder.file("mount")))
+/// A small file system of the given kind.
+fn mount(folder: &Folder, kind: &str) -> Option<Mount> {
+    if kind == "tmpfs" {
+        return Mount::tmpfs(folder, "1M");
     }
-
-    fn fill(&self) {
-        let mut filler = File::create(self.0.join("filler")).unwrap();
-        for size in [1 << 20, 4096, 4096, 512] {
-            let block = vec![1; size];
-            while filler.write_all(&block).is_ok() {}
-            drop(filler.sync_all());
-        }
+    let (mkfs, backing) = (format!("mkfs.{kind}"), folder.name("fs"));
+    if !foreign::available(&[&mkfs]) {
+        return None;
     }
+    File::create(&backing).unwrap().set_len(if kind == "ext4" { 8 << 20 } else { 300 << 20 }).unwrap();
+    run(foreign::command(&mkfs).args(["-q", &backing]), PATIENCE).expect_success();
+    Mount::new(folder.file("mount"), &["-o", "loop", &backing])
 }
 
-impl Drop for Mount {
-    fn drop(&mut self) {
-        drop(Command::new("umount").arg("--lazy").arg(&self.0).status());
+fn fill(mount: &Mount) {
+    let mut filler = File::create(mount.name("filler")).unwrap();
+    for size in [1 << 20, 4096, 4096, 512] {
+        let block = vec![1; size];
+        while filler.write_all(&block).is_ok() {}
+        drop(filler.sync_all());
     }
 }
 
@@ -118,12 +110,12 @@ fn reservations_work_on_a_file_system_that_filled_up_before_the_first_command() 
     let large = if report::full() { &["xfs", "btrfs"][..] } else { &[] };
     for kind in ["tmpfs", "ext4"].iter().chain(large) {
         let folder = Folder::new();
-        let Some(mount) = Mount::new(&folder, kind) else { continue };
-        let target = serve(&folder, &mount.0.join("state"), 60, "");
-        mount.fill();
+        let Some(mount) = mount(&folder, kind) else { continue };
+        let target = serve(&folder, Path::new(&mount.name("state")), 60, "");
+        fill(&mount);
         let (mut holder, mut other) = two_nodes(&target);
         // Takes whatever those commands have freed.
-        let more = File::options().append(true).open(mount.0.join("filler"));
+        let more = File::options().append(true).open(mount.name("filler"));
         assert!(more.unwrap().write_all(&vec![1; 16 << 20]).is_err(), "{kind} is not full");
         assert_fences(&mut holder, &mut other);
         target.kill();
