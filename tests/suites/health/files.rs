@@ -85,18 +85,41 @@ fn a_replaced_image_is_reopened_only_by_force_and_old_writes_are_not_reported_as
 }
 
 #[test]
+fn a_flush_that_failed_earlier_does_not_hide_a_later_loss() {
+    let folder = Folder::new();
+    let (image, backup) = (folder.file("a.raw"), folder.write("backup", vec![3; 16 << 20]));
+    let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);
+    fs::hard_link(&image, folder.file("original")).unwrap();
+    replace(&backup, &image);
+    lab.await_health(0, "failed", "replaced");
+    assert_eq!(lab.flush(0), WRITE_ERROR);
+    fs::rename(folder.file("original"), &image).unwrap();
+    lab.await_health(0, "ok", "");
+
+    assert_eq!(lab.write(0, 7), None);
+    replace(&backup, &image);
+    lab.await_health(0, "failed", "replaced");
+    lab.reopen(0, &["--force"]);
+    assert_eq!((lab.read(0), lab.write(0, 8), lab.flush(0)), (Ok(3), None, WRITES_LOST));
+    assert_eq!((lab.write(0, 9), lab.flush(0)), (None, None));
+    lab.stop();
+}
+
+#[test]
 fn harmless_changes_leave_io_running() {
     let folder = Folder::new();
-    let names = ["moved.vhdx", "touched.vhdx", "longer.raw", "linked.vhd"];
+    let names = ["moved.vhdx", "touched.vhdx", "longer.raw", "linked.vhd", "dated.vhdx"];
     let mut lab = Lab::serve(&names.map(|name| new_disk(&folder, name)));
     std::thread::sleep(TWO_ROUNDS);
     open(&folder.file("longer.raw")).set_len(32 << 20).unwrap();
     fs::hard_link(folder.file("linked.vhd"), folder.file("second")).unwrap();
     assert!(Command::new("touch").arg(folder.file("touched.vhdx")).status().unwrap().success());
+    assert!(Command::new("touch").arg("-m").arg(folder.file("dated.vhdx")).status().unwrap().success());
     fs::rename(folder.file("moved.vhdx"), folder.file("new.vhdx")).unwrap();
     lab.await_health(0, "ok", "was moved to");
     lab.await_health(1, "ok", "was touched");
-    for lun in 0..4 {
+    lab.await_health(4, "ok", "was touched");
+    for lun in 0..5 {
         assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None));
     }
     fs::rename(folder.file("new.vhdx"), folder.file("moved.vhdx")).unwrap();

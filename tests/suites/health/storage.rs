@@ -1,71 +1,33 @@
 //! Host storage that fills up, fails or hangs. These tests mount file systems and need root.
 
-use std::path::PathBuf;
-use std::process::Command;
-
-use lunkeep_tests::{process, report};
+use lunkeep_tests::mount::Mount;
 
 use super::*;
 
-fn run(program: &str, arguments: &[&str]) -> Outcome {
-    process::run(Command::new(program).args(arguments), PATIENCE)
-}
-
-/// A file system that is thawed and unmounted when this is dropped.
-struct Mount(PathBuf);
-
-impl Mount {
-    fn new(point: PathBuf, arguments: &[&str]) -> Option<Self> {
-        fs::create_dir(&point).unwrap();
-        let mounted = run("mount", &[arguments, &[point.to_str().unwrap()]].concat());
-        if !mounted.success() {
-            report::skip("failing host storage", &format!("cannot mount: {}", mounted.stderr.trim()));
-            return None;
-        }
-        Some(Self(point))
+#[test]
+fn direct_io_images_are_healthy_until_they_are_deleted() {
+    let folder = Folder::new();
+    // Unlike tmpfs, ext4 enforces the alignment of direct I/O.
+    let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
+    let names = ["a.raw", "b.vhd", "c.vhdx"].map(|name| host.name(name));
+    let mut lab = Lab::serve(&names.each_ref().map(|name| format!("{name},size=16M,cache=none")));
+    let start = Instant::now();
+    while start.elapsed() < TWO_ROUNDS {
+        (0..3).for_each(|lun| assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None)));
     }
-
-    fn tmpfs(folder: &Folder, size: &str) -> Option<Self> {
-        Self::new(folder.file("tmpfs"), &["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
+    std::thread::sleep(TWO_ROUNDS);
+    // A busy machine may stall a request.
+    let events = lab.events();
+    assert!(events.iter().all(|event| event.contains("stalled") || event == "LUN is ok"), "{events:?}");
+    for (lun, name) in (0..).zip(&names) {
+        lab.await_health(lun, "ok", "");
+        fs::remove_file(name).unwrap();
     }
-
-    /// ext4 in a sparse file. Without a journal it survives write errors.
-    fn ext4(folder: &Folder, backing: &str) -> Option<Self> {
-        fs::File::create(backing).unwrap().set_len(256 << 20).unwrap();
-        run("mkfs.ext4", &["-q", "-b", "4096", "-O", "^has_journal", "-E", "lazy_itable_init=0", backing])
-            .expect_success();
-        Self::new(folder.file("ext4"), &["-o", "loop,errors=continue", backing])
+    for lun in 0..3 {
+        lab.await_health(lun, "failed", "the image was deleted");
+        assert_eq!((lab.write(lun, 8), lab.read(lun)), (WRITE_ERROR, Ok(7)));
     }
-
-    fn path(&self) -> &str {
-        self.0.to_str().unwrap()
-    }
-
-    fn name(&self, file: &str) -> String {
-        format!("{}/{file}", self.path())
-    }
-}
-
-impl Drop for Mount {
-    fn drop(&mut self) {
-        run("umount", &["--lazy", self.path()]);
-    }
-}
-
-/// Thaws the file system when it is dropped.
-struct Frozen<'a>(&'a Mount);
-
-impl<'a> Frozen<'a> {
-    fn new(mount: &'a Mount) -> Self {
-        run("fsfreeze", &["--freeze", mount.path()]).expect_success();
-        Self(mount)
-    }
-}
-
-impl Drop for Frozen<'_> {
-    fn drop(&mut self) {
-        run("fsfreeze", &["--unfreeze", self.0.path()]);
-    }
+    lab.stop_with_failure();
 }
 
 #[test]
@@ -130,7 +92,7 @@ fn a_hung_write_stalls_its_lun_and_the_shutdown_names_the_image() {
     let mut lab = Lab::serve(&[new_disk(&folder, "good.raw"), format!("{},size=16M", host.name("hung.raw"))]);
     let mut writer = Peer::login(lab.target.portal(), &lab.target.iqn(), 2);
     clear_attentions(&mut writer, 1);
-    let frozen = Frozen::new(&host);
+    let frozen = host.freeze();
     // Not the blocks that are read below: a read waits for a write that it overlaps.
     let write = writer.command_frame(1, &lunkeep_tests::wire::rw10(0x2a, 64, 1), 0xa1, 512).data([7; 512]);
     writer.send(&write);

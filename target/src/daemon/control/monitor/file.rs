@@ -14,6 +14,7 @@ use rustix::fs::{AtFlags, CWD, FileType, OFlags, SeekFrom, Statx, StatxFlags, St
 use rustix::io::Errno;
 
 use super::volume::LOW_PERCENT;
+use crate::backend::Buffer;
 use crate::engine::HostFile;
 use crate::engine::health::{Block, Finding, Health, State};
 use crate::image::FileKey;
@@ -81,7 +82,7 @@ pub(super) struct Watch {
 #[derive(Default)]
 struct History {
     file_system: Option<FileSystem>,
-    /// The last two lengths. One is not enough: a failed extension is rolled back.
+    /// The last two lengths seen while this process was not writing. The smaller one counts.
     lengths: Option<[u64; 2]>,
     was_short: bool,
     /// [`Health::write_version`] at the last check.
@@ -125,11 +126,12 @@ fn open_to_look(path: &Path) -> io::Result<File> {
 
 /// A hash of the sampled blocks within the first `len` bytes.
 fn sample(file: &File, len: u64) -> io::Result<u64> {
-    let (mut hasher, mut block) = (DefaultHasher::new(), [0; 4096]);
+    // With `cache=none` the descriptor has O_DIRECT, which needs aligned memory and whole blocks.
+    let (mut hasher, mut block) = (DefaultHasher::new(), Buffer::aligned(4096, 4096));
     for offset in SAMPLES.into_iter().filter(|offset| *offset < len) {
-        let wanted = usize::try_from(len - offset).unwrap_or(usize::MAX).min(block.len());
-        let read = file.read_at(&mut block[..wanted], offset)?;
-        hasher.write(&block[..read]);
+        let wanted = usize::try_from(len - offset).unwrap_or(usize::MAX);
+        let read = file.read_at(&mut block, offset)?;
+        hasher.write(&block[..read.min(wanted)]);
     }
     Ok(hasher.finish())
 }
@@ -200,13 +202,8 @@ impl Watch {
     pub(super) fn check(&self, volume_is_low: bool) -> bool {
         let Some(file) = self.file.upgrade() else { return false };
         let is_low = volume_is_low && self.unallocated() > 0;
-        let mut finding = self.inspect(&file, &mut lock(&self.history)).unwrap_or_else(|error| {
-            if is_gone(&error) {
-                self.failed(Block::Writes, "was deleted")
-            } else {
-                self.failed(Block::Nothing, format_args!("cannot be checked: {error}"))
-            }
-        });
+        let mut finding =
+            self.inspect(&file, &mut lock(&self.history)).unwrap_or_else(|error| self.check_failed(&error));
         if is_low && finding.state == State::Ok {
             finding.state = State::LowSpace;
             finding.reason =
@@ -220,6 +217,22 @@ impl Watch {
         Finding { state: State::Failed, block, reason: format!("{} {what}", self.name()) }
     }
 
+    fn check_failed(&self, error: &io::Error) -> Finding {
+        if is_gone(error) {
+            self.failed(Block::Writes, "was deleted")
+        } else {
+            self.failed(Block::Nothing, format_args!("cannot be checked: {error}"))
+        }
+    }
+
+    /// See [`Health::write_version`].
+    fn write_version(&self) -> Option<u64> {
+        match &self.role {
+            Role::Image { writer: Some(writer), .. } => writer.write_version(),
+            _ => Some(0),
+        }
+    }
+
     fn warning(&self, what: impl std::fmt::Display) -> Finding {
         Finding { state: State::Ok, ..self.failed(Block::Nothing, what) }
     }
@@ -229,23 +242,37 @@ impl Watch {
             Some(known) => known,
             None => *history.file_system.insert(FileSystem::of(file)?),
         };
+        let version = self.write_version();
         let own = stat(file, BASIC)?;
         let is_device = !FileType::from_raw_mode(own.stx_mode.into()).is_file();
         // All I/O is positional, so the file offset is free to use.
         let len = if is_device { rustix::fs::seek(file, SeekFrom::End(0))? } else { own.stx_size };
-        if self.is_truncated(len, file_system, history) {
+        let is_settled = version.is_some() && self.write_version() == version;
+        if self.is_truncated(len, is_settled, file_system, history) {
             return Ok(self.failed(Block::Everything, "was truncated by another process"));
         }
         if is_device {
             return Ok(Finding::default());
         }
-        self.check_content(file, file_system, history)?;
-        let findings = [self.check_name(file, &own, file_system, history)?, history.modified.clone()];
+        // A file that cannot be read may also have been deleted.
+        let unreadable =
+            self.check_content(file, file_system, history).err().map(|error| self.check_failed(&error));
+        let name = self
+            .check_name(file, &own, file_system, history)
+            .unwrap_or_else(|error| Some(self.check_failed(&error)));
+        let findings = [unreadable, name, history.modified.clone()];
         Ok(findings.into_iter().flatten().max_by_key(|found| (found.block, found.state)).unwrap_or_default())
     }
 
-    /// No format shortens its file while it is served.
-    fn is_truncated(&self, len: u64, file_system: FileSystem, history: &mut History) -> bool {
+    /// No format shortens its file while it is served, except to roll back a failed extension. So a length is remembered only if it
+    /// `is_settled`: no write was in flight when it was read.
+    fn is_truncated(
+        &self,
+        len: u64,
+        is_settled: bool,
+        file_system: FileSystem,
+        history: &mut History,
+    ) -> bool {
         let [older, newer] = history.lengths.unwrap_or([len; 2]);
         let least = match self.role {
             // Its last block may be partial, and what lies beyond the disk does not matter.
@@ -253,7 +280,7 @@ impl Watch {
             _ => older.min(newer),
         };
         let was_short = std::mem::replace(&mut history.was_short, len < least);
-        if len >= least {
+        if is_settled && len >= least {
             history.lengths = Some([newer, len]);
         }
         len < least && (was_short || file_system == FileSystem::Local)
@@ -261,16 +288,12 @@ impl Watch {
 
     /// Looks for a modification during a period in which this process wrote nothing.
     fn check_content(&self, file: &File, file_system: FileSystem, history: &mut History) -> io::Result<()> {
-        let (writer, is_raw) = match &self.role {
-            Role::Image { writer, is_raw, .. } => (writer.as_deref(), *is_raw),
-            Role::Parent => (None, false),
-        };
-        let write_version = || writer.map_or(Some(0), Health::write_version);
-        let (now, is_local) = (write_version(), file_system == FileSystem::Local);
+        let is_raw = matches!(self.role, Role::Image { is_raw: true, .. });
+        let (now, is_local) = (self.write_version(), file_system == FileSystem::Local);
         let is_idle = std::mem::replace(&mut history.version, now) == now;
         let is_known = history.modified.as_ref().is_some_and(|found| found.state == State::Failed);
         let Some(version) = now.filter(|_| (is_idle || is_local) && !is_known) else { return Ok(()) };
-        let found = stat(file, StatxFlags::SIZE | StatxFlags::MTIME | StatxFlags::ATIME)?;
+        let found = stat(file, StatxFlags::SIZE | StatxFlags::MTIME)?;
         let (len, mtime) = (found.stx_size, time(found.stx_mtime));
         let before = history.content.as_ref().filter(|before| before.version == version);
         if before.is_some_and(|before| (before.len, before.mtime) == (len, mtime)) {
@@ -279,13 +302,12 @@ impl Watch {
         let same_sample =
             before.map(|before| sample(file, before.len).map(|now| now == before.sample)).transpose()?;
         let content = Content { version, len, mtime, sample: sample(file, len)? };
-        if write_version() != now {
+        if self.write_version() != now {
             return Ok(());
         }
         if let Some(before) = before {
-            // `touch` sets both times and a read can only advance the first, so an older access time means a write.
-            let is_written = if len == before.len { time(found.stx_atime) < mtime } else { !is_raw };
-            if same_sample == Some(false) || (is_local && is_written) {
+            // The time alone proves nothing (`touch -m`, `fallocate --dig-holes`), and a failure discards unflushed writes.
+            if same_sample == Some(false) || (is_local && len != before.len && !is_raw) {
                 // A raw image has no cached metadata that could be stale.
                 let block = if is_raw { Block::Nothing } else { Block::Everything };
                 history.modified = Some(self.failed(block, "was modified by another process"));
@@ -362,6 +384,7 @@ mod tests {
 
     use super::super::volume::Volumes;
     use super::*;
+    use crate::engine::health::Io;
     use crate::image::Access;
 
     /// A watched parent, on what counts as the given kind of file system.
@@ -398,8 +421,55 @@ mod tests {
         other.set_modified(std::time::SystemTime::now() + Duration::from_secs(60)).unwrap();
         assert_eq!(check(&watch), Finding::default());
         let history = &mut lock(&watch.history);
-        let seen = [100, 8192, 100, 100].map(|len| watch.is_truncated(len, FileSystem::Remote, history));
+        let seen =
+            [100, 8192, 100, 100].map(|len| watch.is_truncated(len, true, FileSystem::Remote, history));
         assert_eq!(seen, [false, false, false, true]);
+    }
+
+    #[test]
+    fn a_new_modification_time_alone_is_a_warning() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        let (_file, watch) = watch(&path, FileSystem::Local);
+        let other = OpenOptions::new().write(true).open(&path).unwrap();
+        other.set_modified(std::time::SystemTime::now() + Duration::from_secs(60)).unwrap();
+        assert_eq!(check(&watch), watch.warning("was touched or modified by another process"));
+        other.write_all_at(&[2], 0).unwrap();
+        assert_eq!(check(&watch).block, Block::Everything);
+    }
+
+    #[test]
+    fn a_deletion_is_found_when_the_content_cannot_be_read() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        let (_file, mut watch) = watch(&path, FileSystem::Local);
+        let write_only = Arc::new(OpenOptions::new().write(true).open(&path).unwrap());
+        watch.file = Arc::downgrade(&write_only);
+        lock(&watch.history).content = None;
+        assert!(check(&watch).reason.contains("cannot be checked"));
+        fs::remove_file(&path).unwrap();
+        assert_eq!(check(&watch), watch.failed(Block::Writes, "was deleted"));
+    }
+
+    #[test]
+    fn our_rollback_of_an_extension_is_no_truncation() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        let (_file, mut watch) = watch(&path, FileSystem::Local);
+        let health = Arc::<Health>::default();
+        watch.role = Role::Image { size: 1 << 20, is_raw: false, writer: Some(health.clone()) };
+        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        // On a full disk each write extends the file and rolls that back, and every check may fall in between.
+        for _ in 0..3 {
+            let _write = health.admit(Io::Write).unwrap();
+            file.set_len(16384).unwrap();
+            assert_eq!(check(&watch), Finding::default());
+            file.set_len(8192).unwrap();
+        }
+        assert_eq!(check(&watch), Finding::default());
+        let _write = health.admit(Io::Write).unwrap();
+        file.set_len(4096).unwrap();
+        assert_eq!(check(&watch), watch.failed(Block::Everything, "was truncated by another process"));
     }
 
     #[test]
