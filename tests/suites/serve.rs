@@ -10,6 +10,8 @@ mod faults;
 mod formats;
 #[path = "serve/hung.rs"]
 mod hung;
+#[path = "serve/io.rs"]
+mod io;
 #[path = "serve/kills.rs"]
 mod kills;
 #[path = "serve/power_cuts.rs"]

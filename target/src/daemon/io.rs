@@ -10,6 +10,7 @@ use lunkeep_common::name::IscsiName;
 
 use super::prepare::PreparedLun;
 use super::size;
+use super::spec::LunAddress;
 use crate::image::Disk as _;
 use crate::limits::{MEMORY_BUDGET_DEFAULT, MEMORY_BUDGET_MIN};
 use crate::server::config::{IoConfig, IoEngine, IoLimits};
@@ -30,6 +31,10 @@ impl Default for IoSpec {
 }
 
 impl IoSpec {
+    pub(crate) fn key(lun: &LunAddress) -> (Option<IscsiName>, u16) {
+        (Some(lun.target.clone()), lun.number)
+    }
+
     /// The settings to start the server with. Fails if io_uring is required and unavailable.
     pub(crate) fn config(&self) -> Result<IoConfig, String> {
         let engine = match self.engine {
@@ -76,6 +81,11 @@ pub(crate) enum Cache {
 }
 
 impl Cache {
+    /// The mode that `lun` is in.
+    pub(crate) fn of(lun: &PreparedLun) -> Self {
+        if lun.disk.is_direct_io() { Self::None } else { Self::Writeback }
+    }
+
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Writeback => "writeback",

@@ -124,6 +124,7 @@ fn every_route_answers_in_the_form_that_its_description_has() {
         ("GET", "/v1/events?after=0&wait=1&limit=9".into(), Value::Null),
         ("POST", "/v1/luns".into(), serde_json::json!({"path": more, "size": 1 << 20, "number": 7})),
         ("POST", "/v1/luns/grow".into(), serde_json::json!({"lun": "7", "size": 2 << 20})),
+        ("POST", "/v1/luns/limit".into(), serde_json::json!({"lun": "7", "iops": 100})),
         ("POST", "/v1/luns/remove".into(), serde_json::json!({"lun": "7"})),
         ("POST", "/v1/luns/snapshot".into(), serde_json::json!({"lun": "0", "name": "one"})),
         ("POST", "/v1/luns/reset".into(), serde_json::json!({"lun": "0", "force": true})),

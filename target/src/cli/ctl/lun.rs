@@ -1,5 +1,6 @@
 //! `ctl lun`.
 
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -7,10 +8,11 @@ use lunkeep_common::name::IscsiName;
 
 use super::client::Failure;
 use super::{Asking, absolute, show};
+use crate::daemon::control::io::{AddLun, LunLimits, NewLun};
 use crate::daemon::control::model;
-use crate::daemon::disk_flag::DiskFlag;
-use crate::daemon::size;
-use crate::daemon::spec::{LunAddress, LunSpec};
+use crate::daemon::disk_flag::DiskOptions;
+use crate::daemon::spec::LunAddress;
+use crate::daemon::{io, size};
 use crate::image::{Allocation, Format};
 
 #[derive(Debug, Subcommand)]
@@ -18,6 +20,7 @@ pub(super) enum Command {
     Add(AddArgs),
     Remove(NameArgs),
     Grow(GrowArgs),
+    Limit(LimitArgs),
     Snapshot(SnapshotArgs),
     Reset(ForceArgs),
     Reopen(ReopenArgs),
@@ -29,9 +32,10 @@ pub(super) enum Command {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("what").args(["disk", "same_as"]).required(true))]
 pub(super) struct AddArgs {
-    /// The image, with the options of `serve --disk`: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT
+    /// The image, with the options of `serve --disk`: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT,
+    /// cache=none, iops=N, bandwidth=SIZE
     #[arg(value_name = "PATH[,OPTIONS]")]
-    disk: Option<DiskFlag>,
+    disk: Option<DiskOptions>,
     /// Export the LUN of another target
     #[arg(long, value_name = "TARGET/NUMBER")]
     same_as: Option<LunAddress>,
@@ -58,6 +62,24 @@ pub(super) struct GrowArgs {
     /// The new size, such as 20G
     #[arg(value_parser = size::parse)]
     size: u64,
+}
+
+/// Change the I/O limits of a LUN. A limit that is not given stays as it is
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("limits").args(["iops", "bandwidth"]).required(true).multiple(true))]
+pub(super) struct LimitArgs {
+    /// TARGET/NUMBER, or NUMBER where one target is served
+    lun: String,
+    /// Requests per second
+    #[arg(long, value_name = "N|off", value_parser = |text: &str| io::iops(text).map(zero_if_off))]
+    iops: Option<u64>,
+    /// Bytes per second, such as 100M
+    #[arg(long, value_name = "SIZE|off", value_parser = |text: &str| io::bandwidth(text).map(zero_if_off))]
+    bandwidth: Option<u64>,
+}
+
+fn zero_if_off(limit: Option<NonZeroU64>) -> u64 {
+    limit.map_or(0, u64::from)
 }
 
 /// Keep the state of a LUN: its file gets the name of the snapshot, and a new differencing disk takes its place
@@ -121,15 +143,15 @@ pub(super) struct InsertArgs {
 pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Add(args) => {
-            let mut lun = match (&args.disk, &args.same_as) {
-                (Some(disk), _) => new_lun(&disk.0)?,
+            let NewLun { mut lun, io } = match (&args.disk, &args.same_as) {
+                (Some(disk), _) => new_lun(disk)?,
                 (None, same_as) => {
                     let same_as = same_as.as_ref().map(ToString::to_string);
-                    model::NewLun { same_as, ..model::NewLun::default() }
+                    NewLun { lun: model::NewLun { same_as, ..model::NewLun::default() }, ..NewLun::default() }
                 }
             };
             lun.number = args.number;
-            let request = model::AddLun { target: args.target.as_ref().map(ToString::to_string), lun };
+            let request = AddLun { target: args.target.as_ref().map(ToString::to_string), lun, io };
             asking.post("/v1/luns", &request, show::lun_changed("served"))
         }
         Command::Remove(NameArgs { lun }) => {
@@ -139,6 +161,10 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
         Command::Grow(GrowArgs { lun, size }) => {
             let request = model::GrowLun { lun: lun.clone(), size: *size };
             asking.post("/v1/luns/grow", &request, show::lun_changed("grown"))
+        }
+        Command::Limit(LimitArgs { lun, iops, bandwidth }) => {
+            let request = LunLimits { lun: lun.clone(), iops: *iops, bandwidth: *bandwidth };
+            asking.post("/v1/luns/limit", &request, show::limits)
         }
         Command::Snapshot(SnapshotArgs { lun, name }) => {
             let request = model::SnapshotLun { lun: lun.clone(), name: name.clone() };
@@ -170,8 +196,8 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
 }
 
 /// What a `--disk` says, for the server.
-pub(super) fn new_lun(spec: &LunSpec) -> Result<model::NewLun, Failure> {
-    Ok(model::NewLun {
+pub(super) fn new_lun(DiskOptions { spec, io }: &DiskOptions) -> Result<NewLun, Failure> {
+    let lun = model::NewLun {
         number: None,
         path: Some(absolute(&spec.path)?),
         same_as: None,
@@ -182,5 +208,6 @@ pub(super) fn new_lun(spec: &LunSpec) -> Result<model::NewLun, Failure> {
         read_only: spec.read_only,
         removable: spec.removable,
         serial: spec.serial.as_ref().map(|serial| serial.as_str().to_owned()),
-    })
+    };
+    Ok(NewLun { lun, io: (*io).into() })
 }

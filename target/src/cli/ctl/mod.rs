@@ -79,7 +79,7 @@ enum Command {
     Events(EventsArgs),
     Reload(ReloadArgs),
     Drain(DrainArgs),
-    /// LUNs: add, remove, grow, snapshot, reset, reopen, eject, insert
+    /// LUNs: add, remove, grow, limit, snapshot, reset, reopen, eject, insert
     #[command(subcommand)]
     Lun(lun::Command),
     /// Targets: add, remove

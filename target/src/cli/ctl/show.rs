@@ -1,6 +1,7 @@
 //! Answers of the server as text for people.
 
 use crate::daemon::child::parent_has_moved;
+use crate::daemon::control::io::LunLimits;
 use crate::daemon::control::model;
 use crate::daemon::size;
 
@@ -45,6 +46,12 @@ pub(super) fn lun_changed(became: &'static str) -> impl FnOnce(&model::LunChange
     move |changed| {
         format!("{}: {became}: {}, {}", changed.lun, changed.path.display(), size::display(changed.size))
     }
+}
+
+pub(super) fn limits(limits: &LunLimits) -> String {
+    let iops = limits.iops.map_or("off".into(), |iops| iops.to_string());
+    let bandwidth = limits.bandwidth.map_or("off".into(), |bytes| size::display(bytes) + "/s");
+    format!("{}: IOPS limit {iops}, bandwidth limit {bandwidth}", limits.lun)
 }
 
 pub(super) fn lun_removed(removed: &model::LunRemoved) -> String {

@@ -5,13 +5,20 @@ use crate::daemon::control::health::{Lun, LunHealth, Status, Target};
 use crate::daemon::size;
 use crate::engine::health::State;
 
-const HEADINGS: [&str; 9] =
-    ["LUN", "HEALTH", "SIZE", "FORMAT", "OPTIONS", "RESERVATION", "SERIAL", "NAA", "IMAGE"];
+const HEADINGS: [&str; 10] =
+    ["LUN", "HEALTH", "SIZE", "FORMAT", "OPTIONS", "I/O", "RESERVATION", "SERIAL", "NAA", "IMAGE"];
 
 pub(super) fn status(status: &Status) -> String {
     let draining = if status.draining { ", draining (logins are refused)" } else { "" };
     let mut lines =
         vec![format!("Process {}, listening on {}{draining}", status.pid, status.portals.join(" "))];
+    lines.extend(status.memory.as_ref().map(|memory| {
+        format!(
+            "Memory for data in flight: {} of {}",
+            size::display(memory.used),
+            size::display(memory.budget)
+        )
+    }));
     for target in &status.targets {
         lines.extend([String::new(), heading(target)]);
         if !target.luns.is_empty() {
@@ -39,7 +46,7 @@ fn state(health: &LunHealth) -> &str {
         .map_or(&health.state, |state| state.label())
 }
 
-fn row(Lun { lun, health }: &Lun) -> [String; HEADINGS.len()] {
+fn row(Lun { lun, health, io }: &Lun) -> [String; HEADINGS.len()] {
     let options = [
         (!lun.medium).then(|| "ejected".to_owned()),
         lun.read_only.then(|| "ro".into()),
@@ -48,6 +55,14 @@ fn row(Lun { lun, health }: &Lun) -> [String; HEADINGS.len()] {
         (lun.block_size != 512).then(|| format!("block={}", lun.block_size)),
         (lun.chain > 1).then(|| format!("parents={}", lun.chain - 1)),
     ];
+    let io = io.as_ref().map(|io| {
+        [
+            Some(io.engine.clone()),
+            Some(format!("cache={}", io.cache)),
+            io.iops.map(|iops| format!("iops={iops}")),
+            io.bandwidth.map(|bytes| format!("bandwidth={}", size::display(bytes).replace(' ', ""))),
+        ]
+    });
     let reservation = [
         lun.reserved.then(|| "held".to_owned()),
         (lun.registrations > 0).then(|| format!("keys={}", lun.registrations)),
@@ -62,6 +77,7 @@ fn row(Lun { lun, health }: &Lun) -> [String; HEADINGS.len()] {
         size::display(lun.size),
         lun.format.clone(),
         list(&options),
+        list(&io.unwrap_or_default()),
         list(&reservation),
         lun.serial.clone(),
         lun.naa.clone(),
@@ -70,7 +86,7 @@ fn row(Lun { lun, health }: &Lun) -> [String; HEADINGS.len()] {
 }
 
 /// What is too long for a column.
-fn notes(Lun { lun, health }: &Lun) -> Vec<String> {
+fn notes(Lun { lun, health, .. }: &Lun) -> Vec<String> {
     let problem = health.as_ref().and_then(|health| {
         let refused = match (health.reads_refused, health.writes_refused && !lun.read_only) {
             (true, _) => "; all I/O is refused",

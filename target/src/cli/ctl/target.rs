@@ -8,8 +8,8 @@ use lunkeep_common::text::address::TargetAddress;
 
 use super::client::Failure;
 use super::{Asking, absolute, lun, show};
-use crate::daemon::control::model;
-use crate::daemon::disk_flag::DiskFlag;
+use crate::daemon::control::{io, model};
+use crate::daemon::disk_flag::DiskOptions;
 use crate::daemon::spec::redirect_to;
 
 #[derive(Debug, Subcommand)]
@@ -43,7 +43,7 @@ pub(super) struct AddArgs {
     name: IscsiName,
     /// An image to serve, with the options of `serve --disk`; may be given several times: LUN 0, 1, ...
     #[arg(long, value_name = "PATH[,OPTIONS]")]
-    disk: Vec<DiskFlag>,
+    disk: Vec<DiskOptions>,
     /// A text for people
     #[arg(long, value_name = "TEXT")]
     alias: Option<String>,
@@ -74,8 +74,8 @@ pub(super) struct RemoveArgs {
 pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Add(args) => {
-            let luns = args.disk.iter().map(|disk| lun::new_lun(&disk.0));
-            let request = model::AddTarget {
+            let luns = args.disk.iter().map(lun::new_lun);
+            let request = io::AddTarget {
                 name: args.name.to_string(),
                 alias: args.alias.clone(),
                 luns: luns.collect::<Result<_, _>>()?,

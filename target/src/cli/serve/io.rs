@@ -19,7 +19,7 @@ pub(crate) struct IoArgs {
     #[arg(long, value_name = "ENGINE", env = "LUNKEEP_IO_ENGINE")]
     io_engine: Option<Engine>,
 
-    /// Memory for data in flight, over all sessions; at least 128M [default: 1G]
+    /// Memory for data in flight, over all sessions; at least 256M [default: 1G]
     #[arg(long, value_name = "SIZE", value_parser = io::memory_budget)]
     memory_budget: Option<u64>,
 

@@ -170,8 +170,9 @@ async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &Io
     let doors = Doors { socket: at, web: web.as_ref().map(WebListener::address) };
     announce(spec, &prepared, &server.portals(), doors, args.json);
     let reader = (args.clone(), io_args.clone());
-    let reader = Box::new(move || read(&reader.0, &reader.1).map(|(spec, _)| spec));
-    let manager = Manager::new(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), reader);
+    let reader = Box::new(move || read(&reader.0, &reader.1));
+    let manager =
+        Manager::with_io(server.handle(), server.portals(), prepared, (ServeSpec::clone(spec), io), reader);
     let manager = Arc::new(manager);
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");

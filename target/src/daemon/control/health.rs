@@ -5,6 +5,7 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
+use super::io::{LunIoStatus, Memory};
 use super::manager::Named;
 use super::{Manager, Refusal, model};
 use crate::daemon::prepare::PreparedLun;
@@ -28,7 +29,7 @@ pub(super) struct ServerHealth {
     storage: String,
 }
 
-/// [`model::Status`] with health.
+/// [`model::Status`] with health and memory.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) version: String,
@@ -36,6 +37,7 @@ pub(crate) struct Status {
     pub(crate) draining: bool,
     pub(crate) portals: Vec<String>,
     pub(crate) targets: Vec<Target>,
+    pub(crate) memory: Option<Memory>,
 }
 
 /// [`model::Target`] with health.
@@ -49,13 +51,14 @@ pub(crate) struct Target {
     pub(crate) luns: Vec<Lun>,
 }
 
-/// [`model::Lun`] with health.
+/// [`model::Lun`] with health and I/O settings.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Lun {
     #[serde(flatten)]
     pub(crate) lun: model::Lun,
-    /// `ctl` may be talking to a server that is too old to report it.
+    /// `ctl` may be talking to a server that is too old to report these.
     pub(crate) health: Option<LunHealth>,
+    pub(crate) io: Option<LunIoStatus>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -13,11 +13,14 @@ use lunkeep_common::scsi::Lun as WireLun;
 
 use super::changes::{Change, Changes, NotNow, Scope};
 use super::claims::Claims;
+use super::configuration::IoReader;
+pub use super::configuration::{Configuration, Reader};
 use super::leaving::Leaving;
 use super::monitor::Monitor;
 use super::requests::{authentication, free_number, lun_spec, medium_spec, parsed, redirect};
 use super::shutdown::BusyImages;
-use super::{Refusal, health, media, model};
+use super::{Refusal, health, io, media, model};
+use crate::daemon::io::{Cache, IoSpec};
 use crate::daemon::prepare::{CloseError, OpenLun, Prepared, PreparedLun, PreparedTarget, refuse_twin};
 use crate::daemon::server_config::target_config;
 use crate::daemon::spec::{Access, Authentication, LunAddress, LunSpec, LunView, ServeSpec, alias};
@@ -46,41 +49,6 @@ pub struct Manager {
     pub(super) claims: Arc<Claims>,
     /// The configuration, and how to read it again.
     pub(super) configuration: Configuration,
-}
-
-/// What is to be served, as flags and file say it now.
-pub type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
-
-/// The configuration that is in force.
-pub struct Configuration {
-    /// As it was read last, and put in force.
-    pub(super) in_force: Mutex<Arc<ServeSpec>>,
-    /// Targets whose initiators have yet to end sessions that it allows no more.
-    unsettled: Mutex<BTreeSet<IscsiName>>,
-    /// Reads it again.
-    pub(super) read: Reader,
-    /// The name of a target that has none in it: flags serve one target, whose name may be a kept one.
-    kept: Option<IscsiName>,
-}
-
-impl Configuration {
-    pub(super) fn unsettled(&self) -> MutexGuard<'_, BTreeSet<IscsiName>> {
-        self.unsettled.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Every target has a name in what this gives.
-    pub(super) fn named(&self, mut spec: ServeSpec) -> ServeSpec {
-        for target in &mut spec.targets {
-            target.name = target.name.take().or_else(|| self.kept.clone());
-        }
-        spec
-    }
-}
-
-impl std::fmt::Debug for Configuration {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Configuration").field("in_force", &self.in_force).finish_non_exhaustive()
-    }
 }
 
 /// A LUN that was named, and is there.
@@ -127,10 +95,20 @@ impl Manager {
         spec: ServeSpec,
         read: Reader,
     ) -> Self {
+        let read = Box::new(move || read().map(|spec| (spec, IoSpec::default())));
+        Self::with_io(server, portals, prepared, (spec, IoSpec::default()), read)
+    }
+
+    pub(crate) fn with_io(
+        server: ServerHandle,
+        portals: Vec<SocketAddr>,
+        prepared: Prepared,
+        (spec, io): (ServeSpec, IoSpec),
+        read: IoReader,
+    ) -> Self {
         let state = spec.state.clone();
         let kept = prepared.targets.first().map(|target| target.name.clone());
-        let configuration =
-            Configuration { in_force: Mutex::new(Arc::new(spec)), unsettled: Mutex::default(), read, kept };
+        let configuration = Configuration::new((spec, io), read, kept);
         let targets = prepared.targets.into_iter().map(|target| (target.name.clone(), target));
         Self {
             server,
@@ -165,10 +143,10 @@ impl Manager {
     /// Serves one more target.
     pub(super) async fn add_target(
         self: Arc<Self>,
-        request: model::AddTarget,
+        request: io::AddTarget,
     ) -> Result<model::TargetChanged, Refusal> {
         let name = parsed::<IscsiName>(&request.name)?;
-        let sources = request.luns.iter().filter_map(|new| self.source(new));
+        let sources = request.luns.iter().filter_map(|new| self.source(&new.lun));
         let change =
             self.changes.begin([Scope::Target(name.clone())].into_iter().chain(sources).collect())?;
         if self.inventory().contains_key(&name) {
@@ -194,13 +172,16 @@ impl Manager {
         let redirect = request.redirect.as_ref().map(redirect).transpose()?;
         let alias = request.alias.as_deref().map(alias).transpose().map_err(Refusal::malformed)?;
         let mut opened: BTreeMap<u16, OpenLun> = BTreeMap::new();
-        for new in &request.luns {
+        let options = request.luns.iter().map(|new| new.io.of(&new.lun)).collect::<Result<Vec<_>, _>>()?;
+        let mut numbers = Vec::new();
+        for (io::NewLun { lun: new, .. }, io) in request.luns.iter().zip(&options) {
             let number = free_number(new.number, |number| opened.contains_key(&number))?;
             if opened.contains_key(&number) {
                 opened.into_values().for_each(OpenLun::give_up);
                 return Err(Refusal::malformed(format!("LUN {number} is there twice")));
             }
-            match self.open(&name, number, new, &opened).await {
+            numbers.push(number);
+            match self.open(&name, number, new, io.cache, &opened).await {
                 Ok(lun) => drop(opened.insert(number, lun)),
                 Err(refusal) => {
                     opened.into_values().for_each(OpenLun::give_up);
@@ -209,7 +190,7 @@ impl Manager {
             }
         }
         let target = PreparedTarget {
-            name,
+            name: name.clone(),
             alias,
             luns: BTreeMap::new(),
             authentication,
@@ -227,6 +208,7 @@ impl Manager {
             return Err(refusal);
         }
         self.serve_target(target, opened, Some(&change)).await?;
+        numbers.into_iter().zip(options).try_for_each(|(number, io)| self.limit_new(&name, number, io))?;
         Ok(model::TargetChanged { name: request.name, sessions: model::SessionsEnded::default() })
     }
 
@@ -257,14 +239,13 @@ impl Manager {
     }
 
     /// Serves one more LUN.
-    pub(super) async fn add_lun(
-        self: Arc<Self>,
-        request: model::AddLun,
-    ) -> Result<model::LunChanged, Refusal> {
+    pub(super) async fn add_lun(self: Arc<Self>, request: io::AddLun) -> Result<model::LunChanged, Refusal> {
         let target = self.target(request.target.as_deref())?;
+        let io = request.io.of(&request.lun)?;
         let (number, change) = self.begin_addition(&target, &request.lun)?;
-        let opened = self.open(&target, number, &request.lun, &BTreeMap::new()).await?;
+        let opened = self.open(&target, number, &request.lun, io.cache, &BTreeMap::new()).await?;
         let lun = self.serve_lun(&target, number, opened, Some(&change)).await?;
+        self.limit_new(&target, number, io)?;
         Ok(Named { target, number, lun }.changed())
     }
 
@@ -554,6 +535,7 @@ impl Manager {
         target: &IscsiName,
         number: u16,
         new: &model::NewLun,
+        cache: Cache,
         others: &BTreeMap<u16, OpenLun>,
     ) -> Result<OpenLun, Refusal> {
         if number > WireLun::NUMBER_MAX {
@@ -561,7 +543,14 @@ impl Manager {
         }
         match (&new.path, &new.same_as) {
             (None, Some(same_as)) => self.open_same(target, same_as, others),
-            (Some(path), None) => self.open_image(target, number, lun_spec(path, new)?, others).await,
+            (Some(path), None) => {
+                let opened = self.open_image(target, number, lun_spec(path, new)?, others).await?;
+                if let Err(refusal) = io::set_cache(opened.lun(), cache).await {
+                    opened.give_up();
+                    return Err(refusal);
+                }
+                Ok(opened)
+            }
             _ => Err(Refusal::malformed("give exactly one of `path` and `same_as`")),
         }
     }

@@ -6,6 +6,7 @@
 use std::fmt::Write;
 
 use super::Manager;
+use super::io::LunIoStatus;
 use crate::engine::TargetStatus;
 use crate::engine::counters::{LATENCY_BOUNDS, Operation, OperationTotals};
 use crate::engine::health::State;
@@ -94,7 +95,34 @@ pub(super) fn of(manager: &Manager) -> String {
         }
     }
     luns(&mut text, manager, &targets);
+    io(&mut text, manager);
     text.0
+}
+
+fn io(text: &mut Text, manager: &Manager) {
+    let memory = manager.memory();
+    text.single("memory_budget_bytes", "gauge", "Memory budget for data in flight.", memory.budget);
+    text.single("memory_used_bytes", "gauge", "Part of the memory budget in use.", memory.used);
+    let luns = manager.inventoried().into_iter().take(METRICS_LUNS_MAX).filter_map(|(at, lun)| {
+        manager.io_status(&at.target, at.number, &lun).map(|io| (at.target, at.number.to_string(), io))
+    });
+    let luns: Vec<_> = luns.collect();
+    text.head("lun_io_info", "gauge", "The I/O engine and cache mode of the LUN.");
+    for (target, lun, io) in &luns {
+        let labels =
+            [("target", target.as_str()), ("lun", lun), ("engine", &io.engine), ("cache", &io.cache)];
+        text.value("lun_io_info", &labels, 1);
+    }
+    let mut limits = |name: &str, about: &str, limit: fn(&LunIoStatus) -> Option<u64>| {
+        text.head(name, "gauge", about);
+        for (target, lun, io) in &luns {
+            if let Some(limit) = limit(io) {
+                text.value(name, &[("target", target.as_str()), ("lun", lun)], limit);
+            }
+        }
+    };
+    limits("lun_iops_limit", "Limit in requests per second, if there is one.", |io| io.iops);
+    limits("lun_bandwidth_limit_bytes", "Limit in bytes per second, if there is one.", |io| io.bandwidth);
 }
 
 /// A LUN's own series.

@@ -8,8 +8,9 @@
 //!   of a LUN.
 //! * `faults` has what labs do to it, when the operator allows that; `claims` who has claimed a LUN.
 //! * `monitor` checks the health of LUNs, `health` reports it, and `reopen` recovers a failed LUN.
+//! * `io` has the cache modes and limits of LUNs.
 //! * `leaving` closes the images of removed LUNs, `shutdown` all others.
-//! * `changes` keeps two changes of one thing apart; `reload` puts a configuration in force that was read again, by the `plan` of what
+//! * `changes` keeps two changes of one thing apart; `reload` puts a `configuration` in force that was read again, by the `plan` of what
 //!   is different. `writable` tells whether an image that was only read can be written.
 //! * [`listen`] is the socket, [`address`] where it is; [`web`] the listener for the network, which only a [`token`] opens; `accept` is what
 //!   both do.
@@ -20,9 +21,11 @@ mod accept;
 pub mod address;
 mod changes;
 mod claims;
+mod configuration;
 mod faults;
 pub(crate) mod health;
 mod http;
+pub(crate) mod io;
 mod leaving;
 pub mod listen;
 pub mod manager;

@@ -8,6 +8,8 @@ use std::net::SocketAddr;
 
 use lunkeep_common::name::IscsiName;
 
+use super::io::IoChange;
+use crate::daemon::io::IoSpec;
 use crate::daemon::spec::{LunAddress, LunSource, LunSpec, ServeSpec, TargetSpec};
 
 /// The difference between two configurations.
@@ -23,9 +25,39 @@ pub(super) struct Plan {
     pub(super) removed_luns: Vec<LunAddress>,
     /// LUNs that are new, or are something else now.
     pub(super) added_luns: Vec<(LunAddress, LunSource)>,
+    /// LUNs with an image that are new, are something else now, or have other I/O settings.
+    pub(super) io: Vec<IoChange>,
 }
 
 impl Plan {
+    /// [`Self::between`], with the I/O settings.
+    pub(super) fn with_io(
+        (old, old_io): (&ServeSpec, &IoSpec),
+        (new, new_io): (&ServeSpec, &IoSpec),
+    ) -> Result<Self, Vec<String>> {
+        let fixed = [
+            ("io_engine", old_io.engine == new_io.engine),
+            ("`memory_budget` of [limits]", old_io.memory_budget == new_io.memory_budget),
+        ];
+        let restart: Vec<_> =
+            fixed.into_iter().filter(|(_, same)| !same).map(|(key, _)| key.to_owned()).collect();
+        let mut plan = match Self::between(old, new) {
+            Ok(plan) if restart.is_empty() => plan,
+            other => return Err([other.err().unwrap_or_default(), restart].concat()),
+        };
+        for ((target, number), &io) in &new_io.luns {
+            // A target without a name comes from flags, which do not change.
+            let Some(target) = target.clone() else { continue };
+            let lun = LunAddress { target, number: *number };
+            let stays = old.lun(&lun).is_some() && plan.keeps(&lun);
+            let before = old_io.luns.get(&IoSpec::key(&lun)).copied().filter(|_| stays);
+            if before != Some(io) {
+                plan.io.push(IoChange { lun, old: before, new: io });
+            }
+        }
+        Ok(plan)
+    }
+
     /// Whether a LUN that is served stays as it is.
     pub(super) fn keeps(&self, lun: &LunAddress) -> bool {
         !self.removed_targets.contains(&lun.target) && !self.removed_luns.contains(lun)

@@ -15,11 +15,13 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::escape;
 
 use super::changes::{self, NotNow, Scope};
+use super::io::{IoChange, set_cache};
 use super::manager::{Named, all_ended};
 use super::plan::{Plan, guards_changed};
 use super::writable::may_write;
 use super::{Manager, Refusal, media, model};
 use crate::daemon::images::real_name;
+use crate::daemon::io::IoSpec;
 use crate::daemon::prepare::{OpenLun, PrepareError, PreparedLun, PreparedTarget, Seen, check_images};
 use crate::daemon::server_config::{authentication, target_settings};
 use crate::daemon::spec::{LunAddress, LunSource, LunSpec, Serial, ServeSpec, TargetSpec};
@@ -106,6 +108,7 @@ impl Manager {
             LunSource::Image(_) => None,
         });
         let luns = plan.removed_luns.iter().chain(plan.added_luns.iter().map(|(lun, _)| lun));
+        let luns = luns.chain(plan.io.iter().filter(|change| change.old.is_some()).map(|change| &change.lun));
         let luns = luns.flat_map(|lun| match self.named(&lun.to_string()) {
             Ok(named) => named.touched(),
             Err(_) => vec![Scope::Lun(lun.clone())],
@@ -118,10 +121,11 @@ impl Manager {
         let reader = self.clone();
         let reading = tokio::task::spawn_blocking(move || (reader.configuration.read)());
         let read = reading.await.map_err(|error| Refusal::failed(error.to_string()))?;
-        let new = self.configuration.named(read.map_err(unchanged)?);
+        let (new, new_io) = read.map_err(unchanged)?;
+        let (new, old_io) = (self.configuration.named(new), self.configuration.io().clone());
         let old = self.configuration.in_force.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let old = self.configuration.named(ServeSpec::clone(&old));
-        let mut plan = Plan::between(&old, &new).map_err(|restart| {
+        let mut plan = Plan::with_io((&old, &old_io), (&new, &new_io)).map_err(|restart| {
             unchanged(format!("{} can change only by a restart of the server", restart.join(", ")))
         })?;
         for name in self.configuration.unsettled().iter() {
@@ -283,7 +287,11 @@ impl Manager {
                 luns.iter().map(move |(number, lun)| (format!("{target}/{number}"), lun.lun().clone()))
             }));
             let lun = self.open_beside(name, number, image.clone(), served).await?;
+            let own = lun.lun().clone();
             opened.entry(name.clone()).or_default().insert(number, lun);
+            if let Some(io) = plan.io.iter().find(|io| (&io.lun.target, io.lun.number) == (name, number)) {
+                set_cache(&own, io.new.cache).await?;
+            }
         }
         Ok(())
     }
@@ -391,11 +399,22 @@ impl Manager {
             let is_back = gone.contains(&lun) && self.put(lun, old, None).await.is_ok();
             if is_back {
                 refusal.reason.push_str("; it is served as before");
+                plan.io.retain(|change| change.lun != *lun);
+                let before = self.configuration.io().luns.get(&IoSpec::key(lun)).copied();
+                if let (Some(new), Some(LunSource::Image(_))) = (before, old.lun(lun)) {
+                    fails(lun, self.change_io(&IoChange { lun: lun.clone(), old: None, new }).await);
+                }
             }
             new.put_lun(lun, old.lun(lun).filter(|_| is_back).cloned());
             fails(lun, Err(refusal));
         }
         give_up(opened);
+        for change in &plan.io {
+            // Not if the LUN could not be added, or `ctl` has removed or replaced it.
+            if self.has(&change.lun, &wanted) {
+                fails(&change.lun, self.change_io(change).await);
+            }
+        }
         if failed.is_empty() {
             return Ok(());
         }
@@ -523,6 +542,7 @@ fn report(plan: &Plan, new: &ServeSpec) -> model::Reloaded {
     report.removed.extend(plan.removed_targets.iter().map(ToString::to_string));
     report.removed.extend(plan.removed_luns.iter().map(ToString::to_string));
     report.changed.extend(plan.changed_targets.iter().map(|(name, _)| name.to_string()));
+    report.changed.extend(plan.io.iter().filter(|io| io.old.is_some()).map(|io| io.lun.to_string()));
     report.added.extend(plan.added_targets.iter().map(|(name, _)| name.to_string()));
     report.added.extend(plan.added_luns.iter().map(|(lun, _)| lun.to_string()));
     report

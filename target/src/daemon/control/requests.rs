@@ -4,7 +4,7 @@ use std::path::Path;
 
 use lunkeep_common::scsi::Lun as WireLun;
 
-use super::{Refusal, model};
+use super::{Refusal, io, model};
 use crate::daemon::config::secret;
 use crate::daemon::spec::{Authentication, CreateSpec, Credential, LunSpec, redirect_to};
 use crate::engine::config::Redirect;
@@ -75,7 +75,7 @@ pub(super) fn free_number(wanted: Option<u16>, taken: impl Fn(u16) -> bool) -> R
     wanted.or_else(free).ok_or_else(|| Refusal::conflict("the target has as many LUNs as it can have"))
 }
 
-pub(super) fn authentication(request: &model::AddTarget) -> Result<Authentication, Refusal> {
+pub(super) fn authentication(request: &io::AddTarget) -> Result<Authentication, Refusal> {
     let users = match (&request.chap_user, &request.chap_secret_file) {
         (None, None) => Vec::new(),
         (Some(name), Some(path)) => {

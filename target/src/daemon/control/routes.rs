@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::schema::Schema;
 use super::schemas as s;
-use super::{Manager, Refusal, health, model};
+use super::{Manager, Refusal, health, io, model};
 
 /// What a question is answered with.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
@@ -82,16 +82,18 @@ pub static ROUTES: &[Route] = &[
         "Take no initiator in, and ask those that are there to log out"),
     route!(POST "/v1/sessions/logout" logout(LOGOUT: model::Logout) -> SESSIONS_ENDED: model::SessionsEnded,
         "Ask initiators to log out, and drop the sessions that do not"),
-    route!(POST "/v1/targets" add_target(ADD_TARGET: model::AddTarget) -> TARGET_CHANGED: model::TargetChanged,
+    route!(POST "/v1/targets" add_target(ADD_TARGET: io::AddTarget) -> TARGET_CHANGED: model::TargetChanged,
         "Serve one more target"),
     route!(POST "/v1/targets/redirect" redirect_target(REDIRECT_TARGET: model::RedirectTarget) -> TARGET_REDIRECTED: model::TargetRedirected,
         "Send initiators that log in to a target elsewhere"),
     route!(POST "/v1/targets/remove" remove_target(REMOVE_TARGET: model::RemoveTarget) -> TARGET_CHANGED: model::TargetChanged,
         "Stop serving a target: its sessions are asked to log out"),
-    route!(POST "/v1/luns" add_lun(ADD_LUN: model::AddLun) -> LUN_CHANGED: model::LunChanged, "Serve one more LUN"),
+    route!(POST "/v1/luns" add_lun(ADD_LUN: io::AddLun) -> LUN_CHANGED: model::LunChanged, "Serve one more LUN"),
     route!(POST "/v1/luns/remove" remove_lun(LUN_NAME: model::LunName) -> LUN_REMOVED: model::LunRemoved,
         "Stop serving a LUN, and close its image"),
     route!(POST "/v1/luns/grow" grow_lun(GROW_LUN: model::GrowLun) -> LUN_CHANGED: model::LunChanged, "Make a LUN larger"),
+    route!(POST "/v1/luns/limit" limit_lun(LIMIT_LUN: io::LunLimits) -> LUN_LIMITS: io::LunLimits,
+        "Change the IOPS and bandwidth limits of a LUN"),
     route!(POST "/v1/luns/snapshot" snapshot_lun(SNAPSHOT_LUN: model::SnapshotLun) -> SNAPSHOT: model::Snapshot,
         "Keep the state of a LUN: its image becomes the parent of a new one"),
     route!(POST "/v1/luns/reset" reset_lun(FORCE_LUN: model::ForceLun) -> LUN_CHANGED: model::LunChanged,

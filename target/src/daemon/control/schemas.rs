@@ -25,12 +25,14 @@ const SESSION_HANDLE: Field = may("session", U16, "The session's handle (TSIH)")
 const SESSIONS_OF: Field = may("target", Text, "Every session of this target");
 const INITIATOR: Field = may("initiator", Text, "Name of the initiator; absent: any");
 const CLAIM_OF: Field = may("claim", Object(&CLAIM), "Who has claimed it, where it has a claim record");
+const IOPS: Field = may("iops", U64, "Limit in requests per second; null: none");
+const BANDWIDTH: Field = may("bandwidth", U64, "Limit in bytes per second; null: none");
 const LASTS: Shape = Number(FAULT_SECONDS_MAX);
 const FORCE: Field =
     may("force", Flag, "Also against a reservation, or an initiator that prevents the removal");
 
 /// What a new LUN is.
-const NEW_LUN_FIELDS: [Field; 10] = [
+const NEW_LUN_FIELDS: [Field; 13] = [
     may("number", U16, "Its number, 0 to 16383; absent: the lowest that is free"),
     may("path", Text, "The image, absolute"),
     may("same_as", Text, "`TARGET/NUMBER`: the LUN of another target"),
@@ -45,6 +47,9 @@ const NEW_LUN_FIELDS: [Field; 10] = [
     may("read_only", Flag, "Refuse writes"),
     may("removable", Flag, "The medium can be ejected and put in"),
     may("serial", Text, "A serial number in place of the kept one"),
+    may("cache", Text, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
+    may("iops", U64, "Limit in requests per second; absent or 0: none"),
+    may("bandwidth", U64, "Limit in bytes per second; absent or 0: none"),
 ];
 
 /// The same, and where it goes.
@@ -86,7 +91,7 @@ schemas! {
         must("done", Flag, "Whether anything was done; not when only asked what would be"),
         must("added", TEXTS, "Targets and LUNs that were added, or are something else now"),
         must("removed", TEXTS, "Targets and LUNs that were removed, or were something else"),
-        must("changed", TEXTS, "Targets whose users, initiators, alias or redirection changed; `[discovery]` and `[web]`, where users or secrets did"),
+        must("changed", TEXTS, "Targets whose users, initiators, alias or redirection changed; LUNs whose cache mode or limits did; `[discovery]` and `[web]`, where users or secrets did"),
         must("notes", TEXTS, "What a person should know and nobody asked for"),
     ]
     DRAIN "Drain" "Keep initiators out." [
@@ -137,6 +142,12 @@ schemas! {
         may("force", Flag, "Also if it has not failed, or its image was replaced or overwritten"),
     ]
     GROW_LUN "GrowLun" "A LUN and its new size." [LUN, must("size", U64, "Its new size")]
+    LIMIT_LUN "LimitLun" "New limits for a LUN." [
+        LUN,
+        may("iops", U64, "Requests per second; 0: no limit; absent: unchanged"),
+        may("bandwidth", U64, "Bytes per second; 0: no limit; absent: unchanged"),
+    ]
+    LUN_LIMITS "LunLimits" "The limits of a LUN." [LUN, IOPS, BANDWIDTH]
     SNAPSHOT_LUN "SnapshotLun" "A LUN to be kept as it is." [
         LUN,
         may("name", Text, "Name of the snapshot; absent: the first free number"),
@@ -169,6 +180,11 @@ schemas! {
         must("draining", Flag, "Whether initiators are kept out"),
         must("portals", TEXTS, "The addresses that are listened on"),
         must("targets", List(&Object(&TARGET)), "In the order of their names"),
+        may("memory", Object(&MEMORY), "The memory budget"),
+    ]
+    MEMORY "Memory" "Memory for data in flight." [
+        must("budget", U64, "The budget"),
+        must("used", U64, "The part in use"),
     ]
     TARGET "Target" "A target." [
         must("name", Text, "iSCSI name"),
@@ -199,6 +215,13 @@ schemas! {
         must("naa", Text, "NAA designator, in hexadecimal digits"),
         must("counted", Object(&COUNTED), "What was counted since it is served"),
         may("health", Object(&LUN_HEALTH), "Its health"),
+        may("io", Object(&LUN_IO), "How it performs I/O"),
+    ]
+    LUN_IO "LunIo" "How a LUN performs I/O." [
+        must("engine", Text, "`io_uring` or `threads`"),
+        must("cache", Text, "`writeback` or `none`"),
+        IOPS,
+        BANDWIDTH,
     ]
     LUN_HEALTH "LunHealth" "The health of a LUN." [
         must("state", Text, "`ok`, `low_space`, `stalled` or `failed`"),

@@ -40,6 +40,7 @@ impl Manager {
             draining: self.server.is_draining(),
             portals: self.portals.iter().map(ToString::to_string).collect(),
             targets: targets.collect(),
+            memory: Some(self.memory()),
         })
     }
 
@@ -62,10 +63,10 @@ impl Manager {
     fn target_view(&self, target: TargetStatus) -> health::Target {
         let health = |lun: &LunStatus| Some(LunHealth::of(&*self.server.health(&target.name, lun.number)?));
         let health: Vec<_> = target.luns.iter().map(health).collect();
-        let inventory = self.inventory();
-        let own = inventory.get(&target.name);
+        let own = self.inventory().get(&target.name).map(|own| own.luns.clone()).unwrap_or_default();
         let luns = target.luns.iter().zip(health).filter_map(|(status, health)| {
-            let lun = own?.luns.get(&status.number)?;
+            let lun = own.get(&status.number)?;
+            let io = self.io_status(&target.name, status.number, lun);
             let (geometry, image) = (lun.disk.geometry(), lun.image());
             let lun = model::Lun {
                 number: status.number,
@@ -88,7 +89,7 @@ impl Manager {
                 naa: lun.naa.to_string(),
                 counted: counted(&status.totals),
             };
-            Some(health::Lun { lun, health })
+            Some(health::Lun { lun, health, io })
         });
         health::Target {
             name: target.name.to_string(),

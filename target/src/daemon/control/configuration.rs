@@ -1,0 +1,62 @@
+//! The configuration that is in force, and how to read it again.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use lunkeep_common::name::IscsiName;
+
+use crate::daemon::io::IoSpec;
+use crate::daemon::spec::ServeSpec;
+
+/// What is to be served, as flags and file say it now.
+pub type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
+
+/// A [`Reader`] that also gives the I/O settings.
+pub(crate) type IoReader = Box<dyn Fn() -> Result<(ServeSpec, IoSpec), String> + Send + Sync>;
+
+/// The configuration that is in force.
+pub struct Configuration {
+    /// As it was read last, and put in force.
+    pub(super) in_force: Mutex<Arc<ServeSpec>>,
+    io: Mutex<IoSpec>,
+    /// Targets whose initiators have yet to end sessions that it allows no more.
+    unsettled: Mutex<BTreeSet<IscsiName>>,
+    /// Reads it again.
+    pub(super) read: IoReader,
+    /// The name of a target that has none in it: flags serve one target, whose name may be a kept one.
+    kept: Option<IscsiName>,
+}
+
+impl Configuration {
+    pub(super) fn new((spec, io): (ServeSpec, IoSpec), read: IoReader, kept: Option<IscsiName>) -> Self {
+        Self {
+            in_force: Mutex::new(Arc::new(spec)),
+            io: Mutex::new(io),
+            unsettled: Mutex::default(),
+            read,
+            kept,
+        }
+    }
+
+    pub(super) fn io(&self) -> MutexGuard<'_, IoSpec> {
+        self.io.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn unsettled(&self) -> MutexGuard<'_, BTreeSet<IscsiName>> {
+        self.unsettled.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Every target has a name in what this gives.
+    pub(super) fn named(&self, mut spec: ServeSpec) -> ServeSpec {
+        for target in &mut spec.targets {
+            target.name = target.name.take().or_else(|| self.kept.clone());
+        }
+        spec
+    }
+}
+
+impl std::fmt::Debug for Configuration {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Configuration").field("in_force", &self.in_force).finish_non_exhaustive()
+    }
+}
