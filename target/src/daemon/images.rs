@@ -154,11 +154,8 @@ fn is_still(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
     let marked = marked.map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
     let now = served(before.format, file)?;
     let same_length = match (before.raw_length, now.raw_length) {
-        // A device can be enlarged, and a write to a partial last block completes it.
+        // A device can be enlarged.
         (Some(was), Some(is)) if file.is_device() => is >= was,
-        (Some(was), Some(is)) => {
-            [1, 512, 4096].iter().any(|block| was.checked_next_multiple_of(*block) == Some(is))
-        }
         (was, is) => was == is,
     };
     Ok(marked && same_length && now.inode == before.inode)

@@ -469,6 +469,10 @@ impl Opening {
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
         let state = LunFolder::settle(state, given, access, random)?;
+        // With its identity the LUN is no longer new, even if this start fails.
+        if before.is_none() && image.format == Format::Raw && image.file.is_device() {
+            state.keep_sector_size(disk.geometry().logical_block)?;
+        }
         let identity = state.identity();
         let serial = spec.serial.as_ref().map_or(&*identity.serial, |serial| serial.as_str()).to_owned();
         self.seen.naa(place, identity.naa)?;

@@ -11,8 +11,8 @@ use crate::image::raw::USUAL_BLOCK;
 use crate::image::{Access, Format};
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 
-/// `lun` with its sector size filled in, if it is a raw disk on a block device and does not give one. `before` is set for a LUN that was served
-/// before.
+/// `lun` with its sector size filled in, if it is a raw disk on a block device and does not give one. A LUN that has an identity may have been served
+/// before, even without a record of its image (`before`).
 ///
 /// # Errors
 /// [`StoreError`] when its state cannot be read.
@@ -28,7 +28,7 @@ pub(super) fn resolve(
     let Some(device) = applies.then(|| of_device(&lun.path)).flatten() else { return Ok(lun.clone()) };
     let size = match LunFolder::peek_sector_size(state, &lun.path, access)? {
         Some(kept) => kept,
-        None if before.is_some() || device == USUAL_BLOCK => USUAL_BLOCK,
+        None if device == USUAL_BLOCK || LunFolder::peek(state, &lun.path, access)?.is_some() => USUAL_BLOCK,
         // The only other size that a LUN can have.
         None => 4096,
     };

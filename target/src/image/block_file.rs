@@ -129,8 +129,8 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         false
     }
 
-    /// Like [`BlockFile::set_len`], but a block device that was enlarged accepts any larger length up to its new size. It has its full size
-    /// when it is opened again, so this is only for content that keeps nothing at its end.
+    /// Like [`BlockFile::set_len`], but a block device that was enlarged is used up to its new size, which `len` must be. This is only
+    /// for content that keeps nothing at its end.
     ///
     /// # Errors
     /// What the host reports; `Unsupported` for a length that a device cannot have.
@@ -150,7 +150,9 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     /// What the host reports.
     fn zero_range(&self, range: Range<u64>) -> io::Result<()>;
 
-    /// Makes a range read as zero and gives its space back where the host can; it never takes more space. The range lies within the file.
+    /// Makes a range read as zero and gives its space back where the host can. The range lies within the file.
+    ///
+    /// It takes more space only with [`Deallocation::Discarding`], where zeros last only if they are written.
     ///
     /// # Errors
     /// What the host reports.
@@ -181,4 +183,9 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     /// # Errors
     /// What the host reports.
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>>;
+}
+
+/// Whether `file` is on [`Deallocation::Discarding`] storage. Only devices are asked, because asking a file system costs a system call.
+pub(crate) fn only_discards(file: &dyn BlockFile) -> bool {
+    file.is_device() && matches!(file.deallocation(), Deallocation::Discarding { .. })
 }

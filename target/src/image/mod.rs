@@ -20,6 +20,7 @@ pub mod measure;
 pub mod memory_file;
 pub mod merge;
 pub mod pack;
+pub(crate) mod padded_file;
 pub mod qcow2;
 pub mod raw;
 pub mod rebase;

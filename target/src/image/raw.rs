@@ -1,12 +1,10 @@
 //! Raw: the file's bytes are the disk's. Holes of the file are deallocated blocks.
 //!
-//! A file that ends within a block is padded with zeros, as QEMU does; it gets longer only when that block is written. A block device cannot
-//! get longer, so a partial block at its end is left out.
+//! A length that is not a multiple of the logical block is rounded down, and the rest is never touched. The size must stay so: initiators keep
+//! data at the end of a LUN. The image commands read the rest through `padded_file`.
 
 use std::io::IoSlice;
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Health;
 use super::{
@@ -24,7 +22,7 @@ pub const USUAL_BLOCK: u32 = 512;
 /// Opens a raw disk with blocks of [`USUAL_BLOCK`].
 ///
 /// # Errors
-/// [`OpenError`] when the file is empty, or the host fails.
+/// [`OpenError`] when the file is smaller than one block, or the host fails.
 pub fn open(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -37,7 +35,7 @@ pub fn open(
 /// Opens a raw disk with logical blocks of `logical_block` bytes: 512 or 4096. The file does not know; whoever serves it has to.
 ///
 /// # Errors
-/// [`OpenError`] when the file is empty, the block size is neither, or the host fails.
+/// [`OpenError`] when the file is smaller than one block, the block size is neither, or the host fails.
 pub fn open_with_blocks(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -50,7 +48,7 @@ pub fn open_with_blocks(
             format!("{logical_block} bytes; it is 512 or 4096"),
         ));
     }
-    let (size, len) = size_and_len(&*file, logical_block)?;
+    let (size, _) = size_and_len(&*file, logical_block)?;
     let deallocation = file.deallocation();
     let (allocation_unit, discard_zeroes) = match deallocation {
         Deallocation::Discarding { granularity } => (granularity, false),
@@ -64,13 +62,7 @@ pub fn open_with_blocks(
         thin: deallocation != Deallocation::Unsupported,
         read_only: access == Access::ReadOnly,
     };
-    let stored = AtomicU64::new(len.min(size));
-    Ok(Arc::new(RawDisk {
-        stored,
-        keeps_space: false,
-        discard_zeroes,
-        ..RawDisk::fixed(file, geometry, access)
-    }))
+    Ok(Arc::new(RawDisk { keeps_space: false, discard_zeroes, ..RawDisk::fixed(file, geometry, access) }))
 }
 
 /// Makes the empty `file` a raw disk. A fixed one has its space reserved.
@@ -137,7 +129,7 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, _env: &Arc<dyn Environment>)
 /// Describes a raw disk.
 ///
 /// # Errors
-/// [`OpenError`] when the file is empty, or the host fails.
+/// [`OpenError`] when the file is smaller than one block, or the host fails.
 pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     let (size, len) = size_and_len(&**file, 512)?;
     let mut info = ImageInfo::new(Format::Raw, size, len);
@@ -149,7 +141,7 @@ pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
 /// Checks a raw disk: only its length can be odd.
 ///
 /// # Errors
-/// [`OpenError`] when the file is empty, or the host fails.
+/// [`OpenError`] when the file is smaller than one block, or the host fails.
 pub fn check(
     file: &Arc<dyn BlockFile>,
     _repair: bool,
@@ -166,15 +158,14 @@ pub fn check(
 fn rest_of(len: u64) -> Option<String> {
     let rest = len % 512;
     (rest != 0).then(|| {
-        format!("the length of {len} bytes is not a multiple of 512; the last {rest} bytes are padded with zeros to a whole sector")
+        format!("the length of {len} bytes is not a multiple of 512; the last {rest} bytes are not served, but image commands keep them")
     })
 }
 
 /// The size of the disk and the length of its file.
 fn size_and_len(file: &dyn BlockFile, block: u32) -> Result<(u64, u64), OpenError> {
     let len = file.len().map_err(|e| OpenError::io(Format::Raw, "file", e))?;
-    let size =
-        if file.is_device() { len - len % u64::from(block) } else { len.next_multiple_of(block.into()) };
+    let size = len - len % u64::from(block);
     if size == 0 {
         return Err(OpenError::damaged(
             Format::Raw,
@@ -186,7 +177,7 @@ fn size_and_len(file: &dyn BlockFile, block: u32) -> Result<(u64, u64), OpenErro
         tracing::warn!(
             len,
             size,
-            "a block device's size is not a multiple of its block size; the rest is left out"
+            "a raw disk's length is not a multiple of its block size; the rest is left out"
         );
     }
     Ok((size, len))
@@ -197,8 +188,6 @@ fn size_and_len(file: &dyn BlockFile, block: u32) -> Result<(u64, u64), OpenErro
 pub(super) struct RawDisk {
     file: Arc<dyn BlockFile>,
     geometry: Geometry,
-    /// Bytes of the disk that are in the file: less than its size while the last block is partial.
-    stored: AtomicU64,
     /// Whether it is a fixed disk, which never deallocates.
     keeps_space: bool,
     discard_zeroes: bool,
@@ -212,26 +201,11 @@ impl RawDisk {
         Self {
             file,
             geometry,
-            stored: AtomicU64::new(geometry.size),
             keeps_space: true,
             discard_zeroes: true,
             health: Health::new(access),
             gate: FlushGate::default(),
         }
-    }
-
-    /// The part of a range that is in the file.
-    fn in_file(&self, offset: u64, len: u64) -> Range<u64> {
-        let (stored, end) = (self.stored.load(Ordering::Acquire), offset.saturating_add(len));
-        if stored == self.geometry.size { offset..end } else { offset.min(stored)..end.min(stored) }
-    }
-
-    /// Zeroes the part of `buf` that lies past the end of the file, and returns the rest.
-    fn pad<'a>(&self, buf: &'a mut [u8], offset: u64) -> &'a mut [u8] {
-        let range = self.in_file(offset, buf.len() as u64);
-        let (stored, padding) = buf.split_at_mut(usize::try_from(range.end - range.start).unwrap_or(0));
-        padding.fill(0);
-        stored
     }
 }
 
@@ -242,12 +216,12 @@ impl Disk for RawDisk {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
         self.health.readable()?;
-        self.file.read_exact_at(self.pad(buf, offset), offset).map_err(DiskError::Read)
+        self.file.read_exact_at(buf, offset).map_err(DiskError::Read)
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
         self.health.readable()?;
-        self.file.read_cached_at(self.pad(buf, offset), offset).map_err(DiskError::Read)
+        self.file.read_cached_at(buf, offset).map_err(DiskError::Read)
     }
 
     fn has_extents(&self) -> bool {
@@ -259,23 +233,17 @@ impl Disk for RawDisk {
     }
 
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
-        let is_stored = self.in_file(offset, len).end == offset.saturating_add(len);
-        if is_stored && self.health.allows(access) { self.file.extent(offset, len) } else { None }
+        if self.health.allows(access) { self.file.extent(offset, len) } else { None }
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
         self.health.writable()?;
-        let (len, size) = (bufs.iter().map(|buf| buf.len() as u64).sum(), self.geometry.size);
-        if self.in_file(offset, len).end < offset.saturating_add(len) {
-            self.file.set_len(size).map_err(DiskError::of_write)?;
-            self.stored.store(size, Ordering::Release);
-        }
         self.file.write_all_vectored_at(bufs, offset).map_err(DiskError::of_write)
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.health.writable()?;
-        let range = self.in_file(offset, len);
+        let range = offset..offset.saturating_add(len);
         if may_deallocate && !self.keeps_space {
             self.file.punch_hole(range)
         } else {
@@ -289,7 +257,7 @@ impl Disk for RawDisk {
             return self.write_zeroes(offset, len, true);
         }
         self.health.writable()?;
-        self.file.discard(self.in_file(offset, len)).map_err(DiskError::of_write)
+        self.file.discard(offset..offset.saturating_add(len)).map_err(DiskError::of_write)
     }
 
     fn discard_zeroes(&self) -> bool {
@@ -344,29 +312,12 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_last_block_is_padded_and_extends_the_file_only_when_written() {
-        for (block, size) in [(512, 5120), (4096, 8192)] {
-            let file = Arc::new(MemoryFile::default());
-            file.write_all_at(&[7; 5000], 0).unwrap();
-            let disk = open_with_blocks(Arc::clone(&file) as _, Access::ReadWrite, block).unwrap();
-            assert_eq!(disk.geometry().size, size as u64);
-            let content = || {
-                let (mut bytes, mut cached) = (vec![1; size], vec![2; size]);
-                disk.read_at(&mut bytes, 0).unwrap();
-                assert!(disk.read_cached_at(&mut cached, 0).unwrap() && cached == bytes);
-                bytes
-            };
-            assert_eq!(content(), [vec![7; 5000], vec![0; size - 5000]].concat());
-            disk.write_at(&[IoSlice::new(&[8; 4096])], 0).unwrap();
-            disk.write_zeroes(4096, size as u64 - 4096, false).unwrap();
-            assert_eq!(content(), [vec![8; 4096], vec![0; size - 4096]].concat());
-            assert_eq!(file.len().unwrap(), 5000);
-            disk.write_at(&[IoSlice::new(&vec![9; size])], 0).unwrap();
-            assert_eq!((content(), file.len().unwrap()), (vec![9; size], size as u64));
-        }
+    fn a_length_that_is_no_multiple_of_the_block_is_rounded_down() {
+        assert_eq!(disk(5000, 512).geometry().size, 4608);
+        assert_eq!(disk(5000, 4096).geometry().size, 4096);
         let file: Arc<dyn BlockFile> = Arc::new(MemoryFile::with_len(5000));
         assert!(inspect(&file).unwrap().warnings[0].contains("392 bytes"));
-        let error = open_with_blocks(Arc::new(MemoryFile::with_len(0)), Access::ReadOnly, 512).unwrap_err();
+        let error = open_with_blocks(Arc::new(MemoryFile::with_len(511)), Access::ReadOnly, 512).unwrap_err();
         assert_eq!(error.kind(), OpenErrorKind::Damaged);
     }
 

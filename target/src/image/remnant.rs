@@ -34,7 +34,7 @@ const PARTS: u64 = 2;
 pub struct Mark {
     /// The session in which it is changed.
     pub session: Uuid,
-    /// The host's start. Where that is not known (nil) nothing is kept: after a power cut it would be taken for what belongs to the image.
+    /// The host's start. Where that is not known (nil) the sidecar counts as unwritable: after a power cut it would be taken for what belongs to the image.
     pub boot: Uuid,
     /// Number of the newest flush that was begun.
     pub flush: u64,
@@ -164,13 +164,14 @@ impl Remnant {
     /// Begins anew. Where no second file can be, nothing is kept.
     pub fn begin(&self, mark: Mark) {
         let begun = || -> io::Result<Option<Open>> {
-            if mark.boot.is_nil() {
-                return Ok(None);
-            }
             if self.image.is_device() {
                 return Err(io::Error::other("a block device has no directory for it"));
             }
             let Some(file) = self.image.companion(true)? else { return Ok(None) };
+            if mark.boot.is_nil() {
+                self.image.drop_companion();
+                return Err(io::Error::other("the host has no boot ID"));
+            }
             file.set_len(0)?;
             file.set_len(self.place_of(self.pages))?;
             let open = Open { file, mark, there: HashSet::new(), newest: Change::default() };
@@ -189,10 +190,9 @@ impl Remnant {
     pub fn keep(&self, page: u64, words: &[u64; PAGE_WORDS], first: usize, old: &[u64]) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(kept_in) = &mut *open else { return };
-        // A page that is missing makes what is there worse than nothing.
+        // The file stays as a kill at this point would leave it. Its mark is not advanced any more, so the next flush invalidates it.
         if let Err(error) = kept_in.keep(page, words, (first, old), self.place_of(page)) {
             self.fail(&error);
-            let _ = kept_in.file.set_len(0);
             *open = None;
         }
     }
@@ -210,7 +210,7 @@ impl Remnant {
 
     /// The image needs it no more.
     pub fn end(&self) {
-        if self.open.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+        if self.open.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() || self.has_failed() {
             self.image.drop_companion();
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Each is built from reads, writes and zeroing of the disks, so a stop at any point leaves images that are sound.
 
-use std::io::IoSlice;
+use std::io::{self, IoSlice};
 use std::ops::ControlFlow;
 
 use sha2::{Digest as _, Sha256};
@@ -115,6 +115,11 @@ pub fn merge(child: &dyn Disk, parent: &dyn Disk, progress: Progress<'_>) -> Res
 /// # Errors
 /// [`CopyError`]; then it may be done again.
 pub fn compact(disk: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError> {
+    if !disk.discard_zeroes() {
+        let cause =
+            "the device does not guarantee that discarded blocks read as zero, so no space can be given back";
+        return Err(CopyError::Write(DiskError::Write(io::Error::new(io::ErrorKind::Unsupported, cause))));
+    }
     let geometry = disk.geometry();
     let (size, unit) = (geometry.size, u64::from(geometry.allocation_unit).max(PIECE as u64));
     let mut buf = buffer();
@@ -262,7 +267,7 @@ pub fn shrinkable(disk: &dyn Disk, size: u64, progress: Progress<'_>) -> Result<
             return Err(CopyError::Stopped);
         }
     }
-    if size < end {
+    if size < end && disk.discard_zeroes() {
         disk.write_zeroes(size, end - size, true).map_err(CopyError::Write)?;
     }
     disk.flush().map_err(CopyError::Write)?;

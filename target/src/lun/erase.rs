@@ -94,9 +94,8 @@ impl Erasure {
         self.submit(Io::Flush, 0..0, |backend| backend.flush()).await
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64, may_unmap: bool) -> Result<(), RequestError> {
-        self.submit(Io::Write, offset..offset + len, |backend| backend.write_zeroes(offset, len, may_unmap))
-            .await
+    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), RequestError> {
+        self.submit(Io::Write, offset..offset + len, |backend| backend.write_zeroes(offset, len, false)).await
     }
 
     /// Overwrites all data with zeros, and only then deallocates: freed space must not keep what it held.
@@ -121,7 +120,7 @@ impl Erasure {
         for at in (0..size.div_ceil(step)).map(|index| index * step) {
             self.check(progress)?;
             let len = step.min(size - at);
-            self.write_zeroes(at, len, true).await?;
+            self.submit(Io::Write, at..at + len, |backend| backend.unmap(at, len)).await?;
             progress.set(size.saturating_add(at + len), total);
         }
         self.flush().await
@@ -139,7 +138,7 @@ impl Erasure {
             _ => std::iter::once(0..len).collect(),
         };
         for run in runs {
-            self.write_zeroes(offset + run.start as u64, run.len() as u64, false).await?;
+            self.write_zeroes(offset + run.start as u64, run.len() as u64).await?;
         }
         Ok(len as u64)
     }

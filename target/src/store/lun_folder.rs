@@ -248,7 +248,7 @@ impl LunFolder {
         Ok(record::load(&HostFiles, &found.folder.join(SECTOR_SIZE))?.map(|SectorSize { bytes }| bytes))
     }
 
-    /// Keeps the sector size. To be called before [`LunFolder::keep_image`], which marks the LUN as served.
+    /// Keeps the sector size.
     pub(crate) fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
         let path = self.path.join(SECTOR_SIZE);
         if record::load(&HostFiles, &path)?.map_or(raw::USUAL_BLOCK, |kept: SectorSize| kept.bytes) == bytes {
@@ -353,6 +353,11 @@ impl Settled<'_> {
     /// Each [`StoreError`].
     pub fn begin(self) -> Result<LunFolder, StoreError> {
         self.begin_in(&HostFiles).inspect(|folder| folder.reservations().allocate())
+    }
+
+    /// See [`LunFolder::keep_sector_size`].
+    pub(crate) fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
+        self.folder.keep_sector_size(bytes)
     }
 
     fn begin_in(self, files: &impl Files) -> Result<LunFolder, StoreError> {

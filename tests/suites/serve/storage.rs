@@ -210,12 +210,16 @@ fn a_device_that_only_discards_frees_space_and_does_not_promise_zeros() {
     assert_eq!(unmap(&mut peer, 255, 32_000), 0);
     assert_eq!(stored(&mut peer), 1 << 17);
     assert!(peer.read_blocks(0, 255, 1, 512).data == [7; 512], "UNMAP only discards whole units");
-    // WRITE SAME must read back, also where the discard does not reach.
-    assert_eq!(write_same_unmap(&mut peer, 1, 32_000, 512), 0);
-    assert_eq!(stored(&mut peer), 4096);
+    // WRITE SAME must read back for good, so it writes. zram counts pages of zeros as stored.
+    assert_eq!(write_same_unmap(&mut peer, 1, 1023, 512), 0);
+    assert_eq!(stored(&mut peer), 1 << 19);
     assert!(peer.read_blocks(0, 0, 512, 512).data == [vec![7; 512], vec![0; (1 << 18) - 512]].concat());
     block_erase(&mut peer);
     assert_eq!(stored(&mut peer), 0);
+    drop(peer);
+    target.stop();
+    let refusal = PROGRAMS.target(["image", "compact", "-f", "raw", &device.path]).expect_failure();
+    assert!(refusal.contains("discarded blocks read as zero"), "{refusal}");
 }
 
 #[test]
@@ -237,6 +241,8 @@ fn a_new_lun_takes_the_sector_size_of_its_device_and_an_existing_one_keeps_its_o
     target.stop();
     // As release 0.1.0 left it.
     fs::remove_file(record).unwrap();
+    // It may be missing, since a failure to write it does not stop the LUN.
+    fs::remove_file(luns.path().join("image.json")).unwrap();
     set_sector("4096");
     let target = device.serve(&folder, "");
     assert_eq!(block_size(&target), 512);
@@ -245,7 +251,7 @@ fn a_new_lun_takes_the_sector_size_of_its_device_and_an_existing_one_keeps_its_o
 }
 
 #[test]
-fn a_lun_grows_up_to_the_size_of_its_enlarged_device() {
+fn a_lun_grows_only_to_the_size_of_its_enlarged_device() {
     let folder = Folder::new();
     let backing = folder.name("backing");
     let Some(device) = Made::loop_device(&backing, 8 * MIB, "4096") else { return };
@@ -257,18 +263,14 @@ fn a_lun_grows_up_to_the_size_of_its_enlarged_device() {
     let file = File::options().read(true).write(true).open(&backing).unwrap();
     file.set_len(16 * MIB).unwrap();
     tool("losetup", &["--set-capacity", &device.path]).expect_success();
-    for mib in [12, 16] {
-        assert_eq!(ctl(&target, &["lun", "grow", "0", &format!("{mib}M")])["size"], mib << 20);
-        assert_eq!(
-            peer.command_in(0, &[0; 6], 0).sense_code(),
-            Some((6, 0x2a, 9)),
-            "capacity data has changed"
-        );
-        write(&mut peer, (mib << 8) - 1, 4096, 4096);
-        assert_ne!(peer.read_blocks(0, mib << 8, 1, 4096).status, 0);
-    }
+    let refusal = ctl_refused(&target, &["lun", "grow", "0", "12M"]);
+    assert!(refusal.contains("16777216 bytes and is used whole"), "{refusal}");
+    assert_eq!(ctl(&target, &["lun", "grow", "0", "16M"])["size"], 16 << 20);
+    assert_eq!(peer.command_in(0, &[0; 6], 0).sense_code(), Some((6, 0x2a, 9)), "capacity data has changed");
+    write(&mut peer, 4095, 4096, 4096);
+    assert_ne!(peer.read_blocks(0, 4096, 1, 4096).status, 0);
     flush(&mut peer);
-    for mib in [8, 12, 16] {
+    for mib in [8, 16] {
         let mut last = [0];
         file.read_exact_at(&mut last, mib * MIB - 1).unwrap();
         assert_eq!(last, [7]);
@@ -276,15 +278,17 @@ fn a_lun_grows_up_to_the_size_of_its_enlarged_device() {
 }
 
 #[test]
-fn a_partial_last_block_is_served_and_survives_growing() {
+fn a_partial_last_block_is_served_only_after_growing() {
     let folder = Folder::new();
     let content = vec![0xa5; 1_000_123];
     let image = folder.write("a.raw", &content);
     let target = Target::serve(PROGRAMS, ["--disk".as_ref(), image.as_os_str()]);
     let mut peer = login(&target);
     let last = [vec![0xa5; 187], vec![0; 325]].concat();
-    assert_eq!(peer.read_blocks(0, 1953, 1, 512).data, last);
-    assert!(peer.read_blocks(0, 1826, 128, 512).data.ends_with(&last));
+    // The size that release 0.1.0 served: initiators keep data at the end of the LUN.
+    assert_eq!(peer.read_blocks(0, 1952, 1, 512).status, 0);
+    assert_ne!(peer.read_blocks(0, 1953, 1, 512).status, 0);
+    ctl(&target, &["lun", "grow", "0", "999936"]);
     // The initiator does not pad: that would overwrite bytes of the LUN that the file does not have.
     let (odd, url) = (folder.write("odd", [1; 700]), target.url(0));
     let odd = odd.to_str().unwrap();
@@ -293,19 +297,54 @@ fn a_partial_last_block_is_served_and_survives_growing() {
     }
     assert!(fs::read(&image).unwrap() == content);
     ctl(&target, &["lun", "grow", "0", "2M"]);
+    assert_eq!(login(&target).read_blocks(0, 1953, 1, 512).data, last);
     drop(peer);
     target.stop();
     assert!(fs::read(&image).unwrap().starts_with(&content));
 }
 
 #[test]
-fn a_raw_image_is_still_known_after_a_write_completed_its_last_block() {
+fn on_a_device_that_only_discards_a_freed_block_is_discarded_and_zeroed_when_reused() {
     let folder = Folder::new();
-    folder.write("disk", [1; 5000]);
-    let target = Target::serve(PROGRAMS, ["--disk", &format!("{},format=raw", folder.name("disk"))]);
-    write(&mut login(&target), 9, 512, 512);
-    target.stop();
-    let target = Target::serve(PROGRAMS, ["--disk", &folder.name("disk")]);
-    assert_eq!(login(&target).read_blocks(0, 9, 1, 512).data, [7; 512]);
-    target.stop();
+    for format in ["vhd", "vhdx"] {
+        let image = folder.name(&format!("a.{format}"));
+        PROGRAMS.target(["image", "create", "--size", "8M", "--block-size", "2M", &image]).expect_success();
+        let target = Target::serve(PROGRAMS, ["--disk", &image]);
+        for lba in [0, 4096] {
+            write(&mut login(&target), lba, 512, 512);
+        }
+        target.stop();
+        let mut bytes = fs::read(&image).unwrap();
+        // A VHD's footer must be at the end of the device.
+        let footer = bytes.split_off(bytes.len() - 512);
+        bytes.resize((bytes.len() + 512).next_multiple_of(4096) - 512, 0);
+        bytes.extend(footer);
+        let command = ["zramctl", "--find", "--size", &bytes.len().to_string()];
+        let Some(device) = Made::by(&command, None, &["zramctl", "--reset"]) else { return };
+        File::options().write(true).open(&device.path).unwrap().write_all_at(&bytes, 0).unwrap();
+        let sysfs = |name: &str| {
+            let text = fs::read_to_string(format!("{}/{name}", device.path.replace("/dev", "/sys/block")));
+            text.map_or(0, |text| text.split_whitespace().next().unwrap().parse::<u64>().unwrap())
+        };
+        if sysfs("queue/write_zeroes_unmap_max_bytes") > 0 {
+            return report::skip("", "zram of this kernel deallocates for write-zeroes");
+        }
+        let disk = format!("{},format={format}", device.path);
+        let target = Target::serve(PROGRAMS, ["--state", &folder.name(format), "--disk", &disk]);
+        let mut peer = login(&target);
+        assert_eq!(unmap(&mut peer, 0, 4096), 0);
+        // A VHDX reuses a place only after further syncs.
+        for _ in 0..3 {
+            write(&mut peer, 4096, 512, 512);
+            flush(&mut peer);
+        }
+        let freed = sysfs("mm_stat");
+        write(&mut peer, 8192, 512, 512);
+        flush(&mut peer);
+        // zram stores nothing for write-zeroes of whole pages, which is what a VHDX block gets.
+        assert!(format == "vhdx" || sysfs("mm_stat") > freed + MIB);
+        assert_eq!(peer.read_blocks(0, 8192, 2, 512).data, [[7; 512], [0; 512]].concat(), "{format}");
+        drop(peer);
+        target.stop();
+    }
 }

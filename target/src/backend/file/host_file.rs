@@ -440,7 +440,8 @@ impl BlockFile for HostFile {
     }
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
-        self.punch(range)
+        // Zeros read after a discard are not permanent: dm-thin with skip_block_zeroing shows old pool data once the chunk is written again.
+        if crate::image::block_file::only_discards(self) { self.zero(range) } else { self.punch(range) }
     }
 
     fn deallocation(&self) -> Deallocation {

@@ -10,6 +10,7 @@ use crate::daemon::images;
 use crate::engine::{HostEnvironment, HostFile, ParentFolders};
 use crate::image::{
     Access, BlockFile, Disk, Environment, FileKey, Format, Lineage, OpenError, OpenErrorKind, decide,
+    padded_file,
 };
 
 /// Where parents of differencing disks may be.
@@ -33,14 +34,19 @@ pub(super) struct Opened {
 }
 
 impl Opened {
+    fn content(&self) -> Arc<dyn BlockFile> {
+        let file = Arc::clone(&self.file);
+        if self.format == Format::Raw { padded_file::pad(file) } else { file }
+    }
+
     /// The disk in the file.
     pub(super) fn disk(&self, access: Access) -> Result<Arc<dyn Disk>, OpenError> {
-        self.format.open_in(Arc::clone(&self.file), access, &self.environment, &self.lineage)
+        self.format.open_in(self.content(), access, &self.environment, &self.lineage)
     }
 
     /// The disk in the file, for changes after which it reads as before.
     pub(super) fn disk_for_upkeep(&self) -> Result<Arc<dyn Disk>, OpenError> {
-        self.format.open_for_upkeep(Arc::clone(&self.file), &self.environment, &self.lineage)
+        self.format.open_for_upkeep(self.content(), &self.environment, &self.lineage)
     }
 }
 

@@ -269,6 +269,11 @@ impl Manager {
         let (named, _under_way) = self.begin(&request.lun)?;
         let size = request.size;
         media::may_grow(&named.lun, size)?;
+        let geometry = named.lun.disk.geometry();
+        // Resizing would cut off a partial last block, which is not served.
+        if named.lun.format == crate::image::Format::Raw && size == geometry.size && !geometry.read_only {
+            return Ok(named.changed());
+        }
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::grow(lun, parents, size);
         self.change(&named, MediumChange::Same, work).await?;
         Ok(named.changed())

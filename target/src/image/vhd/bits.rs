@@ -119,6 +119,11 @@ impl Bitmaps {
         self.write().insert(block, entry);
     }
 
+    /// Whether a flush may be writing the bitmap of `block`.
+    pub(super) fn is_taken(&self, block: u32) -> bool {
+        self.read().get(&block).is_some_and(|entry| entry.taken)
+    }
+
     /// Forgets the bitmap of a block that lost its place.
     pub(super) fn forget(&self, block: u32) {
         if let Some(mut entry) = self.write().remove(&block) {

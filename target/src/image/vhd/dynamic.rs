@@ -7,7 +7,7 @@
 //! * A flush syncs (growth, bitmaps, payload), writes the changed table entries, and syncs again. Without new blocks one
 //!   sync is enough, and none when nothing was changed since the last. An entry is 4 bytes inside one sector: it is there or
 //!   not, never half.
-//! * A block that is given up loses its entry first. When that is durable its place is punched and may be used again.
+//! * A block that is given up loses its entry. Only when that is durable may its place be used again.
 //! * A clear bit in a block's bitmap means that the sector is not here: it reads as zero, or from the parent. A write sets the
 //!   bit in memory after the payload; a flush syncs before it writes the bits, so none is durable before its sector.
 //!   A new block that is written as a whole, or has no parent below it, has all bits set from the start.
@@ -421,7 +421,9 @@ impl Disk for DynamicDisk {
         self.gate.flush(|| {
             self.flush_now()?;
             let mut space = self.lock_space();
-            space.journal.close();
+            if space.journal.close() {
+                self.file.sync_data().map_err(DiskError::Write)?;
+            }
             space.trim(&*self.file, self.end())
         })
     }

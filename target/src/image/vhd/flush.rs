@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use super::dynamic::DynamicDisk;
 use super::layout::UNALLOCATED;
 use super::space::{Batch, Slot};
+use crate::image::block_file::only_discards;
 use crate::image::{Disk, DiskError};
 use crate::limits::MAX_VHD_UNFLUSHED;
 
@@ -15,7 +16,12 @@ impl DynamicDisk {
         let waiting = space.waiting().max(self.bits.waiting()).max(space.journal.changes());
         let needed = waiting >= MAX_VHD_UNFLUSHED || space.journal.is_incomplete();
         drop(space);
-        if needed { self.flush() } else { Ok(()) }
+        if needed {
+            self.flush()?;
+            // The initiator's own flush must still reach the host.
+            self.unsynced.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// One flush, while no other runs.
@@ -50,7 +56,7 @@ impl DynamicDisk {
     fn retire_journal(&self) {
         let to_sync = self.lock_space().journal.end_flush();
         if let Some(Err(error)) = to_sync.map(|sidecar| sidecar.sync_data()) {
-            self.lock_space().journal.abandon(&error);
+            self.lock_space().journal.fail(&error);
         }
     }
 
@@ -75,11 +81,12 @@ impl DynamicDisk {
     /// Gives places back that no durable entry points at any more.
     fn reuse(&self, freed: &[u64]) {
         for at in freed {
-            let punched = self.file.punch_hole(*at..*at + self.shape.slot_len());
+            let punched = self.file.discard(*at..*at + self.shape.slot_len());
             if let Err(e) = &punched {
                 tracing::warn!(at, error = %e, "cannot give the space of an unmapped block back to the host");
             }
-            self.lock_space().give_back(Slot { at: *at, zeroed: punched.is_ok() });
+            self.lock_space()
+                .give_back(Slot { at: *at, zeroed: punched.is_ok() && !only_discards(&*self.file) });
         }
     }
 

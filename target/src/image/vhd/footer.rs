@@ -23,6 +23,10 @@ pub(super) const COOKIE: &[u8; 8] = b"conectix";
 /// not on its list, and so would cut off the end of the disk.
 const CREATOR: [u8; 12] = *b"win \0\x01\0\0Wi2k";
 
+/// The last reserved bytes: this magic and a UUID, see [`Footer::tag`].
+const TAG_AT: usize = 488;
+const TAG_MAGIC: &[u8; 8] = b"lunkvhdj";
+
 const CHECKSUM_AT: usize = 64;
 const FIXED_OFFSET: u64 = u64::MAX;
 /// 2000-01-01T00:00:00Z in seconds since 1970.
@@ -100,6 +104,24 @@ impl Footer {
     pub(super) fn with_data_offset(&self, offset: u64) -> Self {
         let mut bytes = self.bytes;
         put(&mut bytes, 16, &offset.to_be_bytes());
+        let sum = checksum(&bytes, CHECKSUM_AT);
+        put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
+        Self { bytes }
+    }
+
+    /// The tag of the sidecar journal that is valid for this image. Only the copy at the start is given one.
+    pub(super) fn tag(&self) -> Option<Uuid> {
+        Uuid::from_slice(self.bytes.get(TAG_AT..)?.strip_prefix(TAG_MAGIC)?).ok()
+    }
+
+    /// The same with another tag, or without one.
+    pub(super) fn with_tag(&self, tag: Option<Uuid>) -> Self {
+        let mut bytes = self.bytes;
+        match tag {
+            Some(tag) => put(&mut bytes, TAG_AT, &[&TAG_MAGIC[..], tag.as_bytes()].concat()),
+            None if self.tag().is_some() => put(&mut bytes, TAG_AT, &[0; FOOTER_LEN - TAG_AT]),
+            None => {}
+        }
         let sum = checksum(&bytes, CHECKSUM_AT);
         put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
         Self { bytes }

@@ -5,12 +5,15 @@
 //! id invalidates it after a power cut. [`super::recover`] replays it.
 //!
 //! A flush starts a new generation of records, and retires the old one when it has succeeded. So at most two generations are live; they use
-//! the even and the odd slots. The header has a checksum of the block table at the start of the oldest one, which ties the journal to the image.
+//! the even and the odd slots.
+//!
+//! While records are live, a random tag is both in the header and in the image's footer copy. Every release of Lunkeep restores that copy when it
+//! opens the image for writing, and so does a backup that is copied over the image; either invalidates the journal.
 //!
 //! ```text
 //! version 1, big-endian
 //! header, 128 bytes: 0 magic, 8 u32 version, 12 u32 salt, 16 boot id, 32 image id, 48 u64 disk size, 56 u64 oldest generation,
-//!                    64 u64 table checksum, 72 zeros, 124 u32 CRC-32C
+//!                    64 tag, 80 zeros, 124 u32 CRC-32C
 //! record, 32 bytes:  0 u64 generation, 8 u32 block, 12 u32 old entry, 16 u32 new entry, 20 u32 first sector, 24 u32 end sector,
 //!                    28 u32 CRC-32C, seeded with the salt
 //! ```
@@ -62,19 +65,6 @@ fn record_offset(generation: u64, index: u64) -> u64 {
     HEADER_LEN as u64 + (index * 2 + generation % 2) * RECORD_LEN as u64
 }
 
-/// What one table entry adds to the checksum of the table.
-fn entry_checksum(block: u32, entry: u32) -> u64 {
-    if entry == UNALLOCATED {
-        return 0;
-    }
-    crc32c::crc32c(&(u64::from(block) << 32 | u64::from(entry)).to_be_bytes()).into()
-}
-
-/// The checksum of a block table: a sum, so that it can be updated entry by entry.
-pub(super) fn table_checksum(table: &[u32]) -> u64 {
-    (0..).zip(table).fold(0, |sum, (block, entry)| sum.wrapping_add(entry_checksum(block, *entry)))
-}
-
 /// The image and the boot of the host that a journal is valid for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Owner {
@@ -88,21 +78,22 @@ impl Owner {
         Self { boot: env.boot_id(), image: footer.unique_id(), size: footer.disk_size() }
     }
 
-    fn header(&self, salt: u32, oldest: u64, checksum: u64) -> Vec<u8> {
+    fn header(&self, salt: u32, oldest: u64, tag: Uuid) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend([VERSION, salt].into_iter().flat_map(u32::to_be_bytes));
         bytes.extend([self.boot, self.image].into_iter().flat_map(Uuid::into_bytes));
-        bytes.extend([self.size, oldest, checksum].into_iter().flat_map(u64::to_be_bytes));
+        bytes.extend([self.size, oldest].into_iter().flat_map(u64::to_be_bytes));
+        bytes.extend(tag.into_bytes());
         bytes.resize(HEADER_LEN - 4, 0);
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
         bytes
     }
 
-    /// The live changes in `sidecar`, in order, and the checksum of the table before them. `None`: it is no journal of this image and boot.
+    /// The tag of `sidecar` and its live changes, in order. `None`: it is no journal of this image and boot.
     ///
     /// # Errors
     /// What the host reports; `InvalidData` for a journal of a later version.
-    pub(super) fn read(&self, sidecar: &dyn BlockFile) -> io::Result<Option<(u64, Vec<Change>)>> {
+    pub(super) fn read(&self, sidecar: &dyn BlockFile) -> io::Result<Option<(Uuid, Vec<Change>)>> {
         let (len, mut header) = (sidecar.len()?, [0; HEADER_LEN]);
         if self.boot.is_nil() || len < HEADER_LEN as u64 {
             return Ok(None);
@@ -113,8 +104,9 @@ impl Owner {
             let text = format!("it has version {version}; open the image with the release that wrote it");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        let (salt, oldest, checksum) = (be32(&header, 12), be64(&header, 56), be64(&header, 64));
-        if self.header(salt, oldest, checksum) != header {
+        let (salt, oldest) = (be32(&header, 12), be64(&header, 56));
+        let tag = Uuid::from_u64_pair(be64(&header, 64), be64(&header, 72));
+        if self.header(salt, oldest, tag) != header {
             return Ok(None);
         }
         let mut changes = Vec::new();
@@ -127,7 +119,7 @@ impl Owner {
                 changes.push(change);
             }
         }
-        Ok(Some((checksum, changes)))
+        Ok(Some((tag, changes)))
     }
 }
 
@@ -147,55 +139,45 @@ pub(super) struct Journal {
     image: Arc<dyn BlockFile>,
     env: Arc<dyn Environment>,
     owner: Owner,
+    footer: Footer,
     /// The sidecar and its salt. It is created by the first change.
     sidecar: Option<(Arc<dyn BlockFile>, u32)>,
     /// False where the caller wants no sidecar: offline tools flush before they report success.
     enabled: bool,
-    oldest: Generation,
-    current: Generation,
+    /// The tag that the image has now.
+    tag: Option<Uuid>,
+    oldest: u64,
+    current: u64,
     /// Changes in the current generation.
     changes: u64,
-    /// Checksum of the table as it is in memory.
-    checksum: u64,
     /// The last generation with a change that could not be recorded.
     missed: Option<u64>,
     /// The last generation in which a block was freed.
     freed: Option<u64>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Generation {
-    number: u64,
-    /// Of the table before its first change.
-    checksum: u64,
+    warned: bool,
 }
 
 impl Journal {
-    pub(super) fn new(
-        image: Arc<dyn BlockFile>,
-        footer: &Footer,
-        table: &[u32],
-        env: &Arc<dyn Environment>,
-    ) -> Self {
-        let (owner, checksum) = (Owner::new(footer, &**env), table_checksum(table));
-        let first = Generation { number: 0, checksum };
+    pub(super) fn new(image: Arc<dyn BlockFile>, footer: &Footer, env: &Arc<dyn Environment>) -> Self {
         Self {
             image,
             env: Arc::clone(env),
-            owner,
+            owner: Owner::new(footer, &**env),
+            footer: footer.clone(),
             sidecar: None,
-            enabled: !owner.boot.is_nil(),
-            oldest: first,
-            current: first,
+            enabled: true,
+            tag: None,
+            oldest: 0,
+            current: 0,
             changes: 0,
-            checksum,
             missed: None,
             freed: None,
+            warned: false,
         }
     }
 
     fn is_live(&self, generation: Option<u64>) -> bool {
-        generation.is_some_and(|number| number >= self.oldest.number)
+        generation.is_some_and(|number| number >= self.oldest)
     }
 
     /// Whether a change could not be recorded, so that only a flush makes it survive a kill.
@@ -208,25 +190,33 @@ impl Journal {
         usize::try_from(self.changes).unwrap_or(usize::MAX)
     }
 
-    /// Records a change whose payload is in the image.
-    pub(super) fn record(&mut self, change: &Change) {
-        if !self.enabled {
-            return;
-        }
-        if self.is_incomplete() {
-            self.missed = Some(self.current.number);
-        } else if let Err(error) = self.append(change) {
+    /// Whether the next change will be recorded. Creates the sidecar and tags the image if necessary.
+    pub(super) fn is_ready(&mut self) -> bool {
+        if self.enabled
+            && !self.is_incomplete()
+            && let Err(error) = self.prepare()
+        {
             self.fail(&error);
         }
-        self.changes += 1;
-        let [old, new] = [change.old, change.new].map(|entry| entry_checksum(change.block, entry));
-        self.checksum = self.checksum.wrapping_sub(old).wrapping_add(new);
+        self.enabled && !self.is_incomplete()
+    }
+
+    /// Records a change whose payload is in the image.
+    pub(super) fn record(&mut self, change: &Change) {
+        if self.is_ready() {
+            match self.append(change) {
+                Ok(()) => self.changes += 1,
+                Err(error) => self.fail(&error),
+            }
+        } else if self.enabled {
+            self.miss();
+        }
         if change.new == UNALLOCATED {
-            self.freed = Some(self.current.number);
+            self.freed = Some(self.current);
         }
     }
 
-    fn append(&mut self, change: &Change) -> io::Result<()> {
+    fn prepare(&mut self) -> io::Result<()> {
         if self.sidecar.is_none() {
             if self.image.is_device() {
                 return Err(io::Error::other("a block device has no directory for it"));
@@ -235,18 +225,42 @@ impl Journal {
                 self.enabled = false;
                 return Ok(());
             };
-            let salt = self.env.random_guid()?.as_fields().0;
+            if self.owner.boot.is_nil() {
+                self.image.drop_companion();
+                return Err(io::Error::other("the host has no boot ID"));
+            }
             file.set_len(0)?;
-            file.write_all_at(&self.owner.header(salt, self.oldest.number, self.oldest.checksum), 0)?;
-            self.sidecar = Some((file, salt));
+            self.sidecar = Some((file, self.env.random_guid()?.as_fields().0));
+        } else if self.tag.is_some() {
+            return Ok(());
         }
-        let Some((file, salt)) = &self.sidecar else { return Ok(()) };
-        let generation = self.current.number;
-        file.write_all_at(&change.encode(generation, *salt), record_offset(generation, self.changes))
+        let tag = Some(self.env.random_guid()?);
+        self.tag = tag;
+        self.write_header()?;
+        self.image.write_all_at(self.footer.with_tag(tag).bytes(), 0)
     }
 
-    fn fail(&mut self, error: &io::Error) {
-        if self.missed.replace(self.current.number).is_none() {
+    fn write_header(&self) -> io::Result<()> {
+        let Some((file, salt)) = &self.sidecar else { return Ok(()) };
+        file.write_all_at(&self.owner.header(*salt, self.oldest, self.tag.unwrap_or_default()), 0)
+    }
+
+    fn append(&self, change: &Change) -> io::Result<()> {
+        let Some((file, salt)) = &self.sidecar else { return Ok(()) };
+        file.write_all_at(&change.encode(self.current, *salt), record_offset(self.current, self.changes))
+    }
+
+    /// Stops recording until a flush has covered everything so far. The records that exist stay valid until then.
+    pub(super) fn miss(&mut self) {
+        self.missed = Some(self.current);
+        // Counts as a change, so that the next flush ends this generation.
+        self.changes += 1;
+    }
+
+    /// The sidecar cannot be written.
+    pub(super) fn fail(&mut self, error: &io::Error) {
+        self.miss();
+        if !std::mem::replace(&mut self.warned, true) {
             tracing::warn!(%error, "cannot write the sidecar of a VHD; allocating writes wait for a flush instead");
         }
     }
@@ -254,40 +268,45 @@ impl Journal {
     /// A flush takes all changes so far. After a failed flush the older generation is still live, and the current one continues.
     pub(super) fn begin_flush(&mut self) {
         if self.oldest == self.current && self.changes > 0 {
-            self.current = Generation { number: self.current.number + 1, checksum: self.checksum };
+            self.current += 1;
             self.changes = 0;
         }
     }
 
-    /// The flush has succeeded. Returns the sidecar if it must be synced before a freed place is reused: a stale record that frees a block would
-    /// otherwise match the table again once the block is back in the same place.
+    /// The flush has succeeded. Returns the sidecar if it must be synced before a freed place is reused: a stale record could otherwise give that
+    /// place to its old block again.
     pub(super) fn end_flush(&mut self) -> Option<Arc<dyn BlockFile>> {
         let (incomplete, freed) = (self.is_incomplete(), self.is_live(self.freed));
         let retired = std::mem::replace(&mut self.oldest, self.current) != self.current;
-        if incomplete {
-            self.close();
+        if self.changes == 0 {
+            self.remove_tag();
+            if incomplete {
+                self.close();
+            }
         }
-        let (file, salt) = self.sidecar.clone().filter(|_| retired)?;
-        let header = self.owner.header(salt, self.oldest.number, self.oldest.checksum);
-        if let Err(error) = file.write_all_at(&header, 0) {
-            self.abandon(&error);
+        let (file, _) = self.sidecar.clone().filter(|_| retired)?;
+        if let Err(error) = self.write_header() {
+            self.fail(&error);
             return None;
         }
         freed.then_some(file)
     }
 
-    /// The sidecar cannot be relied on any more.
-    pub(super) fn abandon(&mut self, error: &io::Error) {
-        self.fail(error);
-        self.close();
+    /// Restores the footer copy. If that fails, the next writable open does it.
+    fn remove_tag(&mut self) {
+        if self.tag.take().is_some()
+            && let Err(error) = self.image.write_all_at(self.footer.bytes(), 0)
+        {
+            tracing::warn!(%error, "cannot restore the footer copy of a VHD");
+        }
     }
 
-    /// Removes the sidecar.
-    pub(super) fn close(&mut self) {
-        if let Some((file, _)) = self.sidecar.take()
-            && let Err(error) = remove(&*self.image, &*file)
-        {
+    /// Removes the sidecar. Returns whether there was one; the image may then have an unsynced footer copy.
+    pub(super) fn close(&mut self) -> bool {
+        let Some((file, _)) = self.sidecar.take() else { return false };
+        if let Err(error) = remove(&*self.image, &*file) {
             tracing::warn!(%error, "cannot invalidate the sidecar of a VHD");
         }
+        true
     }
 }

@@ -116,10 +116,11 @@ impl BlockFile for Process {
         self.change()
     }
     fn zero_range(&self, range: Range<u64>) -> io::Result<()> {
-        self.change().and_then(|()| self.file.zero_range(range))
+        // Allocates, as on a real file system.
+        self.write_all_at(&vec![0; usize::try_from(range.end - range.start).unwrap()], range.start)
     }
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
-        self.zero_range(range)
+        self.change().and_then(|()| self.file.punch_hole(range))
     }
     fn reserve(&self, _range: Range<u64>) -> io::Result<()> {
         Ok(())
@@ -297,8 +298,8 @@ fn without_a_sidecar_allocating_writes_are_flushed() {
 fn changes_during_a_flush_stay_in_the_journal() {
     let process = Process::new(&dynamic().0, None, u64::MAX);
     let (footer, env) = (find_footer(&process).unwrap().footer, Arc::new(Boot(1)) as Arc<dyn Environment>);
-    let mut journal = journal::Journal::new(Arc::new(process.clone()), &footer, &[UNALLOCATED; 4], &env);
-    let live = || Owner::new(&footer, &*env).read(&*process.sidecar().unwrap()).unwrap().unwrap();
+    let mut journal = journal::Journal::new(Arc::new(process.clone()), &footer, &env);
+    let live = || Owner::new(&footer, &*env).read(&*process.sidecar().unwrap()).unwrap().unwrap().1;
     let change = |block| Change { block, old: UNALLOCATED, new: 100 + block, sectors: 0..1 };
     journal.record(&change(0));
     journal.begin_flush();
@@ -306,13 +307,27 @@ fn changes_during_a_flush_stay_in_the_journal() {
     // That flush failed; the next one succeeds.
     journal.begin_flush();
     journal.record(&change(2));
-    assert_eq!(live(), (0, [0, 1, 2].map(change).to_vec()));
+    assert_eq!(live(), [0, 1, 2].map(change));
     assert!(journal.end_flush().is_none());
-    assert_eq!(live(), (journal::table_checksum(&[100]), [1, 2].map(change).to_vec()));
+    assert_eq!(live(), [1, 2].map(change));
     journal.record(&Change { block: 0, old: 100, new: UNALLOCATED, sectors: 0..0 });
     journal.begin_flush();
     assert!(journal.end_flush().is_some(), "a freed place is reused only after the sidecar is synced");
-    assert_eq!(live().1, []);
+    assert_eq!(live(), []);
+    // A failure keeps the records that the running flush does not cover.
+    journal.record(&change(0));
+    journal.begin_flush();
+    journal.record(&change(3));
+    journal.fail(&io::Error::other("full"));
+    journal.end_flush();
+    assert!(journal.is_incomplete() && live() == [change(3)]);
+    // One flush ends a failure, also one without changes.
+    for _ in 0..2 {
+        journal.begin_flush();
+        journal.end_flush();
+        assert!(!journal.is_incomplete() && process.sidecar().is_none());
+        journal.fail(&io::Error::other("full"));
+    }
 }
 
 #[test]
@@ -324,4 +339,65 @@ fn a_journal_of_a_later_version_is_refused_and_kept() {
     let second = first.next(u64::MAX);
     let error = second.open(&lineage, 1).unwrap_err().to_string();
     assert!(error.contains("version 2") && second.sidecar().is_some(), "{error}");
+}
+
+/// A process that opens `file`, runs `steps` and is killed.
+fn killed_after(file: &MemoryFile, lineage: &Lineage, boot: u128, steps: &[Step]) -> Process {
+    let process = Process::new(file, None, u64::MAX);
+    let disk = process.open(lineage, boot).unwrap();
+    steps.iter().for_each(|step| step.run(&*disk).unwrap());
+    process.next(u64::MAX)
+}
+
+fn assert_sidecar_changes_nothing(image: &MemoryFile, killed: &Process, lineage: &Lineage) {
+    let expected = Process::new(image, None, u64::MAX).content(lineage, 1);
+    assert!(Process::new(image, killed.sidecar().as_deref(), u64::MAX).content(lineage, 1) == expected);
+}
+
+#[test]
+fn a_stale_journal_does_not_undo_what_another_release_flushed() {
+    let free = [Step::Write(0..8, 1), Step::Flush, Step::Write(0..1024, 0)];
+    for ((file, lineage), steps) in [(dynamic(), &free[..]), (differencing(), &[Step::Write(0..8, 1)])] {
+        let killed = killed_after(&file, &lineage, 1, steps);
+        let other = killed_after(&killed.file, &lineage, 1, &[Step::Write(16..24, 9), Step::Flush]);
+        assert_sidecar_changes_nothing(&other.file, &killed, &lineage);
+    }
+}
+
+#[test]
+fn a_stale_free_does_not_undo_an_overwrite_in_place() {
+    let (file, lineage) = dynamic();
+    let steps = [Step::Write(0..8, 1), Step::Flush, Step::Write(0..1024, 0), Step::Write(0..1, 2)];
+    for (steps, byte) in [(&steps[..3], 9), (&steps, 9), (&steps, 0)] {
+        let killed = killed_after(&file, &lineage, 1, steps);
+        // As QEMU writes: all bits and the payload, and nothing else.
+        let layout = Layout::load(&killed, &find_footer(&killed).unwrap()).unwrap();
+        let bytes = [[0xff; 512], [byte; 512]].concat();
+        killed.file.write_all_at(&bytes, u64::from(layout.table[0]) * 512).unwrap();
+        assert_sidecar_changes_nothing(&killed.file, &killed, &lineage);
+    }
+}
+
+#[test]
+fn the_journal_is_not_applied_to_a_backup_with_the_same_table() {
+    let (file, lineage) = differencing();
+    let backup = killed_after(&file, &lineage, 1, &[Step::Write(0..1, 1), Step::Flush]).file;
+    let killed = killed_after(&backup, &lineage, 1, &[Step::Write(8..16, 2)]);
+    assert_sidecar_changes_nothing(&backup, &killed, &lineage);
+}
+
+#[test]
+fn without_a_boot_id_allocating_writes_are_flushed() {
+    let (file, lineage) = dynamic();
+    assert_eq!(killed_after(&file, &lineage, 0, &[Step::Write(0..1, 1)]).content(&lineage, 0)[0], 1);
+}
+
+#[test]
+fn unmapping_in_a_child_does_not_allocate_a_reused_place() {
+    let (file, lineage) = differencing();
+    let gap =
+        [Step::Write(1024..1025, 1), Step::Write(2048..2049, 1), Step::Write(1024..2048, 0), Step::Flush];
+    let before = killed_after(&file, &lineage, 1, &gap).file;
+    let after = killed_after(&before, &lineage, 1, &[Step::Write(0..8, 0)]).file;
+    assert!(after.allocated() < before.allocated() + BLOCK / 2);
 }

@@ -67,7 +67,7 @@ pub(super) fn find_footer(file: &dyn BlockFile) -> Result<Found, OpenError> {
         (Ok(footer), _, _) => (footer.clone(), Place::End),
         (_, Ok(footer), _) => (footer.clone(), Place::ShortEnd),
         (_, _, Ok(copy)) if matches!(copy.kind(), Ok(Kind::Dynamic | Kind::Differencing)) => {
-            (copy.clone(), Place::Start)
+            (copy.with_tag(None), Place::Start)
         }
         (Err(Fault::NoCookie), _, Err(Fault::Checksum { stored, computed }))
         | (Err(Fault::Checksum { stored, computed }), ..) => {

@@ -97,7 +97,7 @@ fn open_dynamic(
         Access::ReadOnly => found.len,
     };
     let (shape, end) = (layout.shape, layout.survey.end);
-    let journal = Journal::new(Arc::clone(&file), &found.footer, &layout.table, env);
+    let journal = Journal::new(Arc::clone(&file), &found.footer, env);
     let space = Space::new(shape, found.footer.clone(), (end, len), &layout.survey.gaps, journal);
     Ok(Arc::new(DynamicDisk::new(file, layout, space, access, backing)))
 }

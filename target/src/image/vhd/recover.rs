@@ -1,6 +1,9 @@
 //! Replays the [`journal`] that a killed process left beside a dynamic disk.
 //!
 //! The replay writes in the order of a flush and removes the journal last, so it can be interrupted and repeated.
+//!
+//! It must not undo what another program has written since. Lunkeep removes the journal's tag from the image. A program that does not, such as
+//! QEMU, either changes a block's table entry or sets bits in its bitmap, and that block is left alone.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -55,13 +58,19 @@ fn pending(
     env: &dyn Environment,
 ) -> Result<Option<(Shape, Blocks)>, OpenError> {
     let read = Owner::new(&found.footer, env).read(sidecar).map_err(failed)?;
-    let Some((checksum, changes)) = read.filter(|(_, changes)| !changes.is_empty()) else { return Ok(None) };
+    let Some((tag, changes)) = read.filter(|(_, changes)| !changes.is_empty()) else { return Ok(None) };
     if found.footer.kind()? == Kind::Fixed {
         return Ok(None);
     }
     let layout = Layout::load(file, found)?;
     layout.require_sound()?;
-    let blocks = combine(changes, &layout.shape).filter(|blocks| matches(blocks, checksum, &layout, found));
+    // QEMU takes the footer that it writes at the end from the copy.
+    let is_tagged =
+        found.copy.as_ref().is_ok_and(|copy| copy.tag() == Some(tag)) && found.footer.tag() != Some(tag);
+    let blocks = match combine(changes, &layout.shape).filter(|_| is_tagged) {
+        Some(blocks) => applicable(file, blocks, &layout, found).map_err(failed)?,
+        None => None,
+    };
     if blocks.is_none() {
         tracing::warn!("ignoring the sidecar of a VHD: the image was changed after it was written");
     }
@@ -86,19 +95,29 @@ fn combine(changes: Vec<Change>, shape: &Shape) -> Option<Blocks> {
     Some(blocks)
 }
 
-/// Whether the table is the one that the changes started from, apart from what a flush wrote of them, and is sound with them.
-fn matches(blocks: &Blocks, checksum: u64, layout: &Layout, found: &Found) -> bool {
-    let (mut before, mut after) = (layout.table.clone(), layout.table.clone());
-    for (block, Block { entries, .. }) in blocks {
-        let index = usize::try_from(*block).unwrap_or(usize::MAX);
-        match (before.get_mut(index), after.get_mut(index), entries.first(), entries.last()) {
-            (Some(before), Some(after), Some(first), Some(last)) if entries.contains(before) => {
-                (*before, *after) = (*first, *last);
-            }
-            _ => return false,
+/// Those of `blocks` that have had no unrecorded change. `None`: the table would not be sound with them.
+fn applicable(
+    file: &dyn BlockFile,
+    blocks: Blocks,
+    layout: &Layout,
+    found: &Found,
+) -> io::Result<Option<Blocks>> {
+    let (mut table, mut kept) = (layout.table.clone(), Blocks::new());
+    let mut bits = vec![0; usize::try_from(layout.shape.bitmap_len).unwrap_or(0)];
+    for (index, block) in blocks {
+        let entry = table.get_mut(usize::try_from(index).unwrap_or(usize::MAX));
+        let (Some(entry), Some(&last)) = (entry, block.entries.last()) else { return Ok(None) };
+        let mut unchanged = block.entries.contains(entry);
+        if unchanged && *entry != last && *entry != UNALLOCATED {
+            file.read_exact_at(&mut bits, u64::from(*entry) * 512)?;
+            unchanged = bits.iter().all(|byte| *byte == 0);
+        }
+        if unchanged {
+            *entry = last;
+            kept.insert(index, block);
         }
     }
-    journal::table_checksum(&before) == checksum && layout.is_sound_with(&after, found)
+    Ok(layout.is_sound_with(&table, found).then_some(kept))
 }
 
 fn apply(file: &dyn BlockFile, shape: &Shape, blocks: &Blocks) -> io::Result<()> {

@@ -96,7 +96,12 @@ impl DynamicDisk {
         full: bool,
     ) -> Result<(), DiskError> {
         if !slot.zeroed {
-            self.file.zero_range(slot.at..slot.at + self.shape.slot_len()).map_err(DiskError::of_write)?;
+            let range = slot.at..slot.at + self.shape.slot_len();
+            match payload {
+                Payload::Bytes(_) => self.file.zero_range(range),
+                Payload::Zeros => self.file.punch_hole(range),
+            }
+            .map_err(DiskError::of_write)?;
         }
         // Clear bits are written too: the old footer may lie there.
         let mut bits = self.bitmap_buffer();
@@ -163,7 +168,19 @@ impl DynamicDisk {
             if self.is_pinned(block) {
                 return self.zero_here(piece, at, true);
             }
+            // A recorded free is replayed only if the bitmap is still clear: another program that writes to the block sets a bit.
+            let recorded = self.lock_space().journal.is_ready();
+            if recorded {
+                self.unsynced.store(true, Ordering::Release);
+                let payload = self.payload(at, 0)..at + self.shape.slot_len();
+                self.file.punch_hole(payload).map_err(DiskError::of_write)?;
+            }
             let mut space = self.lock_space();
+            if recorded && !self.bits.is_taken(block) {
+                self.file.write_all_at(&self.bitmap_buffer(), at).map_err(DiskError::of_write)?;
+            } else if space.journal.is_ready() {
+                space.journal.miss();
+            }
             let old = self.table.raw(block);
             space.journal.record(&Change { block, old, new: UNALLOCATED, sectors: 0..0 });
             self.bits.forget(block);

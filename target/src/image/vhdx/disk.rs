@@ -276,7 +276,16 @@ impl Vhdx {
     /// As [`Disk::write_at`].
     pub(super) fn allocate(&self) -> Result<u64, DiskError> {
         let file = self.file.as_ref();
-        self.space.allocate(file, || self.extent.fresh_space(file)).map_err(DiskError::of_write)
+        let place =
+            self.space.allocate(file, || self.extent.fresh_space(file)).map_err(DiskError::of_write)?;
+        if crate::image::block_file::only_discards(file) {
+            self.space.zero(file, place).map_err(DiskError::of_write)?;
+            file.sync_data().map_err(|error| {
+                self.health.poison();
+                DiskError::Write(error)
+            })?;
+        }
+        Ok(place)
     }
 
     /// Holds `block` against changes of its place. Not for callers that already hold a block.

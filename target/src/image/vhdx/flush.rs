@@ -157,7 +157,12 @@ impl Vhdx {
     /// # Errors
     /// As [`crate::image::Disk::flush`].
     pub(super) fn flush_if_unprotected(&self) -> Result<(), DiskError> {
-        if self.is_unprotected() { flush(self) } else { Ok(()) }
+        if self.is_unprotected() {
+            flush(self)?;
+            // The initiator's own flush must still reach the host.
+            self.unsynced.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// Whether a kill of the process would undo a change of the tables.

@@ -9,6 +9,8 @@
 //! 4. *clean*: a sync has returned since. It is now like fresh space at the end of the file: it reads as zero, also
 //!    after a crash. So a flush needs one sync for blocks in recycled places as for blocks in fresh ones.
 //!
+//! A device that only discards promises no zeros, so there a place is zeroed when a block takes it.
+//!
 //! Places that were free when the file was opened are looked for when it is first changed, unless the table is too long to read as a
 //! whole, and begin as *unpunched*.
 
@@ -145,11 +147,16 @@ impl Space {
         for _ in 0..most {
             let Some(place) = self.state().unpunched.pop() else { return false };
             // A place that cannot be punched is given up: it is a leak, and no harm.
-            if file.punch_hole(self.within(place)).is_ok() {
+            if file.discard(self.within(place)).is_ok() {
                 self.state().punched.push(place);
             }
         }
         !self.state().unpunched.is_empty()
+    }
+
+    /// Writes zeros over a place that was just allocated. If that fails, the place is taken back.
+    pub(super) fn zero(&self, file: &dyn BlockFile, place: u64) -> io::Result<()> {
+        file.zero_range(self.within(place)).inspect_err(|_| self.give_back([place]))
     }
 
     /// What a sync that starts now makes clean: hand it to [`Space::settle`] when the sync has returned.

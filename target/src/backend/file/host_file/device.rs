@@ -39,15 +39,18 @@ impl Device {
         self.len.load(Ordering::Acquire)
     }
 
-    /// Uses `len` bytes of a device that may have been enlarged since it was opened.
+    /// Uses all of a device that may have been enlarged since it was opened. `len` must be its size, in sectors or in whole 4096-byte blocks: the next
+    /// start would use all of it anyway.
     pub(super) fn grow(&self, file: &File, len: u64) -> io::Result<()> {
         let size = seek(file, SeekFrom::End(0))?;
         let refusal = if len > size {
             format!("the block device has {size} bytes; enlarge it to {len} bytes first")
         } else if len < self.len() {
             format!("the block device has {size} bytes and is used whole; shrink it with its own tools")
+        } else if len != size && len != size - size % 4096 {
+            format!("the block device has {size} bytes and is used whole; give that size")
         } else {
-            self.len.store(len, Ordering::Release);
+            self.len.store(size, Ordering::Release);
             return Ok(());
         };
         Err(io::Error::new(io::ErrorKind::Unsupported, refusal))

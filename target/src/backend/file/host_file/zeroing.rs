@@ -92,7 +92,7 @@ impl HostFile {
         self.write_zeros(range)
     }
 
-    /// See [`BlockFile::punch_hole`].
+    /// See [`BlockFile::punch_hole`]. Not for devices that only discard.
     pub(super) fn punch(&self, range: Range<u64>) -> io::Result<()> {
         if range.is_empty() {
             return Ok(());
@@ -105,16 +105,12 @@ impl HostFile {
         };
         let sector = u64::from(device.sector);
         let mut rest = [range.clone(), 0..0];
-        match device.deallocation {
-            Deallocation::Zeroing => {
-                let whole = whole_units(&range, sector);
-                if !whole.is_empty() && self.allocate(&self.cannot_punch, PUNCH, &whole)? {
-                    rest = [range.start..whole.start, whole.end..range.end];
-                }
+        // Without write-zeroes that deallocates, the device may be thin below all the same, and write-zeroes could allocate.
+        if device.deallocation == Deallocation::Zeroing {
+            let whole = whole_units(&range, sector);
+            if !whole.is_empty() && self.allocate(&self.cannot_punch, PUNCH, &whole)? {
+                rest = [range.start..whole.start, whole.end..range.end];
             }
-            Deallocation::Discarding { granularity } => self.discard_units(&range, granularity)?,
-            // It may be thin below all the same, so write-zeroes could allocate.
-            Deallocation::Unsupported => {}
         }
         for range in rest.into_iter().filter(|range| !range.is_empty()) {
             // A discard or a failed punch zeroes parts of cached pages without dirtying them, so the page cache cannot tell what the device holds.

@@ -11,12 +11,13 @@ struct Mortal {
     file: Arc<MemoryFile>,
     beside: Arc<Mutex<Option<Arc<MemoryFile>>>>,
     changes_left: Arc<AtomicU64>,
+    sidecar_fails: Arc<std::sync::atomic::AtomicBool>,
 }
 
 impl Mortal {
     fn new(file: Arc<MemoryFile>, beside: Option<Arc<MemoryFile>>, changes: u64) -> Arc<Self> {
         let (beside, changes_left) = (Arc::new(Mutex::new(beside)), Arc::new(AtomicU64::new(changes)));
-        Arc::new(Self { file, beside, changes_left })
+        Arc::new(Self { file, beside, changes_left, sidecar_fails: Arc::default() })
     }
 
     /// What the kernel has of both files, for a process that makes so many changes.
@@ -44,6 +45,11 @@ impl BlockFile for Mortal {
         self.file.read_exact_at(buf, offset)
     }
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+        let is_sidecar =
+            self.beside.lock().unwrap().as_ref().is_some_and(|file| Arc::ptr_eq(file, &self.file));
+        if is_sidecar && self.sidecar_fails.load(Ordering::SeqCst) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         self.change()?;
         self.file.write_all_vectored_at(bufs, offset)
     }
@@ -163,4 +169,44 @@ fn a_kill_while_the_next_process_takes_up_what_was_left_loses_nothing() {
         println!("{kills} kills");
         assert!(kills > 20);
     }
+}
+
+fn first_byte(process: &Arc<Mortal>) -> u8 {
+    let mut sector = [0; 512];
+    process.left_to(u64::MAX).open(&Lineage::none()).unwrap().read_at(&mut sector, 0).unwrap();
+    sector[0]
+}
+
+#[test]
+fn a_sidecar_that_fails_keeps_earlier_writes_until_they_are_flushed() {
+    let survivor = (0..50).find(|changes| {
+        let first = Mortal::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
+        let disk = first.open(&Lineage::none()).unwrap();
+        write(&*disk, 0, &[1; 512]);
+        first.sidecar_fails.store(true, Ordering::SeqCst);
+        first.changes_left.store(*changes, Ordering::SeqCst);
+        let written = disk.write_at(&[IoSlice::new(&[2; 512])], MIB);
+        assert_eq!(first_byte(&first), 1, "killed after {changes} changes");
+        written.is_ok()
+    });
+    assert!(survivor.is_some());
+}
+
+#[test]
+fn without_a_boot_id_allocating_writes_are_flushed() {
+    #[derive(Debug)]
+    struct NoBootId;
+    impl Environment for NoBootId {
+        fn random_guid(&self) -> io::Result<Uuid> {
+            TestEnvironment.random_guid()
+        }
+        fn unix_time(&self) -> u64 {
+            TestEnvironment.unix_time()
+        }
+    }
+    let first = Mortal::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
+    let env: Arc<dyn Environment> = Arc::new(NoBootId);
+    let disk = super::super::open(first.clone(), Access::ReadWrite, &env, &Lineage::none()).unwrap();
+    write(&*disk, 0, &[1; 512]);
+    assert_eq!(first_byte(&first), 1);
 }
