@@ -79,7 +79,7 @@ pub fn stdout(text: &str) {
 
 /// Prints `text` and a line end to standard error. Line ends within `text` are kept.
 pub fn stderr(text: &str) {
-    Stream::Err.print(format!("{}\n", escape_lines(&redact(text))));
+    Stream::Err.print(format!("{}\n", escape_lines(redact(text))));
 }
 
 /// As [`stdout`], after clearing the screen if it is a terminal.
