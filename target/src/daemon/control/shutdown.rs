@@ -80,6 +80,9 @@ impl Manager {
         let leaving = self.leaving.wait(Instant::now());
         let mut paths: BTreeSet<_> = leaving.iter().map(|lun| lun.image().spec.path.clone()).collect();
         paths.extend(self.busy.lock().iter().cloned());
+        // Sessions end only after their writes.
+        let writing = self.units().into_iter().filter(|(_, health)| health.write_version().is_none());
+        paths.extend(writing.map(|(lun, _)| lun.image().spec.path.clone()));
         paths
     }
 
