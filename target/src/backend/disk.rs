@@ -20,7 +20,7 @@ use super::threads::{Job, Op, QueuedRead, Threads, write};
 use crate::image::{BlockStatus, Disk, DiskError, Geometry};
 
 /// Longest read that is tried inline. Copying more would delay the other connections of the thread.
-const INLINE_READ_MAX: usize = 256 << 10;
+const INLINE_READ_MAX: usize = 1 << 20;
 
 /// How a server reads and writes files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -27,6 +27,10 @@ use crate::image::{Access, DiskError};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Most requests and bytes in one submission. The kernel copies cached data and starts the device's reads during the call, so completions wait for its end.
+const SUBMIT_REQUESTS: usize = 8;
+const SUBMIT_BYTES: usize = 512 << 10;
+
 /// How long the thread pool is used after the host had no thread, descriptor or memory for a ring.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
@@ -123,16 +127,14 @@ impl Ring {
                 backlog.append(&mut state.queue);
                 state.notified = false;
             }
-            let batch = Batch::begin();
-            while uring.has_room()
-                && let Some(job) = backlog.pop_front()
-            {
-                // A panic drops the job, which reports it.
-                drop(catch_unwind(AssertUnwindSafe(|| self.queue(&mut uring, job))));
-            }
-            drop(batch);
-            timed_out = match uring.wait((uring.in_flight() == 0).then_some(IDLE_TIMEOUT)) {
-                Ok(woken) => !woken,
+            self.queue_batch(&mut uring, &mut backlog);
+            let timeout = if !backlog.is_empty() && uring.has_room() {
+                Some(Duration::ZERO)
+            } else {
+                (uring.in_flight() == 0).then_some(IDLE_TIMEOUT)
+            };
+            timed_out = match uring.wait(timeout) {
+                Ok(woken) => !woken && timeout == Some(IDLE_TIMEOUT),
                 Err(error) => {
                     tracing::debug!(%error, "io_uring submission failed and is repeated");
                     std::thread::sleep(SUBMIT_RETRY_DELAY);
@@ -142,6 +144,20 @@ impl Ring {
             uring.reap(&mut finished);
             let _batch = Batch::begin();
             finished.drain(..).for_each(|finished| self.finish(finished));
+        }
+    }
+
+    fn queue_batch(&self, uring: &mut Uring<Job>, backlog: &mut VecDeque<Job>) {
+        let _batch = Batch::begin();
+        let (mut requests, mut bytes) = (0, 0);
+        while requests < SUBMIT_REQUESTS
+            && bytes < SUBMIT_BYTES
+            && uring.has_room()
+            && let Some(job) = backlog.pop_front()
+        {
+            (requests, bytes) = (requests + 1, bytes + len_of(&job));
+            // A panic drops the job, which reports it.
+            drop(catch_unwind(AssertUnwindSafe(|| self.queue(uring, job))));
         }
     }
 

@@ -177,7 +177,13 @@ impl Connection {
             }
         }
         let received = receive(session, link.cid, wire);
-        dispatch::pump(session, shared);
+        while dispatch::pump(session, shared) {
+            // Every event is carried out even if the socket has failed; `answer` meets that error again.
+            wire.fill(&mut session.lock(), &session.tap, link.cid, TRANSMIT_HIGH_WATER);
+            if wire.out.write_to(&wire.stream).unwrap_or(false) {
+                session.lock().handle_progress(link.cid, Instant::now());
+            }
+        }
         received
     }
 

@@ -12,15 +12,24 @@ use crate::device::{Completion, TaskId};
 use crate::lun::unit::Ended;
 use crate::session::{Event, TaskHandle};
 
-/// Carries out everything that the session asks for now. The requests among it reach their backends as one batch.
-pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) {
+/// Most commands and bytes to read in one batch. Short batches let the initiator, the connection and the storage work at the same time.
+const BATCH_COMMANDS: usize = 16;
+const BATCH_READ_BYTES: usize = 256 << 10;
+
+/// Carries out one batch of the session's events, whose requests reach their backends together. Returns whether there may be more events.
+#[must_use]
+pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) -> bool {
     let _batch = Batch::begin();
     let _one_at_a_time = session.pumping();
-    loop {
+    let (mut begun, mut bytes) = (0, 0);
+    while begun < BATCH_COMMANDS && bytes < BATCH_READ_BYTES {
         let event = session.lock().poll_event();
         match event {
-            None => return,
-            Some(Event::Command(request)) => commands::begin(session, request),
+            None => return false,
+            Some(Event::Command(request)) => {
+                (begun, bytes) = (begun + 1, bytes + request.expected_in as usize);
+                commands::begin(session, request);
+            }
             Some(Event::DataOut { task, lun, data }) => commands::data_out(session, task, lun, data),
             Some(Event::Abandon { task, lun, sense }) => abandon(session, shared, task, lun, sense),
             Some(Event::TaskManagement { cid, itt, function, scope }) => {
@@ -31,6 +40,7 @@ pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) {
             }
         }
     }
+    true
 }
 
 /// The initiator broke a task. It may be changing the medium already: then it is answered when that is over.
