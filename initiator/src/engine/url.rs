@@ -1,6 +1,6 @@
 //! `iscsi://[user[%password]@]host[:port]/target/lun`, as libiscsi and QEMU write it.
 //!
-//! As in libiscsi, a `:` ends the user if there is no `%`. The exception is an IQN, which is a common CHAP user and contains a colon.
+//! As in libiscsi, a `:` ends the user if there is no `%`. The exception is an IQN, which is a common CHAP user and contains colons.
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun;
@@ -84,7 +84,7 @@ fn split_credentials(text: &str) -> Result<(&str, Option<&str>), &'static str> {
     let Some((user, password)) = text.split_once(':') else { return Ok((text, None)) };
     if !user.to_ascii_lowercase().starts_with("iqn.") {
         Ok((user, Some(password)))
-    } else if !password.contains(':') && text.parse::<IscsiName>().is_ok() {
+    } else if text.parse::<IscsiName>().is_ok() {
         Ok((text, None))
     } else {
         // The user is sent in clear text, so a guess could disclose a password.
@@ -147,8 +147,12 @@ mod tests {
     }
 
     #[test]
-    fn an_iqn_with_one_colon_is_a_user() {
-        for user in ["iqn.2026-11.org:node1", "iqn.1991-05.com.microsoft:Node1.example.org"] {
+    fn an_iqn_is_a_user() {
+        for user in [
+            "iqn.2026-11.org:node1",
+            "iqn.1991-05.com.microsoft:Node1.example.org",
+            "iqn.1993-08.org.debian:01:5f3c9a1b2d4e",
+        ] {
             let url = parse(&format!("iscsi://{user}@host/iqn.2026-11.org:disk/0")).unwrap();
             assert_eq!((url.user.as_deref(), url.password), (Some(user), None));
         }
@@ -190,7 +194,7 @@ mod tests {
             ("iscsi://me%hunter2/iqn.2026-11.org:a/0", "an @"),
             ("iscsi://me%a/hunter2@host/iqn.2026-11.org:a/0", "an @"),
             ("iscsi://me:1/hunter2@host/iqn.2026-11.org:a/0", "an @"),
-            ("iscsi://iqn.2026-11.org:a:hunter2@host/iqn.2026-11.org:a/0", "--chap-user"),
+            ("iscsi://iqn.2026-11.org:a:hunter2!@host/iqn.2026-11.org:a/0", "--chap-user"),
             ("iscsi://iqn.2026-11.org:hunter2$@host/iqn.2026-11.org:a/0", "user%password"),
             ("iscsi://me:hunter2/iqn.2026-11.org:a/0", "me:..."),
             ("iscsi://host/iqn.2026-11.org:a/0?target_user=t&target_password=hunter2", "--target-user"),
