@@ -6,14 +6,11 @@ pub use crate::backend::file::{
 };
 pub use medium::Medium;
 
-pub(crate) use crate::iscsi::logins;
-pub(crate) use crate::lun::health;
 pub use crate::server::{
     ChangeError, FaultError, LoggedOut, LunStatus, Remaining, RemovedLun, RemovedTarget, Server,
     ServerHandle, ServerTotals, SessionStatus, ShutdownReport, StartError, TargetSettings, TargetStatus,
     Which, config, counters, events, faults, shape_of, trace,
 };
-pub(crate) use crate::telemetry::log_limit;
 
 /// Now in [`backend`](crate::backend).
 pub mod medium {

@@ -8,8 +8,8 @@ use lunkeep_common::text::escape;
 
 use super::connect::shell;
 use super::images;
-use crate::engine::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
-use crate::engine::{HostEnvironment, HostFile, ParentFolders, host_parents};
+use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
+use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_parents};
 use crate::image::{Access, BlockFile, ChildOptions, Environment, Format, chain, decide};
 use crate::limits::MAX_CHAIN_DEPTH;
 

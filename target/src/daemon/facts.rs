@@ -13,8 +13,8 @@ use super::connect::{self, Connect, Connection, shell};
 use super::prepare::{Prepared, PreparedLun, PreparedTarget};
 use super::size;
 use super::spec::{Access, Authentication, PortalSpec};
-use crate::engine::config::PortalGroups;
 use crate::image::{Disk as _, Format};
+use crate::server::config::PortalGroups;
 
 /// All facts. The JSON document of `serve --json` is this; docs/serve.md describes it.
 #[derive(Clone, Debug, Serialize)]

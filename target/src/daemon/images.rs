@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::spec::LunSpec;
-use crate::engine::ParentFolders;
-use crate::engine::new_file::{Existing, NewFile};
-use crate::engine::{HostEnvironment, HostFile, HostFileError};
+use crate::backend::file::ParentFolders;
+use crate::backend::file::new_file::{Existing, NewFile};
+use crate::backend::file::{HostEnvironment, HostFile, HostFileError};
 use crate::image::{
     Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, Environment, FileKey, Format, OpenError,
     decide, raw,

@@ -19,9 +19,10 @@ use super::spec::{
     Access, Authentication, LunAddress, LunSource, LunSpec, PortalSpec, ServeSpec, TargetSpec, absolute,
 };
 use super::{name, sector_size};
-use crate::engine::config::{PortalGroups, Redirect, UnitConfig};
-use crate::engine::{HostFile, Medium, ParentFolders};
+use crate::backend::SwappableDisk;
+use crate::backend::file::{HostFile, ParentFolders};
 use crate::image::{BlockFile, Disk, DiskError, Format};
+use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::store::lun_folder::aside_of;
 use crate::store::{LunFolder, Naa, PortNumbers, Settled, StateLocation, StoreError, TooManyPorts};
 
@@ -77,7 +78,7 @@ pub struct PreparedLun {
     /// Whether the medium can be ejected and loaded.
     pub removable: bool,
     /// The disk, in whose place another can come.
-    pub disk: Arc<Medium>,
+    pub disk: Arc<SwappableDisk>,
     /// What the engine makes the logical unit from.
     pub unit: Arc<UnitConfig>,
     /// The state folder, held open.
@@ -395,7 +396,7 @@ struct Opening {
     parents: Arc<ParentFolders>,
     seen: Seen,
     notes: Vec<String>,
-    disks: Vec<(PathBuf, Arc<Medium>)>,
+    disks: Vec<(PathBuf, Arc<SwappableDisk>)>,
     /// The last image that was created.
     made: Option<Made>,
 }
@@ -464,7 +465,7 @@ impl Opening {
         let given = &spec.path;
         let spec = sector_size::resolve(spec, before.as_ref(), state, access)?;
         let image = images::open(&spec, before.as_ref(), access, &self.parents)?;
-        let disk = Arc::new(Medium::new(image.disk));
+        let disk = Arc::new(SwappableDisk::new(image.disk));
         self.disks.push((spec.path.clone(), Arc::clone(&disk)));
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
@@ -500,7 +501,7 @@ struct OpenedLun<'a> {
     format: Format,
     file: Arc<HostFile>,
     created: bool,
-    disk: Arc<Medium>,
+    disk: Arc<SwappableDisk>,
     serial: String,
     state: Settled<'a>,
 }

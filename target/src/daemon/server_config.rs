@@ -8,12 +8,13 @@ use lunkeep_common::login::{ChapCredentials, ChapSecret};
 
 use super::prepare::{Prepared, PreparedTarget};
 use super::spec::{self, Access, Authentication, Credential, LunView, PortalSpec, ServeSpec, TargetSpec};
+use crate::backend::SwappableDisk;
 use crate::device::{CommandLimits, Identity, LogicalUnitConfig, TaskLimits};
-use crate::engine::config::{
+use crate::image::Disk;
+use crate::server::config::{
     AccessList, Announce, LunConfig, PortalConfig, ReservationConfig, ServerConfig, TargetConfig, UnitConfig,
 };
-use crate::engine::{Medium, TargetSettings, shape_of};
-use crate::image::Disk;
+use crate::server::{TargetSettings, shape_of};
 use crate::store::{AlwaysOwner, LunFolder, Naa};
 
 /// T10 vendor identification. T10 keeps a list; this one is not on it, and nobody else's is taken.
@@ -85,7 +86,7 @@ fn map(view: &LunView) -> Option<std::collections::BTreeMap<u16, u16>> {
 
 /// What the engine makes a logical unit from. Its state stays that of `folder`, whatever medium is in.
 pub(super) fn unit_config(
-    disk: &Arc<Medium>,
+    disk: &Arc<SwappableDisk>,
     folder: &LunFolder,
     (naa, serial): (Naa, &str),
     removable: bool,

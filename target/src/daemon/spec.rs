@@ -13,9 +13,9 @@ use zeroize::Zeroizing;
 
 use super::control::address;
 use super::control::token::Token;
-use crate::engine::config::{PortalGroups, Redirect, Settings};
 use crate::image::{Allocation, Format};
 use crate::limits::{CHAP_SECRET_LEN_MAX, SERIAL_LEN_MAX};
+use crate::server::config::{PortalGroups, Redirect, Settings};
 use crate::store::StateLocation;
 
 /// The port that IANA assigned to iSCSI targets; above 1024, so no privilege is needed.

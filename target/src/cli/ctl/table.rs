@@ -3,7 +3,7 @@
 use super::show;
 use crate::daemon::control::health::{Lun, LunHealth, Status, Target};
 use crate::daemon::size;
-use crate::engine::health::State;
+use crate::lun::health::State;
 
 const HEADINGS: [&str; 10] =
     ["LUN", "HEALTH", "SIZE", "FORMAT", "OPTIONS", "I/O", "RESERVATION", "SERIAL", "NAA", "IMAGE"];

@@ -5,9 +5,9 @@ use std::sync::atomic::AtomicBool;
 
 use super::open::ParentArgs;
 use super::work;
+use crate::backend::file::ParentFolders;
+use crate::backend::file::new_file::Existing;
 use crate::daemon::child;
-use crate::engine::ParentFolders;
-use crate::engine::new_file::Existing;
 use crate::image::Format;
 
 /// As [`child::create`]; until the name appears it can be stopped.

@@ -11,8 +11,8 @@ use serde_json::json;
 use super::super::output;
 use super::open::{ParentArgs, open};
 use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, work};
-use crate::engine::new_file::{Existing, NewFile, place_of};
-use crate::engine::{HostEnvironment, HostFile};
+use crate::backend::file::new_file::{Existing, NewFile, place_of};
+use crate::backend::file::{HostEnvironment, HostFile};
 use crate::image::copy::{CopyError, copy};
 use crate::image::{Access, BlockFile, Environment, Format};
 

@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::open::ParentArgs;
 use super::{NewImageArgs, OutputArgs, bytes, child, must_not_exist, work};
+use crate::backend::file::HostEnvironment;
+use crate::backend::file::new_file::{Existing, NewFile};
 use crate::daemon::size;
-use crate::engine::HostEnvironment;
-use crate::engine::new_file::{Existing, NewFile};
 use crate::image::Format;
 
 /// Makes a new, empty image. A file that is there already is never touched

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use clap::Args;
 
 use super::super::output;
+use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::daemon::images;
-use crate::engine::{HostEnvironment, HostFile, ParentFolders};
 use crate::image::{
     Access, BlockFile, Disk, Environment, FileKey, Format, Lineage, OpenError, OpenErrorKind, decide,
     padded_file,

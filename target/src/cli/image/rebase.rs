@@ -9,8 +9,8 @@ use serde_json::json;
 use super::open::open;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
+use crate::backend::file::host_parents;
 use crate::daemon::child::{make_whole, may_have_child};
-use crate::engine::host_parents;
 use crate::image::{Access, OpenErrorKind, chain, rebase};
 
 /// Gives a differencing disk another parent. What the new parent says differently is written to the disk first, so that it reads

@@ -10,9 +10,9 @@ use serde_json::json;
 use super::open::Opened;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
+use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace};
+use crate::backend::file::{host_children, host_parents};
 use crate::daemon::child::{Current, may_have_child, parent_has_moved, snapshot_path};
-use crate::engine::new_file::{can_be_renamed, folder_of, imitate, replace};
-use crate::engine::{host_children, host_parents};
 use crate::image::{Access, BlockFile, Lineage, chain, merge};
 
 /// Keeps the state of an image: its file gets the name of the snapshot, and a new differencing disk takes its place. If

@@ -16,7 +16,7 @@ use crate::daemon::spec::{
     Access, Announce, Authentication, Control, Credential, LunSource, LunView, PortalSpec, ServeSpec,
     TargetSpec, WebSpec, default_portals, parse_listen, parse_web,
 };
-use crate::engine::config::{PortalGroups, Settings};
+use crate::server::config::{PortalGroups, Settings};
 use crate::store::StateLocation;
 
 /// What `serve` is told on the command line.

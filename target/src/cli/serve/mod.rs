@@ -28,8 +28,8 @@ use crate::daemon::io::IoSpec;
 use crate::daemon::notify::ServiceManager;
 use crate::daemon::prepare::{CloseError, Prepared};
 use crate::daemon::spec::{PortalSpec, ServeSpec};
-use crate::engine::{ShutdownReport, StartError};
 use crate::limits::LOGOUT_SECONDS;
+use crate::server::{ShutdownReport, StartError};
 
 /// How long the sessions of the others get to end after that.
 const GRACE: Duration = Duration::from_secs(5);

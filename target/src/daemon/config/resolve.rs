@@ -24,9 +24,9 @@ use crate::daemon::spec::{
     PortalSpec, ServeSpec, TargetSpec, WebSpec, alias, default_portals, exclude_each_other, parse_listen,
     parse_web, redirect_to,
 };
-use crate::engine::config::{ColdResetPolicy, PortalGroups, Redirect, Settings};
 use crate::image::Allocation;
 use crate::limits::SESSION_MEMORY_MIN;
+use crate::server::config::{ColdResetPolicy, PortalGroups, Redirect, Settings};
 use crate::store::StateLocation;
 
 /// Checks the tables. Relative paths start at `folder`.

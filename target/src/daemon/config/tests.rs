@@ -6,8 +6,8 @@ use lunkeep_common::name::PortalGroupTag;
 
 use super::*;
 use crate::daemon::spec::{Access, Authentication, LunSource, LunSpec, LunView};
-use crate::engine::config::PortalGroups;
 use crate::image::{Allocation, Format};
+use crate::server::config::PortalGroups;
 use crate::store::StateLocation;
 
 fn fixtures(kind: &str) -> Vec<PathBuf> {
@@ -107,7 +107,7 @@ fn every_key_of_the_full_file_arrives() {
         (1 << 30, Allocation::Fixed, Some(4096))
     );
     assert!(!settings.force_aptpl);
-    assert_eq!(settings.cold_reset, crate::engine::config::ColdResetPolicy::Nobody);
+    assert_eq!(settings.cold_reset, crate::server::config::ColdResetPolicy::Nobody);
     let data = image(&cluster.luns[&5]);
     assert_eq!(data.path, Path::new("/srv/images/data.img"));
     assert_eq!((data.format, data.read_only, data.create), (Some(Format::Raw), true, None));

@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::http::{Gate, converse};
 use super::{Manager, Refusal};
-use crate::engine::log_limit::LogLimit;
-use crate::engine::logins::{LoginPlace, Logins};
+use crate::iscsi::logins::{LoginPlace, Logins};
 use crate::limits::{CONTROL_STRANGERS_MAX, CONTROL_USERS_MAX};
+use crate::telemetry::log_limit::LogLimit;
 
 /// Pause after the host had no file or memory left for a connection.
 const PAUSE: Duration = Duration::from_millis(100);

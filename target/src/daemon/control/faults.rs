@@ -12,8 +12,8 @@ use super::requests::parsed;
 use super::{Manager, Refusal, model};
 use crate::daemon::spec::LunAddress;
 use crate::device::Completion;
-use crate::engine::faults::{Fault, FaultEffect, FaultOperation, FaultStatus};
-use crate::engine::{FaultError, Which};
+use crate::server::faults::{Fault, FaultEffect, FaultOperation, FaultStatus};
+use crate::server::{FaultError, Which};
 
 /// Answers that are a status alone.
 const STATUSES: [(&str, Status); 3] = [

@@ -10,8 +10,8 @@ use super::manager::Named;
 use super::{Manager, Refusal, model};
 use crate::daemon::prepare::PreparedLun;
 use crate::daemon::spec::LunAddress;
-use crate::engine::health::{Health, Io, Report, State};
 use crate::image::Disk as _;
+use crate::lun::health::{Health, Io, Report, State};
 use crate::store::audit::timestamp;
 
 /// The parameters of `/health`.

@@ -8,10 +8,10 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::Refusal;
+use crate::backend::ExchangeError;
 use crate::daemon::images::real_name;
 use crate::daemon::prepare::{CloseError, PreparedLun};
-use crate::engine::Remaining;
-use crate::engine::medium::ExchangeError;
+use crate::server::Remaining;
 
 /// How long one wait for the operations takes.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -99,9 +99,9 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
+    use crate::backend::file::ParentFolders;
     use crate::daemon::disk_flag::DiskFlag;
     use crate::daemon::prepare::OpenLun;
-    use crate::engine::ParentFolders;
     use crate::store::StateLocation;
 
     #[test]

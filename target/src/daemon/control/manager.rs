@@ -20,14 +20,15 @@ use super::monitor::Monitor;
 use super::requests::{authentication, free_number, lun_spec, medium_spec, parsed, redirect};
 use super::shutdown::BusyImages;
 use super::{Refusal, health, io, media, model};
+use crate::backend::file::ParentFolders;
 use crate::daemon::io::{Cache, IoSpec};
 use crate::daemon::prepare::{CloseError, OpenLun, Prepared, PreparedLun, PreparedTarget, refuse_twin};
 use crate::daemon::server_config::target_config;
 use crate::daemon::spec::{Access, Authentication, LunAddress, LunSpec, LunView, ServeSpec, alias};
 use crate::device::MediumChange;
-use crate::engine::config::{LunConfig, PortalGroups};
-use crate::engine::{ChangeError, LoggedOut, ParentFolders, Remaining, RemovedTarget, ServerHandle};
 use crate::image::Disk;
+use crate::server::config::{LunConfig, PortalGroups};
+use crate::server::{ChangeError, LoggedOut, Remaining, RemovedTarget, ServerHandle};
 use crate::store::StateLocation;
 
 /// The running server, its images, and what is needed to open more.

@@ -1,6 +1,6 @@
 //! What is done to the image of a served LUN: it grows, gets a snapshot, is reset, gives way to another.
 //!
-//! All of it happens while no operation is on the disk ([`Medium::exchange`](crate::engine::Medium::exchange)): what was written is made stable, the disk is
+//! All of it happens while no operation is on the disk ([`SwappableDisk::exchange`](crate::backend::SwappableDisk::exchange)): what was written is made stable, the disk is
 //! closed, its file changed as the offline tools change it, and opened again. When something fails on the way, what was there before is
 //! served again.
 
@@ -9,15 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Refusal;
+use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children};
+use crate::backend::{ExchangeError, Exchanged};
 use crate::daemon::child::{Current, NotReplaced};
 use crate::daemon::images::{ImageError, OpenImage};
 use crate::daemon::prepare::{LunImage, PreparedLun};
 use crate::daemon::spec::LunSpec;
 use crate::daemon::{child, images};
-use crate::engine::medium::{ExchangeError, Exchanged};
-use crate::engine::{HostEnvironment, HostFile, ParentFolders, ServerHandle, host_children};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
+use crate::server::ServerHandle;
 use crate::store::{LunFolder, StateLocation};
 
 /// How long operations on the disk may take to end before a change gives up. New ones wait that long at most.

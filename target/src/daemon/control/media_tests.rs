@@ -9,9 +9,9 @@ use std::thread;
 use std::time::Instant;
 
 use super::*;
+use crate::backend::SwappableDisk;
 use crate::daemon::disk_flag::DiskFlag;
 use crate::daemon::prepare::OpenLun;
-use crate::engine::Medium;
 use crate::image::{BlockStatus, DiskError, Geometry};
 use crate::store::StateLocation;
 
@@ -61,7 +61,7 @@ fn a_medium_on_a_dead_file_system_gives_way_and_the_lun_can_be_looked_at() {
 #[derive(Debug)]
 struct Watched {
     disk: Arc<dyn Disk>,
-    medium: Arc<Medium>,
+    medium: Arc<SwappableDisk>,
     flushes: Arc<Mutex<Vec<bool>>>,
     _writer: Writer,
 }

@@ -7,11 +7,11 @@ use std::fmt::Write;
 
 use super::Manager;
 use super::io::LunIoStatus;
-use crate::engine::TargetStatus;
-use crate::engine::counters::{LATENCY_BOUNDS, Operation, OperationTotals};
-use crate::engine::health::State;
 use crate::image::Disk as _;
 use crate::limits::METRICS_LUNS_MAX;
+use crate::lun::health::State;
+use crate::server::TargetStatus;
+use crate::server::counters::{LATENCY_BOUNDS, Operation, OperationTotals};
 
 /// The metrics of a server.
 pub(super) fn of(manager: &Manager) -> String {
@@ -130,7 +130,7 @@ struct Lun<'a> {
     target: &'a str,
     number: String,
     path: String,
-    status: &'a crate::engine::LunStatus,
+    status: &'a crate::server::LunStatus,
     size: u64,
     chain: usize,
 }

@@ -19,8 +19,8 @@ use self::volume::Volumes;
 use super::Manager;
 use crate::daemon::prepare::PreparedLun;
 use crate::daemon::spec::LunAddress;
-use crate::engine::health::{Block, Finding, Health, Report, State};
 use crate::image::{Disk as _, Format};
+use crate::lun::health::{Block, Finding, Health, Report, State};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -4,7 +4,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use crate::daemon::prepare::PrepareError;
-use crate::engine::ChangeError;
+use crate::server::ChangeError;
 use crate::store::{StoreError, TooManyPorts};
 
 /// An answer that is no success.

@@ -6,13 +6,13 @@ use std::time::Duration;
 use rustix::fs::{Advice, fadvise};
 
 use super::{Manager, Refusal, model};
+use crate::backend::file::{HostFile, ParentFolders};
 use crate::daemon::images::{self, OpenImage};
 use crate::daemon::prepare::{LunImage, PreparedLun};
 use crate::daemon::spec::LunSpec;
 use crate::device::MediumChange;
-use crate::engine::health::{Block, Health, State};
-use crate::engine::{HostFile, ParentFolders};
 use crate::image::{Access, BlockFile, Disk, chain};
+use crate::lun::health::{Block, Health, State};
 
 /// How long I/O in flight is given to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

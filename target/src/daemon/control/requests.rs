@@ -7,8 +7,8 @@ use lunkeep_common::scsi::Lun as WireLun;
 use super::{Refusal, io, model};
 use crate::daemon::config::secret;
 use crate::daemon::spec::{Authentication, CreateSpec, Credential, LunSpec, redirect_to};
-use crate::engine::config::Redirect;
 use crate::image::{Allocation, Format};
+use crate::server::config::Redirect;
 
 pub(super) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Refusal> {
     text.parse().map_err(|error: T::Err| Refusal::malformed(error.to_string()))

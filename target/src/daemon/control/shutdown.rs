@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use super::Manager;
 use crate::daemon::prepare::{CloseError, PreparedLun};
 use crate::daemon::side_by_side::side_by_side;
-use crate::engine::health::{Block, Health};
 use crate::image::{Disk as _, DiskError};
+use crate::lun::health::{Block, Health};
 
 /// How long the shutdown waits for a change in progress: one that hangs must not keep all images open.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,8 +10,8 @@ use super::views::{holder_name, type_name};
 use super::{Manager, Refusal, model};
 use crate::daemon::trace::pdu_text;
 use crate::device::reservation::Relation;
-use crate::engine::trace::{Standing, TracedPdu};
 use crate::limits::{EVENTS_WAIT_MAX, TRACE_ANSWER_LEN};
+use crate::server::trace::{Standing, TracedPdu};
 use crate::store::audit::timestamp;
 
 impl Manager {

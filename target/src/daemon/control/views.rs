@@ -12,11 +12,11 @@ use super::{Manager, Refusal, model};
 use crate::daemon::spec::LunAddress;
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Reservation};
-use crate::engine::config::PortalGroups;
-use crate::engine::counters::{Operation, Totals};
-use crate::engine::{LunStatus, TargetStatus};
 use crate::image::Disk as _;
 use crate::limits::EVENTS_WAIT_MAX;
+use crate::server::config::PortalGroups;
+use crate::server::counters::{Operation, Totals};
+use crate::server::{LunStatus, TargetStatus};
 use crate::store::audit::timestamp;
 
 /// Entries of a history when nobody says how many.

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::media::is_child;
+use crate::backend::file::ParentFolders;
 use crate::daemon::prepare::PreparedLun;
 use crate::daemon::spec::LunSpec;
-use crate::engine::ParentFolders;
 use crate::image::{Access, BlockFile, chain};
 use crate::store::files::can_write;
 use crate::store::{LunFolder, StateLocation};

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::backend::file::HostFile;
 use crate::daemon::images::{self, ImageError, real_name};
 use crate::daemon::spec::LunSpec;
-use crate::engine::HostFile;
 use crate::image::{Access, FileKey};
 use crate::store::StateLocation;
 

@@ -1,11 +1,11 @@
 //! Opening what is to be served.
 
 use super::*;
+use crate::backend::file::new_file::Existing;
 use crate::daemon::child;
 use crate::daemon::disk_flag::DiskFlag;
 use crate::daemon::spec::{Control, default_portals};
-use crate::engine::config::Settings;
-use crate::engine::new_file::Existing;
+use crate::server::config::Settings;
 
 fn spec(folder: &Path, targets: &[(Option<&str>, &[&str])]) -> ServeSpec {
     let targets = targets.iter().map(|(name, disks)| TargetSpec {

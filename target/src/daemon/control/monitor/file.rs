@@ -15,9 +15,9 @@ use rustix::io::Errno;
 
 use super::volume::LOW_PERCENT;
 use crate::backend::Buffer;
-use crate::engine::HostFile;
-use crate::engine::health::{Block, Finding, Health, State};
+use crate::backend::file::HostFile;
 use crate::image::FileKey;
+use crate::lun::health::{Block, Finding, Health, State};
 
 /// Asking for the modification time makes NFS write back all dirty pages (`nfs_getattr`), so the routine check leaves it out.
 const BASIC: StatxFlags = StatxFlags::TYPE
@@ -384,8 +384,8 @@ mod tests {
 
     use super::super::volume::Volumes;
     use super::*;
-    use crate::engine::health::Io;
     use crate::image::Access;
+    use crate::lun::health::Io;
 
     /// A watched parent, on what counts as the given kind of file system.
     fn watch(path: &Path, file_system: FileSystem) -> (HostFile, Watch) {

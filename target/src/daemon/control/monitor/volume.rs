@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::file::Watch;
-use crate::engine::health::{Block, Finding, STALL_AFTER, State};
+use crate::lun::health::{Block, Finding, STALL_AFTER, State};
 
 /// A file system is low on space below this share of free space, and recovers above the second.
 pub(super) const LOW_PERCENT: u64 = 10;
