@@ -249,7 +249,7 @@ impl Lease {
         self.ticket.is_none()
     }
 
-    /// Ready when the memory may be used. The waker is called by whoever releases memory, possibly under that caller's locks.
+    /// Ready when the memory may be used. The waker is called by the thread that releases memory, possibly under that caller's locks.
     pub(crate) fn poll_granted(&mut self, context: &Context<'_>) -> Poll<()> {
         let Some(ticket) = self.ticket else { return Poll::Ready(()) };
         let mut state = self.account.budget.lock();

@@ -51,7 +51,7 @@ struct State {
     discard_zeroes: bool,
     /// Operations on the disk.
     users: usize,
-    /// Somebody exchanges the disk, or waits to.
+    /// An exchange is in progress or waiting.
     exchanging: bool,
 }
 

@@ -24,7 +24,7 @@ const VAIN_MAX: u32 = 10;
 pub(super) struct Turns {
     /// Goes up whenever one of them has been served.
     count: AtomicU64,
-    /// On a single processor whoever is to send the next command could not while somebody looks.
+    /// On a single CPU, polling would keep the initiator from sending its next command.
     may_poll: bool,
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct Shared {
     pub(crate) portals: Vec<BoundPortal>,
     /// What is served now.
     pub(crate) topology: RwLock<Topology>,
-    /// Held by a step that changes what is served, but not while somebody waits for a medium or for sessions to end.
+    /// Held while the topology changes, but not while waiting for storage or for sessions to end.
     pub(crate) changes: tokio::sync::Mutex<()>,
     pub(crate) discovery_authentication: RwLock<Authentication>,
     pub(crate) settings: Settings,

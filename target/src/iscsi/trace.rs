@@ -1,7 +1,6 @@
-//! The PDUs of a session, kept for a moment while somebody looks at them: from the login on, so that no proof of who somebody is is ever among
-//! them.
+//! Buffers the PDUs of a session while a client traces it. Tracing starts after the login, so it never records credentials.
 //!
-//! A session that nobody looks at pays for one look at a flag with each PDU. What is kept is bounded ([`TRACE_LEN_MAX`], [`TRACES_MAX`]); the oldest
+//! An untraced session pays one flag check per PDU. What is kept is bounded ([`TRACE_LEN_MAX`], [`TRACES_MAX`]); the oldest
 //! goes first, and the numbers tell of it. It ends by itself when nobody has asked for a while (`KEPT_FOR`).
 
 use std::collections::VecDeque;
@@ -194,7 +193,7 @@ impl Traces {
         Ok(Some((tap, closed)))
     }
 
-    /// Whether somebody asks for it; else it ends.
+    /// Whether a client still polls it; otherwise it ends.
     fn is_wanted(&self, tsih: Tsih) -> bool {
         let mut open = self.open();
         let Some(at) = open.iter().position(|open| open.tsih == tsih) else { return false };

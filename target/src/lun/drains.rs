@@ -47,7 +47,7 @@ impl Drains {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|(waited, _)| *waited == task)
     }
 
-    /// Whether somebody waits for a task. One who has just begun to may not be seen yet.
+    /// Whether a drain is pending. One that has just begun may be missed.
     pub(super) fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
     }

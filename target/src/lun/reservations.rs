@@ -243,6 +243,6 @@ pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, w
         // A change is not followed by these.
         Step::Aborted | Step::DataOut(_) | Step::Media(_) | Step::Erase(_) | Step::Copy(_) => {}
     }
-    // Whoever aborted it waits for it as for an operation on the medium.
+    // An abort drains it like a backend request.
     unit.left_medium(task);
 }

@@ -348,8 +348,7 @@ impl Unit {
         }
     }
 
-    /// Whether the medium may begin to work for a task. The device is asked only while somebody waits for the medium: what is carried out in
-    /// vain is waited for.
+    /// Whether a task may submit a request. The device is consulted only while a drain is pending; a request that slips through is drained too.
     pub(crate) fn may_begin(&self, task: TaskId) -> bool {
         !self.drains.any() || self.lock().may_begin(task)
     }
