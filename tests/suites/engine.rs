@@ -4,6 +4,8 @@
 mod admission;
 #[path = "engine/atomic.rs"]
 mod atomic;
+#[path = "engine/backends.rs"]
+mod backends;
 #[path = "engine/connections.rs"]
 mod connections;
 #[path = "engine/copy.rs"]
