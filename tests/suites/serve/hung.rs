@@ -1,7 +1,8 @@
 //! Writes that hang in the kernel, with both I/O engines. Needs root.
 
 use std::fs;
-use std::time::Duration;
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
 
 use lunkeep_target::server::config::IoEngine;
 use lunkeep_tests::mount::Mount;
@@ -131,7 +132,7 @@ fn a_write_that_outlives_a_killed_target_keeps_the_next_one_out() {
     let mut peer = login(&target, 1, 0);
     assert_eq!(peer.write_blocks(0, 0, &[2; 4096], 512).status, GOOD);
     rustix::fs::syncfs(fs::File::open(upper.path()).unwrap()).unwrap();
-    let device = fs::metadata(&image).map(|file| std::os::unix::fs::MetadataExt::dev(&file)).unwrap();
+    let device = fs::metadata(&image).unwrap().dev();
     let in_flight =
         format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
     let frozen = lower.freeze();
@@ -143,7 +144,13 @@ fn a_write_that_outlives_a_killed_target_keeps_the_next_one_out() {
 
     let state = folder.name("state");
     let arguments = ["serve", "--listen", "127.0.0.1:0", "--state", &state, "--disk", &disk[0]];
+    // A live lock on the same inode number of another file system must not end the wait.
+    let unrelated = fs::File::open(lower.name("device")).unwrap();
+    assert_eq!(unrelated.metadata().unwrap().ino(), fs::metadata(&image).unwrap().ino());
+    rustix::fs::flock(&unrelated, rustix::fs::FlockOperation::LockShared).unwrap();
+    let started = Instant::now();
     assert!(refused(&arguments, 1).contains("is in use"));
+    assert!(started.elapsed() >= Duration::from_secs(5), "it did not wait for the lock");
     drop(frozen);
     // The control: the write does land after the death of its process, so a fence answered meanwhile would have been false.
     let target = serve(&folder, "io_uring", &disk);

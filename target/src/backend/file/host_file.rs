@@ -162,11 +162,15 @@ impl HostFile {
             let holder = lock_holder::name(&file);
             // The last requests of a killed process keep its lock until they have ended.
             let until = Instant::now() + ORPHANED_LOCK_TIMEOUT;
-            while holder.is_none() && lock_holder::is_orphaned(&file) && Instant::now() < until {
+            loop {
+                let waits = holder.is_none() && lock_holder::is_orphaned(&file) && Instant::now() < until;
+                if holder.is_none() && take()? {
+                    break;
+                }
+                if !waits {
+                    return Err(HostFileError::InUse { path: path.to_owned(), access, holder });
+                }
                 std::thread::sleep(ORPHANED_LOCK_INTERVAL);
-            }
-            if holder.is_some() || !take()? {
-                return Err(HostFileError::InUse { path: path.to_owned(), access, holder });
             }
         }
         let kind = file.metadata().map_err(io)?.file_type();

@@ -34,15 +34,17 @@ pub(super) fn is_locked(file: &File) -> bool {
     info.is_ok_and(|info| info.lines().any(|line| line.starts_with("lock:")))
 }
 
-/// Whether the file has a lock of this host, but none of a process that still runs.
+/// Whether a file whose holder [`name`] cannot find has a lock of this host, but none of a process that still runs.
 pub(super) fn is_orphaned(file: &File) -> bool {
     let Ok(inode) = file.metadata().map(|metadata| metadata.ino()) else { return false };
     let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-    let runs = |process: &u32| {
+    // A process whose descriptors are visible does not have the file open: its lock is on the same inode number of another file system.
+    let may_hold = |process: &u32| {
         let status = fs::read_to_string(format!("/proc/{process}/status"));
         status.is_ok_and(|status| !status.contains("(zombie)"))
+            && fs::read_dir(format!("/proc/{process}/fd")).is_err()
     };
-    locks.contains(&format!(":{inode} ")) && !of_locks(&locks, inode).iter().any(runs)
+    locks.contains(&format!(":{inode} ")) && !of_locks(&locks, inode).iter().any(may_hold)
 }
 
 /// The processes with a lock on inode `inode`, from the text of `/proc/locks` (proc_locks(5)).
