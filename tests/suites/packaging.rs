@@ -138,7 +138,7 @@ fn the_unit_takes_every_privilege_away_and_tells_how_it_is_reloaded() {
         "PrivateDevices=yes",
         "MemoryDenyWriteExecute=yes",
         "SystemCallFilter=@system-service",
-        "SystemCallFilter=io_uring_setup io_uring_enter io_uring_register",
+        "SystemCallFilter=io_uring_setup io_uring_enter io_uring_register cachestat",
         "Restart=on-failure",
     ] {
         assert!(unit.lines().any(|own| own == line), "{line}");

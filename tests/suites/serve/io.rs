@@ -183,7 +183,9 @@ fn a_reload_changes_cache_and_limits_without_reopening_the_lun() {
 
     config(&folder, "", &lun("a.raw", ""));
     let error = ctl_refused(&target, &["reload"]);
-    assert!(["io_engine", "memory_budget", "restart"].iter().all(|part| error.contains(part)), "{error}");
+    assert!(error.contains("memory_budget") && error.contains("restart"), "{error}");
+    // The environment overrides the file, so with the variable set the engine does not change.
+    assert_eq!(error.contains("io_engine"), std::env::var_os("LUNKEEP_IO_ENGINE").is_none(), "{error}");
     assert_eq!(settings(&target), both);
 
     // Another serial number makes the reload reopen the LUN.
