@@ -42,6 +42,11 @@ impl Made {
     }
 
     fn loop_device(backing: &str, size: u64, sector: &str) -> Option<Self> {
+        // Access to the device node is enough to attach a file, but not to reconfigure the device.
+        if !rustix::process::geteuid().is_root() {
+            report::skip("", "only root can reconfigure a loop device");
+            return None;
+        }
         File::create(backing).unwrap().set_len(size).unwrap();
         Self::by(&["losetup", "--find", "--show", "--sector-size", sector, backing], None, &["losetup", "-d"])
     }

@@ -49,7 +49,7 @@ fn what_is_missing_is_named_and_nothing_is_made() {
 #[test]
 fn orders_that_cannot_be_read_are_not_taken_for_none() {
     let folder = tempfile::tempdir().unwrap();
-    let (cluster, node) = cluster("127.0.0.1:1");
+    let (cluster, node) = cluster("127.0.0.1:7410");
     let told = || look(&cluster, node, folder.path(), false);
     let wishes = folder.path().join("wishes.json");
     std::fs::write(&wishes, r#"{"p":{"g":{"v":1,"b":1,"t":"n"}}}"#).unwrap();
