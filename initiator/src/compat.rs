@@ -1,4 +1,4 @@
-//! The module paths of release 0.1.0.
+//! The module paths of releases 0.1.0 and 0.1.1.
 
 /// Re-exported at the crate root.
 pub(crate) mod root {
@@ -8,7 +8,7 @@ pub(crate) mod root {
 
     /// Now `iscsi::engine`.
     pub mod engine {
-        pub use crate::cluster::{claim_wire, member};
+        pub use crate::compat::cluster::{claim_wire, member};
         pub use crate::iscsi::engine::*;
     }
 }
@@ -16,6 +16,16 @@ pub(crate) mod root {
 /// Re-exported in `block`.
 pub(crate) mod block {
     #[cfg(feature = "node")]
-    pub use crate::cluster::redirected;
-    pub use crate::cluster::{claimed, locks};
+    pub use super::cluster::redirected;
+    pub use super::cluster::{claimed, locks};
+}
+
+/// Re-exported in `cluster`.
+pub(crate) mod cluster {
+    pub use crate::cluster::claim::driver as claimed;
+    pub use crate::cluster::claim::driver::wire as claim_wire;
+    pub use crate::cluster::lock::driver as locks;
+    pub use crate::cluster::membership::driver as member;
+    #[cfg(feature = "node")]
+    pub use crate::cluster::redirect::driver as redirected;
 }

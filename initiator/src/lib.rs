@@ -80,6 +80,6 @@ pub use api::{Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby};
 #[doc(no_inline)]
 pub use bytes::Bytes;
 #[doc(inline)]
-pub use cluster::claimed::DiskLayout;
+pub use cluster::claim::driver::DiskLayout;
 #[doc(hidden)]
 pub use compat::root::*;

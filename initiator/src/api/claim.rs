@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use super::disk::Backend;
 use super::{Disk, Error, ErrorKind, Options, Owner};
 use crate::block::{Answer, BlockDevice as _, Cause, Io, IoError, Outcome};
+use crate::cluster::claim::driver::{ClaimError, Claimed};
 use crate::cluster::claim::{Event, Phase};
-use crate::cluster::claimed::{ClaimError, Claimed};
 
 /// A LUN that this node owns. It dereferences to a [`Disk`].
 ///
@@ -109,7 +109,7 @@ impl Claim {
         self.unless_lost(self.held.claimed.fence(peer.departure())).await
     }
 
-    /// The lower-level handle, for [locks](crate::cluster::locks), hand-overs and events.
+    /// The lower-level handle, for [locks](crate::cluster::lock::driver), hand-overs and events.
     #[must_use]
     pub fn claimed(&self) -> &Claimed {
         &self.held.claimed

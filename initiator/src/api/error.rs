@@ -8,7 +8,7 @@ use super::login::LoginError;
 use crate::block::multipath::MultipathError;
 use crate::block::{Cause, IoError, OpenError, Outcome};
 use crate::cluster::claim::Failure;
-use crate::cluster::claimed::ClaimError;
+use crate::cluster::claim::driver::ClaimError;
 use crate::iscsi::engine::Error as SessionError;
 use crate::iscsi::engine::state::StateError;
 

@@ -15,8 +15,8 @@ use super::login::{self, Login, Secret};
 use super::{Claim, Disk, Error, ErrorKind, Owner, Standby};
 use crate::block::Lun;
 use crate::block::multipath::{Multipath, MultipathSettings};
+use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{self, NodeId};
-use crate::cluster::claimed::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 
 /// The longest timeout, as on the command line.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Claim, Error, Options};
-use crate::cluster::claimed::Claimed;
+use crate::cluster::claim::driver::Claimed;
 
 /// A node that is logged in to a LUN and ready to take it over.
 ///

@@ -1,20 +1,13 @@
-//! Sharing LUNs between nodes. Each protocol is a state machine without I/O, with a driver that runs it on tokio.
+//! Sharing LUNs between nodes.
 //!
-//! | Protocol | State machine | Driver |
-//! |---|---|---|
-//! | Ownership of a LUN | [`claim`] | [`claimed`] |
-//! | Named locks on a shared LUN | [`lock`] | [`locks`] |
-//! | Cluster membership | [`membership`] | [`member`] |
-//! | I/O through another node | [`redirect`] | `redirected` (feature `node`) |
+//! Each protocol has a `machine`, which does no I/O and runs unchanged in simulations, and a `driver`, which
+//! runs the machine on tokio.
 
 pub mod claim;
-pub mod claim_wire;
-pub mod claimed;
 pub mod keys;
 pub mod lock;
-pub mod locks;
-pub mod member;
 pub mod membership;
 pub mod redirect;
-#[cfg(feature = "node")]
-pub mod redirected;
+
+#[doc(hidden)]
+pub use crate::compat::cluster::*;

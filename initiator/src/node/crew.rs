@@ -24,7 +24,7 @@ use super::extensions::{GroupOptions, ResourceOptions};
 use super::guard::{Exit, Guard, Guards, Listener, Record, Run, Stops};
 use super::policy::{Cleaned, Moment};
 use super::spec::{GroupSpec, ResourceSpec, Start};
-use crate::cluster::member::now;
+use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST, READY_PAUSE};
 
 /// What became of a resource.

@@ -39,7 +39,9 @@ use super::storage::{self, Storage, StoragePlace};
 use super::watchdog::Watchdog;
 use super::wishes::Keeper;
 use crate::cluster::keys::{Departure, Evidence, NodeId, Origin, Peers};
-use crate::cluster::member::{CoordinatorUnit, Member, MemberConfig, Memory, MemoryError, Snapshot, now};
+use crate::cluster::membership::driver::{
+    CoordinatorUnit, Member, MemberConfig, Memory, MemoryError, Snapshot, now,
+};
 use crate::cluster::membership::{Config, Event, Incarnation, PeerState, Secret, Timing, View};
 use crate::iscsi::engine::Initiator;
 use crate::iscsi::engine::state::{Slot as PathSlot, StateError, StateFolder};

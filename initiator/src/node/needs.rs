@@ -12,7 +12,7 @@ use super::daemon::{EndError, control_socket, initiator_folder, membership_memor
 use super::spec::{ClusterSpec, PathLost};
 use super::wishes;
 use crate::cluster::keys::NodeId;
-use crate::cluster::member;
+use crate::cluster::membership::driver;
 use crate::iscsi::engine::state::StateFolder;
 use crate::nbd::Socket;
 
@@ -34,7 +34,7 @@ pub fn look(
         )));
     }
     Socket::fits(&control_socket(folder))?;
-    member::look(&membership_memory(folder), node)?;
+    driver::look(&membership_memory(folder), node)?;
     StateFolder::find(&initiator_folder(folder))?;
     wishes::read(folder)?;
     if UnixStream::connect(control_socket(folder)).is_ok() {

@@ -33,25 +33,32 @@ const UNLISTED: &[(&str, usize)] = &[
     ("block", 7),
     ("budget", 0),
     ("claim_format", 1),
-    ("claim_wire", 7),
-    ("claimed", 7),
+    ("claim_driver", 7),
     ("commands", 3),
     ("config", 0),
     ("conformance", 7),
     ("delivery", 3),
     ("io", 3),
     ("keys", 3),
-    ("locks", 7),
-    ("member", 7),
+    ("lock_driver", 7),
+    ("membership_driver", 7),
     ("nbd", 7),
     ("random", 0),
     ("redirect", 3),
-    ("redirected", 7),
+    ("redirect_driver", 7),
 ];
 
 /// Paths in the initiator whose first component only groups modules. The rule applies to the modules inside.
-const GROUPED: [(&str, &str); 4] =
-    [("iscsi::", ""), ("cluster::", ""), ("block::io", "io"), ("block::delivery", "delivery")];
+const GROUPED: [(&str, &str); 8] = [
+    ("iscsi::", ""),
+    ("cluster::", ""),
+    ("block::io", "io"),
+    ("block::delivery", "delivery"),
+    ("claim::driver", "claim_driver"),
+    ("lock::driver", "lock_driver"),
+    ("membership::driver", "membership_driver"),
+    ("redirect::driver", "redirect_driver"),
+];
 
 const CRATES: [&str; 3] = ["common", "target", "initiator"];
 

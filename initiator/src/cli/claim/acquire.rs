@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::super::failure::{Exit, Failure};
 use super::Arguments;
 use super::report::Reporter;
+use crate::cluster::claim::driver::{ClaimError, Claimed};
 use crate::cluster::claim::{self, ClaimKey, Departure, Evidence, Holder, KeyKind, View, named};
-use crate::cluster::claimed::{ClaimError, Claimed};
 
 /// The pause between two attempts on a LUN in use.
 const PAUSE: Duration = Duration::from_millis(250);

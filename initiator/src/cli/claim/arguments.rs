@@ -14,8 +14,8 @@ use super::super::failure::{Exit, Failure};
 use super::super::url;
 use crate::api::login;
 use crate::block::BlockDevice as _;
+use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Mode, NodeId};
-use crate::cluster::claimed::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 
 /// The default cluster tag.
 pub(in super::super) const CLUSTER: &str = "1ee7";
@@ -83,12 +83,8 @@ pub(in super::super) struct Arguments {
     /// [default: 60, or 10 with --standby].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86400))]
     patience: Option<u64>,
-    /// Seconds between SIGTERM and SIGKILL for COMMAND and its descendants.
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(0..=3600))]
-    pub(super) grace: u64,
-    /// Keep COMMAND in the terminal's process group, so that it can read the terminal. Its children are then not stopped.
-    #[arg(long)]
-    pub(super) foreground: bool,
+    #[command(flatten)]
+    pub(super) supervision: super::guard::SupervisionArguments,
     /// Unix socket for NBD, created with mode 0600 [default: in a temporary directory]. Without COMMAND, the claim is held until SIGINT
     /// or SIGTERM.
     #[arg(long, value_name = "PATH")]

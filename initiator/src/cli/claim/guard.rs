@@ -16,8 +16,8 @@ use super::Arguments;
 use super::device::Device;
 use super::report::Reporter;
 use crate::block::{BlockDevice as _, Io};
+use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Phase};
-use crate::cluster::claimed::Claimed;
 use crate::nbd::{Export, Server};
 
 /// Pause between two looks whether a process group has ended.
@@ -65,7 +65,7 @@ pub(super) async fn run(
     };
     let link = device.as_ref().map(|device| device.link().to_owned());
     variables.extend(link.clone().map(|link| ("LUNKEEP_DEVICE", link.into())));
-    let group = if arguments.foreground { Group::Ours } else { Group::Own };
+    let group = if arguments.supervision.foreground { Group::Ours } else { Group::Own };
     let command = attached.and_then(|()| Running::start(&arguments.command, &variables, group));
     let told = |epoch| {
         let socket = place.path.display().to_string();
@@ -260,7 +260,7 @@ impl Guard<'_> {
         let Some(command) = &self.command else { return };
         let asked = self.kill_at.is_some();
         command.stop(if asked { Force::Kill } else { Force::Ask });
-        self.kill_at = Some(Instant::now() + Duration::from_secs(self.arguments.grace));
+        self.kill_at = Some(Instant::now() + Duration::from_secs(self.arguments.supervision.grace));
     }
 
     /// What the command has started may have outlived it.
@@ -295,4 +295,15 @@ async fn at(time: Option<Instant>) {
         Some(time) => sleep_until(time).await,
         None => std::future::pending().await,
     }
+}
+
+/// The flags that control how COMMAND is run and stopped.
+#[derive(Debug, clap::Args)]
+pub(super) struct SupervisionArguments {
+    /// Seconds between SIGTERM and SIGKILL for COMMAND and its descendants.
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(0..=3600))]
+    pub(super) grace: u64,
+    /// Keep COMMAND in the terminal's process group, so that it can read the terminal. Its children are then not stopped.
+    #[arg(long)]
+    pub(super) foreground: bool,
 }

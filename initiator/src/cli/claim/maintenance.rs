@@ -7,8 +7,8 @@ use super::acquire::{acquire, unanswered};
 use super::report::Reporter;
 use super::{Arguments, ENDING};
 use crate::block::BlockDevice as _;
+use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Holder, Phase};
-use crate::cluster::claimed::Claimed;
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let reporter = Reporter { json: arguments.connection.json };

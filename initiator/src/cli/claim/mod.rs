@@ -18,7 +18,7 @@ pub(super) use arguments::{Arguments, CLUSTER, cluster, incarnation, node};
 use super::failure::{Exit, Failure};
 use super::running::Signals;
 use crate::cluster::claim;
-use crate::cluster::claimed::ClaimError;
+use crate::cluster::claim::driver::ClaimError;
 use acquire::{acquire, unanswered};
 use report::Reporter;
 

@@ -7,8 +7,8 @@ use lunkeep_common::scsi::persistent::Key;
 use serde_json::{Value, json};
 
 use super::super::output;
+use crate::cluster::claim::driver::StandbyEvent;
 use crate::cluster::claim::{ClaimKey, KeyKind, named};
-use crate::cluster::claimed::StandbyEvent;
 
 pub(super) struct Reporter {
     pub(super) json: bool,

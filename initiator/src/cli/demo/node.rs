@@ -29,8 +29,8 @@ use super::super::running::Signals;
 use super::super::{output, url};
 use crate::block::{BlockDevice as _, Cause, Io, LunConfig};
 use crate::cli::argument::Secretive;
+use crate::cluster::claim::driver::{ClaimError, Claimed, ClaimedConfig};
 use crate::cluster::claim::{ClaimKey, Departure, Event, Evidence, Failure as ClaimFailure, Mode, NodeId};
-use crate::cluster::claimed::{ClaimError, Claimed, ClaimedConfig};
 use crate::iscsi::engine::{Config, Identity};
 use crate::iscsi::session::Timing;
 

@@ -6,7 +6,7 @@ use super::super::claim::status;
 use super::super::failure::{Exit, Failure};
 use super::super::output;
 use super::Arguments;
-use crate::cluster::claimed::DiskLayout;
+use crate::cluster::claim::driver::DiskLayout;
 use crate::cluster::lock::{Listed, Mode, Span, Standing};
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 use lunkeep_common::config::nearest;
 
 use super::Daemon;
-use crate::cluster::member::now;
+use crate::cluster::membership::driver::now;
 use crate::node::control::{Asked, Order};
 use crate::node::policy::{Kind, Place, Voice, Wishes};
 

@@ -17,7 +17,7 @@ use super::processes::{adopt_orphans, kill_children, kill_children_within, reap,
 use super::protocol::{Answer, Ask, say, standard_input};
 use super::runs::{tell, watch};
 use super::{cleanup, warden};
-use crate::cluster::member::now;
+use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_LINES_MAX, KILL_WAIT};
 use crate::node::policy::Moment;
 

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::{News, Task};
 use crate::cluster::claim::Failure;
-use crate::cluster::claimed::{ClaimError, Claimed, Step};
+use crate::cluster::claim::driver::{ClaimError, Claimed, Step};
 use crate::cluster::keys::{ClaimKey, Departure, Evidence, NodeId};
 use crate::cluster::redirect::Refusal as Interrupted;
 use crate::limits::{CLAIM_LIMIT, CONTINUE_TRIES, PARK_LIMIT};

@@ -13,7 +13,7 @@ use super::claims::go_on_with;
 use super::{Heard, News, Task};
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError};
 use crate::cluster::claim::Phase;
-use crate::cluster::claimed::{Claimed, Status};
+use crate::cluster::claim::driver::{Claimed, Status};
 use crate::cluster::keys::{ClaimKey, NodeId};
 use crate::cluster::redirect::Refusal;
 use crate::limits::CLAIM_LIMIT;

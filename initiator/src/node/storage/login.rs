@@ -10,7 +10,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::{Heard, StoragePlace};
 use crate::block::{BlockDevice, Event, Limits, LunConfig, OpenError};
 use crate::cluster::claim::Mode;
-use crate::cluster::claimed::{ClaimError, Claimed, ClaimedConfig};
+use crate::cluster::claim::driver::{ClaimError, Claimed, ClaimedConfig};
 use crate::iscsi::engine::state::Slot;
 use crate::iscsi::engine::{Config, chap, secret};
 use crate::iscsi::session::Timing;

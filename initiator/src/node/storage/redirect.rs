@@ -9,7 +9,7 @@ use super::claims::go_on_with;
 use super::{Heard, News, Task};
 use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
-use crate::cluster::claimed::Claimed;
+use crate::cluster::claim::driver::Claimed;
 use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
 use crate::cluster::redirect::{Action, Continued, Refusal, Way};
 use crate::limits::{HELP_PAUSE, HELP_SILENCE, PATH_LOOKS};

@@ -14,10 +14,10 @@ use super::served::Served;
 use super::{Heard, News, Task, Unit};
 use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
-use crate::cluster::claimed::{ClaimError, Claimed};
-use crate::cluster::locks::{Locks, LocksConfig};
+use crate::cluster::claim::driver::{ClaimError, Claimed};
+use crate::cluster::lock::driver::{Locks, LocksConfig};
 use crate::cluster::redirect::Way;
-use crate::cluster::redirected::Redirected;
+use crate::cluster::redirect::driver::Redirected;
 use crate::limits::PARK_LIMIT;
 use crate::nbd::{Export, Server, Socket};
 

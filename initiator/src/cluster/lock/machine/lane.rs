@@ -12,8 +12,8 @@ use super::bucket::{Bucket, Entry, Standing};
 use super::command::{Answer, Event, LockError, RequestId};
 use super::editor::{Edit, Editor, Next};
 use super::lease::{Lease, Request};
-use super::machine::Pace;
 use super::resource::{Mode, Resource, Span};
+use super::state::Pace;
 
 /// What lanes share.
 #[derive(Debug)]

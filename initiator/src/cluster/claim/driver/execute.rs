@@ -8,9 +8,9 @@ use tokio::time::sleep;
 
 use super::metadata::Metadata;
 use super::registrations;
+use super::wire::{self, RecordPlace};
 use crate::block::{BlockDevice as _, Event, Lun, Roaming};
 use crate::cluster::claim::{Answer, Command, RecordSite};
-use crate::cluster::claim_wire::{self, RecordPlace};
 use crate::iscsi::commands::TestUnitReady;
 use crate::iscsi::engine::Error;
 use crate::limits::CLAIM_SILENCE;
@@ -41,7 +41,7 @@ impl Run {
             }
         };
         result.unwrap_or_else(|error| match error {
-            Error::Command { error, .. } => Some(claim_wire::refusal(command, &error)),
+            Error::Command { error, .. } => Some(wire::refusal(command, &error)),
             error => Some(failed(&self.lun, &error)),
         })
     }
@@ -66,13 +66,11 @@ impl Run {
             }
             Command::ReadRecord => self.metadata.read_record(self.site).await?,
             Command::WriteRecord { new, .. } => self.metadata.write_record(new).await?,
-            _ => match claim_wire::request(
-                command,
-                RecordPlace { lba: 0, block_len: 0, force_unit_access: false },
-            ) {
+            _ => match wire::request(command, RecordPlace { lba: 0, block_len: 0, force_unit_access: false })
+            {
                 Ok(Some(request)) => {
                     let (paths, port) = &self.path;
-                    claim_wire::answer(command, paths.execute(*port, "a claim command", request).await?)
+                    wire::answer(command, paths.execute(*port, "a claim command", request).await?)
                 }
                 Ok(None) => Answer::NotSupported,
                 Err(error) => Answer::Failed(error.to_string()),

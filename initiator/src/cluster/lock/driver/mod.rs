@@ -8,7 +8,7 @@
 //! ([`LocksConfig::keep`]); then the next user here has it without a command.
 //!
 //! A lock is as good as the claim below it. When the node is shut out, its writes are refused, and [`Lock::ended`] returns. Write through the same
-//! [`Claimed`](super::claimed::Claimed), and release when your writes are answered.
+//! [`Claimed`](crate::cluster::claim::driver::Claimed), and release when your writes are answered.
 
 mod lock_lun;
 mod space;

@@ -10,8 +10,8 @@ use lunkeep_common::text::TargetAddress;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
+use crate::cluster::claim::driver::wire::{self, RecordPlace};
 use crate::cluster::claim::{Answer, Command};
-use crate::cluster::claim_wire::{self, RecordPlace};
 use crate::cluster::membership::{Ask, Proposal, Race, Reply, Verdict};
 use crate::iscsi::commands::ModeSenseCaching;
 use crate::iscsi::engine::Error;
@@ -150,9 +150,9 @@ impl Coordinator {
     async fn run_one(&self, Link { session, record }: &Link, command: &Command) -> Result<Answer, Error> {
         let mut answer = Answer::NotSupported;
         for _ in 0..UNIT_ATTENTIONS_MAX {
-            let Ok(Some(request)) = claim_wire::request(command, *record) else { break };
+            let Ok(Some(request)) = wire::request(command, *record) else { break };
             let completion = session.execute("a coordinator request", self.unit.lun, request).await?;
-            answer = claim_wire::answer(command, completion);
+            answer = wire::answer(command, completion);
             if !matches!(answer, Answer::Attention(_)) {
                 break;
             }

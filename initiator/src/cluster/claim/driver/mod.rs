@@ -35,6 +35,8 @@ pub(crate) mod reread;
 mod space;
 mod standby;
 mod task;
+#[doc(hidden)]
+pub mod wire;
 
 use std::num::NonZeroU16;
 use std::ops::Range;

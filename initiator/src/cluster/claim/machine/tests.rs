@@ -11,7 +11,7 @@ use lunkeep_common::scsi::persistent::{
     Capabilities, FullStatus, Key, Registrant, ReservationType, TransportId,
 };
 
-use super::machine::Step;
+use super::state::Step;
 use super::*;
 
 const KIND: ReservationType = ReservationType::ExclusiveAccess;

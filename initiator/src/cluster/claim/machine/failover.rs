@@ -15,7 +15,7 @@
 use lunkeep_common::scsi::persistent::Key;
 
 use super::command::{Answer, Command};
-use super::machine::{Machine, Step};
+use super::state::{Machine, Step};
 use super::view::{Registrations, View};
 use crate::limits::CLAIM_ROUNDS_MAX;
 

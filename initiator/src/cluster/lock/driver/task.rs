@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::space::LockSpace;
 use super::{AcquireError, Lock, Standing};
-use crate::cluster::claimed::reread::read_settled;
+use crate::cluster::claim::driver::reread::read_settled;
 use crate::cluster::keys::Departure;
 use crate::cluster::lock::{
     Answer, Area, Command, CommandId, Config, Entry, Event, Machine, Mode, Pace, RequestId, Resource, Span,

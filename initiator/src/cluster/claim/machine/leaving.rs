@@ -4,7 +4,7 @@ use lunkeep_common::scsi::persistent::Key;
 
 use super::command::{Answer, Command};
 use super::event::{Event, Loss};
-use super::machine::{Machine, Phase, Step};
+use super::state::{Machine, Phase, Step};
 use crate::cluster::keys::{ClaimKey, KeyKind};
 
 impl Machine {

@@ -18,7 +18,7 @@ use std::num::NonZeroU16;
 
 use bytes::{Buf, BufMut, TryGetError};
 
-use super::machine::Proposal;
+use super::state::Proposal;
 use crate::cluster::keys::NodeId;
 use crate::limits::{COORDINATOR_ROUNDS_MAX, NODES_MAX};
 

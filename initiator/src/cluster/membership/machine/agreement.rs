@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::coordinator::Verdict;
-use super::machine::{Machine, Proposal, epoch, round};
+use super::state::{Machine, Proposal, epoch, round};
 use super::view::{Grounds, Incarnation, View};
 use super::wire::{Ballot, Members, Standing};
 use super::wish::{Merit, clique};

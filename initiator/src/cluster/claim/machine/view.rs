@@ -7,7 +7,7 @@ use lunkeep_common::scsi::persistent::{
     AnyTransportId, FullStatus, Key, ReadKeys, ReadReservation, Registrant, ReservationType, TransportId,
 };
 
-use super::machine::Mode;
+use super::state::Mode;
 use crate::cluster::keys::{ClaimKey, KeyKind, Peers, is_handed_over};
 
 /// Who is registered with a unit.

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use lunkeep_common::scsi::persistent::Key;
 
 use super::space::{Asked, LockSpace};
-use crate::cluster::claimed::Claimed;
+use crate::cluster::claim::driver::Claimed;
 use crate::cluster::keys::{ClaimKey, Departure, KeyFlags, same_claim};
 use crate::cluster::lock::{Answer, Area};
 

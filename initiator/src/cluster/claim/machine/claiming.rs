@@ -6,7 +6,7 @@ use lunkeep_common::scsi::persistent::{Key, ReservationType};
 use super::command::{Answer, Command};
 use super::event::{Event, Failure};
 use super::layout::{Basis, DiskLayout, RecordSite};
-use super::machine::{Attempt, Machine, Mode, Phase, Step};
+use super::state::{Attempt, Machine, Mode, Phase, Step};
 use super::view::{Holder, View};
 use crate::cluster::keys::{ClaimKey, KeyFlags, KeyKind, same_claim};
 use crate::limits::{CLAIM_ROUNDS_MAX, CLAIM_SESSIONS_MAX, CLAIM_TIDIED_MAX};

@@ -8,7 +8,7 @@ use lunkeep_common::scsi::persistent::Key;
 
 use crate::block::{Cause, IoError, Outcome};
 use crate::cluster::claim::Phase;
-use crate::cluster::claimed::{ClaimError, Claimed};
+use crate::cluster::claim::driver::{ClaimError, Claimed};
 use crate::cluster::keys::Departure;
 use crate::cluster::lock::{Answer, Area};
 

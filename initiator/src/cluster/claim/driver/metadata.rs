@@ -8,9 +8,9 @@ use bytes::{Bytes, BytesMut};
 use lunkeep_common::claim_format::ClaimSupport;
 
 use super::occupied::examine;
+use super::wire::{self, RecordPlace};
 use crate::block::{BlockDevice as _, Lun};
 use crate::cluster::claim::{Answer, Basis, ClaimRecord, Command, KeyFlags, Layout, RecordSite};
-use crate::cluster::claim_wire::{self, RecordPlace};
 use crate::iscsi::commands::{
     CommandError, Read, ReadCapacity10, ReadCapacity16, SynchronizeCache, VitalProductData,
 };
@@ -181,10 +181,10 @@ impl Metadata {
         let force_unit_access = self.lun.has_force_unit_access();
         let place = RecordPlace { lba, block_len: self.lun.geometry().block_len, force_unit_access };
         let command = Command::WriteRecord { expected: old.to_vec(), new: new.to_vec() };
-        let Ok(Some(request)) = claim_wire::request(&command, place) else {
+        let Ok(Some(request)) = wire::request(&command, place) else {
             return Ok(Answer::Failed(format!("cannot encode COMPARE AND WRITE for block {lba}")));
         };
-        let answer = claim_wire::answer(&command, self.lun.execute("COMPARE AND WRITE", request).await?);
+        let answer = wire::answer(&command, self.lun.execute("COMPARE AND WRITE", request).await?);
         if answer == Answer::Good && !force_unit_access {
             self.lun.run(&SynchronizeCache).await?;
         }
