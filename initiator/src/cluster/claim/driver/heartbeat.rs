@@ -1,7 +1,7 @@
 //! Shows standbys that the owner is alive: REGISTER from its key to the same key increments PRGENERATION (SPC-4 §6.15.2).
 //!
 //! The command cannot register a fenced node again. It runs beside the claim's own commands, so it continues during a long flush or fence.
-//! Its status is ignored: RESERVATION CONFLICT is normal while the key changes, and the [`Lun`] reports unit attentions to the claim.
+//! A failure is ignored: RESERVATION CONFLICT is normal while the key changes, and the [`Lun`] reports unit attentions to the claim.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use lunkeep_common::claim_format::KeyFlags;
 use lunkeep_common::scsi::persistent::{BasicList, Key};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Status;
 use crate::block::Lun;
@@ -24,7 +24,12 @@ const OUTSTANDING_MAX: usize = 8;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends heartbeats whenever the claim's key announces them. Returns when the claim's task has ended.
-pub(super) async fn run(lun: Lun, mut status: watch::Receiver<Status>) {
+/// `confirmed` receives the send time of the latest heartbeat that completed with GOOD.
+pub(super) async fn run(
+    lun: Lun,
+    mut status: watch::Receiver<Status>,
+    confirmed: watch::Sender<Option<Instant>>,
+) {
     let mut outstanding = JoinSet::new();
     while status.wait_for(|status| key(status).is_some()).await.is_ok() && status.has_changed().is_ok() {
         sleep(INTERVAL).await;
@@ -32,7 +37,7 @@ pub(super) async fn run(lun: Lun, mut status: watch::Receiver<Status>) {
         if let Some(key) = key(&status.borrow())
             && outstanding.len() < OUTSTANDING_MAX
         {
-            outstanding.spawn(beat(lun.clone(), key));
+            outstanding.spawn(beat(lun.clone(), key, confirmed.clone()));
         }
     }
 }
@@ -41,7 +46,10 @@ fn key(status: &Status) -> Option<Key> {
     status.key.filter(|&key| KeyFlags::of(key).heartbeat && status.phase != Phase::Lost)
 }
 
-async fn beat(lun: Lun, key: Key) {
+async fn beat(lun: Lun, key: Key, confirmed: watch::Sender<Option<Instant>>) {
     let list = BasicList { key, service_action_key: key, activate_persist: true, ..BasicList::default() };
-    drop(timeout(RESPONSE_TIMEOUT, lun.run(&PersistentReserveOut::Register(list))).await);
+    let sent = Some(Instant::now());
+    if let Ok(Ok(_)) = timeout(RESPONSE_TIMEOUT, lun.run(&PersistentReserveOut::Register(list))).await {
+        confirmed.send_modify(|latest| *latest = sent.max(*latest));
+    }
 }

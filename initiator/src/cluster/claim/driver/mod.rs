@@ -45,6 +45,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::persistent::Key;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 pub use crate::cluster::claim::DiskLayout;
 pub use config::{ClaimError, ClaimOptions, ClaimedConfig, Status, Step};
@@ -74,6 +75,7 @@ pub struct Claimed {
     events: broadcast::Sender<claim::Event>,
     status: watch::Receiver<Status>,
     steps: Arc<Mutex<Vec<Step>>>,
+    heartbeat: watch::Receiver<Option<Instant>>,
 }
 
 impl Claimed {
@@ -118,11 +120,12 @@ impl Claimed {
             Task::new(machine, paths, options.layout, doubts, (events.clone(), status_in, space_in), early);
         let steps = task.steps();
         tokio::spawn(task.run(asked, told, watch));
+        let (confirmed, heartbeat) = watch::channel(None);
         if options.heartbeat {
-            tokio::spawn(heartbeat::run(lun.clone(), status.clone()));
+            tokio::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed));
         }
         let shared = matches!(mode, claim::Mode::Shared { .. });
-        Ok(Self { lun, cluster, shared, space, asks, events, status, steps })
+        Ok(Self { lun, cluster, shared, space, asks, events, status, steps, heartbeat })
     }
 
     /// Claims the unit, and gives the epoch. Requests wait from now on.
@@ -176,6 +179,13 @@ impl Claimed {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.clone()
+    }
+
+    /// The send time of the latest heartbeat that the target confirmed; `None` before the first one.
+    /// A standby's timeout cannot have started earlier.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
+    pub(crate) fn confirmed_heartbeat(&self) -> watch::Receiver<Option<Instant>> {
+        self.heartbeat.clone()
     }
 
     /// The commands of the last attempt at the claim, with the time that each took.
