@@ -1,9 +1,14 @@
-//! Programs and files of the released version keep working (docs/compatibility.md).
+//! Programs and files of each release keep working (docs/compatibility.md).
 
-/// Code that uses the whole public API of the release. The test is that it compiles.
+/// Code that uses the whole public API of each release. The test is that it compiles.
 #[allow(warnings, clippy::all, reason = "generated, and never run")]
 mod api {
-    include!("../../fixtures/compat/0.1.0/api.rs.in");
+    mod v0_1_0 {
+        include!("../../fixtures/compat/0.1.0/api.rs.in");
+    }
+    mod v0_1_1 {
+        include!("../../fixtures/compat/0.1.1/api.rs.in");
+    }
 }
 
 mod compat {
