@@ -1,5 +1,8 @@
 //! The module paths of releases 0.1.0 and 0.1.1.
 
+#[cfg(feature = "node")]
+pub(crate) mod node;
+
 /// Re-exported at the crate root.
 pub(crate) mod root {
     pub use crate::block::{delivery, io};

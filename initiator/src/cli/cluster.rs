@@ -15,8 +15,8 @@ use super::failure::{Exit, Failure};
 use super::node::default_folder;
 use super::output;
 use crate::limits::CONTROL_LIMIT;
-use crate::node::control::{Order, Question, Reply};
-use crate::node::journal::Record;
+use crate::node::control::{AdminCommand, Reply, Request};
+use crate::node::journal::Entry;
 use crate::node::status::{GroupStatus, Status, UNKNOWN};
 
 #[derive(Debug, Args)]
@@ -99,14 +99,14 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Status { watch } => return status(&path, arguments.json, *watch).await,
         Command::Events { watch } => return events(&path, arguments.json, *watch).await,
         Command::Move { group, node, wait } => {
-            (Order::Move { group: group.clone(), node: node.clone() }, wait.seconds)
+            (AdminCommand::Move { group: group.clone(), node: node.clone() }, wait.seconds)
         }
-        Command::Stop { group, wait } => (Order::Stop { group: group.clone() }, wait.seconds),
-        Command::Start { group, wait } => (Order::Start { group: group.clone() }, wait.seconds),
-        Command::Drain { node, wait } => (Order::Drain { node: node.clone() }, wait.seconds),
-        Command::Undrain { node } => (Order::Undrain { node: node.clone() }, 0),
+        Command::Stop { group, wait } => (AdminCommand::Stop { group: group.clone() }, wait.seconds),
+        Command::Start { group, wait } => (AdminCommand::Start { group: group.clone() }, wait.seconds),
+        Command::Drain { node, wait } => (AdminCommand::Drain { node: node.clone() }, wait.seconds),
+        Command::Undrain { node } => (AdminCommand::Undrain { node: node.clone() }, 0),
     };
-    let mut client = ask(&path, &Question::Order(order.clone())).await?;
+    let mut client = ask(&path, &Request::Command(order.clone())).await?;
     match client.prompt().await.and_then(|answer| answer.ok_or_else(|| silent(&path))) {
         Ok(Reply::Done) => {}
         Ok(Reply::Refused(reason)) => return Err(Failure::local(reason)),
@@ -122,7 +122,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
 }
 
 /// Returns when an order is known to be carried out.
-async fn settle(path: &Path, order: &Order, seconds: u64) -> Result<(), Failure> {
+async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), Failure> {
     let mut last = Failure { exit: Exit::Lost, message: "the node daemon stopped responding".into() };
     let (failure, when) = match timeout(Duration::from_secs(seconds), reach(path, order, &mut last)).await {
         Ok(Ok(())) => return Ok(()),
@@ -133,8 +133,8 @@ async fn settle(path: &Path, order: &Order, seconds: u64) -> Result<(), Failure>
     Err(failure.while_doing(format_args!("the command was accepted, but is {what}{when}")))
 }
 
-async fn reach(path: &Path, order: &Order, last: &mut Failure) -> Result<(), Failure> {
-    let mut client = ask(path, &Question::Watch).await?;
+async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<(), Failure> {
+    let mut client = ask(path, &Request::Watch).await?;
     while let Some(status) = client.answer().await? {
         match open(order, &status) {
             Some(open) => *last = open,
@@ -145,14 +145,14 @@ async fn reach(path: &Path, order: &Order, last: &mut Failure) -> Result<(), Fai
 }
 
 /// What is still missing until an order is known to be carried out. [`Exit::Lost`]: it may be, and nobody knows.
-fn open(order: &Order, status: &Status) -> Option<Failure> {
+fn open(order: &AdminCommand, status: &Status) -> Option<Failure> {
     if !status.quorate {
         let message = format!("{} has lost quorum and knows only its own state", status.node);
         return Some(Failure { exit: Exit::Lost, message });
     }
     let group = unsettled(order, status)?;
     let is_open = |name: &&str| match order {
-        Order::Drain { node } => name == node,
+        AdminCommand::Drain { node } => name == node,
         _ => group.state == UNKNOWN,
     };
     let silent: Vec<_> = group.doubtful().filter(is_open).collect();
@@ -164,16 +164,16 @@ fn open(order: &Order, status: &Status) -> Option<Failure> {
 }
 
 /// The group that is not yet as it was ordered.
-fn unsettled<'a>(order: &Order, status: &'a Status) -> Option<&'a GroupStatus> {
+fn unsettled<'a>(order: &AdminCommand, status: &'a Status) -> Option<&'a GroupStatus> {
     let is = |name: &str, state: &str, node: Option<&str>| {
         let there = |group: &GroupStatus| node.is_none_or(|node| group.node.as_deref() == Some(node));
         status.group(name).filter(|group| group.state != state || !there(group))
     };
     match order {
-        Order::Move { group, node } => is(group, "online", Some(node)),
-        Order::Stop { group } => is(group, "down", None),
-        Order::Start { group } => is(group, "online", None),
-        Order::Drain { node } => {
+        AdminCommand::Move { group, node } => is(group, "online", Some(node)),
+        AdminCommand::Stop { group } => is(group, "down", None),
+        AdminCommand::Start { group } => is(group, "online", None),
+        AdminCommand::Drain { node } => {
             let elsewhere = |group: &GroupStatus| {
                 group.nodes.iter().any(|share| share.fitness == "able" && share.name != *node)
             };
@@ -186,7 +186,7 @@ fn unsettled<'a>(order: &Order, status: &'a Status) -> Option<&'a GroupStatus> {
             };
             status.groups.iter().find(|group| !is_free(group) || !settled(group))
         }
-        Order::Undrain { .. } => None,
+        AdminCommand::Undrain { .. } => None,
     }
 }
 
@@ -200,7 +200,7 @@ fn describe(group: &GroupStatus) -> String {
 }
 
 async fn status(path: &Path, json: bool, watch: bool) -> Result<(), Failure> {
-    let question = if watch { Question::Watch } else { Question::Status };
+    let question = if watch { Request::Watch } else { Request::Status };
     let mut client = ask(path, &question).await?;
     let mut next = Some(client.prompt::<Status>().await?.ok_or_else(|| silent(path))?);
     while let Some(status) = next {
@@ -265,7 +265,7 @@ fn table(rows: &[[String; 4]]) {
 }
 
 async fn events(path: &Path, json: bool, watch: bool) -> Result<(), Failure> {
-    let mut client = ask(path, &Question::Events { follow: watch }).await?;
+    let mut client = ask(path, &Request::Events { follow: watch }).await?;
     let mut next = client.prompt().await?;
     while let Some(record) = next {
         if json {
@@ -278,7 +278,7 @@ async fn events(path: &Path, json: bool, watch: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-fn show_event(record: Record) {
+fn show_event(record: Entry) {
     let day = record.time / 1000 % 86400;
     let (hour, minute, second) = (day / 3600, day / 60 % 60, day % 60);
     let event = serde_json::to_value(record.event).unwrap_or_default();

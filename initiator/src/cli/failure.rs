@@ -7,8 +7,8 @@ use crate::block::{Cause, IoError};
 use crate::iscsi::engine::Error;
 use crate::iscsi::engine::state::StateError;
 use crate::iscsi::session::SubmitError;
-use crate::node::config::LoadError;
 use crate::node::daemon::EndError;
+use crate::node::settings::LoadError;
 
 /// How a command ended, for the caller of the process. `--help` lists the same codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

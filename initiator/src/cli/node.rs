@@ -4,7 +4,6 @@ mod resources;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
 
 use clap::Args;
 use serde_json::json;
@@ -14,9 +13,9 @@ use super::failure::{Exit, Failure};
 use super::output;
 use super::running::Signals;
 use crate::cluster::keys::NodeId;
-use crate::node::daemon::{self, Start, control_socket};
-use crate::node::spec::{ClusterSpec, PathLost};
-use crate::node::{config, guard, needs};
+use crate::node::daemon::{self, control_socket};
+use crate::node::settings::{ClusterSettings, PathLost};
+use crate::node::{guard, needs, settings};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -39,29 +38,28 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let (cluster, node, extensions) =
-        match config::load_extended(&arguments.config, arguments.name.as_deref()) {
-            Ok(loaded) => loaded,
-            Err(error) => {
-                output::error_lines(&error);
-                return Ok(Failure::from(error).exit.into());
-            }
-        };
-    for note in config::secrets::exposed(&cluster, node) {
+    let (cluster, node) = match settings::load(&arguments.config, arguments.name.as_deref()) {
+        Ok(loaded) => loaded,
+        Err(error) => {
+            output::error_lines(&error);
+            return Ok(Failure::from(error).exit.into());
+        }
+    };
+    for note in settings::secrets::exposed(&cluster, node) {
         output::note(format_args!("note: {note}"));
     }
     let folder = folder(&cluster, node, arguments.state.as_deref())?;
-    let mut in_use = needs::look(&cluster, node, &folder, arguments.name.is_some())?;
+    let mut in_use = needs::check(&cluster, node, &folder, arguments.name.is_some())?;
     if arguments.check {
-        if let Some(address) = extensions.metrics.get(&cluster.name_of(node)) {
-            in_use.extend(needs::look_at_metrics(*address, arguments.name.is_some())?);
+        if let Some(address) = cluster.metrics(node) {
+            in_use.extend(needs::check_metrics(address, arguments.name.is_some())?);
         }
         for address in in_use {
             output::note(format_args!(
                 "note: {address} is in use, by this node if it is running or by another program"
             ));
         }
-        let findings = resources::check(&cluster, node, &extensions);
+        let findings = resources::check(&cluster, node);
         findings.notes.iter().for_each(|note| output::note(format_args!("note: {note}")));
         if !findings.errors.is_empty() {
             findings.errors.iter().for_each(output::error);
@@ -87,7 +85,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         cluster.name,
         control_socket(&folder).display()
     ));
-    daemon::run_extended(Start { cluster: Arc::new(cluster), node, folder }, &extensions, ends).await?;
+    daemon::serve(cluster, node, folder, ends).await?;
     Ok(Exit::Success.into())
 }
 
@@ -112,7 +110,7 @@ pub(super) fn default_folder() -> Option<PathBuf> {
     from("XDG_STATE_HOME", "lunkeep/node").or_else(|| from("HOME", ".local/state/lunkeep/node"))
 }
 
-fn folder(cluster: &ClusterSpec, node: NodeId, given: Option<&Path>) -> Result<PathBuf, Failure> {
+fn folder(cluster: &ClusterSettings, node: NodeId, given: Option<&Path>) -> Result<PathBuf, Failure> {
     if let Some(folder) = given {
         return Ok(folder.to_owned());
     }
@@ -122,7 +120,7 @@ fn folder(cluster: &ClusterSpec, node: NodeId, given: Option<&Path>) -> Result<P
     Ok(below.join(&cluster.name).join(cluster.name_of(node)))
 }
 
-fn show(arguments: &Arguments, cluster: &ClusterSpec, me: NodeId) {
+fn show(arguments: &Arguments, cluster: &ClusterSettings, me: NodeId) {
     let groups = cluster.groups.iter().map(|group| {
         let nodes = group.nodes.iter().map(|node| cluster.name_of(*node)).collect::<Vec<_>>();
         (group, nodes)

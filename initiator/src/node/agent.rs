@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::AGENT_TIMEOUT_MIN;
-
 pub(crate) const OCF_ERR_ARGS: i32 = 2;
 pub(crate) const OCF_ERR_UNIMPLEMENTED: i32 = 3;
 const OCF_ERR_PERM: i32 = 4;
@@ -98,11 +96,6 @@ impl Agent {
             (Self::Ocf, OCF_NOT_RUNNING) => "not running",
             _ => return None,
         })
-    }
-
-    /// The time limit of `monitor`. Agents are shell scripts that take their time, so a short interval must not make them fail.
-    pub(crate) fn monitor_timeout(self, interval: Duration) -> Duration {
-        if self == Self::Commands { interval } else { interval.max(AGENT_TIMEOUT_MIN) }
     }
 
     /// Environment variables that depend on the operation. An interval of zero marks a probe.

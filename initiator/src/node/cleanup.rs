@@ -10,11 +10,9 @@ use std::path::{Path, PathBuf};
 use tokio::task::spawn_blocking;
 
 use super::agent::{Agent, Operation};
-use super::config;
-use super::extensions::ResourceOptions;
 use super::guard::{Guard, Guards, Listener, Record, Step, Stops};
 use super::policy::{Cleaned, Consequence, Moment};
-use super::spec::{GroupSpec, Start};
+use super::settings::{self, GroupSettings, Start};
 
 /// The directory with a directory of records for each group.
 pub(super) fn directory(folder: &Path) -> PathBuf {
@@ -23,15 +21,14 @@ pub(super) fn directory(folder: &Path) -> PathBuf {
 
 /// The record of the resource at `place`, not yet marked as started. `None` if it has no `stop`.
 pub(super) fn record(
-    group: &GroupSpec,
+    group: &GroupSettings,
     place: usize,
-    options: &ResourceOptions,
     environment: &[(String, String)],
 ) -> Option<Record> {
     let spec = group.resources.get(place)?;
     let step = |operation, words: &Vec<String>| Step {
-        launch: options.launch(spec, operation, words, environment),
-        timeout: options.timeout(spec, operation),
+        launch: spec.launch(operation, words, environment),
+        timeout: spec.timeout(operation),
     };
     // Indirect ones too: a resource in between may have no record.
     let mut needs: BTreeSet<usize> = spec.after.iter().copied().collect();
@@ -43,12 +40,12 @@ pub(super) fn record(
     Some(Record {
         resource: spec.name.clone(),
         after: needs.iter().filter_map(|need| Some(group.resources.get(*need)?.name.clone())).collect(),
-        agent: options.agent,
+        agent: spec.agent,
         process: matches!(spec.start, Start::Process(_)),
         boot: None,
         stop: step(Operation::Stop, spec.stop.as_ref()?),
         probe: spec.monitor.as_ref().map(|words| step(Operation::Probe, words)),
-        abort: config::device_abort(spec).map(|words| step(Operation::Stop, &words)),
+        abort: settings::device_abort(spec).map(|words| step(Operation::Stop, &words)),
     })
 }
 

@@ -1,4 +1,5 @@
-//! The control socket: one question, a line of JSON; then one answer, or with `watch` and `events` a line for each change until the client leaves.
+//! The control socket. A client sends one request as a line of JSON, and gets one response; `watch` and
+//! `events` continue with a line for each change until the client disconnects.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,114 +13,96 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::journal::Journal;
+use super::journal::{Entry, Journal};
 use super::status::Status;
+#[doc(hidden)]
+pub use crate::compat::node::control::*;
 use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT, CONTROL_LINE_MAX};
 
-/// What can be asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Question {
-    /// The status.
+pub(crate) enum Request {
     Status,
     /// The status, and again after each change.
     Watch,
-    /// The last events of this node, and with `follow` those to come.
+    /// This node's recent events, and with `follow` also new ones.
     Events {
-        /// Go on.
         follow: bool,
     },
-    /// An order.
-    Order(Order),
+    #[serde(rename = "order")]
+    Command(AdminCommand),
 }
 
-/// What can be ordered, of any node, for all.
+/// An operator's command. Any node with quorum accepts it for the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Order {
-    /// Move a group to a node, where it stays for as long as that is able.
+pub(crate) enum AdminCommand {
     Move {
-        /// The group.
         group: String,
-        /// The node.
         node: String,
     },
-    /// Take a group down.
     Stop {
-        /// The group.
         group: String,
     },
-    /// Let a group be where the configuration puts it, and forget its failures.
+    /// Return the group to its configured placement, and clear its failures.
     Start {
-        /// The group.
         group: String,
     },
-    /// Move everything from a node, and start nothing there.
     Drain {
-        /// The node.
         node: String,
     },
-    /// Let a node take part again.
     Undrain {
-        /// The node.
         node: String,
     },
 }
 
-/// The answer to an order, and to a question that is none.
+/// The response to a command, or to an invalid request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
-    /// It is what the cluster will do from now on.
+    /// The command was accepted and stored.
     Done,
-    /// It is not, or this node may forget it, and why.
+    /// The command was rejected or could not be stored.
     Refused(String),
 }
 
-/// Says when an order is on stable storage, or why it is not.
+/// Reports whether a command has reached stable storage.
 pub type Kept = oneshot::Receiver<Result<(), String>>;
 
-/// An order that somebody waits for.
+/// A command whose client is waiting for the response.
 #[derive(Debug)]
-pub struct Asked {
-    /// The order.
-    pub order: Order,
+pub(crate) struct PendingCommand {
+    pub(crate) command: AdminCommand,
     client: OwnedFd,
     reply: oneshot::Sender<Result<Kept, String>>,
 }
 
-impl Asked {
-    /// Takes the order, unless who gave it has left or was told that nothing is ordered: that one may have ordered something else since. What this
-    /// gives is for saying that the order is on stable storage.
-    #[must_use]
-    pub fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
+impl PendingCommand {
+    /// Accepts the command, and returns the channel that confirms its storage. Returns `None` if the client has
+    /// disconnected or timed out, because it may have sent another command since.
+    pub(crate) fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
         let (done, kept) = oneshot::channel();
-        (!has_left(&self.client) && self.reply.send(Ok(kept)).is_ok()).then_some(done)
+        (!is_disconnected(&self.client) && self.reply.send(Ok(kept)).is_ok()).then_some(done)
     }
 
-    /// Nothing comes of it.
-    pub fn refuse(self, reason: String) {
+    pub(crate) fn refuse(self, reason: String) {
         drop(self.reply.send(Err(reason)));
     }
 }
 
-/// What clients are told from.
 #[derive(Clone)]
-pub struct Control {
-    /// The status, as it changes.
-    pub status: watch::Receiver<Status>,
-    /// The events.
-    pub journal: Arc<Journal>,
-    /// Orders go to the daemon.
-    pub orders: mpsc::Sender<Asked>,
+pub(crate) struct ControlServer {
+    pub(crate) status: watch::Receiver<Status>,
+    pub(crate) journal: Arc<Journal>,
+    /// To the daemon.
+    pub(crate) commands: mpsc::Sender<PendingCommand>,
 }
 
-impl Control {
-    /// Serves clients until the listener breaks.
-    pub async fn serve(self, listener: UnixListener) {
-        let places = Arc::new(Semaphore::new(CONTROL_CLIENTS_MAX));
+impl ControlServer {
+    pub(crate) async fn serve(self, listener: UnixListener) {
+        let slots = Arc::new(Semaphore::new(CONTROL_CLIENTS_MAX));
         loop {
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
+            let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
             match listener.accept().await {
                 Ok((stream, _)) => {
                     let control = self.clone();
@@ -127,7 +110,7 @@ impl Control {
                         if let Err(error) = control.client(stream).await {
                             tracing::debug!(%error, "a client of the control socket");
                         }
-                        drop(place);
+                        drop(slot);
                     });
                 }
                 Err(error) => {
@@ -139,18 +122,18 @@ impl Control {
         }
     }
 
-    /// Gives the daemon an order, which it takes before `end` or never.
-    async fn hand_over(&self, order: Order, client: OwnedFd, end: Instant) -> Result<Kept, String> {
+    /// Passes a command to the daemon, which accepts it before `end` or never.
+    async fn submit(&self, command: AdminCommand, client: OwnedFd, end: Instant) -> Result<Kept, String> {
         let (reply, mut answer) = oneshot::channel();
         let told = async {
-            self.orders.send(Asked { order, client, reply }).await.ok()?;
+            self.commands.send(PendingCommand { command, client, reply }).await.ok()?;
             (&mut answer).await.ok()
         };
         if let Ok(told) = timeout_at(end, told).await {
             return told.unwrap_or_else(|| Err("this node is shutting down".into()));
         }
         answer.close();
-        // It may have been taken just before that.
+        // The daemon may have accepted it just now.
         let stuck =
             |_| Err("this node is not responding, and the command was not accepted; try another node".into());
         answer.try_recv().unwrap_or_else(stuck)
@@ -160,36 +143,36 @@ impl Control {
         let (reader, mut writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         let mut line = String::new();
-        // Who says nothing has the place of others.
+        // A silent client must not occupy a slot for ever.
         timeout(CONTROL_LIMIT, (&mut reader).take(CONTROL_LINE_MAX).read_line(&mut line)).await??;
-        let question = match serde_json::from_str(&line) {
-            Ok(question) => question,
+        let request = match serde_json::from_str(&line) {
+            Ok(request) => request,
             Err(error) => {
-                return say(&mut writer, &Reply::Refused(format!("invalid request: {error}"))).await;
+                return send(&mut writer, &Reply::Refused(format!("invalid request: {error}"))).await;
             }
         };
         let mut rest = [0; 1];
-        // Who asks to watch and says more, or leaves, is not told any more.
+        // A watch ends when the client disconnects or sends more.
         let left = async move { drop(reader.read(&mut rest).await) };
-        match question {
-            Question::Status => {
+        match request {
+            Request::Status => {
                 let status = self.status.borrow().clone();
-                say(&mut writer, &status).await
+                send(&mut writer, &status).await
             }
-            Question::Order(order) => {
+            Request::Command(command) => {
                 let end = Instant::now() + CONTROL_LIMIT;
                 let client = writer.as_ref().as_fd().try_clone_to_owned()?;
-                let reply = match self.hand_over(order, client, end).await {
+                let reply = match self.submit(command, client, end).await {
                     Ok(kept) => confirm(kept, end).await,
                     Err(reason) => Reply::Refused(reason),
                 };
-                say(&mut writer, &reply).await
+                send(&mut writer, &reply).await
             }
-            Question::Watch => {
+            Request::Watch => {
                 let watching = async {
                     loop {
                         let status = self.status.borrow_and_update().clone();
-                        say(&mut writer, &status).await?;
+                        send(&mut writer, &status).await?;
                         if self.status.changed().await.is_err() {
                             return Ok(());
                         }
@@ -197,18 +180,21 @@ impl Control {
                 };
                 tokio::select! { result = watching => result, () = left => Ok(()) }
             }
-            Question::Events { follow } => {
-                let (recent, mut feed) = self.journal.follow();
-                for record in recent {
-                    say(&mut writer, &record).await?;
+            Request::Events { follow: false } => {
+                for entry in self.journal.recent() {
+                    send(&mut writer, &entry).await?;
                 }
-                if !follow {
-                    return Ok(());
+                Ok(())
+            }
+            Request::Events { follow: true } => {
+                let (recent, mut feed) = self.journal.subscribe::<Entry>();
+                for entry in recent {
+                    send(&mut writer, &entry).await?;
                 }
                 let watching = async {
                     loop {
                         match feed.recv().await {
-                            Ok(record) => say(&mut writer, &record).await?,
+                            Ok(record) => send(&mut writer, &record).await?,
                             Err(RecvError::Lagged(_)) => {}
                             Err(RecvError::Closed) => return Ok(()),
                         }
@@ -220,7 +206,7 @@ impl Control {
     }
 }
 
-/// An order that a power cut could undo is not confirmed.
+/// Confirms a command only once it would survive a power loss.
 async fn confirm(kept: Kept, end: Instant) -> Reply {
     let trouble = match timeout_at(end, kept).await {
         Ok(Ok(Ok(()))) => return Reply::Done,
@@ -234,15 +220,18 @@ async fn confirm(kept: Kept, end: Instant) -> Reply {
     ))
 }
 
-/// Whether a client has closed its socket. One that has only ended what it says still listens. The runtime learns it too late.
-fn has_left(client: &impl AsFd) -> bool {
-    let mut asked = [PollFd::new(client, PollFlags::empty())];
-    let looked = poll(&mut asked, Some(&Timespec::default()));
-    let [client] = asked;
+/// Whether a client has closed its socket. A half-closed one still listens. Tokio would notice too late.
+fn is_disconnected(client: &impl AsFd) -> bool {
+    let mut pending = [PollFd::new(client, PollFlags::empty())];
+    let looked = poll(&mut pending, Some(&Timespec::default()));
+    let [client] = pending;
     looked.is_ok() && client.revents().contains(PollFlags::HUP)
 }
 
-async fn say(writer: &mut (impl tokio::io::AsyncWrite + Unpin), document: &impl Serialize) -> io::Result<()> {
+async fn send(
+    writer: &mut (impl tokio::io::AsyncWrite + Unpin),
+    document: &impl Serialize,
+) -> io::Result<()> {
     let mut bytes = serde_json::to_vec(document)?;
     bytes.push(b'\n');
     writer.write_all(&bytes).await
@@ -253,30 +242,30 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_order_of_a_client_that_has_left_is_not_carried_out() {
+    async fn command_of_disconnected_client_is_dropped() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("control.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        let question = |group: &str| {
-            let question = Question::Order(Order::Stop { group: group.into() });
-            format!("{}\n", serde_json::to_string(&question).unwrap())
+        let request = |group: &str| {
+            let request = Request::Command(AdminCommand::Stop { group: group.into() });
+            format!("{}\n", serde_json::to_string(&request).unwrap())
         };
         let journal = Arc::new(Journal::open(&folder.path().join("events"), "a").unwrap());
         let (orders, mut ordered) = mpsc::channel(2);
         let (_status, status) = watch::channel(Status::default());
-        let server = tokio::spawn(Control { status, journal, orders }.serve(listener));
+        let server = tokio::spawn(ControlServer { status, journal, commands: orders }.serve(listener));
         let mut left = UnixStream::connect(&path).await.unwrap();
-        left.write_all(question("left").as_bytes()).await.unwrap();
+        left.write_all(request("left").as_bytes()).await.unwrap();
         // The node has the order already when it is stopped, or busy.
-        let asked = ordered.recv().await.unwrap();
+        let pending = ordered.recv().await.unwrap();
         drop(left);
-        assert!(asked.accept().is_none());
+        assert!(pending.accept().is_none());
 
         let mut waits = UnixStream::connect(&path).await.unwrap();
-        waits.write_all(question("waits").as_bytes()).await.unwrap();
-        let asked = ordered.recv().await.unwrap();
-        assert_eq!(asked.order, Order::Stop { group: "waits".into() });
-        asked.accept().unwrap().send(Ok(())).unwrap();
+        waits.write_all(request("waits").as_bytes()).await.unwrap();
+        let pending = ordered.recv().await.unwrap();
+        assert_eq!(pending.command, AdminCommand::Stop { group: "waits".into() });
+        pending.accept().unwrap().send(Ok(())).unwrap();
         let mut answer = String::new();
         waits.read_to_string(&mut answer).await.unwrap();
         assert_eq!(serde_json::from_str::<Reply>(&answer).unwrap(), Reply::Done);
@@ -284,13 +273,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_that_say_nothing_keep_nobody_from_asking() {
+    async fn silent_clients_time_out() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("control.sock");
         let listener = UnixListener::bind(&path).unwrap();
         let journal = Arc::new(Journal::open(&folder.path().join("events"), "a").unwrap());
         let (_status, status) = watch::channel(Status::default());
-        let server = tokio::spawn(Control { status, journal, orders: mpsc::channel(1).0 }.serve(listener));
+        let server =
+            tokio::spawn(ControlServer { status, journal, commands: mpsc::channel(1).0 }.serve(listener));
         let mut silent = Vec::new();
         for _ in 0..CONTROL_CLIENTS_MAX {
             silent.push(UnixStream::connect(&path).await.unwrap());

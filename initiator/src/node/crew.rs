@@ -20,10 +20,9 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::agent::{Agent, Operation};
 use super::cleanup::{self, Cleanup};
-use super::extensions::{GroupOptions, ResourceOptions};
 use super::guard::{Exit, Guard, Guards, Listener, Record, Run, Stops};
 use super::policy::{Cleaned, Moment};
-use super::spec::{GroupSpec, ResourceSpec, Start};
+use super::settings::{GroupSettings, ResourceSettings, Start};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST, READY_PAUSE};
 
@@ -46,8 +45,7 @@ pub type Teller = UnboundedSender<(usize, u32, News)>;
 /// The processes of one group.
 pub struct Crew {
     group: usize,
-    spec: Arc<GroupSpec>,
-    options: GroupOptions,
+    spec: Arc<GroupSettings>,
     guards: Guards,
     listener: Listener,
     teller: Teller,
@@ -72,26 +70,25 @@ pub struct Crew {
 }
 
 impl Crew {
-    /// Nobody yet. `group` is what news are told with.
-    #[must_use]
-    pub fn new(
+    /// `group` tags the events. `state` is the node's state directory, which holds the stop records.
+    pub(crate) fn for_group(
         group: usize,
-        spec: Arc<GroupSpec>,
+        spec: Arc<GroupSettings>,
+        state: Option<&Path>,
         guards: Guards,
         listener: Listener,
         teller: Teller,
     ) -> Self {
         Self {
+            records: state.map(|state| cleanup::directory(state).join(&spec.name)),
             group,
             spec,
-            options: GroupOptions::new(),
             guards,
             listener,
             teller,
             environment: Vec::new(),
             guard: None,
             ended: None,
-            records: None,
             has_records: false,
             cleaned: mpsc::unbounded_channel(),
             lease: Moment::ZERO,
@@ -103,16 +100,10 @@ impl Crew {
         }
     }
 
-    /// For the node with this state directory.
-    pub(super) fn configured(self, options: GroupOptions, folder: &Path) -> Self {
-        Self { options, records: Some(cleanup::directory(folder).join(&self.spec.name)), ..self }
-    }
-
     /// Stops what has a record or is found by a probe; [`News::Killed`] follows in the next life. `environment` is for the probes.
     pub(super) fn clean(&mut self, environment: &[(String, String)], pardoned: bool) {
-        let records = self.spec.resources.iter().enumerate().filter_map(|(place, spec)| {
-            cleanup::record(&self.spec, place, &self.options_of(spec), environment)
-        });
+        let records = (0..self.spec.resources.len())
+            .filter_map(|index| cleanup::record(&self.spec, index, environment));
         // A `run` process cannot outlive its guard and its warden.
         let probes = records.filter(|record| record.probe.is_some() && !record.process).collect();
         let ended = self.end_with(self.cleanup(probes, pardoned));
@@ -127,10 +118,6 @@ impl Crew {
     /// Whether the present guard has started a resource with a `stop`.
     pub(super) const fn has_records(&self) -> bool {
         self.has_records
-    }
-
-    fn options_of(&self, spec: &ResourceSpec) -> ResourceOptions {
-        self.options.get(&spec.name).cloned().unwrap_or_default()
     }
 
     fn cleanup(&self, probes: Vec<Record>, pardoned: bool) -> Option<Cleanup> {
@@ -199,8 +186,7 @@ impl Crew {
         };
         let stop = CancellationToken::new();
         self.stops.insert(resource, stop.clone());
-        let options = self.options_of(&spec);
-        let record = cleanup::record(&self.spec, resource, &options, &self.environment);
+        let record = cleanup::record(&self.spec, resource, &self.environment);
         // The name is this guard's own, so that one of an earlier daemon never stops what has started since.
         let record = self.records.as_ref().zip(record).map(|(directory, record)| {
             let path = directory.join(format!("{}.{}", spec.name, guard.id()));
@@ -212,7 +198,6 @@ impl Crew {
         let (group, life, teller) = (self.group, self.life, self.teller.clone());
         let tell = move |news| drop(teller.send((group, life, news)));
         let attendant = Attendant {
-            options,
             record,
             has_started: false,
             spec,
@@ -315,8 +300,7 @@ impl Crew {
 
 /// Who looks after one resource.
 struct Attendant {
-    spec: ResourceSpec,
-    options: ResourceOptions,
+    spec: ResourceSettings,
     guard: Guard,
     environment: Vec<(String, String)>,
     record: Option<(PathBuf, Record)>,
@@ -368,7 +352,7 @@ impl Attendant {
     }
 
     async fn start(&mut self) -> Result<(), String> {
-        let limit = self.spec.start_timeout;
+        let limit = self.spec.timeout(Operation::Start);
         match self.spec.start.clone() {
             Start::Command(words) => {
                 self.is_starting = true;
@@ -424,7 +408,7 @@ impl Attendant {
     }
 
     async fn stop(&mut self) -> Result<(), String> {
-        let limit = self.spec.stop_timeout;
+        let limit = self.spec.timeout(Operation::Stop);
         if let Some(mut helper) = self.helper.take() {
             helper.kill();
             // What undoes a start comes after it.
@@ -454,7 +438,7 @@ impl Attendant {
 
     /// Runs a command to its end, or kills it when its time is over.
     async fn command(&mut self, operation: Operation, words: &[String]) -> Result<(), String> {
-        let (agent, limit) = (self.options.agent, self.options.timeout(&self.spec, operation));
+        let (agent, limit) = (self.spec.agent, self.spec.timeout(operation));
         let run = self.launch(operation, words);
         let helper = self.helper.insert(run);
         let Ok(exit) = timeout(limit, helper.ended()).await else {
@@ -475,7 +459,7 @@ impl Attendant {
     }
 
     fn launch(&self, operation: Operation, words: &[String]) -> Run {
-        let launch = self.options.launch(&self.spec, operation, words, &self.environment);
+        let launch = self.spec.launch(operation, words, &self.environment);
         let record = self.record.clone().filter(|_| matches!(operation, Operation::Run | Operation::Start));
         // What `start` leaves behind is the resource.
         self.guard.launch(operation.label(&self.spec.name), launch, operation != Operation::Start, record)

@@ -21,21 +21,18 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use zeroize::Zeroizing;
 
 use super::cleanup;
-use super::config::secrets;
-use super::control::{Asked, Control};
+use super::control::{ControlServer, PendingCommand};
 use super::crew::{self, Crew};
-use super::extensions::Extensions;
 use super::guard::{Cgroups, Guards, Listener};
 use super::journal::Journal;
 use super::metrics::Exporter;
-use super::policy::{
-    Absent, Action, Cleaned, Group, Kind, Moment, Place, Report, Situation, Standing, Wishes,
-};
+use super::policy::group::Group;
+use super::policy::{Absent, Action, Cleaned, EventKind, Moment, Place, Report, Situation, Standing, Wishes};
 use super::relay;
+use super::settings::{ClusterSettings, PathLost, secrets};
 use super::sockets::{Sockets, SocketsError};
-use super::spec::{ClusterSpec, PathLost, Portals};
 use super::status::Status;
-use super::storage::{self, Storage, StoragePlace};
+use super::storage::{self, Storage, StorageContext};
 use super::watchdog::Watchdog;
 use super::wishes::Keeper;
 use crate::cluster::keys::{Departure, Evidence, NodeId, Origin, Peers};
@@ -43,21 +40,12 @@ use crate::cluster::membership::driver::{
     CoordinatorUnit, Member, MemberConfig, Memory, MemoryError, Snapshot, now,
 };
 use crate::cluster::membership::{Config, Event, Incarnation, PeerState, Secret, Timing, View};
+#[doc(hidden)]
+pub use crate::compat::node::daemon::*;
 use crate::iscsi::engine::Initiator;
 use crate::iscsi::engine::state::{Slot as PathSlot, StateError, StateFolder};
 use crate::limits::{FENCE_SLACK, REPORT_WAIT, TICK};
 use crate::nbd::{Socket, SocketError};
-
-/// What a daemon is started with.
-#[derive(Clone, Debug)]
-pub struct Start {
-    /// The cluster.
-    pub cluster: Arc<ClusterSpec>,
-    /// This node.
-    pub node: NodeId,
-    /// The folder of this node alone.
-    pub folder: PathBuf,
-}
 
 /// Why a daemon ended.
 #[derive(Debug, thiserror::Error)]
@@ -125,7 +113,7 @@ struct Slot {
 }
 
 struct Daemon {
-    cluster: Arc<ClusterSpec>,
+    cluster: Arc<ClusterSettings>,
     me: NodeId,
     journal: Arc<Journal>,
     slots: Vec<Slot>,
@@ -153,33 +141,15 @@ struct Daemon {
     status: watch::Sender<Status>,
 }
 
-/// Runs a node until `ends` says so: its groups go to other nodes first. The second time it ends at once.
-///
-/// # Errors
-/// [`EndError`].
-pub async fn run(start: Start, ends: mpsc::Receiver<()>) -> Result<(), EndError> {
-    run_with_portals(start, &Portals::new(), ends).await
-}
-
-/// As [`run`], with further portals to which the claims of groups can fail over.
-///
-/// # Errors
-/// [`EndError`].
-pub async fn run_with_portals(
-    start: Start,
-    portals: &Portals,
-    ends: mpsc::Receiver<()>,
-) -> Result<(), EndError> {
-    run_extended(start, &Extensions { portals: portals.clone(), ..Extensions::default() }, ends).await
-}
-
-/// As [`run`], with the whole configuration.
-pub(crate) async fn run_extended(
-    start: Start,
-    extensions: &Extensions,
+/// Runs a node with the state directory `folder`. The first message on `ends` moves its groups away and
+/// stops it; the second stops it at once.
+pub(crate) async fn serve(
+    cluster: ClusterSettings,
+    node: NodeId,
+    folder: PathBuf,
     mut ends: mpsc::Receiver<()>,
 ) -> Result<(), EndError> {
-    let Start { cluster, node, folder } = start;
+    let cluster = Arc::new(cluster);
     let local = |error: &dyn std::fmt::Display| EndError::Local(error.to_string());
     let at =
         |path: &Path, error: &dyn std::fmt::Display| EndError::Local(format!("{}: {error}", path.display()));
@@ -189,7 +159,7 @@ pub(crate) async fn run_extended(
     let mut socket = Socket::bind(&control_socket(&folder))?;
     let listener = socket.take_listener().map_err(|error| local(&error))?;
     let (keeper, mut wishes) = Keeper::open(&folder)?;
-    wishes.retain(&cluster);
+    wishes.prune(&cluster);
     let state = StateFolder::open(&initiator_folder(&folder))?;
     let log = folder.join("events.jsonl");
     let journal = Arc::new(Journal::open(&log, &cluster.name_of(node)).map_err(|error| at(&log, &error))?);
@@ -211,7 +181,7 @@ pub(crate) async fn run_extended(
 
     let (crews_in, mut crews) = mpsc::unbounded_channel();
     let (storage_in, mut storage) = mpsc::unbounded_channel();
-    let place = StoragePlace {
+    let place = StorageContext {
         cluster: Arc::clone(&cluster),
         node,
         state,
@@ -227,27 +197,23 @@ pub(crate) async fn run_extended(
     for (number, spec) in cluster.groups.iter().enumerate() {
         let group = Arc::new(spec.clone());
         let there = spec.nodes.contains(&node);
-        let start = || {
-            Storage::start_with(
-                place.clone(),
-                number,
-                (spec, &extensions.portals),
-                path_slot,
-                storage_in.clone(),
-            )
-        };
+        let start = || Storage::spawn(place.clone(), number, spec, path_slot, storage_in.clone());
         slots.push(Slot {
             storage: there.then(start),
-            group: Group::new(&cluster, Arc::clone(&group), node)
-                .with_quorum(&cluster, extensions.needing_quorum(spec)),
-            crew: Crew::new(number, group, guards.clone(), output(&journal, &spec.name), crews_in.clone())
-                .configured(extensions.group(&spec.name), &folder),
+            group: Group::new(&cluster, Arc::clone(&group), node),
+            crew: Crew::for_group(
+                number,
+                group,
+                Some(&folder),
+                guards.clone(),
+                output(&journal, &spec.name),
+                crews_in.clone(),
+            ),
             disks: BTreeSet::new(),
         });
         path_slot = path_slot.saturating_add(u16::try_from(spec.luns.len()).unwrap_or(u16::MAX));
     }
-    let metrics = extensions.metrics.get(&cluster.name_of(node)).copied();
-    let exporter = Exporter::bind(metrics).await.map_err(EndError::Local)?;
+    let exporter = Exporter::bind(cluster.metrics(node)).await.map_err(EndError::Local)?;
     let _relay = listen(&place, &slots).await?;
     let (_path_slots, coordinators) = coordinators(&place, path_slot).map_err(EndError::Local)?;
     let (member, mut events) =
@@ -256,7 +222,7 @@ pub(crate) async fn run_extended(
     slots.iter_mut().filter(|slot| slot.storage.is_some()).for_each(|slot| slot.group.clean());
     // Last, so that a start that fails does not leave it armed.
     let watchdog =
-        extensions.watchdog.as_ref().map(|path| Watchdog::arm(path).map_err(|error| at(path, &error)));
+        cluster.watchdog.as_ref().map(|path| Watchdog::arm(path).map_err(|error| at(path, &error)));
     let watchdog = watchdog.transpose()?;
     let (orders_in, mut orders) = mpsc::channel(16);
     let mut daemon = Daemon {
@@ -270,7 +236,7 @@ pub(crate) async fn run_extended(
         absent: Absent::default(),
         standing: Standing::Ready,
         cgroups: guards.have_cgroups(),
-        checksum: extensions.checksum(&cluster),
+        checksum: cluster.checksum(),
         report: Report::default(),
         origin,
         peers: place.peers.clone(),
@@ -282,14 +248,19 @@ pub(crate) async fn run_extended(
         journal,
     };
     daemon.decide();
-    let control = Control {
+    let control = ControlServer {
         status: daemon.status.subscribe(),
         journal: Arc::clone(&daemon.journal),
-        orders: orders_in,
+        commands: orders_in,
     };
     let _exporting = exporter.start(&control);
     let serving = tokio::spawn(control.serve(listener));
-    daemon.journal.tell(Kind::NodeStarted, None, None, format!("{kept}, process {}", std::process::id()));
+    daemon.journal.record(
+        EventKind::NodeStarted,
+        None,
+        None,
+        format!("{kept}, process {}", std::process::id()),
+    );
     let result = daemon.live(&mut ends, &mut events, &mut crews, &mut storage, &mut orders).await;
     // Guards finish their work without the daemon.
     let patience = if matches!(result, Err(EndError::Hurried)) { FENCE_SLACK } else { Duration::MAX };
@@ -307,7 +278,7 @@ impl Daemon {
         events: &mut broadcast::Receiver<Event>,
         crews: &mut UnboundedReceiver<(usize, u32, crew::News)>,
         storage: &mut UnboundedReceiver<(usize, storage::News)>,
-        orders: &mut mpsc::Receiver<Asked>,
+        orders: &mut mpsc::Receiver<PendingCommand>,
     ) -> Result<(), EndError> {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -320,7 +291,7 @@ impl Daemon {
                         match event {
                             Event::Usurped { known } => return Err(EndError::Usurped { known }),
                             Event::Suspected(node) => {
-                                self.journal.tell(Kind::Silent, None, None, self.cluster.name_of(node));
+                                self.journal.record(EventKind::Silent, None, None, self.cluster.name_of(node));
                             }
                             _ => {}
                         }
@@ -338,7 +309,7 @@ impl Daemon {
                         return Err(EndError::Hurried);
                     }
                     self.standing = Standing::Leaving;
-                    self.journal.tell(Kind::NodeLeaves, None, None, "moving groups to other nodes first");
+                    self.journal.record(EventKind::NodeLeaves, None, None, "moving groups to other nodes first");
                 }
                 _ = tick.tick() => {}
             }
@@ -384,14 +355,16 @@ impl Daemon {
             match &view {
                 Some(view) => {
                     let names: Vec<_> = view.members.keys().map(|node| self.cluster.name_of(*node)).collect();
-                    self.journal.tell(
-                        Kind::View,
+                    self.journal.record(
+                        EventKind::View,
                         None,
                         None,
                         format!("{} ({})", view.epoch, names.join(", ")),
                     );
                 }
-                None => self.journal.tell(Kind::NoView, None, None, "too few nodes can reach each other"),
+                None => {
+                    self.journal.record(EventKind::NoView, None, None, "too few nodes can reach each other")
+                }
             }
             self.view = view;
         }
@@ -403,7 +376,7 @@ impl Daemon {
             let mut report = Report::of(&state.payload);
             if let Some(report) = &mut report {
                 // A node with another configuration would bring back what is forgotten here.
-                report.wishes.retain(&self.cluster);
+                report.wishes.prune(&self.cluster);
             }
             let name = self.cluster.name_of(node);
             let before = known.map(|(_, report)| report.as_ref().map(|report| report.config));
@@ -414,7 +387,7 @@ impl Daemon {
                 } else {
                     "sends messages that this version cannot read"
                 };
-                self.journal.tell(Kind::Differs, None, None, format!("{name} {what}"));
+                self.journal.record(EventKind::Differs, None, None, format!("{name} {what}"));
             }
             if report.as_ref().is_some_and(|report| self.wishes.merge(&report.wishes)) {
                 // Another machine may have had this node's number.
@@ -461,7 +434,7 @@ impl Daemon {
             storage::News::Path(path) => group.path(path),
             storage::News::Disk(disk) => drop(disks.insert(disk)),
             storage::News::Claimed { epoch, mut environment, took } => {
-                self.journal.tell(Kind::ClaimTook, Some(&group.spec().name), None, took);
+                self.journal.record(EventKind::ClaimTook, Some(&group.spec().name), None, took);
                 environment.extend(names(&self.cluster, self.me, &group.spec().name));
                 environment.push(("LUNKEEP_EPOCH".to_owned(), epoch.to_string()));
                 crew.supply(environment);
@@ -556,10 +529,10 @@ impl Daemon {
             if !group.is_away() {
                 crew.lease(group.lease());
             }
-            while let Some(notice) = group.poll_notice() {
+            while let Some(notice) = group.poll_event() {
                 let resource = notice.resource.and_then(|place| spec.resources.get(place));
                 let resource = resource.map(|resource| resource.name.as_str());
-                self.journal.tell(notice.kind, Some(&spec.name), resource, notice.detail);
+                self.journal.record(notice.kind, Some(&spec.name), resource, notice.detail);
             }
             while let Some(action) = group.poll_action() {
                 match action {
@@ -605,9 +578,9 @@ impl Daemon {
         situation.members.insert(self.me, self.report.clone());
         situation.wishes = self.wishes.clone();
         let last = |node: NodeId| self.reports.get(&node).and_then(|(_, report)| report.as_ref());
-        self.absent.learn(&self.cluster, &situation, last);
+        self.absent.update(&self.cluster, &situation, last);
         let view = self.view.as_ref().map(|view| view.epoch);
-        let status = Status::of(&self.cluster, self.me, view, &situation, &self.absent);
+        let status = Status::build(&self.cluster, self.me, view, &situation, &self.absent);
         self.status.send_if_modified(|shown| {
             let differs = *shown != status;
             *shown = status;
@@ -634,7 +607,7 @@ impl Daemon {
 }
 
 /// The environment variables that say where a resource runs.
-fn names(cluster: &ClusterSpec, me: NodeId, group: &str) -> [(String, String); 5] {
+fn names(cluster: &ClusterSettings, me: NodeId, group: &str) -> [(String, String); 5] {
     [
         ("LUNKEEP_CLUSTER", cluster.name.clone()),
         ("LUNKEEP_NODE", cluster.name_of(me)),
@@ -654,13 +627,13 @@ fn output(journal: &Arc<Journal>, group: &str) -> Listener {
 fn log_cleanup(journal: &Journal, group: &str, outcome: &[Cleaned]) {
     for cleaned in outcome {
         let (kind, detail) = cleaned.event();
-        journal.tell(kind, Some(group), cleaned.resource.as_deref(), detail);
+        journal.record(kind, Some(group), cleaned.resource.as_deref(), detail);
     }
 }
 
 /// What the node takes part with.
 fn member_config(
-    cluster: &ClusterSpec,
+    cluster: &ClusterSettings,
     node: NodeId,
     secret: Secret,
     memory: Memory,
@@ -685,7 +658,7 @@ fn member_config(
 }
 
 /// What the nodes share.
-fn secret(cluster: &ClusterSpec) -> Result<Secret, EndError> {
+fn secret(cluster: &ClusterSettings) -> Result<Secret, EndError> {
     let secret = match &cluster.secret_file {
         Some(file) => secrets::of_cluster(file).map_err(EndError::Local)?,
         None => Zeroizing::default(),
@@ -694,7 +667,7 @@ fn secret(cluster: &ClusterSpec) -> Result<Secret, EndError> {
 }
 
 /// Hears nodes that ask for help, at the addresses that this one has for heartbeats, where a group allows it.
-async fn listen(place: &StoragePlace, slots: &[Slot]) -> Result<JoinSet<()>, EndError> {
+async fn listen(place: &StorageContext, slots: &[Slot]) -> Result<JoinSet<()>, EndError> {
     let pleas = slots.iter().filter_map(|Slot { group, storage, .. }| {
         let spec = group.spec();
         let storage = storage.as_ref().filter(|_| spec.path_lost == PathLost::Redirect)?;
@@ -714,9 +687,9 @@ async fn listen(place: &StoragePlace, slots: &[Slot]) -> Result<JoinSet<()>, End
 }
 
 /// The coordinators, and the path slots that their sessions have.
-fn coordinators(place: &StoragePlace, first: u16) -> Result<(Vec<PathSlot>, Vec<CoordinatorUnit>), String> {
+fn coordinators(place: &StorageContext, first: u16) -> Result<(Vec<PathSlot>, Vec<CoordinatorUnit>), String> {
     let units = (first..).zip(&place.cluster.coordinators).map(|(number, spec)| {
-        let (slot, config) = storage::identify(place, number, spec)?;
+        let (slot, config) = storage::login_config(place, number, spec)?;
         let url = spec.url.clone();
         let initiator = Initiator::new(config);
         Ok((slot, CoordinatorUnit { initiator, portal: url.portal, target: url.target, lun: url.lun }))

@@ -13,28 +13,28 @@ use lunkeep_console::{Queue, Sink};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
-use super::policy::Kind;
+use super::policy::EventKind;
+#[doc(hidden)]
+pub use crate::compat::node::journal::*;
 use crate::limits::{JOURNAL_KEPT, JOURNAL_LEN_MAX, OUTPUT_LINES_MAX, OUTPUT_WINDOW};
 
-/// Something that happened.
+/// An event, as it is stored and sent to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
-    /// Milliseconds since 1970, by the node's clock.
-    pub time: u64,
-    /// The node.
-    pub node: String,
-    /// What.
-    pub event: Kind,
-    /// The group that it is about.
+pub(crate) struct Entry {
+    /// Unix time in milliseconds.
+    pub(crate) time: u64,
+    pub(crate) node: String,
+    pub(crate) event: EventKind,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub group: Option<String>,
-    /// The resource that it is about.
+    pub(crate) group: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub resource: Option<String>,
-    /// More, for people.
+    pub(crate) resource: Option<String>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub detail: String,
+    pub(crate) detail: String,
 }
+
+/// Receives each new event, and returns whether it wants more.
+type Subscriber = Box<dyn Fn(Entry) -> bool + Send>;
 
 /// The `tracing` target of events.
 pub(crate) const LOG_TARGET: &str = "lunkeep_initiator::events";
@@ -55,25 +55,26 @@ struct Writer {
 
 #[derive(Default)]
 struct Inner {
-    recent: VecDeque<Record>,
+    recent: VecDeque<Entry>,
+    subscribers: Vec<Subscriber>,
     /// By group: since when lines of its programs are counted, and how many there were.
     output: HashMap<String, (Instant, u32)>,
     /// Events so far, by kind, group and resource.
-    counts: HashMap<(Kind, String, Option<String>), u64>,
+    counts: HashMap<(EventKind, String, Option<String>), u64>,
     /// By group: why its last claim was refused.
     refusals: HashMap<String, String>,
 }
 
 impl Inner {
     /// Counts `record`, and returns whether it only repeats the last refusal. Claims are retried several times a second.
-    fn note(&mut self, record: &Record) -> bool {
+    fn note(&mut self, record: &Entry) -> bool {
         let Some(group) = &record.group else { return false };
         *self.counts.entry((record.event, group.clone(), record.resource.clone())).or_default() += 1;
         match record.event {
-            Kind::Refused => {
+            EventKind::Refused => {
                 self.refusals.insert(group.clone(), record.detail.clone()).as_ref() == Some(&record.detail)
             }
-            Kind::Claimed => {
+            EventKind::Claimed => {
                 self.refusals.remove(group);
                 false
             }
@@ -87,7 +88,6 @@ pub struct Journal {
     node: String,
     file: Queue<Writer>,
     inner: Mutex<Inner>,
-    feed: broadcast::Sender<Record>,
 }
 
 impl Journal {
@@ -100,12 +100,7 @@ impl Journal {
         let len = file.metadata()?.len();
         let torn = is_torn(path);
         let writer = Writer { path: path.to_owned(), file, len, torn };
-        Ok(Self {
-            node: node.to_owned(),
-            file: Queue::new(writer, BACKLOG_MAX),
-            inner: Mutex::default(),
-            feed: broadcast::channel(JOURNAL_KEPT).0,
-        })
+        Ok(Self { node: node.to_owned(), file: Queue::new(writer, BACKLOG_MAX), inner: Mutex::default() })
     }
 
     /// Writes what a program of a group said. Of more than [`OUTPUT_LINES_MAX`] lines in [`OUTPUT_WINDOW`] the rest is only counted: it must not push out
@@ -123,17 +118,23 @@ impl Journal {
             (*count, dropped)
         };
         if dropped > 0 {
-            self.tell(Kind::Output, Some(group), None, format!("{dropped} more lines were dropped"));
+            self.record(EventKind::Output, Some(group), None, format!("{dropped} more lines were dropped"));
         }
         if count <= OUTPUT_LINES_MAX {
-            self.tell(Kind::Output, Some(group), Some(program), line);
+            self.record(EventKind::Output, Some(group), Some(program), line);
         }
     }
 
-    /// Writes a record. A log that cannot be written is no reason to stop.
-    pub fn tell(&self, event: Kind, group: Option<&str>, resource: Option<&str>, detail: impl Into<String>) {
+    /// Logs an event. A failure to write the file is not fatal.
+    pub(crate) fn record(
+        &self,
+        event: EventKind,
+        group: Option<&str>,
+        resource: Option<&str>,
+        detail: impl Into<String>,
+    ) {
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let record = Record {
+        let record = Entry {
             time: u64::try_from(time).unwrap_or(u64::MAX),
             node: self.node.clone(),
             event,
@@ -149,19 +150,26 @@ impl Journal {
             make_room(&mut inner.recent);
         }
         inner.recent.push_back(record.clone());
-        // Nobody need watch. Sent under the lock, so that who subscribes under it misses nothing and gets nothing twice.
-        drop(self.feed.send(record));
+        // Under the lock, so that a new subscriber gets each event exactly once.
+        inner.subscribers.retain(|subscriber| subscriber(record.clone()));
     }
 
-    /// The last records, and those to come.
-    #[must_use]
-    pub fn follow(&self) -> (Vec<Record>, broadcast::Receiver<Record>) {
-        let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        (inner.recent.iter().cloned().collect(), self.feed.subscribe())
+    /// Returns the recent events, and a feed of those that follow.
+    pub(crate) fn subscribe<T: From<Entry> + Clone + Send + 'static>(
+        &self,
+    ) -> (Vec<T>, broadcast::Receiver<T>) {
+        let (sender, feed) = broadcast::channel(JOURNAL_KEPT);
+        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        inner.subscribers.push(Box::new(move |entry| sender.send(entry.into()).is_ok()));
+        (inner.recent.iter().cloned().map(T::from).collect(), feed)
+    }
+
+    pub(super) fn recent(&self) -> Vec<Entry> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).recent.iter().cloned().collect()
     }
 
     /// The number of such events since the daemon started.
-    pub(super) fn count(&self, event: Kind, group: &str, resource: Option<&str>) -> u64 {
+    pub(super) fn count(&self, event: EventKind, group: &str, resource: Option<&str>) -> u64 {
         let key = (event, group.to_owned(), resource.map(str::to_owned));
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).counts.get(&key).copied().unwrap_or(0)
     }
@@ -179,9 +187,9 @@ impl Drop for Journal {
 }
 
 impl Sink for Writer {
-    type Item = Record;
+    type Item = Entry;
 
-    fn write(&mut self, record: Record) -> bool {
+    fn write(&mut self, record: Entry) -> bool {
         if let Err(error) = self.append(&record) {
             tracing::warn!(%error, "{}", self.path.display());
         }
@@ -195,7 +203,7 @@ impl Sink for Writer {
 }
 
 impl Writer {
-    fn append(&mut self, record: &Record) -> io::Result<()> {
+    fn append(&mut self, record: &Entry) -> io::Result<()> {
         if self.len > JOURNAL_LEN_MAX {
             let mut old = self.path.clone().into_os_string();
             old.push(".old");
@@ -218,35 +226,37 @@ impl Writer {
 }
 
 /// The name that an event has in JSON.
-pub(super) fn event_name(event: Kind) -> String {
+pub(super) fn event_name(event: EventKind) -> String {
     serde_json::to_value(event).unwrap_or_default().as_str().unwrap_or_default().to_owned()
 }
 
 /// Logs `database/server: failed: DETAIL`. Failures are warnings, and the steps before a result are debug output.
-fn log(record: &Record, is_repeat: bool) {
+fn log(record: &Entry, is_repeat: bool) {
     let subject = [record.group.as_deref(), record.resource.as_deref()].into_iter().flatten();
     let (subject, event) = (subject.collect::<Vec<_>>().join("/"), event_name(record.event));
     let parts = [&subject, &event, &record.detail].map(String::as_str);
     let line = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
     match record.event {
         _ if is_repeat => tracing::debug!(target: LOG_TARGET, "{line}"),
-        Kind::Claiming | Kind::ClaimTook | Kind::Starting => tracing::debug!(target: LOG_TARGET, "{line}"),
-        Kind::Refused
-        | Kind::Lost
-        | Kind::Suspended
-        | Kind::Failed
-        | Kind::Killed
-        | Kind::GivenUp
-        | Kind::Silent
-        | Kind::NoView
-        | Kind::Differs => tracing::warn!(target: LOG_TARGET, "{line}"),
+        EventKind::Claiming | EventKind::ClaimTook | EventKind::Starting => {
+            tracing::debug!(target: LOG_TARGET, "{line}")
+        }
+        EventKind::Refused
+        | EventKind::Lost
+        | EventKind::Suspended
+        | EventKind::Failed
+        | EventKind::Killed
+        | EventKind::GivenUp
+        | EventKind::Silent
+        | EventKind::NoView
+        | EventKind::Differs => tracing::warn!(target: LOG_TARGET, "{line}"),
         _ => tracing::info!(target: LOG_TARGET, "{line}"),
     }
 }
 
 /// Drops the oldest record. Lines of programs have half of the room, so that they do not push out what happened.
-fn make_room(recent: &mut VecDeque<Record>) {
-    let is_output = |record: &Record| record.event == Kind::Output;
+fn make_room(recent: &mut VecDeque<Entry>) {
+    let is_output = |record: &Entry| record.event == EventKind::Output;
     let lines = recent.iter().filter(|record| is_output(record)).count();
     let oldest = if lines > JOURNAL_KEPT / 2 { recent.iter().position(is_output) } else { None };
     recent.remove(oldest.unwrap_or(0));
@@ -271,7 +281,7 @@ fn append(path: &Path) -> io::Result<File> {
 mod tests {
     use super::*;
 
-    fn read(path: &Path) -> Vec<Record> {
+    fn read(path: &Path) -> Vec<Entry> {
         fs::read_to_string(path).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
@@ -280,37 +290,37 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events.jsonl");
         let journal = Journal::open(&path, "a").unwrap();
-        journal.tell(Kind::Online, Some("db"), None, "");
-        let (before, mut feed) = journal.follow();
-        journal.tell(Kind::Output, Some("db"), Some("server"), "x".repeat(4000));
-        assert_eq!((before.len(), feed.try_recv().unwrap().event), (1, Kind::Output));
+        journal.record(EventKind::Online, Some("db"), None, "");
+        let (before, mut feed) = journal.subscribe::<Entry>();
+        journal.record(EventKind::Output, Some("db"), Some("server"), "x".repeat(4000));
+        assert_eq!((before.len(), feed.try_recv().unwrap().event), (1, EventKind::Output));
         journal.flush();
         let lines = read(&path);
         assert_eq!((&lines[0], lines.len()), (&before[0], 2));
         for _ in 0..OUTPUT_LINES_MAX + 100 {
             journal.output("db", "server", "again".into());
         }
-        let kept = journal.follow().0;
+        let kept = journal.recent();
         assert_eq!(kept.len(), 2 + usize::try_from(OUTPUT_LINES_MAX).unwrap());
-        assert_eq!(kept[0].event, Kind::Online);
+        assert_eq!(kept[0].event, EventKind::Online);
         for _ in 0..2 * JOURNAL_LEN_MAX / 4000 {
-            journal.tell(Kind::Output, None, None, "x".repeat(4000));
+            journal.record(EventKind::Output, None, None, "x".repeat(4000));
             journal.flush();
         }
         let len = |path: &Path| path.metadata().unwrap().len();
         assert!(len(&path) <= JOURNAL_LEN_MAX + 5000);
         assert!(len(&folder.path().join("events.jsonl.old")) <= JOURNAL_LEN_MAX + 5000);
-        assert!(journal.follow().0.len() <= JOURNAL_KEPT);
+        assert!(journal.recent().len() <= JOURNAL_KEPT);
     }
 
     #[test]
     fn a_refusal_is_a_repeat_until_the_reason_changes_or_a_claim_succeeds() {
         let mut inner = Inner::default();
-        let (refused, claimed) = (Kind::Refused, Kind::Claimed);
+        let (refused, claimed) = (EventKind::Refused, EventKind::Claimed);
         let events = [(refused, "x"), (refused, "x"), (refused, "y"), (claimed, ""), (refused, "y")];
         let repeats = events.map(|(event, detail)| {
             let (group, detail) = (Some("db".to_owned()), detail.to_owned());
-            inner.note(&Record { time: 0, node: "a".into(), event, group, resource: None, detail })
+            inner.note(&Entry { time: 0, node: "a".into(), event, group, resource: None, detail })
         });
         assert_eq!(repeats, [false, true, false, false, false]);
         assert_eq!(inner.counts[&(refused, "db".to_owned(), None)], 4);
@@ -323,7 +333,7 @@ mod tests {
         File::create(&path).unwrap().set_len(JOURNAL_LEN_MAX + 1).unwrap();
         let journal = Journal::open(&path, "a").unwrap();
         fs::remove_file(&path).unwrap();
-        journal.tell(Kind::Online, None, None, "");
+        journal.record(EventKind::Online, None, None, "");
         journal.flush();
         assert_eq!(read(&path).len(), 1);
     }
@@ -336,9 +346,9 @@ mod tests {
         let file = File::from(std::os::fd::OwnedFd::from(pipe));
         let writer = Writer { path: folder.path().join("pipe"), file, len: 0, torn: false };
         journal.file = Queue::new(writer, 8192);
-        (0..100).for_each(|_| journal.tell(Kind::Output, None, None, "x".repeat(4000)));
-        journal.tell(Kind::Online, None, None, "");
-        assert_eq!(journal.follow().0.last().unwrap().event, Kind::Online);
+        (0..100).for_each(|_| journal.record(EventKind::Output, None, None, "x".repeat(4000)));
+        journal.record(EventKind::Online, None, None, "");
+        assert_eq!(journal.recent().last().unwrap().event, EventKind::Online);
         assert!(journal.file.dropped() > 0);
     }
 
@@ -349,7 +359,7 @@ mod tests {
         let cut = r#"{"time":1,"node":"a","eve"#;
         fs::write(&path, cut).unwrap();
         for _ in 0..2 {
-            Journal::open(&path, "a").unwrap().tell(Kind::Online, None, None, "");
+            Journal::open(&path, "a").unwrap().record(EventKind::Online, None, None, "");
         }
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.strip_prefix(&format!("{cut}\n")).unwrap()).unwrap();
@@ -360,13 +370,13 @@ mod tests {
     fn programs_that_talk_all_day_leave_room_for_what_happened() {
         let folder = tempfile::tempdir().unwrap();
         let journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
-        journal.tell(Kind::Online, Some("db"), None, "");
+        journal.record(EventKind::Online, Some("db"), None, "");
         for _ in 0..2 * JOURNAL_KEPT {
-            journal.tell(Kind::Output, Some("db"), Some("server"), "again");
+            journal.record(EventKind::Output, Some("db"), Some("server"), "again");
         }
-        let kept = journal.follow().0;
-        assert_eq!((kept[0].event, kept.len()), (Kind::Online, JOURNAL_KEPT));
-        (0..JOURNAL_KEPT).for_each(|_| journal.tell(Kind::View, None, None, ""));
-        assert!(journal.follow().0.iter().all(|record| record.event == Kind::View));
+        let kept = journal.recent();
+        assert_eq!((kept[0].event, kept.len()), (EventKind::Online, JOURNAL_KEPT));
+        (0..JOURNAL_KEPT).for_each(|_| journal.record(EventKind::View, None, None, ""));
+        assert!(journal.recent().iter().all(|record| record.event == EventKind::View));
     }
 }

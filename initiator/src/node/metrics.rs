@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::control::Control;
+use super::control::ControlServer;
 use super::journal::{Journal, event_name};
-use super::policy::{Fitness, Kind, ResourceState};
+use super::policy::{EventKind, Fitness, ResourceState};
 use super::status::{NodeStatus, Status, UNKNOWN};
 use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT};
 
@@ -33,8 +33,14 @@ const BUFFER_LEN: usize = 16 << 10;
 
 const GROUP_STATES: [&str; 7] = ["online", "starting", "stopping", "claiming", "offline", "down", UNKNOWN];
 
-const GROUP_EVENTS: [Kind; 6] =
-    [Kind::Claimed, Kind::Refused, Kind::Suspended, Kind::Lost, Kind::Killed, Kind::GivenUp];
+const GROUP_EVENTS: [EventKind; 6] = [
+    EventKind::Claimed,
+    EventKind::Refused,
+    EventKind::Suspended,
+    EventKind::Lost,
+    EventKind::Killed,
+    EventKind::GivenUp,
+];
 
 /// Where the values come from.
 #[derive(Clone)]
@@ -54,7 +60,7 @@ impl Exporter {
     }
 
     /// Serves until the result is dropped.
-    pub(super) fn start(self, control: &Control) -> JoinSet<()> {
+    pub(super) fn start(self, control: &ControlServer) -> JoinSet<()> {
         let metrics = Metrics { status: control.status.clone(), journal: Arc::clone(&control.journal) };
         self.0.map(|listener| metrics.serve(listener)).into_iter().collect()
     }
@@ -188,7 +194,7 @@ fn counters(text: &mut Text, status: &Status, journal: &Journal) {
     for group in &status.groups {
         for resource in &group.resources {
             let labels = [("group", group.name.as_str()), ("resource", &resource.name)];
-            let count = journal.count(Kind::Failed, &group.name, Some(&resource.name));
+            let count = journal.count(EventKind::Failed, &group.name, Some(&resource.name));
             text.value("resource_failures_total", &labels, count);
         }
     }

@@ -1,8 +1,8 @@
 //! The node daemon: groups of LUNs and resources that run on one node of a cluster at a time, and move when it fails.
 //!
 //! ```text
-//! config -> spec     what the cluster is to be
-//! extensions, agent  the rest of the configuration; conventions of OCF agents and systemd
+//! settings           the configuration
+//! agent              conventions of OCF agents and systemd
 //! policy  (pure)     who runs what, and what this node does next
 //! storage            the LUNs of a group: sessions, claims, sockets for its resources
 //! crew               its resources: started, watched and stopped through the group's guard
@@ -18,20 +18,21 @@
 
 pub(crate) mod agent;
 mod cleanup;
-pub mod config;
 pub mod control;
 pub mod crew;
 pub mod daemon;
-pub(crate) mod extensions;
 pub mod guard;
 pub mod journal;
 mod metrics;
 pub mod needs;
 pub mod policy;
 pub mod relay;
+pub(crate) mod settings;
 mod sockets;
-pub mod spec;
 pub mod status;
 pub mod storage;
 mod watchdog;
 mod wishes;
+
+#[doc(hidden)]
+pub use crate::compat::node::{config, spec};

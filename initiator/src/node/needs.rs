@@ -1,4 +1,4 @@
-//! What a node needs of its machine before anything of it runs: its folder, its own number in there, its addresses.
+//! Checks before a node starts: its state directory, the node number stored there, and its addresses.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -9,20 +9,21 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use super::daemon::{EndError, control_socket, initiator_folder, membership_memory};
-use super::spec::{ClusterSpec, PathLost};
+use super::settings::{ClusterSettings, PathLost};
 use super::wishes;
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::driver;
+#[doc(hidden)]
+pub use crate::compat::node::needs::*;
 use crate::iscsi::engine::state::StateFolder;
 use crate::nbd::Socket;
 
-/// Looks whether all of it is there, without making or changing anything. Of a node that may be that of another machine (`elsewhere`) the
-/// addresses need not be here. Gives the addresses whose port is in use, by this node itself if it runs.
+/// Runs the checks without changing anything, and returns the addresses whose port is in use. With
+/// `elsewhere` the node may belong to another machine, so its addresses need not exist here.
 ///
-/// # Errors
-/// What is wrong: [`EndError::Wrong`], or [`EndError::Local`] where it may be there at the next start, as the address of a network that is not up yet.
-pub fn look(
-    cluster: &ClusterSpec,
+/// Fails with [`EndError::Local`] if a later start may succeed, and with [`EndError::Wrong`] otherwise.
+pub(crate) fn check(
+    cluster: &ClusterSettings,
     node: NodeId,
     folder: &Path,
     elsewhere: bool,
@@ -61,9 +62,9 @@ pub fn look(
     Ok(in_use)
 }
 
-/// As [`look`], for the `metrics` address. Gives it back if its port is in use.
+/// As [`check`], for the `metrics` address. Returns it if its port is in use.
 #[cfg(feature = "cli")]
-pub(crate) fn look_at_metrics(address: SocketAddr, elsewhere: bool) -> Result<Option<SocketAddr>, EndError> {
+pub(crate) fn check_metrics(address: SocketAddr, elsewhere: bool) -> Result<Option<SocketAddr>, EndError> {
     match TcpListener::bind(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(Some(address)),
         Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => Ok(None),

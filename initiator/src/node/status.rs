@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::policy::{Absent, Phase, Place, Report, Share, Situation, Standing};
-use super::spec::{ClusterSpec, GroupSpec};
+use super::settings::{ClusterSettings, GroupSettings};
 use crate::cluster::keys::NodeId;
 
 /// The state of a group that a node may have, and nobody knows: the node is not heard, or has not heard yet what an operator said.
@@ -87,18 +87,17 @@ pub struct ShareStatus {
 }
 
 impl Status {
-    /// What `me` knows.
-    #[must_use]
-    pub fn of(
-        spec: &ClusterSpec,
+    /// Describes the cluster as `me` sees it.
+    pub(crate) fn build(
+        spec: &ClusterSettings,
         me: NodeId,
         view: Option<u64>,
         situation: &Situation,
         absent: &Absent,
     ) -> Self {
-        let group = |group: &GroupSpec| GroupStatus::of(spec, group, situation, absent);
+        let group = |group: &GroupSettings| GroupStatus::of(spec, group, situation, absent);
         let own = situation.members.get(&me).map(|report| report.config);
-        let node = |(id, node): (&NodeId, &super::spec::NodeSpec)| {
+        let node = |(id, node): (&NodeId, &super::settings::NodeSettings)| {
             let report = situation.members.get(id);
             let state = match report.map(|report| report.standing) {
                 None => "absent",
@@ -143,7 +142,7 @@ impl GroupStatus {
         self.nodes.iter().filter(|share| share.state == UNKNOWN).map(|share| share.name.as_str())
     }
 
-    fn of(spec: &ClusterSpec, group: &GroupSpec, situation: &Situation, absent: &Absent) -> Self {
+    fn of(spec: &ClusterSettings, group: &GroupSettings, situation: &Situation, absent: &Absent) -> Self {
         let share = |node: &NodeId| -> Option<&Share> {
             situation.members.get(node).and_then(|report: &Report| report.groups.get(&group.name))
         };
@@ -166,7 +165,7 @@ impl GroupStatus {
             None if wanted == Place::Nowhere => "down",
             None => "offline",
         };
-        let resource = |(place, resource): (usize, &super::spec::ResourceSpec)| ResourceStatus {
+        let resource = |(place, resource): (usize, &super::settings::ResourceSettings)| ResourceStatus {
             name: resource.name.clone(),
             state: match there.and_then(|(_, share)| share.resources.get(place)) {
                 None if state == UNKNOWN => UNKNOWN,

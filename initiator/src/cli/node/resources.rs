@@ -11,9 +11,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::cluster::keys::NodeId;
 use crate::limits::CONFIG_LEN_MAX;
 use crate::node::agent::{Agent, OCF_ERR_ARGS, OCF_ERR_CONFIGURED, OCF_ERR_UNIMPLEMENTED, Operation};
-use crate::node::extensions::{Extensions, ResourceOptions};
 use crate::node::guard::Launch;
-use crate::node::spec::{ClusterSpec, ResourceSpec, Start};
+use crate::node::settings::{ClusterSettings, ResourceSettings, Start};
 
 /// Parameters that the agents' shell library reads, and that no metadata lists.
 const IMPLICIT: [&str; 4] = ["trace_ra", "trace_file", "trace_dir", "OCF_CHECK_LEVEL"];
@@ -27,20 +26,18 @@ pub(super) struct Findings {
 }
 
 /// Checks the resources that `node` may run. Blocks while agents run.
-pub(super) fn check(cluster: &ClusterSpec, node: NodeId, extensions: &Extensions) -> Findings {
+pub(super) fn check(cluster: &ClusterSettings, node: NodeId) -> Findings {
     let mut all = Findings::default();
     // Opening it would arm it.
-    if let Some(device) = &extensions.watchdog
+    if let Some(device) = &cluster.watchdog
         && let Err(error) = access(device, Access::WRITE_OK)
     {
         all.errors.push(format!("cannot use the watchdog device {}: {error}", device.display()));
     }
     for group in cluster.groups.iter().filter(|group| group.nodes.contains(&node)) {
-        let options = extensions.group(&group.name);
         for spec in &group.resources {
-            let Some(options) = options.get(&spec.name) else { continue };
-            let found = resource(spec, options)
-                .unwrap_or_else(|error| Findings { errors: vec![error], notes: Vec::new() });
+            let found =
+                resource(spec).unwrap_or_else(|error| Findings { errors: vec![error], notes: Vec::new() });
             let named = |text| format!("resource {} of {}: {text}", spec.name, group.name);
             all.errors.extend(found.errors.into_iter().map(named));
             all.notes.extend(found.notes.into_iter().map(named));
@@ -49,14 +46,13 @@ pub(super) fn check(cluster: &ClusterSpec, node: NodeId, extensions: &Extensions
     all
 }
 
-fn resource(spec: &ResourceSpec, options: &ResourceOptions) -> Result<Findings, String> {
+fn resource(spec: &ResourceSettings) -> Result<Findings, String> {
     let (Start::Command(words) | Start::Process(words)) = &spec.start;
     let program = words.first().cloned().unwrap_or_default();
-    let launch =
-        |action: &str| options.launch(spec, Operation::Check, &[program.clone(), action.to_owned()], &[]);
-    let timeout = options.timeout(spec, Operation::Check);
+    let launch = |action: &str| spec.launch(Operation::Check, &[program.clone(), action.to_owned()], &[]);
+    let timeout = spec.timeout(Operation::Check);
     launch("").account().map_err(|error| error.to_string())?;
-    if options.agent != Agent::Ocf {
+    if spec.agent != Agent::Ocf {
         return Ok(Findings::default());
     }
     // The directory may be on the group's storage, and any user may read the metadata.
@@ -65,7 +61,7 @@ fn resource(spec: &ResourceSpec, options: &ResourceOptions) -> Result<Findings, 
     if metadata.code != 0 {
         return Err(format!("`meta-data` {}", metadata.failure()));
     }
-    let given = options.environment.iter().filter_map(|(name, _)| name.strip_prefix("OCF_RESKEY_"));
+    let given = spec.environment.iter().filter_map(|(name, _)| name.strip_prefix("OCF_RESKEY_"));
     let errors = parameters(&metadata.stdout, &given.collect::<Vec<_>>())?;
     let mut findings = Findings { errors, notes: Vec::new() };
     if findings.errors.is_empty() {

@@ -4,21 +4,26 @@ use lunkeep_common::config::nearest;
 
 use super::Daemon;
 use crate::cluster::membership::driver::now;
-use crate::node::control::{Asked, Order};
-use crate::node::policy::{Kind, Place, Voice, Wishes};
+use crate::node::control::{AdminCommand, PendingCommand};
+use crate::node::policy::{EventKind, Place, Voice, Wishes};
 
 impl Daemon {
-    pub(super) fn order(&mut self, asked: Asked) {
-        let wishes = match self.wishes_with(&asked.order) {
+    pub(super) fn order(&mut self, pending: PendingCommand) {
+        let wishes = match self.wishes_with(&pending.command) {
             Ok(wishes) => wishes,
-            Err(reason) => return asked.refuse(reason),
+            Err(reason) => return pending.refuse(reason),
         };
-        let order = asked.order.clone();
-        if let Some(done) = asked.accept() {
+        let order = pending.command.clone();
+        if let Some(done) = pending.accept() {
             self.wishes = wishes;
             self.keeper.keep(&self.wishes, Some(done));
             self.tell_others(now());
-            self.journal.tell(Kind::Wish, None, None, serde_json::to_string(&order).unwrap_or_default());
+            self.journal.record(
+                EventKind::Wish,
+                None,
+                None,
+                serde_json::to_string(&order).unwrap_or_default(),
+            );
         }
     }
 
@@ -27,7 +32,7 @@ impl Daemon {
     }
 
     /// What operators want once this is ordered too.
-    fn wishes_with(&self, order: &Order) -> Result<Wishes, String> {
+    fn wishes_with(&self, order: &AdminCommand) -> Result<Wishes, String> {
         if self.snapshots.borrow().view().is_none() {
             // Said there, it could win later over what the majority was told after it.
             return Err(format!(
@@ -47,7 +52,7 @@ impl Daemon {
             cluster.node(name).ok_or_else(|| unknown("node", name, names))
         };
         match order {
-            Order::Move { group: name, node: to } => {
+            AdminCommand::Move { group: name, node: to } => {
                 let (group, id) = (group(name)?, node(to)?);
                 if !group.nodes.contains(&id) {
                     return Err(format!("{to} is not among the `nodes` of {name}"));
@@ -73,20 +78,20 @@ impl Daemon {
                 }
                 wishes.set_place(name, Place::On(id.number()), voice);
             }
-            Order::Stop { group: name } => {
+            AdminCommand::Stop { group: name } => {
                 group(name)?;
                 wishes.set_place(name, Place::Nowhere, voice);
             }
-            Order::Start { group: name } => {
+            AdminCommand::Start { group: name } => {
                 group(name)?;
                 wishes.set_place(name, Place::Anywhere, voice);
                 wishes.pardon(name);
             }
-            Order::Drain { node: name } => {
+            AdminCommand::Drain { node: name } => {
                 let id = node(name)?;
                 wishes.set_drained(id, true, voice);
             }
-            Order::Undrain { node: name } => {
+            AdminCommand::Undrain { node: name } => {
                 let id = node(name)?;
                 wishes.set_drained(id, false, voice);
             }

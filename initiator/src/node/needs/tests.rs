@@ -6,13 +6,13 @@ use rustix::process::Uid;
 use rustix::thread::set_thread_uid;
 
 use super::*;
-use crate::node::config;
+use crate::node::settings;
 
 /// The node `a` with this address, in a cluster of its own.
-fn cluster(address: &str) -> (ClusterSpec, NodeId) {
+fn cluster(address: &str) -> (ClusterSettings, NodeId) {
     let text = format!("cluster = \"lab\"\n[[node]]\nname = \"a\"\nid = 2\naddresses = [\"{address}\"]\n");
     let cluster =
-        config::parse("lab.toml", &text, Path::new("/etc")).unwrap_or_else(|error| panic!("{error}"));
+        settings::parse("lab.toml", &text, Path::new("/etc")).unwrap_or_else(|error| panic!("{error}"));
     let node = cluster.node("a").unwrap();
     (cluster, node)
 }
@@ -23,15 +23,15 @@ fn what_is_missing_is_named_and_nothing_is_made() {
     let state = folder.path().join("lab/a");
     let told = |address: &str, elsewhere| {
         let (cluster, node) = cluster(address);
-        look(&cluster, node, &state, elsewhere).err().map(|error| error.to_string()).unwrap_or_default()
+        check(&cluster, node, &state, elsewhere).err().map(|error| error.to_string()).unwrap_or_default()
     };
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     let in_use = taken.local_addr().unwrap();
     let address = in_use.to_string();
     let (own, node) = cluster(&address);
-    assert_eq!(look(&own, node, &state, false).unwrap(), [in_use]);
+    assert_eq!(check(&own, node, &state, false).unwrap(), [in_use]);
     drop(taken);
-    assert_eq!(look(&own, node, &state, false).unwrap(), []);
+    assert_eq!(check(&own, node, &state, false).unwrap(), []);
     assert_eq!(told(&address, false), "");
     // TEST-NET-1 (RFC 5737) is no host's.
     assert!(told("192.0.2.1:7410", false).contains("does not exist on this host"));
@@ -50,7 +50,7 @@ fn what_is_missing_is_named_and_nothing_is_made() {
 fn orders_that_cannot_be_read_are_not_taken_for_none() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, node) = cluster("127.0.0.1:7410");
-    let told = || look(&cluster, node, folder.path(), false);
+    let told = || check(&cluster, node, folder.path(), false);
     let wishes = folder.path().join("wishes.json");
     std::fs::write(&wishes, r#"{"p":{"g":{"v":1,"b":1,"t":"n"}}}"#).unwrap();
     assert!(told().is_ok());
@@ -68,7 +68,7 @@ fn a_state_folder_in_which_the_node_could_not_start_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let told = |address: &str, state: &Path| {
         let (cluster, node) = cluster(address);
-        look(&cluster, node, state, true).err().map(|error| error.to_string()).unwrap_or_default()
+        check(&cluster, node, state, true).err().map(|error| error.to_string()).unwrap_or_default()
     };
     let long = folder.path().join("x".repeat(100));
     assert!(told("127.0.0.1:7410", &long).contains("control.sock: the path of a socket has at most"));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Phase, Place, Report, Situation, Standing};
 use crate::cluster::keys::NodeId;
-use crate::node::spec::{ClusterSpec, GroupSpec};
+use crate::node::settings::{ClusterSettings, GroupSettings};
 
 /// For each group, by its name, the absent nodes that are known to be without it.
 #[derive(Clone, Debug, Default)]
@@ -17,14 +17,14 @@ impl Absent {
     ///
     /// * if a member has had a later claim since, which the target gives only to one;
     /// * if the node did not have it, and was not going to: it was ending, or had heard that the group is to be down.
-    pub fn learn<'a>(
+    pub(crate) fn update<'a>(
         &mut self,
-        cluster: &ClusterSpec,
+        cluster: &ClusterSettings,
         situation: &Situation,
         last: impl Fn(NodeId) -> Option<&'a Report>,
     ) {
         let Situation { quorate, members, .. } = situation;
-        for GroupSpec { name, nodes, nodes_at_once, .. } in &cluster.groups {
+        for GroupSettings { name, nodes, nodes_at_once, .. } in &cluster.groups {
             let without = self.0.entry(name.clone()).or_default();
             if !quorate {
                 // Who is missing may be in a majority meanwhile.

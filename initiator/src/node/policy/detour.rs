@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Moment;
 use crate::cluster::keys::NodeId;
 use crate::limits::{HELP_PAUSE, REDIRECT_LIMIT};
-use crate::node::spec::{GroupSpec, PathLost};
+use crate::node::settings::{GroupSettings, PathLost};
 
 /// What a group does whose node has lost the path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(super) struct Detour {
 
 impl Detour {
     /// The group has not reached its LUNs since `since`, and another node does.
-    pub(super) fn next(&mut self, now: Moment, since: Moment, group: &GroupSpec) -> Next {
+    pub(super) fn next(&mut self, now: Moment, since: Moment, group: &GroupSettings) -> Next {
         // Whoever was helped needs no proof that the path is gone.
         let patience = if self.through.is_some() { Duration::ZERO } else { group.path_wait };
         if now.saturating_sub(since) < patience {

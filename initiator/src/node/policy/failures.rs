@@ -1,19 +1,19 @@
-//! How often a group failed here, and what follows: a restart in place, or a time in which this node leaves it alone. That time doubles, so a
-//! group that fails everywhere does not go round in circles.
+//! Counts the failures of a group on this node, and decides between a local restart and a ban. Each ban is
+//! twice as long as the last, so a group that fails everywhere moves less and less often.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::Moment;
 use crate::limits::{RESTART_PAUSE_MAX, RESTART_PAUSE_MIN, RETRY_AFTER_MAX};
-use crate::node::spec::GroupSpec;
+use crate::node::settings::GroupSettings;
 
 /// What follows from a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Another try here, not before this moment.
+    /// Retry on this node, not before this time.
     Restart(Moment),
-    /// The node leaves the group alone until this moment.
+    /// The group is banned from this node until this time.
     GiveUp(Moment),
 }
 
@@ -21,14 +21,14 @@ pub enum Verdict {
 #[derive(Clone, Debug, Default)]
 pub struct Failures {
     recent: VecDeque<Moment>,
-    /// How often the group was given up here since it last ran well.
+    /// Bans since the group last ran well.
     given_up: u32,
     until: Option<Moment>,
 }
 
 impl Failures {
-    /// Notes one.
-    pub fn note(&mut self, now: Moment, group: &GroupSpec) -> Verdict {
+    /// Records a failure.
+    pub(crate) fn record(&mut self, now: Moment, group: &GroupSettings) -> Verdict {
         self.recent.retain(|at| now.saturating_sub(*at) < group.restart_window);
         self.recent.push_back(now);
         let count = u32::try_from(self.recent.len()).unwrap_or(u32::MAX);
@@ -37,11 +37,11 @@ impl Failures {
             let pause = count.checked_sub(2).map_or(Duration::ZERO, |n| doubled(RESTART_PAUSE_MIN, n));
             return Verdict::Restart(now + pause.min(RESTART_PAUSE_MAX));
         }
-        Verdict::GiveUp(self.give_up(now, group))
+        Verdict::GiveUp(self.ban(now, group))
     }
 
-    /// Leaves the group alone, and says until when.
-    pub fn give_up(&mut self, now: Moment, group: &GroupSpec) -> Moment {
+    /// Bans the group from this node, and returns until when.
+    pub(crate) fn ban(&mut self, now: Moment, group: &GroupSettings) -> Moment {
         let until =
             now + doubled(group.retry_after, self.given_up).min(RETRY_AFTER_MAX.max(group.retry_after));
         self.recent.clear();
@@ -50,14 +50,14 @@ impl Failures {
         until
     }
 
-    /// Whether the group is left alone now.
+    /// Whether a ban is in force.
     #[must_use]
     pub fn banned(&self, now: Moment) -> bool {
         self.until.is_some_and(|until| now < until)
     }
 
-    /// Since when it runs well: after a time as long as that in which failures are counted, the past is forgotten.
-    pub fn well_since(&mut self, since: Moment, now: Moment, group: &GroupSpec) {
+    /// Forgets all failures once the group has been online for `restart_window`.
+    pub(crate) fn online_since(&mut self, since: Moment, now: Moment, group: &GroupSettings) {
         if now.saturating_sub(since) >= group.restart_window {
             *self = Self::default();
         }

@@ -11,14 +11,14 @@
 //! * [`Report`] is what a node says of itself to all others, with each heartbeat.
 //! * [`Wishes`] are what operators want, spread with the reports: any node of the majority can be told.
 //! * [`Absent`] is what is known of nodes that are not heard.
-//! * [`place()`] is the table of who gets a group.
-//! * [`Group`] is one group on one node: resources after those that they need, down in reverse, restarts, back-off.
+//! * `choose` is the table of who gets a group.
+//! * `group::Group` is one group on one node: resources after those that they need, down in reverse, restarts, back-off.
 //! * [`Failures`] keeps groups from going round in circles.
 
 mod absent;
 mod detour;
 mod failures;
-mod group;
+pub(crate) mod group;
 mod names;
 mod notice;
 mod place;
@@ -32,13 +32,17 @@ use std::time::Duration;
 
 pub use absent::Absent;
 pub use failures::{Failures, Verdict};
-pub use group::{Action, Group, Refusal};
+pub use group::{Action, Refusal};
 pub(crate) use group::{Cleaned, Consequence};
-pub use notice::{Kind, Notice};
-pub use place::{Placement, Situation, place};
+pub(crate) use notice::{EventKind, GroupEvent};
+pub(crate) use place::choose;
+pub use place::{Placement, Situation};
 pub use report::{Fitness, Held, Phase, Report, Share, Standing};
 pub use resources::ResourceState;
 pub use wishes::{Place, Voice, Wishes};
+
+#[doc(hidden)]
+pub use crate::compat::node::policy::*;
 
 /// A time, counted from any moment in the past that stays the same.
 pub type Moment = Duration;

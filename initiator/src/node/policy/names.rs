@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use lunkeep_common::scsi::persistent::Key;
 
 use crate::cluster::keys::{ClaimKey, NodeId, who};
-use crate::node::spec::ClusterSpec;
+use crate::node::settings::ClusterSettings;
 
 /// The names of a cluster's nodes.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub(super) struct Names {
 }
 
 impl Names {
-    pub(super) fn of(cluster: &ClusterSpec) -> Self {
+    pub(super) fn of(cluster: &ClusterSettings) -> Self {
         let nodes = cluster.nodes.iter().map(|(id, node)| (*id, node.name.clone()));
         Self { tag: cluster.tag, nodes: nodes.collect() }
     }

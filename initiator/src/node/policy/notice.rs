@@ -1,68 +1,61 @@
-//! What is told, for people and for the event log.
+//! The events of the log.
 
 use serde::{Deserialize, Serialize};
 
-/// What happened. docs/cluster.md has the list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+/// docs/cluster.md lists them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub(crate) enum EventKind {
     /// The node begins to claim the group's LUNs.
     Claiming,
-    /// It has them.
     Claimed,
-    /// How long each step of the claim took.
+    /// The duration of each step of the claim.
     ClaimTook,
-    /// It did not get them.
+    /// The claim failed.
     Refused,
-    /// Another has taken them, or the target has forgotten whose they are.
+    /// Another node has taken the LUNs, or the target has lost their reservations.
     Lost,
-    /// The claim is in doubt: the target does not answer.
+    /// I/O is paused until the target confirms the claim.
     Suspended,
-    /// The claim held all the time.
     Resumed,
-    /// The LUNs are used through another node, or directly again.
+    /// I/O goes through another node, or directly again.
     Redirected,
-    /// A resource is being started.
+    /// A resource is starting.
     Starting,
-    /// A resource is there.
     Started,
-    /// A resource ended, or could not be started or stopped.
+    /// A resource has exited, or could not be started or stopped.
     Failed,
-    /// All resources are there.
+    /// All resources are running.
     Online,
-    /// The resources are being stopped.
+    /// Resources are being stopped.
     Leaving,
-    /// Everything of the group was killed.
+    /// All processes of the group were killed.
     Killed,
-    /// The node has none of it any more.
+    /// The node has released the LUNs.
     Released,
-    /// The group failed too often here.
+    /// The group is banned from this node.
     GivenUp,
     /// A resource wrote a line.
     Output,
-    /// The daemon has started.
     NodeStarted,
-    /// It ends.
     NodeLeaves,
-    /// Another node is not heard any more.
+    /// Another node's heartbeats have stopped.
     Silent,
-    /// The node is one of a majority.
+    /// The node has quorum in a new view.
     View,
-    /// It is not.
+    /// The node has lost quorum.
     NoView,
-    /// An operator said something.
+    /// An operator's command.
     Wish,
-    /// Another node has another configuration, or cannot be understood.
+    /// Another node has a different configuration, or sends unreadable reports.
     Differs,
 }
 
-/// Something that happened to a group.
+/// An event of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
-    /// What.
-    pub kind: Kind,
-    /// The place of the resource that it is about.
-    pub resource: Option<usize>,
-    /// More, for people.
-    pub detail: String,
+pub(crate) struct GroupEvent {
+    pub(crate) kind: EventKind,
+    /// Index of the resource concerned.
+    pub(crate) resource: Option<usize>,
+    pub(crate) detail: String,
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::report::{Fitness, Report, Share, Standing};
 use super::wishes::{Place, Wishes};
 use crate::cluster::keys::NodeId;
-use crate::node::spec::GroupSpec;
+use crate::node::settings::GroupSettings;
 
 /// What a node knows of the cluster.
 #[derive(Clone, Debug, Default)]
@@ -44,8 +44,7 @@ pub struct Placement {
 /// | it is on a node that is being drained, and no other is able | that node |
 ///
 /// A group that several nodes run at a time belongs to each of the first that are able, those before the others that have it already.
-#[must_use]
-pub fn place(group: &GroupSpec, situation: &Situation, me: NodeId, share: &Share) -> Placement {
+pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
     let Situation { members, wishes, .. } = situation;
     let known = |node: NodeId| -> Option<(Standing, &Share)> {
         let report = members.get(&node)?;

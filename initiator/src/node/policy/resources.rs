@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Moment;
-use crate::node::spec::ResourceSpec;
+use crate::node::settings::ResourceSettings;
 
 /// Where a resource stands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,8 +71,9 @@ pub(super) struct Resources {
 }
 
 impl Resources {
-    pub(super) fn new(count: usize) -> Self {
-        Self { slots: vec![Slot::default(); count], gated: Vec::new(), gate: Gate::Keep }
+    pub(super) fn new(specs: &[ResourceSettings]) -> Self {
+        let gated = (0..specs.len()).filter(|index| specs[*index].needs_quorum).collect();
+        Self { slots: vec![Slot::default(); specs.len()], gated, gate: Gate::Keep }
     }
 
     pub(super) fn states(&self) -> Vec<ResourceState> {
@@ -101,14 +102,20 @@ impl Resources {
     }
 
     /// The next thing to do so that all run (`up`), or none; it counts as begun. Nothing starts while it is not `sure` that the claim holds.
-    pub(super) fn next(&mut self, specs: &[ResourceSpec], up: bool, sure: bool, now: Moment) -> Option<Step> {
+    pub(super) fn next(
+        &mut self,
+        specs: &[ResourceSettings],
+        up: bool,
+        sure: bool,
+        now: Moment,
+    ) -> Option<Step> {
         // What runs, and all that it needs, and all that that needs: each comes after those that it needs.
         let mut sound: Vec<bool> = Vec::with_capacity(specs.len());
         let step = specs.iter().enumerate().find_map(|(place, spec)| {
             let slot = self.slots.get(place)?;
             let supplied = spec.after.iter().all(|need| sound.get(*need) == Some(&true));
             sound.push(supplied && slot.state == ResourceState::Running);
-            let needed = |(user, spec): (usize, &ResourceSpec)| {
+            let needed = |(user, spec): (usize, &ResourceSettings)| {
                 spec.after.contains(&place) && self.state(user) != ResourceState::Stopped
             };
             let free = !specs.iter().enumerate().any(needed);

@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use lunkeep_common::name::{InitiatorPort, Isid};
 
+use super::group::Group;
 use super::*;
 use crate::cluster::keys::{NodeId, Origin};
-use crate::node::config;
-use crate::node::spec::ClusterSpec;
+use crate::node::settings;
+use crate::node::settings::ClusterSettings;
 use crate::node::status::Status;
 
 fn node(number: u16) -> NodeId {
     NodeId::new(number).unwrap()
 }
 
-fn cluster(more: &str) -> ClusterSpec {
+fn cluster(more: &str) -> ClusterSettings {
     let text = format!(
         r#"
         cluster = "lab"
@@ -35,7 +36,7 @@ fn cluster(more: &str) -> ClusterSpec {
         {more}
         "#
     );
-    config::parse("test", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"))
+    settings::parse("test", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// One node's word, as a letter: `.` able, `o` able and online, `p` no path, `f` failed, `F` failed and still there, `l` leaving, `L` leaving and
@@ -99,7 +100,7 @@ fn all_nodes_give_a_group_to_the_same_one() {
         let mut situation = situation(nodes);
         situation.wishes.set_place("g", wish, node(1));
         for (me, report) in &situation.members {
-            let placement = place(&cluster.groups[0], &situation, *me, &report.groups["g"]);
+            let placement = choose(&cluster.groups[0], &situation, *me, &report.groups["g"]);
             assert_eq!(placement.owner.map(NodeId::number), expected, "{nodes} {wish:?}, as {me} sees it");
         }
     }
@@ -121,7 +122,7 @@ fn a_group_that_several_nodes_share_belongs_to_the_first_that_are_able_and_to_th
     for (nodes, expected) in table {
         let situation = situation(nodes);
         let mine = |(me, report): (&NodeId, &Report)| {
-            let placement = place(&cluster.groups[0], &situation, *me, &report.groups["g"]);
+            let placement = choose(&cluster.groups[0], &situation, *me, &report.groups["g"]);
             assert_eq!(placement.holder, None, "nobody waits for another one");
             (placement.owner == Some(*me)).then(|| ["", "a", "b", "c"][usize::from(me.number())])
         };
@@ -131,7 +132,7 @@ fn a_group_that_several_nodes_share_belongs_to_the_first_that_are_able_and_to_th
 }
 
 /// The first group on node 1, which reaches its LUNs and has seen two others.
-fn planned(cluster: &ClusterSpec, now: Moment) -> Group {
+fn planned(cluster: &ClusterSettings, now: Moment) -> Group {
     let mut group = Group::new(cluster, Arc::new(cluster.groups[0].clone()), node(1));
     group.path(Ok(()));
     group.plan(now, &situation("..."));
@@ -212,7 +213,7 @@ fn orders_for_groups_and_nodes_that_are_no_more_are_forgotten() {
             kept = wishes.clone();
         }
     }
-    wishes.retain(&cluster(""));
+    wishes.prune(&cluster(""));
     assert_eq!(wishes, kept);
 }
 
@@ -223,10 +224,10 @@ fn a_group_that_keeps_failing_is_left_alone_for_longer_each_time() {
     let mut failures = Failures::default();
     let mut now = Duration::from_secs(100);
     for expected in [10, 20, 40] {
-        assert_eq!(failures.note(now, group), Verdict::Restart(now), "the first restart is immediate");
-        let Verdict::Restart(later) = failures.note(now, group) else { panic!("two restarts") };
+        assert_eq!(failures.record(now, group), Verdict::Restart(now), "the first restart is immediate");
+        let Verdict::Restart(later) = failures.record(now, group) else { panic!("two restarts") };
         assert!(later > now);
-        assert_eq!(failures.note(now, group), Verdict::GiveUp(now + Duration::from_secs(expected)));
+        assert_eq!(failures.record(now, group), Verdict::GiveUp(now + Duration::from_secs(expected)));
         assert!(failures.banned(now + Duration::from_secs(expected - 1)));
         now += Duration::from_secs(expected);
         assert!(!failures.banned(now));
@@ -234,13 +235,13 @@ fn a_group_that_keeps_failing_is_left_alone_for_longer_each_time() {
     // Failures that lie far apart are no reason to give up, and a good time makes up for the past.
     for _ in 0..10 {
         now += group.restart_window;
-        assert_eq!(failures.note(now, group), Verdict::Restart(now));
+        assert_eq!(failures.record(now, group), Verdict::Restart(now));
     }
-    failures.well_since(now, now + group.restart_window, group);
+    failures.online_since(now, now + group.restart_window, group);
     now += group.restart_window * 2;
-    failures.note(now, group);
-    failures.note(now, group);
-    assert_eq!(failures.note(now, group), Verdict::GiveUp(now + Duration::from_secs(10)));
+    failures.record(now, group);
+    failures.record(now, group);
+    assert_eq!(failures.record(now, group), Verdict::GiveUp(now + Duration::from_secs(10)));
 }
 
 #[test]
@@ -478,7 +479,7 @@ fn of_two_nodes_that_say_they_have_a_group_the_later_claim_counts() {
         let share = situation.members.get_mut(&node(number)).unwrap().groups.get_mut("g").unwrap();
         share.epoch = Some(epoch);
     }
-    let status = Status::of(&cluster, node(1), Some(1), &situation, &Absent::default());
+    let status = Status::build(&cluster, node(1), Some(1), &situation, &Absent::default());
     assert_eq!(status.groups[0].node.as_deref(), Some("b"));
 }
 
@@ -545,8 +546,8 @@ fn a_group_counts_as_down_or_offline_only_if_it_is_known_to_be_on_no_node() {
     let mut told = report(Share::default());
     told.wishes.set_place("g", Place::Nowhere, node(1));
     let state = |absent: &mut Absent, last: &Report, situation: &Situation| {
-        absent.learn(&cluster, situation, |_| Some(last));
-        Status::of(&cluster, node(1), Some(1), situation, absent).groups[0].state.clone()
+        absent.update(&cluster, situation, |_| Some(last));
+        Status::build(&cluster, node(1), Some(1), situation, absent).groups[0].state.clone()
     };
     // What node b has said before it was silent.
     for (last, expected) in

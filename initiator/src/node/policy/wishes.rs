@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::keys::{NodeId, Origin};
 use crate::cluster::membership::round;
 use crate::limits::NODES_MAX;
-use crate::node::spec::ClusterSpec;
+use crate::node::settings::ClusterSettings;
 
 /// Where a group is to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -140,7 +140,7 @@ impl Wishes {
     }
 
     /// Drops what is about groups and nodes that the configuration does not have (any more).
-    pub fn retain(&mut self, cluster: &ClusterSpec) {
+    pub(crate) fn prune(&mut self, cluster: &ClusterSettings) {
         self.places.retain(|group, _| cluster.group(group).is_some());
         self.pardons.retain(|group, _| cluster.group(group).is_some());
         let known = |node: &u16| NodeId::new(*node).is_some_and(|node| cluster.nodes.contains_key(&node));

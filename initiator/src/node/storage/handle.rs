@@ -15,7 +15,7 @@ use crate::cluster::membership::Secret;
 use crate::iscsi::engine::state::StateFolder;
 use crate::node::policy::Refusal;
 use crate::node::relay::Asked;
-use crate::node::spec::{ClusterSpec, GroupSpec, PathLost, Portals};
+use crate::node::settings::{ClusterSettings, GroupSettings, PathLost};
 
 /// What became of the LUNs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,29 +78,20 @@ pub struct Storage {
 
 impl Storage {
     /// Begins to log in. News go to `teller` with the number `group`; the slots of the state folder from `slot` on are theirs.
-    #[must_use]
-    pub fn start(
-        place: StoragePlace,
+    pub(crate) fn spawn(
+        place: StorageContext,
         group: usize,
-        spec: &GroupSpec,
-        slot: u16,
-        teller: UnboundedSender<(usize, News)>,
-    ) -> Self {
-        Self::start_with(place, group, (spec, &Portals::new()), slot, teller)
-    }
-
-    pub(in crate::node) fn start_with(
-        place: StoragePlace,
-        group: usize,
-        (spec, portals): (&GroupSpec, &Portals),
+        spec: &GroupSettings,
         slot: u16,
         teller: UnboundedSender<(usize, News)>,
     ) -> Self {
         let (orders, ordered) = mpsc::unbounded_channel();
         let (heard, hears) = mpsc::unbounded_channel();
         let (pleas, pleaded) = mpsc::unbounded_channel();
-        let units =
-            (slot..).zip(&spec.luns).map(|(slot, lun)| Unit::new(slot, lun.clone(), portals)).collect();
+        let units = (slot..)
+            .zip(&spec.luns)
+            .map(|(slot, lun)| Unit::new(slot, lun.clone(), &place.cluster.portals))
+            .collect();
         let redirects = spec.path_lost == PathLost::Redirect;
         let task = Task {
             place,
@@ -165,19 +156,19 @@ impl Drop for Storage {
 
 /// Who claims, and where things are kept.
 #[derive(Clone, Debug)]
-pub struct StoragePlace {
+pub(crate) struct StorageContext {
     /// The cluster.
-    pub cluster: Arc<ClusterSpec>,
+    pub(crate) cluster: Arc<ClusterSettings>,
     /// This node.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// The folder with this node's initiator name and ISIDs.
-    pub state: StateFolder,
+    pub(crate) state: StateFolder,
     /// The initiator name, if it is not that of the folder.
-    pub initiator: Option<IscsiName>,
+    pub(crate) initiator: Option<IscsiName>,
     /// The folder for sockets.
-    pub sockets: PathBuf,
+    pub(crate) sockets: PathBuf,
     /// What the nodes share.
-    pub secret: Secret,
+    pub(crate) secret: Secret,
     /// From where they claim LUNs.
-    pub peers: Peers,
+    pub(crate) peers: Peers,
 }

@@ -7,20 +7,24 @@ use lunkeep_common::text::TargetAddress;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::{Heard, StoragePlace};
+use super::{Heard, StorageContext};
 use crate::block::{BlockDevice, Event, Limits, LunConfig, OpenError};
 use crate::cluster::claim::Mode;
 use crate::cluster::claim::driver::{ClaimError, Claimed, ClaimedConfig};
 use crate::iscsi::engine::state::Slot;
 use crate::iscsi::engine::{Config, chap, secret};
 use crate::iscsi::session::Timing;
-use crate::node::spec::LunSpec;
+use crate::node::settings::LunSettings;
 
 /// Who logs in to a LUN, and how, by a slot of the state folder.
 ///
 /// # Errors
 /// A sentence that names the target or the file.
-pub fn identify(place: &StoragePlace, slot: u16, spec: &LunSpec) -> Result<(Slot, Config), String> {
+pub(crate) fn login_config(
+    place: &StorageContext,
+    slot: u16,
+    spec: &LunSettings,
+) -> Result<(Slot, Config), String> {
     let url = &spec.url;
     let at = |error: &dyn std::fmt::Display| format!("{}: {error}", url.target);
     let slot = place.state.take_slot(Some(slot)).map_err(|error| at(&error))?;
@@ -38,13 +42,13 @@ pub fn identify(place: &StoragePlace, slot: u16, spec: &LunSpec) -> Result<(Slot
 }
 
 pub(super) async fn open(
-    place: &StoragePlace,
+    place: &StorageContext,
     slot: u16,
-    (spec, portals): (&LunSpec, Vec<TargetAddress>),
+    (spec, portals): (&LunSettings, Vec<TargetAddress>),
     (shared, identity): (bool, Option<String>),
 ) -> Result<Claimed, String> {
     let url = &spec.url;
-    let (slot, engine) = identify(place, slot, spec)?;
+    let (slot, engine) = login_config(place, slot, spec)?;
     let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
     // How long the group waits for the target is decided elsewhere; requests wait with it.
     let forever = Duration::from_secs(24 * 3600);

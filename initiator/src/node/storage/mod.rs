@@ -36,11 +36,12 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use handle::{News, Storage, StoragePlace};
-pub use login::identify;
+pub(crate) use handle::StorageContext;
+pub use handle::{News, Storage};
+pub(crate) use login::login_config;
 
 use super::relay::Asked;
-use super::spec::{LunSpec, Portals};
+use super::settings::{LunSettings, Portals};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Event as DeviceEvent};
 use crate::cluster::claim::Event;
@@ -48,6 +49,8 @@ use crate::cluster::claim::driver::Claimed;
 use crate::cluster::lock::driver::Locks;
 use crate::cluster::redirect::driver::Redirected;
 use crate::cluster::redirect::{Action, Continued, Refusal, Way};
+#[doc(hidden)]
+pub use crate::compat::node::storage::*;
 use crate::limits::{OPEN_PAUSE, PARK_LIMIT};
 use handle::Order;
 use login::{listen, open};
@@ -55,7 +58,7 @@ use login::{listen, open};
 /// One of them.
 struct Unit {
     slot: u16,
-    spec: LunSpec,
+    spec: LunSettings,
     /// That of the URL first.
     portals: Vec<TargetAddress>,
     claimed: Option<Claimed>,
@@ -83,7 +86,7 @@ struct Unit {
 }
 
 impl Unit {
-    fn new(slot: u16, spec: LunSpec, more: &Portals) -> Self {
+    fn new(slot: u16, spec: LunSettings, more: &Portals) -> Self {
         let more = more.get(&spec.url.target).into_iter().flatten().filter(|&more| *more != spec.url.portal);
         let portals = std::iter::once(&spec.url.portal).chain(more).cloned().collect();
         let trouble = format!("{}: logging in", spec.url.target);
@@ -164,7 +167,7 @@ enum Heard {
 
 /// Sees to all of them, one thing at a time.
 struct Task {
-    place: StoragePlace,
+    place: StorageContext,
     group: usize,
     units: Vec<Unit>,
     teller: UnboundedSender<(usize, News)>,

@@ -8,7 +8,7 @@ use super::Group;
 use crate::cluster::keys::NodeId;
 use crate::limits::FENCE_SLACK;
 use crate::node::policy::{Held, Moment, Placement, Situation, Standing};
-use crate::node::spec::Isolated;
+use crate::node::settings::Isolated;
 
 impl Group {
     /// Whether to claim it now, and whose claim may be taken.

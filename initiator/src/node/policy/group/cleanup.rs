@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::{Group, Stage};
 use crate::limits::AGENT_TIMEOUT_MIN;
-use crate::node::policy::{Kind, Moment};
+use crate::node::agent::Operation;
+use crate::node::policy::{EventKind, Moment};
 
 /// What became of a resource in a clean-up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,10 +29,10 @@ pub(crate) enum Consequence {
 
 impl Cleaned {
     /// For the event log.
-    pub(crate) fn event(&self) -> (Kind, String) {
+    pub(crate) fn event(&self) -> (EventKind, String) {
         match &self.result {
-            Ok(()) => (Kind::Leaving, "stopped by the watchdog".to_owned()),
-            Err(reason) => (Kind::Failed, reason.clone()),
+            Ok(()) => (EventKind::Leaving, "stopped by the watchdog".to_owned()),
+            Err(reason) => (EventKind::Failed, reason.clone()),
         }
     }
 }
@@ -91,7 +92,7 @@ impl Group {
         });
         self.leftovers.pardoned &= self.leftovers.failed.is_some();
         if self.leftovers.failed.is_some() && !self.leftovers.cleaning {
-            self.tell(Kind::GivenUp, None, "it stays off this node until its resources have stopped");
+            self.tell(EventKind::GivenUp, None, "it stays off this node until its resources have stopped");
             if let Stage::Killing { again } = &mut self.stage {
                 *again = false;
             }
@@ -101,8 +102,9 @@ impl Group {
     /// Whether only a reset of the node can end a resource: its stop has failed, or a kill has outlasted all time limits.
     pub(in crate::node) fn needs_reset(&self, now: Moment) -> bool {
         // Each `stop` can be tried twice, with a `monitor` after it.
-        let limits =
-            self.spec.resources.iter().map(|spec| spec.stop_timeout + spec.interval.max(AGENT_TIMEOUT_MIN));
+        let limits = self.spec.resources.iter().map(|spec| {
+            spec.timeout(Operation::Stop) + spec.timeout(Operation::Monitor).max(AGENT_TIMEOUT_MIN)
+        });
         let limit = limits.sum::<Duration>() * 2;
         self.leftovers.failed.as_ref().is_some_and(|failed| failed.consequence == Consequence::Reset)
             || self
@@ -129,7 +131,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::node::config;
+    use crate::node::settings;
 
     fn group() -> Group {
         let text = r#"
@@ -139,7 +141,7 @@ mod tests {
             name = "g"
             lun = [{ url = "iscsi://10.0.0.9/iqn.2026-11.org.example:lab/0" }]
             resource = [{ name = "r", run = "x", stop_timeout = "10s" }]"#;
-        let cluster = config::parse("x", text, Path::new("")).unwrap();
+        let cluster = settings::parse("x", text, Path::new("")).unwrap();
         Group::new(&cluster, Arc::new(cluster.groups[0].clone()), cluster.node("a").unwrap())
     }
 

@@ -5,11 +5,11 @@ use lunkeep_common::scsi::persistent::Key;
 use super::{Group, Refusal, Stage};
 use crate::cluster::keys::NodeId;
 use crate::limits::{CLAIM_PAUSE, STRANGER_PAUSE};
-use crate::node::policy::{Kind, Moment, Verdict};
+use crate::node::policy::{EventKind, Moment, Verdict};
 
 impl Group {
     /// There is a session to every LUN, or what keeps one from being there.
-    pub fn path(&mut self, path: Result<(), String>) {
+    pub(crate) fn path(&mut self, path: Result<(), String>) {
         let before = std::mem::replace(&mut self.path, path.is_ok());
         if path.is_ok() && !before {
             self.trouble = None;
@@ -21,7 +21,7 @@ impl Group {
     ///
     /// Nodes that share LUNs shut out one that is gone when they agree that it is, and look for its keys only then. One that was registered later would go on
     /// beside them.
-    pub fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
+    pub(crate) fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
         if self.stage == Stage::Claiming {
             self.stage = Stage::Up;
             self.epoch = Some(epoch);
@@ -31,7 +31,7 @@ impl Group {
             self.trouble = None;
             let from =
                 self.predecessor.take().map(|node| format!(", taken over from {}", self.names.node(node)));
-            self.tell(Kind::Claimed, None, format!("epoch {epoch}{}", from.unwrap_or_default()));
+            self.tell(EventKind::Claimed, None, format!("epoch {epoch}{}", from.unwrap_or_default()));
             if self.spec.is_shared() && !is_member {
                 self.leave("the other nodes may have continued without this one".into());
             }
@@ -40,7 +40,7 @@ impl Group {
     }
 
     /// They are not.
-    pub fn refused(&mut self, now: Moment, refusal: &Refusal) {
+    pub(crate) fn refused(&mut self, now: Moment, refusal: &Refusal) {
         if self.stage != Stage::Claiming {
             return;
         }
@@ -76,18 +76,18 @@ impl Group {
             }
             Refusal::Failed(reason) => {
                 self.trouble = Some(reason.clone());
-                if let Verdict::Restart(at) = self.failures.note(now, &self.spec) {
+                if let Verdict::Restart(at) = self.failures.record(now, &self.spec) {
                     self.claim_at = self.claim_at.max(at);
                 }
                 reason.clone()
             }
             Refusal::Unfit(reason) => {
                 self.trouble = Some(reason.clone());
-                self.failures.give_up(now, &self.spec);
+                self.failures.ban(now, &self.spec);
                 reason.clone()
             }
         };
-        self.tell(Kind::Refused, None, detail);
+        self.tell(EventKind::Refused, None, detail);
     }
 
     /// Somebody outside the cluster has a LUN.
@@ -102,69 +102,69 @@ impl Group {
     }
 
     /// The target says that the claim holds.
-    pub fn confirmed(&mut self, now: Moment) {
+    pub(crate) fn confirmed(&mut self, now: Moment) {
         self.confirmed = now;
         self.detour.confirmed();
         self.proven = self.failures.clone();
         if std::mem::take(&mut self.suspended) && self.stage == Stage::Up {
-            self.tell(Kind::Resumed, None, "");
+            self.tell(EventKind::Resumed, None, "");
         }
     }
 
     /// The LUNs are reached through another node, or directly again.
-    pub fn redirected(&mut self, through: Option<NodeId>, epoch: Option<u32>) {
+    pub(crate) fn redirected(&mut self, through: Option<NodeId>, epoch: Option<u32>) {
         self.epoch = epoch.or(self.epoch);
         self.detour.redirected(through);
         let how = through
             .map_or_else(|| "directly again".to_owned(), |node| format!("through {}", self.names.node(node)));
-        self.tell(Kind::Redirected, None, how);
+        self.tell(EventKind::Redirected, None, how);
     }
 
     /// The node that was asked could not help.
-    pub fn not_redirected(&mut self, now: Moment, reason: &str) {
+    pub(crate) fn not_redirected(&mut self, now: Moment, reason: &str) {
         self.detour.refused(now);
-        self.tell(Kind::Redirected, None, format!("not possible: {}", self.names.substitute(reason)));
+        self.tell(EventKind::Redirected, None, format!("not possible: {}", self.names.substitute(reason)));
     }
 
     /// A node that is gone could not be shut out yet.
-    pub fn not_fenced(&mut self, node: NodeId) {
+    pub(crate) fn not_fenced(&mut self, node: NodeId) {
         self.fenced.remove(&node);
     }
 
     /// This node holds the LUNs for another one, or does so no more.
-    pub fn lent(&mut self, to: Option<NodeId>) {
+    pub(crate) fn lent(&mut self, to: Option<NodeId>) {
         self.detour.lent(to);
     }
 
     /// The claim is in doubt.
-    pub fn suspended(&mut self) {
+    pub(crate) fn suspended(&mut self) {
         if !std::mem::replace(&mut self.suspended, true) && self.stage == Stage::Up {
-            self.tell(Kind::Suspended, None, "the target does not respond, or its state changed");
+            self.tell(EventKind::Suspended, None, "the target does not respond, or its state changed");
         }
     }
 
     /// The claim is gone.
-    pub fn lost(&mut self, now: Moment, reason: &str) {
+    pub(crate) fn lost(&mut self, now: Moment, reason: &str) {
         let holds = matches!(self.stage, Stage::Up | Stage::Down | Stage::Killing { again: true });
         if holds {
             self.claim_at = now + CLAIM_PAUSE;
             // Resources whose disk was taken away fail, and are not to blame for it.
             self.failures = self.proven.clone();
             (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, Moment::ZERO));
-            self.tell(Kind::Lost, None, self.names.substitute(reason));
+            self.tell(EventKind::Lost, None, self.names.substitute(reason));
             self.kill("the claim was lost", false);
         }
     }
 
     /// The LUNs are left.
-    pub fn released(&mut self, now: Moment, detail: &str) {
+    pub(crate) fn released(&mut self, now: Moment, detail: &str) {
         if self.stage == Stage::Releasing {
             self.stage = Stage::Away;
             self.epoch = None;
             self.detour.redirected(None);
             (self.online, self.better, self.stuck, self.suspended) = (None, None, None, false);
             self.claim_at = self.claim_at.max(now);
-            self.tell(Kind::Released, None, self.names.substitute(detail));
+            self.tell(EventKind::Released, None, self.names.substitute(detail));
         }
     }
 }

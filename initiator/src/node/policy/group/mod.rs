@@ -5,7 +5,7 @@
 //!   ^───refused────┘                     └─Kill─> Killing ──────────^
 //! ```
 //!
-//! Whoever runs it carries out the [`Action`]s, tells what came of them, and calls [`Group::plan`] when anything changed, and a few times in a
+//! Whoever runs it carries out the [`Action`]s, tells what came of them, and calls `Group::plan` when anything changed, and a few times in a
 //! second.
 //!
 //! | file | |
@@ -37,44 +37,44 @@ use super::Moment;
 use super::detour::Detour;
 use super::failures::Failures;
 use super::names::Names;
-use super::notice::{Kind, Notice};
+use super::notice::{EventKind, GroupEvent};
 use super::report::{Fitness, Held, Phase, Share};
 use super::resources::{ResourceState, Resources, Step};
 use super::wishes::Place;
 use crate::cluster::keys::NodeId;
-use crate::node::spec::{ClusterSpec, GroupSpec, Isolated};
+use crate::node::settings::{ClusterSettings, GroupSettings, Isolated};
 
 /// What is to be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Claim the LUNs, also from the holder of the key `over`, which takes part no more. Answered by [`Group::claimed`] or [`Group::refused`].
+    /// Claim the LUNs, also from the holder of the key `over`, which takes part no more. Answered by `Group::claimed` or `Group::refused`.
     Claim {
         /// Whose claim may be taken.
         over: Option<Key>,
     },
-    /// Start a resource: [`Group::started`].
+    /// Start a resource: `Group::started`.
     Start {
         /// Its place.
         resource: usize,
     },
-    /// Stop a resource, also one whose start is under way: [`Group::stopped`].
+    /// Stop a resource, also one whose start is under way: `Group::stopped`.
     Stop {
         /// Its place.
         resource: usize,
     },
-    /// Kill every process of the group, and stop its resources: [`Group::killed`]. What was begun before needs no answer any more.
+    /// Kill every process of the group, and stop its resources: `Group::killed`. What was begun before needs no answer any more.
     Kill {
         /// The claim holds, and the resources start again.
         again: bool,
     },
-    /// Park the LUNs that are still claimed: [`Group::released`].
+    /// Park the LUNs that are still claimed: `Group::released`.
     Release,
-    /// Go on through a node that reaches the LUNs: [`Group::redirected`] or [`Group::not_redirected`].
+    /// Go on through a node that reaches the LUNs: `Group::redirected` or `Group::not_redirected`.
     Redirect {
         /// The node.
         helper: NodeId,
     },
-    /// End the help for another node: [`Group::lent`].
+    /// End the help for another node: `Group::lent`.
     Recall,
     /// Shut a node out of the LUNs that it shared, and free its locks.
     Fence {
@@ -94,7 +94,7 @@ pub enum Refusal {
     Forgotten,
     /// Another node was faster.
     Raced,
-    /// There is no session. [`Group::path`] tells when there is one again.
+    /// There is no session. `Group::path` tells when there is one again.
     Unreachable(String),
     /// The target answered, and not as it should have: its medium may have stalled.
     Failed(String),
@@ -117,8 +117,8 @@ enum Stage {
 
 /// A group on a node.
 #[derive(Clone, Debug)]
-pub struct Group {
-    spec: Arc<GroupSpec>,
+pub(crate) struct Group {
+    spec: Arc<GroupSettings>,
     me: NodeId,
     cluster: NonZeroU16,
     names: Names,
@@ -174,15 +174,14 @@ pub struct Group {
     /// A node that is preferred to this one, and since when it is able.
     better: Option<(NodeId, Moment)>,
     actions: VecDeque<Action>,
-    notices: VecDeque<Notice>,
+    notices: VecDeque<GroupEvent>,
 }
 
 impl Group {
     /// A group of which nothing runs here.
-    #[must_use]
-    pub fn new(cluster: &ClusterSpec, spec: Arc<GroupSpec>, me: NodeId) -> Self {
+    pub(crate) fn new(cluster: &ClusterSettings, spec: Arc<GroupSettings>, me: NodeId) -> Self {
         Self {
-            resources: Resources::new(spec.resources.len()),
+            resources: Resources::new(&spec.resources),
             leftovers: Leftovers::default(),
             spec,
             me,
@@ -190,7 +189,7 @@ impl Group {
             names: Names::of(cluster),
             self_fence: cluster.self_fence,
             join_wait: cluster.join_wait,
-            quorum_times: quorum::QuorumTimes::default(),
+            quorum_times: quorum::QuorumTimes::of(cluster),
             born: None,
             stage: Stage::Away,
             epoch: None,
@@ -225,14 +224,12 @@ impl Group {
     }
 
     /// What it is to be.
-    #[must_use]
-    pub const fn spec(&self) -> &Arc<GroupSpec> {
+    pub(crate) const fn spec(&self) -> &Arc<GroupSettings> {
         &self.spec
     }
 
     /// What the node says of it to the others.
-    #[must_use]
-    pub fn share(&self, now: Moment) -> Share {
+    pub(crate) fn share(&self, now: Moment) -> Share {
         let phase = match self.stage {
             Stage::Away => Phase::Away,
             Stage::Claiming => Phase::Claiming,
@@ -260,14 +257,12 @@ impl Group {
     }
 
     /// Whether nothing of it is here, and nothing is under way.
-    #[must_use]
-    pub fn is_away(&self) -> bool {
+    pub(crate) fn is_away(&self) -> bool {
         self.stage == Stage::Away && self.detour.lent.is_none() && !self.leftovers.cleaning
     }
 
     /// Until when the group may run without another word of this node.
-    #[must_use]
-    pub fn lease(&self) -> Moment {
+    pub(crate) fn lease(&self) -> Moment {
         let proof = match self.spec.isolated {
             Isolated::Run => self.quorate.max(self.confirmed),
             Isolated::Stop => self.quorate,
@@ -276,32 +271,31 @@ impl Group {
     }
 
     /// An operator's place for the group that it has outlived: the node that was meant could not keep it.
-    #[must_use]
-    pub fn overtakes(&self, place: Place) -> bool {
+    pub(crate) fn overtakes(&self, place: Place) -> bool {
         self.stage == Stage::Up
             && self.online.is_some()
             && matches!(place, Place::On(node) if node != self.me.number())
     }
 
     /// The next thing to do.
-    pub fn poll_action(&mut self) -> Option<Action> {
+    pub(crate) fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
     /// The next thing to tell.
-    pub fn poll_notice(&mut self) -> Option<Notice> {
+    pub(crate) fn poll_event(&mut self) -> Option<GroupEvent> {
         self.notices.pop_front()
     }
 
     fn leave(&mut self, why: String) {
         self.stage = Stage::Down;
-        self.tell(Kind::Leaving, None, why);
+        self.tell(EventKind::Leaving, None, why);
     }
 
     fn kill(&mut self, why: impl Into<String>, again: bool) {
         self.stage = Stage::Killing { again };
         self.online = None;
-        self.tell(Kind::Killed, None, why);
+        self.tell(EventKind::Killed, None, why);
         self.actions.retain(|action| matches!(action, Action::Claim { .. }));
         self.actions.push_back(Action::Kill { again });
     }
@@ -317,7 +311,7 @@ impl Group {
         let sure = self.confirmed >= self.doubted;
         while let Some(step) = self.resources.next(&spec.resources, up, sure, now) {
             if let Step::Start(resource) = step {
-                self.tell(Kind::Starting, Some(resource), "");
+                self.tell(EventKind::Starting, Some(resource), "");
             }
             self.actions.push_back(match step {
                 Step::Start(resource) => Action::Start { resource },
@@ -327,10 +321,10 @@ impl Group {
         if up && self.resources.all(ResourceState::Running) {
             if self.online.is_none() {
                 self.online = Some(now);
-                self.tell(Kind::Online, None, "");
+                self.tell(EventKind::Online, None, "");
             }
             if let Some(since) = self.online {
-                self.failures.well_since(since, now, &spec);
+                self.failures.online_since(since, now, &spec);
             }
         } else {
             self.online = None;
@@ -341,7 +335,7 @@ impl Group {
         }
     }
 
-    fn tell(&mut self, kind: Kind, resource: Option<usize>, detail: impl Into<String>) {
-        self.notices.push_back(Notice { kind, resource, detail: detail.into() });
+    fn tell(&mut self, kind: EventKind, resource: Option<usize>, detail: impl Into<String>) {
+        self.notices.push_back(GroupEvent { kind, resource, detail: detail.into() });
     }
 }

@@ -4,16 +4,16 @@ use super::{Action, Group, Stage};
 use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
 use crate::node::policy::detour::Next;
 use crate::node::policy::failures::Failures;
-use crate::node::policy::{Fitness, Held, Kind, Moment, Placement, Share, Situation, place};
-use crate::node::spec::Failback;
+use crate::node::policy::{EventKind, Fitness, Held, Moment, Placement, Share, Situation, choose};
+use crate::node::settings::Failback;
 
 impl Group {
     /// Decides anew.
-    pub fn plan(&mut self, now: Moment, situation: &Situation) {
+    pub(crate) fn plan(&mut self, now: Moment, situation: &Situation) {
         self.observe(now, situation);
         self.fence(situation);
         let has_leftovers = self.plan_cleanup(now);
-        let placement = place(&self.spec, situation, self.me, &self.share(now));
+        let placement = choose(&self.spec, situation, self.me, &self.share(now));
         if self.detour.recall(self.is_needed(now, situation)) {
             self.actions.push_back(Action::Recall);
         }
@@ -23,7 +23,7 @@ impl Group {
                 if let Some(over) = self.claims(now, situation, &placement) {
                     self.wants = None;
                     self.stage = Stage::Claiming;
-                    self.tell(Kind::Claiming, None, "");
+                    self.tell(EventKind::Claiming, None, "");
                     self.actions.push_back(Action::Claim { over });
                 }
             }
@@ -87,7 +87,7 @@ impl Group {
     /// Answers who is kept from claiming the LUNs by a claim of this node: also where the group may not run any more.
     ///
     /// That it is not here is not enough. Another disk may be at the address of a LUN, and be that of a group that is.
-    pub fn answer(&mut self, situation: &Situation) {
+    pub(crate) fn answer(&mut self, situation: &Situation) {
         let unused = |held: &Held| {
             held.claim().is_some_and(|claim| claim.node == self.me) && !situation.in_use.contains(&held.disk)
         };
@@ -150,7 +150,7 @@ impl Group {
     /// Looks for another way to LUNs that do not answer here, or for another node.
     fn go_around(&mut self, now: Moment, situation: &Situation) {
         let others = Share { fitness: Fitness::Failed, ..Share::default() };
-        let other = place(&self.spec, situation, self.me, &others).best;
+        let other = choose(&self.spec, situation, self.me, &others).best;
         self.stuck = if self.suspended && other.is_some() { self.stuck.or(Some(now)) } else { None };
         if let (Some(since), Some(helper)) = (self.stuck, other) {
             match self.detour.next(now, since, &self.spec) {

@@ -1,18 +1,18 @@
 //! What became of the resources of a group, and what follows from a failure.
 
 use super::{Group, Stage};
-use crate::node::policy::{Kind, Moment, ResourceState, Verdict};
+use crate::node::policy::{EventKind, Moment, ResourceState, Verdict};
 
 impl Group {
     /// A resource runs, or could not be started.
-    pub fn started(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
+    pub(crate) fn started(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
         if self.resources.state(resource) != ResourceState::Starting {
             return;
         }
         match result {
             Ok(()) => {
                 self.resources.set(resource, ResourceState::Running);
-                self.tell(Kind::Started, Some(resource), "");
+                self.tell(EventKind::Started, Some(resource), "");
                 self.go_on(now);
             }
             Err(reason) => self.broke(now, resource, &reason),
@@ -20,7 +20,7 @@ impl Group {
     }
 
     /// A resource that was started is not there any more.
-    pub fn broke(&mut self, now: Moment, resource: usize, reason: &str) {
+    pub(crate) fn broke(&mut self, now: Moment, resource: usize, reason: &str) {
         self.failed(now, resource, reason, false);
     }
 
@@ -30,12 +30,12 @@ impl Group {
             return;
         }
         self.resources.set(resource, ResourceState::Broken);
-        self.tell(Kind::Failed, Some(resource), reason);
+        self.tell(EventKind::Failed, Some(resource), reason);
         if self.stage == Stage::Up {
             let verdict = if permanent {
-                Verdict::GiveUp(self.failures.give_up(now, &self.spec))
+                Verdict::GiveUp(self.failures.ban(now, &self.spec))
             } else {
-                self.failures.note(now, &self.spec)
+                self.failures.record(now, &self.spec)
             };
             match verdict {
                 Verdict::Restart(at) => self.resources.hold_back(resource, at),
@@ -43,7 +43,11 @@ impl Group {
                     let name = self.spec.resources.get(resource).map_or("", |resource| &resource.name);
                     let left_alone = until.saturating_sub(now).as_secs();
                     self.trouble = Some(format!("{name}: {reason}"));
-                    self.tell(Kind::GivenUp, None, format!("this node will not retry it for {left_alone} s"));
+                    self.tell(
+                        EventKind::GivenUp,
+                        None,
+                        format!("this node will not retry it for {left_alone} s"),
+                    );
                     self.leave(
                         if permanent { "it cannot run here" } else { "it failed too often here" }.into(),
                     );
@@ -54,7 +58,7 @@ impl Group {
     }
 
     /// A resource is gone, or could not be stopped: then all of the group is killed.
-    pub fn stopped(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
+    pub(crate) fn stopped(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
         if self.resources.state(resource) != ResourceState::Stopping {
             return;
         }
@@ -64,14 +68,14 @@ impl Group {
                 self.go_on(now);
             }
             Err(reason) => {
-                self.tell(Kind::Failed, Some(resource), reason);
+                self.tell(EventKind::Failed, Some(resource), reason);
                 self.kill("a resource could not be stopped", self.stage == Stage::Up);
             }
         }
     }
 
     /// Nothing of the group runs any more, because it was to be so or without a word.
-    pub fn killed(&mut self, now: Moment) {
+    pub(crate) fn killed(&mut self, now: Moment) {
         let count = self.spec.resources.len();
         self.leftovers.cleaning = false;
         match self.stage {
@@ -85,7 +89,7 @@ impl Group {
             }
             Stage::Up => {
                 (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
-                self.tell(Kind::Killed, None, "by its watchdog");
+                self.tell(EventKind::Killed, None, "by its watchdog");
                 self.fell(now);
             }
             Stage::Away | Stage::Claiming | Stage::Releasing => {}
@@ -94,7 +98,7 @@ impl Group {
     }
 
     /// Its guard should have killed everything by now. What it has started may run on until it is killed itself, and so nothing starts before.
-    pub fn unguarded(&mut self, now: Moment) {
+    pub(crate) fn unguarded(&mut self, now: Moment) {
         self.abandoned(now, "its watchdog's lease expired");
     }
 
@@ -111,7 +115,7 @@ impl Group {
     /// All of it is lost, and nobody wanted that. If the claim still holds, it counts as one failure.
     fn fell(&mut self, now: Moment) {
         (self.online, self.doubted) = (None, now);
-        match self.failures.note(now, &self.spec) {
+        match self.failures.record(now, &self.spec) {
             Verdict::Restart(at) => {
                 (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, at));
             }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use super::{Group, Stage};
 use crate::limits::{FENCE_SLACK, TICK};
 use crate::node::policy::resources::Gate;
-use crate::node::policy::{Kind, Moment, Phase, ResourceState, Share, Situation};
-use crate::node::spec::ClusterSpec;
+use crate::node::policy::{EventKind, Moment, Phase, ResourceState, Share, Situation};
+use crate::node::settings::ClusterSettings;
 
 /// A node has no view for a moment whenever the membership changes.
 const GRACE: Duration = TICK.saturating_mul(2);
@@ -21,7 +21,7 @@ const GRACE: Duration = TICK.saturating_mul(2);
 /// A shorter keepalive would expire between two renewals on a busy node.
 const KEEPALIVE_MIN: Duration = TICK.saturating_mul(5);
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct QuorumTimes {
     /// How long the watchdog waits for a silent daemon while such a resource runs: about as long as the other nodes do.
     keepalive: Duration,
@@ -29,18 +29,17 @@ pub(super) struct QuorumTimes {
     delay: Duration,
 }
 
-impl Group {
-    /// Binds the resources at these places to quorum. No other resource may come after them.
-    pub(in crate::node) fn with_quorum(mut self, cluster: &ClusterSpec, resources: Vec<usize>) -> Self {
+impl QuorumTimes {
+    pub(super) fn of(cluster: &ClusterSettings) -> Self {
         let view_lease = cluster.heartbeat * cluster.misses.saturating_sub(1);
         let keepalive = view_lease.max(KEEPALIVE_MIN);
         // The others count from the last heartbeat, which may be one interval older than the last keepalive.
         let lag = keepalive - view_lease + cluster.heartbeat;
-        self.quorum_times = QuorumTimes { keepalive, delay: lag.max(GRACE) + FENCE_SLACK };
-        self.resources.gated = resources;
-        self
+        Self { keepalive, delay: lag.max(GRACE) + FENCE_SLACK }
     }
+}
 
+impl Group {
     /// The limit that these resources put on the watchdog's lease.
     pub(super) fn quorum_lease(&self) -> Moment {
         let runs =
@@ -55,7 +54,7 @@ impl Group {
                 let runs =
                     matches!(self.resources.state(place), ResourceState::Starting | ResourceState::Running);
                 if runs && self.stage == Stage::Up {
-                    self.tell(Kind::Leaving, Some(place), "it needs quorum");
+                    self.tell(EventKind::Leaving, Some(place), "it needs quorum");
                 }
             }
             self.resources.gate = Gate::Stop;

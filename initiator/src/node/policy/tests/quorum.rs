@@ -10,10 +10,10 @@ fn ms(millis: u64) -> Moment {
 
 /// A group with a server and an address that needs quorum. It was claimed at `ms(0)`, and the server runs.
 fn claimed(nodes: &str) -> Group {
-    let cluster =
-        cluster(r#"resource = [{ name = "server", run = "x" }, { name = "address", start = "y" }]"#);
-    let mut group =
-        Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1)).with_quorum(&cluster, vec![1]);
+    let cluster = cluster(
+        r#"resource = [{ name = "server", run = "x" }, { name = "address", start = "y", needs_quorum = true }]"#,
+    );
+    let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
     group.path(Ok(()));
     assert_eq!(step(&mut group, 0, &situation(nodes)), [Action::Claim { over: None }]);
     group.claimed(ms(0), 7, true);

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::*;
-use crate::node::spec::{Failback, Isolated, PathLost, Start};
+use crate::node::agent::Operation;
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(path)).unwrap()
@@ -22,12 +22,12 @@ addresses = ["10.0.0.2:7410"]
 const LUN: &str = r#"lun = [{ url = "iscsi://10.0.0.9/iqn.2026-11.org.example:lab/0" }]"#;
 const OTHER_URL: &str = r#"url = "iscsi://10.0.0.9/iqn.2026-11.org.example:lab/1""#;
 
-fn good(more: &str) -> ClusterSpec {
+fn good(more: &str) -> ClusterSettings {
     parse("lab.toml", &format!("{NODES}{more}"), Path::new("/etc")).unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]
-fn the_example_is_good_and_says_what_it_means() {
+fn packaged_example_is_valid() {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/cluster.toml");
     let (cluster, beta) = load(&example, Some("beta")).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(cluster.node("beta"), Some(beta));
@@ -40,16 +40,15 @@ fn the_example_is_good_and_says_what_it_means() {
         order,
         [("device:data", &[][..]), ("files", &[0]), ("postgresql", &[0, 1]), ("address", &[0])]
     );
-    let extensions = load_extended(&example, Some("beta")).unwrap().2;
-    assert_eq!(extensions.needing_quorum(database), [3]);
-    assert_eq!(extensions.metrics["beta"].to_string(), "10.0.0.2:9261");
+    assert!(database.resources[3].needs_quorum);
+    assert_eq!(cluster.metrics(beta).unwrap().to_string(), "10.0.0.2:9261");
     let text = read("cluster.toml");
     let secret = parse("x", &format!("secret_file = \"secret\"\n{text}"), Path::new("")).unwrap();
     assert!(secret.groups.iter().all(|group| group.path_lost == PathLost::Redirect));
 }
 
 #[test]
-fn what_is_not_said_is_as_documented() {
+fn defaults_are_as_documented() {
     let cluster =
         good(&format!("[[group]]\nname = \"g\"\n{LUN}\nresource = [{{ name = \"r\", run = \"serve\" }}]"));
     let seconds = Duration::from_secs;
@@ -62,11 +61,11 @@ fn what_is_not_said_is_as_documented() {
         (seconds(600), seconds(60), seconds(10))
     );
     assert_eq!((group.nodes.len(), group.luns[0].name.as_str()), (2, "0"));
-    assert_eq!(group.path_lost, PathLost::Move, "without a secret nobody is helped");
+    assert_eq!(group.path_lost, PathLost::Move, "redirection needs a secret");
     let resource = &group.resources[0];
     assert_eq!(resource.start, Start::Process(vec!["/bin/sh".into(), "-c".into(), "serve".into()]));
     assert_eq!(
-        (resource.start_timeout, resource.stop_timeout, resource.interval),
+        (resource.timeout(Operation::Start), resource.timeout(Operation::Stop), resource.interval),
         (seconds(60), seconds(20), seconds(10))
     );
 }
@@ -83,7 +82,7 @@ fn groups_without_preferred_nodes_are_spread() {
 }
 
 #[test]
-fn every_mistake_is_named_with_its_place_and_what_to_do() {
+fn errors_give_position_and_advice() {
     let group = |keys: &str| format!("{NODES}[[group]]\nname = \"g\"\n{LUN}\n{keys}\n");
     let resource = |keys: &str| group(&format!("[[group.resource]]\nname = \"r\"\n{keys}"));
     let cases = [
@@ -173,19 +172,6 @@ fn every_mistake_is_named_with_its_place_and_what_to_do() {
 }
 
 #[test]
-fn the_checksum_covers_agent_parameters_and_is_unchanged_without_them() {
-    let checksums = |keys: &str| {
-        let text = format!("{NODES}[[group]]\nname = \"g\"\n{LUN}\nresource = [{{ name = \"r\", {keys} }}]");
-        let (_, cluster, extensions) = super::read("x", &text, Path::new("")).unwrap();
-        (cluster.checksum(), extensions.checksum(&cluster))
-    };
-    let (released, extended) = checksums("run = \"x\"");
-    assert_eq!(released, extended);
-    let with = |port| checksums(&format!("ocf = \"a:b\", params = {{ port = {port} }}")).1;
-    assert_ne!(with(1), with(2));
-}
-
-#[test]
 fn an_iqn_in_a_url_is_the_chap_user() {
     let lun =
         LUN.replace("10.0.0.9", "iqn.2026-11.org:node1@10.0.0.9").replace(" }", ", secret_file = \"chap\" }");
@@ -194,7 +180,7 @@ fn an_iqn_in_a_url_is_the_chap_user() {
 }
 
 #[test]
-fn the_secrets_that_a_node_needs_are_looked_at() {
+fn secret_files_are_checked() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("lab.toml");
     let write = |name: &str, content: &[u8]| std::fs::write(folder.path().join(name), content).unwrap();
@@ -242,7 +228,7 @@ fn portals_belong_to_the_target_of_a_group() {
 }
 
 #[test]
-fn the_table_of_keys_is_what_the_file_accepts() {
+fn key_list_matches_the_tables() {
     for (table, keys) in tables::KEYS {
         let header = match table {
             "" => String::new(),
@@ -259,7 +245,7 @@ fn the_table_of_keys_is_what_the_file_accepts() {
 }
 
 #[test]
-fn the_documentation_describes_every_key_in_its_table() {
+fn every_key_is_documented() {
     let page = read("cluster.md");
     let configuration = page.split("## Configuration").nth(1).unwrap().split("\n## ").next().unwrap();
     for (table, keys) in tables::KEYS {
@@ -293,7 +279,7 @@ fn misuse_of_metrics_and_needs_quorum_is_rejected() {
 }
 
 #[test]
-fn no_text_makes_the_reader_panic() {
+fn truncated_files_do_not_panic() {
     let text = read("cluster.toml");
     for end in (0..text.len()).filter(|&end| text.is_char_boundary(end)) {
         for text in [&text[..end], &text[end..]] {

@@ -1,11 +1,12 @@
-//! The shape of the configuration file. Every table denies keys that it does not have.
+//! The tables of release 0.1.0, which reject every later key, and the key list of release 0.1.1.
+
+use std::collections::BTreeMap;
 
 use lunkeep_common::config::Dictionary;
 use serde::Deserialize;
-use toml::Spanned;
 
-/// A value and where it stands.
-pub type At<T> = Spanned<T>;
+use crate::node::settings::tables as current;
+pub use crate::node::settings::tables::{At, Words};
 
 /// Every table with its keys, in the order of the documentation.
 pub const KEYS: [(&str, &[&str]); 6] = [
@@ -70,24 +71,8 @@ pub const KEYS: [(&str, &[&str]); 6] = [
     ),
 ];
 
-/// What errors know of this file.
-pub const WORDS: Dictionary = Dictionary {
-    keys: &KEYS,
-    elsewhere: &[
-        ("nodes", "write one [[node]] for each node"),
-        ("groups", "write one [[group]] for each group"),
-        ("luns", "write one [[group.lun]] for each LUN"),
-        ("resources", "write one [[group.resource]] for each resource"),
-        ("address", "the key is `addresses`, with one address for each network"),
-        ("command", "the key is `run` for a long-running process, and `start` for a command that exits"),
-        ("exec", "the key is `run` for a long-running process, and `start` for a command that exits"),
-        ("depends", "the key is `after`"),
-        ("requires", "the key is `after`"),
-        ("preferred", "`nodes` is in the order of preference"),
-        ("target", "the target is a part of `url`, such as iscsi://10.0.0.1/iqn.2026-11.org.example:disk/0"),
-    ],
-    same_as: &[],
-};
+/// Hints for error messages about unknown keys.
+pub const WORDS: Dictionary = Dictionary { keys: &KEYS, ..current::DICTIONARY };
 
 /// The whole file.
 #[derive(Debug, Deserialize)]
@@ -207,12 +192,88 @@ pub struct Resource {
     pub interval: Option<At<String>>,
 }
 
-/// A command: a line for the shell, or a program and its arguments.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(untagged, expecting = "a shell command line, or a list of a program and its arguments")]
-pub enum Words {
-    /// For `/bin/sh -c`.
-    Line(String),
-    /// As they are.
-    List(Vec<String>),
+impl File {
+    pub(super) fn current(&self) -> current::File {
+        current::File {
+            cluster: self.cluster.clone(),
+            tag: self.tag.clone(),
+            state: self.state.clone(),
+            heartbeat: self.heartbeat.clone(),
+            misses: self.misses.clone(),
+            self_fence: self.self_fence.clone(),
+            join_wait: self.join_wait.clone(),
+            secret_file: self.secret_file.clone(),
+            node: self.node.iter().map(Node::current).collect(),
+            coordinator: self.coordinator.iter().map(Lun::coordinator).collect(),
+            group: self.group.iter().map(Group::current).collect(),
+            watchdog: None,
+            portals: BTreeMap::new(),
+        }
+    }
+}
+
+impl Node {
+    fn current(&self) -> current::Node {
+        current::Node {
+            name: self.name.clone(),
+            id: self.id.clone(),
+            addresses: self.addresses.clone(),
+            votes: self.votes.clone(),
+            initiator: self.initiator.clone(),
+            metrics: None,
+        }
+    }
+}
+
+impl Group {
+    fn current(&self) -> current::Group {
+        current::Group {
+            name: self.name.clone(),
+            nodes: self.nodes.clone(),
+            nodes_at_once: self.nodes_at_once.clone(),
+            failback: self.failback.clone(),
+            isolated: self.isolated.clone(),
+            restarts: self.restarts.clone(),
+            restart_window: self.restart_window.clone(),
+            retry_after: self.retry_after.clone(),
+            path_wait: self.path_wait.clone(),
+            path_lost: self.path_lost.clone(),
+            lun: self.lun.iter().map(|lun| lun.coordinator().to_lun()).collect(),
+            resource: self.resource.iter().map(Resource::current).collect(),
+        }
+    }
+}
+
+impl Lun {
+    fn coordinator(&self) -> current::Coordinator {
+        current::Coordinator {
+            name: self.name.clone(),
+            url: self.url.clone(),
+            user: self.user.clone(),
+            secret_file: self.secret_file.clone(),
+        }
+    }
+}
+
+impl Resource {
+    fn current(&self) -> current::Resource {
+        current::Resource {
+            name: self.name.clone(),
+            run: self.run.clone(),
+            start: self.start.clone(),
+            stop: self.stop.clone(),
+            monitor: self.monitor.clone(),
+            after: self.after.clone(),
+            start_timeout: self.start_timeout.clone(),
+            stop_timeout: self.stop_timeout.clone(),
+            interval: self.interval.clone(),
+            ocf: None,
+            params: None,
+            systemd: None,
+            user: None,
+            env: None,
+            directory: None,
+            needs_quorum: None,
+        }
+    }
 }

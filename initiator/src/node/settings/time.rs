@@ -1,13 +1,9 @@
-//! Times as people write them: `200ms`, `5s`, `10m`, `2h`.
+//! Durations with a unit: `200ms`, `5s`, `10m`, `2h`.
 
 use std::time::Duration;
 
 const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)];
 
-/// Reads a time.
-///
-/// # Errors
-/// What is wrong, for a person.
 pub(super) fn parse(text: &str) -> Result<Duration, String> {
     let wrong =
         || format!("invalid duration {text:?}: expected a number and a unit, such as 200ms, 5s, 10m or 2h");
@@ -18,7 +14,7 @@ pub(super) fn parse(text: &str) -> Result<Duration, String> {
     number.checked_mul(*millis).map(Duration::from_millis).ok_or_else(wrong)
 }
 
-/// Writes a time as it is read.
+/// The inverse of [`parse`].
 pub(super) fn show(time: Duration) -> String {
     let millis = time.as_millis();
     let unit = UNITS.iter().rev().find(|(_, unit)| millis.is_multiple_of(u128::from(*unit)) && millis > 0);
@@ -31,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_units_and_nothing_else_is_one() {
+    fn durations_need_a_unit() {
         for (text, millis) in [("0s", 0), ("200ms", 200), ("5s", 5000), ("10m", 600_000), ("2h", 7_200_000)] {
             assert_eq!(parse(text), Ok(Duration::from_millis(millis)));
             assert_eq!(show(Duration::from_millis(millis)), text);

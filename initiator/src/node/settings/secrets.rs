@@ -1,4 +1,4 @@
-//! Whether the secret files are good that a node needs.
+//! Reads and checks the secret files that a node needs.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,16 +9,16 @@ use lunkeep_common::config::exposure::{self, Ids};
 use rustix::process::{getegid, geteuid};
 use zeroize::Zeroizing;
 
-use super::tables::{At, File, Lun};
+use super::ClusterSettings;
+use super::tables::{At, File};
 use crate::cluster::keys::NodeId;
 use crate::iscsi::engine::secret;
 use crate::limits::CLUSTER_SECRET_LEN_MIN;
-use crate::node::spec::ClusterSpec;
 
-/// What the nodes of a cluster share.
+/// Reads the cluster secret.
 ///
 /// # Errors
-/// A sentence that names the file.
+/// Fails if the file is unreadable or the secret too short.
 pub fn of_cluster(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let bytes = secret::whole(path)?;
     if bytes.len() < CLUSTER_SECRET_LEN_MIN {
@@ -31,8 +31,8 @@ pub fn of_cluster(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     Ok(bytes)
 }
 
-/// The problems with the files that `node` needs: that of the cluster, those of the coordinators, and of the groups that it may run.
-pub(super) fn check(file: &File, folder: &Path, cluster: &ClusterSpec, node: NodeId) -> Vec<Problem> {
+/// Checks the secrets of the cluster, of the coordinators and of the groups that `node` may run.
+pub(super) fn check(file: &File, directory: &Path, cluster: &ClusterSettings, node: NodeId) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut note = |at: &At<String>, checked: Result<(), String>, help: &str| {
         if let Err(error) = checked {
@@ -40,7 +40,7 @@ pub(super) fn check(file: &File, folder: &Path, cluster: &ClusterSpec, node: Nod
         }
     };
     if let Some(at) = &file.secret_file {
-        let path = folder.join(at.get_ref());
+        let path = directory.join(at.get_ref());
         let help = format!(
             "create one and copy it to every node: (umask 077; head -c 32 /dev/urandom | base64 > {})",
             path.display()
@@ -48,19 +48,19 @@ pub(super) fn check(file: &File, folder: &Path, cluster: &ClusterSpec, node: Nod
         note(at, of_cluster(&path).map(drop), &help);
     }
     let groups = file.group.iter().zip(&cluster.groups).filter(|(_, group)| group.nodes.contains(&node));
-    let luns = groups.flat_map(|(table, _)| &table.lun).chain(&file.coordinator);
-    for at in luns.filter_map(|Lun { secret_file, .. }| secret_file.as_ref()) {
+    let luns = groups.flat_map(|(table, _)| &table.lun).map(|lun| &lun.secret_file);
+    for at in luns.chain(file.coordinator.iter().map(|lun| &lun.secret_file)).flatten() {
         note(
             at,
-            secret::chap(&folder.join(at.get_ref())).map(drop),
+            secret::chap(&directory.join(at.get_ref())).map(drop),
             "its first line is the CHAP secret of `user`",
         );
     }
     problems
 }
 
-/// What to say of those of these files that others can read.
-pub fn exposed(cluster: &ClusterSpec, node: NodeId) -> Vec<String> {
+/// Returns a warning for each of these files that other users can read.
+pub(crate) fn exposed(cluster: &ClusterSettings, node: NodeId) -> Vec<String> {
     let groups = cluster.groups.iter().filter(|group| group.nodes.contains(&node));
     let luns = groups.flat_map(|group| &group.luns).chain(&cluster.coordinators);
     let files: BTreeSet<&PathBuf> =

@@ -1,36 +1,36 @@
-//! From the tables of the file to a [`ClusterSpec`]: names, addresses, references between tables.
+//! Validates the tables of the file and builds the settings from them.
+
+pub(super) mod devices;
+mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::ops::{Range, RangeInclusive};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lunkeep_common::config::{Problem, nearest};
 use lunkeep_common::name::IscsiName;
 
-use super::tables::{At, File, Group, Lun, Node, Resource, Words};
+use super::model::{
+    ClusterSettings, Failback, GroupSettings, Isolated, LunSettings, NodeSettings, PathLost, Portals,
+};
+use super::tables::{At, File, Group, Lun, Node};
 use super::time;
 use crate::cluster::keys::NodeId;
 use crate::iscsi::engine::url;
 use crate::limits::{
     COORDINATORS_MAX, GROUPS_MAX, HEARTBEAT_MAX, HEARTBEAT_MIN, LUNS_OF_GROUP_MAX, MISSES_MAX, NETWORKS_MAX,
-    NODES_MAX, RESOURCES_MAX, SELF_FENCE_MIN, SLOTS_MAX,
-};
-use crate::node::spec::{
-    ClusterSpec, Failback, GroupSpec, Isolated, LunSpec, NodeSpec, PathLost, ResourceSpec, Start,
+    NODES_MAX, SELF_FENCE_MIN, SLOTS_MAX,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Checks the tables. Relative paths start at `folder`.
-///
-/// # Errors
-/// Every problem.
-pub fn resolve(file: &File, folder: &Path) -> Result<ClusterSpec, Vec<Problem>> {
-    let mut resolver = Resolver { folder, problems: Vec::new() };
+/// Returns the settings, or every problem found. Relative paths start at `directory`.
+pub(crate) fn resolve(file: &File, directory: &Path) -> Result<ClusterSettings, Vec<Problem>> {
+    let mut resolver = Resolver { directory, device_links: BTreeSet::new(), problems: Vec::new() };
     let spec = resolver.file(file);
     match spec {
         Some(spec) if resolver.problems.is_empty() => Ok(spec),
@@ -39,7 +39,8 @@ pub fn resolve(file: &File, folder: &Path) -> Result<ClusterSpec, Vec<Problem>> 
 }
 
 struct Resolver<'a> {
-    folder: &'a Path,
+    directory: &'a Path,
+    device_links: BTreeSet<PathBuf>,
     problems: Vec<Problem>,
 }
 
@@ -48,12 +49,12 @@ impl Resolver<'_> {
         self.problems.push(Problem::new(Some(at), message, help));
     }
 
-    /// Notes an error at its place and goes on without the value.
+    /// Records an error, and continues without the value.
     fn keep<T>(&mut self, at: Range<usize>, result: Result<T, String>) -> Option<T> {
         result.map_err(|error| self.problem(at, error, "")).ok()
     }
 
-    fn file(&mut self, file: &File) -> Option<ClusterSpec> {
+    fn file(&mut self, file: &File) -> Option<ClusterSettings> {
         let name = self.name(&file.cluster);
         let tag = match &file.tag {
             None => tag_of(file.cluster.get_ref()),
@@ -68,7 +69,7 @@ impl Resolver<'_> {
         let self_fence = self.time(file.self_fence.as_ref(), 3 * SECOND, SELF_FENCE_MIN..=HOUR);
         let join_wait = self.time(file.join_wait.as_ref(), 5 * SECOND, Duration::ZERO..=HOUR);
         let nodes = self.nodes(&file.node);
-        let mut groups: Vec<GroupSpec> = Vec::new();
+        let mut groups: Vec<GroupSettings> = Vec::new();
         if file.group.len() > GROUPS_MAX {
             self.problem(file.group[GROUPS_MAX].name.span(), format!("at most {GROUPS_MAX} groups"), "");
         }
@@ -83,7 +84,7 @@ impl Resolver<'_> {
                 );
             }
             for (lun, table) in group.luns.iter().zip(&table.lun) {
-                // Whatever the portal: the name of a target is its own in the world (RFC 7143 §4.2.7).
+                // The portal does not matter: target names are unique worldwide (RFC 7143 §4.2.7).
                 let unit = (lun.url.target.clone(), lun.url.lun);
                 if let Some(other) = units.insert(unit, group.name.clone()) {
                     self.problem(
@@ -100,8 +101,8 @@ impl Resolver<'_> {
             self.problems.push(Problem::new(None, format!("a cluster has at most {SLOTS_MAX} LUNs"), ""));
         }
         let mut coordinators = Vec::new();
-        for (place, table) in file.coordinator.iter().enumerate() {
-            let Some(lun) = self.lun(place, table) else { continue };
+        for (index, table) in file.coordinator.iter().enumerate() {
+            let Some(lun) = self.lun(index, &table.to_lun()) else { continue };
             if let Some(other) =
                 units.insert((lun.url.target.clone(), lun.url.lun), "the coordinators".into())
             {
@@ -117,9 +118,13 @@ impl Resolver<'_> {
             let help = "a majority of them decides, so an even number adds no fault tolerance";
             self.problem(last.url.span(), "the number of coordinators must be one, three or five", help);
         }
-        let secret_file = file.secret_file.as_ref().map(|file| self.folder.join(file.get_ref()));
-        let state = file.state.as_ref().map(|state| self.folder.join(state.get_ref()));
-        Some(ClusterSpec {
+        let secret_file = file.secret_file.as_ref().map(|file| self.directory.join(file.get_ref()));
+        let state = file.state.as_ref().map(|state| self.directory.join(state.get_ref()));
+        let watchdog = file.watchdog.as_ref().map(|device| self.directory.join(device.get_ref()));
+        let portals = self.portals(file, &groups);
+        Some(ClusterSettings {
+            portals,
+            watchdog,
             name: name?,
             tag,
             state,
@@ -134,7 +139,33 @@ impl Resolver<'_> {
         })
     }
 
-    /// Names stand in file names, in the environment and on command lines.
+    fn portals(&mut self, file: &File, groups: &[GroupSettings]) -> Portals {
+        let mut portals = Portals::new();
+        for (name, addresses) in &file.portals {
+            let mut luns = groups.iter().flat_map(|group| &group.luns);
+            let target = IscsiName::foreign(name.get_ref()).ok();
+            let Some(target) = target.filter(|target| luns.any(|lun| lun.url.target == *target)) else {
+                let help = "use the target name from the `url` of a [[group.lun]], in quotes";
+                self.problem(name.span(), "no group has a LUN at this target", help);
+                continue;
+            };
+            let parsed =
+                addresses.iter().filter_map(|text| self.keep(text.span(), url::portal(text.get_ref())));
+            portals.entry(target).or_default().extend(parsed);
+        }
+        portals
+    }
+
+    fn listen_address(&mut self, text: &At<String>) -> Option<SocketAddr> {
+        let address = text.get_ref().parse().ok().filter(|address: &SocketAddr| address.port() != 0);
+        if address.is_none() {
+            let help = "write an IP address and a fixed port, such as \"0.0.0.0:9261\"";
+            self.problem(text.span(), "invalid listen address", help);
+        }
+        address
+    }
+
+    /// Names are used in file names, in the environment and on command lines.
     fn name(&mut self, name: &At<String>) -> Option<String> {
         let text = name.get_ref();
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -152,20 +183,28 @@ impl Resolver<'_> {
     fn time(
         &mut self,
         text: Option<&At<String>>,
-        usual: Duration,
+        default: Duration,
         range: RangeInclusive<Duration>,
     ) -> Duration {
-        let Some(text) = text else { return usual };
-        let Some(time) = self.keep(text.span(), time::parse(text.get_ref())) else { return usual };
+        self.optional_time(text, range).unwrap_or(default)
+    }
+
+    fn optional_time(
+        &mut self,
+        text: Option<&At<String>>,
+        range: RangeInclusive<Duration>,
+    ) -> Option<Duration> {
+        let text = text?;
+        let time = self.keep(text.span(), time::parse(text.get_ref()))?;
         if !range.contains(&time) {
             let (from, to) = (time::show(*range.start()), time::show(*range.end()));
             self.problem(text.span(), format!("expected a duration from {from} to {to}"), "");
         }
-        time
+        Some(time)
     }
 
-    fn number(&mut self, value: Option<&At<u32>>, usual: u32, range: RangeInclusive<u32>) -> u32 {
-        let Some(value) = value else { return usual };
+    fn number(&mut self, value: Option<&At<u32>>, default: u32, range: RangeInclusive<u32>) -> u32 {
+        let Some(value) = value else { return default };
         if !range.contains(value.get_ref()) {
             let (from, to) = range.into_inner();
             self.problem(value.span(), format!("expected a number from {from} to {to}"), "");
@@ -173,18 +212,18 @@ impl Resolver<'_> {
         *value.get_ref()
     }
 
-    fn nodes(&mut self, tables: &[Node]) -> BTreeMap<NodeId, NodeSpec> {
+    fn nodes(&mut self, tables: &[Node]) -> BTreeMap<NodeId, NodeSettings> {
         if tables.is_empty() {
             let help = "add a [[node]] with a `name` and its `addresses` for each node";
             self.problems.push(Problem::new(None, "there is no [[node]]", help));
         }
-        let mut nodes: BTreeMap<NodeId, NodeSpec> = BTreeMap::new();
+        let mut nodes: BTreeMap<NodeId, NodeSettings> = BTreeMap::new();
         let mut seen: BTreeSet<SocketAddr> = BTreeSet::new();
         let networks = tables.first().map_or(0, |first| first.addresses.get_ref().len());
-        for (place, table) in tables.iter().enumerate() {
+        for (index, table) in tables.iter().enumerate() {
             let (number, at) = match &table.id {
                 Some(id) => (*id.get_ref(), id.span()),
-                None => (u16::try_from(place + 1).unwrap_or(u16::MAX), table.name.span()),
+                None => (u16::try_from(index + 1).unwrap_or(u16::MAX), table.name.span()),
             };
             let id = NodeId::new(number);
             if id.is_none() {
@@ -235,7 +274,8 @@ impl Resolver<'_> {
             let initiator = table.initiator.as_ref().and_then(|name| {
                 self.keep(name.span(), IscsiName::foreign(name.get_ref()).map_err(|error| error.to_string()))
             });
-            let node = NodeSpec { name: name.unwrap_or_default(), addresses, votes, initiator };
+            let metrics = table.metrics.as_ref().and_then(|text| self.listen_address(text));
+            let node = NodeSettings { name: name.unwrap_or_default(), addresses, votes, initiator, metrics };
             if id.and_then(|id| nodes.insert(id, node)).is_some() {
                 self.problem(at, format!("there are two nodes with number {number}"), "");
             }
@@ -249,7 +289,7 @@ impl Resolver<'_> {
         nodes
     }
 
-    /// Without a secret nobody is helped: whoever reaches the nodes could write. Nodes that share the LUNs have nothing to help with.
+    /// Redirection needs a cluster secret, and is not possible for shared groups.
     fn path_lost(&mut self, text: Option<&At<String>>, secret: bool, shared: bool) -> PathLost {
         match text.map(|text| (text, text.get_ref().as_str())) {
             None if shared => PathLost::Move,
@@ -276,7 +316,12 @@ impl Resolver<'_> {
         }
     }
 
-    fn group(&mut self, table: &Group, nodes: &BTreeMap<NodeId, NodeSpec>, secret: bool) -> GroupSpec {
+    fn group(
+        &mut self,
+        table: &Group,
+        nodes: &BTreeMap<NodeId, NodeSettings>,
+        secret: bool,
+    ) -> GroupSettings {
         let name = self.name(&table.name).unwrap_or_default();
         let allowed = match &table.nodes {
             Some(listed) => self.preferred(listed, nodes),
@@ -322,24 +367,26 @@ impl Resolver<'_> {
             let at = table.lun[LUNS_OF_GROUP_MAX].url.span();
             self.problem(at, format!("a group has at most {LUNS_OF_GROUP_MAX} LUNs"), "");
         }
-        let mut luns: Vec<LunSpec> = Vec::new();
-        for (place, lun) in table.lun.iter().enumerate() {
-            let Some(spec) = self.lun(place, lun) else { continue };
+        let mut luns: Vec<LunSettings> = Vec::new();
+        let mut devices = Vec::new();
+        for (index, lun) in table.lun.iter().enumerate() {
+            let Some(spec) = self.lun(index, lun) else { continue };
             let variable = spec.variable();
             if let Some(other) = luns.iter().find(|other| other.variable() == variable) {
                 let at = lun.name.as_ref().map_or(lun.url.span(), At::span);
                 let message = format!("LUN {:?} of the group also maps to NBD_SOCKET_{variable}", other.name);
                 self.problem(at, message, "use names that differ in more than case and punctuation");
             }
+            devices.extend(self.device(table, lun, &spec, devices.len()));
             luns.push(spec);
         }
-        let resources = self.resources(&table.resource);
+        let resources = devices::prepend(devices, self.resources(table));
         let restarts = self.number(table.restarts.as_ref(), 3, 0..=1000);
         let restart_window = self.time(table.restart_window.as_ref(), 600 * SECOND, SECOND..=24 * HOUR);
         let retry_after = self.time(table.retry_after.as_ref(), 60 * SECOND, SECOND..=24 * HOUR);
         let path_wait = self.time(table.path_wait.as_ref(), 10 * SECOND, Duration::ZERO..=24 * HOUR);
         let path_lost = self.path_lost(table.path_lost.as_ref(), secret, nodes_at_once > 1);
-        GroupSpec {
+        GroupSettings {
             name,
             nodes: allowed,
             nodes_at_once,
@@ -355,7 +402,11 @@ impl Resolver<'_> {
         }
     }
 
-    fn preferred(&mut self, listed: &At<Vec<At<String>>>, nodes: &BTreeMap<NodeId, NodeSpec>) -> Vec<NodeId> {
+    fn preferred(
+        &mut self,
+        listed: &At<Vec<At<String>>>,
+        nodes: &BTreeMap<NodeId, NodeSettings>,
+    ) -> Vec<NodeId> {
         let mut found = Vec::new();
         if listed.get_ref().is_empty() {
             self.problem(listed.span(), "no node may run this group", "remove `nodes` to allow all nodes");
@@ -382,10 +433,10 @@ impl Resolver<'_> {
         self.problem(name.span(), format!("there is no {what} {:?}", name.get_ref()), help);
     }
 
-    fn lun(&mut self, place: usize, table: &Lun) -> Option<LunSpec> {
+    fn lun(&mut self, index: usize, table: &Lun) -> Option<LunSettings> {
         let name = match &table.name {
             Some(name) => self.name(name)?,
-            None => place.to_string(),
+            None => index.to_string(),
         };
         let mut url = self.keep(table.url.span(), url::parse(table.url.get_ref()))?;
         if url.password.is_some() {
@@ -401,118 +452,20 @@ impl Resolver<'_> {
         if url.user.is_some() != table.secret_file.is_some() {
             self.problem(table.url.span(), "CHAP needs a `user` and a `secret_file`", "add the other one");
         }
-        let secret_file = table.secret_file.as_ref().map(|file| self.folder.join(file.get_ref()));
-        Some(LunSpec { name, url, secret_file })
-    }
-
-    /// In an order in which each comes after those that it needs, and that of the file otherwise.
-    fn resources(&mut self, tables: &[Resource]) -> Vec<ResourceSpec> {
-        if tables.len() > RESOURCES_MAX {
-            let at = tables[RESOURCES_MAX].name.span();
-            self.problem(at, format!("a group has at most {RESOURCES_MAX} resources"), "");
-        }
-        for (place, table) in tables.iter().enumerate() {
-            if tables[..place].iter().any(|other| other.name.get_ref() == table.name.get_ref()) {
-                self.problem(table.name.span(), "another resource of the group has this name", "");
-                return Vec::new();
-            }
-        }
-        let place_of = |name: &str| tables.iter().position(|table| table.name.get_ref() == name);
-        let mut needs: Vec<Vec<usize>> = Vec::new();
-        for table in tables {
-            let mut needed = Vec::new();
-            for name in &table.after {
-                match place_of(name.get_ref()) {
-                    Some(place) => needed.push(place),
-                    None => {
-                        self.unknown(
-                            name,
-                            "resource",
-                            tables.iter().map(|table| table.name.get_ref().as_str()),
-                        );
-                    }
-                }
-            }
-            needs.push(needed);
-        }
-        let mut order: Vec<usize> = Vec::new();
-        while let Some(next) = (0..tables.len())
-            .find(|place| !order.contains(place) && needs[*place].iter().all(|need| order.contains(need)))
-        {
-            order.push(next);
-        }
-        if let Some(stuck) = (0..tables.len()).find(|place| !order.contains(place)) {
-            self.problem(
-                tables[stuck].name.span(),
-                "this resource depends on itself, directly or indirectly",
-                "remove a name from `after` of one of them",
-            );
-            return Vec::new();
-        }
-        let mut resources = Vec::new();
-        for &place in &order {
-            let places = needs[place].iter().filter_map(|need| order.iter().position(|there| there == need));
-            let after: BTreeSet<usize> = places.collect();
-            resources.extend(self.resource(&tables[place], after.into_iter().collect()));
-        }
-        resources
-    }
-
-    fn resource(&mut self, table: &Resource, after: Vec<usize>) -> Option<ResourceSpec> {
-        let start = match (&table.run, &table.start) {
-            (Some(run), None) => Start::Process(self.words(run)?),
-            (None, Some(start)) => Start::Command(self.words(start)?),
-            (Some(_), Some(start)) => {
-                self.problem(start.span(), "`run` and `start` are both set", "remove one of the two");
-                return None;
-            }
-            (None, None) => {
-                self.problem(
-                    table.name.span(),
-                    "this resource does nothing",
-                    "add `ocf`, `systemd`, `run` for a long-running process, or `start` for a command that exits",
-                );
-                return None;
-            }
-        };
-        let stop = table.stop.as_ref().and_then(|words| self.words(words));
-        let monitor = table.monitor.as_ref().and_then(|words| self.words(words));
-        Some(ResourceSpec {
-            name: self.name(&table.name)?,
-            start,
-            stop,
-            monitor,
-            after,
-            start_timeout: self.time(table.start_timeout.as_ref(), 60 * SECOND, SECOND..=24 * HOUR),
-            stop_timeout: self.time(table.stop_timeout.as_ref(), 20 * SECOND, Duration::ZERO..=24 * HOUR),
-            interval: self.time(table.interval.as_ref(), 10 * SECOND, Duration::from_millis(100)..=24 * HOUR),
-        })
-    }
-
-    fn words(&mut self, words: &At<Words>) -> Option<Vec<String>> {
-        let list = match words.get_ref() {
-            Words::Line(line) if line.trim().is_empty() => Vec::new(),
-            Words::Line(line) => vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()],
-            Words::List(list) => list.clone(),
-        };
-        let good = list.first().is_some_and(|program| !program.is_empty());
-        if !good || list.iter().any(|word| word.contains('\0')) {
-            self.problem(words.span(), "the command is empty", "");
-            return None;
-        }
-        Some(list)
+        let secret_file = table.secret_file.as_ref().map(|file| self.directory.join(file.get_ref()));
+        Some(LunSettings { name, url, secret_file })
     }
 }
 
-/// Different clusters that share a target should have different tags; this one differs with the name.
+/// Derives the default tag from the name, because clusters that share a target need different tags.
 fn tag_of(name: &str) -> NonZeroU16 {
     let [a, b, c, d] = crc32c::crc32c(name.as_bytes()).to_be_bytes();
     NonZeroU16::new(u16::from_be_bytes([a ^ c, b ^ d])).unwrap_or(NonZeroU16::MIN)
 }
 
-/// All nodes, in an order that differs from group to group, so that groups are spread over them (rendezvous hashing).
-fn spread(group: &str, nodes: &BTreeMap<NodeId, NodeSpec>) -> Vec<NodeId> {
-    let weight = |node: &NodeSpec| {
+/// Orders the nodes differently for each group, which spreads the groups (rendezvous hashing).
+fn spread(group: &str, nodes: &BTreeMap<NodeId, NodeSettings>) -> Vec<NodeId> {
+    let weight = |node: &NodeSettings| {
         // A checksum alone is linear, and would order the nodes of many groups alike.
         let sum = crc32c::crc32c(format!("{group}\0{}", node.name).as_bytes());
         u64::from(sum).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32

@@ -1,0 +1,114 @@
+//! The released requests of the control socket, and its server.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tokio::net::UnixListener;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::node::control::{AdminCommand, ControlServer, PendingCommand};
+use crate::node::journal::Journal;
+use crate::node::status::Status;
+
+/// A request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Question {
+    /// The status.
+    Status,
+    /// The status, and again after each change.
+    Watch,
+    /// The last events of this node, and with `follow` those to come.
+    Events {
+        /// Also send new events.
+        follow: bool,
+    },
+    /// An operator's command.
+    Order(Order),
+}
+
+/// An operator's command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Order {
+    /// Move a group to a node, where it stays for as long as that is able.
+    Move {
+        /// The group.
+        group: String,
+        /// The node.
+        node: String,
+    },
+    /// Take a group down.
+    Stop {
+        /// The group.
+        group: String,
+    },
+    /// Let a group be where the configuration puts it, and forget its failures.
+    Start {
+        /// The group.
+        group: String,
+    },
+    /// Move everything from a node, and start nothing there.
+    Drain {
+        /// The node.
+        node: String,
+    },
+    /// Let a node take part again.
+    Undrain {
+        /// The node.
+        node: String,
+    },
+}
+
+/// A command whose client is waiting for the response.
+#[derive(Debug)]
+pub struct Asked {
+    /// The command.
+    pub order: Order,
+    pending: PendingCommand,
+}
+
+impl Asked {
+    /// Accepts the command unless its client has gone, and returns the channel that confirms its storage.
+    #[must_use]
+    pub fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
+        self.pending.accept()
+    }
+
+    /// Rejects the command.
+    pub fn refuse(self, reason: String) {
+        self.pending.refuse(reason);
+    }
+}
+
+/// The server of the control socket.
+#[derive(Clone)]
+pub struct Control {
+    /// The current status.
+    pub status: watch::Receiver<Status>,
+    /// The events.
+    pub journal: Arc<Journal>,
+    /// Receives the commands.
+    pub orders: mpsc::Sender<Asked>,
+}
+
+impl Control {
+    /// Serves clients.
+    pub async fn serve(self, listener: UnixListener) {
+        let Self { status, journal, orders } = self;
+        let (commands, mut received) = mpsc::channel::<PendingCommand>(1);
+        tokio::spawn(async move {
+            while let Some(pending) = received.recv().await {
+                let order = match pending.command.clone() {
+                    AdminCommand::Move { group, node } => Order::Move { group, node },
+                    AdminCommand::Stop { group } => Order::Stop { group },
+                    AdminCommand::Start { group } => Order::Start { group },
+                    AdminCommand::Drain { node } => Order::Drain { node },
+                    AdminCommand::Undrain { node } => Order::Undrain { node },
+                };
+                drop(orders.send(Asked { order, pending }).await);
+            }
+        });
+        ControlServer { status, journal, commands }.serve(listener).await;
+    }
+}

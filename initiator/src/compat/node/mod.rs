@@ -1,0 +1,236 @@
+//! Frozen copies of the node daemon's released types and signatures, with conversions to the working ones.
+//!
+//! Nothing outside `compat` uses them.
+
+pub mod config;
+pub(crate) mod control;
+pub(crate) mod policy;
+pub mod spec;
+
+use std::sync::Arc;
+
+use self::spec::{ClusterSpec, GroupSpec};
+use crate::cluster::keys::NodeId;
+use crate::node::crew::{Crew, Teller};
+use crate::node::guard::{Guards, Listener};
+use crate::node::policy::{Absent, Situation};
+use crate::node::status::Status;
+
+impl Crew {
+    /// Creates a runner without stop records. `group` tags its events.
+    #[must_use]
+    pub fn new(
+        group: usize,
+        spec: Arc<GroupSpec>,
+        guards: Guards,
+        listener: Listener,
+        teller: Teller,
+    ) -> Self {
+        Self::for_group(group, Arc::new(spec.settings()), None, guards, listener, teller)
+    }
+}
+
+impl Status {
+    /// Describes the cluster as `me` sees it.
+    #[must_use]
+    pub fn of(
+        spec: &ClusterSpec,
+        me: NodeId,
+        view: Option<u64>,
+        situation: &Situation,
+        absent: &Absent,
+    ) -> Self {
+        Self::build(&spec.settings(), me, view, situation, absent)
+    }
+}
+
+pub(crate) mod daemon {
+    use std::path::PathBuf;
+    use std::sync::Arc;
+
+    use tokio::sync::mpsc;
+
+    use super::spec::{ClusterSpec, Portals};
+    use crate::cluster::keys::NodeId;
+    use crate::node::daemon::{EndError, serve};
+    use crate::node::settings::ClusterSettings;
+
+    /// The arguments of a daemon.
+    #[derive(Clone, Debug)]
+    pub struct Start {
+        /// The cluster.
+        pub cluster: Arc<ClusterSpec>,
+        /// This node.
+        pub node: NodeId,
+        /// Its state directory.
+        pub folder: PathBuf,
+    }
+
+    /// Runs a node. The first message on `ends` moves its groups away and stops it; the second stops it at once.
+    ///
+    /// # Errors
+    /// Fails if the node cannot start, or does not stop cleanly.
+    pub async fn run(start: Start, ends: mpsc::Receiver<()>) -> Result<(), EndError> {
+        run_with_portals(start, &Portals::new(), ends).await
+    }
+
+    /// As [`run`], with further portals to which the claims can fail over.
+    ///
+    /// # Errors
+    /// As for [`run`].
+    pub async fn run_with_portals(
+        start: Start,
+        portals: &Portals,
+        ends: mpsc::Receiver<()>,
+    ) -> Result<(), EndError> {
+        let cluster = ClusterSettings { portals: portals.clone(), ..start.cluster.settings() };
+        serve(cluster, start.node, start.folder, ends).await
+    }
+}
+
+pub(crate) mod needs {
+    use std::net::SocketAddr;
+    use std::path::Path;
+
+    use super::spec::ClusterSpec;
+    use crate::cluster::keys::NodeId;
+    use crate::node::daemon::EndError;
+
+    /// Checks the node's state directory and addresses, and returns the addresses whose port is in use. With
+    /// `elsewhere` they need not exist on this machine.
+    ///
+    /// # Errors
+    /// [`EndError::Local`] if a later start may succeed, and [`EndError::Wrong`] otherwise.
+    pub fn look(
+        cluster: &ClusterSpec,
+        node: NodeId,
+        folder: &Path,
+        elsewhere: bool,
+    ) -> Result<Vec<SocketAddr>, EndError> {
+        crate::node::needs::check(&cluster.settings(), node, folder, elsewhere)
+    }
+}
+
+pub(crate) mod journal {
+    use serde::{Deserialize, Serialize};
+    use tokio::sync::broadcast;
+
+    use super::policy::Kind;
+    use crate::node::journal::{Entry, Journal};
+
+    /// An event.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub struct Record {
+        /// Milliseconds since 1970, by the node's clock.
+        pub time: u64,
+        /// The node.
+        pub node: String,
+        /// Its kind.
+        pub event: Kind,
+        /// The group that it is about.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub group: Option<String>,
+        /// The resource that it is about.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub resource: Option<String>,
+        /// Text for people.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        pub detail: String,
+    }
+
+    impl From<Entry> for Record {
+        fn from(Entry { time, node, event, group, resource, detail }: Entry) -> Self {
+            Self { time, node, event: event.into(), group, resource, detail }
+        }
+    }
+
+    impl Journal {
+        /// Logs an event.
+        pub fn tell(
+            &self,
+            event: Kind,
+            group: Option<&str>,
+            resource: Option<&str>,
+            detail: impl Into<String>,
+        ) {
+            self.record(event.into(), group, resource, detail);
+        }
+
+        /// Returns the recent events, and a feed of those that follow.
+        #[must_use]
+        pub fn follow(&self) -> (Vec<Record>, broadcast::Receiver<Record>) {
+            self.subscribe()
+        }
+    }
+}
+
+pub(crate) mod storage {
+    use std::path::PathBuf;
+    use std::sync::Arc;
+
+    use lunkeep_common::name::IscsiName;
+    use tokio::sync::mpsc::UnboundedSender;
+
+    use super::spec::{ClusterSpec, GroupSpec, LunSpec};
+    use crate::cluster::keys::{NodeId, Peers};
+    use crate::cluster::membership::Secret;
+    use crate::iscsi::engine::Config;
+    use crate::iscsi::engine::state::{Slot, StateFolder};
+    use crate::node::storage::{News, Storage, StorageContext, login_config};
+
+    /// The identity and the directories with which a node claims LUNs.
+    #[derive(Clone, Debug)]
+    pub struct StoragePlace {
+        /// The cluster.
+        pub cluster: Arc<ClusterSpec>,
+        /// This node.
+        pub node: NodeId,
+        /// Holds this node's initiator name and ISIDs.
+        pub state: StateFolder,
+        /// Overrides that initiator name.
+        pub initiator: Option<IscsiName>,
+        /// The directory for sockets.
+        pub sockets: PathBuf,
+        /// The cluster secret.
+        pub secret: Secret,
+        /// The initiator ports of the nodes.
+        pub peers: Peers,
+    }
+
+    impl StoragePlace {
+        fn into_context(self) -> StorageContext {
+            let Self { cluster, node, state, initiator, sockets, secret, peers } = self;
+            StorageContext {
+                cluster: Arc::new(cluster.settings()),
+                node,
+                state,
+                initiator,
+                sockets,
+                secret,
+                peers,
+            }
+        }
+    }
+
+    impl Storage {
+        /// Begins to log in, with the state directory's slots from `slot` on. `group` tags the events.
+        #[must_use]
+        pub fn start(
+            place: StoragePlace,
+            group: usize,
+            spec: &GroupSpec,
+            slot: u16,
+            teller: UnboundedSender<(usize, News)>,
+        ) -> Self {
+            Self::spawn(place.into_context(), group, &spec.settings(), slot, teller)
+        }
+    }
+
+    /// Takes a slot of the state directory, and returns the login settings for a LUN.
+    ///
+    /// # Errors
+    /// Fails if the slot is in use or the CHAP secret is unreadable.
+    pub fn identify(place: &StoragePlace, slot: u16, spec: &LunSpec) -> Result<(Slot, Config), String> {
+        login_config(&place.clone().into_context(), slot, &spec.settings())
+    }
+}

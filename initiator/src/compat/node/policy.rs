@@ -1,0 +1,172 @@
+//! The released events, and the policy's functions that take the released configuration types.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::spec::{ClusterSpec, GroupSpec};
+use crate::cluster::keys::NodeId;
+use crate::node::policy::{
+    Absent, Action, EventKind, Failures, GroupEvent, Moment, Place, Placement, Refusal, Report, Share,
+    Situation, Verdict, Wishes, choose, group,
+};
+
+/// Defines [`Kind`] with the released events, and maps each later event to the closest of them.
+macro_rules! kinds {
+    (released: $($released:ident),*; later: $($later:ident => $closest:ident),* $(,)?) => {
+        /// The kind of an event; docs/cluster.md lists them. Later kinds are read as the closest of these.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+        #[serde(rename_all = "snake_case", from = "EventKind")]
+        #[allow(missing_docs)]
+        pub enum Kind {
+            $($released),*
+        }
+
+        impl From<EventKind> for Kind {
+            fn from(kind: EventKind) -> Self {
+                match kind {
+                    $(EventKind::$released => Self::$released,)*
+                    $(EventKind::$later => Self::$closest,)*
+                }
+            }
+        }
+
+        impl From<Kind> for EventKind {
+            fn from(kind: Kind) -> Self {
+                match kind {
+                    $(Kind::$released => Self::$released),*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    released: Claiming, Claimed, ClaimTook, Refused, Lost, Suspended, Resumed, Redirected, Starting, Started,
+        Failed, Online, Leaving, Killed, Released, GivenUp, Output, NodeStarted, NodeLeaves, Silent,
+        View, NoView, Wish, Differs;
+    later:
+}
+
+/// An event of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notice {
+    /// Its kind.
+    pub kind: Kind,
+    /// Index of the resource concerned.
+    pub resource: Option<usize>,
+    /// Text for people.
+    pub detail: String,
+}
+
+/// Decides where `group` belongs. `share` is what `me` would report of it now.
+#[must_use]
+pub fn place(group: &GroupSpec, situation: &Situation, me: NodeId, share: &Share) -> Placement {
+    choose(&group.settings(), situation, me, share)
+}
+
+impl Failures {
+    /// Records a failure.
+    pub fn note(&mut self, now: Moment, group: &GroupSpec) -> Verdict {
+        self.record(now, &group.settings())
+    }
+
+    /// Bans the group from this node, and returns until when.
+    pub fn give_up(&mut self, now: Moment, group: &GroupSpec) -> Moment {
+        self.ban(now, &group.settings())
+    }
+
+    /// Forgets all failures once the group has been online for its `restart_window`.
+    pub fn well_since(&mut self, since: Moment, now: Moment, group: &GroupSpec) {
+        self.online_since(since, now, &group.settings());
+    }
+}
+
+impl Wishes {
+    /// Drops the entries of groups and nodes that are not configured.
+    pub fn retain(&mut self, cluster: &ClusterSpec) {
+        self.prune(&cluster.settings());
+    }
+}
+
+impl Absent {
+    /// Takes in the members' reports, and the `last` report of each node.
+    pub fn learn<'a>(
+        &mut self,
+        cluster: &ClusterSpec,
+        situation: &Situation,
+        last: impl Fn(NodeId) -> Option<&'a Report>,
+    ) {
+        self.update(&cluster.settings(), situation, last);
+    }
+}
+
+/// The state machine of one group on one node.
+#[derive(Clone, Debug)]
+pub struct Group {
+    machine: group::Group,
+    spec: Arc<GroupSpec>,
+}
+
+/// Forwards methods to the state machine, which documents them.
+macro_rules! forward {
+    ($receiver:ty; $(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {
+        $(
+            #[allow(missing_docs, clippy::needless_arbitrary_self_type)]
+            pub fn $name(self: $receiver, $($argument: $type),*) $(-> $result)? {
+                self.machine.$name($($argument),*)
+            }
+        )*
+    };
+}
+
+impl Group {
+    /// Creates a group that is not running on this node.
+    #[must_use]
+    pub fn new(cluster: &ClusterSpec, spec: Arc<GroupSpec>, me: NodeId) -> Self {
+        Self { machine: group::Group::new(&cluster.settings(), Arc::new(spec.settings()), me), spec }
+    }
+
+    /// Its configuration.
+    #[must_use]
+    pub const fn spec(&self) -> &Arc<GroupSpec> {
+        &self.spec
+    }
+
+    /// Returns the next event to log.
+    pub fn poll_notice(&mut self) -> Option<Notice> {
+        let GroupEvent { kind, resource, detail } = self.machine.poll_event()?;
+        Some(Notice { kind: kind.into(), resource, detail })
+    }
+
+    forward! {
+        &Self;
+        fn share(now: Moment) -> Share;
+        fn is_away() -> bool;
+        fn lease() -> Moment;
+        fn overtakes(place: Place) -> bool;
+    }
+
+    forward! {
+        &mut Self;
+        fn plan(now: Moment, situation: &Situation);
+        fn answer(situation: &Situation);
+        fn poll_action() -> Option<Action>;
+        fn path(path: Result<(), String>);
+        fn claimed(now: Moment, epoch: u32, is_member: bool);
+        fn refused(now: Moment, refusal: &Refusal);
+        fn confirmed(now: Moment);
+        fn redirected(through: Option<NodeId>, epoch: Option<u32>);
+        fn not_redirected(now: Moment, reason: &str);
+        fn not_fenced(node: NodeId);
+        fn lent(to: Option<NodeId>);
+        fn suspended();
+        fn lost(now: Moment, reason: &str);
+        fn released(now: Moment, detail: &str);
+        fn started(now: Moment, resource: usize, result: Result<(), String>);
+        fn broke(now: Moment, resource: usize, reason: &str);
+        fn stopped(now: Moment, resource: usize, result: Result<(), String>);
+        fn killed(now: Moment);
+        fn unguarded(now: Moment);
+    }
+}

@@ -1,0 +1,90 @@
+//! The node's configuration: one TOML file, the same on all nodes, parsed once into [`ClusterSettings`].
+//!
+//! `tables` is the syntax of the file. `resolve` validates it and collects every problem, so that one run
+//! shows them all. A new key needs a field in `tables` and in `model`, a line in `resolve`, an entry in
+//! [`tables::KEYS`] and a row in docs/cluster.md.
+
+mod checksum;
+mod model;
+mod resolve;
+pub(crate) mod secrets;
+pub(crate) mod tables;
+#[cfg(test)]
+mod tests;
+mod time;
+
+use std::path::Path;
+
+use lunkeep_common::config::{ConfigError, Problem};
+pub(crate) use model::{ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings};
+pub use model::{Failback, Isolated, PathLost, Portals, Start};
+pub(super) use resolve::devices::abort as device_abort;
+pub(crate) use resolve::resolve;
+
+use crate::cluster::keys::NodeId;
+use crate::limits::CONFIG_LEN_MAX;
+
+/// Why a configuration could not be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The file is invalid, or has no node of the given name.
+    #[error("{0}")]
+    Wrong(ConfigError),
+    /// Something else is missing that may appear later, such as the host name or a secret file.
+    #[error("{0}")]
+    Missing(ConfigError),
+}
+
+/// Reads the file at `path`, finds the node called `name` (by default the host name) and checks the secret
+/// files that it needs. Relative paths start at the file's directory.
+pub(crate) fn load(path: &Path, name: Option<&str>) -> Result<(ClusterSettings, NodeId), LoadError> {
+    let (file, text) = (path.display().to_string(), read(path)?);
+    let directory = path.parent().unwrap_or(Path::new(""));
+    let error = |problems| ConfigError::new(&file, &text, problems);
+    let tables = deserialize(&file, &text).map_err(LoadError::Wrong)?;
+    let cluster = resolve(&tables, directory).map_err(|problems| LoadError::Wrong(error(problems)))?;
+    let unknown = if name.is_some() { LoadError::Wrong } else { LoadError::Missing };
+    let node = find_node(&cluster, name).map_err(|problem| unknown(error(vec![problem])))?;
+    let problems = secrets::check(&tables, directory, &cluster, node);
+    if problems.is_empty() { Ok((cluster, node)) } else { Err(LoadError::Missing(error(problems))) }
+}
+
+/// Returns the text of a configuration file.
+pub(crate) fn read(path: &Path) -> Result<String, LoadError> {
+    let unreadable =
+        |reason: String| LoadError::Wrong(ConfigError::unreadable(path.display().to_string(), &reason));
+    let length = path.metadata().map_err(|error| unreadable(error.to_string()))?.len();
+    if length > CONFIG_LEN_MAX {
+        return Err(unreadable(format!("it has {length} bytes; the limit is {CONFIG_LEN_MAX}")));
+    }
+    let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
+    lunkeep_common::config::encoding::decode(&bytes).map(Into::into).map_err(unreadable)
+}
+
+/// Parses `text` without reading any file. Errors call it `name`.
+pub(crate) fn parse(name: &str, text: &str, directory: &Path) -> Result<ClusterSettings, ConfigError> {
+    resolve(&deserialize(name, text)?, directory).map_err(|problems| ConfigError::new(name, text, problems))
+}
+
+fn deserialize(name: &str, text: &str) -> Result<tables::File, ConfigError> {
+    toml::from_str(text)
+        .map_err(|error| ConfigError::toml(name, text, error.span(), error.message(), &tables::DICTIONARY))
+}
+
+fn find_node(cluster: &ClusterSettings, name: Option<&str>) -> Result<NodeId, Problem> {
+    let names = || cluster.nodes.values().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+    if let Some(name) = name {
+        let missing =
+            || Problem::new(None, format!("there is no node {name:?}"), format!("there are {}", names()));
+        return cluster.node(name).ok_or_else(missing);
+    }
+    let system = rustix::system::uname();
+    let host = system.nodename().to_string_lossy();
+    let short = host.split('.').next().unwrap_or_default();
+    let missing = || {
+        let message = format!("no node matches the host name {host:?}");
+        let help = format!("add it, or select a node with --name: {}", names());
+        Problem::new(None, message, help)
+    };
+    cluster.node(&host).or_else(|| cluster.node(short)).ok_or_else(missing)
+}
