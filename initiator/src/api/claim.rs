@@ -60,7 +60,7 @@ impl Claim {
         };
         let end = watch::Sender::new(None);
         let mut tasks = JoinSet::new();
-        tasks.spawn(monitor(claimed.clone(), events, path_timeout, end.clone()));
+        tasks.spawn(monitor(claimed.observer(), events, path_timeout, end.clone()));
         let held = Arc::new(Held { claimed: claimed.clone(), end, _monitor: tasks });
         Ok(Self { disk: Disk(Backend::Claim(held.clone())), held, epoch })
     }
@@ -74,8 +74,8 @@ impl Claim {
     /// Completes when the claim has ended, even if no I/O is in progress. Cancel safe.
     ///
     /// The error is [`ErrorKind::ClaimLost`] if this node was fenced, or could not confirm its claim within [`Options::path_timeout`]. It is
-    /// [`ErrorKind::Closed`] after `park`, `release` or `close`. Call [`close`](Disk::close) before opening the LUN again, so that
-    /// the path slot is free.
+    /// [`ErrorKind::Closed`] after `park`, `release` or `close`. Drop or [`close`](Disk::close) the claim before
+    /// claiming the LUN again.
     pub async fn lost(&self) -> Error {
         match self.held.ended().await {
             cause @ Cause::ClaimLost(_) => Error::new(ErrorKind::ClaimLost, cause),

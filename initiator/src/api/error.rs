@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::{fmt, io};
 
+use lunkeep_common::scsi::Asc;
+
 use super::Owner;
 use super::login::LoginError;
+use super::plain::PlainError;
 use crate::block::multipath::MultipathError;
 use crate::block::{Cause, IoError, OpenError, Outcome};
 use crate::cluster::claim::Failure;
@@ -29,9 +32,10 @@ pub enum ErrorKind {
     InvalidInput,
     /// The state directory or another local resource cannot be used.
     Local,
-    /// The target cannot be reached. A request that was already sent may still be executing.
+    /// The target cannot be reached, or temporarily refuses logins. A request that was already sent may still be
+    /// executing.
     Unreachable,
-    /// The target refused the login, or failed mutual CHAP.
+    /// The target refused the login, or failed mutual CHAP. Trying again will not help.
     LoginRefused,
     /// Another node holds the LUN. See [`Error::owner`].
     Busy,
@@ -49,6 +53,10 @@ pub enum ErrorKind {
     Closed,
     /// Any other failure of the target or the LUN.
     Device,
+    /// The storage behind a thin LUN is full. The request can be repeated once there is space.
+    NoSpace,
+    /// The target has no LUN with this number, or no longer has it.
+    NotFound,
 }
 
 impl Error {
@@ -122,6 +130,8 @@ impl From<Error> for io::Error {
             ErrorKind::Busy => io::ErrorKind::ResourceBusy,
             ErrorKind::TimedOut => io::ErrorKind::TimedOut,
             ErrorKind::Unsupported => io::ErrorKind::Unsupported,
+            ErrorKind::NoSpace => io::ErrorKind::StorageFull,
+            ErrorKind::NotFound => io::ErrorKind::NotFound,
             _ => io::ErrorKind::Other,
         };
         Self::new(kind, error)
@@ -130,15 +140,19 @@ impl From<Error> for io::Error {
 
 impl From<IoError> for Error {
     fn from(error: IoError) -> Self {
-        let kind = match error.cause {
+        let kind = match &error.cause {
             Cause::Request(_) => ErrorKind::InvalidInput,
             Cause::ReadOnly | Cause::NotSupported => ErrorKind::Unsupported,
             Cause::Miscompare { .. } => ErrorKind::Miscompare,
             Cause::ReservationConflict => ErrorKind::Busy,
             Cause::CacheLost => ErrorKind::WritesLost,
             Cause::ClaimLost(_) => ErrorKind::ClaimLost,
-            Cause::Device { .. } => ErrorKind::Device,
+            cause @ Cause::Device { .. } => device_kind(cause.asc()),
             Cause::Deadline => ErrorKind::TimedOut,
+            // The target is back, but without the LUN.
+            Cause::Lost(reason) if reason.downcast_ref().map(open_kind) == Some(ErrorKind::NotFound) => {
+                ErrorKind::NotFound
+            }
             Cause::Lost(_) | Cause::InDoubt => ErrorKind::Unreachable,
             Cause::Host(_) => ErrorKind::Local,
             Cause::Closed => ErrorKind::Closed,
@@ -196,9 +210,28 @@ impl From<LoginError> for Error {
     }
 }
 
+impl From<PlainError> for Error {
+    fn from(error: PlainError) -> Self {
+        match error {
+            PlainError::Login(error) => error.into(),
+            PlainError::Open(error) => error.into(),
+            PlainError::Multipath(error) => error.into(),
+        }
+    }
+}
+
+fn device_kind(asc: Option<Asc>) -> ErrorKind {
+    match asc {
+        Some(Asc::SPACE_ALLOCATION_FAILED) => ErrorKind::NoSpace,
+        Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED) => ErrorKind::NotFound,
+        _ => ErrorKind::Device,
+    }
+}
+
 fn open_kind(error: &OpenError) -> ErrorKind {
     match error {
         OpenError::Engine(error) => session_kind(error),
+        OpenError::Probe { error, .. } if error.is_absence() => ErrorKind::NotFound,
         OpenError::Probe { .. } | OpenError::Identity { .. } => ErrorKind::Device,
         OpenError::ThrownOut { .. } | OpenError::Short(_) => ErrorKind::Unreachable,
         OpenError::NoPortal(_)
@@ -215,8 +248,10 @@ fn session_kind(error: &SessionError) -> ErrorKind {
         E::Resolve { .. } | E::Connect { .. } | E::Slow { .. } | E::Lost { .. } | E::Listing { .. } => {
             ErrorKind::Unreachable
         }
+        E::Login { .. } if error.is_transient() => ErrorKind::Unreachable,
         E::Login { .. } | E::Redirects { .. } => ErrorKind::LoginRefused,
         E::Command { error, .. } if error.is_conflict() => ErrorKind::Busy,
+        E::Command { error, .. } if error.is_absence() => ErrorKind::NotFound,
         E::Command { .. } | E::Task { .. } | E::Text { .. } | E::Submit(_) => ErrorKind::Device,
         E::LoginConfig(_) => ErrorKind::InvalidInput,
         E::Random(_) => ErrorKind::Local,

@@ -8,12 +8,14 @@ use lunkeep_common::login::initiator_side::InitiatorAuthentication;
 use lunkeep_common::login::{
     ChapAlgorithm, ChapCredentials, ChapSecret, DigestPolicy, Offer, OfferError, ValidOffer,
 };
-use lunkeep_common::name::IscsiName;
+use lunkeep_common::name::{IscsiName, Isid};
 use lunkeep_common::text::url::Url;
+use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::block::multipath::PathConfig;
 use crate::block::{Limits, LunConfig};
+use crate::cluster::claim::{DEFAULT_CLUSTER, NodeId};
 use crate::iscsi::engine::state::{Slot, StateError, StateFolder};
 use crate::iscsi::engine::{Config, Identity, chap, secret};
 use crate::iscsi::session::Timing;
@@ -23,11 +25,15 @@ pub(crate) const CHAP_SECRET_VARIABLE: &str = "LUNKEEP_CHAP_SECRET";
 const TARGET_SECRET_VARIABLE: &str = "LUNKEEP_TARGET_SECRET";
 
 /// The default cluster tag.
-pub(crate) const CLUSTER: NonZeroU16 = NonZeroU16::new(0x1ee7).unwrap();
+pub(crate) const CLUSTER: NonZeroU16 = DEFAULT_CLUSTER;
 /// The default timeout of a login or command, in seconds.
 pub(crate) const TIMEOUT: u64 = 30;
 /// The default time that requests wait for an unreachable target, in seconds.
 pub(crate) const PATH_TIMEOUT: u64 = 60;
+
+/// How long a claim waits for its path slot while a dropped claim logs out, and the pause between attempts.
+const SLOT_WAIT: Duration = Duration::from_secs(5);
+const SLOT_PAUSE: Duration = Duration::from_millis(10);
 
 /// The default path timeout of a claim. An owner cannot tell a restarting target from a broken path, behind which a standby has replaced it,
 /// so with heartbeats it waits just long enough for a restart.
@@ -42,6 +48,8 @@ pub(crate) struct Login {
     pub(crate) state_dir: Option<PathBuf>,
     /// The path slot of the first session. Further sessions take the slots after it.
     pub(crate) slot: Option<u16>,
+    /// Ports that are passed over when a free slot is chosen.
+    pub(crate) skipped: Vec<Isid>,
     pub(crate) chap_user: Option<String>,
     pub(crate) chap_secret: Option<Secret>,
     pub(crate) target_user: Option<String>,
@@ -55,6 +63,14 @@ pub(crate) struct Login {
     pub(crate) timeout: Duration,
     /// Reports settings that work but are questionable.
     pub(crate) warn: fn(&str),
+}
+
+/// Who claims a LUN.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Claimant {
+    pub(crate) cluster: NonZeroU16,
+    /// The default is derived from the initiator name.
+    pub(crate) node: Option<NodeId>,
 }
 
 /// A CHAP secret, or the file that has it in its first line.
@@ -89,6 +105,7 @@ impl Default for Login {
             initiator_name: None,
             state_dir: None,
             slot: None,
+            skipped: Vec::new(),
             chap_user: None,
             chap_secret: None,
             target_user: None,
@@ -132,21 +149,47 @@ impl Login {
     }
 
     /// A LUN over one session. `index` counts the sessions configured before it.
-    pub(crate) fn lun(&self, url: &Url, index: u16, path_timeout: Duration) -> Result<LunConfig, LoginError> {
+    pub(super) fn lun(&self, url: &Url, index: u16, path_timeout: Duration) -> Result<LunConfig, LoginError> {
         let (slot, engine) = self.session(url, index)?;
         let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
         Ok(LunConfig { slot: Some(slot), limits: self.limits(path_timeout), ..config })
     }
 
-    /// A LUN to be claimed. Its owner must notice quickly that the target is unreachable.
-    pub(crate) fn claimed_lun(&self, url: &Url, path_timeout: Duration) -> Result<LunConfig, LoginError> {
-        let mut config = self.lun(url, 0, path_timeout)?;
+    /// A LUN to be claimed, and the node's number. An owner must notice quickly that the target is unreachable.
+    pub(crate) async fn claimed_lun(
+        &self,
+        url: &Url,
+        path_timeout: Duration,
+        claimant: Claimant,
+    ) -> Result<(LunConfig, NodeId), LoginError> {
+        let (mut config, node) = self.claim_session(url, 0, claimant).await?;
+        config.limits = self.limits(path_timeout);
         detect_failures_quickly(&mut config.engine);
-        Ok(config)
+        Ok((config, node))
+    }
+
+    /// As [`Self::claimed_lun`], with the default limits. The port is the claim's own unless a slot was
+    /// requested; `index` then counts the sessions configured before this one.
+    pub(crate) async fn claim_session(
+        &self,
+        url: &Url,
+        index: u16,
+        claimant: Claimant,
+    ) -> Result<(LunConfig, NodeId), LoginError> {
+        let state = self.state()?;
+        let name = self.initiator_name.as_ref().unwrap_or(state.name()).clone();
+        let node = claimant.node.unwrap_or_else(|| NodeId::of_name(&name));
+        let slot = match self.slot {
+            Some(first) => wait_for_slot(&state, first.saturating_add(index)).await?,
+            None => state.take_claim_port(&claim_purpose(&name, claimant.cluster, node, url))?,
+        };
+        let engine = self.for_url(url).config(Identity { name, isid: slot.identity().isid })?;
+        let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
+        Ok((LunConfig { slot: Some(slot), ..config }, node))
     }
 
     /// One of several paths. A silent path is given up quickly in favour of the others.
-    pub(crate) fn path(&self, url: &Url, index: u16) -> Result<PathConfig, LoginError> {
+    pub(super) fn path(&self, url: &Url, index: u16) -> Result<PathConfig, LoginError> {
         let (slot, mut engine) = self.session(url, index)?;
         detect_failures_quickly(&mut engine);
         let Url { portal, target, lun, .. } = url.clone();
@@ -164,8 +207,14 @@ impl Login {
         Ok((slot, self.for_url(url).config(identity)?))
     }
 
+    /// Takes a path slot for anything but a claim.
     pub(crate) fn take_slot(&self, index: u16) -> Result<(Slot, Identity), LoginError> {
-        let slot = self.state()?.take_slot(self.slot.map(|first| first.saturating_add(index)))?;
+        let state = self.state()?;
+        let slot = match self.slot {
+            Some(first) => state.take_slot(Some(first.saturating_add(index)))?,
+            None => state.take_free_slot(&self.skipped)?,
+        };
+        slot.mark_idle();
         let mut identity = slot.identity().clone();
         if let Some(name) = &self.initiator_name {
             identity.name = name.clone();
@@ -235,6 +284,26 @@ impl Login {
     }
 }
 
+/// The bytes from which a claim's ISID is derived. Changing them would change the ports of upgraded nodes.
+fn claim_purpose(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: &Url) -> Vec<u8> {
+    let (initiator, target) = (initiator.as_str(), url.target.as_str());
+    format!("{initiator} {cluster} {} {target} {:016x}", node.number(), url.lun.0).into_bytes()
+}
+
+/// Takes a path slot, and waits if its holder has no claim: a dropped claim keeps it until it has logged out.
+async fn wait_for_slot(state: &StateFolder, slot: u16) -> Result<Slot, StateError> {
+    let deadline = Instant::now() + SLOT_WAIT;
+    while state.is_slot_idle(slot) && Instant::now() < deadline {
+        sleep(SLOT_PAUSE).await;
+    }
+    // The holder releases its two locks one after the other.
+    if let Ok(slot) = state.take_slot(Some(slot)) {
+        return Ok(slot);
+    }
+    sleep(SLOT_PAUSE).await;
+    state.take_slot(Some(slot))
+}
+
 fn detect_failures_quickly(engine: &mut Config) {
     engine.timing = Timing { command: engine.timing.command, ..Timing::tight() };
     engine.unacknowledged_limit = Some(engine.timing.ping);
@@ -254,5 +323,22 @@ fn read_secret(
             line.map(ChapSecret::new)
                 .ok_or_else(|| LoginError::Secret(format!("the variable {variable} is empty")))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn claim_isid_is_stable() {
+        let directory = tempfile::tempdir().unwrap();
+        let identity = r#"{"version": 1, "initiator_name": "iqn.2026-11.org:a", "isid_seed": [1, 2, 3]}"#;
+        std::fs::write(directory.path().join("identity.json"), identity).unwrap();
+        let login = Login { state_dir: Some(directory.path().into()), ..Login::default() };
+        let url = lunkeep_common::text::url::parse("iscsi://127.0.0.1/iqn.2026-11.org:t/0").unwrap();
+        let claimant = Claimant { cluster: CLUSTER, node: NodeId::new(1) };
+        let (config, _) = login.claim_session(&url, 0, claimant).await.unwrap();
+        assert_eq!(config.engine.identity.isid.0, [0x80, 0x2, 0xe7, 0x6c, 0x12, 0]);
     }
 }

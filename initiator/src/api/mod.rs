@@ -6,6 +6,7 @@ mod error;
 pub(crate) mod login;
 mod options;
 mod owner;
+pub(crate) mod plain;
 mod standby;
 
 pub use claim::Claim;

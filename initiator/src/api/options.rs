@@ -11,10 +11,9 @@ use lunkeep_common::text::TargetAddress;
 use lunkeep_common::text::url::{self, Url};
 
 use super::disk::Backend;
-use super::login::{self, Login, Secret};
+use super::login::{self, Claimant, Login, Secret};
 use super::{Claim, Disk, Error, ErrorKind, Owner, Standby};
-use crate::block::Lun;
-use crate::block::multipath::{Multipath, MultipathSettings};
+use crate::block::multipath::MultipathSettings;
 use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{self, NodeId};
 
@@ -111,7 +110,8 @@ impl Options {
         self.set(name, |options, name| options.login.initiator_name = Some(name))
     }
 
-    /// The path slot, 0 to 255, which determines the ISID. Further paths use the following slots. The default is the first free one.
+    /// The path slot, 0 to 255, which determines the ISID. Further paths use the following slots. By default a
+    /// [`Disk`] takes the first free one, and a claim gets an ISID that nothing else uses.
     pub fn slot(mut self, slot: u16) -> Self {
         self.login.slot = Some(slot);
         self
@@ -215,19 +215,25 @@ impl Options {
         self.set(timeout, |options, timeout| options.standby_timeout = timeout)
     }
 
+    /// How long [`standby`](Self::standby), [`acquire`](Self::acquire) and [`take_over`](Self::take_over) retry
+    /// their first login while the target is unreachable or temporarily refuses it. `Duration::MAX` waits
+    /// indefinitely. The default is zero: each portal is tried once.
+    pub fn wait_for_target(mut self, limit: Duration) -> Self {
+        self.claim.wait_for_target = limit;
+        self
+    }
+
     /// Opens the LUN without claiming it. With several paths, requests go to the least busy one.
     pub async fn open(&self) -> Result<Disk, Error> {
         let url = self.url()?;
         let path_timeout = self.path_timeout.unwrap_or(Duration::from_secs(login::PATH_TIMEOUT));
         if self.urls.len() == 1 {
-            let mut config = self.login.lun(url, 0, path_timeout)?;
-            config.portals.extend_from_slice(&self.portals);
-            return Ok(Disk(Backend::Lun(Lun::open(config).await?)));
+            let (lun, _) = self.login.clone().open_lun(url, &self.portals, 0, path_timeout).await?;
+            return Ok(Disk(Backend::Lun(lun)));
         }
-        let paths = self.all_paths(url).zip(0..).map(|(url, index)| self.login.path(&url, index));
-        let paths = paths.collect::<Result<_, _>>()?;
+        let paths: Vec<_> = self.all_paths(url).zip(0..).collect();
         let settings = MultipathSettings { limits: self.login.limits(path_timeout), ..Default::default() };
-        Ok(Disk(Backend::Multipath(Multipath::open(paths, settings).await?)))
+        Ok(Disk(Backend::Multipath(self.login.clone().open_paths(&paths, settings).await?)))
     }
 
     /// Claims the LUN if it is free or parked, or fails with [`ErrorKind::Busy`].
@@ -291,9 +297,9 @@ impl Options {
                 "all paths of a claim must have the same target, LUN and credentials",
             ));
         }
-        let mut lun = self.login.claimed_lun(url, path_timeout)?;
+        let claimant = Claimant { cluster: self.cluster, node: self.node };
+        let (mut lun, node) = self.login.claimed_lun(url, path_timeout, claimant).await?;
         lun.portals = self.all_paths(url).map(|path| path.portal).collect();
-        let node = self.node.unwrap_or_else(|| NodeId::of_name(&lun.engine.identity.name));
         let config = ClaimedConfig::new(lun, self.cluster, node, mode);
         Ok((Claimed::open_with(config, ClaimOptions { heartbeat, ..self.claim }).await?, path_timeout))
     }

@@ -28,7 +28,8 @@ pub(super) struct ConnectionArguments {
     /// [default: $XDG_STATE_HOME/lunkeep/initiator or ~/.local/state/lunkeep/initiator].
     #[arg(long, value_name = "DIR", env = login::STATE_VARIABLE)]
     state: Option<PathBuf>,
-    /// Path slot, which determines the ISID [default: the first free one].
+    /// Path slot, which determines the ISID [default: the first free one; `claim` and `lock` get an ISID that
+    /// nothing else uses].
     #[arg(long, value_name = "N")]
     slot: Option<u16>,
     /// CHAP user, unless the URL has one.
@@ -95,6 +96,7 @@ impl ConnectionArguments {
             initiator_name: self.initiator_name.clone(),
             state_dir: self.state.clone(),
             slot: self.slot,
+            skipped: Vec::new(),
             chap_user: self.chap_user.clone(),
             chap_secret: self.chap_secret_file.clone().map(Secret::File),
             target_user: self.target_user.clone(),
@@ -133,7 +135,10 @@ impl ConnectionArguments {
 
     /// A path slot and its session configuration; `number` counts the slots that this command has already taken.
     pub(super) fn slot(&self, url: &Url, number: u16) -> Result<(Slot, Config), Failure> {
-        Ok(self.login().session(url, number)?)
+        let login = self.login();
+        let slot = login.state()?.take_slot(self.slot.map(|first| first.saturating_add(number)))?;
+        let identity = Identity { name: self.name()?, isid: slot.identity().isid };
+        Ok((slot, login.for_url(url).config(identity)?))
     }
 
     /// Logs in to the target of a URL.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use lunkeep_common::name::IscsiName;
+use lunkeep_common::name::{InitiatorPort, IscsiName};
 use lunkeep_common::scsi::Lun;
 use lunkeep_common::scsi::persistent::Key;
 use serde::Serialize;
@@ -16,9 +16,11 @@ use super::failure::{Exit, Failure};
 use super::pr::values;
 use super::url::{self, Url};
 use crate::api::login;
+use crate::api::plain::PlainError;
 use crate::block::multipath::{Multipath, MultipathError, MultipathSettings, PathInfo, Policy};
 use crate::block::{self, BlockDevice, OpenError};
 use crate::cli::argument::Secretive;
+use crate::cluster::claim::driver::registered_by_claims;
 
 /// Arguments of commands that use a LUN over several paths.
 #[derive(Debug, Args)]
@@ -51,6 +53,8 @@ enum Sharing {
 pub(super) struct Opened {
     pub(super) device: Arc<dyn BlockDevice>,
     way: Way,
+    /// The port of a single session whose slot was not requested.
+    port: Option<InitiatorPort>,
     target: IscsiName,
 }
 
@@ -90,11 +94,11 @@ pub(super) async fn open(
     let next_slot = || TAKEN.fetch_add(1, Ordering::Relaxed);
     let path_timeout = Duration::from_secs(paths.path_timeout);
     if more.is_empty() {
-        let lun = block::Lun::open(login.lun(url, next_slot(), path_timeout)?).await?;
-        return Ok(Opened { device: Arc::new(lun.clone()), way: Way::One(lun), target });
+        let (lun, port) = login.open_lun(url, &[], next_slot(), path_timeout).await?;
+        return Ok(Opened { device: Arc::new(lun.clone()), way: Way::One(lun), port, target });
     }
-    let configs = std::iter::once(url).chain(more).map(|url| login.path(url, next_slot()));
-    let (configs, limits) = (configs.collect::<Result<_, _>>()?, login.limits(path_timeout));
+    let urls: Vec<_> = std::iter::once(url).chain(more).map(|url| (url.clone(), next_slot())).collect();
+    let limits = login.limits(path_timeout);
     let policy = match paths.policy {
         Sharing::LeastQueue => Policy::LeastQueue,
         Sharing::RoundRobin => Policy::RoundRobin,
@@ -102,8 +106,8 @@ pub(super) async fn open(
     };
     let settings =
         MultipathSettings { policy, key: paths.reservation_key, limits, ..MultipathSettings::default() };
-    let several = Multipath::open(configs, settings).await?;
-    Ok(Opened { device: Arc::new(several.clone()), way: Way::Several(several), target })
+    let several = login.open_paths(&urls, settings).await?;
+    Ok(Opened { device: Arc::new(several.clone()), way: Way::Several(several), port: None, target })
 }
 
 impl Opened {
@@ -113,7 +117,15 @@ impl Opened {
             return Err(Failure::usage("LUNs with several paths cannot share a session"));
         };
         let lun = lun.beside(number).await?;
-        Ok(Self { device: Arc::new(lun.clone()), way: Way::One(lun), target: self.target.clone() })
+        let (port, target) = (self.port.clone(), self.target.clone());
+        if port.is_some() && !registered_by_claims(&lun, port.as_slice()).await.is_empty() {
+            lun.close().await;
+            let message = format!(
+                "LUN {number} is reserved by a claim that used this path slot; choose another --slot"
+            );
+            return Err(Failure::conflict(message));
+        }
+        Ok(Self { device: Arc::new(lun.clone()), way: Way::One(lun), port, target })
     }
 
     /// The target of its first path; LUNs of one target can be copied by it.
@@ -151,6 +163,16 @@ impl Opened {
         match &self.way {
             Way::One(lun) => lun.close().await,
             Way::Several(several) => several.close().await,
+        }
+    }
+}
+
+impl From<PlainError> for Failure {
+    fn from(error: PlainError) -> Self {
+        match error {
+            PlainError::Login(error) => error.into(),
+            PlainError::Open(error) => error.into(),
+            PlainError::Multipath(error) => error.into(),
         }
     }
 }

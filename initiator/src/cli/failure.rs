@@ -20,7 +20,7 @@ pub enum Exit {
     Failure = 1,
     /// A wrong command line or configuration, or a state folder that a node cannot use: the next start would end as well.
     Usage = 2,
-    /// The portal, or the node daemon, cannot be reached, or does not answer in time.
+    /// The portal or the node daemon is unreachable, timed out or is temporarily unavailable.
     Unreachable = 3,
     /// The target refused the login.
     Refused = 4,
@@ -105,6 +105,7 @@ impl From<Error> for Failure {
         let exit = match &error {
             Error::Command { error: refusal, .. } if refusal.is_conflict() => return Self::conflict(&error),
             Error::Resolve { .. } | Error::Connect { .. } | Error::Slow { .. } => Exit::Unreachable,
+            Error::Login { .. } if error.is_transient() => Exit::Unreachable,
             Error::Login { .. } | Error::Redirects { .. } => Exit::Refused,
             Error::Command { .. } | Error::Task { .. } | Error::Text { .. } => Exit::Device,
             // The target has asked for the end of the session, and that came before this.

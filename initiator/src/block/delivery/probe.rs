@@ -45,7 +45,7 @@ pub enum ProbeError {
     #[error("{0}")]
     Command(#[from] CommandError),
     /// It has no logical unit there, or no disk.
-    #[error("not a disk: peripheral device type {kind:#04x}")]
+    #[error("{}: peripheral device type {kind:#04x}", if *kind == 0x1f { "no such LUN" } else { "not a disk" })]
     NotADisk {
         /// PERIPHERAL DEVICE TYPE; 1Fh for no logical unit.
         kind: u8,

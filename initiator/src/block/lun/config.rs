@@ -138,3 +138,17 @@ pub enum OpenError {
         count: u32,
     },
 }
+
+impl OpenError {
+    /// Whether the target or the LUN is unavailable for now, as during a restart.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Self::Engine(error) => error.is_transient(),
+            Self::Probe { error, .. } => {
+                matches!(**error, ProbeError::NotReady(_) | ProbeError::Unanswered { .. })
+            }
+            Self::Short(_) => true,
+            _ => false,
+        }
+    }
+}

@@ -19,8 +19,8 @@ use lunkeep_common::scsi::{Lun as LunNumber, SenseKey};
 use lunkeep_common::text::TargetAddress;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
-use tracing::{debug, info};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info, warn};
 
 use super::task::Task;
 use super::{Lun, LunConfig, OpenError, What, closed, wire};
@@ -35,6 +35,8 @@ use crate::iscsi::session::{Event as SessionEvent, TaskFailure};
 /// Bounds of the pause between attempts to reach an optimized port.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+/// The longest pause between attempts at the first login.
+const OPEN_RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// The relative target port of the latest session. Zero, which SPC-4 §7.8.6.7 reserves, means that the target reports none.
 #[derive(Clone, Debug, Default)]
@@ -61,9 +63,21 @@ pub(crate) struct Roaming {
 }
 
 impl Roaming {
-    /// As [`Lun::open`].
-    pub(crate) async fn open(config: LunConfig) -> Result<Self, OpenError> {
-        let (opened, in_use) = wire::open(&config, true).await?;
+    /// As [`Lun::open`], but retries for up to `wait` while the target is unavailable.
+    pub(crate) async fn open(config: LunConfig, wait: Duration) -> Result<Self, OpenError> {
+        let (start, mut pause) = (Instant::now(), RETRY_MIN);
+        let (opened, in_use) = loop {
+            match wire::open(&config, true).await {
+                Err(error) if error.is_transient() && start.elapsed() < wait => {
+                    if pause == RETRY_MIN {
+                        warn!(%error, "waiting for the target");
+                    }
+                    sleep(pause.min(wait.saturating_sub(start.elapsed()))).await;
+                    pause = (pause * 2).min(OPEN_RETRY_MAX);
+                }
+                result => break result?,
+            }
+        };
         let port = ActivePort::default();
         port.set(opened.wire.target_port);
         let kept = Arc::new((config.engine.clone(), config.target.clone(), config.portals.clone()));

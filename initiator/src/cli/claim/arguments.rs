@@ -11,8 +11,9 @@ use lunkeep_common::text::TargetAddress;
 use super::super::argument::Secretive;
 use super::super::connection::ConnectionArguments;
 use super::super::failure::{Exit, Failure};
+use super::super::running::Signals;
 use super::super::url;
-use crate::api::login;
+use crate::api::login::{self, Claimant};
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Mode, NodeId};
@@ -54,6 +55,9 @@ pub(in super::super) struct Arguments {
     /// With --standby: seconds without a heartbeat before the takeover, 0.25 or more [default: 2].
     #[arg(long, value_name = "SECONDS", requires = "standby", value_parser = standby_timeout)]
     standby_timeout: Option<Duration>,
+    /// Wait for a target that is down at the start, for at most SECONDS if given.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "4294967295", conflicts_with = "task")]
+    wait_for_target: Option<u32>,
     /// Fence the owner, or all registered nodes, and take the LUN. They lose any data that they have not written yet.
     #[arg(long)]
     pub(super) force: bool,
@@ -142,6 +146,15 @@ pub(in super::super) fn incarnation() -> Result<u32, Failure> {
     getrandom::u32().map_err(|error| Failure::local(format!("cannot get random bytes: {error}")))
 }
 
+/// Completes on SIGINT or SIGTERM.
+async fn interruption() -> Failure {
+    match Signals::listen() {
+        Ok(mut signals) => signals.next().await,
+        Err(failure) => return failure,
+    }
+    Failure { exit: Exit::Unreachable, message: "interrupted while waiting for the target".into() }
+}
+
 impl Arguments {
     /// Whether it serves the LUN, rather than doing one task and exiting.
     pub(in super::super) const fn serves(&self) -> bool {
@@ -170,8 +183,13 @@ impl Arguments {
             LayoutArgument::WholeDisk => DiskLayout::WholeDisk,
             LayoutArgument::LastMib => DiskLayout::LastMib,
         };
-        let options = ClaimOptions { layout, heartbeat: self.standby };
-        let lun = Claimed::open_with(self.config()?, options).await?;
+        let wait_for_target = Duration::from_secs(self.wait_for_target.unwrap_or(0).into());
+        let options = ClaimOptions { layout, heartbeat: self.standby, wait_for_target };
+        let config = self.config().await?;
+        let lun = tokio::select! {
+            lun = Claimed::open_with(config, options) => lun?,
+            failure = interruption(), if self.wait_for_target.is_some() => return Err(failure),
+        };
         if self.early && lun.geometry().size == 0 {
             lun.close().await;
             let message = "--early needs the LUN's size, which this target tells only the owner of an exclusive claim; use --mode open-reads on all nodes";
@@ -180,10 +198,11 @@ impl Arguments {
         Ok(lun)
     }
 
-    fn config(&self) -> Result<ClaimedConfig, Failure> {
-        let mut lun = self.connection.login().claimed_lun(&self.url, self.patience())?;
+    async fn config(&self) -> Result<ClaimedConfig, Failure> {
+        let claimant = Claimant { cluster: self.cluster, node: self.node };
+        let (mut lun, node) =
+            self.connection.login().claimed_lun(&self.url, self.patience(), claimant).await?;
         lun.portals.extend_from_slice(&self.portals);
-        let node = self.node.unwrap_or_else(|| NodeId::of_name(&lun.engine.identity.name));
         let mode = match self.mode {
             ModeArgument::Exclusive => Mode::Exclusive { fence_reads: true },
             ModeArgument::OpenReads => Mode::Exclusive { fence_reads: false },

@@ -113,6 +113,22 @@ pub enum Error {
     Submit(#[from] SubmitError),
 }
 
+impl Error {
+    /// Whether the target is unavailable for now, so that the same login may succeed later.
+    pub(crate) const fn is_transient(&self) -> bool {
+        match self {
+            Self::Resolve { .. } | Self::Connect { .. } | Self::Slow { .. } | Self::Lost { .. } => true,
+            Self::Login { error, .. } => is_target_error(error),
+            _ => false,
+        }
+    }
+}
+
+/// Status class 3: the initiator is not at fault, and may repeat its request (RFC 7143 §11.13.5).
+const fn is_target_error(error: &InitiatorLoginError) -> bool {
+    error.is_temporary() || matches!(error, InitiatorLoginError::Refused { status: LoginStatus::TargetError })
+}
+
 /// How a connection broke.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LostCause {
@@ -164,7 +180,7 @@ fn advice(error: &InitiatorLoginError) -> &'static str {
         InitiatorLoginError::TargetNotProved => {
             "; check --target-user and the secret; if they are correct, the target may be an impostor"
         }
-        error if error.is_temporary() => "; try again later",
+        error if is_target_error(error) => "; try again later",
         _ => "",
     }
 }

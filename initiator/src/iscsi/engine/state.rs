@@ -1,19 +1,23 @@
-//! The state folder: who this node is, the same after every restart.
+//! The state directory, which keeps a node's identity across restarts.
 //!
-//! | file | content |
+//! | File | Content |
 //! |---|---|
-//! | `identity.json` | the initiator name and three random bytes that all ISIDs of the node share |
-//! | `slot-N.lock` | empty; locked by the process that uses path slot N |
+//! | `identity.json` | The initiator name, and three random bytes from which all ISIDs are derived |
+//! | `slot-N.lock` | Empty; locked by the process that uses path slot N |
+//! | `port-ISID.lock` | Empty; locked by the process that uses this claim port |
+//! | `slot-N.idle`, `port-ISID.idle` | Empty; locked by the same process while it has no claim on that port |
 //!
-//! A slot is an initiator port: its ISID is made of the random bytes and the slot's number (RFC 7143 §11.12.5, type 10b
-//! "random"), and is used towards every target portal group. A process holds its slot by a file lock, which the operating
-//! system gives up with the process, so two processes never log in as the same port and throw each other out (RFC 7143
-//! §6.3.5). The folder must be on a file system with working locks, which rules out some network file systems.
+//! Both kinds of port have an ISID of type 10b, "random" (RFC 7143 §11.12.5), which is used for every target
+//! portal group. A path slot's consists of the random bytes and the slot number. A claim port's is derived
+//! from the LUN and the claimant, so a restarted claim gets its registration back and nothing else does.
+//!
+//! The file locks keep two processes from logging in as the same port, which would close the other's session
+//! (RFC 7143 §6.3.5). The directory must therefore be on a file system with working locks.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, NameError};
 use serde::{Deserialize, Serialize};
@@ -22,18 +26,18 @@ use super::config::Identity;
 use crate::cluster::keys::Origin;
 use crate::limits::SLOTS_MAX;
 
-/// Why the state folder cannot be used.
+/// Why the state directory cannot be used.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StateError {
-    /// A file or the folder cannot be read or written.
+    /// A file or the directory cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: Arc<io::Error>,
     },
-    /// The identity is not as this program wrote it.
+    /// The identity file is damaged.
     #[error("{}: {reason}; restore it from a backup, or delete it to get a new identity (reservations under the old one stay)", path.display())]
     Corrupt {
         /// The file.
@@ -41,7 +45,7 @@ pub enum StateError {
         /// What is wrong.
         reason: String,
     },
-    /// The name in the identity is none.
+    /// The identity file has an invalid initiator name.
     #[error("{}: {error}", path.display())]
     Name {
         /// The file.
@@ -74,7 +78,7 @@ pub enum StateError {
     Random(#[from] getrandom::Error),
 }
 
-/// An opened state folder.
+/// An open state directory.
 #[derive(Clone, Debug)]
 pub struct StateFolder {
     path: PathBuf,
@@ -87,8 +91,24 @@ pub struct StateFolder {
 pub struct Slot {
     number: u16,
     identity: Identity,
-    /// Closing it gives the slot back.
-    _lock: File,
+    state: StateFolder,
+    locks: Arc<Locks>,
+}
+
+/// The file locks of a port. `idle` is declared first so that it is released first.
+#[derive(Debug)]
+struct Locks {
+    idle: OnceLock<File>,
+    idle_path: PathBuf,
+    _port: File,
+}
+
+/// Held by the handles of a claim. Dropping it marks the port as idle at once, although the session keeps the
+/// port until it has logged out.
+#[derive(Debug)]
+pub(crate) struct ClaimGuard {
+    pub(crate) state: StateFolder,
+    locks: Weak<Locks>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,10 +120,12 @@ struct IdentityFile {
 }
 
 const VERSION: u32 = 1;
+/// Another process may be testing the `.idle` lock at the same moment.
+const IDLE_LOCK_TRIES: u32 = 100;
 const PREFIX: &str = "iqn.2026-11.org.lunkeep:node-";
 
 impl StateFolder {
-    /// Opens the folder; creates it, with a new identity, when it is not there.
+    /// Opens the directory. If it is missing, it is created with a new identity.
     ///
     /// # Errors
     /// See [`StateError`].
@@ -114,11 +136,11 @@ impl StateFolder {
         }
         let file = identity_file(path);
         create(path, &file)?;
-        // Another process may have been first: what is there now counts.
+        // Another process may have created it first.
         Self::find(path)?.ok_or_else(|| io_error(&file, io::ErrorKind::NotFound.into()))
     }
 
-    /// The folder, if it has an identity. Nothing is made.
+    /// Opens the directory if it has an identity. Creates nothing.
     ///
     /// # Errors
     /// See [`StateError`].
@@ -143,14 +165,14 @@ impl StateFolder {
         &self.name
     }
 
-    /// From where this node claims units, also if it logs in with another `name`.
+    /// What this node's path slots have in common. `name` overrides the initiator name.
     #[must_use]
     pub fn origin(&self, name: Option<&IscsiName>) -> Origin {
         let name = name.unwrap_or(&self.name).clone();
         Origin::of(&InitiatorPort { name, isid: isid(self.seed, 0) })
     }
 
-    /// Takes a path slot: the one that is asked for, or the first that no other process has.
+    /// Takes the path slot `wanted`, or else the first free one.
     ///
     /// # Errors
     /// [`StateError::SlotTaken`], [`StateError::NoSlot`], [`StateError::BadSlot`], [`StateError::Io`].
@@ -159,27 +181,84 @@ impl StateFolder {
             if slot >= SLOTS_MAX {
                 return Err(StateError::BadSlot { slot });
             }
-            return self.lock(slot)?.ok_or_else(|| StateError::SlotTaken { path: self.path.clone(), slot });
+            let locked = self.lock(slot, isid(self.seed, slot))?;
+            return locked.ok_or_else(|| StateError::SlotTaken { path: self.path.clone(), slot });
         }
-        for number in 0..SLOTS_MAX {
-            if let Some(slot) = self.lock(number)? {
-                return Ok(slot);
-            }
-        }
-        Err(StateError::NoSlot { path: self.path.clone() })
+        self.take_free_slot(&[])
     }
 
-    fn lock(&self, number: u16) -> Result<Option<Slot>, StateError> {
-        let path = self.path.join(format!("slot-{number}.lock"));
-        let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-        let file = file.map_err(|source| io_error(&path, source))?;
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Ok(None),
-            Err(TryLockError::Error(source)) => return Err(io_error(&path, source)),
+    /// Takes the first free path slot whose ISID is not among `skipped`.
+    pub(crate) fn take_free_slot(&self, skipped: &[Isid]) -> Result<Slot, StateError> {
+        let slots = (0..SLOTS_MAX).map(|number| (number, isid(self.seed, number)));
+        self.lock_first(slots.filter(|(_, isid)| !skipped.contains(isid)))
+    }
+
+    /// Takes a port that only claims with the same `purpose` use. Concurrent ones get different ports.
+    pub(crate) fn take_claim_port(&self, purpose: &[u8]) -> Result<Slot, StateError> {
+        let [a, b, c, d] = crc32c::crc32c_append(crc32c::crc32c(&self.seed), purpose).to_be_bytes();
+        let ports = (0..=u8::MAX).map(|index| (index.into(), Isid([0x80, a, b, c, d, index])));
+        let port = self.lock_first(ports)?;
+        // The lock file is the proof that the port is this node's, also after a power failure.
+        let synced = File::open(&self.path).and_then(|directory| directory.sync_all());
+        synced.map(|()| port).map_err(|source| io_error(&self.path, source))
+    }
+
+    /// Whether `isid` belongs to this directory, and no running claim can be using it.
+    pub(crate) fn is_abandoned(&self, isid: Isid) -> bool {
+        matches!(is_locked(&self.file(isid, "lock")), Ok(false)) || self.is_idle(isid)
+    }
+
+    /// Whether the process that holds a port has declared that it has no claim on it.
+    fn is_idle(&self, isid: Isid) -> bool {
+        matches!(is_locked(&self.file(isid, "idle")), Ok(true))
+    }
+
+    /// As [`Self::is_idle`], for a path slot.
+    pub(crate) fn is_slot_idle(&self, slot: u16) -> bool {
+        self.is_idle(isid(self.seed, slot))
+    }
+
+    fn file(&self, port: Isid, extension: &str) -> PathBuf {
+        let [.., high, low] = port.0;
+        let slot = u16::from_be_bytes([high, low]);
+        self.path.join(if port == isid(self.seed, slot) {
+            format!("slot-{slot}.{extension}")
+        } else {
+            format!("port-{}.{extension}", data_encoding::HEXLOWER.encode(&port.0))
+        })
+    }
+
+    fn lock_first(&self, mut ports: impl Iterator<Item = (u16, Isid)>) -> Result<Slot, StateError> {
+        let locked = ports.find_map(|(number, isid)| self.lock(number, isid).transpose());
+        locked.unwrap_or_else(|| Err(StateError::NoSlot { path: self.path.clone() }))
+    }
+
+    fn lock(&self, number: u16, isid: Isid) -> Result<Option<Slot>, StateError> {
+        let path = self.file(isid, "lock");
+        let Some(file) = try_lock(&path).map_err(|source| io_error(&path, source))? else { return Ok(None) };
+        let locks =
+            Arc::new(Locks { idle: OnceLock::new(), idle_path: self.file(isid, "idle"), _port: file });
+        let identity = Identity { name: self.name.clone(), isid };
+        Ok(Some(Slot { number, identity, state: self.clone(), locks }))
+    }
+}
+
+impl Locks {
+    /// A failure is harmless: the port then counts as a running claim's until it is released.
+    fn mark_idle(&self) {
+        for _ in 0..IDLE_LOCK_TRIES {
+            match try_lock(&self.idle_path) {
+                Ok(Some(file)) => return drop(self.idle.set(file)),
+                Ok(None) => std::thread::yield_now(),
+                Err(_) => return,
+            }
         }
-        let identity = Identity { name: self.name.clone(), isid: isid(self.seed, number) };
-        Ok(Some(Slot { number, identity, _lock: file }))
+    }
+}
+
+impl Drop for ClaimGuard {
+    fn drop(&mut self) {
+        self.locks.upgrade().iter().for_each(|locks| locks.mark_idle());
     }
 }
 
@@ -194,6 +273,34 @@ impl Slot {
     #[must_use]
     pub const fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// Declares that this process will not claim a LUN through the slot.
+    pub(crate) fn mark_idle(&self) {
+        self.locks.mark_idle();
+    }
+
+    pub(crate) fn claim_guard(&self) -> ClaimGuard {
+        ClaimGuard { state: self.state.clone(), locks: Arc::downgrade(&self.locks) }
+    }
+}
+
+/// Creates and locks a file. Returns `None` if it is locked already.
+fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    let file = OpenOptions::new().create(true).truncate(false).write(true).open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Tests with a shared lock, so that two tests do not see each other. A missing file is an error.
+fn is_locked(path: &Path) -> io::Result<bool> {
+    match File::open(path)?.try_lock_shared() {
+        Ok(()) => Ok(false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
@@ -215,7 +322,7 @@ fn read(file: &Path) -> Result<Option<String>, StateError> {
     }
 }
 
-/// Writes a new identity. The file appears whole or not at all, and never replaces another.
+/// Writes a new identity atomically, unless there is one already.
 fn create(folder: &Path, file: &Path) -> Result<(), StateError> {
     let mut random = [0; 9];
     getrandom::fill(&mut random)?;
@@ -271,6 +378,42 @@ mod tests {
         let isid = zero.identity().isid;
         drop(zero);
         assert_eq!(state.take_slot(Some(0)).unwrap().identity().isid, isid);
+    }
+
+    fn fixed(directory: &Path) -> StateFolder {
+        let identity = r#"{"version": 1, "initiator_name": "iqn.2026-11.org:a", "isid_seed": [1, 2, 3]}"#;
+        fs::write(identity_file(directory), identity).unwrap();
+        StateFolder::open(directory).unwrap()
+    }
+
+    #[test]
+    fn claim_ports_depend_on_purpose_not_order() {
+        let directory = tempfile::tempdir().unwrap();
+        let state = fixed(directory.path());
+        let take = |purposes: [&[u8]; 3]| {
+            let ports = purposes.map(|purpose| state.take_claim_port(purpose).unwrap());
+            ports.map(|port| port.identity().isid)
+        };
+        let [a, b, second_a] = take([b"a", b"b", b"a"]);
+        assert!(a != b && a != second_a && b != second_a);
+        assert_eq!(take([b"b", b"a", b"a"]), [b, a, second_a]);
+    }
+
+    #[test]
+    fn only_own_ports_without_a_claim_are_abandoned() {
+        let directory = tempfile::tempdir().unwrap();
+        let state = fixed(directory.path());
+        assert!(!state.is_abandoned(Isid([0x80, 9, 9, 9, 0, 0])), "another node's");
+        for port in [state.take_slot(None).unwrap(), state.take_claim_port(b"a").unwrap()] {
+            let (isid, guard) = (port.identity().isid, port.claim_guard());
+            assert!(!state.is_abandoned(isid));
+            drop(guard);
+            assert!(state.is_abandoned(isid), "its session is logging out");
+            drop(port);
+            assert!(state.is_abandoned(isid));
+        }
+        let again = state.take_slot(None).unwrap();
+        assert!(!state.is_abandoned(again.identity().isid));
     }
 
     #[test]

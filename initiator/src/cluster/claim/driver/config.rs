@@ -46,6 +46,8 @@ pub struct ClaimOptions {
     pub layout: DiskLayout,
     /// Announce heartbeats, so that a standby may take over when they stop.
     pub heartbeat: bool,
+    /// How long the first login is retried while the target is unavailable.
+    pub wait_for_target: Duration,
 }
 
 /// Where a claim stands.

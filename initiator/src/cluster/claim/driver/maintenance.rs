@@ -5,7 +5,6 @@ use lunkeep_common::scsi::persistent::BasicList;
 
 use super::metadata::Metadata;
 use super::reread::read_settled;
-use super::task::Ask;
 use super::{ClaimError, Claimed};
 use crate::block::{BlockDevice as _, Io, IoError};
 use crate::cluster::claim::{ClaimKey, ClaimRecord, DiskLayout, Failure, KeyFlags, KeyKind, Layout};
@@ -46,7 +45,7 @@ impl Claimed {
             site.is_ok_and(|site| site.is_last_mib_for_sure())
         };
         self.exclusive("migrate")?;
-        let epoch = self.ask(|reply| Ask::Claim(None, Some(DiskLayout::WholeDisk), reply)).await?;
+        let epoch = self.acquire_as(Some(DiskLayout::WholeDisk)).await?;
         if had_last_mib {
             self.vacate_last_mib().await.map_err(|error| failed("moving the old metadata", &error))?;
         }

@@ -26,6 +26,7 @@ mod detector;
 mod doubt;
 mod execute;
 mod heartbeat;
+mod local;
 mod locks;
 mod maintenance;
 mod metadata;
@@ -49,6 +50,7 @@ use tokio::time::Instant;
 
 pub use crate::cluster::claim::DiskLayout;
 pub use config::{ClaimError, ClaimOptions, ClaimedConfig, Status, Step};
+pub(crate) use local::registered_by_claims;
 pub use locks::LockArea;
 pub use registrations::look;
 pub use standby::StandbyEvent;
@@ -61,6 +63,7 @@ use crate::cluster::claim::{self, Departure, Layout, Machine, Successor, View};
 use crate::iscsi::engine::Identity;
 use crate::limits::CLAIM_EVENTS_KEPT;
 use doubt::Doubts;
+use local::LocalNode;
 use space::Space;
 use task::{Ask, Task};
 
@@ -70,6 +73,8 @@ pub struct Claimed {
     lun: Lun,
     cluster: NonZeroU16,
     shared: bool,
+    /// `None` without a state directory.
+    local: Option<Arc<LocalNode>>,
     space: watch::Receiver<Space>,
     asks: mpsc::Sender<Ask>,
     events: broadcast::Sender<claim::Event>,
@@ -97,7 +102,8 @@ impl Claimed {
         lun.policy = Some(doubts.policy());
         let Identity { name, isid } = lun.engine.identity.clone();
         let port = InitiatorPort { name, isid };
-        let paths = Roaming::open(lun).await?;
+        let local = lun.slot.as_ref().map(|slot| Arc::new(LocalNode::new(slot, port.name.clone(), node)));
+        let paths = Roaming::open(lun, options.wait_for_target).await?;
         let lun = paths.lun().clone();
         if early {
             lun.hold().await;
@@ -125,15 +131,18 @@ impl Claimed {
             tokio::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed));
         }
         let shared = matches!(mode, claim::Mode::Shared { .. });
-        Ok(Self { lun, cluster, shared, space, asks, events, status, steps, heartbeat })
+        Ok(Self { lun, cluster, shared, local, space, asks, events, status, steps, heartbeat })
     }
 
-    /// Claims the unit, and gives the epoch. Requests wait from now on.
+    /// Claims the LUN and returns the epoch. Requests wait from now on.
+    ///
+    /// If [`LunConfig::slot`](crate::block::LunConfig::slot) is set, claims that this node abandoned on other
+    /// ports of the same state directory are fenced.
     ///
     /// # Errors
     /// [`ClaimError::Failed`] says who holds it, or what is wrong.
     pub async fn acquire(&self) -> Result<u32, ClaimError> {
-        self.ask(|reply| Ask::Claim(None, None, reply)).await
+        self.acquire_as(None).await
     }
 
     /// As [`Claimed::acquire`], and takes it from an owner that takes part no more.

@@ -280,9 +280,9 @@ impl Machine {
         }
     }
 
-    /// The claim of this cluster that a holder's key stands for.
+    /// The claim that a holder's key stands for, if it belongs to this cluster or is offered to it.
     fn known(&self, view: &View, key: Key) -> Option<ClaimKey> {
-        view.claim(key).filter(|known| known.cluster == self.config.cluster)
+        view.claim(key).filter(|known| known.cluster == self.config.cluster || view.is_offered())
     }
 
     fn may_take(&self, view: &View, key: Key) -> bool {

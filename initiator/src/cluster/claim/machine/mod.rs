@@ -51,4 +51,5 @@ pub use lunkeep_common::claim_format::{ClaimRecord, Layout, LayoutError, RecordE
 pub use permit::{Permit, PermitGate};
 pub use state::{Config, Machine, Mode, Phase, Successor};
 pub use trigger::Trigger;
+pub(crate) use view::DEFAULT_CLUSTER;
 pub use view::{Holder, Namesake, Registrations, View};

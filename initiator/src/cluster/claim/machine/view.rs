@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU16;
 
+use lunkeep_common::claim_format::KeyFlags;
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::persistent::{
     AnyTransportId, FullStatus, Key, ReadKeys, ReadReservation, Registrant, ReservationType, TransportId,
@@ -9,6 +10,9 @@ use lunkeep_common::scsi::persistent::{
 
 use super::state::Mode;
 use crate::cluster::keys::{ClaimKey, KeyKind, Peers, is_handed_over};
+
+/// The cluster tag of `lunkeep-initiator claim` and the library, unless another is given.
+pub(crate) const DEFAULT_CLUSTER: NonZeroU16 = NonZeroU16::new(0x1ee7).unwrap();
 
 /// Who is registered with a unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +67,8 @@ pub struct View {
     ours: bool,
     /// See [`View::namesake`].
     namesake: Option<Namesake>,
+    /// See [`View::is_offered`].
+    offered: bool,
     /// Where the target tells the nexuses of the port that looks apart.
     own: Option<OwnNexuses>,
 }
@@ -105,7 +111,14 @@ impl View {
             Registrations::Each(status) => status,
             Registrations::All { kind, keys } => {
                 let holder = Holder::AllRegistrants { kind: *kind };
-                return Self { holder, keys: unique(keys.clone()), ours: true, namesake: None, own: None };
+                return Self {
+                    holder,
+                    keys: unique(keys.clone()),
+                    ours: true,
+                    namesake: None,
+                    offered: false,
+                    own: None,
+                };
             }
         };
         let is_ours = |one: &Registrant| match (port, &one.transport_id) {
@@ -122,7 +135,7 @@ impl View {
             Some((key, kind)) => Holder::One { key, kind },
         };
         let keys = unique(status.registrants.iter().map(|one| one.key).collect());
-        Self { holder, keys, ours, namesake: None, own: None }
+        Self { holder, keys, ours, namesake: None, offered: false, own: None }
     }
 
     /// Narrows "the port that looks" to its nexus with `target_port`. Does nothing if the target leaves the ISID out of its report.
@@ -176,7 +189,20 @@ impl View {
         let mut others = others.into_iter().filter(|(one, claim)| !is_handed_over(*claim, &one.transport_id));
         let namesake = others.next().filter(|_| ours.is_empty());
         let namesake = namesake.map(|(one, _)| Namesake { key: one.key, port: one.transport_id.to_string() });
-        Self { namesake, ..self }
+        let offered = status.registrants.iter().any(|one| {
+            let claim = self.claim(one.key).filter(|claim| claim.cluster == DEFAULT_CLUSTER);
+            one.holds.is_some_and(|kind| !kind.is_all_registrants())
+                && claim.is_some_and(|claim| is_handed_over(claim, &one.transport_id))
+                && !KeyFlags::of(one.key).heartbeat
+        });
+        Self { namesake, offered, ..self }
+    }
+
+    /// Whether a cluster may take the LUN whatever its tag: a `claim` command with the default tag and node
+    /// number has parked it, for example after formatting it. A claim with standbys offers nothing, because the
+    /// LUN is then only between two of its owners.
+    pub(super) const fn is_offered(&self) -> bool {
+        self.offered
     }
 
     /// Another cluster with the same tag that has the unit, where it is known which ports the nodes of this one have.

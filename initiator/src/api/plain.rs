@@ -1,0 +1,85 @@
+//! Opens a LUN without a claim, for the library and the command line alike.
+//!
+//! A claim that was given a path slot, as all were up to release 0.1.1, leaves its registration on that slot's
+//! port. A session that took the slot by default would inherit the reservation, so it moves to another slot.
+
+use std::time::Duration;
+
+use lunkeep_common::name::InitiatorPort;
+use lunkeep_common::text::TargetAddress;
+use lunkeep_common::text::url::Url;
+
+use super::login::{Login, LoginError};
+use crate::block::multipath::{Multipath, MultipathError, MultipathSettings};
+use crate::block::{Lun, OpenError};
+use crate::cluster::claim::driver::registered_by_claims;
+use crate::iscsi::engine::{Config, Identity};
+
+/// Why a LUN could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PlainError {
+    #[error(transparent)]
+    Login(#[from] LoginError),
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Multipath(#[from] MultipathError),
+}
+
+impl Login {
+    /// Opens a LUN over one session. `index` counts the sessions opened before it. Also returns the session's
+    /// port, unless its slot was requested.
+    pub(crate) async fn open_lun(
+        mut self,
+        url: &Url,
+        portals: &[TargetAddress],
+        index: u16,
+        path_timeout: Duration,
+    ) -> Result<(Lun, Option<InitiatorPort>), PlainError> {
+        loop {
+            let mut config = self.lun(url, index, path_timeout)?;
+            config.portals.extend_from_slice(portals);
+            let port = port(&config.engine);
+            let lun = Lun::open(config).await?;
+            if !self.skip_claimed(&lun, std::slice::from_ref(&port)).await {
+                return Ok((lun, self.slot.is_none().then_some(port)));
+            }
+            lun.close().await;
+        }
+    }
+
+    /// Opens a LUN over several paths, each given with its `index` as for [`Self::open_lun`].
+    pub(crate) async fn open_paths(
+        mut self,
+        paths: &[(Url, u16)],
+        settings: MultipathSettings,
+    ) -> Result<Multipath, PlainError> {
+        loop {
+            let configs = paths.iter().map(|(url, index)| self.path(url, *index));
+            let configs = configs.collect::<Result<Vec<_>, _>>()?;
+            let ports: Vec<_> = configs.iter().map(|config| port(&config.engine)).collect();
+            let multipath = Multipath::open(configs, settings).await?;
+            // A caller that gives a key manages its registrations itself.
+            match multipath.lun().filter(|_| settings.key.is_none()) {
+                Some(lun) if self.skip_claimed(&lun, &ports).await => multipath.close().await,
+                _ => return Ok(multipath),
+            }
+        }
+    }
+
+    /// Excludes those of `ports` that have a claim's registration from later choices, and returns whether there
+    /// are any. A requested slot is always used.
+    async fn skip_claimed(&mut self, lun: &Lun, ports: &[InitiatorPort]) -> bool {
+        if self.slot.is_some() {
+            return false;
+        }
+        let claimed = registered_by_claims(lun, ports).await;
+        self.skipped.extend(&claimed);
+        !claimed.is_empty()
+    }
+}
+
+fn port(config: &Config) -> InitiatorPort {
+    let Identity { name, isid } = config.identity.clone();
+    InitiatorPort { name, isid }
+}

@@ -1,0 +1,123 @@
+//! Recognises this node's claims on ports other than the session's.
+//!
+//! A restarted claim normally gets the same port and so its registration. It does not if the earlier claim used
+//! a path slot or another URL, ran beside a second one, or is still logging out. The state directory's file locks
+//! tell such a claim from one that is still running, which is never fenced.
+
+use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
+use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
+
+use super::metadata::Metadata;
+use super::task::Ask;
+use super::{ClaimError, Claimed, registrations};
+use crate::block::Lun;
+use crate::cluster::claim::{
+    Answer, ClaimKey, ClaimRecord, DEFAULT_CLUSTER, Departure, DiskLayout, Evidence, Failure, KeyKind,
+    NodeId, RecordSite, Registrations, View,
+};
+use crate::iscsi::engine::retry::until_processed;
+use crate::iscsi::engine::state::{ClaimGuard, Slot};
+
+/// The node on whose behalf a claim runs.
+#[derive(Debug)]
+pub(super) struct LocalNode {
+    guard: ClaimGuard,
+    name: IscsiName,
+    number: NodeId,
+}
+
+impl LocalNode {
+    pub(super) fn new(slot: &Slot, name: IscsiName, number: NodeId) -> Self {
+        Self { guard: slot.claim_guard(), name, number }
+    }
+
+    fn has_abandoned(&self, port: Option<&InitiatorPort>) -> bool {
+        port.is_some_and(|port| port.name == self.name && self.guard.state.is_abandoned(port.isid))
+    }
+}
+
+impl Claimed {
+    /// A handle that does not keep the claim from counting as abandoned.
+    pub(crate) fn observer(&self) -> Self {
+        Self { local: None, ..self.clone() }
+    }
+
+    /// [`Claimed::acquire`], optionally with a layout for this claim only.
+    pub(super) async fn acquire_as(&self, layout: Option<DiskLayout>) -> Result<u32, ClaimError> {
+        let mut result = self.ask(|reply| Ask::Claim(None, layout, reply)).await;
+        if let Err(ClaimError::Failed(Failure::Busy { holder: Some(holder) })) = result
+            && self.is_own(holder)
+            && self.abandoned_keys().await.contains(&holder)
+        {
+            result = self.ask(|reply| Ask::Claim(Some(departure(holder)), layout, reply)).await;
+        }
+        if self.shared && result.is_ok() {
+            for key in self.abandoned_keys().await {
+                // A loss of the claim in the meantime is reported as an event.
+                drop(self.fence(departure(key)).await);
+            }
+        }
+        result
+    }
+
+    /// Whether `key` is that of an unparked claim with this node's number.
+    fn is_own(&self, key: Key) -> bool {
+        ClaimKey::of(key).zip(self.local.as_ref()).is_some_and(|(claim, local)| {
+            claim.cluster == self.cluster && claim.node == local.number && claim.kind != KeyKind::Parked
+        })
+    }
+
+    /// The keys of this node's claims that no longer run. The ports are tested after the keys were read: a
+    /// claim that starts later has another key.
+    async fn abandoned_keys(&self) -> Vec<Key> {
+        let Some(local) = &self.local else { return Vec::new() };
+        let claims = claim_registrations(&self.lun).await;
+        let own = claims.iter().filter(|(key, _)| self.is_own(*key));
+        let (abandoned, running): (Vec<_>, Vec<_>) =
+            own.partition(|(_, port)| local.has_abandoned(port.as_ref()));
+        // PREEMPT removes every registration with a key.
+        let keys = abandoned.into_iter().map(|(key, _)| *key);
+        keys.filter(|key| running.iter().all(|(other, _)| other != key)).collect()
+    }
+}
+
+fn departure(key: Key) -> Departure {
+    Departure::new(key, Evidence::Cluster { reason: "this node's earlier claim has ended".into() })
+}
+
+/// The registrations whose keys look like those of claims. Empty if the target does not report them.
+async fn claim_registrations(lun: &Lun) -> Vec<(Key, Option<InitiatorPort>)> {
+    let Ok(read) = until_processed(|| registrations::read(lun)).await else { return Vec::new() };
+    let view = View::of(&read);
+    let Registrations::Each(status) = read else { return Vec::new() };
+    let claims = status.registrants.into_iter().filter(|one| view.claim(one.key).is_some());
+    let with_port = claims.map(|one| match one.transport_id {
+        AnyTransportId::Iscsi(TransportId::Port(port)) => (one.key, Some(port)),
+        _ => (one.key, None),
+    });
+    with_port.collect()
+}
+
+/// The ISIDs of those `ports` that a claim has registered with the LUN.
+///
+/// A key from `pr register` can look like a claim's, so its cluster tag must also be the default or be in the
+/// claim record.
+pub(crate) async fn registered_by_claims(lun: &Lun, ports: &[InitiatorPort]) -> Vec<Isid> {
+    let mut found = Vec::new();
+    for (key, port) in claim_registrations(lun).await {
+        if let (Some(claim), Some(port)) = (ClaimKey::of(key), port.filter(|port| ports.contains(port)))
+            && (claim.cluster == DEFAULT_CLUSTER
+                || recorded_claim(lun).await.is_some_and(|last| last.cluster == claim.cluster))
+        {
+            found.push(port.isid);
+        }
+    }
+    found
+}
+
+async fn recorded_claim(lun: &Lun) -> Option<ClaimKey> {
+    let metadata = Metadata::new(lun.clone());
+    let read = until_processed(|| metadata.read_record(RecordSite::Outside { check_last_mib: true }));
+    let Ok(Answer::Block(block)) = read.await else { return None };
+    ClaimKey::of(ClaimRecord::decode(&block).ok()??.key)
+}
