@@ -32,6 +32,7 @@ pub mod relay;
 pub mod report;
 pub mod scratch;
 pub mod simulation;
+pub mod slow_relay;
 pub mod target;
 pub mod test_environment;
 pub mod tgt;

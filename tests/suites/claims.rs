@@ -1,5 +1,9 @@
 //! Claims, and locks under shared ones: the machines of the initiator against the device server of the target, in simulations of whole clusters.
 
+#[path = "claims/contention.rs"]
+mod contention;
+#[path = "claims/identity.rs"]
+mod identity;
 #[path = "claims/layouts/mod.rs"]
 mod layouts;
 #[path = "claims/locks/mod.rs"]

@@ -5,6 +5,7 @@ mod cluster {
     pub(crate) mod cleanup;
     pub(crate) mod copies;
     pub(crate) mod failovers;
+    pub(crate) mod formatted;
     pub(crate) mod lab;
     pub(crate) mod orders;
     pub(crate) mod postgresql;

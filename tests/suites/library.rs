@@ -2,6 +2,7 @@
 
 mod library {
     mod api;
+    mod availability;
     mod examples;
 }
 

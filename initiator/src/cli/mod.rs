@@ -55,7 +55,7 @@ Exit codes:
   0  success
   1  local failure (a file, the state directory, this machine), or the cluster did not complete the command
   2  invalid command line or configuration, or a state directory that `node` cannot use
-  3  the portal or the node daemon is unreachable or timed out
+  3  the portal or the node daemon is unreachable, timed out or is temporarily unavailable
   4  the target refused the login
   5  the device refused a command
   6  the session failed, or the cluster state is unknown; operations in flight may or may not have completed

@@ -442,6 +442,7 @@ impl Task {
         while !wire.is_leaving()
             && !wire.direct.machine().is_ending()
             && wire.owners.len() < COMMANDS_MAX
+            && wire.direct.machine().has_data_room()
             && let Some(id) = self.turns.pop_front()
         {
             let Some(unit) = self.units.get_mut(&id) else { continue };

@@ -243,6 +243,10 @@ pub(super) async fn log_in(
 ) -> Result<(Opened, Option<PortInUse>), OpenError> {
     let (mut direct, info) = initiator.login_over(dialed, &config.target).await?;
     direct.leave_last_word();
+    if roams {
+        // A claim's heartbeats and pings must not wait behind its data.
+        direct.start_pacing();
+    }
     let at = info.portal.clone();
     let group = info.portal_group;
     let port = match expected {

@@ -135,6 +135,11 @@ impl Direct {
         self.machine.leave_last_word();
     }
 
+    /// See [`FullFeature::start_pacing`].
+    pub(crate) fn start_pacing(&mut self) {
+        self.machine.start_pacing(now());
+    }
+
     /// Takes no more commands and logs out when those under way have ended; [`Event::LoggedOut`] tells.
     pub fn logout(&mut self) {
         self.machine.logout(now());

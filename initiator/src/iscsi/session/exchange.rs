@@ -310,10 +310,12 @@ impl FullFeature {
     }
 
     /// Asks the target on a connection whether it is there.
-    pub(super) fn ping(&mut self, cid: Cid, now: Instant) {
+    pub(super) fn ping(&mut self, cid: Cid, now: Instant) -> InitiatorTaskTag {
         let itt = self.begin_on(cid, Kind::Ping, now);
         let header = nop(Lun(0), itt, TargetTransferTag::RESERVED);
         self.send_request(itt, Pdu::new(header).into());
+        self.ping_sent(cid, now);
+        itt
     }
 
     /// Queues a request of an exchange on its connection, and keeps it where it may have to be sent again.

@@ -30,6 +30,7 @@ mod error;
 mod exchange;
 mod link;
 mod memory;
+mod pacing;
 mod priority;
 mod receive;
 mod recovery;
@@ -61,6 +62,7 @@ use crate::limits::{TASKS_MAX, TRANSFER_LEN_MAX};
 use exchange::Exchange;
 use link::Link;
 use memory::Memory;
+use pacing::Pacer;
 use rustc_hash::FxHashMap;
 use task::{AbortCause, Task};
 
@@ -184,6 +186,7 @@ pub struct FullFeature {
     queue: VecDeque<InitiatorTaskTag>,
     /// The last slot of the command window is for PERSISTENT RESERVE commands.
     keeps_last_slot: bool,
+    pacer: Option<Pacer>,
     /// Commands to send again.
     retries: VecDeque<InitiatorTaskTag>,
     events: VecDeque<Event>,
@@ -217,6 +220,7 @@ impl FullFeature {
             memory: Memory::default(),
             queue: VecDeque::new(),
             keeps_last_slot: false,
+            pacer: None,
             retries: VecDeque::new(),
             events: VecDeque::new(),
             phase: Phase::Open,
@@ -300,6 +304,9 @@ impl FullFeature {
         }
         let ticket = self.new_ticket();
         self.enqueue(ticket.tag(), &request);
+        if let Some(pacer) = &mut self.pacer {
+            pacer.submitted(pacing::data_len(&request), now);
+        }
         self.tasks.insert(ticket.tag(), Task::new(ticket, lun, request, now + self.timing.command));
         self.now = now;
         self.arm(now);
@@ -358,6 +365,9 @@ impl FullFeature {
     /// Takes out a task that ends.
     fn take_task(&mut self, tag: InitiatorTaskTag) -> Option<Task> {
         let task = self.tasks.remove(&tag)?;
+        if let Some(pacer) = &mut self.pacer {
+            pacer.ended(pacing::data_len(&task.request), task.sent_at, self.now);
+        }
         if task.sent.is_none() {
             self.queue.retain(|&queued| queued != tag);
         }

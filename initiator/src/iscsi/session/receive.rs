@@ -242,7 +242,10 @@ impl FullFeature {
                 return Ok(());
             }
             return match self.exchanges.remove(&header.itt) {
-                Some(Exchange { kind: Kind::Ping, .. }) => Ok(()),
+                Some(Exchange { kind: Kind::Ping, .. }) => {
+                    self.ping_answered(cid);
+                    Ok(())
+                }
                 None if self.recovers() => Ok(()),
                 _ => Err(SessionError::UnexpectedPdu { name: "a NOP-In that matches no NOP-Out" }),
             };

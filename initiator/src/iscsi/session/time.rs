@@ -25,7 +25,7 @@ impl FullFeature {
         asked.for_each(|exchange| note(self.due(exchange)));
         let silent = self.links.iter().filter(|link| !self.is_asked_already(link.cid));
         silent.for_each(|link| note(link.last_heard + self.timing.silence));
-        self.next_removal().into_iter().for_each(note);
+        self.next_removal().into_iter().chain(self.probe_time()).for_each(note);
         first
     }
 
@@ -56,7 +56,10 @@ impl FullFeature {
         let silence = self.timing.silence;
         let silent = |link: &&Link| link.last_heard + silence <= now && !self.is_asked_already(link.cid);
         let silent: Vec<_> = self.links.iter().filter(silent).map(|link| link.cid).collect();
-        silent.into_iter().for_each(|cid| self.ping(cid, now));
+        for cid in silent {
+            self.ping(cid, now);
+        }
+        self.probe_if_due(now);
         self.recover(now);
         Ok(())
     }
@@ -96,7 +99,7 @@ impl FullFeature {
     }
 
     /// Whether something is under way that shows whether the target is there.
-    fn is_asked_already(&self, cid: Cid) -> bool {
+    pub(super) fn is_asked_already(&self, cid: Cid) -> bool {
         self.is_pinging(cid) || self.is_leaving(cid)
     }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use lunkeep_common::claim_format::KeyFlags;
 use lunkeep_common::scsi::persistent::{BasicList, Key};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
 
 use super::Status;
 use crate::block::Lun;
@@ -18,10 +18,13 @@ use crate::iscsi::commands::PersistentReserveOut;
 
 /// The same for all owners, so that standbys can choose their timeouts.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// A response may wait behind read data, which must not delay the next heartbeat.
-const OUTSTANDING_MAX: usize = 8;
-/// A reset or a path failover can end a heartbeat without a response. It is aborted after this time.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Responses may wait behind read data for many seconds, and each unanswered heartbeat takes a slot of the
+/// command window. Beyond [`BACKLOG`] of them, only every [`SLOWDOWN`]th is sent, up to [`OUTSTANDING_MAX`].
+const BACKLOG: usize = 8;
+const SLOWDOWN: u64 = 5;
+const OUTSTANDING_MAX: usize = 64;
+/// A reset can end a heartbeat without a response. It is aborted at this age if a later one was answered.
+const LOST_AFTER: Duration = Duration::from_secs(2);
 
 /// Sends heartbeats whenever the claim's key announces them. Returns when the claim's task has ended.
 /// `confirmed` receives the send time of the latest heartbeat that completed with GOOD.
@@ -30,14 +33,24 @@ pub(super) async fn run(
     mut status: watch::Receiver<Status>,
     confirmed: watch::Sender<Option<Instant>>,
 ) {
-    let mut outstanding = JoinSet::new();
-    while status.wait_for(|status| key(status).is_some()).await.is_ok() && status.has_changed().is_ok() {
+    let mut tasks = JoinSet::new();
+    let mut outstanding: Vec<(Instant, AbortHandle)> = Vec::new();
+    for tick in 0_u64.. {
+        if status.wait_for(|status| key(status).is_some()).await.is_err() || status.has_changed().is_err() {
+            return;
+        }
         sleep(INTERVAL).await;
-        while outstanding.try_join_next().is_some() {}
+        while tasks.try_join_next().is_some() {}
+        outstanding.retain(|(_, task)| !task.is_finished());
+        let latest = *confirmed.borrow();
+        let (overtaken, backlog): (Vec<_>, Vec<_>) =
+            outstanding.iter().partition(|(sent, _)| Some(*sent) < latest);
+        overtaken.iter().filter(|(sent, _)| sent.elapsed() > LOST_AFTER).for_each(|(_, task)| task.abort());
         if let Some(key) = key(&status.borrow())
+            && (backlog.len() < BACKLOG || tick.is_multiple_of(SLOWDOWN))
             && outstanding.len() < OUTSTANDING_MAX
         {
-            outstanding.spawn(beat(lun.clone(), key, confirmed.clone()));
+            outstanding.push((Instant::now(), tasks.spawn(beat(lun.clone(), key, confirmed.clone()))));
         }
     }
 }
@@ -49,7 +62,7 @@ fn key(status: &Status) -> Option<Key> {
 async fn beat(lun: Lun, key: Key, confirmed: watch::Sender<Option<Instant>>) {
     let list = BasicList { key, service_action_key: key, activate_persist: true, ..BasicList::default() };
     let sent = Some(Instant::now());
-    if let Ok(Ok(_)) = timeout(RESPONSE_TIMEOUT, lun.run(&PersistentReserveOut::Register(list))).await {
+    if lun.run(&PersistentReserveOut::Register(list)).await.is_ok() {
         confirmed.send_modify(|latest| *latest = sent.max(*latest));
     }
 }

@@ -1,14 +1,17 @@
 //! Waits for a LUN, and takes it over when its owner's heartbeats stop. A waiting standby sends no reservation changes.
+//!
+//! Standbys do not know of each other, so each adds a random delay before it acts. The first one to register
+//! changes PRGENERATION, and the others then keep waiting instead of making the target store their attempts.
 
 use std::time::{Duration, Instant};
 
 use lunkeep_common::claim_format::KeyFlags;
-use lunkeep_common::scsi::persistent::{Key, ReservationType};
+use lunkeep_common::scsi::persistent::{Key, ReadReservation, ReservationType};
 use tokio::time::{sleep, timeout};
 
 use super::detector::FailureDetector;
 use super::{ClaimError, Claimed};
-use crate::cluster::claim::{ClaimKey, Departure, Evidence, Failure};
+use crate::cluster::claim::{ClaimKey, Departure, Evidence, Failure, KeyKind};
 use crate::iscsi::commands::PersistentReadReservation;
 
 /// The pause between two attempts while there are no heartbeats to watch.
@@ -17,6 +20,10 @@ const RETRY: Duration = Duration::from_millis(100);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Attempts in a row that may end with a failed command.
 const FAILURES_MAX: u32 = 5;
+/// The random delay is at most a quarter of the timeout, and at most this long.
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// How often in a row a standby defers to others while the LUN has no owner.
+const BACKOFF_ROUNDS: u32 = 4;
 
 /// The progress of [`Claimed::stand_by_with`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +53,8 @@ impl Claimed {
     ///
     /// A free or parked LUN is claimed at once. An owner of the same cluster that was opened with
     /// [`ClaimOptions::heartbeat`](super::ClaimOptions::heartbeat) is fenced when it has been silent for `timeout`, or for 2 s longer if it may
-    /// be reconnecting to the target. Any other holder is waited for. Set the option on the standby too, so that it can be replaced in turn.
+    /// be reconnecting to the target. A random delay of up to a quarter of `timeout`, at most 500 ms, keeps standbys
+    /// from contending. Any other holder is waited for. Set the option on the standby too, so that it can be replaced in turn.
     ///
     /// If the future is dropped, an attempt that has begun continues and may succeed; see [`Claimed::status`].
     ///
@@ -83,6 +91,7 @@ impl Claimed {
                 Err(ClaimError::Failed(Failure::Namesake(other))) => (Some(other.key), None),
                 Err(ClaimError::Failed(Failure::LostRace { .. } | Failure::Sessions { .. })) => {
                     sleep(RETRY).await;
+                    self.back_off(timeout).await;
                     continue;
                 }
                 Err(ClaimError::Failed(Failure::Command { .. })) if failures + 1 < FAILURES_MAX => {
@@ -102,6 +111,7 @@ impl Claimed {
             }
             if dead.is_none() {
                 failures = 0;
+                self.back_off(timeout).await;
             }
         }
     }
@@ -113,12 +123,10 @@ impl Claimed {
     /// Watches the heartbeats of `owner`. Returns false if it is not the owner any more, or if a poll fails: the target may have restarted.
     async fn falls_silent(&self, owner: Key, limit: Duration) -> bool {
         use ReservationType::{ExclusiveAccess, WriteExclusive};
-        let mut detector = FailureDetector::new(limit);
+        let mut detector = FailureDetector::new(limit.saturating_add(random_delay(limit)));
         loop {
             sleep(detector.interval()).await;
-            let Ok(Ok(read)) = timeout(POLL_TIMEOUT, self.lun().run(&PersistentReadReservation)).await else {
-                return false;
-            };
+            let Some(read) = self.poll().await else { return false };
             // With any other type the key belongs to other software.
             let held = read.held.filter(|held| matches!(held.kind, ExclusiveAccess | WriteExclusive));
             if held.is_none_or(|held| held.key != owner) {
@@ -129,4 +137,30 @@ impl Claimed {
             }
         }
     }
+
+    /// If the LUN is free or parked, waits until a random delay has passed without another node's attempt.
+    async fn back_off(&self, limit: Duration) {
+        let is_parked = |key| ClaimKey::of(key).is_some_and(|claim| claim.kind == KeyKind::Parked);
+        let mut last = None;
+        for _ in 0..BACKOFF_ROUNDS {
+            let Some(read) = self.poll().await else { return };
+            // The key of an all-registrants reservation is zero, whether or not all have parked it.
+            let in_use =
+                read.held.is_some_and(|held| !held.kind.is_all_registrants() && !is_parked(held.key));
+            if in_use || last.replace(read.generation) == Some(read.generation) {
+                return;
+            }
+            sleep(random_delay(limit)).await;
+        }
+    }
+
+    async fn poll(&self) -> Option<ReadReservation> {
+        timeout(POLL_TIMEOUT, self.lun().run(&PersistentReadReservation)).await.ok()?.ok()
+    }
+}
+
+/// Without random bytes there is no delay, which costs only efficiency.
+fn random_delay(timeout: Duration) -> Duration {
+    let fraction = f64::from(getrandom::u32().unwrap_or(0)) / f64::from(u32::MAX);
+    (timeout / 4).min(BACKOFF_MAX).mul_f64(fraction)
 }

@@ -309,6 +309,29 @@ fn a_cluster_takes_what_an_operator_hands_over() {
 }
 
 #[test]
+fn cluster_takes_only_a_parked_default_claim_of_another_tag() {
+    use crate::cluster::claim::{DEFAULT_CLUSTER, KeyFlags};
+    let node = NodeId::of_name(&port(9).name);
+    let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };
+    let takes = |theirs: Key, peers| {
+        let mut bench = Bench::used(&[(9, theirs)], Some((Some(9), KIND)));
+        let events = bench.acquire(&mut machine(1).among(peers));
+        assert!(events == [Event::Owned { epoch: 4 }] || events == busy(Some(theirs)), "{events:?}");
+        events != busy(Some(theirs))
+    };
+    assert!(takes(offered.key(), Some(peers(0))));
+    assert!(!takes(offered.key(), None), "another `claim` command");
+    for refused in [
+        ClaimKey { kind: KeyKind::Exclusive, ..offered }.key(),
+        ClaimKey { cluster: 0xbeef.try_into().unwrap(), ..offered }.key(),
+        ClaimKey { node: id(1), ..offered }.key(),
+        offered.key_with(KeyFlags { heartbeat: true, ..KeyFlags::default() }),
+    ] {
+        assert!(!takes(refused, Some(peers(0))), "{refused}");
+    }
+}
+
+#[test]
 fn who_has_the_number_of_the_holder_waits_without_a_registration() {
     let theirs = key(7, KeyKind::Exclusive, 3);
     let mut bench = Bench::used(&[(1, theirs)], Some((Some(1), KIND)));

@@ -1,0 +1,77 @@
+//! A relay that carries a fixed number of bits per second in each direction, with a deep buffer before it.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::sync_channel;
+use std::thread;
+use std::time::{Duration, Instant};
+
+const CHUNK_LEN: usize = 16 << 10;
+/// Up to 16 MiB, as in a router with too much memory.
+const CHUNKS_BUFFERED: usize = 1024;
+
+/// A running relay. It serves until the process ends.
+#[derive(Debug)]
+pub struct SlowRelay {
+    portal: SocketAddr,
+    connections: Arc<AtomicU64>,
+}
+
+impl SlowRelay {
+    /// Relays to `target` at `megabits` per second.
+    ///
+    /// # Panics
+    /// When the loopback interface has no free port.
+    #[must_use]
+    pub fn to(target: SocketAddr, megabits: u64) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let relay = Self { portal: listener.local_addr().expect("it is bound"), connections: Arc::default() };
+        let connections = relay.connections.clone();
+        thread::spawn(move || {
+            for initiator in listener.incoming().flatten() {
+                let Ok(target) = TcpStream::connect(target) else { continue };
+                drop((initiator.set_nodelay(true), target.set_nodelay(true)));
+                let (Ok(from), Ok(to)) = (initiator.try_clone(), target.try_clone()) else { continue };
+                connections.fetch_add(1, Ordering::Relaxed);
+                pump(from, to, megabits);
+                pump(target, initiator, megabits);
+            }
+        });
+        relay
+    }
+
+    /// Where to connect.
+    #[must_use]
+    pub const fn portal(&self) -> SocketAddr {
+        self.portal
+    }
+
+    /// The number of connections so far.
+    #[must_use]
+    pub fn connections(&self) -> u64 {
+        self.connections.load(Ordering::Relaxed)
+    }
+}
+
+fn pump(mut from: TcpStream, mut to: TcpStream, megabits: u64) {
+    let (queue, queued) = sync_channel(CHUNKS_BUFFERED);
+    thread::spawn(move || {
+        let mut buffer = vec![0; CHUNK_LEN];
+        while let Ok(len @ 1..) = from.read(&mut buffer)
+            && queue.send((Instant::now(), buffer[..len].to_vec())).is_ok()
+        {}
+    });
+    thread::spawn(move || {
+        let mut due = Instant::now();
+        for (arrived, chunk) in queued {
+            due = due.max(arrived) + Duration::from_micros(chunk.len() as u64 * 8 / megabits);
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            if to.write_all(&chunk).is_err() {
+                break;
+            }
+        }
+        drop(to.shutdown(Shutdown::Both));
+    });
+}

@@ -1,0 +1,119 @@
+//! Owners that compete with their own data for a slow link, and standbys that compete with each other.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use lunkeep_common::pdu::InitiatorHeader;
+use lunkeep_initiator::{Disk, Options};
+use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::relay::{Passed, Relay};
+use lunkeep_tests::report::{full, table};
+use lunkeep_tests::slow_relay::SlowRelay;
+use tokio::task::JoinSet;
+
+use super::standby_rig::{Rig, SIZE, events, wait_for};
+
+const MIB: u64 = 1 << 20;
+
+fn url(rig: &Rig, portal: SocketAddr) -> String {
+    rig.target.url(0).replace(&rig.target.portal().to_string(), &portal.to_string())
+}
+
+/// Submits `total` bytes at once, in requests of `len`.
+async fn transfer(disk: &Disk, writes: bool, len: u64, total: u64) {
+    let requests: JoinSet<_> = (0..total / len)
+        .map(|index| {
+            let (disk, offset) = (disk.clone(), index * len % SIZE);
+            async move {
+                if writes {
+                    disk.write(offset, vec![7; usize::try_from(len).unwrap()]).await
+                } else {
+                    disk.read(offset, len).await.map(drop)
+                }
+            }
+        })
+        .collect();
+    requests.join_all().await.into_iter().for_each(Result::unwrap);
+}
+
+/// 16 MiB take 6.7 s, longer than the standby's timeout and its allowance for a reconnection together.
+async fn keeps_claim(writes: bool, len: u64) {
+    let rig = Rig::new();
+    let link = SlowRelay::to(rig.target.portal(), 20);
+    let options = Options::new(&url(&rig, link.portal())).state_dir(rig.folder.file("owner")).node(1);
+    let claim = options.heartbeat(true).path_timeout(PATIENCE).acquire().await.unwrap();
+    let standby = rig.start(2, &["--standby"]);
+    assert_eq!(wait_for(&standby, "waiting")["replaceable"], true);
+    transfer(&claim, writes, len, if full() { 64 * MIB } else { 16 * MIB }).await;
+    claim.flush().await.unwrap();
+    assert!(events(&standby, "taking_over").is_empty(), "{standby}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_owner_keeps_its_claim_on_a_slow_link() {
+    let loads = [(false, MIB), (true, MIB), (true, 128 << 10)];
+    let runs: JoinSet<_> = loads.into_iter().map(|(writes, len)| keeps_claim(writes, len)).collect();
+    runs.join_all().await;
+}
+
+/// The control: a plain disk is not paced, so a reservation command waits behind its data.
+#[tokio::test(flavor = "multi_thread")]
+async fn unpaced_data_delays_reservation_commands() {
+    use lunkeep_initiator::block::{BlockDevice as _, Io, Lun, LunConfig};
+    use lunkeep_initiator::iscsi::commands::PersistentReadKeys;
+    use lunkeep_initiator::iscsi::engine::Config;
+    use lunkeep_initiator::iscsi::engine::state::StateFolder;
+
+    let rig = Rig::new();
+    let link = SlowRelay::to(rig.target.portal(), 20);
+    let slot = StateFolder::open(&rig.folder.file("plain")).unwrap().take_slot(None).unwrap();
+    let url = lunkeep_common::text::url::parse(&url(&rig, link.portal())).unwrap();
+    let engine = Config::new(slot.identity().clone()).unwrap();
+    let lun = Lun::open(LunConfig::new(engine, url.portal, url.target, url.lun)).await.unwrap();
+    let mut reads: JoinSet<_> =
+        (0..16).map(|at| lun.submit(Io::Read { offset: at * MIB, len: MIB })).collect();
+    reads.join_next().await.unwrap().unwrap().unwrap();
+    let answered = tokio::time::timeout(Duration::from_secs(2), lun.run(&PersistentReadKeys)).await;
+    assert!(answered.is_err(), "the link is not slow enough to test anything");
+    assert_eq!(link.connections(), 1);
+}
+
+/// PERSISTENT RESERVE OUT commands other than REGISTER, which heartbeats use, and the attempts among them.
+fn reservation_commands(relay: &Relay) -> (usize, usize) {
+    const REGISTER_AND_IGNORE: u8 = 6;
+    let actions = relay.passed().into_iter().filter_map(|pdu| match pdu {
+        Passed::Request(InitiatorHeader::ScsiCommand(command)) if command.cdb[0] == 0x5f => {
+            Some(command.cdb[1] & 0x1f).filter(|&action| action != 0)
+        }
+        _ => None,
+    });
+    let actions: Vec<_> = actions.collect();
+    (actions.len(), actions.iter().filter(|&&action| action == REGISTER_AND_IGNORE).count())
+}
+
+#[test]
+fn few_of_many_standbys_attempt_a_takeover() {
+    const STANDBYS: usize = 32;
+    let rig = Rig::new();
+    let relay = Relay::to(rig.target.portal());
+    let mut owner = rig.start(100, &["--standby"]);
+    wait_for(&owner, "claimed");
+    let start = |node| {
+        let socket = rig.folder.name(&format!("{node}.sock"));
+        let flags = ["--standby", "--json", "--socket", &socket];
+        Daemon::start(&mut rig.command(&url(&rig, relay.portal()), node, &flags))
+    };
+    let standbys: Vec<_> = (1..).take(STANDBYS).map(start).collect();
+    standbys.iter().for_each(|standby| drop(wait_for(standby, "waiting")));
+    // Only standbys that have seen heartbeats reach their verdict at the same time.
+    std::thread::sleep(Duration::from_secs(1));
+    owner.kill();
+    for standby in &standbys {
+        standby.wait_for_output(|lines| lines.iter().any(|line| line.contains("\"epoch\":2")).then_some(()));
+    }
+    let (commands, attempts) = reservation_commands(&relay);
+    let result =
+        format!("{attempts} of {STANDBYS} standbys attempted the takeover, with {commands} commands");
+    table("standby-contention", &result);
+    assert!((1..=STANDBYS / 2).contains(&attempts), "{result}");
+}

@@ -1,0 +1,21 @@
+//! A cluster takes a LUN that `claim` has prepared with its default settings, and no other of a foreign tag.
+
+use lunkeep_tests::target::Folder;
+
+use super::lab::{Lab, NAMES, PROGRAMS};
+
+#[test]
+fn cluster_takes_a_lun_parked_by_a_default_claim() {
+    let (mut lab, folder) = (Lab::start(""), Folder::new());
+    let url = lab.spec("b").groups[0].luns[0].url.clone();
+    let url = format!("iscsi://{}/{}/0", url.portal, url.target);
+    let claim = |flags: &[&str]| {
+        let state = folder.name("operator");
+        PROGRAMS.initiator([&["claim", &url, "--state", &state], flags].concat()).expect_success();
+    };
+    NAMES.iter().for_each(|name| lab.node(name).kill());
+    claim(&["--release", "--force"]);
+    claim(&["--", "true"]);
+    NAMES.iter().for_each(|name| lab.boot(name));
+    assert_eq!(lab.next(1).epoch, 4, "{}", lab.story());
+}
