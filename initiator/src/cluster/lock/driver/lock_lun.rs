@@ -10,9 +10,11 @@ use crate::cluster::claim::driver::Claimed;
 use crate::cluster::keys::{ClaimKey, Departure, KeyFlags, same_claim};
 use crate::cluster::lock::{Answer, Area};
 
-/// Keeps the locks for one LUN on another, where resizing the first cannot move them. A holder is fenced on both LUNs before its locks are freed.
+/// Keeps the locks for one LUN on another, where resizing the first cannot move them. A holder is fenced on
+/// both LUNs before its locks are freed.
 ///
-/// Both claims must be shared, with the same cluster tag, node and incarnation. Every node must use the same lock LUN.
+/// Both claims must be shared, with the same cluster tag, node and incarnation. Every node must use the same
+/// lock LUN.
 #[derive(Clone, Debug)]
 pub struct LockLun {
     data: Claimed,
@@ -20,7 +22,8 @@ pub struct LockLun {
 }
 
 impl LockLun {
-    /// Keeps the locks for `data` on `locks`. Returns `None` if `data` has a lock area of its own, which other nodes would use.
+    /// Keeps the locks for `data` on `locks`. Returns `None` if `data` has a lock area of its own, which
+    /// other nodes would use.
     #[must_use]
     pub fn new(data: Claimed, locks: Claimed) -> Option<Self> {
         (data.locks().blocks() == 0).then_some(Self { data, locks })

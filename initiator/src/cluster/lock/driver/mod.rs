@@ -1,14 +1,15 @@
-//! Locks on a LUN that several nodes share: names that one of them holds, or several.
+//! Shared and exclusive named locks on a LUN that several nodes use.
 //!
 //! ```text
-//! Lock (guards), Locks (handles) ──asks──> task { lock::Machine } ──LockSpace──> Claimed, in shared mode
+//! Lock (guard), Locks (handle) ──messages──> task { lock::Machine } ──LockSpace──> Claimed (shared mode)
 //! ```
 //!
-//! One manager serves all users of a LUN in a process. A lock that nobody here uses may be kept until another node wants it
-//! ([`LocksConfig::keep`]); then the next user here has it without a command.
+//! One manager serves all users of a LUN in a process. With [`LocksConfig::keep`], an unused lock stays
+//! cached until another node wants it, so the next local user gets it without a SCSI command.
 //!
-//! A lock is as good as the claim below it. When the node is shut out, its writes are refused, and [`Lock::ended`] returns. Write through the same
-//! [`Claimed`](crate::cluster::claim::driver::Claimed), and release when your writes are answered.
+//! Locks depend on the underlying claim. Once the node is fenced, its writes are rejected and [`Lock::ended`]
+//! returns. Write through the same [`Claimed`](crate::cluster::claim::driver::Claimed), and release a lock
+//! only after those writes have completed.
 
 mod lock_lun;
 mod space;
@@ -27,88 +28,89 @@ pub use task::{Judge, LocksConfig, Recover};
 
 use crate::cluster::keys::Departure;
 use crate::cluster::lock::{LockError, Mode, RequestId, Resource, Span};
-use task::{Ask, Task};
+use task::{Message, Task};
 
-/// The locks of this process on one LUN. Clones are the same manager.
+/// Handle to this process's lock manager for one LUN. Clones share the manager.
 #[derive(Clone, Debug)]
 pub struct Locks {
-    asks: mpsc::UnboundedSender<Ask>,
+    sender: mpsc::UnboundedSender<Message>,
 }
 
-/// Why there is no lock.
+/// Why a lock was not acquired.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AcquireError {
-    /// Others have it, or were there before, and the request did not want to wait.
+    /// A non-blocking request found the lock held, or other waiters ahead of it.
     #[error("the lock is held with key {}", by.iter().map(Key::to_string).collect::<Vec<_>>().join(", "))]
     Held {
-        /// Their keys.
+        /// The reservation keys of the conflicting nodes.
         by: Vec<Key>,
     },
-    /// There will be none.
+    /// The lock block is full, corrupt or inaccessible.
     #[error(transparent)]
     Failed(#[from] LockError),
-    /// The node does not share the LUN with others, or does so no more.
+    /// The node has no shared claim on the LUN, or has lost it.
     #[error("this node is fenced, or has released the LUN")]
     Ended,
-    /// The LUN has no room for locks.
+    /// The LUN has no lock area.
     #[error(
         "the LUN has no place for locks: the target has no metadata area and the last MiB is not free. Keep them on a separate LUN (`lock --lock-lun URL`)"
     )]
     NoRoom,
 }
 
-/// What the user of a lock learns of it.
+/// The state that the manager task publishes to a [`Lock`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Standing {
+struct LockState {
     mode: Mode,
-    /// What others wait for.
+    /// The mode that a conflicting waiter wants.
     wanted: Option<Mode>,
     ended: bool,
 }
 
-/// A lock that is held. Dropping it releases it soon; [`Lock::release`] waits for that.
+/// A held lock. Dropping it releases the lock in the background; [`Lock::release`] waits for the release.
 #[derive(Debug)]
 pub struct Lock {
     id: RequestId,
-    asks: mpsc::UnboundedSender<Ask>,
-    standing: watch::Receiver<Standing>,
+    sender: mpsc::UnboundedSender<Message>,
+    state: watch::Receiver<LockState>,
 }
 
 impl Locks {
-    /// Begins to manage the locks of a LUN that was claimed in shared mode. Must be called within a tokio runtime.
+    /// Starts a lock manager on a LUN that was claimed in shared mode. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`AcquireError::Ended`], [`AcquireError::NoRoom`].
+    /// [`AcquireError::Ended`] if the claim is not active, and [`AcquireError::NoRoom`] if the LUN has no
+    /// lock area.
     pub fn start(space: Arc<dyn LockSpace>, config: LocksConfig) -> Result<Self, AcquireError> {
         let key = space.key().ok_or(AcquireError::Ended)?;
         let area = space.area().ok_or(AcquireError::NoRoom)?;
-        let (asks, asked) = mpsc::unbounded_channel();
-        tokio::spawn(Task::new(space, key, area, config, asks.downgrade()).run(asked));
-        Ok(Self { asks })
+        let (sender, inbox) = mpsc::unbounded_channel();
+        tokio::spawn(Task::new(space, key, area, config, sender.downgrade()).run(inbox));
+        Ok(Self { sender })
     }
 
-    /// Waits for a lock. Dropping the future ends the wait.
+    /// Waits for a lock. Dropping the future cancels the request.
     ///
     /// # Errors
-    /// [`AcquireError`], but not [`AcquireError::Held`].
+    /// Fails if the claim ends, or if the lock block is full, corrupt or inaccessible.
     pub async fn acquire(&self, resource: &Resource, span: Span, mode: Mode) -> Result<Lock, AcquireError> {
-        self.get(resource, span, mode, true).await
+        self.request(resource, span, mode, true).await
     }
 
-    /// Takes a lock if nobody stands against it.
+    /// Acquires a lock without waiting for other holders.
     ///
     /// # Errors
-    /// [`AcquireError`].
+    /// [`AcquireError::Held`] on a conflict; otherwise as for [`Locks::acquire`].
     pub async fn try_acquire(
         &self,
         resource: &Resource,
         span: Span,
         mode: Mode,
     ) -> Result<Lock, AcquireError> {
-        self.get(resource, span, mode, false).await
+        self.request(resource, span, mode, false).await
     }
 
-    async fn get(
+    async fn request(
         &self,
         resource: &Resource,
         span: Span,
@@ -116,77 +118,82 @@ impl Locks {
         patient: bool,
     ) -> Result<Lock, AcquireError> {
         let resource = resource.clone();
-        self.ask(|reply| Ask::Acquire { resource, span, mode, patient, reply }).await?
+        self.call(|reply| Message::Acquire { resource, span, mode, patient, reply }).await?
     }
 
-    /// Shuts a node out and frees its locks.
+    /// Fences a node and frees its locks.
     pub fn departed(&self, departure: Departure) {
-        drop(self.asks.send(Ask::Departed(departure)));
+        drop(self.sender.send(Message::Departed(departure)));
     }
 
-    /// Looks at once: a message from another node said that it waits, or has released a lock. Without messages that is found out a little later.
+    /// Polls the lock blocks now. Call it when another node reports that it is waiting or has released a
+    /// lock; otherwise the next periodic poll finds the change.
     pub fn look(&self) {
-        drop(self.asks.send(Ask::Look));
+        drop(self.sender.send(Message::Look));
     }
 
-    /// Gives back what nobody uses, and waits until the LUN has nothing of this node.
+    /// Releases cached locks and waits until this node has no entries left on the LUN.
     pub async fn leave(&self) {
-        drop(self.ask(Ask::Leave).await);
+        drop(self.call(Message::Leave).await);
     }
 
-    async fn ask<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> Ask) -> Result<T, AcquireError> {
+    async fn call<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Result<T, AcquireError> {
         let (reply, answer) = oneshot::channel();
-        self.asks.send(ask(reply)).map_err(|_| AcquireError::Ended)?;
+        self.sender.send(message(reply)).map_err(|_| AcquireError::Ended)?;
         answer.await.map_err(|_| AcquireError::Ended)
     }
 }
 
 impl Lock {
-    /// How it is held.
+    /// The mode in which the lock is held.
     #[must_use]
     pub fn mode(&self) -> Mode {
-        self.standing.borrow().mode
+        self.state.borrow().mode
     }
 
-    /// Waits until others want the lock, and says what they want: a release helps, and where they want to share it a
-    /// [`Lock::downgrade`]. Nobody has to.
+    /// Waits until a conflicting request arrives, and returns its mode. The holder may then release the lock,
+    /// or [`Lock::downgrade`] it for a shared request, but is not required to.
     pub async fn wanted(&self) -> Mode {
-        let mut standing = self.standing.clone();
-        let wanted = standing.wait_for(|standing| standing.wanted.is_some()).await;
-        match wanted.map(|standing| standing.wanted) {
+        let mut state = self.state.clone();
+        let wanted = state.wait_for(|state| state.wanted.is_some()).await;
+        match wanted.map(|state| state.wanted) {
             Ok(Some(mode)) => mode,
             _ => std::future::pending().await,
         }
     }
 
-    /// Waits until the node is shut out. Its writes are refused since then, and others may have the lock.
+    /// Waits until the node is fenced. From then on its writes are rejected and other nodes may hold the
+    /// lock.
     pub async fn ended(&self) {
-        drop(self.standing.clone().wait_for(|standing| standing.ended).await);
+        drop(self.state.clone().wait_for(|state| state.ended).await);
     }
 
-    /// Shares the lock from now on. Everything that was written under it alone has been answered.
+    /// Converts the lock to shared mode. All writes made under the exclusive lock must have completed.
     pub fn downgrade(&self) {
-        drop(self.asks.send(Ask::Convert(self.id, Mode::Shared, None)));
+        drop(self.sender.send(Message::Convert(self.id, Mode::Shared, None)));
     }
 
-    /// Holds the lock alone from now on, if nobody shares it. False if somebody does: then it stays as it was. There is no waiting for
-    /// it, since two who wait so would wait for each other: release the lock and acquire it anew.
+    /// Converts the lock to exclusive mode. Returns false, leaving it shared, if there are other holders.
+    ///
+    /// It does not wait for them, because two waiting upgraders would deadlock. To wait, release the lock and
+    /// acquire it again.
     pub async fn upgrade(&self) -> bool {
         let (reply, answer) = oneshot::channel();
-        drop(self.asks.send(Ask::Convert(self.id, Mode::Exclusive, Some(reply))));
+        drop(self.sender.send(Message::Convert(self.id, Mode::Exclusive, Some(reply))));
         answer.await.unwrap_or(false)
     }
 
-    /// Gives the lock back, and waits until others can have it. Everything that was written under it has been answered.
+    /// Releases the lock and waits until it is available to others. All writes made under it must have
+    /// completed.
     pub async fn release(self) {
         let (reply, answer) = oneshot::channel();
-        drop(self.asks.send(Ask::Release(self.id, Some(reply))));
+        drop(self.sender.send(Message::Release(self.id, Some(reply))));
         drop(answer.await);
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        drop(self.asks.send(Ask::Release(self.id, None)));
+        drop(self.sender.send(Message::Release(self.id, None)));
     }
 }

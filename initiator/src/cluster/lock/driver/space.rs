@@ -1,4 +1,4 @@
-//! What a lock manager needs of a LUN: the seam to [`Claimed`].
+//! The interface between the lock manager and a LUN, and its implementation for [`Claimed`].
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,30 +12,31 @@ use crate::cluster::claim::driver::{ClaimError, Claimed};
 use crate::cluster::keys::Departure;
 use crate::cluster::lock::{Answer, Area};
 
-/// How a command ends: with what it brings, or as [`Answer::ShutOut`], [`Answer::Failed`] or [`Answer::Unknown`].
+/// A pending command. It resolves to the command's result, or to [`Answer::ShutOut`], [`Answer::Failed`] or
+/// [`Answer::Unknown`].
 pub type Asked<'a> = Pin<Box<dyn Future<Output = Answer> + Send + 'a>>;
 
-/// The blocks for locks of a unit that the node shares with others.
+/// Access to the lock area of a shared LUN.
 pub trait LockSpace: Send + Sync + 'static {
-    /// The key that the node is registered with; `None` when it shares nothing. It has another one in each of its lives.
+    /// The node's registered key, which differs in each incarnation. `None` without an active shared claim.
     fn key(&self) -> Option<Key>;
 
-    /// The blocks; `None` when there are too few.
+    /// The lock area, or `None` if it is too small.
     fn area(&self) -> Option<Area>;
 
-    /// Reads so many of them: [`Answer::Data`].
+    /// Reads blocks of the area. Returns [`Answer::Data`].
     fn read(&self, block: u64, blocks: u32) -> Asked<'_>;
 
-    /// COMPARE AND WRITE of one of them, on stable storage when it is answered: [`Answer::Good`], [`Answer::Miscompare`].
+    /// Runs COMPARE AND WRITE on one block, durably. Returns [`Answer::Good`] or [`Answer::Miscompare`].
     fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> Asked<'_>;
 
-    /// The keys that are registered now: [`Answer::Keys`].
+    /// Reads the currently registered keys. Returns [`Answer::Keys`].
     fn keys(&self) -> Asked<'_>;
 
-    /// Shuts a node out: [`Answer::Good`] when nothing of it can change the unit any more.
+    /// Fences a node. Returns [`Answer::Good`] once none of its commands can change the LUN.
     fn fence(&self, departure: Departure) -> Asked<'_>;
 
-    /// Ends when the node shares the unit no more.
+    /// Resolves when the node's claim ends.
     fn ended(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 
@@ -53,7 +54,7 @@ impl LockSpace for Claimed {
     fn read(&self, block: u64, blocks: u32) -> Asked<'_> {
         Box::pin(async move {
             let read = self.locks().read(block, blocks.into()).await;
-            read.map_or_else(|error| requested(&error), |data| Answer::Data(data.to_vec()))
+            read.map_or_else(|error| from_io_error(&error), |data| Answer::Data(data.to_vec()))
         })
     }
 
@@ -61,32 +62,34 @@ impl LockSpace for Claimed {
         Box::pin(async move {
             let written =
                 self.locks().compare_and_write(block, Bytes::from(expected), Bytes::from(new)).await;
-            written.map_or_else(|error| requested(&error), |()| Answer::Good)
+            written.map_or_else(|error| from_io_error(&error), |()| Answer::Good)
         })
     }
 
     fn keys(&self) -> Asked<'_> {
-        Box::pin(async move { Self::keys(self).await.map_or_else(|error| claimed(&error), Answer::Keys) })
+        Box::pin(
+            async move { Self::keys(self).await.map_or_else(|error| from_claim_error(&error), Answer::Keys) },
+        )
     }
 
     fn fence(&self, departure: Departure) -> Asked<'_> {
         Box::pin(async move {
             let fenced = Self::fence(self, departure).await;
-            fenced.map_or_else(|error| claimed(&error), |()| Answer::Good)
+            fenced.map_or_else(|error| from_claim_error(&error), |()| Answer::Good)
         })
     }
 
     fn ended(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         let mut status = self.status();
         Box::pin(async move {
-            // An error is the end of the claim's task.
+            // An error means that the claim's task has exited, which also ends the claim.
             drop(status.wait_for(|status| matches!(status.phase, Phase::Idle | Phase::Lost)).await);
         })
     }
 }
 
-/// What the failure of a request means to the machine.
-fn requested(error: &IoError) -> Answer {
+/// Maps an I/O error to the state machine's input.
+fn from_io_error(error: &IoError) -> Answer {
     match (&error.cause, error.outcome) {
         (Cause::Miscompare { .. }, _) => Answer::Miscompare,
         (Cause::ReservationConflict | Cause::ClaimLost(_) | Cause::Closed, _) => Answer::ShutOut,
@@ -95,7 +98,7 @@ fn requested(error: &IoError) -> Answer {
     }
 }
 
-fn claimed(error: &ClaimError) -> Answer {
+fn from_claim_error(error: &ClaimError) -> Answer {
     match error {
         ClaimError::Lost(_) | ClaimError::Gone | ClaimError::Phase(_) => Answer::ShutOut,
         error => Answer::Failed(error.to_string()),

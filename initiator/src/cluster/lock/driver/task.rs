@@ -1,4 +1,4 @@
-//! The task of a lock manager: it carries out what the machine asks for, and answers those who wait.
+//! The lock manager's task: executes the state machine's commands and replies to callers.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -11,37 +11,38 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::space::LockSpace;
-use super::{AcquireError, Lock, Standing};
+use super::{AcquireError, Lock, LockState};
 use crate::cluster::claim::driver::reread::read_settled;
 use crate::cluster::keys::Departure;
 use crate::cluster::lock::{
     Answer, Area, Command, CommandId, Config, Entry, Event, Machine, Mode, Pace, RequestId, Resource, Span,
 };
 
-/// Says whether an owner that does not answer has departed.
+/// Failure detector: given an unresponsive owner, returns proof of its eviction if it may be fenced.
 pub type Judge = Box<dyn Fn(Key) -> Option<Departure> + Send>;
 
-/// Puts in order what a dead node left half done under its locks, before anybody else gets them. It may be run again, also on another node, as
-/// long as all of them are still held.
+/// Callback that repairs a dead node's incomplete work before its locks are granted to others. It may run
+/// more than once, also on another node, but never after the first of those locks has been freed.
 pub type Recover =
     Arc<dyn Fn(Key, Vec<Entry>) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
 
-/// How locks are managed.
+/// Settings of a lock manager.
 #[derive(Default)]
 pub struct LocksConfig {
-    /// A lock that nobody here uses is kept until another node wants it.
+    /// Cache unused locks until another node wants them.
     pub keep: bool,
-    /// Pauses.
+    /// Polling intervals and timeouts.
     pub pace: Pace,
-    /// Without it the locks of a silent owner are freed only when its key is gone, or after [`Locks::departed`](super::Locks::departed).
+    /// Decides whether to fence an unresponsive owner. If `None`, its locks are freed only when its key
+    /// disappears or after [`Locks::departed`](super::Locks::departed).
     pub judge: Option<Judge>,
-    /// Without it there is nothing to put in order.
+    /// Recovery callback. If `None`, a dead node's locks are freed without repair.
     pub recover: Option<Recover>,
 }
 
 type Acquired = Result<Lock, AcquireError>;
 
-pub(super) enum Ask {
+pub(super) enum Message {
     Acquire { resource: Resource, span: Span, mode: Mode, patient: bool, reply: oneshot::Sender<Acquired> },
     Convert(RequestId, Mode, Option<oneshot::Sender<bool>>),
     Release(RequestId, Option<oneshot::Sender<()>>),
@@ -51,7 +52,7 @@ pub(super) enum Ask {
 }
 
 struct User {
-    standing: watch::Sender<Standing>,
+    state: watch::Sender<LockState>,
     upgrade: Option<oneshot::Sender<bool>>,
 }
 
@@ -59,7 +60,7 @@ pub(super) struct Task {
     space: Arc<dyn LockSpace>,
     machine: Machine,
     config: LocksConfig,
-    asks: WeakUnboundedSender<Ask>,
+    sender: WeakUnboundedSender<Message>,
     started: Instant,
     waiting: BTreeMap<RequestId, (Mode, oneshot::Sender<Acquired>)>,
     users: BTreeMap<RequestId, User>,
@@ -75,13 +76,13 @@ impl Task {
         key: Key,
         area: Area,
         config: LocksConfig,
-        asks: WeakUnboundedSender<Ask>,
+        sender: WeakUnboundedSender<Message>,
     ) -> Self {
         Self {
             space,
             machine: Machine::new(Config { key, area, keep: config.keep, pace: config.pace }),
             config,
-            asks,
+            sender,
             started: Instant::now(),
             waiting: BTreeMap::new(),
             users: BTreeMap::new(),
@@ -92,21 +93,21 @@ impl Task {
         }
     }
 
-    /// Until nobody can ask any more, and the LUN has nothing of this node.
-    pub(super) async fn run(mut self, mut asked: UnboundedReceiver<Ask>) {
+    /// Runs until all handles are dropped and this node has no entries left on the LUN.
+    pub(super) async fn run(mut self, mut inbox: UnboundedReceiver<Message>) {
         let mut running: JoinSet<(CommandId, Answer)> = JoinSet::new();
         let (space, mut open) = (Arc::clone(&self.space), true);
         let mut ended = space.ended();
         loop {
             self.machine.advance(self.started.elapsed());
-            self.tell();
+            self.dispatch_events();
             while let Some((id, command)) = self.machine.poll_command() {
                 let run = self.execute(command);
                 running.spawn(async move { (id, run.await) });
             }
             if self.machine.is_idle() {
                 for reply in self.leaving.drain(..) {
-                    // Who asked may have gone.
+                    // The caller may have stopped waiting.
                     let _ = reply.send(());
                 }
                 if !open {
@@ -115,8 +116,8 @@ impl Task {
             }
             let next = self.machine.deadline().map(|at| self.started + at);
             tokio::select! {
-                ask = asked.recv(), if open => match ask {
-                    Some(ask) => self.take(ask),
+                message = inbox.recv(), if open => match message {
+                    Some(message) => self.handle_message(message),
                     None => {
                         open = false;
                         self.machine.keep_nothing();
@@ -129,31 +130,31 @@ impl Task {
         }
     }
 
-    fn take(&mut self, ask: Ask) {
-        match ask {
-            Ask::Acquire { reply, .. } if self.ended => drop(reply.send(Err(AcquireError::Ended))),
-            Ask::Acquire { resource, span, mode, patient, reply } => {
+    fn handle_message(&mut self, message: Message) {
+        match message {
+            Message::Acquire { reply, .. } if self.ended => drop(reply.send(Err(AcquireError::Ended))),
+            Message::Acquire { resource, span, mode, patient, reply } => {
                 let id = self.machine.acquire(&resource, span, mode, patient);
                 self.waiting.insert(id, (mode, reply));
             }
-            // Without an answer nobody waits on.
-            Ask::Convert(..) | Ask::Release(..) if self.ended => {}
-            Ask::Convert(id, mode, reply) => {
+            // Dropping the reply channel wakes the caller.
+            Message::Convert(..) | Message::Release(..) if self.ended => {}
+            Message::Convert(id, mode, reply) => {
                 if let Some(user) = self.users.get_mut(&id) {
                     user.upgrade = reply;
                     self.machine.convert(id, mode);
                 }
             }
-            Ask::Release(id, reply) => {
-                // The guard's own message, after one that somebody waits for, finds nothing.
+            Message::Release(id, reply) => {
+                // After `Lock::release`, the guard's `Drop` sends a second message, which finds no user.
                 if self.users.remove(&id).is_some() {
                     self.releasing.extend(reply.map(|reply| (id, reply)));
                     self.machine.release(id);
                 }
             }
-            Ask::Departed(departure) => self.depart(departure),
-            Ask::Look => self.machine.look(),
-            Ask::Leave(reply) => {
+            Message::Departed(departure) => self.depart(departure),
+            Message::Look => self.machine.look(),
+            Message::Leave(reply) => {
                 self.machine.keep_nothing();
                 self.leaving.push(reply);
             }
@@ -198,26 +199,26 @@ impl Task {
         }
     }
 
-    fn tell(&mut self) {
-        // Who does not wait any more has dropped its end.
+    fn dispatch_events(&mut self) {
+        // Cancel requests whose futures were dropped.
         let gone = self.waiting.iter().filter(|(_, (_, reply))| reply.is_closed()).map(|(id, _)| *id);
         for id in gone.collect::<Vec<_>>() {
             self.waiting.remove(&id);
             self.machine.release(id);
         }
         while let Some(event) = self.machine.poll_event() {
-            self.hear(event);
+            self.handle_event(event);
         }
     }
 
-    fn hear(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Granted { id } => self.grant(id),
             Event::Refused { id, by } => self.refuse(id, AcquireError::Held { by }),
             Event::Failed { id, error } => self.refuse(id, error.into()),
-            Event::Wanted { id, mode } => self.change(id, |standing| standing.wanted = Some(mode)),
+            Event::Wanted { id, mode } => self.change(id, |state| state.wanted = Some(mode)),
             Event::Converted { id, mode } => {
-                self.change(id, |standing| (standing.mode, standing.wanted) = (mode, None));
+                self.change(id, |state| (state.mode, state.wanted) = (mode, None));
                 self.converted(id, true);
             }
             Event::NotConverted { id } => self.converted(id, false),
@@ -235,9 +236,7 @@ impl Task {
             }
             Event::Lost => {
                 self.ended = true;
-                self.users
-                    .values()
-                    .for_each(|user| user.standing.send_modify(|standing| standing.ended = true));
+                self.users.values().for_each(|user| user.state.send_modify(|state| state.ended = true));
                 self.waiting.retain(|_, _| false);
                 self.releasing.clear();
             }
@@ -245,13 +244,13 @@ impl Task {
     }
 
     fn grant(&mut self, id: RequestId) {
-        let (Some((mode, reply)), Some(asks)) = (self.waiting.remove(&id), self.asks.upgrade()) else {
+        let (Some((mode, reply)), Some(sender)) = (self.waiting.remove(&id), self.sender.upgrade()) else {
             return self.machine.release(id);
         };
-        let (sender, standing) = watch::channel(Standing { mode, wanted: None, ended: false });
-        self.users.insert(id, User { standing: sender, upgrade: None });
-        // If nobody takes the guard, its end releases the lock.
-        drop(reply.send(Ok(Lock { id, asks, standing })));
+        let (publisher, state) = watch::channel(LockState { mode, wanted: None, ended: false });
+        self.users.insert(id, User { state: publisher, upgrade: None });
+        // If the receiver is gone, dropping the guard releases the lock.
+        drop(reply.send(Ok(Lock { id, sender, state })));
     }
 
     fn refuse(&mut self, id: RequestId, error: AcquireError) {
@@ -260,9 +259,9 @@ impl Task {
         }
     }
 
-    fn change(&self, id: RequestId, change: impl FnOnce(&mut Standing)) {
+    fn change(&self, id: RequestId, change: impl FnOnce(&mut LockState)) {
         if let Some(user) = self.users.get(&id) {
-            user.standing.send_modify(change);
+            user.state.send_modify(change);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Managers over one unit in memory.
+//! Tests of several lock managers on one in-memory LUN.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -16,33 +16,33 @@ use crate::cluster::lock::{Answer, Area, Entry, Mode, Pace, Resource, Span};
 const BLOCK_LEN: u32 = 512;
 
 #[derive(Default)]
-struct Unit {
+struct FakeLun {
     blocks: Mutex<BTreeMap<u64, Vec<u8>>>,
     keys: Mutex<Vec<Key>>,
     changes: watch::Sender<()>,
 }
 
-impl Unit {
+impl FakeLun {
     fn block(&self, block: u64) -> Vec<u8> {
         self.blocks.lock().unwrap().get(&block).cloned().unwrap_or_else(|| vec![0; BLOCK_LEN as usize])
     }
 }
 
-/// A node's way to it.
-struct Way {
-    unit: Arc<Unit>,
+/// One node's connection to the LUN.
+struct Connection {
+    lun: Arc<FakeLun>,
     key: Key,
 }
 
-impl Way {
-    fn shut_out(&self) -> bool {
-        !self.unit.keys.lock().unwrap().contains(&self.key)
+impl Connection {
+    fn is_fenced(&self) -> bool {
+        !self.lun.keys.lock().unwrap().contains(&self.key)
     }
 }
 
-impl LockSpace for Way {
+impl LockSpace for Connection {
     fn key(&self) -> Option<Key> {
-        Some(self.key).filter(|_| !self.shut_out())
+        Some(self.key).filter(|_| !self.is_fenced())
     }
 
     fn area(&self) -> Option<Area> {
@@ -50,16 +50,16 @@ impl LockSpace for Way {
     }
 
     fn read(&self, block: u64, blocks: u32) -> Asked<'_> {
-        let data = (block..block + u64::from(blocks)).flat_map(|block| self.unit.block(block)).collect();
+        let data = (block..block + u64::from(blocks)).flat_map(|block| self.lun.block(block)).collect();
         Box::pin(async { Answer::Data(data) })
     }
 
     fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> Asked<'_> {
         Box::pin(async move {
-            if self.shut_out() {
+            if self.is_fenced() {
                 return Answer::ShutOut;
             }
-            let mut blocks = self.unit.blocks.lock().unwrap();
+            let mut blocks = self.lun.blocks.lock().unwrap();
             let there = blocks.entry(block).or_insert_with(|| vec![0; BLOCK_LEN as usize]);
             if *there != expected {
                 return Answer::Miscompare;
@@ -70,22 +70,22 @@ impl LockSpace for Way {
     }
 
     fn keys(&self) -> Asked<'_> {
-        let keys = self.unit.keys.lock().unwrap().clone();
+        let keys = self.lun.keys.lock().unwrap().clone();
         Box::pin(async { Answer::Keys(keys) })
     }
 
     fn fence(&self, departure: Departure) -> Asked<'_> {
         Box::pin(async move {
-            self.unit.keys.lock().unwrap().retain(|key| *key != departure.victim());
-            self.unit.changes.send_replace(());
+            self.lun.keys.lock().unwrap().retain(|key| *key != departure.victim());
+            self.lun.changes.send_replace(());
             Answer::Good
         })
     }
 
     fn ended(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        let mut changes = self.unit.changes.subscribe();
+        let mut changes = self.lun.changes.subscribe();
         Box::pin(async move {
-            while !self.shut_out() {
+            while !self.is_fenced() {
                 drop(changes.changed().await);
             }
         })
@@ -97,10 +97,10 @@ fn pace() -> Pace {
     Pace { look_min: ms(1), look_max: ms(5), bell: ms(5), ask: ms(10), silence: ms(100), stalled: ms(50) }
 }
 
-fn node(unit: &Arc<Unit>, key: u64, config: LocksConfig) -> Locks {
-    unit.keys.lock().unwrap().push(Key(key));
-    let way = Way { unit: Arc::clone(unit), key: Key(key) };
-    Locks::start(Arc::new(way), LocksConfig { pace: pace(), ..config }).unwrap()
+fn node(lun: &Arc<FakeLun>, key: u64, config: LocksConfig) -> Locks {
+    lun.keys.lock().unwrap().push(Key(key));
+    let connection = Connection { lun: Arc::clone(lun), key: Key(key) };
+    Locks::start(Arc::new(connection), LocksConfig { pace: pace(), ..config }).unwrap()
 }
 
 async fn get(locks: &Locks, name: &str, mode: Mode) -> Lock {
@@ -114,9 +114,9 @@ async fn attempt(locks: &Locks, name: &str, mode: Mode) -> Result<Lock, AcquireE
 }
 
 #[tokio::test]
-async fn a_lock_goes_from_node_to_node_and_its_holder_hears_who_waits() {
-    let unit = Arc::new(Unit::default());
-    let (one, two) = (node(&unit, 1, LocksConfig::default()), node(&unit, 2, LocksConfig::default()));
+async fn holder_sees_waiter_and_converts() {
+    let lun = Arc::new(FakeLun::default());
+    let (one, two) = (node(&lun, 1, LocksConfig::default()), node(&lun, 2, LocksConfig::default()));
     let held = get(&one, "a", Mode::Exclusive).await;
     assert!(
         matches!(attempt(&two, "a", Mode::Shared).await, Err(AcquireError::Held { by }) if by == [Key(1)])
@@ -132,11 +132,11 @@ async fn a_lock_goes_from_node_to_node_and_its_holder_hears_who_waits() {
 }
 
 #[tokio::test]
-async fn users_of_one_manager_exclude_each_other_and_none_is_lost() {
-    let unit = Arc::new(Unit::default());
+async fn exclusive_lock_serialises_users() {
+    let lun = Arc::new(FakeLun::default());
     let count = Arc::new(Mutex::new(0));
     let nodes: Vec<Locks> =
-        (1..4).map(|key| node(&unit, key, LocksConfig { keep: key > 1, ..LocksConfig::default() })).collect();
+        (1..4).map(|key| node(&lun, key, LocksConfig { keep: key > 1, ..LocksConfig::default() })).collect();
     let tasks: Vec<_> = (0..60)
         .map(|number| {
             let (locks, count) = (nodes[number % 3].clone(), Arc::clone(&count));
@@ -157,14 +157,14 @@ async fn users_of_one_manager_exclude_each_other_and_none_is_lost() {
         locks.leave().await;
     }
     let left =
-        (5..20).flat_map(|block| crate::cluster::lock::Bucket::decode(&unit.block(block)).unwrap().entries);
+        (5..20).flat_map(|block| crate::cluster::lock::Bucket::decode(&lun.block(block)).unwrap().entries);
     assert_eq!(left.count(), 0);
 }
 
 #[tokio::test]
-async fn who_stops_waiting_or_drops_its_lock_holds_up_nobody() {
-    let unit = Arc::new(Unit::default());
-    let (one, two) = (node(&unit, 1, LocksConfig::default()), node(&unit, 2, LocksConfig::default()));
+async fn dropped_request_or_guard_releases() {
+    let lun = Arc::new(FakeLun::default());
+    let (one, two) = (node(&lun, 1, LocksConfig::default()), node(&lun, 2, LocksConfig::default()));
     let held = get(&one, "a", Mode::Exclusive).await;
     let resource = Resource::new("a").unwrap();
     let wait = two.acquire(&resource, Span::ALL, Mode::Exclusive);
@@ -175,9 +175,9 @@ async fn who_stops_waiting_or_drops_its_lock_holds_up_nobody() {
 }
 
 #[tokio::test]
-async fn a_node_that_departed_is_told_and_its_work_is_put_in_order_before_others_have_its_locks() {
-    let unit = Arc::new(Unit::default());
-    let one = node(&unit, 1, LocksConfig::default());
+async fn recovery_precedes_grant_after_fence() {
+    let lun = Arc::new(FakeLun::default());
+    let one = node(&lun, 1, LocksConfig::default());
     let lock = get(&one, "a", Mode::Exclusive).await;
     let found = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&found);
@@ -186,7 +186,7 @@ async fn a_node_that_departed_is_told_and_its_work_is_put_in_order_before_others
             seen.lock().unwrap().push((victim, locks.len()));
             Box::pin(async { Ok(()) })
         };
-    let two = node(&unit, 2, LocksConfig { recover: Some(Arc::new(recover)), ..LocksConfig::default() });
+    let two = node(&lun, 2, LocksConfig { recover: Some(Arc::new(recover)), ..LocksConfig::default() });
     two.departed(Departure::new(Key(1), Evidence::Operator { reason: "test".into() }));
     let other = get(&two, "a", Mode::Exclusive).await;
     assert_eq!(*found.lock().unwrap(), [(Key(1), 1)]);
@@ -196,23 +196,23 @@ async fn a_node_that_departed_is_told_and_its_work_is_put_in_order_before_others
 }
 
 #[tokio::test]
-async fn a_judge_is_asked_about_owners_that_do_not_answer() {
-    let unit = Arc::new(Unit::default());
-    let one = node(&unit, 1, LocksConfig::default());
+async fn detector_evicts_silent_owner() {
+    let lun = Arc::new(FakeLun::default());
+    let one = node(&lun, 1, LocksConfig::default());
     get(&one, "a", Mode::Exclusive).await.release().await;
-    // A lock of a process that is gone, whose key is still there.
+    // Leave behind the lock of a dead process whose key is still registered.
     let runtime = std::thread::spawn({
-        let unit = Arc::clone(&unit);
+        let lun = Arc::clone(&lun);
         move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let lock = runtime
-                .block_on(async { get(&node(&unit, 9, LocksConfig::default()), "a", Mode::Exclusive).await });
+                .block_on(async { get(&node(&lun, 9, LocksConfig::default()), "a", Mode::Exclusive).await });
             std::mem::forget(lock);
         }
     });
     runtime.join().unwrap();
     let judge = |owner| Some(Departure::new(owner, Evidence::Operator { reason: "test".into() }));
-    let two = node(&unit, 2, LocksConfig { judge: Some(Box::new(judge)), ..LocksConfig::default() });
+    let two = node(&lun, 2, LocksConfig { judge: Some(Box::new(judge)), ..LocksConfig::default() });
     get(&two, "a", Mode::Exclusive).await.release().await;
-    assert_eq!(*unit.keys.lock().unwrap(), [Key(1), Key(2)]);
+    assert_eq!(*lun.keys.lock().unwrap(), [Key(1), Key(2)]);
 }

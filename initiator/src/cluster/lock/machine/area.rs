@@ -1,20 +1,22 @@
-//! Which block is for what.
+//! Layout of the lock area.
 //!
-//! | block | what |
+//! | Block | Contents |
 //! |---|---|
-//! | 0 | the lock of recoverers, and what they have done |
-//! | 1 to [`BELLS`] | bells: blocks without entries whose version counts. An owner looks at one for all its locks |
-//! | the rest | names, by their checksum |
+//! | 0 | The recovery lock, and markers for completed recoveries |
+//! | 1 to [`BELLS`] | Doorbells: empty buckets whose version is bumped to notify lock owners |
+//! | The rest | Lock buckets, selected by the checksum of the name |
+//!
+//! Each owner polls one doorbell for all of its locks.
 
 use lunkeep_common::scsi::persistent::Key;
 
 use super::resource::Resource;
 
 const RECOVERY: u64 = 0;
-/// Number of bells.
+/// Number of doorbell blocks.
 const BELLS: u64 = 4;
 
-/// The blocks of a unit for locks, counted from the first of them.
+/// The size of a LUN's lock area. Block numbers are relative to its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Area {
     blocks: u32,
@@ -35,13 +37,13 @@ impl Area {
         self.blocks
     }
 
-    /// Bytes of a block.
+    /// Block size in bytes.
     #[must_use]
     pub const fn block_len(self) -> u32 {
         self.block_len
     }
 
-    /// The block of a resource.
+    /// The block that holds a resource's entries.
     pub(super) fn of(self, resource: &Resource) -> u64 {
         if resource.is_recovery() {
             return RECOVERY;
@@ -50,7 +52,7 @@ impl Area {
         1 + BELLS + u64::from(crc32c::crc32c(&resource.bytes())) % names
     }
 
-    /// The bell of an owner.
+    /// The doorbell block that an owner polls.
     pub(super) fn bell(self, owner: Key) -> u64 {
         1 + u64::from(crc32c::crc32c(&owner.0.to_be_bytes())) % BELLS
     }
@@ -61,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_bells_and_recovery_have_blocks_of_their_own_and_names_use_all_of_theirs() {
+    fn block_roles_are_disjoint() {
         assert_eq!((Area::new(5, 512), Area::new(1 << 33, 512)), (None, None));
         let area = Area::new(9, 512).unwrap();
         let mut seen = std::collections::BTreeSet::new();

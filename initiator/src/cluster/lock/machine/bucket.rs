@@ -1,24 +1,34 @@
-//! One block of the lock area: who holds, and who waits for, the resources whose names fall into it.
+//! One block of the lock area: the holders and waiters of the resources that hash to it.
 //!
-//! | bytes | what, most significant byte first |
+//! | Bytes | Contents (big-endian) |
 //! |---|---|
 //! | 0 to 7 | `LKLOCKS1` |
-//! | 8 to 15 | version: one more with every write, so that no content ever comes again |
-//! | 16 to 19 | number of entries |
-//! | 20 to 23 | CRC-32C of the block with zeroes here |
-//! | 24 on | the entries, one after the other; zeroes after the last |
+//! | 8 to 15 | Version, incremented by every write so that block contents never repeat |
+//! | 16 to 19 | Number of entries |
+//! | 20 to 23 | CRC-32C of the block, computed with this field zeroed |
+//! | 24 on | The entries, packed, then zero padding |
 //!
 //! An entry:
 //!
-//! | bytes | what |
+//! | Length | Contents |
 //! |---|---|
-//! | 1 | bits 0 and 1: 0 holds, 1 waits, 2 recovered; 2: exclusive; 3: asked; 4: a span follows; 5: the name was too long; 6 and 7: answers |
-//! | 1 | length of the name; 255 for that of the entry before |
-//! | so many | the name ([`Resource`]) |
-//! | 8 | the owner's key |
-//! | 16 | with bit 4: start and end |
+//! | 1 | Flags, see below |
+//! | 1 | Length of the name, or 255 to reuse the previous entry's name |
+//! | variable | The name ([`Resource`]) |
+//! | 8 | The owner's key |
+//! | 16 | Start and end of the span, if flag bit 4 is set |
 //!
-//! A block of zeroes has no entries and version 0. Anything else is somebody's data, and is never overwritten.
+//! | Flag bits | Meaning |
+//! |---|---|
+//! | 0 and 1 | 0: holder, 1: waiter, 2: recovery marker |
+//! | 2 | Exclusive mode |
+//! | 3 | A waiter has probed the holder |
+//! | 4 | A span follows |
+//! | 5 | The name is stored as a digest and a suffix |
+//! | 6 and 7 | Number of acknowledged probes, modulo 4 |
+//!
+//! An all-zero block is an empty bucket with version 0. Any other block without the magic is foreign data and
+//! is never overwritten.
 
 use lunkeep_common::scsi::persistent::Key;
 
@@ -26,54 +36,55 @@ use super::resource::{Mode, Resource, Span};
 
 const MAGIC: [u8; 8] = *b"LKLOCKS1";
 const HEADER_LEN: usize = 24;
-/// Where the checksum stands.
+/// Offset of the checksum.
 const CHECKSUM: usize = 20;
-/// In place of the length of a name.
+/// Name length that means "same name as the previous entry".
 const SAME: u8 = 255;
 
 const EXCLUSIVE: u8 = 1 << 2;
 const ASKED: u8 = 1 << 3;
 const SPAN: u8 = 1 << 4;
 const LONG: u8 = 1 << 5;
-/// The first bit of the number of answers.
+/// Shift of the acknowledgement counter in the flags.
 const ANSWERS: u32 = 6;
 
-/// What an entry says of its owner.
+/// The state of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// It has the lock.
+    /// The owner holds the lock.
     Holds {
-        /// How.
+        /// The held mode.
         mode: Mode,
-        /// Somebody waits, and wants to know whether the owner lives. The owner takes this back.
+        /// Liveness probe: set by a waiter, cleared by the owner.
         asked: bool,
-        /// How often it did, modulo 4: where many ask, the next one has asked again before the others see that the question was gone.
+        /// Number of probes acknowledged, modulo 4. With many waiters, one may set `asked` again before the
+        /// others see it cleared; they see this counter change instead.
         answers: u8,
     },
-    /// It waits, behind the entries before this one.
+    /// The owner is queued behind the preceding entries.
     Waits {
-        /// For what.
+        /// The requested mode.
         mode: Mode,
     },
-    /// It is dead, and what it left was put in order: its locks can be freed. With the lock of recoverers only.
+    /// The owner is dead and has been recovered, so its locks can be freed. Used only on the recovery lock.
     Recovered,
 }
 
-/// An entry.
+/// One holder or waiter of a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// What is locked.
+    /// The locked resource.
     pub resource: Resource,
-    /// Which part.
+    /// The locked range.
     pub span: Span,
-    /// Who holds it or waits.
+    /// The reservation key of the holder or waiter.
     pub owner: Key,
-    /// Which of these.
+    /// Whether the owner holds the lock or waits for it.
     pub standing: Standing,
 }
 
 impl Entry {
-    /// How it is held.
+    /// The held mode, or `None` if the entry is not a holder.
     #[must_use]
     pub const fn held(&self) -> Option<Mode> {
         match self.standing {
@@ -82,14 +93,14 @@ impl Entry {
         }
     }
 
-    /// Takes the question back, if there is one: that is the answer to it.
+    /// Acknowledges a pending liveness probe.
     pub(super) const fn answer(&mut self) {
         if let Standing::Holds { asked: asked @ true, answers, .. } = &mut self.standing {
             (*asked, *answers) = (false, (*answers + 1) % 4);
         }
     }
 
-    /// What it has or waits for.
+    /// The held or requested mode.
     pub(super) const fn mode(&self) -> Option<Mode> {
         match self.standing {
             Standing::Holds { mode, .. } | Standing::Waits { mode } => Some(mode),
@@ -97,31 +108,31 @@ impl Entry {
         }
     }
 
-    /// Whether somebody else who wants `mode` has to wait for it.
-    pub(super) fn is_against(&self, resource: &Resource, span: Span, mode: Mode) -> bool {
-        let against = self.mode().is_some_and(|own| !own.goes_with(mode));
-        against && self.resource == *resource && self.span.overlaps(span)
+    /// Whether this entry conflicts with another owner's request.
+    pub(super) fn conflicts_with(&self, resource: &Resource, span: Span, mode: Mode) -> bool {
+        let conflicts = self.mode().is_some_and(|own| !own.goes_with(mode));
+        conflicts && self.resource == *resource && self.span.overlaps(span)
     }
 }
 
-/// A block.
+/// The decoded contents of one lock block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bucket {
-    /// Counts its writes.
+    /// Incremented by every write.
     pub version: u64,
-    /// Its entries; those who wait in the order in which they came.
+    /// The entries. Waiters are in arrival order.
     pub entries: Vec<Entry>,
 }
 
-/// Why a block is none of the lock area.
+/// Why a block cannot be decoded as a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BucketError {
-    /// It has other data.
+    /// The block holds other data.
     #[error(
         "the lock area holds other data; stop all nodes, then run `claim URL --migrate` to keep locks outside the data"
     )]
     Foreign,
-    /// It was one.
+    /// The block has the magic, but a wrong checksum or malformed entries.
     #[error(
         "a block of the lock area has a wrong checksum; stop all nodes, then run `claim URL --migrate` to replace it"
     )]
@@ -129,7 +140,7 @@ pub enum BucketError {
 }
 
 impl Bucket {
-    /// The block; `None` when the entries do not fit.
+    /// Encodes the bucket, or returns `None` if the entries do not fit in `block_len` bytes.
     #[must_use]
     pub fn encode(&self, block_len: u32) -> Option<Vec<u8>> {
         let count = u32::try_from(self.entries.len()).ok()?;
@@ -169,10 +180,10 @@ impl Bucket {
         Some(block)
     }
 
-    /// Reads a block.
+    /// Decodes a block.
     ///
     /// # Errors
-    /// [`BucketError`].
+    /// Fails if the block holds foreign data or is corrupt.
     pub fn decode(block: &[u8]) -> Result<Self, BucketError> {
         if block.iter().all(|&byte| byte == 0) {
             return Ok(Self::default());
@@ -186,7 +197,7 @@ impl Bucket {
     fn parse(block: &[u8]) -> Option<Self> {
         let mut zeroed = block.to_vec();
         zeroed.get_mut(CHECKSUM..HEADER_LEN)?.fill(0);
-        let mut rest = Rest(block.get(MAGIC.len()..)?);
+        let mut rest = Cursor(block.get(MAGIC.len()..)?);
         let (version, count) = (rest.number()?, u32::from_be_bytes(*rest.take()?));
         if u32::from_be_bytes(*rest.take()?) != crc32c::crc32c(&zeroed) {
             return None;
@@ -215,12 +226,12 @@ impl Bucket {
         Some(Self { version, entries })
     }
 
-    /// Whether it can be written.
+    /// Whether the entries fit in one block.
     pub(super) fn fits(&self, block_len: u32) -> bool {
         self.encode(block_len).is_some()
     }
 
-    /// Puts an entry behind the last one of its resource, whose name it then shares.
+    /// Inserts an entry after the last one for its resource, so that the name is stored once.
     pub(super) fn add(&mut self, entry: Entry) {
         let last = self.entries.iter().rposition(|other| other.resource == entry.resource);
         let at = last.map_or(self.entries.len(), |last| last + 1);
@@ -228,10 +239,10 @@ impl Bucket {
     }
 }
 
-/// What is left to read.
-struct Rest<'a>(&'a [u8]);
+/// A cursor over the unread bytes.
+struct Cursor<'a>(&'a [u8]);
 
-impl<'a> Rest<'a> {
+impl<'a> Cursor<'a> {
     fn take<const N: usize>(&mut self) -> Option<&'a [u8; N]> {
         let (first, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
@@ -273,13 +284,14 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_read_as_it_was_written() {
+    fn bucket_round_trips() {
         let block = bucket().encode(512).unwrap();
         assert_eq!(
             (block.len(), &block[..8], &block[8..20]),
             (512, &b"LKLOCKS1"[..], &[0, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 5][..])
         );
-        // Exclusive, asked, and three answers; one byte of name, `a`; then the same name.
+        // Exclusive, probed, three acknowledgements; the one-byte name `a`; then an entry that reuses the
+        // name.
         assert_eq!(block[24..38], [0xcc, 1, b'a', 0, 0, 0, 0, 0, 0, 0, 1, 1, 255, 0]);
         assert_eq!(Bucket::decode(&block), Ok(bucket()));
         assert_eq!(Bucket::decode(&[0; 512]), Ok(Bucket::default()));
@@ -287,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_is_noticed() {
+    fn detects_every_bit_flip() {
         let block = bucket().encode(512).unwrap();
         for bit in 0..512 * 8 {
             let mut changed = block.clone();
@@ -297,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_checksum_covers_may_still_be_nonsense_and_is_an_error() {
+    fn malformed_entries_never_panic() {
         for seed in 0..5000_usize {
             let mut block = bucket().encode(512).unwrap();
             let (at, by) = (16 + seed % 250, u8::try_from(seed / 250).unwrap());
@@ -305,14 +317,14 @@ mod tests {
             block[CHECKSUM..HEADER_LEN].fill(0);
             let checksum = crc32c::crc32c(&block).to_be_bytes();
             block[CHECKSUM..HEADER_LEN].copy_from_slice(&checksum);
-            // It is read as something or refused; it never panics.
+            // Either result is fine, as long as it does not panic.
             drop(Bucket::decode(&block));
         }
         assert!(Bucket::decode(b"LKLOCKS1").is_err());
     }
 
     #[test]
-    fn forty_eight_nodes_share_a_resource_in_the_smallest_block() {
+    fn smallest_block_fits_48_holders() {
         let mut bucket = Bucket::default();
         let shared = Standing::Holds { mode: Mode::Shared, asked: false, answers: 0 };
         for owner in 1.. {
@@ -326,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_one_resource_stand_together_in_the_order_of_their_coming() {
+    fn entries_grouped_in_arrival_order() {
         let mut bucket = Bucket::default();
         let waits = Standing::Waits { mode: Mode::Exclusive };
         for (name, owner) in [("a", 1), ("b", 2), ("a", 3), ("b", 4), ("a", 5)] {

@@ -1,148 +1,151 @@
-//! What the machine asks for, what it is told, and what comes of it.
+//! The state machine's commands, their results, and its events.
 
 use lunkeep_common::scsi::persistent::Key;
 
 use super::bucket::{BucketError, Entry};
 use super::resource::Mode;
 
-/// Number of a command.
+/// Identifies a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u64);
 
-/// Number of a request for a lock.
+/// Identifies a lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// What is to be done. Several may be under way at once. Blocks are counted from the beginning of the lock area.
+/// An operation for the driver to execute. Several may be in flight. Block numbers are relative to the lock
+/// area.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Reads so many blocks.
+    /// Read blocks.
     Read {
-        /// The first.
+        /// The first block.
         block: u64,
-        /// How many.
+        /// The number of blocks.
         blocks: u32,
     },
-    /// COMPARE AND WRITE of one block, on stable storage when it is answered.
+    /// COMPARE AND WRITE of one block. It must be durable on completion.
     CompareAndWrite {
-        /// Which.
+        /// The block.
         block: u64,
-        /// What must be there.
+        /// The expected contents.
         expected: Vec<u8>,
-        /// What is there then.
+        /// The new contents.
         new: Vec<u8>,
     },
-    /// READ KEYS: looked up after this was asked, and not before.
+    /// READ KEYS. The result must be read after this command was issued, not taken from a cache.
     ReadKeys,
-    /// PREEMPT AND ABORT of this key, for whose departure a proof was given.
+    /// PREEMPT AND ABORT of a key whose eviction has been proven.
     Fence {
-        /// Whose.
+        /// The key to preempt.
         victim: Key,
     },
-    /// The owner is shut out. What it left half done is to be put in order now; nobody else does so, and nobody gets its locks before
-    /// this is answered. It may come again, here or at another node, as long as not one of the locks was freed.
+    /// Repair the incomplete work of a fenced owner. No other node recovers it concurrently, and its locks
+    /// are not granted until this completes. The command may be repeated, here or on another node, but never
+    /// after the first of the locks has been freed.
     Recover {
-        /// The dead.
+        /// The dead owner's key.
         victim: Key,
-        /// What it holds.
+        /// The locks that it holds.
         locks: Vec<Entry>,
     },
 }
 
-/// How a command ended.
+/// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Done.
+    /// Success.
     Good,
     /// The blocks that were read.
     Data(Vec<u8>),
-    /// COMPARE AND WRITE found something else.
+    /// COMPARE AND WRITE found different contents.
     Miscompare,
     /// The registered keys.
     Keys(Vec<Key>),
-    /// RESERVATION CONFLICT, or the claim is lost: the node is shut out.
+    /// The node is fenced: RESERVATION CONFLICT, or the claim is lost.
     ShutOut,
-    /// It failed, and changed nothing and will not.
+    /// The command failed. It had no effect and cannot take effect later.
     Failed(String),
-    /// Nobody knows. It may even be done later.
+    /// The outcome is unknown. The command may still take effect later.
     Unknown,
 }
 
-/// What happened.
+/// A notification from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The lock is there.
+    /// The lock was granted.
     Granted {
-        /// For whom.
+        /// The request.
         id: RequestId,
     },
-    /// Others have it, and the request did not want to wait.
+    /// A non-blocking request met a conflict.
     Refused {
-        /// Whose.
+        /// The request.
         id: RequestId,
-        /// Who has it, or waits for it already.
+        /// The conflicting holders and earlier waiters.
         by: Vec<Key>,
     },
-    /// There will be no lock.
+    /// The request failed.
     Failed {
-        /// For whom.
+        /// The request.
         id: RequestId,
-        /// Why.
+        /// The cause.
         error: LockError,
     },
-    /// Somebody waits for what is held. To be answered with a release or a downgrade, as soon as that suits.
+    /// A conflicting request is waiting. The holder should release or downgrade the lock when convenient.
     Wanted {
-        /// By whom it is held.
+        /// The holder's request.
         id: RequestId,
-        /// What is waited for.
+        /// The mode that the waiter wants.
         mode: Mode,
     },
-    /// The lock is held in another mode now.
+    /// The lock's mode was changed.
     Converted {
-        /// By whom.
+        /// The request.
         id: RequestId,
-        /// How.
+        /// The new mode.
         mode: Mode,
     },
-    /// Others share the lock: it stays shared.
+    /// An upgrade was refused because there are other holders. The lock stays shared.
     NotConverted {
-        /// Whose.
+        /// The request.
         id: RequestId,
     },
-    /// A release is on the unit; or the lock is kept for the next who wants it here.
+    /// The release was written to the LUN, or the lock stays with this node for the next local user.
     Released {
-        /// Whose.
+        /// The request.
         id: RequestId,
     },
-    /// An owner was asked and has not answered for so long. Whoever decides on membership may say that it has departed.
+    /// An owner has not acknowledged a probe within [`Pace::silence`](super::Pace::silence). The membership
+    /// layer may decide to evict it.
     Silent {
-        /// Its key.
+        /// The owner's key.
         owner: Key,
     },
-    /// Locks of the dead were freed.
+    /// A dead owner's locks were freed.
     Recovered {
-        /// Its key.
+        /// The owner's key.
         owner: Key,
     },
-    /// What a dead node left could not be put in order. It is tried again.
+    /// Fencing or recovering a dead node failed, and will be retried.
     NotRecovered {
-        /// Why.
+        /// The error message.
         reason: String,
     },
-    /// This node is shut out: all its locks are gone. Nothing more happens.
+    /// This node is fenced and has lost all its locks. No further events follow.
     Lost,
 }
 
-/// Why there is no lock.
+/// Why a lock request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LockError {
-    /// The block cannot be used.
+    /// The lock block is corrupt or holds foreign data.
     #[error(transparent)]
     Bucket(#[from] BucketError),
-    /// No room.
+    /// The lock block has no space for another entry.
     #[error("the lock block for this name is full")]
     Full,
-    /// The device refuses.
+    /// The device reported an error.
     #[error("{0}")]
     Device(String),
 }

@@ -1,106 +1,106 @@
-//! One block, changed by reading it and by COMPARE AND WRITE.
+//! Read-modify-write of one block with COMPARE AND WRITE.
 //!
-//! An unanswered COMPARE AND WRITE may have been done, or not, or not yet. The block tells: its version is another one when somebody has written
-//! since, and then the unanswered command can do nothing any more, since no content comes again. As long as the version is the same the
-//! block is written once more, for nothing else if need be.
+//! A COMPARE AND WRITE without a response may have executed, or may still execute. Block contents never
+//! repeat, so it is harmless once the block's version has changed. While the version is unchanged, the editor
+//! writes the block again, if only to bump the version.
 
 use super::bucket::{Bucket, BucketError};
 use super::command::{Answer, Command};
 
 #[derive(Debug)]
-struct Known {
+struct Cached {
     raw: Vec<u8>,
     bucket: Bucket,
 }
 
-/// A block.
+/// Caches one block and generates the commands that update it.
 #[derive(Debug)]
 pub(super) struct Editor {
     block: u64,
     block_len: u32,
-    known: Option<Known>,
-    writing: Option<Known>,
+    cached: Option<Cached>,
+    writing: Option<Cached>,
     reading: bool,
-    /// The version that an unanswered write expected.
-    doubt: Option<u64>,
-    /// What is known was seen since somebody asked last.
+    /// The version expected by a write whose outcome is unknown.
+    unresolved: Option<u64>,
+    /// The cached contents were read or written since the last [`Editor::mark_stale`].
     fresh: bool,
 }
 
-/// What somebody wants of a block.
+/// The caller's decision about a block.
 #[derive(Debug)]
 pub(super) enum Edit {
-    /// This, with the next version.
+    /// Write these entries with the next version.
     Change(Bucket),
-    /// It is as it should be.
+    /// No change is needed.
     Nothing,
-    /// Something stands against it, unless that has changed meanwhile.
+    /// A conflict prevents the change. A stale cached block is read again first.
     Blocked,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// To be sent.
+    /// Send this command.
     Send(Command),
-    /// Nothing is left to do, or can be done now.
-    Rest,
+    /// Nothing can or needs to be done now.
+    Idle,
 }
 
 impl Editor {
     pub(super) const fn new(block: u64, block_len: u32) -> Self {
-        Self { block, block_len, known: None, writing: None, reading: false, doubt: None, fresh: false }
+        Self { block, block_len, cached: None, writing: None, reading: false, unresolved: None, fresh: false }
     }
 
-    /// As [`Editor::new`], of a block that was read just now.
+    /// Like [`Editor::new`], with contents that were just read.
     pub(super) fn with(block: u64, block_len: u32, raw: Vec<u8>, bucket: Bucket) -> Self {
-        Self { known: Some(Known { raw, bucket }), ..Self::new(block, block_len) }
+        Self { cached: Some(Cached { raw, bucket }), ..Self::new(block, block_len) }
     }
 
-    /// A command is under way.
+    /// Whether a command is in flight.
     pub(super) const fn is_busy(&self) -> bool {
         self.reading || self.writing.is_some()
     }
 
-    /// What is known is true of one's own entries: nothing unanswered can change them.
+    /// Whether this node's cached entries are accurate, because no outstanding write can change them.
     pub(super) const fn is_certain(&self) -> bool {
-        self.writing.is_none() && self.doubt.is_none() && self.known.is_some()
+        self.writing.is_none() && self.unresolved.is_none() && self.cached.is_some()
     }
 
-    /// The block as it was seen last.
+    /// The cached contents.
     pub(super) fn bucket(&self) -> Option<&Bucket> {
-        self.known.as_ref().map(|known| &known.bucket)
+        self.cached.as_ref().map(|cached| &cached.bucket)
     }
 
-    /// An unanswered write may still be done.
-    pub(super) const fn is_in_doubt(&self) -> bool {
-        self.doubt.is_some()
+    /// Whether a write with an unknown outcome may still execute.
+    pub(super) const fn has_unresolved_write(&self) -> bool {
+        self.unresolved.is_some()
     }
 
-    /// Has the block read before anything else.
+    /// Drops the cached contents, which forces a read.
     pub(super) fn forget(&mut self) {
-        self.known = None;
+        self.cached = None;
     }
 
-    /// Others may have changed it.
-    pub(super) const fn grow_stale(&mut self) {
+    /// Notes that other nodes may have changed the block.
+    pub(super) const fn mark_stale(&mut self) {
         self.fresh = false;
     }
 
-    /// The next command towards what `edit` makes of the block.
+    /// Applies `edit` to the cached block and returns the next command, if any.
     pub(super) fn step(&mut self, edit: impl FnOnce(&Bucket) -> Edit) -> Next {
         if self.is_busy() {
-            return Next::Rest;
+            return Next::Idle;
         }
-        let Some(Known { raw, bucket }) = &self.known else { return self.read() };
+        let Some(Cached { raw, bucket }) = &self.cached else { return self.read() };
         let mut new = match edit(bucket) {
             Edit::Change(new) => new,
-            _ if self.doubt == Some(bucket.version) => bucket.clone(),
+            _ if self.unresolved == Some(bucket.version) => bucket.clone(),
             Edit::Blocked if !self.fresh => return self.read(),
-            Edit::Nothing | Edit::Blocked => return Next::Rest,
+            Edit::Nothing | Edit::Blocked => return Next::Idle,
         };
         new.version = bucket.version.wrapping_add(1);
-        let (expected, Some(encoded)) = (raw.clone(), new.encode(self.block_len)) else { return Next::Rest };
-        self.writing = Some(Known { raw: encoded.clone(), bucket: new });
+        let (expected, Some(encoded)) = (raw.clone(), new.encode(self.block_len)) else { return Next::Idle };
+        self.writing = Some(Cached { raw: encoded.clone(), bucket: new });
         Next::Send(Command::CompareAndWrite { block: self.block, expected, new: encoded })
     }
 
@@ -109,25 +109,25 @@ impl Editor {
         Next::Send(Command::Read { block: self.block, blocks: 1 })
     }
 
-    /// How the command ended. Afterwards the block is known, or has to be read.
+    /// Processes a command's result. Afterwards the block is either cached or due to be read.
     ///
     /// # Errors
-    /// The block is none of the lock area.
+    /// Fails if the block is corrupt or holds foreign data.
     pub(super) fn answer(&mut self, answer: &Answer) -> Result<(), BucketError> {
         self.reading = false;
         let written = self.writing.take();
-        let before = self.known.take();
+        let before = self.cached.take();
         match (answer, written) {
             (Answer::Good, Some(written)) => {
-                (self.known, self.doubt, self.fresh) = (Some(written), None, true);
+                (self.cached, self.unresolved, self.fresh) = (Some(written), None, true);
             }
             (Answer::Data(raw), None) => {
                 let bucket = Bucket::decode(raw)?;
-                self.doubt = self.doubt.filter(|&version| version == bucket.version);
-                (self.known, self.fresh) = (Some(Known { raw: raw.clone(), bucket }), true);
+                self.unresolved = self.unresolved.filter(|&version| version == bucket.version);
+                (self.cached, self.fresh) = (Some(Cached { raw: raw.clone(), bucket }), true);
             }
-            (Answer::Unknown, Some(_)) => self.doubt = before.map(|before| before.bucket.version),
-            (Answer::Failed(_), Some(_)) => self.known = before,
+            (Answer::Unknown, Some(_)) => self.unresolved = before.map(|before| before.bucket.version),
+            (Answer::Failed(_), Some(_)) => self.cached = before,
             _ => {}
         }
         Ok(())
@@ -158,20 +158,20 @@ mod tests {
     const READ: Next = Next::Send(Command::Read { block: 7, blocks: 1 });
 
     #[test]
-    fn a_block_that_is_known_is_changed_with_one_command() {
+    fn cached_block_needs_one_command() {
         let mut editor = Editor::new(7, 512);
         assert_eq!(editor.step(wanted), READ);
         editor.answer(&Answer::Data(vec![0; 512])).unwrap();
         let (expected, new) = (vec![0; 512], with(1).encode(512).unwrap());
         assert_eq!(editor.step(wanted), Next::Send(Command::CompareAndWrite { block: 7, expected, new }));
         editor.answer(&Answer::Good).unwrap();
-        assert_eq!((editor.step(wanted), editor.bucket()), (Next::Rest, Some(&with(1))));
+        assert_eq!((editor.step(wanted), editor.bucket()), (Next::Idle, Some(&with(1))));
         let cleared = editor.step(|_| Edit::Change(Bucket::default()));
         assert!(matches!(cleared, Next::Send(Command::CompareAndWrite { .. })), "{cleared:?}");
     }
 
     #[test]
-    fn a_write_without_an_answer_is_settled_by_another_version_and_by_nothing_else() {
+    fn lost_write_needs_version_bump() {
         let mut editor = Editor::new(7, 512);
         editor.step(wanted);
         editor.answer(&block(&Bucket { version: 4, entries: vec![] })).unwrap();
@@ -179,32 +179,32 @@ mod tests {
         editor.answer(&Answer::Unknown).unwrap();
         assert!(!editor.is_certain());
         assert_eq!(editor.step(wanted), READ);
-        // Not done, or not yet: even who wants nothing any more writes.
+        // The version is unchanged, so the write may still execute. Bump it although no change is wanted.
         editor.answer(&block(&Bucket { version: 4, entries: vec![] })).unwrap();
         let Next::Send(Command::CompareAndWrite { new, .. }) = editor.step(|_| Edit::Nothing) else {
             panic!()
         };
         assert_eq!(Bucket::decode(&new), Ok(Bucket { version: 5, entries: vec![] }));
-        // It was done in between.
+        // The first write executed in the meantime.
         editor.answer(&Answer::Miscompare).unwrap();
         assert_eq!(editor.step(wanted), READ);
         editor.answer(&block(&with(5))).unwrap();
         assert!(editor.is_certain());
-        assert_eq!(editor.step(wanted), Next::Rest);
+        assert_eq!(editor.step(wanted), Next::Idle);
     }
 
     #[test]
-    fn what_stands_against_it_is_looked_at_again_before_it_is_believed() {
+    fn stale_conflict_is_reread() {
         let mut editor = Editor::with(7, 512, with(1).encode(512).unwrap(), with(1));
         assert_eq!(editor.step(|_| Edit::Blocked), READ);
         editor.answer(&block(&with(1))).unwrap();
-        assert_eq!(editor.step(|_| Edit::Blocked), Next::Rest);
-        editor.grow_stale();
+        assert_eq!(editor.step(|_| Edit::Blocked), Next::Idle);
+        editor.mark_stale();
         assert_eq!(editor.step(|_| Edit::Blocked), READ);
     }
 
     #[test]
-    fn the_data_of_others_is_an_error() {
+    fn foreign_data_is_rejected() {
         let mut editor = Editor::new(7, 512);
         editor.step(wanted);
         assert_eq!(editor.answer(&Answer::Data(vec![1; 512])), Err(BucketError::Foreign));

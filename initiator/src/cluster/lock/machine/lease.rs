@@ -1,7 +1,7 @@
-//! What one node has of one resource, and who uses it here.
+//! One node's hold on one resource, and its local users.
 //!
-//! The unit knows the node only. Within the node the lock is given to one request after another without a command, as long as nobody
-//! else waits for it.
+//! The LUN records only the node. Within the node, the lock passes from request to request without a command
+//! while no other node is waiting.
 
 use std::collections::VecDeque;
 
@@ -11,35 +11,35 @@ use super::bucket::{Bucket, Entry, Standing};
 use super::command::{Event, RequestId};
 use super::resource::{Mode, Resource, Span};
 
-/// Somebody who wants the lock.
+/// A local request for the lock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request {
     pub(super) id: RequestId,
     pub(super) mode: Mode,
-    /// Waits for others.
+    /// Wait on a conflict instead of failing.
     pub(super) patient: bool,
 }
 
-/// What a node has of a resource.
+/// A node's state for one span of a resource.
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) resource: Resource,
     pub(super) span: Span,
-    /// How the unit says that we hold it.
+    /// The mode recorded for this node on the LUN.
     pub(super) held: Option<Mode>,
-    /// Who has it here.
+    /// Granted local requests.
     pub(super) users: Vec<(RequestId, Mode)>,
-    /// Who wants it here.
+    /// Waiting local requests.
     pub(super) queue: VecDeque<Request>,
-    /// Who shares it and wants it alone.
+    /// The shared holder that is upgrading to exclusive mode.
     pub(super) upgrade: Option<RequestId>,
-    /// What others wait for that does not go with what we have.
+    /// The strongest conflicting mode that another lease or node is waiting for.
     pub(super) wanted: Option<Mode>,
-    /// It was got for those in the queue, and not given to them yet.
-    pub(super) earned: bool,
-    /// The unit says that we wait.
+    /// The lock was just acquired for the queue, which gets one turn even if others are waiting.
+    pub(super) just_acquired: bool,
+    /// The LUN has a waiter entry for this lease.
     pub(super) waits: bool,
-    /// Who is told when the unit has heard of their release.
+    /// Requests to notify once their release is written to the LUN.
     pub(super) releasing: Vec<RequestId>,
 }
 
@@ -53,31 +53,31 @@ impl Lease {
             queue: VecDeque::new(),
             upgrade: None,
             wanted: None,
-            earned: false,
+            just_acquired: false,
             waits: false,
             releasing: Vec::new(),
         }
     }
 
-    /// Whether an entry is ours.
-    pub(super) fn is_of(&self, entry: &Entry, own: Key) -> bool {
+    /// Whether `entry` belongs to this lease.
+    pub(super) fn owns(&self, entry: &Entry, own: Key) -> bool {
         entry.owner == own && entry.span == self.span && entry.resource == self.resource
     }
 
-    /// Nobody here has it or wants it, and the unit has nothing of it.
-    pub(super) fn is_over(&self) -> bool {
+    /// Whether the lease has no local requests and no entry on the LUN.
+    pub(super) fn is_unused(&self) -> bool {
         let used = !self.users.is_empty() || !self.queue.is_empty() || !self.releasing.is_empty();
         !used && self.held.is_none() && !self.waits
     }
 
-    /// What the unit should say; `keep` what nobody uses until others want it.
+    /// The mode that the LUN should record. With `keep`, an unused lock is cached until others want it.
     pub(super) fn want(&self, keep: bool) -> Option<Mode> {
         let keep = keep && !self.resource.is_recovery();
         if let Some(mode) = self.users.iter().map(|(_, mode)| *mode).max() {
             return Some(if self.upgrade.is_some() { Mode::Exclusive } else { mode });
         }
         let next = self.queue.front().map(|request| request.mode);
-        match (self.held, self.wanted.filter(|_| !self.earned)) {
+        match (self.held, self.wanted.filter(|_| !self.just_acquired)) {
             (None, _) => next,
             (Some(Mode::Exclusive), Some(Mode::Shared)) if keep && next.is_none() => Some(Mode::Shared),
             (Some(_), Some(_)) => None,
@@ -85,16 +85,16 @@ impl Lease {
         }
     }
 
-    /// Takes in what the unit says. False when it has taken from us what somebody here uses.
+    /// Updates the lease from the block. Returns false if a lock that is in local use has been taken away.
     pub(super) fn observe(&mut self, bucket: &Bucket, own: Key, events: &mut VecDeque<Event>) -> bool {
-        let entry = bucket.entries.iter().find(|entry| self.is_of(entry, own) && entry.held().is_some());
+        let entry = bucket.entries.iter().find(|entry| self.owns(entry, own) && entry.held().is_some());
         let held = entry.and_then(Entry::held);
-        self.earned |= held > self.held;
+        self.just_acquired |= held > self.held;
         self.held = held;
-        self.waits = bucket.entries.iter().any(|entry| self.is_of(entry, own) && entry.held().is_none());
+        self.waits = bucket.entries.iter().any(|entry| self.owns(entry, own) && entry.held().is_none());
         let waits = |entry: &&Entry| {
-            let other = matches!(entry.standing, Standing::Waits { .. }) && !self.is_of(entry, own);
-            other && held.is_some_and(|held| entry.is_against(&self.resource, self.span, held))
+            let other = matches!(entry.standing, Standing::Waits { .. }) && !self.owns(entry, own);
+            other && held.is_some_and(|held| entry.conflicts_with(&self.resource, self.span, held))
         };
         let wanted = bucket.entries.iter().filter(waits).filter_map(Entry::mode).max();
         let asked = matches!(entry.map(|entry| entry.standing), Some(Standing::Holds { asked: true, .. }));
@@ -105,15 +105,16 @@ impl Lease {
         self.users.iter().all(|(_, mode)| Some(*mode) <= held)
     }
 
-    /// Gives the lock to those who wait here, as far as it is there. Only while the unit is known to say that we hold it.
+    /// Grants queued requests that the held mode allows. Call it only while the cached block is known to be
+    /// accurate.
     pub(super) fn grant(&mut self, keep: bool, events: &mut VecDeque<Event>) {
         if let Some(id) = self.upgrade.take_if(|_| self.held == Some(Mode::Exclusive)) {
-            // It is the only one: who came meanwhile waits.
+            // The upgrader is the only user, since later requests stay queued.
             self.users.iter_mut().for_each(|user| user.1 = Mode::Exclusive);
             events.push_back(Event::Converted { id, mode: Mode::Exclusive });
         }
         while let Some(&Request { id, mode, .. }) = self.queue.front() {
-            let turn = self.earned || self.wanted.is_none();
+            let turn = self.just_acquired || self.wanted.is_none();
             let room = self.users.iter().all(|(_, user)| user.goes_with(mode));
             if !turn || !room || self.upgrade.is_some() || Some(mode) > self.held {
                 break;
@@ -123,7 +124,7 @@ impl Lease {
             events.push_back(Event::Granted { id });
         }
         if !self.users.is_empty() || self.queue.is_empty() {
-            self.earned = false;
+            self.just_acquired = false;
         }
         if self.held <= self.want(keep) {
             events.extend(self.releasing.drain(..).map(|id| Event::Released { id }));

@@ -1,23 +1,23 @@
-//! Who has what, for people.
+//! Lists holders and waiters for display.
 
 use lunkeep_common::scsi::persistent::Key;
 
 use super::area::Area;
 use super::bucket::{Bucket, BucketError, Entry};
 
-/// A lock as the unit has it.
+/// A lock entry as stored on the LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Who has it or waits for it, and how.
+    /// The holder or waiter.
     pub entry: Entry,
-    /// Whether the owner is registered. If not it is dead, and whoever wants the lock gets it.
+    /// Whether the owner is registered. If not, it is dead and the next request recovers the lock.
     pub registered: bool,
 }
 
-/// Every lock of an area whose blocks were read before the registered keys were, by name.
+/// Lists all entries of a lock area, sorted by name. `keys` must have been read after `blocks`.
 ///
 /// # Errors
-/// [`BucketError`]
+/// Fails if a block is corrupt or holds foreign data.
 pub fn list(area: Area, blocks: &[u8], keys: &[Key]) -> Result<Vec<Listed>, BucketError> {
     let mut listed = Vec::new();
     for block in blocks.chunks(usize::try_from(area.block_len()).unwrap_or(usize::MAX)) {
@@ -26,7 +26,7 @@ pub fn list(area: Area, blocks: &[u8], keys: &[Key]) -> Result<Vec<Listed>, Buck
             entries.into_iter().map(|entry| Listed { registered: keys.contains(&entry.owner), entry }),
         );
     }
-    // Of one resource they stay in their order: that is the one in which it is given.
+    // The sort is stable, so each resource's entries stay in grant order.
     listed.sort_by(|a, b| a.entry.resource.cmp(&b.entry.resource));
     Ok(listed)
 }

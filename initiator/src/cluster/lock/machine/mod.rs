@@ -1,34 +1,37 @@
-//! Locks on a LUN that several nodes use: names that are held by one node, or shared by several. A state machine without sockets and clock.
+//! State machine for shared and exclusive named locks on a LUN. It does no I/O and reads no clock.
 //!
 //! ```text
-//! users ──acquire, convert, release──> Machine ──Command──> a LUN that is claimed with others (type 7)
+//! users ──acquire, convert, release──> Machine ──Command──> a LUN with a shared claim (type 7)
 //!       <──────────Event──────────────         <──Answer───
 //! ```
 //!
-//! The locks stand on the unit, in the area that [`Layout::locks`](crate::cluster::claim::Layout::locks) reserves: a [`Bucket`] of entries for each block,
-//! and a name belongs to the block that its checksum says. COMPARE AND WRITE changes a block as one step. An owner is a reservation
-//! key, and a node has another one in each of its lives.
+//! Locks are stored on the LUN, in the area that [`Layout::locks`](crate::cluster::claim::Layout::locks)
+//! reserves. Each block is a [`Bucket`] of entries, and a name's checksum selects its block. COMPARE AND
+//! WRITE updates a block atomically. Owners are identified by reservation key, which differs in each
+//! incarnation of a node.
 //!
-//! How it is safe:
-//! * Each write of a block gives it the next version, so that no content comes again. A COMPARE AND WRITE whose answer is missing is settled when
-//!   the block has another version than it expected: what it says then is true, and the command can do nothing any more.
-//! * Who is registered may write; who is not may not. So the locks of an owner are freed only when its key is gone for good: its registrations are
-//!   read after its locks were. Where it does not go by itself, somebody decides that it has departed, and PREEMPT AND ABORT ends what
-//!   it had under way.
-//! * What the dead left is put in order by one node at a time, and never after the first of their locks was freed ([`Command::Recover`]).
-//! * No time is compared with that of another node. Time decides only how soon one looks again, and whom one suspects.
+//! Safety rests on these rules:
+//! * Every write increments the block's version, so contents never repeat. A COMPARE AND WRITE with a lost
+//!   response is resolved once the version differs from the one it expected: it can no longer succeed.
+//! * Only registered nodes can write. An owner's locks are therefore freed only when its key is permanently
+//!   gone, as shown by reading the registrations after the locks. If the key remains, the caller must evict
+//!   the owner, and PREEMPT AND ABORT ends its outstanding commands.
+//! * One node at a time recovers a dead owner's work, and never after the first of its locks has been freed
+//!   ([`Command::Recover`]).
+//! * Clocks are never compared between nodes. Time affects only polling and failure suspicion.
 //!
-//! Who waits stands in the block too, in the order of coming, and asks the owner there; the owner takes the question back, counts that, and so
-//! shows that it lives. That there is a question it learns from a bell: one block to look at for all its locks.
+//! Waiters are queued in the block in arrival order. A waiter probes the holder by setting a flag in the
+//! holder's entry, and the holder proves that it is alive by clearing the flag and incrementing a counter.
+//! The holder learns of probes from a doorbell block, so it polls one block for all its locks.
 //!
-//! Deliberately not here: who counts as dead (the caller's [`Machine::depart`]), deadlocks between several locks of one user (take them in one
-//! order), and what is written under a lock. A release comes after every write under it was answered.
+//! The caller decides which nodes are dead ([`Machine::depart`]), avoids deadlock by taking locks in a fixed
+//! order, and releases a lock only after all writes under it have completed.
 
 mod area;
 mod bucket;
+mod bucket_state;
 mod command;
 mod editor;
-mod lane;
 mod lease;
 mod listing;
 mod recovery;

@@ -1,12 +1,12 @@
-//! The locks of the dead: found, put in order, and freed, by one node at a time.
+//! Finds, recovers and frees the locks of dead nodes.
 //!
-//! | step | why |
-//! |---|---|
-//! | the lock of recoverers | what a dead node left is put in order once, not twice at a time |
-//! | read all locks, then the registered keys | an owner was registered when it took its lock, so one that is not there afterwards is gone for good |
-//! | put in order what it left | before anybody else gets its locks |
-//! | note that | who takes over from a recoverer that dies now must not do it again: others work with the first locks that were freed |
-//! | free its locks, then take the note back | |
+//! 1. Take the recovery lock, so that only one node recovers at a time.
+//! 2. Read all locks, then the registered keys. An owner was registered when it took its lock, so if its key
+//!    is missing afterwards it is permanently gone.
+//! 3. Run the recovery callback, before any other node can get the dead owner's locks.
+//! 4. Write a marker. If this node now dies, its successor must not repeat step 3, because other nodes may
+//!    already be using the first freed locks.
+//! 5. Free the locks, then remove the marker.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,31 +18,34 @@ use super::command::{Answer, Command, Event};
 use super::editor::{Edit, Editor, Next};
 use super::resource::{Resource, Span};
 
-/// Where it stands.
+/// The current step of a recovery pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Scanning,
     Checking,
+    /// Running the recovery callback.
     InOrder,
+    /// Writing the marker.
     Noting,
     Freeing,
+    /// Removing the marker.
     Closing,
 }
 
-/// How it goes on.
+/// What the machine should do next.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// With this.
+    /// Send this command.
     Send(Command),
-    /// All locks of the dead are free.
+    /// All locks of dead owners are free.
     Done,
-    /// Not at all, for now.
+    /// The pass failed and should be retried later.
     Failed(String),
-    /// This node is shut out.
+    /// This node is fenced.
     ShutOut,
 }
 
-/// A pass over all locks, under the lock of recoverers.
+/// One pass over the lock area, made while holding the recovery lock.
 #[derive(Debug)]
 pub(super) struct Recovery {
     own: Key,
@@ -52,12 +55,12 @@ pub(super) struct Recovery {
     found: Vec<(u64, Vec<u8>, Bucket)>,
     dead: VecDeque<Key>,
     editor: Editor,
-    /// Blocks with locks of the first of the dead.
+    /// The remaining blocks with entries of the first owner in `dead`.
     blocks: Vec<u64>,
 }
 
 impl Recovery {
-    /// Begins.
+    /// Starts a pass and returns its first command.
     pub(super) fn new(own: Key, area: Area) -> (Self, Command) {
         let editor = Editor::new(area.of(&Resource::recovery()), area.block_len());
         let (found, dead, blocks) = (Vec::new(), VecDeque::new(), Vec::new());
@@ -82,11 +85,11 @@ impl Recovery {
                     self.found.iter().flat_map(|(_, _, bucket)| &bucket.entries).map(|entry| entry.owner);
                 let dead: BTreeSet<Key> = owners.filter(|owner| !keys.contains(owner)).collect();
                 self.dead = dead.into_iter().collect();
-                self.begin()
+                self.next_victim()
             }
             (Stage::InOrder, Answer::Good) => self.edit(Stage::Noting, self.area.of(&Resource::recovery())),
             (Stage::Noting | Stage::Freeing | Stage::Closing, answer) => match self.editor.answer(&answer) {
-                Ok(()) => self.go_on(events),
+                Ok(()) => self.advance(events),
                 Err(error) => Progress::Failed(error.to_string()),
             },
             (stage, answer) => Progress::Failed(format!("{stage:?} was answered with {answer:?}")),
@@ -95,14 +98,14 @@ impl Recovery {
 
     fn scan(&mut self, data: &[u8]) {
         let blocks = data.chunks(usize::try_from(self.area.block_len()).unwrap_or(usize::MAX));
-        // A block that cannot be read keeps its locks; whoever wants one is told why.
+        // Skip undecodable blocks. Requests for their locks report the error.
         let found =
             (0..).zip(blocks).filter_map(|(at, raw)| Some((at, raw.to_vec(), Bucket::decode(raw).ok()?)));
         self.found = found.filter(|(_, _, bucket)| !bucket.entries.is_empty()).collect();
     }
 
-    /// With the first of the dead.
-    fn begin(&mut self) -> Progress {
+    /// Starts recovering the next dead owner.
+    fn next_victim(&mut self) -> Progress {
         let Some(&victim) = self.dead.front() else { return Progress::Done };
         let of = |entry: &&Entry| entry.owner == victim;
         let entries = || self.found.iter().flat_map(|(_, _, bucket)| &bucket.entries).filter(of);
@@ -128,16 +131,16 @@ impl Recovery {
 
     fn edit(&mut self, stage: Stage, block: u64) -> Progress {
         self.stage = stage;
-        // Only of the locks of the dead is known that nobody adds any.
+        // Reuse the scanned block only for freeing: a dead owner cannot have added entries since.
         let known = self.found.iter().find(|(at, _, _)| *at == block && stage == Stage::Freeing);
         self.editor = match known.cloned() {
             Some((_, raw, bucket)) => Editor::with(block, self.area.block_len(), raw, bucket),
             None => Editor::new(block, self.area.block_len()),
         };
-        self.go_on(&mut VecDeque::new())
+        self.advance(&mut VecDeque::new())
     }
 
-    fn go_on(&mut self, events: &mut VecDeque<Event>) -> Progress {
+    fn advance(&mut self, events: &mut VecDeque<Event>) -> Progress {
         let Some(&victim) = self.dead.front() else { return Progress::Done };
         let (stage, block_len) = (self.stage, self.area.block_len());
         let next = self.editor.step(|bucket| {
@@ -149,7 +152,7 @@ impl Recovery {
                     new.add(note);
                 }
                 if !new.fits(block_len) {
-                    // They come again.
+                    // Make space by dropping waiters, which will queue again.
                     new.entries.retain(|entry| !matches!(entry.standing, Standing::Waits { .. }));
                 }
             } else {
@@ -159,12 +162,12 @@ impl Recovery {
         });
         match (next, stage) {
             (Next::Send(command), _) => Progress::Send(command),
-            (Next::Rest, Stage::Closing) => {
+            (Next::Idle, Stage::Closing) => {
                 self.dead.pop_front();
                 events.push_back(Event::Recovered { owner: victim });
-                self.begin()
+                self.next_victim()
             }
-            (Next::Rest, _) => self.free(),
+            (Next::Idle, _) => self.free(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What is locked: a name, and a part of what it stands for.
+//! Lock names, ranges and modes.
 
 use std::fmt;
 
@@ -6,9 +6,10 @@ use sha2::{Digest, Sha256};
 
 use crate::limits::{LOCK_NAME_LEN_MAX, LOCK_PLAIN_NAME_LEN_MAX};
 
-/// A name that can be locked: a file, a virtual disk, a table. Two names are the same resource when they are equal byte by byte.
+/// The name of a lockable object, such as a file, a virtual disk or a table. Names are compared bytewise.
 ///
-/// Names of up to [`LOCK_PLAIN_NAME_LEN_MAX`] bytes stand on the unit as they are; of longer ones it has the SHA-256 digest and the end.
+/// Names of up to [`LOCK_PLAIN_NAME_LEN_MAX`] bytes are stored verbatim. Longer ones are stored as their
+/// SHA-256 digest and a suffix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Resource(Id);
 
@@ -20,28 +21,28 @@ enum Id {
 
 const DIGEST_LEN: usize = 32;
 
-/// Why a name cannot be locked.
+/// Why a lock name is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Nothing.
+    /// The name is empty.
     #[error("the lock name is empty")]
     Empty,
-    /// More than [`LOCK_NAME_LEN_MAX`] bytes.
+    /// The name exceeds [`LOCK_NAME_LEN_MAX`] bytes.
     #[error("the lock name has {len} bytes; the limit is {LOCK_NAME_LEN_MAX}")]
     TooLong {
-        /// Its bytes.
+        /// Its length in bytes.
         len: usize,
     },
-    /// It would spoil a terminal.
+    /// The name contains a control character, which would be unsafe to print.
     #[error("the lock name contains a control character")]
     Control,
 }
 
 impl Resource {
-    /// The resource of this name.
+    /// Creates a resource from its name.
     ///
     /// # Errors
-    /// [`NameError`].
+    /// Fails if the name is empty, is too long or contains a control character.
     pub fn new(name: &str) -> Result<Self, NameError> {
         match name.len() {
             0 => Err(NameError::Empty),
@@ -57,7 +58,7 @@ impl Resource {
         }
     }
 
-    /// The lock of those who free the locks of the dead. No name stands for it.
+    /// The lock that serialises recovery. Its name is empty, so no user name collides with it.
     pub(super) const fn recovery() -> Self {
         Self(Id::Plain(String::new()))
     }
@@ -67,12 +68,12 @@ impl Resource {
         matches!(&self.0, Id::Plain(name) if name.is_empty())
     }
 
-    /// Whether the name was too long to stand on the unit.
+    /// Whether the name is stored as a digest and a suffix.
     pub(super) const fn is_long(&self) -> bool {
         matches!(self.0, Id::Long { .. })
     }
 
-    /// Its bytes on the unit.
+    /// The stored form of the name.
     pub(super) fn bytes(&self) -> Vec<u8> {
         match &self.0 {
             Id::Plain(name) => name.as_bytes().to_vec(),
@@ -80,7 +81,7 @@ impl Resource {
         }
     }
 
-    /// Reads what [`Resource::bytes`] made.
+    /// Parses the output of [`Resource::bytes`].
     pub(super) fn of(bytes: &[u8], long: bool) -> Option<Self> {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
         Some(Self(if long {
@@ -92,7 +93,7 @@ impl Resource {
     }
 }
 
-/// The name, or its end after three dots.
+/// Shows the name, or `...` and the suffix of a long one.
 impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
@@ -103,7 +104,7 @@ impl fmt::Display for Resource {
     }
 }
 
-/// A part of a resource, by default all of it. What the numbers count is up to those who share the resource.
+/// A half-open range within a resource. The resource's users define the unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Span {
     start: u64,
@@ -111,45 +112,45 @@ pub struct Span {
 }
 
 impl Span {
-    /// Everything.
+    /// The whole resource.
     pub const ALL: Self = Self { start: 0, end: u64::MAX };
 
-    /// From `start` up to but without `end`; `None` when that is nothing.
+    /// The range `start..end`, or `None` if it is empty.
     #[must_use]
     pub const fn new(start: u64, end: u64) -> Option<Self> {
         if start < end { Some(Self { start, end }) } else { None }
     }
 
-    /// Its beginning.
+    /// The inclusive start.
     #[must_use]
     pub const fn start(self) -> u64 {
         self.start
     }
 
-    /// The first number behind it.
+    /// The exclusive end.
     #[must_use]
     pub const fn end(self) -> u64 {
         self.end
     }
 
-    /// Whether both have something in common.
+    /// Whether the ranges intersect.
     #[must_use]
     pub const fn overlaps(self, other: Self) -> bool {
         self.start < other.end && other.start < self.end
     }
 }
 
-/// How a resource is held.
+/// A lock mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Mode {
-    /// Beside others who hold it so.
+    /// Compatible with other shared holders.
     Shared,
-    /// Alone.
+    /// Incompatible with any other holder.
     Exclusive,
 }
 
 impl Mode {
-    /// Whether two may hold the same at once.
+    /// Whether the two modes are compatible.
     #[must_use]
     pub const fn goes_with(self, other: Self) -> bool {
         matches!((self, other), (Self::Shared, Self::Shared))
@@ -161,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_differ_anywhere_are_different_resources() {
+    fn distinct_names_are_distinct_resources() {
         let long = "x".repeat(LOCK_NAME_LEN_MAX);
         let other = format!("y{}", &long[1..]);
         let names = ["a", "b", "a ", "vm/1.vhdx", &long, &other, &long[1..], "ä"];
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_name_is_shown_by_its_end_and_cut_between_characters() {
+    fn long_name_displays_valid_suffix() {
         for pad in 0..4 {
             let name = format!("{}{}", "a".repeat(pad), "ü".repeat(60));
             let shown = Resource::new(&name).unwrap().to_string();
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_stands_for_the_lock_of_recoverers() {
+    fn invalid_names_are_rejected() {
         assert_eq!(Resource::new(""), Err(NameError::Empty));
         let len = LOCK_NAME_LEN_MAX + 1;
         assert_eq!(Resource::new(&"a".repeat(len)), Err(NameError::TooLong { len }));
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_that_only_touch_have_nothing_in_common() {
+    fn adjacent_spans_do_not_overlap() {
         let span = |start, end| Span::new(start, end).unwrap();
         assert!(!span(0, 5).overlaps(span(5, 6)) && !span(5, 6).overlaps(span(0, 5)));
         assert!(span(0, 6).overlaps(span(5, 6)) && span(2, 3).overlaps(Span::ALL));

@@ -1,4 +1,4 @@
-//! The locks of one node.
+//! The lock state machine of one node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -7,27 +7,27 @@ use lunkeep_common::scsi::persistent::Key;
 
 use super::area::Area;
 use super::bucket::Bucket;
+use super::bucket_state::{BucketState, Context};
 use super::command::{Answer, Command, CommandId, Event, LockError, RequestId};
 use super::editor::{Edit, Editor, Next};
-use super::lane::{Lane, Surroundings};
 use super::lease::Request;
 use super::recovery::{Progress, Recovery};
 use super::resource::{Mode, Resource, Span};
 
-/// How often is looked, and how long is waited. Nothing that is safe rests on these.
+/// Polling intervals and timeouts. Safety does not depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
-    /// The first pause of one who waits; each is twice as long as the one before.
+    /// A waiter's initial polling interval. It doubles after each poll.
     pub look_min: Duration,
-    /// The longest pause of one who waits.
+    /// A waiter's maximum polling interval.
     pub look_max: Duration,
-    /// How often an owner looks whether somebody waits.
+    /// How often a holder polls its doorbell for waiters.
     pub bell: Duration,
-    /// How often one who waits asks the owner, and looks whether it is registered.
+    /// How often a waiter probes the holder and checks its registration.
     pub ask: Duration,
-    /// An owner that has not answered for so long is [`Event::Silent`].
+    /// How long a probe may go unacknowledged before [`Event::Silent`].
     pub silence: Duration,
-    /// One who waits and lets its turn pass for so long goes to the end.
+    /// How long a waiter may leave a free lock untaken before it loses its place in the queue.
     pub stalled: Duration,
 }
 
@@ -44,23 +44,23 @@ impl Default for Pace {
     }
 }
 
-/// Whose locks, and where.
+/// Settings of a [`Machine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The key that the node is registered with. No earlier life of any node has had it.
+    /// The node's registered key. No earlier incarnation of any node may have used it.
     pub key: Key,
-    /// The blocks for locks.
+    /// The lock area.
     pub area: Area,
-    /// A lock that nobody uses is kept until another node wants it.
+    /// Cache unused locks until another node wants them.
     pub keep: bool,
-    /// Pauses.
+    /// Polling intervals and timeouts.
     pub pace: Pace,
 }
 
-/// For whom a command is.
+/// Identifies the handler for a command's result.
 #[derive(Clone, Copy, Debug)]
-enum For {
-    Lane(u64),
+enum Purpose {
+    BucketState(u64),
     Bell,
     Ring,
     Keys,
@@ -68,44 +68,44 @@ enum For {
     Recovery,
 }
 
-/// The request of recovery itself.
+/// The internal request for the recovery lock.
 const RECOVERY: RequestId = RequestId(0);
 
-/// The locks of one node on one unit, for any number of users. See the [module](super).
+/// Manages one node's locks on one LUN, for any number of local users. See the [module](super).
 #[derive(Debug)]
 pub struct Machine {
-    around: Surroundings,
+    context: Context,
     area: Area,
-    lanes: BTreeMap<u64, Lane>,
+    buckets: BTreeMap<u64, BucketState>,
     requests: BTreeMap<RequestId, u64>,
     commands: VecDeque<(CommandId, Command)>,
-    under_way: BTreeMap<CommandId, For>,
+    in_flight: BTreeMap<CommandId, Purpose>,
     events: VecDeque<Event>,
     last_request: u64,
     last_command: u64,
-    /// When our bell is looked at next, and the version that it had.
+    /// Time of the next poll of our doorbell; `bell_version` is the version last seen.
     bell: Option<Duration>,
-    heard: Option<u64>,
-    /// Owners that are to be told, and the bell that is being rung.
+    bell_version: Option<u64>,
+    /// Owners whose doorbells need ringing; `ringing` is the update in progress.
     rings: BTreeSet<Key>,
     ringing: Option<Editor>,
-    /// Owners whose registrations are to be looked at, and those for whom it is done now.
+    /// Owners whose registrations need checking; `checking` has those covered by the READ KEYS in flight.
     suspects: BTreeSet<Key>,
     checking: Option<BTreeSet<Key>>,
     recovery: Option<Recovery>,
-    /// The lock of recoverers was asked for.
+    /// The recovery lock has been requested.
     recovering: bool,
-    /// After a recovery that failed.
+    /// The earliest time for the next recovery pass.
     recover_at: Duration,
     lost: bool,
 }
 
 impl Machine {
-    /// No locks yet.
+    /// Creates a machine that holds no locks.
     #[must_use]
     pub const fn new(config: Config) -> Self {
         let Config { key, area, keep, pace } = config;
-        let around = Surroundings {
+        let context = Context {
             own: key,
             now: Duration::ZERO,
             pace,
@@ -115,17 +115,17 @@ impl Machine {
             alive: BTreeSet::new(),
         };
         Self {
-            around,
+            context,
             area,
-            lanes: BTreeMap::new(),
+            buckets: BTreeMap::new(),
             requests: BTreeMap::new(),
             commands: VecDeque::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             events: VecDeque::new(),
             last_request: RECOVERY.0,
             last_command: 0,
             bell: None,
-            heard: None,
+            bell_version: None,
             rings: BTreeSet::new(),
             ringing: None,
             suspects: BTreeSet::new(),
@@ -137,13 +137,14 @@ impl Machine {
         }
     }
 
-    /// Asks for a lock. [`Event::Granted`] follows; for who is not `patient` perhaps [`Event::Refused`].
+    /// Requests a lock. [`Event::Granted`] follows on success. If `patient` is false, a conflict yields
+    /// [`Event::Refused`] instead of a wait.
     pub fn acquire(&mut self, resource: &Resource, span: Span, mode: Mode, patient: bool) -> RequestId {
         self.last_request += 1;
         let id = RequestId(self.last_request);
         if !patient {
-            // Who is refused is refused by the living.
-            self.around.alive.clear();
+            // Check registrations again, so that a dead holder cannot cause a refusal.
+            self.context.alive.clear();
         }
         self.enqueue(resource, span, Request { id, mode, patient });
         id
@@ -154,90 +155,92 @@ impl Machine {
             return;
         }
         let block = self.area.of(resource);
-        let lane = self.lanes.entry(block).or_insert_with(|| Lane::new(block, self.around.block_len));
-        lane.lease(resource, span).queue.push_back(request);
-        lane.wake(self.around.keep, &mut self.events);
+        let state =
+            self.buckets.entry(block).or_insert_with(|| BucketState::new(block, self.context.block_len));
+        state.lease(resource, span).queue.push_back(request);
+        state.wake(self.context.keep, &mut self.events);
         self.requests.insert(request.id, block);
         self.step(block);
     }
 
-    /// Gives a lock back, or ends the wait for it. Everything that was written under it has been answered before. [`Event::Released`]
-    /// follows, and no [`Event::Granted`] any more.
+    /// Releases a lock or cancels a request. All writes under the lock must have completed.
+    /// [`Event::Released`] follows, and a pending [`Event::Granted`] is discarded.
     pub fn release(&mut self, id: RequestId) {
         self.events.retain(|event| *event != Event::Granted { id });
-        self.change(id, |lane| lane.release(id));
+        self.change(id, |state| state.release(id));
     }
 
-    /// Holds a lock in another mode. Less is always possible: [`Event::Converted`] follows. More is, if nobody else shares the lock, here or
-    /// on another node; else [`Event::NotConverted`] follows, and it stays shared.
+    /// Changes a lock's mode. A downgrade always yields [`Event::Converted`]. An upgrade does so only if
+    /// there is no other holder, local or remote; otherwise [`Event::NotConverted`] follows and the lock
+    /// stays shared.
     pub fn convert(&mut self, id: RequestId, mode: Mode) {
-        let mut told = None;
-        self.change(id, |lane| lane.convert(id, mode, &mut told));
-        self.events.extend(told);
+        let mut outcome = None;
+        self.change(id, |state| state.convert(id, mode, &mut outcome));
+        self.events.extend(outcome);
     }
 
-    fn change(&mut self, id: RequestId, change: impl FnOnce(&mut Lane) -> bool) {
+    fn change(&mut self, id: RequestId, change: impl FnOnce(&mut BucketState) -> bool) {
         let Some(&block) = self.requests.get(&id) else { return };
-        let Some(lane) = self.lanes.get_mut(&block) else { return };
-        if change(lane) {
-            lane.wake(self.around.keep, &mut self.events);
+        let Some(state) = self.buckets.get_mut(&block) else { return };
+        if change(state) {
+            state.wake(self.context.keep, &mut self.events);
             self.step(block);
         }
     }
 
-    /// Looks at all locks soon: a message said that somebody waits, or has released one.
+    /// Polls all buckets in use now, for example after another node reported a wait or a release.
     pub fn look(&mut self) {
-        self.lanes.values_mut().for_each(Lane::look);
+        self.buckets.values_mut().for_each(BucketState::look);
         self.step_all();
     }
 
-    /// The owner of a key takes part no more: it is shut out, and its locks are freed. Proof is the caller's business.
+    /// Fences the owner of `victim` and frees its locks. The caller must have proof of its eviction.
     pub fn depart(&mut self, victim: Key) {
-        if !self.lost && victim != self.around.own {
-            self.send(For::Fence(victim), Command::Fence { victim });
+        if !self.lost && victim != self.context.own {
+            self.send(Purpose::Fence(victim), Command::Fence { victim });
         }
     }
 
-    /// Gives back what nobody uses, from now on at once.
+    /// Releases cached locks and disables caching.
     pub fn keep_nothing(&mut self) {
-        self.around.keep = false;
-        self.lanes.values_mut().for_each(|lane| lane.wake(false, &mut self.events));
+        self.context.keep = false;
+        self.buckets.values_mut().for_each(|state| state.wake(false, &mut self.events));
         self.step_all();
     }
 
-    /// Whether the unit has nothing of this node, and nothing is under way for it.
+    /// Whether this node has no entries on the LUN and no work in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        let at_rest = |lane: &Lane| lane.is_at_rest() && lane.leases.is_empty();
-        self.lost || (!self.recovering && self.lanes.values().all(at_rest))
+        let at_rest = |state: &BucketState| state.is_idle() && state.leases.is_empty();
+        self.lost || (!self.recovering && self.buckets.values().all(at_rest))
     }
 
-    /// The node is shut out, or its claim is lost.
+    /// Reports that the node was fenced or lost its claim.
     pub fn lose(&mut self) {
         if !self.lost {
             self.lost = true;
-            (self.lanes, self.recovery, self.bell) = (BTreeMap::new(), None, None);
+            (self.buckets, self.recovery, self.bell) = (BTreeMap::new(), None, None);
             self.commands.clear();
-            self.under_way.clear();
+            self.in_flight.clear();
             self.events.push_back(Event::Lost);
         }
     }
 
-    /// It is so late now, counted from any moment.
+    /// Advances the clock to `now`, measured from any fixed origin.
     pub fn advance(&mut self, now: Duration) {
-        self.around.now = now.max(self.around.now);
+        self.context.now = now.max(self.context.now);
         self.step_all();
     }
 
-    /// When [`Machine::advance`] is to be called at the latest.
+    /// The latest time at which to call [`Machine::advance`].
     #[must_use]
     pub fn deadline(&self) -> Option<Duration> {
-        let waits = !self.around.gone.is_empty() && !self.recovering;
-        let lanes = self.lanes.values().filter_map(Lane::deadline);
-        lanes.chain(self.bell).chain(waits.then_some(self.recover_at)).min()
+        let waits = !self.context.gone.is_empty() && !self.recovering;
+        let buckets = self.buckets.values().filter_map(BucketState::deadline);
+        buckets.chain(self.bell).chain(waits.then_some(self.recover_at)).min()
     }
 
-    /// The next command to carry out.
+    /// The next command to execute.
     pub fn poll_command(&mut self) -> Option<(CommandId, Command)> {
         self.commands.pop_front()
     }
@@ -249,30 +252,31 @@ impl Machine {
             self.requests.remove(&id);
         }
         if matches!(event, Event::Failed { error: LockError::Full, .. }) {
-            // Those who take the room may have died when somebody asks for it again.
-            self.around.alive.clear();
+            // The owners that fill the block may die before the next attempt, so check them again then.
+            self.context.alive.clear();
         }
         Some(event)
     }
 
-    /// How a command ended.
+    /// Reports a command's result.
     pub fn answer(&mut self, id: CommandId, answer: Answer) {
-        let Some(whose) = self.under_way.remove(&id) else { return };
+        let Some(purpose) = self.in_flight.remove(&id) else { return };
         if answer == Answer::ShutOut {
             return self.lose();
         }
-        match whose {
-            For::Lane(block) => {
-                if let Some(lane) = self.lanes.get_mut(&block)
-                    && !lane.answer(&answer, &self.around, &mut self.events)
+        match purpose {
+            Purpose::BucketState(block) => {
+                if let Some(state) = self.buckets.get_mut(&block)
+                    && !state.answer(&answer, &self.context, &mut self.events)
                 {
                     return self.lose();
                 }
                 self.step(block);
             }
-            For::Bell => self.heard(&answer),
-            For::Ring => {
-                // If somebody else rang, that does as well. A ring that is lost is repeated with the question.
+            Purpose::Bell => self.on_bell(&answer),
+            Purpose::Ring => {
+                // A miscompare means that another node rang, which is as good. A lost ring is repeated with
+                // the next probe.
                 let read = matches!(answer, Answer::Data(_));
                 let Some(mut editor) = self.ringing.take() else { return };
                 if read && editor.answer(&answer).is_ok() {
@@ -281,19 +285,19 @@ impl Machine {
                     self.ring_next();
                 }
             }
-            For::Keys => self.checked(answer),
-            For::Fence(victim) => match answer {
+            Purpose::Keys => self.on_keys(answer),
+            Purpose::Fence(victim) => match answer {
                 Answer::Good => {
-                    self.around.gone.insert(victim);
+                    self.context.gone.insert(victim);
                     self.step_all();
                 }
                 Answer::Failed(reason) => self.events.push_back(Event::NotRecovered { reason }),
                 _ => {
                     self.suspects.insert(victim);
-                    self.check();
+                    self.check_suspects();
                 }
             },
-            For::Recovery => {
+            Purpose::Recovery => {
                 let progress =
                     self.recovery.as_mut().map(|recovery| recovery.answer(answer, &mut self.events));
                 self.recover(progress);
@@ -301,59 +305,59 @@ impl Machine {
         }
     }
 
-    fn send(&mut self, whose: For, command: Command) {
+    fn send(&mut self, purpose: Purpose, command: Command) {
         self.last_command += 1;
         let id = CommandId(self.last_command);
-        self.under_way.insert(id, whose);
+        self.in_flight.insert(id, purpose);
         self.commands.push_back((id, command));
     }
 
     fn step_all(&mut self) {
-        let blocks: Vec<u64> = self.lanes.keys().copied().collect();
-        blocks.into_iter().for_each(|block| self.step_lane(block));
-        self.others();
+        let blocks: Vec<u64> = self.buckets.keys().copied().collect();
+        blocks.into_iter().for_each(|block| self.step_bucket(block));
+        self.step_shared();
     }
 
     fn step(&mut self, block: u64) {
-        self.step_lane(block);
-        self.others();
+        self.step_bucket(block);
+        self.step_shared();
     }
 
-    fn step_lane(&mut self, block: u64) {
-        let Some(lane) = self.lanes.get_mut(&block) else { return };
-        let next = lane.step(&self.around, &mut self.events);
-        self.suspects.append(&mut lane.suspects);
-        self.rings.append(&mut lane.rings);
+    fn step_bucket(&mut self, block: u64) {
+        let Some(state) = self.buckets.get_mut(&block) else { return };
+        let next = state.step(&self.context, &mut self.events);
+        self.suspects.append(&mut state.suspects);
+        self.rings.append(&mut state.rings);
         if let Next::Send(command) = next {
-            self.send(For::Lane(block), command);
+            self.send(Purpose::BucketState(block), command);
         }
     }
 
-    /// What is not the business of a single lane.
-    fn others(&mut self) {
-        self.take_own_events();
-        self.check();
+    /// Runs the work that spans buckets: registration checks, doorbells and recovery.
+    fn step_shared(&mut self) {
+        self.take_recovery_events();
+        self.check_suspects();
         if self.ringing.is_none() {
             self.ring_next();
         }
-        let holds = self.lanes.values().any(Lane::holds);
-        let due = self.bell.filter(|_| holds).is_some_and(|bell| bell <= self.around.now);
+        let holds = self.buckets.values().any(BucketState::holds);
+        let due = self.bell.filter(|_| holds).is_some_and(|bell| bell <= self.context.now);
         if due {
-            let block = self.area.bell(self.around.own);
-            self.send(For::Bell, Command::Read { block, blocks: 1 });
+            let block = self.area.bell(self.context.own);
+            self.send(Purpose::Bell, Command::Read { block, blocks: 1 });
         }
         if due || self.bell.is_some() != holds {
-            self.bell = holds.then_some(self.around.now + self.around.pace.bell);
+            self.bell = holds.then_some(self.context.now + self.context.pace.bell);
         }
-        if !self.around.gone.is_empty() && !self.recovering && self.recover_at <= self.around.now {
+        if !self.context.gone.is_empty() && !self.recovering && self.recover_at <= self.context.now {
             self.recovering = true;
             let request = Request { id: RECOVERY, mode: Mode::Exclusive, patient: true };
             self.enqueue(&Resource::recovery(), Span::ALL, request);
         }
     }
 
-    /// What became of the request for the lock of recoverers.
-    fn take_own_events(&mut self) {
+    /// Consumes the events of the internal request for the recovery lock.
+    fn take_recovery_events(&mut self) {
         let own = |event: &Event| match event {
             Event::Granted { id }
             | Event::Released { id }
@@ -372,9 +376,9 @@ impl Machine {
         for event in taken {
             match event {
                 Event::Granted { .. } => {
-                    let (recovery, command) = Recovery::new(self.around.own, self.area);
+                    let (recovery, command) = Recovery::new(self.context.own, self.area);
                     self.recovery = Some(recovery);
-                    self.send(For::Recovery, command);
+                    self.send(Purpose::Recovery, command);
                 }
                 Event::Failed { error, .. } => self.recover(Some(Progress::Failed(error.to_string()))),
                 _ => {}
@@ -382,67 +386,68 @@ impl Machine {
         }
     }
 
-    fn heard(&mut self, answer: &Answer) {
+    fn on_bell(&mut self, answer: &Answer) {
         let Answer::Data(raw) = answer else { return };
         let version = Bucket::decode(raw).ok().map(|bucket| bucket.version);
-        if version != self.heard {
-            self.heard = version;
-            self.lanes.values_mut().filter(|lane| lane.holds()).for_each(Lane::look);
+        if version != self.bell_version {
+            self.bell_version = version;
+            self.buckets.values_mut().filter(|state| state.holds()).for_each(BucketState::look);
             self.step_all();
         }
     }
 
     fn ring_next(&mut self) {
         if let Some(owner) = self.rings.pop_first() {
-            self.ring(Editor::new(self.area.bell(owner), self.around.block_len));
+            self.ring(Editor::new(self.area.bell(owner), self.context.block_len));
         }
     }
 
     fn ring(&mut self, mut editor: Editor) {
         if let Next::Send(command) = editor.step(|bucket| Edit::Change(bucket.clone())) {
             self.ringing = Some(editor);
-            self.send(For::Ring, command);
+            self.send(Purpose::Ring, command);
         }
     }
 
-    /// Looks who of the suspects is registered. They had locks, or waited, before the question is sent: who is not there is gone.
-    fn check(&mut self) {
+    /// Sends READ KEYS for the suspects. Their entries were read earlier, so a missing key means a dead
+    /// owner.
+    fn check_suspects(&mut self) {
         if !self.suspects.is_empty() && self.checking.is_none() {
             self.checking = Some(std::mem::take(&mut self.suspects));
-            self.send(For::Keys, Command::ReadKeys);
+            self.send(Purpose::Keys, Command::ReadKeys);
         }
     }
 
-    fn checked(&mut self, answer: Answer) {
+    fn on_keys(&mut self, answer: Answer) {
         let Some(suspects) = self.checking.take() else { return };
-        let Answer::Keys(keys) = answer else { return self.others() };
-        if !keys.contains(&self.around.own) {
+        let Answer::Keys(keys) = answer else { return self.step_shared() };
+        if !keys.contains(&self.context.own) {
             return self.lose();
         }
         let (alive, gone): (Vec<Key>, Vec<Key>) = suspects.into_iter().partition(|key| keys.contains(key));
-        let news = !gone.is_empty() || alive.iter().any(|key| !self.around.alive.contains(key));
-        self.around.gone.extend(gone);
-        self.around.alive.extend(alive);
-        if news {
-            let keep = self.around.keep;
-            self.lanes.values_mut().for_each(|lane| lane.wake(keep, &mut self.events));
+        let changed = !gone.is_empty() || alive.iter().any(|key| !self.context.alive.contains(key));
+        self.context.gone.extend(gone);
+        self.context.alive.extend(alive);
+        if changed {
+            let keep = self.context.keep;
+            self.buckets.values_mut().for_each(|state| state.wake(keep, &mut self.events));
         }
         self.step_all();
     }
 
     fn recover(&mut self, progress: Option<Progress>) {
         match progress {
-            Some(Progress::Send(command)) => return self.send(For::Recovery, command),
+            Some(Progress::Send(command)) => return self.send(Purpose::Recovery, command),
             Some(Progress::ShutOut) => return self.lose(),
-            // All that was known to be gone when the locks were read has none any more.
-            Some(Progress::Done) => self.around.gone.clear(),
+            // Every owner known to be dead at the scan now has no locks.
+            Some(Progress::Done) => self.context.gone.clear(),
             Some(Progress::Failed(reason)) => self.events.push_back(Event::NotRecovered { reason }),
             None => {}
         }
         (self.recovery, self.recovering) = (None, false);
-        self.recover_at = self.around.now + self.around.pace.look_max;
+        self.recover_at = self.context.now + self.context.pace.look_max;
         self.release(RECOVERY);
-        self.lanes.values_mut().filter(|lane| lane.deadline().is_some()).for_each(Lane::look);
+        self.buckets.values_mut().filter(|state| state.deadline().is_some()).for_each(BucketState::look);
         self.step_all();
     }
 }

@@ -1,7 +1,7 @@
-//! One block of names: the leases that fall into it, and one command at a time towards what they want.
+//! This node's state for one bucket: its leases, with at most one command in flight.
 //!
-//! Whatever an answer was, the block is compared with what is wanted, and changed until it says that. So it does not matter which of the
-//! changes came from whom, or whether an unanswered one was done.
+//! After every result, the block is compared with the desired state and edited until they match. It therefore
+//! does not matter which node made a change, or whether a write with an unknown outcome executed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -15,64 +15,64 @@ use super::lease::{Lease, Request};
 use super::resource::{Mode, Resource, Span};
 use super::state::Pace;
 
-/// What lanes share.
+/// State shared by all buckets.
 #[derive(Debug)]
-pub(super) struct Surroundings {
+pub(super) struct Context {
     pub(super) own: Key,
     pub(super) now: Duration,
     pub(super) pace: Pace,
     pub(super) block_len: u32,
-    /// Locks that nobody uses are kept until others want them.
+    /// Cache unused locks until another node wants them.
     pub(super) keep: bool,
-    /// Keys that are not registered any more, and never will be.
+    /// Keys that are no longer registered. A key is never registered again.
     pub(super) gone: BTreeSet<Key>,
-    /// Keys that were registered when somebody looked last.
+    /// Keys that were registered at the last READ KEYS.
     pub(super) alive: BTreeSet<Key>,
 }
 
-impl Surroundings {
-    /// Whether an owner was seen to be registered.
+impl Context {
+    /// Whether an owner is known to be registered.
     fn is_alive(&self, key: Key) -> bool {
         key == self.own || self.alive.contains(&key)
     }
 }
 
-/// Why a lease is not as it should be.
+/// Why a lease cannot reach its desired mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Obstacle {
-    /// These have the lock, or were there before.
+    /// These owners hold the lock or are queued ahead of us.
     Others(Vec<Key>),
-    /// No room: these have it.
+    /// The block is filled by the entries of these owners.
     Full(Vec<Key>),
 }
 
 #[derive(Debug)]
-pub(super) struct Lane {
+pub(super) struct BucketState {
     editor: Editor,
     pub(super) leases: Vec<Lease>,
     awake: bool,
-    /// When to look next, and how long to wait after that.
+    /// Time of the next poll; `pause` is the current backoff.
     look: Option<Duration>,
     pause: Duration,
-    /// When owners are asked (again).
+    /// Time of the next liveness probe.
     ask: Duration,
-    /// Owners that were asked and have not answered: an entry with the question, and for how long that was seen.
+    /// Owners with an unacknowledged probe: the probed entry, and for how long it was seen unchanged.
     asked: BTreeMap<Key, (Entry, Duration)>,
-    /// When it was looked at last whether they have.
-    judged: Duration,
-    /// Only others who wait stand against us: since when, and at which version.
+    /// When the probes were last checked.
+    last_check: Duration,
+    /// Set while only other waiters block us: the block's version, and when it was first seen.
     stalled: Option<(u64, Duration)>,
-    /// The block is to be read, whatever is known of it.
-    unseen: bool,
-    /// Owners that stood in the way when the block was read last.
-    in_the_way: BTreeSet<Key>,
-    /// Those of them whose registrations are to be looked at.
+    /// The block must be read again, even if it is cached.
+    needs_read: bool,
+    /// Owners that blocked us at the last read.
+    blockers: BTreeSet<Key>,
+    /// Blockers whose registrations need checking.
     pub(super) suspects: BTreeSet<Key>,
-    /// Those of them that are to be told that they were asked.
+    /// Probed blockers whose doorbells need ringing.
     pub(super) rings: BTreeSet<Key>,
 }
 
-impl Lane {
+impl BucketState {
     pub(super) const fn new(block: u64, block_len: u32) -> Self {
         Self {
             editor: Editor::new(block, block_len),
@@ -82,10 +82,10 @@ impl Lane {
             pause: Duration::ZERO,
             ask: Duration::ZERO,
             asked: BTreeMap::new(),
-            judged: Duration::ZERO,
+            last_check: Duration::ZERO,
             stalled: None,
-            unseen: false,
-            in_the_way: BTreeSet::new(),
+            needs_read: false,
+            blockers: BTreeSet::new(),
             suspects: BTreeSet::new(),
             rings: BTreeSet::new(),
         }
@@ -100,7 +100,7 @@ impl Lane {
         &mut self.leases[at]
     }
 
-    /// A request came, changed or went.
+    /// Called when a request is added, changed or removed.
     pub(super) fn wake(&mut self, keep: bool, events: &mut VecDeque<Event>) {
         (self.awake, self.look) = (true, None);
         if self.editor.is_certain() {
@@ -108,64 +108,69 @@ impl Lane {
         }
     }
 
-    /// Others have changed the block.
+    /// Schedules a read, because another node may have changed the block.
     pub(super) const fn look(&mut self) {
-        (self.awake, self.look, self.unseen) = (true, None, true);
+        (self.awake, self.look, self.needs_read) = (true, None, true);
         self.pause = Duration::ZERO;
     }
 
-    /// Whether somebody here has a lock that others may want.
+    /// Whether this node holds any lock in the bucket.
     pub(super) fn holds(&self) -> bool {
         self.leases.iter().any(|lease| lease.held.is_some())
     }
 
-    /// Whether nothing is to be done.
-    pub(super) fn is_at_rest(&self) -> bool {
+    /// Whether no work is pending.
+    pub(super) fn is_idle(&self) -> bool {
         !self.awake && self.look.is_none() && !self.editor.is_busy()
     }
 
-    /// When it wants to go on.
+    /// Time of the next poll.
     pub(super) const fn deadline(&self) -> Option<Duration> {
         self.look
     }
 
-    pub(super) fn step(&mut self, around: &Surroundings, events: &mut VecDeque<Event>) -> Next {
-        if self.look.is_some_and(|look| look <= around.now) {
+    pub(super) fn step(&mut self, context: &Context, events: &mut VecDeque<Event>) -> Next {
+        if self.look.is_some_and(|look| look <= context.now) {
             (self.awake, self.look) = (true, None);
         }
         if !self.awake || self.look.is_some() || self.editor.is_busy() {
-            return Next::Rest;
+            return Next::Idle;
         }
-        if !self.editor.is_in_doubt() {
-            self.leases.retain(|lease| !lease.is_over());
+        if !self.editor.has_unresolved_write() {
+            self.leases.retain(|lease| !lease.is_unused());
             if self.leases.is_empty() {
                 self.awake = false;
-                return Next::Rest;
+                return Next::Idle;
             }
         }
-        if std::mem::take(&mut self.unseen) {
+        if std::mem::take(&mut self.needs_read) {
             self.editor.forget();
         }
         loop {
             let mut obstacles = Vec::new();
-            let push = self.stalled.filter(|(_, since)| *since + around.pace.stalled <= around.now);
-            let plan = Plan { around, ask: self.ask <= around.now, push: push.map(|(version, _)| version) };
+            let overtake = self.stalled.filter(|(_, since)| *since + context.pace.stalled <= context.now);
+            let plan = Plan {
+                context,
+                ask: self.ask <= context.now,
+                overtake: overtake.map(|(version, _)| version),
+            };
             let leases = &self.leases;
             let next = self.editor.step(|bucket| plan.edit(bucket, leases, &mut obstacles));
-            if next != Next::Rest || !self.turn_away(&obstacles, around, events) {
-                if next == Next::Rest {
-                    self.rest(&obstacles, around, events);
+            if next != Next::Idle || !self.reject_blocked(&obstacles, context, events) {
+                if next == Next::Idle {
+                    self.go_idle(&obstacles, context, events);
                 }
                 return next;
             }
         }
     }
 
-    /// Ends what does not want to wait, or would wait in vain. True when there was any: the next one may have more luck.
-    fn turn_away(
+    /// Rejects blocked upgrades, non-blocking requests and requests that find the block full. Returns true if
+    /// any was rejected, since the next in the queue may then succeed.
+    fn reject_blocked(
         &mut self,
         obstacles: &[Option<Obstacle>],
-        around: &Surroundings,
+        context: &Context,
         events: &mut VecDeque<Event>,
     ) -> bool {
         let before = events.len();
@@ -178,84 +183,85 @@ impl Lane {
             }
             let impatient = lease.queue.iter().position(|request| !request.patient);
             let (at, by) = match obstacle {
-                // The dead are in nobody's way for long, and their room is free soon.
+                // A blocker may be dead. If so, its locks and their space will soon be freed.
                 Some(Obstacle::Others(by) | Obstacle::Full(by))
-                    if by.iter().any(|key| !around.is_alive(*key)) =>
+                    if by.iter().any(|key| !context.is_alive(*key)) =>
                 {
                     continue;
                 }
-                // Nobody is asked to make room, so there is nothing to wait for.
+                // Holders are never asked to free space, so waiting would not help.
                 Some(Obstacle::Full(_)) => (Some(0), None),
                 Some(Obstacle::Others(by)) => (impatient, Some(by.clone())),
-                // Others have it here.
-                None => (impatient, Some(vec![around.own])),
+                // The conflict is with a local user.
+                None => (impatient, Some(vec![context.own])),
             };
             let Some(Request { id, .. }) = at.and_then(|at| lease.queue.remove(at)) else { continue };
             let full = Event::Failed { id, error: LockError::Full };
             events.push_back(by.map_or(full, |by| Event::Refused { id, by }));
             if self.editor.is_certain() {
-                lease.grant(around.keep, events);
+                lease.grant(context.keep, events);
             }
         }
         events.len() > before
     }
 
-    /// Nothing can be done now.
-    fn rest(&mut self, obstacles: &[Option<Obstacle>], around: &Surroundings, events: &mut VecDeque<Event>) {
+    /// Goes idle, or schedules the next poll if a lease is blocked.
+    fn go_idle(&mut self, obstacles: &[Option<Obstacle>], context: &Context, events: &mut VecDeque<Event>) {
         self.awake = false;
-        self.editor.grow_stale();
+        self.editor.mark_stale();
         let others = obstacles.iter().flatten().flat_map(|obstacle| match obstacle {
             Obstacle::Others(by) | Obstacle::Full(by) => by,
         });
-        self.in_the_way = others.copied().filter(|&key| key != around.own).collect();
+        self.blockers = others.copied().filter(|&key| key != context.own).collect();
         if obstacles.iter().all(Option::is_none) {
             (self.pause, self.ask, self.stalled) = (Duration::ZERO, Duration::ZERO, None);
-            self.leases.retain(|lease| !lease.is_over());
+            self.leases.retain(|lease| !lease.is_unused());
             return self.asked.clear();
         }
-        self.pause = (self.pause * 2).clamp(around.pace.look_min, around.pace.look_max);
-        self.look = Some(around.now + self.pause);
-        self.judge(around, events);
+        self.pause = (self.pause * 2).clamp(context.pace.look_min, context.pace.look_max);
+        self.look = Some(context.now + self.pause);
+        self.check_blockers(context, events);
     }
 
-    /// Who does not answer, and whether those before us take what they could.
-    fn judge(&mut self, around: &Surroundings, events: &mut VecDeque<Event>) {
+    /// Detects unresponsive holders, and earlier waiters that fail to take a free lock.
+    fn check_blockers(&mut self, context: &Context, events: &mut VecDeque<Event>) {
         let Some(bucket) = self.editor.bucket() else { return };
-        let in_the_way = |entry: &Entry| self.in_the_way.contains(&entry.owner);
-        // When nobody looked for longer, because this node was stopped or cut off, an owner may have answered, or could not.
-        let seen = around.now.saturating_sub(self.judged).min(around.pace.look_max * 2);
-        self.judged = around.now;
-        self.asked.retain(|_, (question, _)| in_the_way(question) && bucket.entries.contains(question));
+        let blockers = |entry: &Entry| self.blockers.contains(&entry.owner);
+        // Cap the interval. While this node was paused or disconnected, the owner may have responded unseen,
+        // or been unable to reach the LUN too.
+        let seen = context.now.saturating_sub(self.last_check).min(context.pace.look_max * 2);
+        self.last_check = context.now;
+        self.asked.retain(|_, (question, _)| blockers(question) && bucket.entries.contains(question));
         for (&owner, (_, silent)) in &mut self.asked {
             *silent += seen;
-            if *silent >= around.pace.silence {
+            if *silent >= context.pace.silence {
                 *silent = Duration::ZERO;
                 events.push_back(Event::Silent { owner });
             }
         }
         let asked = |entry: &&Entry| matches!(entry.standing, Standing::Holds { asked: true, .. });
-        for question in bucket.entries.iter().filter(asked).filter(|entry| in_the_way(entry)) {
+        for question in bucket.entries.iter().filter(asked).filter(|entry| blockers(entry)) {
             self.asked.entry(question.owner).or_insert_with(|| (question.clone(), Duration::ZERO));
         }
-        let ask = self.ask <= around.now;
-        self.suspects.extend(self.in_the_way.iter().filter(|key| ask || !around.is_alive(**key)));
+        let ask = self.ask <= context.now;
+        self.suspects.extend(self.blockers.iter().filter(|key| ask || !context.is_alive(**key)));
         if ask {
-            self.ask = around.now + around.pace.ask;
+            self.ask = context.now + context.pace.ask;
             self.rings.extend(self.asked.keys());
         }
-        let held = |entry: &Entry| entry.held().is_some() && in_the_way(entry);
+        let held = |entry: &Entry| entry.held().is_some() && blockers(entry);
         self.stalled = match self.stalled {
             _ if bucket.entries.iter().any(held) => None,
             Some(stalled) if stalled.0 == bucket.version => Some(stalled),
-            _ => Some((bucket.version, around.now)),
+            _ => Some((bucket.version, context.now)),
         };
     }
 
-    /// How its command ended. False when the node was shut out.
+    /// Processes a command's result. Returns false if the node was fenced.
     pub(super) fn answer(
         &mut self,
         answer: &Answer,
-        around: &Surroundings,
+        context: &Context,
         events: &mut VecDeque<Event>,
     ) -> bool {
         self.awake = true;
@@ -265,8 +271,8 @@ impl Lane {
             (Ok(()), _) => None,
         };
         if failed.is_some() || *answer == Answer::Unknown {
-            self.pause = (self.pause * 2).clamp(around.pace.look_min, around.pace.look_max);
-            self.look = Some(around.now + self.pause);
+            self.pause = (self.pause * 2).clamp(context.pace.look_min, context.pace.look_max);
+            self.look = Some(context.now + self.pause);
         }
         for lease in &mut self.leases {
             if let Some(error) = &failed {
@@ -274,29 +280,30 @@ impl Lane {
                 events.extend(gone.map(|id| Event::Failed { id, error: error.clone() }));
             }
             if let Some(bucket) = self.editor.bucket()
-                && !lease.observe(bucket, around.own, events)
+                && !lease.observe(bucket, context.own, events)
             {
                 return false;
             }
             if self.editor.is_certain() {
-                lease.grant(around.keep, events);
+                lease.grant(context.keep, events);
             }
         }
         true
     }
 
-    /// Changes how a user holds its lock. False when there is no such user; `told` is what comes of it, if that needs no command.
-    pub(super) fn convert(&mut self, id: RequestId, mode: Mode, told: &mut Option<Event>) -> bool {
+    /// Changes the mode of a user's lock. Returns false if there is no such user. Sets `outcome` if the
+    /// result is known without a command.
+    pub(super) fn convert(&mut self, id: RequestId, mode: Mode, outcome: &mut Option<Event>) -> bool {
         for lease in &mut self.leases {
             let alone = lease.users.len() == 1;
             if let Some((_, own)) = lease.users.iter_mut().find(|(user, _)| *user == id) {
                 if mode <= *own {
                     *own = mode;
-                    *told = Some(Event::Converted { id, mode });
+                    *outcome = Some(Event::Converted { id, mode });
                 } else if alone {
                     lease.upgrade = Some(id);
                 } else {
-                    *told = Some(Event::NotConverted { id });
+                    *outcome = Some(Event::NotConverted { id });
                 }
                 return true;
             }
@@ -304,7 +311,7 @@ impl Lane {
         false
     }
 
-    /// Takes a request away, wherever it stands. False when there was none.
+    /// Removes a granted or queued request. Returns false if there is none.
     pub(super) fn release(&mut self, id: RequestId) -> bool {
         for lease in &mut self.leases {
             let before = (lease.users.len(), lease.queue.len());
@@ -320,30 +327,30 @@ impl Lane {
     }
 }
 
-/// What a block should be, under which circumstances.
+/// Computes the desired contents of a block.
 struct Plan<'a> {
-    around: &'a Surroundings,
-    /// Owners in the way are asked.
+    context: &'a Context,
+    /// Whether to probe the blocking holders.
     ask: bool,
-    /// Those who wait before us have let their time pass, if the block has this version.
-    push: Option<u64>,
+    /// Overtake earlier waiters if the block still has this version, because they missed their turn.
+    overtake: Option<u64>,
 }
 
 impl Plan<'_> {
-    /// What the block should be for these leases; and for each what stands against it.
+    /// Returns the edit that `leases` need, and appends each lease's obstacle, if any, to `obstacles`.
     fn edit(&self, bucket: &Bucket, leases: &[Lease], obstacles: &mut Vec<Option<Obstacle>>) -> Edit {
-        let Surroundings { own, keep, gone, .. } = self.around;
+        let Context { own, keep, gone, .. } = self.context;
         let mut new = bucket.clone();
-        // A dead recoverer's lock is free for the next: there is nobody to recover it under.
+        // Drop a dead node's recovery lock directly: recovering it would need that same lock.
         new.entries.retain(|entry| {
             let done = entry.standing == Standing::Recovered;
             done || !entry.resource.is_recovery() || !gone.contains(&entry.owner)
         });
-        // First what is given up, so that others here can have it at once.
+        // Apply releases and downgrades first, so that other local leases can use them in the same write.
         for lease in leases {
             let want = lease.want(*keep);
-            new.entries.retain(|entry| !lease.is_of(entry, *own) || want.is_some());
-            for entry in new.entries.iter_mut().filter(|entry| lease.is_of(entry, *own)) {
+            new.entries.retain(|entry| !lease.owns(entry, *own) || want.is_some());
+            for entry in new.entries.iter_mut().filter(|entry| lease.owns(entry, *own)) {
                 entry.answer();
                 if let (Standing::Holds { mode, .. }, Some(want)) = (&mut entry.standing, want) {
                     *mode = want.min(*mode);
@@ -363,29 +370,30 @@ impl Plan<'_> {
         }
     }
 
-    /// Gets a lock, or a place among those who wait for it.
+    /// Takes the lock, or joins its wait queue.
     fn get(&self, bucket: &mut Bucket, lease: &Lease, mode: Mode) -> Option<Obstacle> {
-        let Surroundings { own, block_len, .. } = *self.around;
-        let ours = |entry: &Entry| lease.is_of(entry, own);
-        let against = |entry: &Entry| !ours(entry) && entry.is_against(&lease.resource, lease.span, mode);
+        let Context { own, block_len, .. } = *self.context;
+        let ours = |entry: &Entry| lease.owns(entry, own);
+        let conflicts =
+            |entry: &Entry| !ours(entry) && entry.conflicts_with(&lease.resource, lease.span, mode);
         let held = bucket.entries.iter().filter(|entry| ours(entry)).find_map(Entry::held);
         if held >= Some(mode) {
             return None;
         }
-        let push = self.push == Some(bucket.version);
+        let overtake = self.overtake == Some(bucket.version);
         let place = bucket.entries.iter().position(ours).unwrap_or(bucket.entries.len());
-        // Who holds a part already goes before those who wait.
+        // An upgrading holder goes ahead of waiters.
         let before_us =
-            |at: usize, entry: &Entry| entry.held().is_some() || (held.is_none() && !push && at < place);
-        let in_the_way =
-            bucket.entries.iter().enumerate().filter(|(at, entry)| against(entry) && before_us(*at, entry));
-        let others: Vec<Key> = in_the_way.map(|(_, entry)| entry.owner).collect();
+            |at: usize, entry: &Entry| entry.held().is_some() || (held.is_none() && !overtake && at < place);
+        let blockers =
+            bucket.entries.iter().enumerate().filter(|(at, entry)| conflicts(entry) && before_us(*at, entry));
+        let others: Vec<Key> = blockers.map(|(_, entry)| entry.owner).collect();
         let entry =
             |standing| Entry { resource: lease.resource.clone(), span: lease.span, owner: own, standing };
         let unchanged = bucket.clone();
         if others.is_empty() {
-            // Who waited before us had its time, and comes again if it lives.
-            bucket.entries.retain(|entry| !(ours(entry) || push && against(entry)));
+            // Remove overtaken waiters. Live ones will queue again.
+            bucket.entries.retain(|entry| !(ours(entry) || overtake && conflicts(entry)));
             bucket.add(entry(Standing::Holds { mode, asked: false, answers: 0 }));
             if bucket.fits(block_len) {
                 return None;
@@ -397,13 +405,13 @@ impl Plan<'_> {
         if !lease.users.is_empty() || !patient {
             return Some(Obstacle::Others(others));
         }
-        // Nobody here uses what we hold of it: to wait with it in the hand would be a deadlock.
+        // Give up our cached lock: waiting while holding it could deadlock.
         bucket.entries.retain(|entry| !ours(entry) || entry.held().is_none());
         match bucket.entries.iter_mut().find(|entry| ours(entry)) {
             Some(waiting) => waiting.standing = Standing::Waits { mode },
             None => bucket.add(entry(Standing::Waits { mode })),
         }
-        for entry in bucket.entries.iter_mut().filter(|entry| self.ask && against(entry)) {
+        for entry in bucket.entries.iter_mut().filter(|entry| self.ask && conflicts(entry)) {
             if let Standing::Holds { asked, .. } = &mut entry.standing {
                 *asked = true;
             }
