@@ -20,7 +20,7 @@ pub(super) struct OwnPort {
     pub(super) group: Option<u16>,
 }
 
-/// Asks for the port that the path goes through.
+/// Reads the path's target port from the Device Identification VPD page.
 pub(super) async fn own_port(lun: &Lun) -> Result<OwnPort, Error> {
     let page = run(lun, &VitalProductData(DEVICE_IDENTIFICATION)).await?;
     let mut port = OwnPort::default();
@@ -34,16 +34,18 @@ pub(super) async fn own_port(lun: &Lun) -> Result<OwnPort, Error> {
     Ok(port)
 }
 
-/// Asks for the state; a device that does not tell has one state for all paths. A target port without the LUN is of no use.
+/// Reads a path's access state. Without ALUA, every path counts as optimized. A target port that lacks the
+/// LUN is unusable.
 pub(super) async fn access(lun: &Lun) -> Access {
-    let asked = async {
+    let query = async {
         let port = own_port(lun).await?;
         Ok::<_, Error>((port, run(lun, &ReportTargetPortGroups).await?))
     };
-    match asked.await {
-        Ok((OwnPort { group: Some(own), .. }, groups)) => {
-            groups.iter().find(|group| group.group == own).map_or(Access::Optimized, |group| of(group.state))
-        }
+    match query.await {
+        Ok((OwnPort { group: Some(own), .. }, groups)) => groups
+            .iter()
+            .find(|group| group.group == own)
+            .map_or(Access::Optimized, |group| classify(group.state)),
         Ok(_) => Access::Optimized,
         Err(Error::Command { error, .. }) if error.is_absence() => Access::Unusable,
         Err(error) => {
@@ -53,10 +55,10 @@ pub(super) async fn access(lun: &Lun) -> Access {
     }
 }
 
-const fn of(state: AccessState) -> Access {
+const fn classify(state: AccessState) -> Access {
     match state {
         AccessState::Optimized => Access::Optimized,
-        // In transition commands are answered with NOT READY for a moment, and sent again.
+        // During a transition, commands briefly fail with NOT READY and are retried.
         AccessState::NonOptimized | AccessState::LogicalBlockDependent | AccessState::Transitioning => {
             Access::NonOptimized
         }

@@ -1,8 +1,9 @@
-//! Whether a path may be used on a LUN that carries persistent reservations.
+//! Decides whether a path may be used on a LUN that has persistent reservations.
 //!
-//! A registration is of one initiator port at one target port, so a new path has none. To register it blindly would undo a fence: another
-//! node may just have taken this node's registrations away. So a path is registered only when another path of this node is at that time,
-//! and is unregistered again when anything else happened in between (what multipath-tools does, with PRGENERATION for the count).
+//! A registration belongs to one I_T nexus, so a new path has none. Registering it blindly could undo a
+//! fence, since another node may have just preempted this one. A path is therefore registered only while
+//! another path of this node is, and is unregistered again if PRGENERATION shows any concurrent change.
+//! multipath-tools takes a similar approach.
 
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::persistent::{
@@ -15,21 +16,21 @@ use crate::iscsi::commands::{Operation, PersistentReadFullStatus, PersistentRese
 use crate::iscsi::engine::Error;
 use crate::limits::UNIT_ATTENTIONS_MAX;
 
-/// Why a path is not used.
+/// Why a path cannot be admitted.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(super) enum Refusal {
-    /// Nobody said which key is ours.
+pub(super) enum AdmissionError {
+    /// No reservation key is configured.
     #[error("this node is registered on the LUN, but no reservation key was given to register this path")]
     NoKey,
-    /// Our registrations have another key.
+    /// This node is registered with a different key.
     #[error("this node is registered with key {0:?}, not with the given key")]
     OtherKey(Key),
-    /// Types 1 and 3: only the holder's port may write.
+    /// With reservation types 1 and 3, only the holder's port may write.
     #[error(
         "the reservation type allows only one port to write; use portals of one group, so that a single path fails over between them"
     )]
     SingleHolder,
-    /// Somebody changed the registrations meanwhile.
+    /// The registrations changed concurrently.
     #[error("the registrations changed while this path was being registered; it was unregistered again")]
     Raced,
     /// A command failed.
@@ -37,63 +38,63 @@ pub(super) enum Refusal {
     Command(#[from] Error),
 }
 
-/// What registrations say about a path.
+/// What a path needs before it can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
-    /// It may be used as it is.
+pub(super) enum Admission {
+    /// Nothing: it can be used as it is.
     Free,
     /// It must be registered with this key first.
     Register(Key),
 }
 
-/// Judges a path of `port` by what is registered; `ours` are the ports of all paths of this node.
-pub(super) fn judge(
+/// Decides what the path through `port` needs. `ours` lists the initiator ports of all of this node's paths.
+pub(super) fn check_path(
     status: &FullStatus,
     port: &InitiatorPort,
     target_port: Option<u16>,
     ours: &[InitiatorPort],
     key: Option<Key>,
-) -> Result<Standing, Refusal> {
+) -> Result<Admission, AdmissionError> {
     let of = |port: &InitiatorPort| AnyTransportId::from(TransportId::Port(port.clone()));
     let mine = |transport: &AnyTransportId| ours.iter().any(|port| of(port) == *transport);
     let Some(registered) = status.registrants.iter().find(|registrant| mine(&registrant.transport_id)) else {
-        // We are a stranger over every path alike.
-        return Ok(Standing::Free);
+        // This node is not registered, so all its paths have the same access.
+        return Ok(Admission::Free);
     };
     let here = |registrant: &&lunkeep_common::scsi::persistent::Registrant| {
         let port_fits = target_port.is_none_or(|target| registrant.relative_target_port == target);
         registrant.transport_id == of(port) && (port_fits || registrant.all_target_ports)
     };
     if status.registrants.iter().any(|registrant| here(&registrant)) {
-        return Ok(Standing::Free);
+        return Ok(Admission::Free);
     }
     let single = |kind| matches!(kind, ReservationType::WriteExclusive | ReservationType::ExclusiveAccess);
     if status.registrants.iter().filter_map(|registrant| registrant.holds).any(single) {
-        return Err(Refusal::SingleHolder);
+        return Err(AdmissionError::SingleHolder);
     }
     match key {
-        None => Err(Refusal::NoKey),
-        Some(key) if key != registered.key => Err(Refusal::OtherKey(registered.key)),
-        Some(key) => Ok(Standing::Register(key)),
+        None => Err(AdmissionError::NoKey),
+        Some(key) if key != registered.key => Err(AdmissionError::OtherKey(registered.key)),
+        Some(key) => Ok(Admission::Register(key)),
     }
 }
 
-/// Whether the registration of a path was the only thing that happened, and our others are still there.
+/// Whether the new registration was the only change, and this node's other registrations remain.
 fn is_undisturbed(before: &FullStatus, after: &FullStatus, key: Key) -> bool {
     let count = |status: &FullStatus| status.registrants.iter().filter(|other| other.key == key).count();
     after.generation == before.generation.wrapping_add(1) && count(after) == count(before) + 1
 }
 
-/// Registers a path where the rules ask for it. Nothing may be written over it before this has succeeded.
+/// Registers a path if necessary. The path must not carry writes until this has succeeded.
 pub(super) async fn admit(
     lun: &Lun,
     port: &InitiatorPort,
     ours: &[InitiatorPort],
     key: Option<Key>,
-) -> Result<(), Refusal> {
+) -> Result<(), AdmissionError> {
     let before = match run(lun, &PersistentReadFullStatus).await {
         Ok(status) => status,
-        // A device without reservations has none that could be in the way.
+        // The device does not support persistent reservations.
         Err(Error::Command { error, .. }) if error.is_not_supported() => return Ok(()),
         Err(error) => return Err(error.into()),
     };
@@ -101,9 +102,9 @@ pub(super) async fn admit(
         return Ok(());
     }
     let target_port = super::access::own_port(lun).await?.relative;
-    let key = match judge(&before, port, target_port, ours, key)? {
-        Standing::Free => return Ok(()),
-        Standing::Register(key) => key,
+    let key = match check_path(&before, port, target_port, ours, key)? {
+        Admission::Free => return Ok(()),
+        Admission::Register(key) => key,
     };
     let list = |key, service_action_key| BasicList { key, service_action_key, ..BasicList::default() };
     run(lun, &PersistentReserveOut::Register(list(Key(0), key))).await?;
@@ -114,12 +115,12 @@ pub(super) async fn admit(
             if let Err(error) = run(lun, &PersistentReserveOut::Register(list(key, Key(0)))).await {
                 warn!(%error, "cannot confirm that a path was unregistered");
             }
-            Err(other.err().map_or(Refusal::Raced, Refusal::Command))
+            Err(other.err().map_or(AdmissionError::Raced, AdmissionError::Command))
         }
     }
 }
 
-/// Runs an operation until it was processed.
+/// Runs an operation, retrying after unit attentions and deferred errors.
 pub(super) async fn run<O: Operation>(lun: &Lun, operation: &O) -> Result<O::Output, Error> {
     for _ in 0..UNIT_ATTENTIONS_MAX {
         match lun.run(operation).await {
@@ -155,27 +156,27 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_registered_only_where_this_node_is_and_with_its_key() {
+    fn path_registers_only_beside_own_key() {
         let (first, second, other) = (port("us", 0), port("us", 1), port("them", 0));
         let ours = [first.clone(), second.clone()];
         let status = |registrants: Vec<Registrant>| FullStatus { generation: 5, registrants };
-        let judged = |status: &FullStatus, key| judge(status, &second, Some(1), &ours, key);
+        let check = |status: &FullStatus, key| check_path(status, &second, Some(1), &ours, key);
         let strangers = status(vec![registrant(&other, 9, 1)]);
         assert_eq!(
-            judged(&strangers, Some(Key(7))).unwrap(),
-            Standing::Free,
+            check(&strangers, Some(Key(7))).unwrap(),
+            Admission::Free,
             "we have been fenced: nothing is registered"
         );
         let us = status(vec![registrant(&first, 7, 1), registrant(&other, 9, 1)]);
-        assert_eq!(judged(&us, Some(Key(7))).unwrap(), Standing::Register(Key(7)));
-        assert!(matches!(judged(&us, None), Err(Refusal::NoKey)));
-        assert!(matches!(judged(&us, Some(Key(8))), Err(Refusal::OtherKey(Key(7)))));
+        assert_eq!(check(&us, Some(Key(7))).unwrap(), Admission::Register(Key(7)));
+        assert!(matches!(check(&us, None), Err(AdmissionError::NoKey)));
+        assert!(matches!(check(&us, Some(Key(8))), Err(AdmissionError::OtherKey(Key(7)))));
         let both = status(vec![registrant(&first, 7, 1), registrant(&second, 7, 1)]);
-        assert_eq!(judged(&both, None).unwrap(), Standing::Free);
+        assert_eq!(check(&both, None).unwrap(), Admission::Free);
         let elsewhere = status(vec![registrant(&first, 7, 1), registrant(&second, 7, 2)]);
         assert_eq!(
-            judged(&elsewhere, Some(Key(7))).unwrap(),
-            Standing::Register(Key(7)),
+            check(&elsewhere, Some(Key(7))).unwrap(),
+            Admission::Register(Key(7)),
             "at another target port"
         );
         for (kind, single) in [
@@ -186,12 +187,16 @@ mod tests {
         ] {
             let mut held = us.clone();
             held.registrants[0].holds = Some(kind);
-            assert_eq!(matches!(judged(&held, Some(Key(7))), Err(Refusal::SingleHolder)), single, "{kind:?}");
+            assert_eq!(
+                matches!(check(&held, Some(Key(7))), Err(AdmissionError::SingleHolder)),
+                single,
+                "{kind:?}"
+            );
         }
     }
 
     #[test]
-    fn anything_that_happened_besides_is_seen() {
+    fn concurrent_change_is_detected() {
         let (first, second, other) = (port("us", 0), port("us", 1), port("them", 0));
         let status = |generation, registrants: Vec<Registrant>| FullStatus { generation, registrants };
         let before = status(5, vec![registrant(&first, 7, 1), registrant(&other, 9, 1)]);

@@ -1,77 +1,81 @@
-//! What a restart of the device may have taken along from its volatile cache, where several paths lead to it.
+//! Tracks which unflushed writes a device restart may have lost, across several paths.
 //!
-//! A restart ends all sessions, but each path notices that, and is told of the restart, at a time of its own. So when one path is told, nothing is lost of
-//! what was written over another one whose session goes on. Whether it does is asked by the next flush, which goes that way. One that has no session is
-//! told of the restart when it has one again, or is not: then that was before. A flush waits for it, though not for ever, and not for one that is given up.
+//! A restart ends all sessions, but each path notices and receives its unit attention at a different time.
+//! When one path reports a restart, writes made over another path are safe if that path's session is still
+//! alive, so the next flush is sent there to check. A path without a session reports the restart at its next
+//! login; if it does not, the restart preceded its writes. A flush waits a limited time for such a path,
+//! unless the path has failed permanently.
 
 use super::core::PathId;
 
-/// A path, and the changes that were answered over it. They stay with it when its session is renewed: as the same initiator port it is told of
-/// every restart since the one before.
+/// Write state of one path. It survives reconnection, because the same initiator port receives a unit
+/// attention for any restart since its previous session.
 #[derive(Clone, Copy, Debug, Default)]
-struct Written {
+struct PathState {
     up: bool,
-    /// Number of the last change, 0 for none.
+    /// Sequence number of the last completed write, or 0.
     last: u64,
-    /// Another path was told of a restart: this session may be over, and nobody has noticed.
-    doubted: bool,
-    /// Restarts of which is known whether they ended its last session.
-    settled: u64,
-    /// It will not have a session any more.
+    /// Another path reported a restart, so this session may have ended unnoticed.
+    suspect: bool,
+    /// Number of restarts for which it is known whether they ended this path's last session.
+    resolved: u64,
+    /// The path has failed permanently.
     dead: bool,
 }
 
-/// See the [module](self). Changes are numbered as they are answered.
+/// See the [module](self). Writes are numbered in completion order.
 #[derive(Debug)]
 pub(super) struct Cache {
-    /// WCE was set at some time.
+    /// WCE has been seen set.
     volatile: bool,
     answered: u64,
     flushed: u64,
-    paths: Vec<Written>,
-    /// Some were lost, and nobody was told.
+    paths: Vec<PathState>,
+    /// Writes were lost, and no flush has reported that yet.
     lost: bool,
-    /// Restarts that were told of.
+    /// Number of restarts reported by any path.
     restarts: u64,
 }
 
-/// What a flush knew when it was given to a path.
+/// The restart count at the time a flush was dispatched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct RestartCount {
     restarts: u64,
 }
 
-/// What follows from a flush that a path has done.
+/// What a successful flush on one path proves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flushed {
     All,
-    /// Something is lost.
+    /// Writes were lost.
     Lost,
-    /// It must be asked of another path too.
+    /// The flush must be repeated on another path.
     InDoubt,
 }
 
 impl Cache {
     pub(super) fn new(paths: usize) -> Self {
-        let paths = vec![Written::default(); paths];
+        let paths = vec![PathState::default(); paths];
         Self { volatile: false, answered: 0, flushed: 0, paths, lost: false, restarts: 0 }
     }
 
-    /// How many changes a flush covers that is submitted now.
+    /// The sequence number that a flush submitted now would cover.
     pub(super) const fn answered(&self) -> u64 {
         self.answered
     }
 
-    pub(super) const fn known(&self) -> Known {
-        Known { restarts: self.restarts }
+    pub(super) const fn known(&self) -> RestartCount {
+        RestartCount { restarts: self.restarts }
     }
 
-    /// The device has a volatile cache from now on. That it says later that it has none changes nothing: answers from before may still come.
+    /// Records that the device has a volatile cache. This is never undone, because earlier cached writes may
+    /// still be completing.
     pub(super) const fn handle_volatile(&mut self) {
         self.volatile = true;
     }
 
-    /// A change that is not on stable storage was answered. A device without a volatile cache can lose it too, and then says so.
+    /// Records a completed write that is not yet durable. Even a device without a volatile cache can lose it,
+    /// and reports that as a deferred error.
     pub(super) fn handle_change(&mut self, path: PathId) {
         if let Some(path) = self.paths.get_mut(path) {
             self.answered += 1;
@@ -82,102 +86,104 @@ impl Cache {
     /// A path has a new session.
     pub(super) fn handle_up(&mut self, path: PathId) {
         if let Some(path) = self.paths.get_mut(path) {
-            (path.up, path.doubted) = (true, path.settled < self.restarts);
+            (path.up, path.suspect) = (true, path.resolved < self.restarts);
         }
     }
 
-    /// A path that could not be asked can be asked again.
+    /// An unusable path has become usable again.
     pub(super) fn handle_usable(&mut self, path: PathId) {
         if self.paths.get(path).is_some_and(|path| !path.up) {
             self.handle_up(path);
         }
     }
 
-    /// A path says that something is lost. What it does not know is what flushes over other paths have covered.
+    /// A path reports lost writes. Ignored if a flush on another path has already covered them.
     pub(super) fn handle_loss(&mut self, path: PathId) {
         self.lost |= self.paths.get(path).is_some_and(|path| path.last > self.flushed);
     }
 
-    /// The session of a path is over, or cannot be asked any more.
+    /// A path has lost its session or become unusable.
     pub(super) fn handle_down(&mut self, path: PathId) {
         let Some(path) = self.paths.get_mut(path).filter(|path| path.up) else { return };
-        path.settled = self.restarts.saturating_sub(path.doubted.into());
-        (path.up, path.doubted) = (false, false);
+        path.resolved = self.restarts.saturating_sub(path.suspect.into());
+        (path.up, path.suspect) = (false, false);
     }
 
-    /// The session of a path is over, and it will not have another one.
+    /// A path has failed permanently.
     pub(super) fn handle_dead(&mut self, path: PathId) {
         self.handle_down(path);
         if let Some(path) = self.paths.get_mut(path) {
             path.dead = true;
         }
-        self.bury();
+        self.fail_dead_paths();
     }
 
-    /// Whether a restart took what was written over a path, a dead one will not tell.
-    fn bury(&mut self) {
-        for path in self.paths.iter_mut().filter(|path| path.dead && path.settled < self.restarts) {
+    /// A dead path cannot confirm that its unflushed writes survived a restart, so they count as lost.
+    fn fail_dead_paths(&mut self) {
+        for path in self.paths.iter_mut().filter(|path| path.dead && path.resolved < self.restarts) {
             self.lost |= std::mem::take(&mut path.last) > self.flushed;
         }
     }
 
-    /// The device says that a write has failed after its answer. It does not say which, nor over which path it came.
+    /// The device reported a deferred write error, which identifies neither the write nor its path.
     pub(super) fn handle_write_lost(&mut self) {
         self.lost |= self.paths.iter().any(|path| path.last > self.flushed);
     }
 
-    /// A path was told that the device restarted. The others are in doubt then, if `asks`; those without a session are when they have one.
-    pub(super) fn handle_restart(&mut self, path: PathId, asks: bool) {
+    /// A path reported a device restart. If `verify` is set, the other paths become suspect: connected ones
+    /// now, the rest when they reconnect.
+    pub(super) fn handle_restart(&mut self, path: PathId, verify: bool) {
         if !self.volatile {
             return;
         }
         self.restarts += 1;
         for (index, other) in self.paths.iter_mut().enumerate() {
-            other.doubted = index != path && other.up && asks;
+            other.suspect = index != path && other.up && verify;
         }
         if let Some(path) = self.paths.get_mut(path) {
             self.lost |= std::mem::take(&mut path.last) > self.flushed;
-            path.settled = self.restarts;
+            path.resolved = self.restarts;
         }
-        self.bury();
+        self.fail_dead_paths();
     }
 
-    /// A path has flushed by itself what was written over it.
-    pub(super) fn handle_saved(&mut self, path: PathId) {
+    /// A path has flushed its own writes.
+    pub(super) fn handle_path_flushed(&mut self, path: PathId) {
         if let Some(path) = self.paths.get_mut(path) {
             path.last = 0;
         }
     }
 
-    /// Nobody heard that something is lost.
-    pub(super) const fn handle_unheard(&mut self) {
+    /// A loss was reported to a caller that had gone, so the next flush must report it again.
+    pub(super) const fn handle_undelivered(&mut self) {
         self.lost = true;
     }
 
-    /// The path that the next flush must take.
-    pub(super) fn doubted(&self) -> Option<PathId> {
-        self.paths.iter().position(|path| path.doubted)
+    /// A suspect path, which the next flush must use.
+    pub(super) fn suspect(&self) -> Option<PathId> {
+        self.paths.iter().position(|path| path.suspect)
     }
 
-    /// Whether a flush must wait for a path that has no session, since nobody else can tell whether something is lost.
+    /// Whether a flush must wait for a disconnected path, which alone can show whether its writes survived.
     pub(super) fn awaits(&self) -> bool {
-        let open = |path: &Written| !path.up && path.settled < self.restarts && path.last > self.flushed;
+        let open = |path: &PathState| !path.up && path.resolved < self.restarts && path.last > self.flushed;
         !self.lost && self.paths.iter().any(open)
     }
 
-    /// Such a path has stayed away for too long.
+    /// Stops waiting for such a path and counts its writes as lost.
     pub(super) fn give_up(&mut self) {
         self.lost |= self.awaits();
     }
 
-    /// A path has done a flush that covers so many changes, and was given to it with this knowledge.
-    pub(super) fn handle_flush(&mut self, path: PathId, covers: u64, known: Known) -> Flushed {
+    /// Records a successful flush that covers writes up to `covers` and was dispatched at restart count
+    /// `known`.
+    pub(super) fn handle_flush(&mut self, path: PathId, covers: u64, known: RestartCount) -> Flushed {
         if known == self.known()
             && let Some(path) = self.paths.get_mut(path)
         {
-            path.doubted = false;
+            path.suspect = false;
         }
-        if self.doubted().is_some() || self.awaits() {
+        if self.suspect().is_some() || self.awaits() {
             return Flushed::InDoubt;
         }
         self.flushed = self.flushed.max(covers);

@@ -1,4 +1,4 @@
-//! What several paths are made of, and why they cannot be used.
+//! Multipath settings and errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,34 +14,34 @@ use crate::block::delivery::{Limits, ReconnectLimits};
 use crate::iscsi::engine::Config;
 use crate::iscsi::engine::state::Slot;
 
-/// One path: an initiator port, and where it logs in.
+/// One path: an initiator port and the portal that it logs in to.
 #[derive(Debug)]
 pub struct PathConfig {
-    /// Who logs in and how. Each path needs an ISID of its own.
+    /// The initiator's identity and login settings. Each path needs its own ISID.
     pub engine: Config,
-    /// The path slot that the ISID is of, kept for as long as the paths are open.
+    /// The path slot that reserves the ISID. It is held while the paths are open.
     pub slot: Option<Slot>,
     /// The portal.
     pub portal: TargetAddress,
     /// The target.
     pub target: IscsiName,
-    /// The logical unit, as this target numbers it.
+    /// The LUN at this target.
     pub lun: LunNumber,
 }
 
-/// How paths are used.
+/// Settings that apply to all paths.
 #[derive(Clone, Copy, Debug)]
 pub struct MultipathSettings {
-    /// How they share requests.
+    /// The path selection policy.
     pub policy: Policy,
-    /// The reservation key of this node. On a LUN on which it is registered, every path must be; see
-    /// [`admission`](super#reservations).
+    /// This node's reservation key. If the node is registered on the LUN, every path must be; see
+    /// [Reservations](super#reservations).
     pub key: Option<Key>,
-    /// How long requests wait on one path, and for any.
+    /// Timeouts for requests on one path, and for waiting for any path.
     pub limits: Limits,
-    /// How a path's session is renewed.
+    /// How a path reconnects.
     pub reconnect: ReconnectLimits,
-    /// How long is waited before a path that could not be opened is tried again.
+    /// Delay before retrying a path that could not be opened.
     pub retry: Duration,
 }
 
@@ -57,22 +57,22 @@ impl Default for MultipathSettings {
     }
 }
 
-/// Why there are no paths.
+/// Why a multipath device cannot be opened.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum MultipathError {
-    /// None was given.
+    /// No path was given.
     #[error("no path was given")]
     NoPath,
-    /// None could be opened.
+    /// No path could be opened.
     #[error("no usable path; last error: {0}")]
     NoneOpen(#[source] Arc<OpenError>),
-    /// A path leads to another logical unit. At fault: the configuration. Nothing was sent over any path but questions what it leads to.
+    /// The configured paths lead to different logical units. Only identification commands have been sent.
     #[error("the paths lead to different logical units: {0}")]
     Identity(#[source] Arc<OpenError>),
-    /// The logical unit has no name, and could be another one on each path.
+    /// The logical unit has no unique identifier, so paths cannot be matched.
     #[error("the LUN has no unique identifier (VPD page 83h), so its paths cannot be matched; use one path")]
     Unnamed,
-    /// Two paths have one initiator port and one target.
+    /// Two paths have the same initiator port and target.
     #[error("two paths to {target} have the same initiator name and ISID; give each its own path slot")]
     SamePort {
         /// The target.

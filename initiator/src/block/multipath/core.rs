@@ -1,15 +1,17 @@
-//! Which request goes over which path. A state machine without I/O and without a clock.
+//! Routes requests to paths. This state machine does no I/O and reads no clock.
 //!
-//! What happens comes in by [`submit`](Core::submit) and the `handle_…` methods; what is to be done next comes out of
+//! Input arrives through [`submit`](Core::submit) and the `handle_…` methods, and output leaves through
 //! [`poll_action`](Core::poll_action).
 //!
-//! A path is a session that renews itself: after a cut it comes back as the same initiator port, which ends what the old session had at
-//! the target, and does there again what was not done. So the rule that keeps an old write from overtaking a newer one is short:
+//! A path reconnects by itself as the same initiator port. That makes the target end the old session's tasks,
+//! after which the path resends its incomplete requests. Three rules then keep an old write from overtaking a
+//! newer one:
 //!
-//! * A request that changes data stays with its path until it has ended there for good. Only what changes nothing moves to another before.
-//! * Of requests that change the same blocks only the oldest is out, on whatever path.
-//! * When a change has failed and may still be under way, later changes of its blocks go over its path alone until that has logged in
-//!   again. Those that would have to go over several such paths wait.
+//! * A write stays on its path until it has definitely ended there. Only requests that change no data fail
+//!   over earlier.
+//! * Of several overlapping writes, only the oldest is in flight, across all paths.
+//! * If a write has failed but may still execute, later writes to its blocks use the same path until that
+//!   path has logged in again. A write that this pins to several paths waits.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -20,46 +22,46 @@ use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, SenseKey};
 
 use super::super::{Cause, Io, IoError, Outcome};
-use super::cache::{Cache, Flushed, Known};
+use super::cache::{Cache, Flushed, RestartCount};
 use crate::block::io::overlap;
 
-/// A safeguard that a control of the tests takes away.
+/// A safeguard that control tests can disable.
 #[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Safeguard {
-    /// Changes stay with their path.
+    /// Writes stay on their path.
     Stay,
-    /// Overlapping changes go one after another.
+    /// Overlapping writes are serialised.
     Order,
-    /// Blocks of a change that may still be under way go over its path.
-    Doubt,
-    /// After a restart that one path is told of, the others are asked whether their sessions go on.
-    Ask,
+    /// The blocks of a write that may still execute are pinned to its path.
+    Pin,
+    /// When one path reports a restart, the other paths' sessions are verified.
+    Verify,
 }
 
-macro_rules! keeps {
+macro_rules! enabled {
     ($core:expr, $safeguard:ident) => {{
         #[cfg(test)]
-        let keeps = $core.without != Some(Safeguard::$safeguard);
+        let enabled = $core.without != Some(Safeguard::$safeguard);
         #[cfg(not(test))]
-        let keeps = true;
-        keeps
+        let enabled = true;
+        enabled
     }};
 }
 
-/// How paths share the requests. Paths in a better state of access always come first.
+/// The path selection policy. Paths in a better access state always take priority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
-    /// The path with the fewest requests under way.
+    /// The path with the fewest requests in flight.
     #[default]
     LeastQueue,
-    /// One after another.
+    /// Each path in turn.
     RoundRobin,
-    /// The first that is there, in the order in which they were given.
+    /// The first usable path, in configuration order.
     Failover,
 }
 
-/// The asymmetric access state of a path (SPC-4 §5.16.2.4), as far as it matters here.
+/// A path's asymmetric access state (SPC-4 §5.16.2.4), reduced to what routing needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// Active/optimized.
@@ -71,7 +73,7 @@ pub enum Access {
 }
 
 impl Access {
-    /// For people and programs.
+    /// The name used in text and JSON output.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -82,20 +84,20 @@ impl Access {
     }
 }
 
-/// A path, by its place in the configuration.
+/// A path's index in the configuration.
 pub(super) type PathId = usize;
 
-/// A request, as its submitter numbers it; later ones have higher numbers.
+/// A request number, assigned by the submitter in increasing order.
 pub(super) type RequestId = u64;
 
-/// What is to be done.
+/// An instruction for the driver.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Submit it to a path.
+    /// Submit the request to a path.
     Send { path: PathId, id: RequestId, io: Io },
-    /// Have a path abort a request, and forget its answer: the request changes nothing and goes elsewhere, or nobody waits for it.
+    /// Abort the request on a path and ignore its result, because it is failing over or was abandoned.
     Recall { path: PathId, id: RequestId },
-    /// Tell the submitter.
+    /// Complete the request.
     Answer { id: RequestId, result: Result<Bytes, IoError> },
 }
 
@@ -104,10 +106,10 @@ struct Path {
     up: bool,
     access: Access,
     load: usize,
-    /// How many it has had.
+    /// Number of sessions established so far.
     sessions: u64,
-    /// Blocks of changes that failed and may still be under way.
-    doubt: Vec<Range<u64>>,
+    /// Ranges of failed writes that may still execute.
+    pinned: Vec<Range<u64>>,
 }
 
 impl Path {
@@ -120,26 +122,26 @@ impl Path {
 struct Request {
     io: Io,
     at: Option<PathId>,
-    /// Older changes of the same blocks that have not ended.
+    /// Number of older overlapping writes that have not ended.
     waits_for: usize,
-    /// Those that wait for it.
+    /// The requests that wait for this one.
     blocks: Vec<RequestId>,
     changes: Vec<Range<u64>>,
-    /// Until when it waits for a path; `None`: for as long as it takes.
+    /// When to stop waiting for a path. `None` waits indefinitely.
     deadline: Option<Instant>,
-    /// How often it was given to another path.
-    moves: u32,
-    /// An earlier path may have done a part of it.
+    /// Number of times it was rerouted.
+    reroutes: u32,
+    /// An earlier path may have executed part of it.
     begun: bool,
-    /// Changes that were answered before a flush was submitted.
+    /// For a flush: the sequence number of the last write completed before submission.
     covers: u64,
-    /// Of the cache, when it was given to its path.
-    known: Known,
-    /// How many sessions its path had had then.
+    /// The restart count at dispatch.
+    known: RestartCount,
+    /// The path's session count at dispatch.
     session: u64,
 }
 
-/// Paths and requests.
+/// The routing state of all paths and requests.
 #[derive(Debug)]
 pub(super) struct Core {
     policy: Policy,
@@ -151,19 +153,20 @@ pub(super) struct Core {
     turn: usize,
     cache: Cache,
     last: HashMap<PathId, String>,
-    /// Since when no path can be used.
-    gone: Option<Instant>,
+    /// Since when there has been no usable path.
+    down_since: Option<Instant>,
     #[cfg(test)]
     pub(super) without: Option<Safeguard>,
 }
 
-/// How often a request is given to another path before its error is told.
-const MOVES_MAX: u32 = 16;
+/// How often a request is rerouted before it fails.
+const REROUTES_MAX: u32 = 16;
 
 impl Core {
-    /// For `paths` paths, none of which is there yet. `limit` is how long a request waits for any.
+    /// Creates a router for `paths` paths, all initially down. `limit` is how long a request waits for a
+    /// path.
     pub(super) fn new(policy: Policy, paths: usize, limit: Duration) -> Self {
-        let path = || Path { up: false, access: Access::Optimized, load: 0, sessions: 0, doubt: Vec::new() };
+        let path = || Path { up: false, access: Access::Optimized, load: 0, sessions: 0, pinned: Vec::new() };
         Self {
             policy,
             limit,
@@ -174,42 +177,43 @@ impl Core {
             turn: 0,
             cache: Cache::new(paths),
             last: HashMap::new(),
-            gone: None,
+            down_since: None,
             #[cfg(test)]
             without: None,
         }
     }
 
-    /// What is to be done next.
+    /// The next action for the driver.
     pub(super) fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// When [`Core::handle_time`] has something to do.
+    /// When to call [`Core::handle_time`] next.
     pub(super) fn poll_time(&self) -> Option<Instant> {
         let first = self.waiting.iter().filter_map(|id| self.requests.get(id)?.deadline).min()?;
-        Some(self.gone.map_or(first, |gone| first.min(gone + self.limit)))
+        Some(self.down_since.map_or(first, |down_since| first.min(down_since + self.limit)))
     }
 
-    /// Requests that are not answered.
+    /// Number of incomplete requests.
     pub(super) fn len(&self) -> usize {
         self.requests.len()
     }
 
-    /// Takes a request. Numbers are given once and grow.
+    /// Accepts a request. Ids must be unique and increasing.
     pub(super) fn submit(&mut self, id: RequestId, io: Io, now: Instant) {
-        self.take(id, io, Some(now + self.limit));
+        self.enqueue(id, io, Some(now + self.limit));
     }
 
-    /// Takes a flush that asks the paths whether their sessions go on. Nobody waits for it, and so it gives up no path.
-    pub(super) fn ask(&mut self, id: RequestId) {
-        self.take(id, Io::Flush, None);
+    /// Submits an internal flush that verifies the sessions of suspect paths. No caller waits for it, so it
+    /// has no deadline and never gives up on a path.
+    pub(super) fn verify_sessions(&mut self, id: RequestId) {
+        self.enqueue(id, Io::Flush, None);
     }
 
-    fn take(&mut self, id: RequestId, io: Io, deadline: Option<Instant>) {
+    fn enqueue(&mut self, id: RequestId, io: Io, deadline: Option<Instant>) {
         let changes = io.changes();
         let mut waits_for = 0;
-        if keeps!(self, Order) {
+        if enabled!(self, Order) {
             for older in self.requests.values_mut().filter(|older| overlap(&older.changes, &changes)) {
                 older.blocks.push(id);
                 waits_for += 1;
@@ -223,7 +227,7 @@ impl Core {
             blocks: Vec::new(),
             changes,
             deadline,
-            moves: 0,
+            reroutes: 0,
             begun: false,
             covers,
             known,
@@ -235,7 +239,7 @@ impl Core {
         }
     }
 
-    /// A path has a session, of the same initiator port as the one before it.
+    /// A path has a new session, with the same initiator port as before.
     pub(super) fn handle_up(&mut self, path: PathId, access: Access) {
         self.cache.handle_up(path);
         if let Some(path) = self.paths.get_mut(path) {
@@ -244,37 +248,38 @@ impl Core {
         self.handle_login(path);
     }
 
-    /// A path has logged in as the same initiator port as before, whether it finds the LUN or not: nothing that it had under way is any more.
+    /// A path has logged in again as the same initiator port. Its earlier commands have therefore ended,
+    /// whether or not it finds the LUN.
     pub(super) fn handle_login(&mut self, path: PathId) {
         if let Some(path) = self.paths.get_mut(path) {
-            path.doubt.clear();
+            path.pinned.clear();
         }
-        self.pump();
+        self.route_waiting();
     }
 
-    /// A path has no session, and renews it by itself.
+    /// A path has lost its session and is reconnecting.
     pub(super) fn handle_down(&mut self, path: PathId, reason: String) {
         self.last.insert(path, reason);
         self.cache.handle_down(path);
         if let Some(path) = self.paths.get_mut(path) {
             path.up = false;
         }
-        self.clear(path);
+        self.fail_over(path);
     }
 
-    /// A path has no session, and will not have one any more.
+    /// A path has failed permanently.
     pub(super) fn handle_dead(&mut self, path: PathId, reason: String) {
         self.cache.handle_dead(path);
         self.handle_down(path, reason);
-        self.pump();
+        self.route_waiting();
     }
 
-    /// The state of access of a path, as it is known here: its answers tell of it too.
+    /// A path's access state, including changes inferred from its responses.
     pub(super) fn access(&self, path: PathId) -> Option<Access> {
         self.paths.get(path).map(|path| path.access)
     }
 
-    /// The state of access of a path has changed.
+    /// A path's access state has changed.
     pub(super) fn handle_access(&mut self, path: PathId, access: Access) {
         if let Some(own) = self.paths.get_mut(path) {
             own.access = access;
@@ -283,55 +288,55 @@ impl Core {
             }
         }
         if access == Access::Unusable {
-            self.clear(path);
+            self.fail_over(path);
         }
-        self.pump();
+        self.route_waiting();
     }
 
-    /// A path says that the device has a volatile cache.
+    /// A path reports that the device has a volatile cache.
     pub(super) const fn handle_volatile_cache(&mut self) {
         self.cache.handle_volatile();
     }
 
-    /// A path was told that the device restarted: what its volatile cache held may be gone.
+    /// A path reports a device restart, which may have emptied the volatile cache.
     pub(super) fn handle_restart(&mut self, path: PathId) {
-        self.cache.handle_restart(path, keeps!(self, Ask));
-        self.pump();
+        self.cache.handle_restart(path, enabled!(self, Verify));
+        self.route_waiting();
     }
 
-    /// The device says that a write has failed after its answer.
+    /// The device reported a deferred write error.
     pub(super) fn handle_write_lost(&mut self) {
         self.cache.handle_write_lost();
-        self.pump();
+        self.route_waiting();
     }
 
-    /// What was written over a path was flushed before its session ended.
-    pub(super) fn handle_saved(&mut self, path: PathId) {
-        self.cache.handle_saved(path);
+    /// A path flushed its writes before its session ended.
+    pub(super) fn handle_path_flushed(&mut self, path: PathId) {
+        self.cache.handle_path_flushed(path);
     }
 
-    /// Nobody waited any more for the answer that was this error.
-    pub(super) const fn handle_unheard(&mut self, error: &IoError) {
+    /// `error` could not be delivered, because the caller had gone.
+    pub(super) const fn handle_undelivered(&mut self, error: &IoError) {
         if matches!(error.cause, Cause::CacheLost) {
-            self.cache.handle_unheard();
+            self.cache.handle_undelivered();
         }
     }
 
-    /// Ends what has waited for too long for a path.
+    /// Expires requests that have waited too long for a path.
     pub(super) fn handle_time(&mut self, now: Instant) {
         let usable = self.paths.iter().any(Path::is_usable);
-        self.gone = if usable { None } else { self.gone.or(Some(now)) };
-        // Once there was none for so long, nobody waits for one again.
-        let in_vain = self.gone.is_some_and(|gone| gone + self.limit <= now);
+        self.down_since = if usable { None } else { self.down_since.or(Some(now)) };
+        // After a full timeout without any path, fail requests immediately.
+        let expired = self.down_since.is_some_and(|down_since| down_since + self.limit <= now);
         let late = |id: &RequestId| {
             let deadline = self.requests.get(id).and_then(|request| request.deadline);
-            deadline.is_some_and(|deadline| in_vain || deadline <= now)
+            deadline.is_some_and(|deadline| expired || deadline <= now)
         };
         let (over, waiting) = std::mem::take(&mut self.waiting).into_iter().partition(late);
         self.waiting = waiting;
         for id in Vec::from(over) {
             if usable && self.requests.get(&id).is_some_and(|request| matches!(request.io, Io::Flush)) {
-                // It has waited for what another path is told when it is back.
+                // The flush was waiting for a disconnected path to confirm its writes.
                 self.cache.give_up();
                 self.route(id);
                 continue;
@@ -341,10 +346,10 @@ impl Core {
         }
     }
 
-    /// A path has answered a request.
+    /// A path has completed a request.
     pub(super) fn handle_answer(&mut self, path: PathId, id: RequestId, result: Result<Bytes, IoError>) {
         let Some(request) = self.requests.get_mut(&id).filter(|request| request.at == Some(path)) else {
-            // It was recalled.
+            // The request was recalled.
             return;
         };
         request.at = None;
@@ -354,32 +359,32 @@ impl Core {
             is_present = path.sessions == request.session;
         }
         match result {
-            // A path says it once.
-            Err(IoError { cause: Cause::CacheLost, .. }) if request.moves < MOVES_MAX => {
-                request.moves += 1;
+            // A path reports a loss only once, so record it before retrying.
+            Err(IoError { cause: Cause::CacheLost, .. }) if request.reroutes < REROUTES_MAX => {
+                request.reroutes += 1;
                 self.cache.handle_loss(path);
                 self.route(id);
             }
-            Err(error) if movable(&request.io, &error) && request.moves < MOVES_MAX => {
-                request.moves += 1;
+            Err(error) if movable(&request.io, &error) && request.reroutes < REROUTES_MAX => {
+                request.reroutes += 1;
                 request.begun |= error.outcome == Outcome::Unknown;
                 if is_unusable(&error) {
                     self.last.insert(path, error.to_string());
                     self.handle_access(path, Access::Unusable);
                 } else if matches!(error.cause, Cause::Lost(_)) && is_present {
-                    // It says that it has no session before its event does.
+                    // This error can arrive before the path's `PathLost` event.
                     self.handle_down(path, error.to_string());
                 }
                 self.route(id);
             }
             Err(error) => {
-                // After any other cause nothing of it is under way any more.
-                let doubt = error.outcome == Outcome::Unknown && matches!(error.cause, Cause::Lost(_));
-                if doubt
-                    && keeps!(self, Doubt)
+                // With any other cause, the command is no longer in flight.
+                let pinned = error.outcome == Outcome::Unknown && matches!(error.cause, Cause::Lost(_));
+                if pinned
+                    && enabled!(self, Pin)
                     && let Some(path) = self.paths.get_mut(path)
                 {
-                    path.doubt.append(&mut request.changes);
+                    path.pinned.append(&mut request.changes);
                 }
                 self.finish(id, Err(error));
             }
@@ -395,8 +400,8 @@ impl Core {
                 };
                 match flushed {
                     Flushed::All => self.finish(id, Ok(data)),
-                    Flushed::InDoubt if request.moves < MOVES_MAX => {
-                        request.moves += 1;
+                    Flushed::InDoubt if request.reroutes < REROUTES_MAX => {
+                        request.reroutes += 1;
                         self.route(id);
                     }
                     Flushed::InDoubt | Flushed::Lost => {
@@ -405,15 +410,15 @@ impl Core {
                     }
                 }
                 if flushes {
-                    // Others may have waited for what is known now.
-                    self.pump();
+                    // Other flushes may have been waiting for this result.
+                    self.route_waiting();
                 }
             }
         }
     }
 
-    /// Nobody waits for a request any more. One that changes data and is with a path is not given up: only its answer tells when later
-    /// changes of its blocks may go over another.
+    /// Cancels a request whose caller has gone. A dispatched write is not cancelled, because only its
+    /// completion shows when overlapping writes may use another path.
     pub(super) fn abandon(&mut self, id: RequestId) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         if request.at.is_some() && !request.changes.is_empty() {
@@ -430,14 +435,14 @@ impl Core {
         self.finish(id, Err(error));
     }
 
-    /// Gives a request to a path, or has it wait for one.
+    /// Dispatches a request, or queues it until a path is available.
     fn route(&mut self, id: RequestId) {
         let Some(request) = self.requests.get(&id) else { return };
         let changes = request.changes.clone();
         let chosen =
             if matches!(request.io, Io::Flush) { self.choose_for_flush() } else { self.choose(&changes) };
         let Some(path) = chosen else {
-            // In the order of submission.
+            // Keep the queue in submission order.
             let at = self.waiting.iter().position(|other| *other > id).unwrap_or(self.waiting.len());
             return self.waiting.insert(at, id);
         };
@@ -453,9 +458,10 @@ impl Core {
         }
     }
 
-    /// A flush finds out whether something is lost: it takes the path that can tell, and waits for one that cannot yet.
+    /// A flush must detect lost writes, so it takes a suspect path first, and waits for a disconnected path
+    /// that has unconfirmed writes.
     fn choose_for_flush(&mut self) -> Option<PathId> {
-        while let Some(path) = self.cache.doubted() {
+        while let Some(path) = self.cache.suspect() {
             if self.paths.get(path).is_some_and(Path::is_usable) {
                 return Some(path);
             }
@@ -465,11 +471,11 @@ impl Core {
     }
 
     fn choose(&mut self, changes: &[Range<u64>]) -> Option<PathId> {
-        let mut doubted = (0..).zip(&self.paths).filter(|(_, path)| overlap(&path.doubt, changes));
-        match (doubted.next(), doubted.next()) {
-            // Its path is told even while it has no session: it holds the request until it has one.
+        let mut suspect = (0..).zip(&self.paths).filter(|(_, path)| overlap(&path.pinned, changes));
+        match (suspect.next(), suspect.next()) {
+            // Use the pinned path even while it is down: it holds the request until it reconnects.
             (Some((path, _)), None) => return Some(path),
-            // The new session of one ends nothing that is under way over the other.
+            // Pinned to two paths: a new session on one would not end the old write on the other.
             (Some(_), Some(_)) => return None,
             (None, _) => {}
         }
@@ -477,7 +483,7 @@ impl Core {
         let count = self.paths.len();
         let candidates =
             self.paths.iter().enumerate().filter(|(_, path)| path.is_usable() && path.access == best);
-        // How far a path is from the one whose turn it is.
+        // Break ties by distance from the round-robin position.
         let turn = self.turn;
         let distance = |index: usize| (index + count - turn) % count;
         let chosen = match self.policy {
@@ -491,12 +497,12 @@ impl Core {
         Some(chosen)
     }
 
-    /// Takes from a path what may go elsewhere, if there is another.
-    fn clear(&mut self, path: PathId) {
+    /// Fails a path's movable requests over, if another path is usable.
+    fn fail_over(&mut self, path: PathId) {
         if !self.paths.iter().any(Path::is_usable) {
             return;
         }
-        let stays = |request: &Request| !request.changes.is_empty() && keeps!(self, Stay);
+        let stays = |request: &Request| !request.changes.is_empty() && enabled!(self, Stay);
         let leaves = |(_, request): &(&RequestId, &Request)| request.at == Some(path) && !stays(request);
         let ids: Vec<_> = self.requests.iter().filter(leaves).map(|(id, _)| *id).collect();
         for id in ids {
@@ -511,8 +517,8 @@ impl Core {
         }
     }
 
-    /// Routes what waits.
-    fn pump(&mut self) {
+    /// Routes the queued requests again.
+    fn route_waiting(&mut self) {
         for id in std::mem::take(&mut self.waiting) {
             self.route(id);
         }
@@ -549,18 +555,19 @@ impl Core {
     }
 }
 
-/// Whether another path may do better, without harm: the request changes nothing, or nothing of it was done and nothing will be.
+/// Whether a failed request can safely be retried on another path, and may succeed there.
 fn movable(io: &Io, error: &IoError) -> bool {
     let harmless = !io.changes_data() || error.outcome == Outcome::NotDone;
     if is_unusable(error) {
-        // Of a long one a part may have been done. All of it has ended, and nothing newer was written there, so once and twice look the same.
+        // A split request may be partly done. It has ended and nothing newer was written to its blocks, so
+        // repeating it is harmless, except for COMPARE AND WRITE.
         return harmless || !matches!(io, Io::CompareAndWrite { .. });
     }
     harmless && matches!(error.cause, Cause::Lost(_) | Cause::Closed)
 }
 
-/// Whether the path is at fault and not the device: NOT READY because of the asymmetric access state (standby 04/0B, unavailable 04/0C, offline
-/// 04/12), or no such logical unit at this target port (SAM-5 §5.11), which another port may have.
+/// Whether the error is specific to this path: NOT READY because of its access state (standby 04/0B,
+/// unavailable 04/0C, offline 04/12), or no such logical unit at this target port (SAM-5 §5.11).
 fn is_unusable(error: &IoError) -> bool {
     match &error.cause {
         Cause::Device { sense: Some(sense), .. } => {

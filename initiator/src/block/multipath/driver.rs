@@ -16,18 +16,18 @@ use super::super::{BlockDevice, Event, Io, IoError, Lun, LunConfig, OpenError};
 use super::access::access;
 use super::config::{MultipathError, MultipathSettings, PathConfig};
 use super::core::{Access, Action, Core, PathId, RequestId};
-use super::opening::{Place, Told, Trouble, group_of, groups, open_path, portals_at};
+use super::opening::{PathError, Probe, TargetPortal, group_of, groups, open_path, portals_at};
 use super::{PathInfo, Shared};
 use crate::block::io::is_restart;
 use crate::limits::REQUESTS_MAX;
 
-/// What handles want.
-pub(super) enum Ask {
+/// A message from a handle.
+pub(super) enum Message {
     Io(Io, oneshot::Sender<Result<Bytes, IoError>>),
     Close(oneshot::Sender<()>),
 }
 
-/// What ended beside the task.
+/// The result of a background task.
 enum Done {
     Answer(PathId, RequestId, Result<Bytes, IoError>),
     Opened(PathId, Option<PortalGroupTag>, Result<Lun, String>),
@@ -36,11 +36,11 @@ enum Done {
 
 struct Path {
     config: PathConfig,
-    /// Of its portal, once it was reached.
+    /// The portal group, known after the first login.
     group: Option<PortalGroupTag>,
     lun: Option<Lun>,
     events: Option<broadcast::Receiver<Event>>,
-    /// [`Lun::unproven_restarts`] that the core knows of.
+    /// The value of [`Lun::unproven_restarts`] last reported to the core.
     restarts: u64,
     up: bool,
     access: Access,
@@ -51,31 +51,31 @@ pub(super) struct Driver {
     core: Core,
     paths: Vec<Path>,
     identity: String,
-    inbox: mpsc::Receiver<Ask>,
-    listens: bool,
+    inbox: mpsc::Receiver<Message>,
+    accepting: bool,
     closing: Vec<oneshot::Sender<()>>,
     replies: HashMap<RequestId, oneshot::Sender<Result<Bytes, IoError>>>,
     next: RequestId,
-    /// The flush by which the paths were asked last whether their sessions go on.
-    question: Option<RequestId>,
+    /// The latest internal flush that verifies the paths' sessions.
+    verification: Option<RequestId>,
     done: JoinSet<Done>,
-    under_way: HashMap<(PathId, RequestId), AbortHandle>,
-    bells: JoinSet<()>,
-    next_look: Instant,
+    in_flight: HashMap<(PathId, RequestId), AbortHandle>,
+    event_forwarders: JoinSet<()>,
+    next_poll: Instant,
     shared: Arc<Shared>,
 }
 
-/// How often the access state of paths is asked for that are not used because of it.
-const LOOK: Duration = Duration::from_secs(1);
+/// Polling interval for the access state of unusable paths.
+const ACCESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The unit attention of a changed access state (SPC-4 §5.16.2.1).
+/// The unit attention for a changed access state (SPC-4 §5.16.2.1).
 const ACCESS_STATE_CHANGED: Asc = Asc { code: 0x2a, qualifier: 0x06 };
 
 impl Driver {
     pub(super) async fn open(
         configs: Vec<PathConfig>,
         settings: MultipathSettings,
-        inbox: mpsc::Receiver<Ask>,
+        inbox: mpsc::Receiver<Message>,
         events: broadcast::Sender<Event>,
     ) -> Result<(Self, Arc<Shared>), MultipathError> {
         check_ports(&configs)?;
@@ -83,21 +83,21 @@ impl Driver {
         let mut paths: Vec<Path> = configs
             .into_iter()
             .zip(&groups)
-            .map(|(config, told)| {
+            .map(|(config, probe)| {
                 let access = Access::Optimized;
-                let group = if let Told::Group(group) = told { *group } else { None };
+                let group = if let Probe::Group(group) = probe { *group } else { None };
                 Path { config, group, lun: None, events: None, restarts: 0, up: false, access }
             })
             .collect();
         let (mut identity, mut geometry, mut last) = (None, None, None);
         let mut reasons = vec![None; paths.len()];
         let (ours, portals, several) = (ports(&paths), portals(&paths), paths.len() > 1);
-        // Those that have answered come first.
+        // Open responsive portals first.
         let mut order: Vec<_> = paths.iter_mut().zip(&mut reasons).zip(&groups).collect();
-        order.sort_by_key(|(_, told)| **told == Told::Nothing);
-        for ((path, reason), told) in order {
-            if *told == Told::Nothing && identity.is_some() {
-                // It is opened as soon as it can be, and keeps nobody waiting.
+        order.sort_by_key(|(_, probe)| **probe == Probe::Pending);
+        for ((path, reason), probe) in order {
+            if *probe == Probe::Pending && identity.is_some() {
+                // Open it in the background, so that it does not delay startup.
                 warn!(path = %path.name(), "path not usable yet: no response");
                 *reason = Some("no response".to_owned());
                 continue;
@@ -114,13 +114,13 @@ impl Driver {
                     geometry.get_or_insert(found);
                     path.lun = Some(lun);
                 }
-                Err(Trouble::Open(error)) if matches!(*error, OpenError::Identity { .. }) => {
+                Err(PathError::Open(error)) if matches!(*error, OpenError::Identity { .. }) => {
                     return Err(MultipathError::Identity(error));
                 }
                 Err(trouble) => {
                     *reason = Some(trouble.to_string());
                     warn!(path = %path.name(), %trouble, "path not usable yet");
-                    if let Trouble::Open(error) = trouble {
+                    if let PathError::Open(error) = trouble {
                         last = Some(error);
                     }
                 }
@@ -132,22 +132,22 @@ impl Driver {
         let infos = paths.iter().zip(reasons).map(|(path, reason)| path.info(reason)).collect();
         let core = Core::new(settings.policy, paths.len(), settings.limits.path);
         let (geometry, infos, best) = (Mutex::new(geometry), Mutex::new(infos), Mutex::new(None));
-        let shared = Arc::new(Shared { geometry, paths: infos, best, events, bell: Arc::default() });
+        let shared = Arc::new(Shared { geometry, paths: infos, best, events, wakeup: Arc::default() });
         let mut driver = Self {
             settings,
             core,
             paths,
             identity,
             inbox,
-            listens: true,
+            accepting: true,
             closing: Vec::new(),
             replies: HashMap::new(),
             next: 1,
-            question: None,
+            verification: None,
             done: JoinSet::new(),
-            under_way: HashMap::new(),
-            bells: JoinSet::new(),
-            next_look: Instant::now() + LOOK,
+            in_flight: HashMap::new(),
+            event_forwarders: JoinSet::new(),
+            next_poll: Instant::now() + ACCESS_POLL_INTERVAL,
             shared: shared.clone(),
         };
         for path in 0..driver.paths.len() {
@@ -166,9 +166,9 @@ impl Driver {
             self.act();
             self.core.handle_time(Instant::now().into_std());
             self.act();
-            if !self.listens {
-                if let Some(question) = self.question.take() {
-                    self.core.abandon(question);
+            if !self.accepting {
+                if let Some(verification) = self.verification.take() {
+                    self.core.abandon(verification);
                     self.act();
                 }
                 if self.core.len() == 0 {
@@ -176,35 +176,35 @@ impl Driver {
                 }
             }
             let wake = self.core.poll_time().map(Instant::from_std);
-            let looks = self.paths.iter().any(|path| path.up && path.access == Access::Unusable);
-            let room = self.listens && self.core.len() < REQUESTS_MAX;
+            let polling = self.paths.iter().any(|path| path.up && path.access == Access::Unusable);
+            let room = self.accepting && self.core.len() < REQUESTS_MAX;
             tokio::select! {
-                ask = self.inbox.recv(), if room => match ask {
-                    // Its caller is gone already.
-                    Some(Ask::Io(_, reply)) if reply.is_closed() => {}
-                    Some(Ask::Io(io, reply)) => {
-                        let id = self.number();
+                message = self.inbox.recv(), if room => match message {
+                    // The caller has already gone.
+                    Some(Message::Io(_, reply)) if reply.is_closed() => {}
+                    Some(Message::Io(io, reply)) => {
+                        let id = self.next_id();
                         self.core.submit(id, io, Instant::now().into_std());
                         self.replies.insert(id, reply);
                     }
-                    Some(Ask::Close(done)) => {
+                    Some(Message::Close(done)) => {
                         self.closing.push(done);
-                        self.listens = false;
+                        self.accepting = false;
                         self.inbox.close();
                     }
-                    None => self.listens = false,
+                    None => self.accepting = false,
                 },
                 Some(joined) = self.done.join_next() => {
-                    // What happened on a path before its answer comes first.
+                    // Process a path's earlier events before its completion.
                     self.take_events();
-                    // A task that was recalled has nothing to say.
+                    // A recalled task was aborted and has no result.
                     if let Ok(done) = joined {
-                        self.take(done);
+                        self.handle_done(done);
                     }
                 }
-                () = self.shared.bell.notified() => self.abandon(),
+                () = self.shared.wakeup.notified() => self.abandon(),
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
-                () = sleep_until(self.next_look), if looks => self.look(),
+                () = sleep_until(self.next_poll), if polling => self.poll_access(),
             }
         }
     }
@@ -217,47 +217,47 @@ impl Driver {
         }
         while leaving.join_next().await.is_some() {}
         for done in self.closing {
-            // Nobody waits any more, if this fails.
+            // The caller may have stopped waiting.
             let _ = done.send(());
         }
     }
 
-    const fn number(&mut self) -> RequestId {
+    const fn next_id(&mut self) -> RequestId {
         let id = self.next;
         self.next += 1;
         id
     }
 
-    /// Does what the core wants.
+    /// Executes the core's actions.
     fn act(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Send { path, id, io } => {
                     let Some(lun) = self.paths.get(path).and_then(|path| path.lun.clone()) else { continue };
-                    // Submitted here, so that requests reach a path in the order in which they came.
+                    // Submit outside the spawned task, to preserve request order on the path.
                     let answer = lun.submit(io);
                     let handle = self.done.spawn(async move { Done::Answer(path, id, answer.await) });
-                    self.under_way.insert((path, id), handle);
+                    self.in_flight.insert((path, id), handle);
                 }
                 Action::Recall { path, id } => {
-                    if let Some(handle) = self.under_way.remove(&(path, id)) {
+                    if let Some(handle) = self.in_flight.remove(&(path, id)) {
                         handle.abort();
                     }
                 }
                 Action::Answer { id, result } => {
-                    let heard = match self.replies.remove(&id) {
+                    let delivered = match self.replies.remove(&id) {
                         Some(reply) => reply.send(result),
                         None => Err(result),
                     };
-                    if let Err(Err(error)) = heard {
-                        self.core.handle_unheard(&error);
+                    if let Err(Err(error)) = delivered {
+                        self.core.handle_undelivered(&error);
                     }
                 }
             }
         }
     }
 
-    /// Has requests aborted that nobody waits for any more, unless they change data and are with a path.
+    /// Cancels requests whose callers have gone, except dispatched writes.
     fn abandon(&mut self) {
         let gone = self.replies.extract_if(|_, reply| reply.is_closed()).map(|(id, _)| id);
         let mut gone: Vec<_> = gone.collect();
@@ -265,10 +265,10 @@ impl Driver {
         gone.into_iter().for_each(|id| self.core.abandon(id));
     }
 
-    fn take(&mut self, done: Done) {
+    fn handle_done(&mut self, done: Done) {
         match done {
             Done::Answer(path, id, result) => {
-                self.under_way.remove(&(path, id));
+                self.in_flight.remove(&(path, id));
                 self.core.handle_answer(path, id, result);
                 self.learn_access(path);
             }
@@ -294,18 +294,19 @@ impl Driver {
         }
     }
 
-    /// Uses a path from now on.
+    /// Starts using an opened path.
     fn adopt(&mut self, path: PathId, lun: Lun) {
         let restarts = lun.unproven_restarts();
-        let (events, mut rings) = (lun.events(), lun.events());
-        let bell = self.shared.bell.clone();
-        self.bells.spawn(async move {
-            while !matches!(rings.recv().await, Err(broadcast::error::RecvError::Closed)) {
-                bell.notify_one();
+        let (events, mut wakeups) = (lun.events(), lun.events());
+        let wakeup = self.shared.wakeup.clone();
+        self.event_forwarders.spawn(async move {
+            while !matches!(wakeups.recv().await, Err(broadcast::error::RecvError::Closed)) {
+                wakeup.notify_one();
             }
-            bell.notify_one();
+            wakeup.notify_one();
         });
-        // What happened before there was a receiver: the session may be gone already, and then its loss is told by its first answer.
+        // Events from before the subscription were missed. If the session is already gone, the path's first
+        // completion reports that.
         let up = lun.session().is_some();
         if lun.geometry().volatile_cache {
             self.core.handle_volatile_cache();
@@ -317,18 +318,20 @@ impl Driver {
             self.core.handle_up(path, access);
         }
         self.set_reason(path, None);
-        self.ask_access(path);
+        self.query_access(path);
     }
 
-    /// Uses a path that was opened after others were written over. A device tells each initiator port once that it has restarted, long ago or
-    /// just now; and it has told that to whoever opened the path, or to a login before that which came to nothing. So this counts as a restart,
-    /// and the other paths are asked at once whether their sessions go on. One that has none any more is asked when it has one again.
+    /// Starts using a path that opened after others may have carried writes.
+    ///
+    /// A device reports a restart to each initiator port only once, however long ago it happened, and opening
+    /// the path (or an earlier failed attempt) consumed that report. So assume a restart and verify the other
+    /// paths' sessions now. A disconnected path is verified when it reconnects.
     fn adopt_late(&mut self, path: PathId, lun: Lun) {
         self.adopt(path, lun);
         self.core.handle_restart(path);
-        let question = self.number();
-        self.core.ask(question);
-        if let Some(older) = self.question.replace(question) {
+        let verification = self.next_id();
+        self.core.verify_sessions(verification);
+        if let Some(older) = self.verification.replace(verification) {
             self.core.abandon(older);
         }
     }
@@ -351,7 +354,7 @@ impl Driver {
         });
     }
 
-    /// An answer may have told that a path is of no use as it is. It is asked again then.
+    /// Adopts an access state that the core inferred from a response, so that an unusable path gets polled.
     fn learn_access(&mut self, path: PathId) {
         let (Some(own), Some(access)) = (self.paths.get_mut(path), self.core.access(path)) else { return };
         if std::mem::replace(&mut own.access, access) != access {
@@ -360,28 +363,28 @@ impl Driver {
         }
     }
 
-    fn ask_access(&mut self, path: PathId) {
+    fn query_access(&mut self, path: PathId) {
         let Some(lun) = self.paths.get(path).and_then(|path| path.lun.clone()) else { return };
         self.done.spawn(async move { Done::Access(path, access(&lun).await) });
     }
 
-    /// Asks for the states of the paths that are not used because of it.
-    fn look(&mut self) {
-        self.next_look = Instant::now() + LOOK;
+    /// Polls the access state of unusable paths.
+    fn poll_access(&mut self) {
+        self.next_poll = Instant::now() + ACCESS_POLL_INTERVAL;
         for path in 0..self.paths.len() {
             if self.paths.get(path).is_some_and(|path| path.up && path.access == Access::Unusable) {
-                self.ask_access(path);
+                self.query_access(path);
             }
         }
     }
 
-    /// Takes what the paths tell.
+    /// Drains the events of all paths.
     fn take_events(&mut self) {
         for path in 0..self.paths.len() {
             while let Some(events) = self.paths.get_mut(path).and_then(|path| path.events.as_mut()) {
                 match events.try_recv() {
-                    Ok(event) => self.happened(path, event),
-                    // What was missed may have been a restart, and that must not be missed.
+                    Ok(event) => self.handle_event(path, event),
+                    // A missed event may have been a restart, so assume that it was.
                     Err(broadcast::error::TryRecvError::Lagged(_)) => self.core.handle_restart(path),
                     Err(_) => break,
                 }
@@ -389,7 +392,7 @@ impl Driver {
         }
     }
 
-    fn happened(&mut self, path: PathId, event: Event) {
+    fn handle_event(&mut self, path: PathId, event: Event) {
         let Some(own) = self.paths.get_mut(path) else { return };
         match &event {
             Event::PathLost { reason, .. } => {
@@ -402,37 +405,37 @@ impl Driver {
                 let access = own.access;
                 self.core.handle_up(path, access);
                 self.set_reason(path, None);
-                self.ask_access(path);
+                self.query_access(path);
             }
             Event::Dead { reason } => {
                 own.up = false;
                 warn!(path = %own.name(), %reason, "path failed permanently");
                 self.core.handle_dead(path, reason.clone());
                 self.set_reason(path, Some(reason.clone()));
-                // The others go on.
+                // The other paths continue.
                 return;
             }
-            // The other paths may lead to the old one still.
+            // The other paths may still lead to the original LUN.
             Event::Replaced { reason } => return self.set_reason(path, Some(reason.clone())),
             Event::UnitAttention { asc } if is_restart(*asc) => {
-                // A cache that survived for one path has survived for all.
+                // If this path proved that the cache survived, it survived for all paths.
                 let restarts = own.lun.as_ref().map_or(0, Lun::unproven_restarts);
                 if std::mem::replace(&mut own.restarts, restarts) != restarts {
                     self.core.handle_restart(path);
                 }
             }
             Event::WriteLost { .. } => self.core.handle_write_lost(),
-            Event::UnitAttention { asc } if *asc == ACCESS_STATE_CHANGED => self.ask_access(path),
+            Event::UnitAttention { asc } if *asc == ACCESS_STATE_CHANGED => self.query_access(path),
             Event::UnitAttention { .. } => {}
-            // Of one path; the others have their own.
-            Event::Flushed => return self.core.handle_saved(path),
+            // This covers only one path's writes, so it is not forwarded.
+            Event::Flushed => return self.core.handle_path_flushed(path),
             Event::Absent => return self.core.handle_login(path),
             Event::Geometry => {
                 if let Some(found) = own.lun.as_ref().map(BlockDevice::geometry) {
                     if found.volatile_cache {
                         self.core.handle_volatile_cache();
                     }
-                    self.shared.reshape(found);
+                    self.shared.update_geometry(found);
                 }
                 return;
             }
@@ -447,7 +450,7 @@ impl Driver {
         self.publish();
     }
 
-    /// Shows the handles how things are.
+    /// Publishes the paths' state to the handles.
     fn publish(&self) {
         let mut infos = self.shared.paths.lock().unwrap_or_else(PoisonError::into_inner);
         for (info, path) in infos.iter_mut().zip(&self.paths) {
@@ -466,7 +469,7 @@ impl Path {
         format!("{} {}", self.config.portal, self.config.target)
     }
 
-    fn place(&self) -> Place {
+    fn place(&self) -> TargetPortal {
         (self.config.target.clone(), self.config.portal.clone())
     }
 
@@ -495,7 +498,7 @@ fn ports(paths: &[Path]) -> Vec<InitiatorPort> {
     paths.iter().map(Path::port).collect()
 }
 
-/// Two sessions of one port at one target may end each other.
+/// Rejects duplicate initiator ports at one target, whose sessions could reinstate each other.
 fn check_ports(configs: &[PathConfig]) -> Result<(), MultipathError> {
     for (index, config) in configs.iter().enumerate() {
         let same = |other: &PathConfig| {
@@ -508,7 +511,7 @@ fn check_ports(configs: &[PathConfig]) -> Result<(), MultipathError> {
     Ok(())
 }
 
-/// The portals of all paths, and their groups as far as they are known.
-fn portals(paths: &[Path]) -> Vec<(Place, Option<PortalGroupTag>)> {
+/// The portals of all paths, with their groups where known.
+fn portals(paths: &[Path]) -> Vec<(TargetPortal, Option<PortalGroupTag>)> {
     paths.iter().map(|path| (path.place(), path.group)).collect()
 }

@@ -1,23 +1,27 @@
-//! Several paths to one LUN, as one block device: other portals, other portal groups, other targets.
+//! Joins several paths to one LUN into one block device. Paths may differ in portal, portal group or target.
 //!
 //! ```text
-//! Multipath (handles) --asks--> task { Core } --> Lun, Lun, ...     one for each path, each with its own initiator port
+//! Multipath (handles) --messages--> task { Core } --> Lun, Lun, ...   one per path and initiator port
 //! ```
 //!
-//! A path is a [`Lun`]: a session that renews itself. When its portal is lost, it logs in again as the same initiator port through
-//! any other portal of the same portal group that a path was given; that ends what the lost session had at the target (RFC 7143 §6.3.5), and
-//! only then is it sent again. So a write is never in two places, and an old one can never overtake a newer one.
+//! A path is a [`Lun`], which reconnects by itself. If its portal fails, it logs in as the same initiator
+//! port through any other configured portal of the same portal group. This reinstates the session and ends
+//! its old tasks at the target (RFC 7143 §6.3.5), and only then are requests resent. A write is thus never in
+//! flight twice, and an old write never overtakes a newer one.
 //!
-//! Of a path in a portal group that cannot be reached at all, reads and flushes go elsewhere at once. Its writes wait until a portal of the
-//! group is back, or end with an unknown outcome at their deadline: nothing that can be asked for over another path is proof that they will not
-//! land. A LOGICAL UNIT RESET is none, since it ends what the target has, not what the network has.
+//! If a whole portal group is unreachable, reads and flushes fail over immediately. Writes wait for a portal
+//! of that group, or fail with an unknown outcome at their deadline, because no command on another path can
+//! prove that they will not execute. Even LOGICAL UNIT RESET aborts only the commands that the target has
+//! received, not those still in the network.
+//!
+//! This module does not discover paths: `engine::Initiator::discover` lists portals. Claims do not use it,
+//! since they use one initiator port.
 //!
 //! # Reservations
 //!
-//! On a LUN on which this node is registered a new path is registered with the same key, if nothing else happened meanwhile; otherwise it is
-//! not used. On one on which the node is not registered (any more), nothing is registered.
-//!
-//! Deliberately not here: finding paths; `engine::Initiator::discover` lists portals. Claims: they use one port.
+//! If this node is registered on the LUN, a new path is registered with the same key. If the registrations
+//! change concurrently, the path is not used. If the node is not registered, or no longer is, nothing is
+//! registered.
 
 mod access;
 mod admission;
@@ -40,38 +44,38 @@ pub use core::{Access, Policy};
 use super::{Answer, BlockDevice, Event, ExtentsAnswer, Geometry, Io, Lun, Refreshed, submission};
 use crate::iscsi::engine::Pending;
 use crate::limits::{EVENTS_MAX, REQUESTS_MAX};
-use driver::{Ask, Driver};
+use driver::{Driver, Message};
 
-/// What handles see without asking the task.
+/// State that handles read without messaging the task.
 struct Shared {
     geometry: Mutex<Geometry>,
     paths: Mutex<Vec<PathInfo>>,
-    /// A path that is in use, for questions.
+    /// The best usable path, for commands other than block I/O.
     best: Mutex<Option<Lun>>,
     events: broadcast::Sender<Event>,
-    /// Rung when a path has an event, and when nobody waits for an answer any more.
-    bell: Arc<Notify>,
+    /// Wakes the task when a path has an event or a caller drops its request.
+    wakeup: Arc<Notify>,
 }
 
-/// A path as [`Multipath::paths`] shows it.
+/// A path's status, as returned by [`Multipath::paths`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathInfo {
-    /// The portal that it was configured with, and the target.
+    /// The configured portal and target.
     pub name: String,
     /// The portal group, when it is known.
     pub group: Option<u16>,
     /// Whether it has a session.
     pub up: bool,
-    /// Its state of access.
+    /// Its access state.
     pub access: Access,
     /// Why it is not used.
     pub reason: Option<String>,
 }
 
-/// The paths. Cheap to clone.
+/// A block device over several paths. Cheap to clone.
 #[derive(Clone)]
 pub struct Multipath {
-    asks: mpsc::Sender<Ask>,
+    sender: mpsc::Sender<Message>,
     shared: Arc<Shared>,
 }
 
@@ -82,47 +86,49 @@ impl std::fmt::Debug for Multipath {
 }
 
 impl Multipath {
-    /// Opens what can be opened of the paths, at least one; the others are tried again and again. Must be called within a tokio runtime.
+    /// Opens the reachable paths and keeps retrying the others in the background. Must be called within a
+    /// tokio runtime.
     ///
     /// # Errors
-    /// [`MultipathError`]; [`MultipathError::Identity`] if any path that can be opened leads to another unit than the first.
+    /// Fails if no path can be opened, if two paths share an initiator port and target, or if the paths
+    /// cannot be shown to lead to the same logical unit.
     pub async fn open(paths: Vec<PathConfig>, settings: MultipathSettings) -> Result<Self, MultipathError> {
-        let (asks, inbox) = mpsc::channel(REQUESTS_MAX);
+        let (sender, inbox) = mpsc::channel(REQUESTS_MAX);
         let (events, _) = broadcast::channel(EVENTS_MAX);
         let (driver, shared) = Driver::open(paths, settings, inbox, events).await?;
         tokio::spawn(driver.run());
-        Ok(Self { asks, shared })
+        Ok(Self { sender, shared })
     }
 
-    /// The paths and how they are.
+    /// The status of each path.
     #[must_use]
     pub fn paths(&self) -> Vec<PathInfo> {
         self.shared.paths.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// A path that is in use, for commands that are no requests; `None` while there is none.
+    /// The best usable path, for commands other than block I/O. `None` while no path is usable.
     #[must_use]
     pub fn lun(&self) -> Option<Lun> {
         self.shared.best.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Takes no more requests, waits until all are answered, and logs out everywhere.
+    /// Stops accepting requests, waits for outstanding ones, and logs out on all paths.
     pub async fn close(&self) {
         let (done, over) = oneshot::channel();
-        if self.asks.send(Ask::Close(done)).await.is_ok() {
+        if self.sender.send(Message::Close(done)).await.is_ok() {
             drop(over.await);
         }
     }
 }
 
 impl Shared {
-    /// Shows what a path has found the LUN to be, and tells it once.
-    fn reshape(&self, found: Geometry) {
+    /// Stores the geometry that a path has read, and emits an event if it changed.
+    fn update_geometry(&self, found: Geometry) {
         let mut shown = self.geometry.lock().unwrap_or_else(PoisonError::into_inner);
         if *shown != found {
             *shown = found;
             drop(shown);
-            // Nobody need listen.
+            // There may be no subscribers.
             drop(self.events.send(Event::Geometry));
         }
     }
@@ -138,19 +144,20 @@ impl BlockDevice for Multipath {
         Box::pin(async move {
             if let Some(lun) = lun {
                 lun.refresh().await;
-                shared.reshape(lun.geometry());
+                shared.update_geometry(lun.geometry());
             }
         })
     }
 
-    /// What changes data goes on when its answer is dropped: only its end tells that a newer write may take another path.
+    /// Dropping the future does not cancel a dispatched write: only its completion shows that a newer write
+    /// may use another path.
     fn submit(&self, io: Io) -> Answer {
         let (reply, answer) = oneshot::channel();
-        let bell = self.shared.bell.clone();
-        // The task looks which answer nobody waits for.
-        let pending = Pending::new(answer, move || bell.notify_one());
+        let wakeup = self.shared.wakeup.clone();
+        // On drop, wake the task so that it finds the abandoned request.
+        let pending = Pending::new(answer, move || wakeup.notify_one());
         let request = io.name();
-        submission::submit(&self.asks, request, Ask::Io(io, reply), pending)
+        submission::submit(&self.sender, request, Message::Io(io, reply), pending)
     }
 
     fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {

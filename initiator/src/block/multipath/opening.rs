@@ -1,4 +1,4 @@
-//! Which portals a path may use, and how it is opened.
+//! Selects a path's portals and opens the path.
 
 use std::sync::Arc;
 
@@ -9,20 +9,21 @@ use tokio::time::{Instant, timeout_at};
 use tracing::info;
 
 use super::super::{Lun, LunConfig, OpenError};
-use super::admission::{Refusal, admit};
+use super::admission::{AdmissionError, admit};
 use super::config::{MultipathSettings, PathConfig};
 use crate::iscsi::engine::{Config, Initiator};
 use crate::limits::PATH_GRACE;
 
 /// A portal of a target.
-pub(super) type Place = (IscsiName, TargetAddress);
+pub(super) type TargetPortal = (IscsiName, TargetAddress);
 
-/// The portals that a path may use: its own, and those of other paths that are of the same portal group of the same target. One whose group
-/// is not known yet may be of it, and is tried when it is needed: a [`Lun`] does not stay where it finds another group.
+/// The portals that a path may use: its own, and other paths' portals in the same portal group of the same
+/// target. Portals of unknown group are included, since a [`Lun`] leaves a portal that turns out to belong to
+/// another group.
 pub(super) fn portals_at(
-    place: &Place,
+    place: &TargetPortal,
     group: Option<PortalGroupTag>,
-    all: &[(Place, Option<PortalGroupTag>)],
+    all: &[(TargetPortal, Option<PortalGroupTag>)],
 ) -> Vec<TargetAddress> {
     let (target, portal) = place;
     let mut found = vec![portal.clone()];
@@ -35,54 +36,55 @@ pub(super) fn portals_at(
     found
 }
 
-/// Which group a portal is of is told at a login.
-pub(super) async fn group_of(engine: Config, (target, portal): &Place) -> Option<PortalGroupTag> {
+/// Logs in to learn a portal's group.
+pub(super) async fn group_of(engine: Config, (target, portal): &TargetPortal) -> Option<PortalGroupTag> {
     let session = Initiator::new(engine).login(portal, target).await.ok()?;
     let group = session.info().portal_group;
     drop(session.logout().await);
     group
 }
 
-/// What is known of a portal at the start.
+/// The result of probing a portal at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Told {
-    /// Its group, as far as that was told.
+pub(super) enum Probe {
+    /// The probe finished, with the group if the target reported one.
     Group(Option<PortalGroupTag>),
-    /// It has not answered so far.
-    Nothing,
+    /// The portal has not responded yet.
+    Pending,
 }
 
-/// Asks the portals of all paths for their groups. Once one has told its own, the others have [`PATH_GRACE`] for it.
-pub(super) async fn groups(configs: &[PathConfig]) -> Vec<Told> {
-    let mut asked = JoinSet::new();
+/// Probes all portals for their groups. Once one has reported its group, the others get [`PATH_GRACE`] to
+/// respond.
+pub(super) async fn groups(configs: &[PathConfig]) -> Vec<Probe> {
+    let mut probes = JoinSet::new();
     for (index, config) in configs.iter().enumerate() {
         let (engine, place) = (config.engine.clone(), (config.target.clone(), config.portal.clone()));
-        asked.spawn(async move { (index, group_of(engine, &place).await) });
+        probes.spawn(async move { (index, group_of(engine, &place).await) });
     }
-    let mut groups = vec![Told::Nothing; configs.len()];
+    let mut groups = vec![Probe::Pending; configs.len()];
     let mut last = None;
     loop {
-        let told = match last {
-            Some(last) => timeout_at(last, asked.join_next()).await.ok().flatten(),
-            None => asked.join_next().await,
+        let probe = match last {
+            Some(last) => timeout_at(last, probes.join_next()).await.ok().flatten(),
+            None => probes.join_next().await,
         };
-        let Some(told) = told else { return groups };
-        if let Ok((index, group)) = told
+        let Some(probe) = probe else { return groups };
+        if let Ok((index, group)) = probe
             && let Some(place) = groups.get_mut(index)
         {
-            *place = Told::Group(group);
+            *place = Probe::Group(group);
             last = last.or_else(|| group.map(|_| Instant::now() + PATH_GRACE));
         }
     }
 }
 
-/// Why a path is not open.
+/// Why a path could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Trouble {
+pub(super) enum PathError {
     #[error("{0}")]
     Open(Arc<OpenError>),
     #[error("{0}")]
-    Refused(#[from] Refusal),
+    Refused(#[from] AdmissionError),
 }
 
 pub(super) async fn open_path(
@@ -90,8 +92,8 @@ pub(super) async fn open_path(
     port: &InitiatorPort,
     ours: &[InitiatorPort],
     settings: MultipathSettings,
-) -> Result<Lun, Trouble> {
-    let lun = Lun::open_path(config).await.map_err(|error| Trouble::Open(Arc::new(error)))?;
+) -> Result<Lun, PathError> {
+    let lun = Lun::open_path(config).await.map_err(|error| PathError::Open(Arc::new(error)))?;
     if let Err(refusal) = admit(&lun, port, ours, settings.key).await {
         lun.close().await;
         return Err(refusal.into());
@@ -105,9 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_uses_the_portals_of_its_own_group_and_those_that_may_be_of_it() {
+    fn path_uses_own_and_unknown_groups() {
         let place = |portal: &str| ("iqn.2026-11.org.example:a".parse().unwrap(), portal.parse().unwrap());
-        let other: Place = ("iqn.2026-11.org.example:b".parse().unwrap(), "10.0.0.5".parse().unwrap());
+        let other: TargetPortal = ("iqn.2026-11.org.example:b".parse().unwrap(), "10.0.0.5".parse().unwrap());
         let (one, two) = (Some(PortalGroupTag(1)), Some(PortalGroupTag(2)));
         let all = [
             (place("10.0.0.1"), one),

@@ -1,8 +1,7 @@
-//! Thousands of small worlds: paths are cut and come back, old writes hang in the network and land late, the device restarts.
+//! Randomised simulations: paths fail and recover, old writes linger in the network, and the device restarts.
 //!
-//! A path of these worlds does what a renewed session does and no more. Its commands go into a network that delivers them in any order
-//! and at any time, also when the path is cut and nobody waits for them any more; only a new session of the same initiator port ends
-//! them at the target.
+//! A simulated path models only session reinstatement. The network delivers its commands in any order and at
+//! any time, even after a disconnect. Only a new session of the same initiator port ends them at the target.
 
 mod flushes;
 
@@ -20,13 +19,13 @@ use lunkeep_common::scsi::{Asc, SenseKey};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What befalls a world besides its network.
+/// Faults injected in addition to network faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Faults {
     Nothing,
-    /// A path is opened later than the others.
+    /// One path opens later than the others.
     Late,
-    /// And the device restarts.
+    /// As `Late`, and the device also restarts.
     Restarts,
 }
 
@@ -39,7 +38,7 @@ fn blocks(io: &Io) -> Range<usize> {
     usize::try_from(bytes.start).unwrap()..usize::try_from(bytes.end).unwrap()
 }
 
-/// A command in the network, of a session that has a number.
+/// A command in the network, tagged with its session number.
 struct Command {
     session: u64,
     id: RequestId,
@@ -48,12 +47,12 @@ struct Command {
 
 #[derive(Default)]
 struct Path {
-    /// The session that the path believes in, and the one that the target has.
+    /// The session as the initiator sees it; `target_session` is the target's view.
     session: u64,
     target_session: u64,
     up: bool,
     standby: bool,
-    /// A restart of the device that it was not told of.
+    /// The device has restarted, and this path has not yet received the unit attention.
     restarted: bool,
     jobs: BTreeMap<RequestId, Io>,
     network: Vec<Command>,
@@ -62,17 +61,17 @@ struct Path {
 
 #[derive(Default)]
 struct Block {
-    /// Values in the order in which they landed; the last is there now.
+    /// The values written, in order. The last is current.
     history: Vec<u64>,
-    /// So many of them are on stable storage.
+    /// The length of the durable prefix of `history`.
     durable: usize,
 }
 
 struct Submitted {
     io: Io,
-    /// Per block, how many values had landed of what was answered before.
+    /// Per block, the history length that acknowledged writes had reached at submission.
     fresh: Vec<usize>,
-    /// Writes that were answered before and not flushed.
+    /// Writes that were acknowledged but unflushed at submission.
     unflushed: BTreeSet<u64>,
 }
 
@@ -82,9 +81,9 @@ struct World {
     paths: Vec<Path>,
     blocks: Vec<Block>,
     open: BTreeMap<RequestId, Submitted>,
-    /// Per block, how many values had landed when the last answered write of it had.
+    /// Per block, the history length up to its last acknowledged write.
     answered: Vec<usize>,
-    /// Value and blocks of answered writes that no flush has covered.
+    /// Value and blocks of each acknowledged, unflushed write.
     unflushed: BTreeMap<u64, Range<usize>>,
     next: u64,
     restarts: bool,
@@ -96,7 +95,7 @@ struct World {
 }
 
 impl World {
-    fn new(seed: u64, policy: Policy, without: Option<Safeguard>, fate: Fate) -> Self {
+    fn new(seed: u64, policy: Policy, without: Option<Safeguard>, faults: Faults) -> Self {
         let mut core = Core::new(policy, PATHS, Duration::from_secs(60));
         core.handle_volatile_cache();
         core.without = without;
@@ -110,7 +109,7 @@ impl World {
             answered: vec![1; BLOCKS],
             unflushed: BTreeMap::new(),
             next: 1,
-            restarts: fate == Fate::Restarts,
+            restarts: faults == Faults::Restarts,
             epoch: Instant::now(),
             log: Vec::new(),
             flushes: 0,
@@ -118,8 +117,8 @@ impl World {
             violation: None,
         };
         for path in 0..PATHS {
-            if fate != Fate::Nothing && path == 1 {
-                // What it is told when it is opened nobody hears, so that counts as a restart.
+            if faults != Faults::Nothing && path == 1 {
+                // Opening consumes the unit attention, so a late path counts as reporting a restart.
                 world.paths[path].restarted = true;
             } else {
                 world.renew(path);
@@ -138,7 +137,7 @@ impl World {
         let io = match self.random.index(8) {
             0 => Io::Flush,
             1 | 2 => Io::Read { offset: at as u64, len: 1 },
-            // The value of a write is its number, in each of its blocks.
+            // A write stores its id in each of its blocks.
             _ => {
                 let len = 1 + self.random.index(3.min(BLOCKS - at));
                 let data = Bytes::from_static(&b"..."[..len]);
@@ -165,7 +164,7 @@ impl World {
                 }
                 Action::Recall { path, id } => {
                     self.log.push(format!("recall {id} from {path}"));
-                    // What is in the network stays there.
+                    // Commands already in the network stay there.
                     self.paths[path].jobs.remove(&id);
                 }
                 Action::Answer { id, result } => self.answer(id, result),
@@ -175,7 +174,7 @@ impl World {
 
     /// A command reaches the target.
     fn land(&mut self, path: usize) {
-        // What a cut has left on its way comes late, if at all.
+        // Commands of a disconnected path arrive late, if at all.
         if self.paths[path].network.is_empty() || !self.paths[path].up && self.random.index(8) > 0 {
             return;
         }
@@ -190,7 +189,7 @@ impl World {
         self.paths[path].replies.push((session, id, result));
     }
 
-    /// A path is of no use (any more). A part of a long write may have been done before.
+    /// Rejects a command on an unusable path. A split write may already be partly done.
     fn refuse(&mut self, id: RequestId, io: &Io) -> IoError {
         let begun = io.changes_data() && self.random.index(2) == 0;
         if begun {
@@ -235,7 +234,7 @@ impl World {
         }
     }
 
-    /// Nobody waits for a request any more.
+    /// A caller abandons a random request.
     fn abandon(&mut self) {
         let index = self.random.index(self.open.len().max(1));
         let Some(&id) = self.open.keys().nth(index) else { return };
@@ -251,7 +250,7 @@ impl World {
         self.act();
     }
 
-    /// The target wants a logout, and the path flushes before it follows.
+    /// The target requests a logout, and the path flushes before complying.
     fn leave(&mut self, path: usize) {
         let model = &self.paths[path];
         if model.target_session != model.session || !model.jobs.is_empty() || !model.replies.is_empty() {
@@ -259,11 +258,11 @@ impl World {
         }
         self.log.push(format!("leave {path}"));
         self.blocks.iter_mut().for_each(|block| block.durable = block.history.len());
-        self.core.handle_saved(path);
+        self.core.handle_path_flushed(path);
         self.cut(path);
     }
 
-    /// The path has a new session: the target ends the old one.
+    /// Reconnects the path, which ends its old session at the target.
     fn renew(&mut self, path: usize) {
         self.log.push(format!("renew {path}"));
         let model = &mut self.paths[path];
@@ -274,15 +273,15 @@ impl World {
         let session = model.session;
         let again = model.jobs.iter().map(|(id, io)| Command { session, id: *id, io: io.clone() });
         model.network.extend(again.collect::<Vec<_>>());
-        let told = std::mem::take(&mut model.restarted);
+        let restarted = std::mem::take(&mut model.restarted);
         self.core.handle_up(path, Access::Optimized);
         self.act();
-        if told {
+        if restarted {
             self.core.handle_restart(path);
         }
     }
 
-    /// A path that has had no session for too long gives up what it has.
+    /// A path that has been down too long fails its requests.
     fn give_up(&mut self, path: usize) {
         if self.paths[path].up {
             return;
@@ -297,7 +296,7 @@ impl World {
         }
     }
 
-    /// A path has a request aborted that was not done in time, and answers when the target says that it is over.
+    /// A path aborts a timed-out request, and fails it once the target confirms the abort.
     fn expire(&mut self, path: usize) {
         let model = &mut self.paths[path];
         let index = self.random.index(model.jobs.len().max(1));
@@ -313,7 +312,7 @@ impl World {
         self.act();
     }
 
-    /// The device loses what its cache held of some blocks, and all sessions.
+    /// The device restarts, losing all sessions and the cached writes of some blocks.
     fn restart(&mut self) {
         self.log.push("restart".into());
         for at in 0..BLOCKS {
@@ -329,7 +328,7 @@ impl World {
         for path in 0..PATHS {
             let model = &mut self.paths[path];
             (model.target_session, model.restarted) = (0, true);
-            // It may take a while until that is noticed.
+            // The initiator may not notice immediately.
             if self.random.index(2) == 0 {
                 self.cut(path);
             }
@@ -342,7 +341,7 @@ impl World {
         if let Err(error) = &result
             && self.random.index(4) == 0
         {
-            return self.core.handle_unheard(error);
+            return self.core.handle_undelivered(error);
         }
         match (&submitted.io, result) {
             (Io::Read { offset, .. }, Ok(data)) => {
@@ -416,7 +415,7 @@ impl World {
                 return Err(format!("{violation}\n{}", self.log.join("\n")));
             }
         }
-        // Everything works again: nothing may be left over.
+        // Restore all paths. Every request must then complete.
         for path in 0..PATHS {
             self.paths[path].standby = false;
             self.renew(path);
@@ -445,12 +444,12 @@ impl World {
 
 const POLICIES: [Policy; 3] = [Policy::LeastQueue, Policy::RoundRobin, Policy::Failover];
 
-/// How many of so many worlds break, and how the first of them does.
-fn broken(worlds: u64, without: Option<Safeguard>, fate: Fate) -> (usize, Option<String>) {
+/// Runs `worlds` simulations. Returns the number that failed and the log of the first failure.
+fn broken(worlds: u64, without: Option<Safeguard>, faults: Faults) -> (usize, Option<String>) {
     let mut broken = (0, None);
     for seed in 0..worlds {
         let policy = POLICIES[usize::try_from(seed % 3).unwrap()];
-        if let Err(how) = World::new(seed, policy, without, fate).run(600) {
+        if let Err(how) = World::new(seed, policy, without, faults).run(600) {
             broken.0 += 1;
             broken.1.get_or_insert_with(|| format!("seed {seed}: {how}"));
         }
@@ -459,38 +458,41 @@ fn broken(worlds: u64, without: Option<Safeguard>, fate: Fate) -> (usize, Option
 }
 
 #[test]
-fn no_old_write_comes_back_and_no_read_is_old_whatever_the_network_does() {
-    let (count, first) = broken(1500, None, Fate::Nothing);
+fn no_stale_writes_or_reads() {
+    let (count, first) = broken(1500, None, Faults::Nothing);
     assert_eq!(count, 0, "{}", first.unwrap_or_default());
 }
 
 #[test]
-fn a_path_that_is_opened_late_has_no_flush_tell_of_a_loss_that_is_none() {
-    let (count, first) = broken(1500, None, Fate::Late);
+fn late_path_reports_no_false_loss() {
+    let (count, first) = broken(1500, None, Faults::Late);
     assert_eq!(count, 0, "{}", first.unwrap_or_default());
 }
 
 #[test]
-fn no_flush_hides_what_a_restart_has_lost() {
-    let (count, first) = broken(1500, None, Fate::Restarts);
+fn flush_reports_restart_losses() {
+    let (count, first) = broken(1500, None, Faults::Restarts);
     assert_eq!(count, 0, "{}", first.unwrap_or_default());
 }
 
 #[test]
 fn each_safeguard_is_needed() {
-    for safeguard in [Safeguard::Stay, Safeguard::Order, Safeguard::Doubt] {
-        let (count, _) = broken(1500, Some(safeguard), Fate::Nothing);
+    for safeguard in [Safeguard::Stay, Safeguard::Order, Safeguard::Pin] {
+        let (count, _) = broken(1500, Some(safeguard), Faults::Nothing);
         assert!(count > 0, "without {safeguard:?} nothing breaks");
     }
-    assert!(broken(1500, Some(Safeguard::Ask), Fate::Restarts).0 > 0, "without a question no flush lies");
+    assert!(
+        broken(1500, Some(Safeguard::Verify), Faults::Restarts).0 > 0,
+        "without a question no flush lies"
+    );
 }
 
 fn world(policy: Policy) -> World {
-    World::new(1, policy, None, Fate::Nothing)
+    World::new(1, policy, None, Faults::Nothing)
 }
 
-/// The paths of so many requests of one kind, one after another.
-fn taken(core: &mut Core, requests: usize) -> Vec<usize> {
+/// Submits `requests` reads and returns the path chosen for each.
+fn read_paths(core: &mut Core, requests: usize) -> Vec<usize> {
     let first = 1000 + u64::try_from(core.len()).unwrap();
     let mut paths = Vec::new();
     for id in first..first + requests as u64 {
@@ -505,22 +507,22 @@ fn taken(core: &mut Core, requests: usize) -> Vec<usize> {
 }
 
 #[test]
-fn each_policy_shares_requests_as_its_name_says() {
-    assert_eq!(taken(&mut world(Policy::RoundRobin).core, 4), [0, 1, 2, 0]);
-    assert_eq!(taken(&mut world(Policy::Failover).core, 3), [0, 0, 0]);
+fn policies_distribute_requests() {
+    assert_eq!(read_paths(&mut world(Policy::RoundRobin).core, 4), [0, 1, 2, 0]);
+    assert_eq!(read_paths(&mut world(Policy::Failover).core, 3), [0, 0, 0]);
     let mut least = world(Policy::LeastQueue).core;
-    assert_eq!(taken(&mut least, 3), [0, 1, 2]);
+    assert_eq!(read_paths(&mut least, 3), [0, 1, 2]);
     least.handle_answer(1, 1001, Ok(Bytes::new()));
     drop(least.poll_action());
-    assert_eq!(taken(&mut least, 1), [1], "it has the fewest");
+    assert_eq!(read_paths(&mut least, 1), [1], "it has the fewest");
 }
 
 #[test]
-fn the_best_state_of_access_comes_first_and_standby_is_not_used() {
+fn best_access_state_is_preferred() {
     let mut core = world(Policy::RoundRobin).core;
     core.handle_access(0, Access::NonOptimized);
     core.handle_access(1, Access::Unusable);
-    assert_eq!(taken(&mut core, 2), [2, 2]);
+    assert_eq!(read_paths(&mut core, 2), [2, 2]);
     core.handle_down(2, "gone".into());
     while let Some(action) = core.poll_action() {
         assert!(
@@ -528,11 +530,11 @@ fn the_best_state_of_access_comes_first_and_standby_is_not_used() {
             "{action:?}"
         );
     }
-    assert_eq!(taken(&mut core, 2), [0, 0]);
+    assert_eq!(read_paths(&mut core, 2), [0, 0]);
 }
 
 #[test]
-fn what_no_path_takes_waits_for_one_and_no_longer_than_its_limit() {
+fn request_without_path_times_out() {
     let mut core = Core::new(Policy::Failover, 2, Duration::from_secs(60));
     core.handle_down(0, "10.0.0.1: refused".into());
     let now = Instant::now();
@@ -552,7 +554,7 @@ fn what_no_path_takes_waits_for_one_and_no_longer_than_its_limit() {
 }
 
 #[test]
-fn once_no_path_was_there_for_the_limit_requests_fail_at_once_until_there_is_one() {
+fn requests_fail_fast_after_timeout() {
     let (limit, begun) = (Duration::from_secs(60), Instant::now());
     let mut core = Core::new(Policy::Failover, 2, limit);
     let answer = |core: &mut Core, id, now| {
@@ -574,13 +576,13 @@ fn once_no_path_was_there_for_the_limit_requests_fail_at_once_until_there_is_one
     assert!(answer(&mut core, 4, begun + limit * 3).is_none());
 }
 
-/// Whether a request succeeds that each path does at once.
+/// Submits a request and returns whether it succeeds when every path completes it immediately.
 fn done(core: &mut Core, id: RequestId, io: Io) -> bool {
     core.submit(id, io, Instant::now());
-    ends_well(core)
+    succeeds(core)
 }
 
-fn ends_well(core: &mut Core) -> bool {
+fn succeeds(core: &mut Core) -> bool {
     loop {
         match core.poll_action().expect("it is answered") {
             Action::Send { path, id, .. } => core.handle_answer(path, id, Ok(Bytes::new())),
@@ -590,7 +592,7 @@ fn ends_well(core: &mut Core) -> bool {
     }
 }
 
-/// The path that a write of so many blocks from the first on is given to, if any is.
+/// Submits a write of `blocks` blocks at offset 0 and returns its path, if it is dispatched.
 fn writes_over(core: &mut Core, id: RequestId, blocks: usize) -> Option<usize> {
     let data = Bytes::from(vec![1; blocks]);
     core.submit(id, Io::Write { offset: 0, data, force_unit_access: false }, Instant::now());
@@ -602,7 +604,7 @@ fn sent_over(core: &mut Core) -> Option<usize> {
         .find_map(|action| if let Action::Send { path, .. } = action { Some(path) } else { None })
 }
 
-/// What a target port says that has no such LUN, or is in standby.
+/// The error from a target port that lacks the LUN or is in standby.
 fn refused(request: &'static str, outcome: Outcome, absent: bool) -> IoError {
     let standby = Sense::new(SenseKey::NotReady, Asc::TARGET_PORT_IN_STANDBY_STATE);
     let absence = Sense::illegal_request(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
@@ -611,7 +613,7 @@ fn refused(request: &'static str, outcome: Outcome, absent: bool) -> IoError {
 }
 
 #[test]
-fn what_a_path_without_the_lun_refuses_goes_over_another_and_its_error_tells_of_what_was_begun() {
+fn missing_lun_fails_over_keeping_outcome() {
     for outcome in [Outcome::NotDone, Outcome::Unknown] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -626,12 +628,12 @@ fn what_a_path_without_the_lun_refuses_goes_over_another_and_its_error_tells_of_
         assert_eq!(error.outcome, outcome);
         assert_eq!(sent_over(&mut core), Some(1), "the first path is not used");
         core.handle_access(0, Access::Optimized);
-        assert_eq!(taken(&mut core, 1), [0]);
+        assert_eq!(read_paths(&mut core, 1), [0]);
     }
 }
 
 #[test]
-fn a_compare_and_write_that_may_have_been_done_is_not_done_again_over_another_path() {
+fn uncertain_compare_and_write_not_retried() {
     for (outcome, next) in [(Outcome::NotDone, Some(1)), (Outcome::Unknown, None)] {
         let mut core = world(Policy::Failover).core;
         let (expected, data) = (Bytes::from_static(b"1"), Bytes::from_static(b"2"));
@@ -651,7 +653,7 @@ fn lost() -> Cause {
 }
 
 #[test]
-fn the_blocks_of_a_failed_write_go_over_another_path_once_it_is_over() {
+fn only_uncertain_writes_pin_blocks() {
     for (cause, next) in [(lost(), 0), (Cause::Deadline, 1)] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -662,7 +664,7 @@ fn the_blocks_of_a_failed_write_go_over_another_path_once_it_is_over() {
 }
 
 #[test]
-fn the_blocks_of_a_write_that_nobody_waits_for_are_free_once_it_is_over() {
+fn abandoned_write_blocks_until_complete() {
     let mut core = world(Policy::Failover).core;
     assert_eq!(writes_over(&mut core, 1, 1), Some(0));
     core.abandon(1);
@@ -675,7 +677,7 @@ fn the_blocks_of_a_write_that_nobody_waits_for_are_free_once_it_is_over() {
 }
 
 #[test]
-fn a_write_over_blocks_that_two_lost_paths_may_still_change_waits_for_one_of_them() {
+fn write_pinned_twice_waits() {
     let mut core = world(Policy::RoundRobin).core;
     for (id, offset) in [(1, 0), (2, 1)] {
         let data = Bytes::from_static(b".");
@@ -692,6 +694,6 @@ fn a_write_over_blocks_that_two_lost_paths_may_still_change_waits_for_one_of_the
 }
 
 #[test]
-fn restarts_are_told_from_other_unit_attentions() {
+fn recognises_restart_unit_attention() {
     assert!(is_restart(Asc::POWER_ON_RESET) && !is_restart(Asc::CAPACITY_DATA_CHANGED));
 }

@@ -1,20 +1,20 @@
-//! What a flush tells of, and which path it waits for.
+//! Tests of loss reporting by flushes, and of the paths that they wait for.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use super::super::core::{Access, Core, Policy};
-use super::{done, ends_well, world};
+use super::{done, succeeds, world};
 use crate::block::io::Io;
 
-/// One that a restart can undo.
+/// A write without FUA, which a restart can lose.
 fn write() -> Io {
     Io::Write { offset: 0, data: Bytes::from_static(b"."), force_unit_access: false }
 }
 
-/// Paths have new sessions and are told of a restart, one after another.
-fn told_of_a_restart(core: &mut Core, paths: std::ops::Range<usize>) {
+/// Reconnects each path in turn and has it report a restart.
+fn report_restart(core: &mut Core, paths: std::ops::Range<usize>) {
     for path in paths {
         core.handle_down(path, "restarted".into());
         core.handle_up(path, Access::Optimized);
@@ -23,13 +23,13 @@ fn told_of_a_restart(core: &mut Core, paths: std::ops::Range<usize>) {
 }
 
 #[test]
-fn a_flush_after_a_restart_fails_once_and_only_if_something_can_be_lost() {
-    // Of a write over path 0: whether it is durable, whether it was flushed before a logout, which paths are told, and whether a flush tells of a loss.
+fn restart_loss_fails_one_flush() {
+    // For a write on path 0: FUA, flushed before logout, the paths that report a restart, loss expected.
     let cases = [
         (false, false, 0..1, true),
         (true, false, 0..1, false),
         (false, true, 0..3, false),
-        // The session over which it was written still answers, so the restart was before that.
+        // The write's session is still alive, so the restart preceded the write.
         (false, false, 1..2, false),
         (false, false, 1..3, false),
     ];
@@ -41,21 +41,21 @@ fn a_flush_after_a_restart_fails_once_and_only_if_something_can_be_lost() {
             Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access }
         ));
         if saved {
-            core.handle_saved(0);
+            core.handle_path_flushed(0);
         }
-        told_of_a_restart(&mut core, paths.clone());
+        report_restart(&mut core, paths.clone());
         assert_eq!(done(&mut core, 2, Io::Flush), !lost, "{force_unit_access} {saved} {paths:?}");
         assert!(done(&mut core, 3, Io::Flush));
     }
 }
 
 #[test]
-fn after_a_path_was_opened_late_a_flush_waits_for_the_one_that_can_tell_of_a_loss_but_not_for_ever() {
-    /// What becomes of the path that was written over, whether it is still waited for then, and whether a flush tells of a loss.
+fn flush_waits_for_disconnected_writer() {
+    /// What happens to the written path, whether the flush still waits, and whether it reports a loss.
     type Case = (fn(&mut Core), bool, bool);
     let cases: [Case; 4] = [
         (|core| core.handle_up(0, Access::Optimized), false, false),
-        (|core| told_of_a_restart(core, 0..1), false, true),
+        (|core| report_restart(core, 0..1), false, true),
         (|core| core.handle_dead(0, "thrown out".into()), false, true),
         (|_| {}, true, true),
     ];
@@ -74,25 +74,25 @@ fn after_a_path_was_opened_late_a_flush_waits_for_the_one_that_can_tell_of_a_los
         becomes(&mut core);
         assert_eq!(core.poll_time().is_some(), waits);
         core.handle_time(core.poll_time().unwrap_or(now));
-        assert_eq!(ends_well(&mut core), !lost);
+        assert_eq!(succeeds(&mut core), !lost);
         assert!(done(&mut core, 3, Io::Flush));
     }
 }
 
 #[test]
-fn what_was_written_over_a_path_that_was_given_up_counts_as_lost_after_a_restart() {
+fn dead_path_writes_count_as_lost() {
     let mut core = world(Policy::Failover).core;
     assert!(done(&mut core, 1, write()));
     core.handle_dead(0, "thrown out".into());
-    told_of_a_restart(&mut core, 1..2);
+    report_restart(&mut core, 1..2);
     assert!(!done(&mut core, 2, Io::Flush));
     assert!(done(&mut core, 3, Io::Flush));
 }
 
 #[test]
-fn a_path_that_could_not_be_asked_after_a_restart_counts_again_when_it_is_used() {
+fn unusable_path_recovers_after_restart() {
     let mut core = world(Policy::Failover).core;
-    told_of_a_restart(&mut core, 0..1);
+    report_restart(&mut core, 0..1);
     core.handle_access(1, Access::Unusable);
     assert!(done(&mut core, 1, Io::Flush));
     core.handle_access(1, Access::Optimized);
@@ -103,7 +103,7 @@ fn a_path_that_could_not_be_asked_after_a_restart_counts_again_when_it_is_used()
 }
 
 #[test]
-fn a_write_that_failed_after_its_answer_fails_the_next_flush_also_without_a_volatile_cache() {
+fn deferred_error_fails_next_flush() {
     for flushed in [false, true] {
         let mut core = Core::new(Policy::Failover, 2, Duration::from_secs(60));
         core.handle_up(0, Access::Optimized);
