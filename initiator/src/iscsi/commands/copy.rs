@@ -1,4 +1,4 @@
-//! Third-party copy: EXTENDED COPY(LID1), the token commands, and what became of them.
+//! Third-party copy: EXTENDED COPY(LID1), the token commands and their status queries.
 
 use lunkeep_common::scsi::Cdb;
 use lunkeep_common::scsi::third_party_copy::{
@@ -10,10 +10,10 @@ use super::error::CommandError;
 use super::operations::Operation;
 use super::request::{Completion, Request, Transfer};
 
-/// Bytes that are asked for of what RECEIVE COPY returns; a token with its frame has 550.
+/// Allocation length for RECEIVE COPY commands. A ROD token with its headers takes 550 bytes.
 const ALLOCATION: u32 = 1024;
 
-/// A command that sends a list.
+/// Builds a request that carries a parameter list.
 fn with_list(
     operation: &'static str,
     list: Vec<u8>,
@@ -29,7 +29,7 @@ fn received(cdb: Cdb) -> Result<Request, CommandError> {
     Ok(Request::new(cdb.encode()?, Transfer::In(ALLOCATION)))
 }
 
-/// EXTENDED COPY(LID1); GOOD when all its segments are copied.
+/// EXTENDED COPY(LID1). Returns GOOD once all segments are copied.
 #[derive(Clone, Debug)]
 pub struct ExtendedCopy(pub ExtendedCopyList);
 
@@ -71,7 +71,7 @@ impl Operation for ReceiveCopyOperatingParameters {
     }
 }
 
-/// RECEIVE COPY STATUS(LID1): how far the copy with this list identifier is, or was.
+/// RECEIVE COPY STATUS(LID1): the progress of the copy with this list identifier.
 #[derive(Clone, Copy, Debug)]
 pub struct ReceiveCopyStatus(pub u8);
 
@@ -92,12 +92,12 @@ impl Operation for ReceiveCopyStatus {
     }
 }
 
-/// POPULATE TOKEN; [`ReceiveRodTokenInformation`] brings the token.
+/// POPULATE TOKEN. Fetch the token with [`ReceiveRodTokenInformation`].
 #[derive(Clone, Debug)]
 pub struct PopulateToken {
     /// LIST IDENTIFIER.
     pub list_identifier: u32,
-    /// What the token is to stand for.
+    /// The ranges that the token represents.
     pub list: PopulateTokenList,
 }
 
@@ -119,12 +119,12 @@ impl Operation for PopulateToken {
     }
 }
 
-/// WRITE USING TOKEN; [`ReceiveRodTokenInformation`] tells how much was written.
+/// WRITE USING TOKEN. [`ReceiveRodTokenInformation`] reports how much was written.
 #[derive(Clone, Debug)]
 pub struct WriteUsingToken {
     /// LIST IDENTIFIER.
     pub list_identifier: u32,
-    /// The token, and where to.
+    /// The token and the destination ranges.
     pub list: WriteUsingTokenList,
 }
 

@@ -1,34 +1,34 @@
-//! Why an operation has no result although the session is fine.
+//! Command failures that leave the session intact.
 
 use lunkeep_common::pdu::scsi_response::Residual;
 use lunkeep_common::scsi::asc::Asc;
 use lunkeep_common::scsi::cdb::FieldOverflow;
 use lunkeep_common::scsi::{Sense, SenseKey, Status};
 
-/// What the device answered, or why it was not asked.
+/// Why a command failed or could not be built.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
-    /// The device ended the command with another status than GOOD.
+    /// The command completed with a status other than GOOD.
     #[error("{operation} ended with {status:?}{}", sense.as_ref().map_or_else(String::new, |sense| format!(": {sense}")))]
     Status {
         /// The command.
         operation: &'static str,
         /// Its status.
         status: Status,
-        /// Why; with CHECK CONDITION only, and only if it can be read.
+        /// The sense data of a CHECK CONDITION, if it can be decoded.
         sense: Option<Sense>,
     },
-    /// GOOD with less data than asked for. At fault: the device.
+    /// The device returned GOOD with too little data.
     #[error("{operation} succeeded, but returned {got} of {expected} bytes")]
     Short {
         /// The command.
         operation: &'static str,
-        /// Bytes asked for.
+        /// Bytes expected.
         expected: u64,
-        /// Bytes that came.
+        /// Bytes received.
         got: u64,
     },
-    /// There are more registrations than the command can tell of.
+    /// The registrations exceed the command's maximum allocation length.
     #[error(
         "the LUN has more registrations than {operation} can report: {expected} bytes, limit {most}. Stop the nodes \
          that use the LUN, then clear them with `pr register --key 1 --ignore` and `pr clear --key 1`"
@@ -36,48 +36,48 @@ pub enum CommandError {
     Registrations {
         /// The command.
         operation: &'static str,
-        /// Bytes that they take.
+        /// Bytes needed.
         expected: u64,
-        /// Bytes that it can bring.
+        /// The maximum allocation length.
         most: u16,
     },
-    /// GOOD, but not all data was taken. At fault: the device.
+    /// The device returned GOOD with an incomplete transfer.
     #[error("{operation} succeeded with an incomplete transfer: {residual:?}")]
     Residual {
         /// The command.
         operation: &'static str,
-        /// What the device said.
+        /// The reported residual.
         residual: Residual,
     },
-    /// The data is not what the command returns. At fault: the device.
+    /// The device returned malformed data.
     #[error("{operation} returned malformed data")]
     Unreadable {
         /// The command.
         operation: &'static str,
     },
-    /// A value does not fit the command. At fault: our caller.
+    /// The caller gave a value that does not fit its CDB field.
     #[error(transparent)]
     Field(#[from] FieldOverflow),
-    /// More data than a command can have. At fault: our caller.
+    /// The caller requested more data than one command can transfer.
     #[error("{operation} of {len} bytes is too long for one command")]
     TransferTooLong {
         /// The command.
         operation: &'static str,
-        /// Bytes asked for.
+        /// Bytes requested.
         len: u64,
     },
-    /// Data that is not whole blocks. At fault: our caller.
+    /// The caller's data is not a whole number of blocks.
     #[error("{len} bytes are not a multiple of the block size of {block_len} bytes")]
     PartialBlock {
         /// Bytes given.
         len: u64,
-        /// Bytes of one block.
+        /// Block size in bytes.
         block_len: u32,
     },
 }
 
 impl CommandError {
-    /// The code of a unit attention: something changed, and the command was not processed.
+    /// The additional sense code, if this is a unit attention. The command was then not executed.
     #[must_use]
     pub fn unit_attention(&self) -> Option<Asc> {
         match self {
@@ -90,19 +90,20 @@ impl CommandError {
         }
     }
 
-    /// Whether it tells of something else, and the command was not processed: a unit attention, or an error of an earlier command.
+    /// Whether this is a unit attention or a deferred error. The command was then not executed and can be
+    /// retried.
     #[must_use]
     pub fn is_news(&self) -> bool {
         matches!(self, Self::Status { sense: Some(sense), .. } if sense.is_news())
     }
 
-    /// Whether a reservation stands against the command.
+    /// Whether the status is RESERVATION CONFLICT.
     #[must_use]
     pub const fn is_conflict(&self) -> bool {
         matches!(self, Self::Status { status: Status::ReservationConflict, .. })
     }
 
-    /// Whether the device says that it has no such command, or no such form of it.
+    /// Whether the device does not support the operation code or a field of the CDB.
     #[must_use]
     pub fn is_not_supported(&self) -> bool {
         match self {
@@ -120,7 +121,7 @@ impl CommandError {
         matches!(self, Self::Status { sense: Some(sense), .. } if sense.asc == Asc::LOGICAL_UNIT_NOT_SUPPORTED)
     }
 
-    /// Whether the device had no room for the command now and did nothing.
+    /// Whether the status is BUSY or TASK SET FULL. The command was then not executed.
     #[must_use]
     pub const fn is_busy(&self) -> bool {
         matches!(self, Self::Status { status: Status::Busy | Status::TaskSetFull, .. })

@@ -1,4 +1,4 @@
-//! Typed SCSI operations on a LUN: what to send and how to read what comes. Nothing here is sent; see `engine::LunHandle`.
+//! Typed SCSI commands: request encoding and response decoding. `engine::LunHandle` sends them.
 
 mod copy;
 mod error;

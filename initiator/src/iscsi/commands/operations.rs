@@ -1,4 +1,4 @@
-//! The operations that this crate knows: each makes a [`Request`] and reads its data.
+//! The [`Operation`] trait and the basic SPC and SBC commands.
 
 use bytes::Bytes;
 use lunkeep_common::scsi::capacity::Capacity;
@@ -19,28 +19,28 @@ use crate::limits::LUNS_MAX;
 
 /// A SCSI command with a typed result.
 pub trait Operation {
-    /// What a GOOD status brings.
+    /// The result of a successful command.
     type Output;
 
-    /// The standard's name of the command, for messages.
+    /// The command's name in the standard, for error messages.
     fn name(&self) -> &'static str;
 
-    /// The command as it is sent.
+    /// Builds the request.
     ///
     /// # Errors
-    /// A value that the command has no room for.
+    /// Fails if a value does not fit the command.
     fn request(&self) -> Result<Request, CommandError>;
 
-    /// Reads the data of a GOOD completion.
+    /// Decodes the data of a GOOD completion.
     ///
     /// # Errors
-    /// Data that is too short or is not what the command returns.
+    /// Fails if the data is truncated or malformed.
     fn read(&self, completion: Completion) -> Result<Self::Output, CommandError>;
 
-    /// The result of a completion with any status.
+    /// Converts a completion with any status into a result.
     ///
     /// # Errors
-    /// A status other than GOOD; those of [`Operation::read`].
+    /// Fails if the status is not GOOD, or if [`Operation::read`] fails.
     fn finish(&self, completion: Completion) -> Result<Self::Output, CommandError> {
         if completion.status == Status::Good {
             return self.read(completion);
@@ -138,7 +138,8 @@ impl Operation for ReadCapacity16 {
     }
 }
 
-/// READ CAPACITY(10), for devices that do not know the longer one. `None` when the device says that it needs it.
+/// READ CAPACITY(10), for devices without READ CAPACITY(16). Fails with [`CommandError::Unreadable`] if the
+/// capacity is too large for this command.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadCapacity10;
 
@@ -158,7 +159,7 @@ impl Operation for ReadCapacity10 {
     }
 }
 
-/// A capacity with which one can reckon.
+/// Rejects a zero block size, and a block count that overflows.
 fn checked(capacity: Option<Capacity>, operation: &'static str) -> Result<Capacity, CommandError> {
     capacity
         .filter(|capacity| capacity.block_len > 0 && capacity.last_lba < u64::MAX)
@@ -195,7 +196,7 @@ impl Operation for ModeSenseCaching {
     }
 }
 
-/// REPORT LUNS, all but well-known logical units.
+/// REPORT LUNS, excluding well-known logical units.
 #[derive(Clone, Copy, Debug)]
 pub struct ReportLuns;
 
@@ -230,7 +231,7 @@ pub struct Read {
     pub lba: u64,
     /// Number of blocks.
     pub blocks: u32,
-    /// Bytes of one block.
+    /// Block size in bytes.
     pub block_len: u32,
     /// Read from the medium, not from a cache.
     pub force_unit_access: bool,
@@ -269,11 +270,11 @@ impl Operation for Read {
 pub struct Write {
     /// First block.
     pub lba: u64,
-    /// Whole blocks.
+    /// The data, a whole number of blocks.
     pub data: Bytes,
-    /// Bytes of one block.
+    /// Block size in bytes.
     pub block_len: u32,
-    /// Answer only when the data is on stable storage.
+    /// Complete only once the data is on stable storage.
     pub force_unit_access: bool,
 }
 
@@ -296,7 +297,7 @@ impl Operation for Write {
     }
 
     fn read(&self, completion: Completion) -> Result<(), CommandError> {
-        // GOOD with an underflow: the device took less than it was given.
+        // GOOD with an underflow means that the device did not accept all the data.
         match completion.residual {
             lunkeep_common::pdu::scsi_response::Residual::None => Ok(()),
             residual => Err(CommandError::Residual { operation: self.name(), residual }),
@@ -308,7 +309,7 @@ fn sixteen(lba: u64, blocks: u32, force_unit_access: bool) -> BlockTransfer {
     BlockTransfer { form: Form::Sixteen, lba, blocks, disable_page_out: false, force_unit_access }
 }
 
-/// SYNCHRONIZE CACHE(10) of the whole unit; answered when everything that was written is on stable storage.
+/// SYNCHRONIZE CACHE(10) of the whole LUN. Completes once all earlier writes are on stable storage.
 #[derive(Clone, Copy, Debug)]
 pub struct SynchronizeCache;
 
@@ -329,14 +330,14 @@ impl Operation for SynchronizeCache {
     }
 }
 
-/// GET LBA STATUS from a block on: as many extents as the device tells at once.
+/// GET LBA STATUS: the extents from `lba` on, as many as the device returns in one response.
 #[derive(Clone, Copy, Debug)]
 pub struct GetLbaStatus {
     /// STARTING LOGICAL BLOCK ADDRESS.
     pub lba: u64,
 }
 
-/// Bytes of the answer to [`GetLbaStatus`]: room for 255 extents.
+/// Allocation length for [`GetLbaStatus`], enough for 255 extents.
 const LBA_STATUS_LEN: u32 = 4096;
 
 impl Operation for GetLbaStatus {
@@ -356,7 +357,7 @@ impl Operation for GetLbaStatus {
     }
 }
 
-/// REPORT TARGET PORT GROUPS: the states of asymmetric access.
+/// REPORT TARGET PORT GROUPS: the asymmetric access state of each group.
 #[derive(Clone, Copy, Debug)]
 pub struct ReportTargetPortGroups;
 

@@ -1,55 +1,55 @@
-//! A SCSI command as the session takes it, and what comes of it.
+//! Untyped SCSI requests and completions, as the session handles them.
 
 use bytes::Bytes;
 use lunkeep_common::pdu::scsi_command::TaskAttribute;
 use lunkeep_common::pdu::scsi_response::Residual;
 use lunkeep_common::scsi::{Sense, Status};
 
-/// Data that goes with a command.
+/// A command's data transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transfer {
-    /// None.
+    /// No data.
     None,
-    /// At most so many bytes from the target.
+    /// Receive at most this many bytes.
     In(u32),
-    /// These bytes to the target.
+    /// Send these bytes.
     Out(Bytes),
 }
 
 /// A command for one logical unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The CDB; shorter ones are followed by zeroes (RFC 7143 §11.3.5).
+    /// The CDB, zero-padded to 16 bytes (RFC 7143 §11.3.5).
     pub cdb: [u8; 16],
-    /// Its data.
+    /// The data transfer.
     pub transfer: Transfer,
     /// Task attribute.
     pub attribute: TaskAttribute,
 }
 
 impl Request {
-    /// A SIMPLE command.
+    /// Creates a request with the SIMPLE task attribute.
     #[must_use]
     pub const fn new(cdb: [u8; 16], transfer: Transfer) -> Self {
         Self { cdb, transfer, attribute: TaskAttribute::Simple }
     }
 }
 
-/// How a command ended that the target processed.
+/// The target's response to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completion {
     /// SCSI status.
     pub status: Status,
-    /// Sense data as sent; empty unless there is any.
+    /// Raw sense data, or empty.
     pub sense: Bytes,
-    /// Data from the target, complete up to its length.
+    /// The data received, without gaps.
     pub data: Bytes,
-    /// Difference to the length that was expected.
+    /// The difference from the expected transfer length.
     pub residual: Residual,
 }
 
 impl Completion {
-    /// The sense data, if there is any that can be read.
+    /// Decodes the sense data. `None` if it is absent or malformed.
     #[must_use]
     pub fn decoded_sense(&self) -> Option<Sense> {
         Sense::decode(&self.sense)

@@ -1,7 +1,8 @@
-//! PERSISTENT RESERVE IN and OUT (SPC-4 §6.15, §6.16), and the RESERVE and RELEASE that they replaced (SPC-2 §7.17, §7.21).
+//! PERSISTENT RESERVE IN and OUT (SPC-4 §6.15, §6.16), and the older RESERVE and RELEASE (SPC-2 §7.17,
+//! §7.21).
 //!
-//! A RESERVATION CONFLICT is a [`CommandError::Status`] like any other status; what it means depends on the service action, and
-//! only the caller knows what it wanted.
+//! RESERVATION CONFLICT is returned as an ordinary [`CommandError::Status`]. Its meaning depends on the
+//! service action, so the caller interprets it.
 
 use lunkeep_common::scsi::Cdb;
 use lunkeep_common::scsi::cdb::Form;
@@ -14,7 +15,7 @@ use super::error::CommandError;
 use super::operations::Operation;
 use super::request::{Completion, Request, Transfer};
 
-/// Most bytes that PERSISTENT RESERVE IN can bring: its ALLOCATION LENGTH has two bytes.
+/// The maximum allocation length of PERSISTENT RESERVE IN, a 16-bit field.
 const ALLOCATION_LEN: u16 = u16::MAX;
 
 macro_rules! reserve_in {
@@ -37,7 +38,7 @@ macro_rules! reserve_in {
             }
 
             fn read(&self, completion: Completion) -> Result<$output, CommandError> {
-                whole(&completion, self.name())?;
+                check_complete(&completion, self.name())?;
                 $output::decode(&completion.data).ok_or(CommandError::Unreadable { operation: self.name() })
             }
         }
@@ -47,17 +48,17 @@ macro_rules! reserve_in {
 reserve_in! {
     /// The keys of all registrations.
     PersistentReadKeys -> ReadKeys, ReadKeys, "READ KEYS";
-    /// The reservation.
+    /// The current reservation.
     PersistentReadReservation -> ReadReservation, ReadReservation, "READ RESERVATION";
-    /// What the device server can do.
+    /// The device server's reservation capabilities.
     PersistentReportCapabilities -> Capabilities, ReportCapabilities, "REPORT CAPABILITIES";
-    /// Every registration, with who made it.
+    /// Every registration, with its initiator and target port.
     PersistentReadFullStatus -> FullStatus, ReadFullStatus, "READ FULL STATUS";
 }
 
-/// Parameter data must be all there: to take a part of the registrations for all of them would be an error with consequences.
-/// All but REPORT CAPABILITIES say in ADDITIONAL LENGTH how long they are; that one says it in its first two bytes.
-fn whole(completion: &Completion, operation: &'static str) -> Result<(), CommandError> {
+/// Rejects truncated parameter data, since a partial list of registrations must never pass for the full one.
+/// REPORT CAPABILITIES gives its length in the first two bytes, the others in ADDITIONAL LENGTH.
+fn check_complete(completion: &Completion, operation: &'static str) -> Result<(), CommandError> {
     let data = &completion.data;
     let unreadable = CommandError::Unreadable { operation };
     let expected = if operation.ends_with("REPORT CAPABILITIES") {
@@ -74,12 +75,13 @@ fn whole(completion: &Completion, operation: &'static str) -> Result<(), Command
     if got < expected { Err(CommandError::Short { operation, expected, got }) } else { Ok(()) }
 }
 
-/// A service action of PERSISTENT RESERVE OUT with what it needs.
+/// A PERSISTENT RESERVE OUT service action with its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PersistentReserveOut {
-    /// REGISTER: `list.key` is the present key, zero for none; `list.service_action_key` the new one, zero to unregister.
+    /// REGISTER. `list.key` is the current key, or zero if unregistered. `list.service_action_key` is the new
+    /// key, or zero to unregister.
     Register(BasicList),
-    /// REGISTER AND IGNORE EXISTING KEY: as `Register`, without a look at `list.key`.
+    /// REGISTER AND IGNORE EXISTING KEY: like `Register`, but `list.key` is not checked.
     RegisterAndIgnoreExistingKey(BasicList),
     /// RESERVE.
     Reserve(BasicList, ReservationType),
@@ -87,9 +89,9 @@ pub enum PersistentReserveOut {
     Release(BasicList, ReservationType),
     /// CLEAR.
     Clear(BasicList),
-    /// PREEMPT: whoever is registered with `list.service_action_key` loses its registration, and its reservation to us.
+    /// PREEMPT: removes the registrations with `list.service_action_key` and takes over their reservation.
     Preempt(BasicList, ReservationType),
-    /// PREEMPT AND ABORT: as `Preempt`, and their commands are aborted.
+    /// PREEMPT AND ABORT: like `Preempt`, and also aborts the preempted initiators' commands.
     PreemptAndAbort(BasicList, ReservationType),
     /// REGISTER AND MOVE.
     RegisterAndMove(RegisterAndMoveList),
@@ -221,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_keys_that_was_cut_is_an_error() {
+    fn truncated_key_list_is_rejected() {
         let keys = ReadKeys { generation: 7, keys: vec![Key(1), Key(2)] };
         assert_eq!(PersistentReadKeys.finish(good(keys.encode())), Ok(keys.clone()));
         let cut = PersistentReadKeys.finish(good(keys.encode()[..16].to_vec()));
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preemption_carries_both_keys_its_type_and_the_length_of_its_list() {
+    fn preempt_encodes_keys_and_type() {
         let list = BasicList { key: Key(1), service_action_key: Key(2), ..BasicList::default() };
         let preempt =
             PersistentReserveOut::PreemptAndAbort(list, ReservationType::ExclusiveAccessRegistrantsOnly);
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_names_are_those_of_the_standard() {
+    fn names_match_the_standard() {
         for action in OutAction::ALL {
             let list = BasicList::default;
             let kind = ReservationType::WriteExclusive;
@@ -270,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reservations_of_spc_2_are_for_the_whole_unit() {
+    fn spc2_reserve_covers_whole_lun() {
         assert_eq!(Reserve(Form::Six).request().unwrap().cdb[..6], [0x16, 0, 0, 0, 0, 0]);
         assert_eq!(Release(Form::Ten).request().unwrap().cdb[..10], [0x57, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
         assert!(Reserve(Form::Twelve).request().is_err());

@@ -1,4 +1,4 @@
-//! What operations send, and what they make of answers.
+//! Tests of request encoding and response decoding.
 
 use bytes::Bytes;
 use lunkeep_common::pdu::scsi_response::Residual;
@@ -11,7 +11,7 @@ fn good(data: impl Into<Bytes>) -> Completion {
 }
 
 #[test]
-fn a_read_asks_for_its_blocks_and_wants_all_of_them() {
+fn read_requires_all_blocks() {
     let read = Read { lba: 0x1_0000_0001, blocks: 4, block_len: 512, force_unit_access: true };
     let request = read.request().unwrap();
     assert_eq!(request.cdb, [0x88, 0x08, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 4, 0, 0]);
@@ -24,7 +24,7 @@ fn a_read_asks_for_its_blocks_and_wants_all_of_them() {
 }
 
 #[test]
-fn a_write_sends_whole_blocks_and_wants_them_taken() {
+fn write_requires_complete_transfer() {
     let write = Write { lba: 9, data: vec![1; 1024].into(), block_len: 512, force_unit_access: false };
     let request = write.request().unwrap();
     assert_eq!(request.cdb, [0x8a, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 2, 0, 0]);
@@ -37,7 +37,7 @@ fn a_write_sends_whole_blocks_and_wants_them_taken() {
 }
 
 #[test]
-fn a_status_other_than_good_is_an_error_with_its_sense() {
+fn bad_status_carries_sense() {
     let sense = Sense::new(SenseKey::UnitAttention, Asc { code: 0x29, qualifier: 0 });
     for format in [SenseFormat::Fixed, SenseFormat::Descriptor] {
         let completion = Completion {
@@ -64,7 +64,7 @@ fn a_status_other_than_good_is_an_error_with_its_sense() {
 }
 
 #[test]
-fn a_list_of_luns_that_was_cut_is_an_error() {
+fn truncated_lun_list_is_rejected() {
     let list = report_luns::encode([Lun(0), Lun(1 << 48)]);
     assert_eq!(ReportLuns.finish(good(list.clone())), Ok(vec![Lun(0), Lun(1 << 48)]));
     let cut = ReportLuns.finish(good(list[..16].to_vec()));
@@ -73,7 +73,7 @@ fn a_list_of_luns_that_was_cut_is_an_error() {
 }
 
 #[test]
-fn a_capacity_without_a_block_length_is_unreadable() {
+fn invalid_capacity_is_rejected() {
     let mut data = vec![0; 32];
     data[7] = 99;
     assert_eq!(
@@ -88,7 +88,7 @@ fn a_capacity_without_a_block_length_is_unreadable() {
 }
 
 #[test]
-fn a_page_that_was_not_asked_for_is_unreadable() {
+fn wrong_vpd_page_is_rejected() {
     let page = VitalProductData(0x80);
     assert_eq!(page.finish(good(vec![0, 0x80, 0, 2, b'a', b'b'])), Ok(Bytes::from_static(b"ab")));
     assert!(page.finish(good(vec![0, 0x83, 0, 0])).is_err());
@@ -96,13 +96,13 @@ fn a_page_that_was_not_asked_for_is_unreadable() {
 }
 
 #[test]
-fn a_flush_is_answered_only_when_it_is_done() {
+fn flush_does_not_set_immed() {
     let request = SynchronizeCache.request().unwrap();
     assert_eq!(request.cdb[..10], [0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
 }
 
 #[test]
-fn a_copy_sends_its_list_and_says_how_long_it_is() {
+fn copy_commands_encode_list_length() {
     use lunkeep_common::scsi::third_party_copy::{
         BlockRange, ExtendedCopyList, ListIdUsage, PopulateTokenList, RodToken, WriteUsingTokenList,
     };
