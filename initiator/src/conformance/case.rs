@@ -1,23 +1,23 @@
-//! A case, and how it ends.
+//! Test cases and their verdicts.
 
 use super::coded::Coded;
 use super::matrix::Cell;
 
-/// Something that one target checks out with, or does not.
+/// One conformance test case.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// Unique, of parts with slashes between them; the first part is its group.
+    /// A unique, slash-separated name. The first component is the group.
     pub name: String,
-    /// Where the requirement stands.
+    /// The clause of the standard that states the requirement.
     pub clause: &'static str,
-    /// What the standard wants, in one sentence.
+    /// The requirement, in one sentence.
     pub requirement: String,
-    /// What must be there for the case to mean anything.
+    /// Prerequisites. The case runs only if all are met.
     pub needs: Vec<Need>,
     pub(super) body: Body,
 }
 
-/// What is done.
+/// How a case is implemented.
 #[derive(Clone, Debug)]
 pub(super) enum Body {
     Script(String),
@@ -25,44 +25,44 @@ pub(super) enum Body {
     Matrix(Cell),
 }
 
-/// What a case needs.
+/// A prerequisite of a case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Need {
-    /// This type of reservation.
+    /// The target supports this reservation type.
     Type(u8),
-    /// SIP_C: SPEC_I_PT.
+    /// SIP_C: the target supports SPEC_I_PT.
     SpecifyInitiatorPorts,
-    /// ATP_C: ALL_TG_PT.
+    /// ATP_C: the target supports ALL_TG_PT.
     AllTargetPorts,
-    /// PTPL_C: APTPL.
+    /// PTPL_C: the target supports APTPL.
     PersistThroughPowerLoss,
-    /// CRH.
+    /// CRH: the target supports compatible handling of RESERVE and RELEASE.
     CompatibleHandling,
-    /// A second portal, of another target port.
+    /// A second portal, on another target port, was given.
     SecondPortal,
-    /// A command that restarts the target.
+    /// A command that restarts the target was given.
     Restart,
 }
 
-/// How a case ended.
+/// The result of a case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// As the standard wants it.
+    /// The target behaved as the standard requires.
     Passed,
-    /// Otherwise.
+    /// The target violated the requirement.
     Failed,
-    /// The target says that it lacks what the case is about.
+    /// The target reports that it lacks the feature under test.
     NotSupported,
-    /// Something that only the caller can give was not given.
+    /// A prerequisite that the caller must supply is missing.
     NotRun,
 }
 
 impl Verdict {
-    /// All, in the order of tables.
+    /// All verdicts, in the order of the report's columns.
     pub const ALL: [Self; 4] = [Self::Passed, Self::Failed, Self::NotSupported, Self::NotRun];
 
-    /// For people.
+    /// The display name.
     #[must_use]
     pub const fn text(self) -> &'static str {
         match self {
@@ -74,11 +74,11 @@ impl Verdict {
     }
 }
 
-/// Why a case ended before its end.
+/// Why a case ended early.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The target did something else than the standard wants.
+    /// The target violated the requirement.
     Failed(String),
-    /// The target lacks it, and says so.
+    /// The target reports that it lacks the feature.
     NotSupported(String),
 }

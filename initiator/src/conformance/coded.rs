@@ -1,4 +1,4 @@
-//! Cases that look at bytes, at numbers of nexuses, or at the clock.
+//! Cases that scripts cannot express: exact parameter data, many nexuses, and timing.
 
 use std::time::Duration;
 
@@ -12,22 +12,22 @@ use super::port::{Answer, Command, Port, send};
 use super::wire::{self, ListFlags};
 use crate::iscsi::commands::Transfer;
 
-/// A case that is code.
+/// A case implemented in Rust.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Coded {
     UnknownIn,
     UnknownOut,
-    CutKeys,
-    CutReservation,
-    CutFullStatus,
+    TruncatedKeys,
+    TruncatedReservation,
+    TruncatedFullStatus,
     Reservation,
     FullStatus,
     Capabilities,
     TypeMask,
     ManyRegistrants,
     Fence { kind: u8, victim_holds: bool },
-    Promptness,
-    AbortedAreTold,
+    FenceUnderLoad,
+    AbortsReported,
 }
 
 const KEY_A: u64 = 0x1032_5476_98ba_dcaa;
@@ -50,19 +50,19 @@ const TABLE: &[(&str, &str, &str, Coded)] = &[
         "in/cut-read-keys",
         "SPC-4 §4.3.5.6",
         "ALLOCATION LENGTH truncates READ KEYS, and ADDITIONAL LENGTH reports the full length.",
-        Coded::CutKeys,
+        Coded::TruncatedKeys,
     ),
     (
         "in/cut-read-reservation",
         "SPC-4 §4.3.5.6",
         "ALLOCATION LENGTH truncates READ RESERVATION, and ADDITIONAL LENGTH reports the full length.",
-        Coded::CutReservation,
+        Coded::TruncatedReservation,
     ),
     (
         "in/cut-read-full-status",
         "SPC-4 §4.3.5.6",
         "ALLOCATION LENGTH truncates READ FULL STATUS, and ADDITIONAL LENGTH reports the full length.",
-        Coded::CutFullStatus,
+        Coded::TruncatedFullStatus,
     ),
     (
         "in/read-reservation",
@@ -98,17 +98,17 @@ const TABLE: &[(&str, &str, &str, Coded)] = &[
         "fence/answered-under-load",
         "SPC-4 §5.13.11.2.6",
         "PREEMPT AND ABORT is answered while others keep the unit busy.",
-        Coded::Promptness,
+        Coded::FenceUnderLoad,
     ),
     (
         "fence/aborted-commands-are-told",
         "SPC-4 §5.13.11.2.6, SAM-5 §5.3.1",
         "Commands aborted by PREEMPT AND ABORT are reported, with TASK ABORTED or with the unit attention COMMANDS CLEARED BY ANOTHER INITIATOR.",
-        Coded::AbortedAreTold,
+        Coded::AbortsReported,
     ),
 ];
 
-/// All of them.
+/// All coded cases.
 pub(super) fn cases() -> Vec<Case> {
     let case = |name: String, clause, requirement: &str, needs, coded| Case {
         name,
@@ -125,7 +125,8 @@ pub(super) fn cases() -> Vec<Case> {
         .collect();
     for kind in wire::TYPES {
         for victim_holds in [true, false] {
-            // Under the types with one holder a registrant cannot write.
+            // Skip impossible roles: with types 1 and 3 only the holder can write, and 7 and 8 have no single
+            // holder.
             if (matches!(kind, 1 | 3) && !victim_holds) || (kind >= 7 && victim_holds) {
                 continue;
             }
@@ -145,29 +146,31 @@ pub(super) fn cases() -> Vec<Case> {
 pub(super) async fn run(lab: &mut Lab, coded: Coded) -> Result<(), Stop> {
     match coded {
         Coded::UnknownIn => unknown(lab, 0x5e, 4..=0x1f).await,
-        // REPLACE LOST RESERVATION is 08h; what it does needs a loss.
+        // 08h is REPLACE LOST RESERVATION, so the reserved range starts at 09h.
         Coded::UnknownOut => unknown(lab, 0x5f, 9..=0x1f).await,
-        Coded::CutKeys => cut(lab, wire::READ_KEYS).await,
-        Coded::CutReservation => cut(lab, wire::READ_RESERVATION).await,
-        Coded::CutFullStatus => cut(lab, wire::READ_FULL_STATUS).await,
+        Coded::TruncatedKeys => truncated(lab, wire::READ_KEYS).await,
+        Coded::TruncatedReservation => truncated(lab, wire::READ_RESERVATION).await,
+        Coded::TruncatedFullStatus => truncated(lab, wire::READ_FULL_STATUS).await,
         Coded::Reservation => reservation(lab).await,
         Coded::FullStatus => full_status(lab).await,
         Coded::Capabilities => {
             let data = lab.read(wire::REPORT_CAPABILITIES).await?;
-            let can = wire::capabilities(&data).map_err(Stop::Failed)?;
-            // SPC-5 has 101b, which SPC-4 reserves.
-            check(can.allow_commands <= 5, || format!("ALLOW COMMANDS {} is reserved", can.allow_commands))
+            let capabilities = wire::capabilities(&data).map_err(Stop::Failed)?;
+            // 101b is reserved in SPC-4 but defined in SPC-5.
+            check(capabilities.allow_commands <= 5, || {
+                format!("ALLOW COMMANDS {} is reserved", capabilities.allow_commands)
+            })
         }
         Coded::TypeMask => type_mask(lab).await,
         Coded::ManyRegistrants => many(lab).await,
         Coded::Fence { kind, victim_holds } => fence(lab, kind, victim_holds).await,
-        Coded::Promptness => prompt(lab).await,
-        Coded::AbortedAreTold => aborted_are_told(lab).await,
+        Coded::FenceUnderLoad => fence_under_load(lab).await,
+        Coded::AbortsReported => aborts_reported(lab).await,
     }
 }
 
-fn check(fine: bool, reason: impl FnOnce() -> String) -> Result<(), Stop> {
-    if fine { Ok(()) } else { Err(Stop::Failed(reason())) }
+fn check(ok: bool, reason: impl FnOnce() -> String) -> Result<(), Stop> {
+    if ok { Ok(()) } else { Err(Stop::Failed(reason())) }
 }
 
 fn out(action: u8, kind: u8, key: u64, action_key: u64) -> Command {
@@ -178,7 +181,7 @@ fn out(action: u8, kind: u8, key: u64, action_key: u64) -> Command {
 async fn good(port: &mut Port, what: &str, command: Command) -> Result<Bytes, Stop> {
     match port.send(&command).await {
         Answer::Good(data) => Ok(data),
-        other if other.lacks() => Err(Stop::NotSupported(format!("{what}: {other}"))),
+        other if other.is_unsupported() => Err(Stop::NotSupported(format!("{what}: {other}"))),
         other => Err(Stop::Failed(format!("{what}: {other}"))),
     }
 }
@@ -211,7 +214,7 @@ async fn unknown(lab: &mut Lab, opcode: u8, actions: std::ops::RangeInclusive<u8
     Ok(())
 }
 
-async fn cut(lab: &mut Lab, action: u8) -> Result<(), Stop> {
+async fn truncated(lab: &mut Lab, action: u8) -> Result<(), Stop> {
     let mut a = registered(lab, "a", 1, KEY_A).await?;
     let mut b = registered(lab, "b", 2, KEY_B).await?;
     good(&mut a, "RESERVE", out(wire::RESERVE, 1, KEY_A, 0)).await?;
@@ -266,11 +269,11 @@ async fn full_status(lab: &mut Lab) -> Result<(), Stop> {
 
 async fn type_mask(lab: &mut Lab) -> Result<(), Stop> {
     let data = lab.read(wire::REPORT_CAPABILITIES).await?;
-    let can = wire::capabilities(&data).map_err(Stop::Failed)?;
-    if !can.type_mask {
+    let capabilities = wire::capabilities(&data).map_err(Stop::Failed)?;
+    if !capabilities.type_mask {
         return Err(Stop::NotSupported("TMV is zero".into()));
     }
-    let named = can.types;
+    let named = capabilities.types;
     let mut a = registered(lab, "a", 1, KEY_A).await?;
     for kind in 0..=15 {
         let answer = a.send(&out(wire::RESERVE, kind, KEY_A, 0)).await;
@@ -296,7 +299,7 @@ async fn many(lab: &mut Lab) -> Result<(), Stop> {
     check(keys.len() == usize::from(COUNT), || format!("{} keys are listed", keys.len()))?;
     let Some(first) = ports.first_mut() else { return Ok(()) };
     good(first, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
-    // Its own key is shared by half of them: self-preemption removes these, and a second command the others.
+    // Half of the ports share the sender's key. Self-preemption removes those, and a second command the rest.
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A)).await?;
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A + 1)).await?;
     let (_, keys) = lab.keys().await?;
@@ -307,7 +310,7 @@ async fn many(lab: &mut Lab) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Blocks that the victim and the winner write, and how often.
+/// Length in blocks of each write in the fencing cases.
 const FENCE_BLOCKS: u16 = 256;
 const FENCE_WRITERS: usize = 16;
 const FENCE_ROUNDS: u8 = 3;
@@ -324,8 +327,8 @@ fn read_back(lab: &Lab) -> Command {
     Command::new(wire::pad([0x28, 0, 0, 0, 0, 0, 0, high, low, 0]), Transfer::In(len))
 }
 
-/// Keeps writes of the victim under way until they end in something else than GOOD.
-fn load(lab: &Lab, port: &Port) -> Result<Vec<tokio::task::JoinHandle<()>>, Stop> {
+/// Starts writers that keep writing until they get a status other than GOOD.
+fn start_writers(lab: &Lab, port: &Port) -> Result<Vec<tokio::task::JoinHandle<()>>, Stop> {
     let Some(session) = port.session() else { return Err(Stop::Failed("there is no session".into())) };
     let command = blocks(lab, 0xbb);
     let writer = || {
@@ -344,10 +347,10 @@ async fn fence(lab: &mut Lab, kind: u8, victim_holds: bool) -> Result<(), Stop> 
         let mut b = registered(lab, "b", 2, KEY_B).await?;
         let (holder, key) = if victim_holds { (&mut b, KEY_B) } else { (&mut a, KEY_A) };
         good(holder, "RESERVE", out(wire::RESERVE, kind, key, 0)).await?;
-        let writers = load(lab, &b)?;
+        let writers = start_writers(lab, &b)?;
         sleep(Duration::from_millis(15 + 10 * u64::from(round))).await;
         let result = fenced(lab, &mut a, kind, round).await;
-        b.cut();
+        b.disconnect();
         for writer in writers {
             writer.abort();
         }
@@ -374,36 +377,37 @@ async fn fenced(lab: &Lab, a: &mut Port, kind: u8, round: u8) -> Result<(), Stop
     Ok(())
 }
 
-async fn prompt(lab: &mut Lab) -> Result<(), Stop> {
+async fn fence_under_load(lab: &mut Lab) -> Result<(), Stop> {
     let mut a = registered(lab, "a", 1, KEY_A).await?;
     let mut b = registered(lab, "b", 2, KEY_B).await?;
     let mut c = registered(lab, "c", 3, KEY_B ^ 0x77).await?;
     good(&mut a, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
-    let writers = load(lab, &b)?;
+    let writers = start_writers(lab, &b)?;
     sleep(Duration::from_millis(50)).await;
     let begin = Instant::now();
     let answered =
         good(&mut a, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_B ^ 0x77)).await;
-    let taken = begin.elapsed();
-    b.cut();
+    let elapsed = begin.elapsed();
+    b.disconnect();
     for writer in writers {
         writer.abort();
     }
     drop(a.log_out().await);
     drop(c.log_out().await);
     answered?;
-    // Cluster software gives the owner of a disk three seconds to defend it.
-    check(taken < Duration::from_secs(3), || format!("the answer took {:.1} s", taken.as_secs_f64()))
+    // Cluster software gives a disk's owner three seconds to defend its reservation.
+    check(elapsed < Duration::from_secs(3), || format!("the answer took {:.1} s", elapsed.as_secs_f64()))
 }
 
-/// Writes that the victim has under way when it is preempted.
+/// Number of writes that the victim issues before it is preempted.
 const ABORTED_WRITES: usize = 64;
 
-/// How long a command may be without an answer before it counts as one that has none.
+/// How long to wait before counting a command as unanswered.
 const SILENCE: Duration = Duration::from_millis(700);
 
-/// Whether a command was under way is the target's affair, so a round without one that was ended proves nothing, and there are some.
-async fn aborted_are_told(lab: &mut Lab) -> Result<(), Stop> {
+/// Checks that the victim learns of its aborted commands. It runs several rounds, because the target may
+/// finish all writes before the preemption.
+async fn aborts_reported(lab: &mut Lab) -> Result<(), Stop> {
     for _ in 0..FENCE_ROUNDS {
         lab.clear().await?;
         let mut a = registered(lab, "a", 1, KEY_A).await?;
@@ -418,25 +422,27 @@ async fn aborted_are_told(lab: &mut Lab) -> Result<(), Stop> {
         let writes: Vec<_> = (0..ABORTED_WRITES).map(|_| write()).collect();
         sleep(Duration::from_millis(10)).await;
         let fenced = good(&mut a, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_B)).await;
-        b.settle().await;
+        b.drain_attentions().await;
         let end = Instant::now() + SILENCE;
-        let (mut silent, mut told) = (0, std::mem::take(&mut b.attentions));
+        let (mut silent, mut attentions) = (0, std::mem::take(&mut b.attentions));
         for write in writes {
             match tokio::time::timeout_at(end, write).await {
-                Ok(Ok(Answer::Check(SenseKey::UnitAttention, asc))) => told.push(asc),
+                Ok(Ok(Answer::Check(SenseKey::UnitAttention, asc))) => attentions.push(asc),
                 Ok(_) => {}
                 Err(_) => silent += 1,
             }
         }
-        b.cut();
+        b.disconnect();
         drop(a.log_out().await);
         fenced?;
         let cleared = Asc { code: 0x2f, qualifier: 0 };
-        check(silent == 0 || told.contains(&cleared), || {
-            format!("{silent} commands were not answered; unit attentions: {told:?}")
+        check(silent == 0 || attentions.contains(&cleared), || {
+            format!("{silent} commands were not answered; unit attentions: {attentions:?}")
         })?;
         let preempted = Asc { code: 0x2a, qualifier: 5 };
-        check(told.contains(&preempted), || format!("REGISTRATIONS PREEMPTED is not among {told:?}"))?;
+        check(attentions.contains(&preempted), || {
+            format!("REGISTRATIONS PREEMPTED is not among {attentions:?}")
+        })?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The target under test, and what every case needs of it.
+//! The target under test, and the setup and cleanup that all cases share.
 
 use std::process::{Command as Process, Stdio};
 use std::time::Duration;
@@ -23,83 +23,83 @@ use super::{coded, matrix, script};
 use crate::iscsi::commands::Transfer;
 use crate::iscsi::engine::Identity;
 
-/// Longest a case may take that does not restart the target, in command limits.
+/// Timeout of a case without a restart, as a multiple of the command timeout.
 const CASE_LIMITS: u32 = 6;
-/// How long a restarted target has until it takes logins.
+/// How long a restarted target may take to accept logins.
 const RESTART_LIMIT: Duration = Duration::from_secs(60);
-/// The key with which the janitor registers to clear the rest.
-const JANITOR_KEY: u64 = 0x6a61_6e69_746f_7221;
-/// ISIDs of one case, of which there are fewer ports.
+/// The key that the control port registers in order to send CLEAR.
+const CONTROL_KEY: u64 = 0x6a61_6e69_746f_7221;
+/// ISIDs reserved for each case, more than any case uses.
 const PORTS_MAX: u16 = 64;
-/// Cases whose ISIDs fit in the sixteen bits of the qualifier; then the random bits change.
-const CASES_OF_A_SEED: u16 = 1000;
+/// Number of cases whose ISIDs fit in the 16-bit qualifier. After that the random field is changed.
+const CASES_PER_SEED: u16 = 1000;
 
-/// A logical unit through one target port.
+/// The address of a logical unit through one target port.
 #[derive(Clone, Debug)]
 pub struct Portal {
-    /// Where.
+    /// The portal's network address.
     pub address: TargetAddress,
-    /// Which target.
+    /// The target name.
     pub target: IscsiName,
-    /// Which LUN.
+    /// The LUN.
     pub lun: Lun,
 }
 
-/// What is to be judged, and how.
+/// The target to test and how to connect to it.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The logical unit.
     pub portal: Portal,
     /// The same logical unit through another target port.
     pub second: Option<Portal>,
-    /// Initiator name of the ports; each adds something to it, so that they are different nodes.
+    /// The base initiator name. Each simulated node appends a suffix.
     pub name: IscsiName,
-    /// Use `name` as it is for all ports, which then differ in their ISIDs alone.
+    /// Use `name` unchanged for all ports, which then differ only in ISID.
     pub one_name: bool,
-    /// What the ports prove and demand.
+    /// Authentication settings for all ports.
     pub authentication: InitiatorAuthentication,
-    /// What is offered in the negotiation.
+    /// The login parameters to offer.
     pub offer: ValidOffer,
-    /// For a login and for each command.
+    /// Timeout for a login and for each command.
     pub command_limit: Duration,
-    /// Shell command that restarts the target, as a loss of power would.
+    /// A shell command that restarts the target, simulating a power loss.
     pub restart: Option<String>,
     /// Random bits of the ISIDs (RFC 7143 §11.12.5, type 10b).
     pub seed: [u8; 3],
 }
 
-/// What the target says of itself.
+/// The target's reported identity and capabilities.
 #[derive(Clone, Debug, Serialize)]
 pub struct Facts {
     /// VENDOR, PRODUCT and REVISION of INQUIRY.
     pub device: String,
-    /// Bytes of a block.
+    /// Block size in bytes.
     pub block_length: u32,
-    /// REPORT CAPABILITIES, if there is such a thing.
+    /// The result of REPORT CAPABILITIES, if the target supports it.
     pub capabilities: Option<Capabilities>,
 }
 
-/// The target, a janitor that clears up between cases, and what is known.
+/// The target under test, with a control port that inspects it and cleans up between cases.
 pub(super) struct Lab {
     pub(super) settings: Settings,
     pub(super) facts: Facts,
-    janitor: Port,
+    control: Port,
     case: u16,
-    /// The case after which the target took no more logins.
-    gone: Option<String>,
+    /// The case after which the target stopped accepting logins.
+    down_after: Option<String>,
 }
 
 impl Lab {
     pub(super) async fn open(settings: Settings) -> Result<Self, String> {
         let identity = identity(&settings, "janitor", u16::MAX, 0)?;
-        let janitor = Port::new(identity, settings.portal.clone(), settings.clone());
+        let control = Port::new(identity, settings.portal.clone(), settings.clone());
         let facts = Facts { device: String::new(), block_length: 512, capabilities: None };
-        let mut lab = Self { settings, facts, janitor, case: 0, gone: None };
-        lab.janitor.open().await?;
+        let mut lab = Self { settings, facts, control, case: 0, down_after: None };
+        lab.control.open().await?;
         lab.facts.device = lab.device().await?;
         lab.facts.block_length = lab.block_length().await?;
         let command = Command::new(wire::reserve_in(wire::REPORT_CAPABILITIES, 8), Transfer::In(8));
-        lab.facts.capabilities = match lab.janitor.send(&command).await {
+        lab.facts.capabilities = match lab.control.send(&command).await {
             Answer::Good(data) => wire::capabilities(&data).ok(),
             _ => None,
         };
@@ -107,7 +107,7 @@ impl Lab {
     }
 
     pub(super) async fn close(&mut self) {
-        drop(self.janitor.log_out().await);
+        drop(self.control.log_out().await);
     }
 
     pub(super) fn into_facts(self) -> Facts {
@@ -116,7 +116,7 @@ impl Lab {
 
     async fn device(&mut self) -> Result<String, String> {
         let command = Command::new(wire::pad([0x12, 0, 0, 0, 96, 0]), Transfer::In(96));
-        match self.janitor.send(&command).await {
+        match self.control.send(&command).await {
             Answer::Good(data) => StandardInquiry::decode(&data)
                 .map(|it| format!("{} {} {}", it.vendor, it.product, it.revision))
                 .ok_or_else(|| "the data of INQUIRY cannot be read".into()),
@@ -126,7 +126,7 @@ impl Lab {
 
     async fn block_length(&mut self) -> Result<u32, String> {
         let command = Command::new(wire::pad([0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0]), Transfer::In(8));
-        match self.janitor.send(&command).await {
+        match self.control.send(&command).await {
             Answer::Good(data) => Capacity::decode_10(&data)
                 .map(|capacity| capacity.block_len)
                 .filter(|len| (512..=65536).contains(len))
@@ -135,16 +135,16 @@ impl Lab {
         }
     }
 
-    /// Runs one case and clears up before and after it.
-    pub(super) async fn judge(&mut self, number: usize, case: &Case) -> CaseReport {
+    /// Runs one case, clearing all reservations before and after it.
+    pub(super) async fn run_case(&mut self, number: usize, case: &Case) -> CaseReport {
         self.case = u16::try_from(number).unwrap_or(u16::MAX);
-        if let Some(killer) = &self.gone {
+        if let Some(culprit) = &self.down_after {
             let reason =
-                format!("the target has refused logins since {killer}, and no --restart-command was given");
+                format!("the target has refused logins since {culprit}, and no --restart-command was given");
             return CaseReport::new(case, Verdict::NotRun, Some(reason));
         }
         for need in &case.needs {
-            if let Err((verdict, reason)) = self.has(*need) {
+            if let Err((verdict, reason)) = self.check_need(*need) {
                 return CaseReport::new(case, verdict, Some(reason));
             }
         }
@@ -156,28 +156,28 @@ impl Lab {
             Ok(result) => result,
             Err(_) => Err(Stop::Failed(format!("did not end within {} s", limit.as_secs()))),
         };
-        // What the case leaves behind is cleared even if it failed; that this works is a requirement of the next one.
+        // Clean up even after a failure, since the next case needs a clean state.
         let slow = |_| Err(Stop::Failed("cleanup timed out".into()));
         let cleared = timeout(limit, self.clear()).await.unwrap_or_else(slow);
         match result.and(cleared) {
             Ok(()) => CaseReport::new(case, Verdict::Passed, None),
             Err(Stop::NotSupported(reason)) => CaseReport::new(case, Verdict::NotSupported, Some(reason)),
             Err(Stop::Failed(reason)) => {
-                let after = self.revive(case).await;
+                let after = self.restart_if_down(case).await;
                 CaseReport::new(case, Verdict::Failed, Some(reason + after))
             }
         }
     }
 
-    /// After a failure: a target that does not take a login any more is restarted, so that it is not judged by one case alone.
-    async fn revive(&mut self, case: &Case) -> &'static str {
-        if self.janitor.open().await.is_ok() {
+    /// Restarts the target if a failed case left it refusing logins, so that the other cases can still run.
+    async fn restart_if_down(&mut self, case: &Case) -> &'static str {
+        if self.control.open().await.is_ok() {
             return "";
         }
         match self.restart().await {
             Ok(()) => "; the target refused further logins and was restarted",
             Err(_) => {
-                self.gone = Some(case.name.clone());
+                self.down_after = Some(case.name.clone());
                 "; the target refuses further logins"
             }
         }
@@ -192,48 +192,59 @@ impl Lab {
         }
     }
 
-    fn has(&self, need: Need) -> Result<(), (Verdict, String)> {
-        let lacks = |what: &str| Err((Verdict::NotSupported, format!("REPORT CAPABILITIES: {what}")));
+    fn check_need(&self, need: Need) -> Result<(), (Verdict, String)> {
+        let unsupported = |what: &str| Err((Verdict::NotSupported, format!("REPORT CAPABILITIES: {what}")));
         let not_given = |what: &str| Err((Verdict::NotRun, format!("needs {what}")));
         match (need, &self.facts.capabilities) {
             (Need::SecondPortal, _) if self.settings.second.is_none() => not_given("--second-portal"),
             (Need::Restart, _) if self.settings.restart.is_none() => not_given("--restart-command"),
             (Need::SecondPortal | Need::Restart, _) | (_, None) => Ok(()),
-            (Need::Type(kind), Some(can)) if !can.types.contains(&kind) => lacks(&format!("no type {kind}")),
-            (Need::SpecifyInitiatorPorts, Some(can)) if !can.specify_initiator_ports => {
-                lacks("SIP_C is zero")
+            (Need::Type(kind), Some(caps)) if !caps.types.contains(&kind) => {
+                unsupported(&format!("no type {kind}"))
             }
-            (Need::AllTargetPorts, Some(can)) if !can.all_target_ports => lacks("ATP_C is zero"),
-            (Need::PersistThroughPowerLoss, Some(can)) if !can.persist_capable => lacks("PTPL_C is zero"),
-            (Need::CompatibleHandling, Some(can)) if !can.compatible_handling => lacks("CRH is zero"),
+            (Need::SpecifyInitiatorPorts, Some(caps)) if !caps.specify_initiator_ports => {
+                unsupported("SIP_C is zero")
+            }
+            (Need::AllTargetPorts, Some(caps)) if !caps.all_target_ports => unsupported("ATP_C is zero"),
+            (Need::PersistThroughPowerLoss, Some(caps)) if !caps.persist_capable => {
+                unsupported("PTPL_C is zero")
+            }
+            (Need::CompatibleHandling, Some(caps)) if !caps.compatible_handling => unsupported("CRH is zero"),
             _ => Ok(()),
         }
     }
 
-    /// A port for the running case: `node` is part of its initiator name, `isid` tells the ISIDs of one case apart.
+    /// Creates a port for the current case. `node` is the suffix of its initiator name, and `isid`
+    /// distinguishes the case's ISIDs.
     pub(super) fn port(&self, node: &str, isid: u16, second: bool) -> Result<Port, Stop> {
         let identity = identity(&self.settings, node, self.case, isid).map_err(Stop::Failed)?;
         let portal = if second { self.settings.second.clone() } else { None };
         Ok(Port::new(identity, portal.unwrap_or_else(|| self.settings.portal.clone()), self.settings.clone()))
     }
 
-    /// A command from the janitor, who is party to nothing. Its session is made anew when it was lost.
-    pub(super) async fn ask(&mut self, command: &Command) -> Answer {
+    /// Sends a command from the control port, logging in again if its session was lost.
+    pub(super) async fn send(&mut self, command: &Command) -> Answer {
         for _ in 0..2 {
-            match self.janitor.send(command).await {
-                Answer::Lost(_) if self.janitor.open().await.is_ok() => {}
+            match self.control.send(command).await {
+                Answer::Lost(_) if self.control.open().await.is_ok() => {}
                 other => return other,
             }
         }
-        self.janitor.send(command).await
+        self.control.send(command).await
     }
 
-    /// PERSISTENT RESERVE IN by the janitor, with room for all that may come.
+    /// Sends PERSISTENT RESERVE IN from the control port, with a large allocation length.
     pub(super) async fn read(&mut self, action: u8) -> Result<Bytes, Stop> {
-        const ROOM: u16 = 32768;
-        match self.ask(&Command::new(wire::reserve_in(action, ROOM), Transfer::In(ROOM.into()))).await {
+        const ALLOCATION_LEN: u16 = 32768;
+        match self
+            .send(&Command::new(
+                wire::reserve_in(action, ALLOCATION_LEN),
+                Transfer::In(ALLOCATION_LEN.into()),
+            ))
+            .await
+        {
             Answer::Good(data) => Ok(data),
-            other if other.lacks() => {
+            other if other.is_unsupported() => {
                 Err(Stop::NotSupported(format!("PERSISTENT RESERVE IN {action:02x}h: {other}")))
             }
             other => Err(Stop::Failed(format!(
@@ -248,26 +259,26 @@ impl Lab {
         wire::keys(&data).map_err(|error| Stop::Failed(format!("READ KEYS: {error}")))
     }
 
-    /// The reservation.
+    /// The holder's key and the scope and type, if there is a reservation.
     pub(super) async fn reservation(&mut self) -> Result<Option<(u64, u8)>, Stop> {
         let data = self.read(wire::READ_RESERVATION).await?;
         wire::reservation(&data).map_err(|error| Stop::Failed(format!("READ RESERVATION: {error}")))
     }
 
-    /// The registrations.
+    /// The registrations, from READ FULL STATUS.
     pub(super) async fn full_status(&mut self) -> Result<Vec<wire::Registration>, Stop> {
         let data = self.read(wire::READ_FULL_STATUS).await?;
         wire::full_status(&data).map_err(|error| Stop::Failed(format!("READ FULL STATUS: {error}")))
     }
 
-    /// Ends every reservation and every registration.
+    /// Removes all reservations and registrations.
     pub(super) async fn clear(&mut self) -> Result<(), Stop> {
         let read = Command::new(wire::reserve_in(wire::READ_KEYS, 32768), Transfer::In(32768));
-        if self.ask(&read).await == Answer::Conflict {
-            // Somebody holds a reservation of SPC-2, which no PERSISTENT RESERVE command passes.
-            drop(self.janitor.manage(TaskManagementFunction::LogicalUnitReset).await);
+        if self.send(&read).await == Answer::Conflict {
+            // An SPC-2 reservation blocks all PERSISTENT RESERVE commands. A reset releases it.
+            drop(self.control.manage(TaskManagementFunction::LogicalUnitReset).await);
         }
-        // Where this is not supported nothing is, and each case says so by itself.
+        // If READ KEYS is unsupported, every case reports "not supported" from here.
         let (_, keys) = self.keys().await?;
         if keys.is_empty() {
             return Ok(());
@@ -276,11 +287,11 @@ impl Lab {
             let list = wire::basic_list(key, action_key, wire::ListFlags::default(), None);
             Command::new(wire::reserve_out(action, 0, list.len()), Transfer::Out(list.into()))
         };
-        let registered = match self.ask(&out(wire::REGISTER_AND_IGNORE, 0, JANITOR_KEY)).await {
+        let registered = match self.send(&out(wire::REGISTER_AND_IGNORE, 0, CONTROL_KEY)).await {
             Answer::Good(_) => Answer::Good(Bytes::new()),
-            _ => self.ask(&out(wire::REGISTER, 0, JANITOR_KEY)).await,
+            _ => self.send(&out(wire::REGISTER, 0, CONTROL_KEY)).await,
         };
-        let cleared = self.ask(&out(wire::CLEAR, JANITOR_KEY, 0)).await;
+        let cleared = self.send(&out(wire::CLEAR, CONTROL_KEY, 0)).await;
         match self.keys().await? {
             (_, keys) if keys.is_empty() => Ok(()),
             _ => Err(Stop::Failed(format!(
@@ -289,12 +300,12 @@ impl Lab {
         }
     }
 
-    /// Restarts the target and waits until it takes logins.
+    /// Restarts the target and waits until it accepts logins.
     pub(super) async fn restart(&mut self) -> Result<(), Stop> {
         let Some(line) = self.settings.restart.clone() else {
             return Err(Stop::Failed("there is no restart command".into()));
         };
-        self.janitor.cut();
+        self.control.disconnect();
         let end = Instant::now() + RESTART_LIMIT;
         let failed = |error: &dyn std::fmt::Display| Stop::Failed(format!("the restart command: {error}"));
         let mut child = Process::new("sh")
@@ -317,7 +328,7 @@ impl Lab {
             }
         }
         loop {
-            match self.janitor.open().await {
+            match self.control.open().await {
                 Ok(()) => return Ok(()),
                 Err(error) if Instant::now() > end => {
                     return Err(Stop::Failed(format!("the target did not come back: {error}")));
@@ -328,11 +339,12 @@ impl Lab {
     }
 }
 
-/// Type 10b of RFC 7143 §11.12.5: random bits, and a qualifier that no other port of the run has.
+/// Builds a port's name and ISID. The ISID has type 10b (RFC 7143 §11.12.5): random bits, and a qualifier
+/// that makes it unique in the run.
 fn identity(settings: &Settings, node: &str, case: u16, isid: u16) -> Result<Identity, String> {
     let [a, b, c] = settings.seed;
-    let c = c.wrapping_add(u8::try_from(case / CASES_OF_A_SEED).unwrap_or(u8::MAX));
-    let [high, low] = (case % CASES_OF_A_SEED * PORTS_MAX + isid % PORTS_MAX).to_be_bytes();
+    let c = c.wrapping_add(u8::try_from(case / CASES_PER_SEED).unwrap_or(u8::MAX));
+    let [high, low] = (case % CASES_PER_SEED * PORTS_MAX + isid % PORTS_MAX).to_be_bytes();
     let name = if settings.one_name {
         settings.name.clone()
     } else {

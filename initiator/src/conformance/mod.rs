@@ -1,24 +1,24 @@
-//! Conformance suites: judges of *any* target, written from the standards and from nothing else.
+//! Conformance tests for any iSCSI target, derived only from the standards.
 //!
 //! ```text
 //! scripts, matrix, coded --> cases() --> run() --> Report
 //!                                         |
-//!                     Lab: the target, a janitor, ports A to E with names and ISIDs of their own for each case
+//!                     Lab: the target, a control port, and ports A to E with new ISIDs for each case
 //! ```
 //!
-//! There is one suite so far, persistent reservations (SPC-4 §5.13, §6.15, §6.16). Its cases come from three places: [`scripts`], which
-//! are tables of steps that a person can read; `matrix`, which holds every command against every type in every role; and
-//! `coded`, for what has to look at bytes or at the clock.
+//! The one suite covers persistent reservations (SPC-4 §5.13, §6.15, §6.16). Its cases come from [`scripts`]
+//! (tables of readable steps), `matrix` (every command against every reservation type and role) and `coded`
+//! (checks of exact bytes or timing).
+//! * Cases are isolated: each starts with no registrations and uses ISIDs that no other case uses.
+//! * Cases always terminate: commands, logins and whole cases have timeouts.
+//! * The suite shares no reservation encoding with the target. `wire` encodes and decodes parameter lists,
+//!   TransportIDs and parameter data independently of `lunkeep_common`, and the matrix is transcribed from
+//!   the standards. Only command names and opcodes come from the common opcode table, so that none is missed.
+//! * "Not supported" means that the device declined in a way that the standards allow: ILLEGAL REQUEST with
+//!   INVALID COMMAND OPERATION CODE or INVALID FIELD IN CDB, or a clear bit in REPORT CAPABILITIES. Any other
+//!   wrong response is a failure.
 //!
-//! * Each case is alone: nobody is registered when it begins, and its ports log in under ISIDs that no other case uses.
-//! * Each case ends, however broken the target is: commands, logins and the case as a whole have limits.
-//! * The judge shares no code with what it judges: lists, TransportIDs and parameter data are laid out and read in `wire`,
-//!   apart from `lunkeep_common`, and the table of the matrix is typed from the standards. Only the names and numbers of commands come
-//!   from the common opcode table, so that no command of it can be forgotten.
-//! * "Not supported" is an answer with which the standards let a device say that it lacks something (ILLEGAL REQUEST with INVALID
-//!   COMMAND OPERATION CODE or INVALID FIELD IN CDB, or a bit of REPORT CAPABILITIES), never a wrong one.
-//!
-//! Deliberately not here: printing, and the choice of cases by people; see `cli`.
+//! Case selection and output are in `cli`.
 
 mod case;
 mod coded;
@@ -48,12 +48,12 @@ pub fn cases() -> Vec<Case> {
     all
 }
 
-/// Runs cases, one after the other, and tells `progress` of each that has ended.
+/// Runs `cases` in order and calls `progress` after each.
 ///
-/// Everything on the logical unit may be lost: reservations, registrations and data.
+/// This destroys the reservations, registrations and data of the logical unit.
 ///
 /// # Errors
-/// Why the target could not even be looked at.
+/// Fails if the initial login, INQUIRY or READ CAPACITY fails.
 pub async fn run(
     settings: Settings,
     cases: &[Case],
@@ -62,7 +62,7 @@ pub async fn run(
     let mut lab = Lab::open(settings).await?;
     let mut reports = Vec::with_capacity(cases.len());
     for (number, case) in cases.iter().enumerate() {
-        let report = lab.judge(number, case).await;
+        let report = lab.run_case(number, case).await;
         progress(&report);
         reports.push(report);
     }

@@ -1,7 +1,7 @@
-//! An initiator port of a case: an identity, and the session that it has or has not.
+//! An initiator port used by a case: its identity and current session.
 //!
-//! Each session runs on a runtime of its own, so that its connection can be cut without a logout, and so that nothing of a case
-//! outlives it.
+//! Each session has its own runtime. Shutting that down drops the connection without a logout, and ensures
+//! that no task outlives its case.
 
 use std::fmt;
 
@@ -15,21 +15,21 @@ use super::lab::{Portal, Settings};
 use crate::iscsi::commands::{Completion, Request, Transfer};
 use crate::iscsi::engine::{Config, Error, Identity, Initiator, LostCause, Session};
 
-/// Unit attentions that are taken before a command counts as never processed.
+/// Maximum number of unit attentions after which a command is retried.
 const ATTENTIONS_MAX: usize = 16;
 
-/// What came of a command.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Good(Bytes),
     Conflict,
-    /// CHECK CONDITION with sense that can be read.
+    /// CHECK CONDITION with valid sense data.
     Check(SenseKey, Asc),
-    /// Another status.
+    /// Any other status.
     Status(Status),
-    /// No status: aborted, rejected, out of time.
+    /// No usable status: the command was aborted, was rejected or timed out.
     None(String),
-    /// The session is over.
+    /// The session has ended.
     Lost(String),
 }
 
@@ -39,7 +39,7 @@ impl Answer {
             Ok(Completion { status: Status::Good, data, .. }) => Self::Good(data),
             Ok(Completion { status: Status::ReservationConflict, .. }) => Self::Conflict,
             Ok(Completion { status: Status::CheckCondition, sense, .. }) => match Sense::decode(&sense) {
-                // It says nothing of the command that a case judges.
+                // A deferred error says nothing about the command under test.
                 Some(sense) if sense.deferred => Self::None(sense.to_string()),
                 Some(sense) => Self::Check(sense.key, sense.asc),
                 None => Self::None("CHECK CONDITION without sense data that can be read".into()),
@@ -50,8 +50,8 @@ impl Answer {
         }
     }
 
-    /// The sense of a device that lacks what it was asked for: ILLEGAL REQUEST with 20/00 or 24/00.
-    pub(super) fn lacks(&self) -> bool {
+    /// Whether the device reports the command as unsupported: ILLEGAL REQUEST with 20/00 or 24/00.
+    pub(super) fn is_unsupported(&self) -> bool {
         let codes = [Asc { code: 0x20, qualifier: 0 }, Asc { code: 0x24, qualifier: 0 }];
         matches!(self, Self::Check(SenseKey::IllegalRequest, asc) if codes.contains(asc))
     }
@@ -92,7 +92,7 @@ pub(super) struct Port {
     portal: Portal,
     settings: Settings,
     live: Option<(Session, Runtime)>,
-    /// Unit attentions that were reported since somebody looked.
+    /// Unit attentions received and not yet checked.
     pub(super) attentions: Vec<Asc>,
 }
 
@@ -105,7 +105,7 @@ impl Port {
         &self.identity
     }
 
-    /// Name and ISID as READ FULL STATUS has them.
+    /// The name and ISID in the format of READ FULL STATUS.
     pub(super) fn text(&self) -> String {
         format!("{},i,{}", self.identity.name, self.identity.isid).to_lowercase()
     }
@@ -117,7 +117,7 @@ impl Port {
         }
     }
 
-    /// Logs in. With a session that is still there this is session reinstatement (RFC 7143 §6.3.5).
+    /// Logs in. If a session exists, this reinstates it (RFC 7143 §6.3.5).
     pub(super) async fn log_in(&mut self) -> Result<(), String> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|error| format!("this machine cannot start a thread: {error}"))?;
@@ -140,16 +140,16 @@ impl Port {
                 return Err(format!("the login did not end: {error}"));
             }
         };
-        // The old session is let go after the new one stands, so that the target sees a reinstatement and no loss.
-        self.cut();
+        // Drop the old session only now, so that the target sees a reinstatement and not a lost connection.
+        self.disconnect();
         self.live = Some((session, runtime));
         Ok(())
     }
 
-    /// Logs in, and takes the unit attentions of a new nexus.
+    /// Logs in and discards the new nexus's unit attentions.
     pub(super) async fn open(&mut self) -> Result<(), String> {
         self.log_in().await?;
-        self.settle().await;
+        self.drain_attentions().await;
         self.attentions.clear();
         Ok(())
     }
@@ -165,8 +165,8 @@ impl Port {
         }
     }
 
-    /// Closes the connection without a word.
-    pub(super) fn cut(&mut self) {
+    /// Drops the connection without a logout.
+    pub(super) fn disconnect(&mut self) {
         if let Some((_, runtime)) = self.live.take() {
             runtime.shutdown_background();
         }
@@ -178,7 +178,7 @@ impl Port {
         send(session, &self.portal, command).await
     }
 
-    /// Sends a command until it is processed: unit attentions are noted, busy states waited for.
+    /// Sends a command, retrying after BUSY, TASK SET FULL and unit attentions, which it records.
     pub(super) async fn send(&mut self, command: &Command) -> Answer {
         let end = Instant::now() + self.settings.command_limit;
         let mut attentions = 0;
@@ -196,8 +196,8 @@ impl Port {
         }
     }
 
-    /// Takes all unit attentions that are waiting.
-    pub(super) async fn settle(&mut self) {
+    /// Collects all pending unit attentions.
+    pub(super) async fn drain_attentions(&mut self) {
         drop(self.send(&Command::test_unit_ready()).await);
     }
 
@@ -219,6 +219,6 @@ pub(super) async fn send(session: &Session, portal: &Portal, command: &Command) 
 
 impl Drop for Port {
     fn drop(&mut self) {
-        self.cut();
+        self.disconnect();
     }
 }

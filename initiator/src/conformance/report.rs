@@ -1,50 +1,50 @@
-//! What a run found.
+//! The results of a run.
 
 use serde::Serialize;
 
 use super::case::{Case, Verdict};
 use super::lab::Facts;
 
-/// One case.
+/// The result of one case.
 #[derive(Clone, Debug, Serialize)]
 pub struct CaseReport {
-    /// Its name.
+    /// The case's name.
     pub name: String,
-    /// Where the requirement stands.
+    /// The clause of the standard that states the requirement.
     pub clause: &'static str,
-    /// What the standard wants.
+    /// The requirement.
     pub requirement: String,
-    /// How it ended.
+    /// The verdict.
     pub verdict: Verdict,
-    /// Why, unless it passed.
+    /// The reason for any verdict other than passed.
     pub reason: Option<String>,
 }
 
-/// Cases by verdict.
+/// The number of cases with each verdict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Totals {
-    /// As the standard wants it.
+    /// Cases that passed.
     pub passed: usize,
-    /// Otherwise.
+    /// Cases that failed.
     pub failed: usize,
-    /// The target lacks it.
+    /// Cases for features that the target lacks.
     pub not_supported: usize,
-    /// The caller did not give what they need.
+    /// Cases whose prerequisites the caller did not supply.
     pub not_run: usize,
 }
 
-/// All cases.
+/// The results of all cases.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// `persistent reservations`
+    /// The suite's name, `persistent reservations`.
     pub suite: &'static str,
     /// Version of this program.
     pub version: &'static str,
-    /// What the target says of itself.
+    /// The target's reported identity and capabilities.
     pub target: Facts,
-    /// Counts.
+    /// The counts by verdict.
     pub totals: Totals,
-    /// In the order in which they ran.
+    /// The results, in execution order.
     pub cases: Vec<CaseReport>,
 }
 
@@ -54,7 +54,7 @@ impl CaseReport {
         Self { name, clause, requirement, verdict, reason }
     }
 
-    /// The first part of the name.
+    /// The group, which is the first component of the name.
     #[must_use]
     pub fn group(&self) -> &str {
         self.name.split('/').next().unwrap_or(&self.name)
@@ -62,7 +62,7 @@ impl CaseReport {
 }
 
 impl Totals {
-    /// Counts.
+    /// Counts the verdicts of `cases`.
     pub fn of<'a>(cases: impl IntoIterator<Item = &'a CaseReport>) -> Self {
         let mut totals = Self::default();
         for case in cases {

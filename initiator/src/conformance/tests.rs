@@ -1,11 +1,11 @@
-//! The tables themselves: that a row can be read, is alone under its name, and says what it wants.
+//! Checks of the case tables: syntax, unique names and coverage.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
 #[test]
-fn every_script_can_be_read() {
+fn all_scripts_parse() {
     for case in cases() {
         case.check().unwrap_or_else(|error| panic!("{}: {error}", case.name));
         assert!(
@@ -17,7 +17,7 @@ fn every_script_can_be_read() {
 }
 
 #[test]
-fn names_are_unique_and_requirements_are_sentences_with_a_clause() {
+fn case_metadata_is_well_formed() {
     let mut names = BTreeSet::new();
     for case in cases() {
         assert!(names.insert(case.name.clone()), "{} is there twice", case.name);
@@ -27,7 +27,7 @@ fn names_are_unique_and_requirements_are_sentences_with_a_clause() {
 }
 
 #[test]
-fn every_service_action_type_and_command_has_cases() {
+fn cases_cover_all_groups_and_types() {
     let names: Vec<String> = cases().into_iter().map(|case| case.name).collect();
     let groups: BTreeSet<&str> = names.iter().filter_map(|name| name.split('/').next()).collect();
     let expected = [

@@ -1,6 +1,7 @@
-//! Reservations as bytes, a second time: this suite must not share a mistake with the target that it judges.
+//! An independent encoder and decoder for reservation commands, so that the suite cannot share a bug with the
+//! target under test.
 //!
-//! Numbers are those of SPC-4 §6.15, §6.16 and §7.6.4.6.
+//! The layouts follow SPC-4 §6.15, §6.16 and §7.6.4.6.
 
 /// REGISTER.
 pub(super) const REGISTER: u8 = 0x00;
@@ -28,7 +29,7 @@ pub(super) const REPORT_CAPABILITIES: u8 = 0x02;
 /// READ FULL STATUS.
 pub(super) const READ_FULL_STATUS: u8 = 0x03;
 
-/// The types, by number.
+/// The reservation type codes.
 pub(super) const TYPES: [u8; 6] = [1, 3, 5, 6, 7, 8];
 
 /// CDB of PERSISTENT RESERVE IN.
@@ -43,21 +44,21 @@ pub(super) fn reserve_out(action: u8, scope_type: u8, list_len: usize) -> [u8; 1
     pad([0x5f, action, scope_type, 0, 0, a, b, c, d, 0])
 }
 
-/// A shorter CDB, filled up with zeros.
+/// Pads a CDB to 16 bytes.
 pub(super) fn pad<const N: usize>(cdb: [u8; N]) -> [u8; 16] {
     let mut out = [0; 16];
     out.iter_mut().zip(cdb).for_each(|(to, from)| *to = from);
     out
 }
 
-/// Bits of byte 20 of the basic list.
+/// Flags in byte 20 of the basic parameter list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ListFlags {
     pub(super) aptpl: bool,
     pub(super) all_target_ports: bool,
 }
 
-/// The list of every service action but REGISTER AND MOVE; with `ports` SPEC_I_PT is one.
+/// The parameter list for all service actions except REGISTER AND MOVE. Passing `ports` sets SPEC_I_PT.
 pub(super) fn basic_list(key: u64, action_key: u64, flags: ListFlags, ports: Option<&[Vec<u8>]>) -> Vec<u8> {
     let mut list = vec![0; 24];
     put(&mut list, 0, &key.to_be_bytes());
@@ -73,7 +74,7 @@ pub(super) fn basic_list(key: u64, action_key: u64, flags: ListFlags, ports: Opt
     list
 }
 
-/// The list of REGISTER AND MOVE.
+/// The parameter list of REGISTER AND MOVE.
 pub(super) fn move_list(
     key: u64,
     action_key: u64,
@@ -96,7 +97,8 @@ fn put(list: &mut [u8], at: usize, bytes: &[u8]) {
     list.iter_mut().skip(at).zip(bytes).for_each(|(to, from)| *to = *from);
 }
 
-/// TransportID of an iSCSI initiator port: format 01b, name, `,i,0x`, ISID, NUL, padded to a multiple of four.
+/// TransportID of an iSCSI initiator port: format 01b, name, `,i,0x`, ISID, NUL, padded to a multiple of
+/// four.
 pub(super) fn transport_id(name: &str, isid: [u8; 6]) -> Vec<u8> {
     let digits = data_encoding::HEXLOWER.encode(&isid);
     let mut text = format!("{name},i,0x{digits}\0").into_bytes();
@@ -107,13 +109,13 @@ pub(super) fn transport_id(name: &str, isid: [u8; 6]) -> Vec<u8> {
     [vec![0x45, 0, high, low], text].concat()
 }
 
-/// A number of `len` bytes at `at`; `None` past the end.
+/// Reads a big-endian number of `len` bytes at offset `at`. `None` if it is out of bounds.
 pub(super) fn number(data: &[u8], at: usize, len: usize) -> Option<u64> {
     let bytes = data.get(at..at.checked_add(len)?)?;
     Some(bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
 }
 
-/// PRGENERATION and what follows the header, which must be as long as ADDITIONAL LENGTH says.
+/// Returns PRGENERATION and the data after the header, whose length must match ADDITIONAL LENGTH.
 pub(super) fn body(data: &[u8]) -> Result<(u32, &[u8]), String> {
     let cut = || format!("{} bytes are too few for a header", data.len());
     let generation = number(data, 0, 4).ok_or_else(cut)?;
@@ -158,7 +160,7 @@ pub(super) struct Registration {
     /// Name and ISID as text, in lower case.
     pub(super) port: String,
     pub(super) key: u64,
-    /// Scope and type, of a holder.
+    /// The scope and type, if this registrant is a holder.
     pub(super) holds: Option<u8>,
     pub(super) all_target_ports: bool,
     pub(super) target_port: u16,
@@ -226,11 +228,11 @@ pub struct Capabilities {
     pub allow_commands: u8,
     /// TMV.
     pub type_mask: bool,
-    /// Types of the mask; all six when TMV is zero and nothing is known.
+    /// The supported types. All six are assumed if TMV is zero.
     pub types: Vec<u8>,
 }
 
-/// Reads REPORT CAPABILITIES.
+/// Decodes REPORT CAPABILITIES.
 pub(super) fn capabilities(data: &[u8]) -> Result<Capabilities, String> {
     let [0, 8, features, modes, low, high, 0, 0] = *data else {
         return Err(format!("not eight bytes with LENGTH 0008h and zeros at the end: {data:02x?}"));

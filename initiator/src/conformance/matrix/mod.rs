@@ -1,7 +1,8 @@
-//! Every command against every type of reservation, from every role.
+//! Tests every command against every reservation type, from every role.
 //!
-//! A cell first sends its command while nothing is reserved, to learn whether the device has it and how it answers. Then A reserves, the
-//! command is sent again, and must end in the same way, or with RESERVATION CONFLICT.
+//! A cell first sends its command without a reservation, to learn whether and how the device supports it.
+//! Port A then reserves and the command is sent again. It must end the same way or with RESERVATION CONFLICT,
+//! as the table requires.
 
 mod table;
 
@@ -19,20 +20,20 @@ use table::{Data, ROWS, Row, Rule};
 const HOLDER_KEY: u64 = 0x1032_5476_98ba_dc0a;
 const REGISTRANT_KEY: u64 = 0x1032_5476_98ba_dc0b;
 
-/// Who sends the command.
+/// The sender's relation to the reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
-    /// Made the reservation.
+    /// It made the reservation.
     Holder,
-    /// Is registered; under the types of all registrants it holds the reservation too.
+    /// It is registered. With an all registrants type, that makes it a holder too.
     Registrant,
-    /// Neither.
-    Stranger,
+    /// It is not registered.
+    Unregistered,
 }
 
-/// What must come.
+/// The required outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Due {
+enum Expected {
     Passes,
     Conflicts,
     Either,
@@ -47,37 +48,37 @@ pub(super) struct Cell {
 }
 
 impl Cell {
-    /// What the standard wants; `allow_commands` is what the device declares, if it does.
-    fn due(&self, allow_commands: Option<u8>) -> Due {
+    /// The outcome that the standard requires, given the device's ALLOW COMMANDS field, if any.
+    fn expected(&self, allow_commands: Option<u8>) -> Expected {
         let column = match (self.kind, self.role) {
-            (_, Role::Holder) | (7 | 8, Role::Registrant) => return Due::Passes,
+            (_, Role::Holder) | (7 | 8, Role::Registrant) => return Expected::Passes,
             (1, _) => self.row.write_exclusive,
             (3, _) => self.row.exclusive_access,
             (_, Role::Registrant) => self.row.registrant,
-            (5 | 7, Role::Stranger) => self.row.write_exclusive_stranger,
-            (_, Role::Stranger) => self.row.exclusive_access_stranger,
+            (5 | 7, Role::Unregistered) => self.row.write_exclusive_unregistered,
+            (_, Role::Unregistered) => self.row.exclusive_access_unregistered,
         };
         match column {
-            Rule::Allowed => Due::Passes,
-            Rule::Conflict => Due::Conflicts,
-            Rule::IfRegistered if self.role == Role::Registrant => Due::Passes,
-            Rule::IfRegistered => Due::Conflicts,
-            // SPC-4 table 208. 000b, and a unit without REPORT CAPABILITIES, give no information.
+            Rule::Allowed => Expected::Passes,
+            Rule::Conflict => Expected::Conflicts,
+            Rule::IfRegistered if self.role == Role::Registrant => Expected::Passes,
+            Rule::IfRegistered => Expected::Conflicts,
+            // SPC-4 table 208. 000b, or no REPORT CAPABILITIES, leaves the behaviour open.
             Rule::AsDeclared => match allow_commands {
-                Some(2) => Due::Conflicts,
-                Some(3..=5) => Due::Passes,
-                _ => Due::Either,
+                Some(2) => Expected::Conflicts,
+                Some(3..=5) => Expected::Passes,
+                _ => Expected::Either,
             },
             Rule::ReadyAsDeclared => match allow_commands {
-                Some(1..=5) => Due::Passes,
-                _ => Due::Either,
+                Some(1..=5) => Expected::Passes,
+                _ => Expected::Either,
             },
-            Rule::ConflictUnlessDeclared if allow_commands == Some(5) => Due::Passes,
-            Rule::ConflictUnlessDeclared => Due::Conflicts,
+            Rule::ConflictUnlessDeclared if allow_commands == Some(5) => Expected::Passes,
+            Rule::ConflictUnlessDeclared => Expected::Conflicts,
             Rule::CopyResultsAsDeclared => match allow_commands {
-                Some(2 | 3) => Due::Conflicts,
-                Some(4) => Due::Passes,
-                _ => Due::Either,
+                Some(2 | 3) => Expected::Conflicts,
+                Some(4) => Expected::Passes,
+                _ => Expected::Either,
             },
         }
     }
@@ -86,12 +87,12 @@ impl Cell {
         let role = match self.role {
             Role::Holder => "holder",
             Role::Registrant => "registrant",
-            Role::Stranger => "stranger",
+            Role::Unregistered => "stranger",
         };
-        let verb = match self.due(None) {
-            Due::Passes => "passes",
-            Due::Conflicts => "conflicts with",
-            Due::Either => "passes, or conflicts with, as ALLOW COMMANDS declares,",
+        let verb = match self.expected(None) {
+            Expected::Passes => "passes",
+            Expected::Conflicts => "conflicts with",
+            Expected::Either => "passes, or conflicts with, as ALLOW COMMANDS declares,",
         };
         let name = self.row.title();
         let mut needs = vec![Need::Type(self.kind)];
@@ -107,7 +108,7 @@ impl Cell {
 }
 
 impl Row {
-    /// The standard's name, from the common table of commands where that has it.
+    /// The command's standard name, taken from the common opcode table if it is listed there.
     fn title(&self) -> String {
         match lookup(self.cdb[0], self.cdb[1] & 0x1f) {
             Lookup::Found(info) => format!("{}{}", info.name, self.form),
@@ -121,9 +122,9 @@ pub(super) fn cases() -> Vec<Case> {
     let mut all = Vec::new();
     for row in ROWS {
         for kind in wire::TYPES {
-            for role in [Role::Holder, Role::Registrant, Role::Stranger] {
+            for role in [Role::Holder, Role::Registrant, Role::Unregistered] {
                 let cell = Cell { row, kind, role };
-                if !row.refused_only || cell.due(None) == Due::Conflicts {
+                if !row.refused_only || cell.expected(None) == Expected::Conflicts {
                     all.push(cell.case());
                 }
             }
@@ -136,7 +137,7 @@ pub(super) fn cases() -> Vec<Case> {
 pub(super) async fn run(lab: &mut Lab, cell: Cell) -> Result<(), Stop> {
     let block_length = lab.facts.block_length;
     let command = cell.row.command(block_length, cell);
-    let due = cell.due(lab.facts.capabilities.as_ref().map(|can| can.allow_commands));
+    let expected = cell.expected(lab.facts.capabilities.as_ref().map(|caps| caps.allow_commands));
     let mut holder = lab.port("a", 1, false)?;
     let mut other = lab.port("b", 2, false)?;
     open(&mut holder).await?;
@@ -146,9 +147,9 @@ pub(super) async fn run(lab: &mut Lab, cell: Cell) -> Result<(), Stop> {
         open(&mut other).await?;
         Some(&mut other)
     };
-    let result = judge((cell, due), &command, &mut holder, sender).await;
+    let result = check_cell((cell, expected), &command, &mut holder, sender).await;
     if cell.row.stops {
-        // Whoever may: whether the unit was stopped is the question.
+        // The command may have stopped the unit. The holder is always allowed to start it.
         drop(holder.send(&start()).await);
     }
     drop(holder.log_out().await);
@@ -160,8 +161,8 @@ async fn open(port: &mut Port) -> Result<(), Stop> {
     port.open().await.map_err(|error| Stop::Failed(format!("the login: {error}")))
 }
 
-async fn judge(
-    (cell, due): (Cell, Due),
+async fn check_cell(
+    (cell, expected): (Cell, Expected),
     command: &Command,
     holder: &mut Port,
     mut other: Option<&mut Port>,
@@ -175,39 +176,39 @@ async fn judge(
         if cell.row.stops {
             drop(sender.send(&start()).await);
         }
-        if answer.lacks() {
+        if answer.is_unsupported() {
             return Err(Stop::NotSupported(format!("without a reservation: {answer}")));
         }
         answer
     } else {
         Answer::Good(Bytes::new())
     };
-    done("REGISTER", holder.send(&register(HOLDER_KEY)).await)?;
+    require_good("REGISTER", holder.send(&register(HOLDER_KEY)).await)?;
     if cell.role == Role::Registrant
         && let Some(other) = &mut other
     {
-        done("REGISTER", other.send(&register(REGISTRANT_KEY)).await)?;
+        require_good("REGISTER", other.send(&register(REGISTRANT_KEY)).await)?;
     }
-    done("RESERVE", holder.send(&out(wire::RESERVE, cell.kind, HOLDER_KEY, 0)).await)?;
+    require_good("RESERVE", holder.send(&out(wire::RESERVE, cell.kind, HOLDER_KEY, 0)).await)?;
     let sender = match other {
         Some(other) => other,
         None => &mut *holder,
     };
     let answer = sender.send(command).await;
-    match (due, &answer) {
-        (Due::Conflicts | Due::Either, Answer::Conflict) => Ok(()),
-        (Due::Passes | Due::Either, _) if same(&before, &answer) => Ok(()),
-        (Due::Conflicts, _) if cell.row.probe || !answer.lacks() => {
+    match (expected, &answer) {
+        (Expected::Conflicts | Expected::Either, Answer::Conflict) => Ok(()),
+        (Expected::Passes | Expected::Either, _) if same(&before, &answer) => Ok(()),
+        (Expected::Conflicts, _) if cell.row.probe || !answer.is_unsupported() => {
             Err(Stop::Failed(format!("{answer}, expected RESERVATION CONFLICT")))
         }
-        (_, _) if cell.row.probe || !answer.lacks() => {
+        (_, _) if cell.row.probe || !answer.is_unsupported() => {
             Err(Stop::Failed(format!("{answer}; without a reservation it was {before}")))
         }
         _ => Err(Stop::NotSupported(answer.to_string())),
     }
 }
 
-/// Whether the reservation made no difference. Data may differ; that of a log does.
+/// Whether two responses have the same status and sense. Data is ignored, since log pages change.
 fn same(before: &Answer, after: &Answer) -> bool {
     match (before, after) {
         (Answer::Good(_), Answer::Good(_)) => true,
@@ -217,10 +218,10 @@ fn same(before: &Answer, after: &Answer) -> bool {
     }
 }
 
-fn done(what: &str, answer: Answer) -> Result<(), Stop> {
+fn require_good(what: &str, answer: Answer) -> Result<(), Stop> {
     match answer {
         Answer::Good(_) => Ok(()),
-        other if other.lacks() => Err(Stop::NotSupported(format!("{what}: {other}"))),
+        other if other.is_unsupported() => Err(Stop::NotSupported(format!("{what}: {other}"))),
         other => Err(Stop::Failed(format!("{what}: {other}"))),
     }
 }
@@ -249,7 +250,7 @@ impl Row {
         let own = match cell.role {
             Role::Holder => HOLDER_KEY,
             Role::Registrant => REGISTRANT_KEY,
-            Role::Stranger => 0,
+            Role::Unregistered => 0,
         };
         let transfer = match self.data {
             Data::None => Transfer::None,
@@ -261,7 +262,7 @@ impl Row {
                 Transfer::Out(wire::basic_list(own, action_key, ListFlags::default(), None).into())
             }
             Data::ListOfNewKey => {
-                // One's own key and a new one, so that it can always be done.
+                // The sender's current key and a new one, so that the registration is always valid.
                 Transfer::Out(wire::basic_list(own, REGISTRANT_KEY ^ 0xf0, ListFlags::default(), None).into())
             }
         };
@@ -276,32 +277,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_command_of_the_common_table_is_forgotten() {
+    fn matrix_covers_opcode_table() {
         for info in TABLE {
             let found = ROWS.iter().any(|row| {
                 row.cdb[0] == info.opcode
                     && info.service_action.is_none_or(|action| row.cdb[1] & 0x1f == action)
             });
-            // The two that hand a reservation over have cases of their own, with every precondition.
+            // REGISTER AND MOVE and REPLACE LOST RESERVATION have their own scripted cases.
             let handover = info.opcode == 0x5f && matches!(info.service_action, Some(0x07 | 0x08));
-            // These tell of a copy, and without one cannot be told from commands that are not there.
-            let of_a_copy = info.opcode == 0x84 && matches!(info.service_action, Some(0x00 | 0x04 | 0x07));
-            let elsewhere = handover || of_a_copy;
+            // Without a preceding copy, these status queries fail just like unsupported commands.
+            let copy_status = info.opcode == 0x84 && matches!(info.service_action, Some(0x00 | 0x04 | 0x07));
+            let elsewhere = handover || copy_status;
             assert!(found || elsewhere, "{} has no row in the matrix", info.name);
         }
     }
 
     #[test]
-    fn holders_are_always_let_through_and_readers_are_never_treated_worse_by_a_write_exclusive_type() {
+    fn matrix_rules_are_consistent() {
         for row in ROWS {
             for kind in wire::TYPES {
-                assert_eq!(Cell { row, kind, role: Role::Holder }.due(None), Due::Passes);
+                assert_eq!(Cell { row, kind, role: Role::Holder }.expected(None), Expected::Passes);
             }
             for (mild, strict) in [(1, 3), (5, 6), (7, 8)] {
-                for role in [Role::Registrant, Role::Stranger] {
-                    let due = |kind| Cell { row, kind, role }.due(Some(3));
+                for role in [Role::Registrant, Role::Unregistered] {
+                    let expected = |kind| Cell { row, kind, role }.expected(Some(3));
                     assert!(
-                        due(mild) == Due::Passes || due(strict) == Due::Conflicts,
+                        expected(mild) == Expected::Passes || expected(strict) == Expected::Conflicts,
                         "{} {role:?}",
                         row.name
                     );
@@ -311,8 +312,8 @@ mod tests {
     }
 
     #[test]
-    fn what_older_units_may_refuse_is_judged_by_what_they_declare() {
-        use Due::{Conflicts, Either, Passes};
+    fn allow_commands_selects_expectation() {
+        use Expected::{Conflicts, Either, Passes};
         for (name, kind, expected) in [
             ("MODE SENSE(6)", 1, [Either, Either, Either, Conflicts, Passes, Passes, Passes]),
             ("MODE SENSE(6)", 3, [Conflicts; 7]),
@@ -330,9 +331,9 @@ mod tests {
             ),
         ] {
             let row = ROWS.iter().find(|row| row.name == name).unwrap();
-            let cell = Cell { row, kind, role: Role::Stranger };
+            let cell = Cell { row, kind, role: Role::Unregistered };
             let found = [None, Some(0), Some(1), Some(2), Some(3), Some(4), Some(5)]
-                .map(|declared| cell.due(declared));
+                .map(|declared| cell.expected(declared));
             assert_eq!(found, expected, "{name}, type {kind}");
         }
     }

@@ -1,15 +1,22 @@
-//! Which command passes which reservation, typed from the tables of SPC-4 §5.13.1, §5.13.3, §6.16.1 and SBC-3 §4.17.
+//! The reservation conflict tables of SPC-4 §5.13.1, §5.13.3, §6.16.1 and SBC-3 §4.17.
 //!
-//! Five columns, as the standard has them. From a nexus that is not the holder: under Write Exclusive, and under Exclusive Access;
-//! from a registrant, under the types with registrants; from a nexus that is not registered, under the write exclusive ones of
-//! these, and under the exclusive access ones. `A` passes, `C` conflicts, `R` passes if it is registered. What units that
-//! follow an older standard may refuse does what ALLOW COMMANDS of REPORT CAPABILITIES declares (SPC-4 §6.15.4): of TEST UNIT READY (`T`),
-//! of RECEIVE COPY RESULTS (`K`), and of the others (`D`). `S` conflicts, unless that is 101b, which SPC-5 has added.
+//! Each row has the standard's five columns, for a sender that is not the holder:
+//!
+//! 1. Any sender, under Write Exclusive.
+//! 2. Any sender, under Exclusive Access.
+//! 3. A registrant, under a registrants only or all registrants type.
+//! 4. An unregistered sender, under the Write Exclusive variants of those types.
+//! 5. An unregistered sender, under their Exclusive Access variants.
+//!
+//! `A` is allowed, `C` conflicts, and `R` is allowed if the sender is registered. Devices built to older
+//! standards may reject some commands, so those follow ALLOW COMMANDS in REPORT CAPABILITIES (SPC-4 §6.15.4):
+//! `T` for TEST UNIT READY, `K` for RECEIVE COPY RESULTS, and `D` for the others. `S` conflicts unless ALLOW
+//! COMMANDS is 101b, which SPC-5 added.
 
 use super::HOLDER_KEY;
 use crate::conformance::case::Need;
 
-/// What a column says.
+/// One entry of the conflict table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
     Allowed,
@@ -21,7 +28,7 @@ pub(super) enum Rule {
     ConflictUnlessDeclared,
 }
 
-/// What goes with the command.
+/// The command's data transfer.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Data {
     None,
@@ -29,34 +36,34 @@ pub(super) enum Data {
     InBlocks(u32),
     Out(&'static [u8]),
     OutBlocks(u32),
-    /// The list of PERSISTENT RESERVE OUT, with the sender's own key.
+    /// A PERSISTENT RESERVE OUT parameter list with the sender's key.
     List {
         action_key: u64,
     },
-    /// The same, registering a new key.
+    /// A parameter list that registers a new key.
     ListOfNewKey,
 }
 
-/// A command.
+/// A command and its conflict rules.
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) name: &'static str,
-    /// What tells it from another row of the same command.
+    /// A name suffix that distinguishes rows of the same command.
     pub(super) form: &'static str,
     pub(super) cdb: [u8; 16],
     pub(super) data: Data,
     pub(super) write_exclusive: Rule,
     pub(super) exclusive_access: Rule,
     pub(super) registrant: Rule,
-    pub(super) write_exclusive_stranger: Rule,
-    pub(super) exclusive_access_stranger: Rule,
+    pub(super) write_exclusive_unregistered: Rule,
+    pub(super) exclusive_access_unregistered: Rule,
     pub(super) clause: &'static str,
-    /// Whether it can be sent beforehand without changing what the cell is about.
+    /// Whether the command can be sent before the reservation without affecting the test.
     pub(super) probe: bool,
-    /// Whether the unit must be started after it.
+    /// Whether the command stops the unit, which must then be started again.
     pub(super) stops: bool,
     pub(super) need: Option<Need>,
-    /// Whether it is sent only where it must conflict: where it passes it would take too long, or too much with it.
+    /// Send the command only where it must conflict, because executing it is too slow or destructive.
     pub(super) refused_only: bool,
 }
 
@@ -67,8 +74,8 @@ const fn row(
     columns: &'static str,
     clause: &'static str,
 ) -> Row {
-    let [we, ea, registrant, we_stranger, ea_stranger] = *columns.as_bytes() else {
-        // Evaluated while compiling, as all of this.
+    let [we, ea, registrant, we_unregistered, ea_unregistered] = *columns.as_bytes() else {
+        // The table is const-evaluated, so this is a compile error.
         #[expect(clippy::panic, reason = "a wrong table does not compile")]
         {
             panic!("five columns")
@@ -82,8 +89,8 @@ const fn row(
         write_exclusive: rule(we),
         exclusive_access: rule(ea),
         registrant: rule(registrant),
-        write_exclusive_stranger: rule(we_stranger),
-        exclusive_access_stranger: rule(ea_stranger),
+        write_exclusive_unregistered: rule(we_unregistered),
+        exclusive_access_unregistered: rule(ea_unregistered),
         clause,
         probe: true,
         stops: false,

@@ -1,4 +1,4 @@
-//! Cases as text: steps that a person can read, and that a table can hold by the hundred.
+//! A small script language for reservation test cases.
 //!
 //! ```text
 //! A register 0 a; B register 0 b; A reserve a 5
@@ -6,31 +6,39 @@
 //! B preempt b a 5; keys b; holder b 5; A ua 2a/05
 //! ```
 //!
-//! | step | meaning |
+//! | Step | Meaning |
 //! |---|---|
-//! | `WHO register KEY NEW [OPTION...]` | REGISTER; `ignore` for REGISTER AND IGNORE EXISTING KEY |
-//! | `WHO reserve KEY TYPE`, `release` | TYPE is byte 2 of the CDB in hexadecimal: scope and type |
-//! | `WHO clear KEY` | CLEAR |
-//! | `WHO preempt KEY VICTIM TYPE`, `abort` | PREEMPT, PREEMPT AND ABORT |
-//! | `WHO move KEY NEW TO [OPTION...]` | REGISTER AND MOVE to the port TO |
-//! | `WHO out ACTION KEY NEW TYPE`, `WHO in ACTION` | PERSISTENT RESERVE OUT and IN with any service action (hexadecimal) |
-//! | `WHO reserve6`, `release6`, `reserve10`, `release10` | SPC-2 |
-//! | `WHO tur`, `inquiry`, `luns`, `read`, `write BYTE` | READ(10) and WRITE(10) of block 0, filled with BYTE |
-//! | `WHO block BYTE` | block 0 is filled with BYTE |
-//! | `WHO ua CODE`, `WHO noua` | this unit attention was reported since the last look; none about reservations was |
-//! | `WHO login`, `logout`, `cut`, `lureset`, `warmreset`, `coldreset` | sessions and task management; `login` twice is session reinstatement |
-//! | `keys KEY...`, `holder KEY TYPE`, `holder none` | READ KEYS, READ RESERVATION, by a stranger |
-//! | `status WHO:KEY[*][+]...` | READ FULL STATUS: all registrations, `*` holds the reservation, `+` was made with ALL_TG_PT |
-//! | `persists 0`, `persists 1` | PTPL_A of REPORT CAPABILITIES |
-//! | `mark`, `generation N` | PRGENERATION has grown by N since `mark` |
-//! | `restart` | by the caller's command; all sessions end |
+//! | `PORT register KEY NEW [OPTION...]` | REGISTER; `ignore` for REGISTER AND IGNORE EXISTING KEY |
+//! | `PORT reserve KEY TYPE`, `release` | TYPE is CDB byte 2 (scope and type) in hexadecimal |
+//! | `PORT clear KEY` | CLEAR |
+//! | `PORT preempt KEY VICTIM TYPE`, `abort` | PREEMPT, PREEMPT AND ABORT |
+//! | `PORT move KEY NEW TO [OPTION...]` | REGISTER AND MOVE to the port TO |
+//! | `PORT out ACTION KEY NEW TYPE` | PERSISTENT RESERVE OUT with any service action (hexadecimal) |
+//! | `PORT in ACTION` | PERSISTENT RESERVE IN with any service action (hexadecimal) |
+//! | `PORT reserve6`, `release6`, `reserve10`, `release10` | The SPC-2 commands |
+//! | `PORT tur`, `inquiry`, `luns` | TEST UNIT READY, INQUIRY, REPORT LUNS |
+//! | `PORT read`, `write BYTE` | READ(10) of block 0; WRITE(10) that fills it with BYTE |
+//! | `PORT block BYTE` | Check that block 0 is filled with BYTE |
+//! | `PORT ua CODE` | Check that this unit attention arrived since the last check |
+//! | `PORT noua` | Check that no reservation unit attention arrived since the last check |
+//! | `PORT login`, `logout`, `cut` | Log in (or reinstate the session), log out, drop the connection |
+//! | `PORT lureset`, `warmreset`, `coldreset` | Task management functions |
+//! | `keys KEY...` | Check READ KEYS, from an unregistered port |
+//! | `holder KEY TYPE`, `holder none` | Check READ RESERVATION, from an unregistered port |
+//! | `status PORT:KEY[*][+]...` | Check READ FULL STATUS; `*` marks a holder, `+` marks ALL_TG_PT |
+//! | `persists 0`, `persists 1` | Check PTPL_A in REPORT CAPABILITIES |
+//! | `mark`, `generation N` | Check that PRGENERATION has grown by N since `mark` |
+//! | `restart` | Run the caller's restart command, which ends all sessions |
 //!
-//! WHO is a port: A, B and C are ports of different nodes, D is another port of A's node, E has A's ISID and another name; with a 2
-//! after it, through the second portal. Keys are letters, or 0. Options: `aptpl`, `all` (ALL_TG_PT), `ports=B,C` (SPEC_I_PT), `ports=!` (SPEC_I_PT
-//! with a TransportID that is cut), `unreg`, `len=N` (length of the parameter list), `port=N` (RELATIVE TARGET PORT IDENTIFIER).
+//! Ports A, B and C belong to different nodes. D is a second port of A's node, and E has A's ISID with
+//! another name. The suffix 2 selects the second portal. Keys are letters, or 0.
 //!
-//! After `=` stands what must come: `good` (the default), `conflict`, `illegal CODE`, `ua CODE`, `refused` (anything but GOOD and
-//! but a lost session); `|` between alternatives. A step that expects no unit attention takes what comes and is sent again.
+//! The options are `aptpl`, `all` (ALL_TG_PT), `ports=B,C` (SPEC_I_PT), `ports=!` (SPEC_I_PT with a truncated
+//! TransportID), `unreg`, `len=N` (parameter list length) and `port=N` (RELATIVE TARGET PORT IDENTIFIER).
+//!
+//! The expected result follows `=`: `good` (the default), `conflict`, `illegal CODE`, `ua CODE`, or `refused`
+//! (RESERVATION CONFLICT or any CHECK CONDITION). `|` separates alternatives. A step that expects no unit
+//! attention records any that arrive and is retried.
 
 mod parse;
 mod run;
@@ -41,27 +49,31 @@ pub use parse::ScriptError;
 
 use super::case::{Body, Case, Need};
 
-/// A row of a table of scripts. With `types`, one case for each: `{T}` in the steps is its number, `{U}` that of another type with the
-/// same all-registrants property, and `{H}` the key that READ RESERVATION shows when A is the holder with key a. `{P}` is `preempt`, or `abort` in the group
-/// `preempt-and-abort`.
+/// A script template. It expands to one case for each entry of `types`, or to a single case if there is none.
+///
+/// The steps may contain these placeholders:
+/// * `{T}`: the reservation type.
+/// * `{U}`: a different type, which is an all registrants type exactly if `{T}` is.
+/// * `{H}`: the key that READ RESERVATION shows after A has reserved with key `a`.
+/// * `{P}`: `abort` in the group `preempt-and-abort`, otherwise `preempt`.
 #[derive(Debug)]
 pub struct Script {
-    /// Name; the type is added to it.
+    /// The case name, to which the type is appended.
     pub name: &'static str,
-    /// Where the requirement stands.
+    /// The clause of the standard that states the requirement.
     pub clause: &'static str,
-    /// What the standard wants.
+    /// The requirement, in one sentence.
     pub requirement: &'static str,
-    /// Types to run it with.
+    /// The reservation types to test.
     pub types: &'static [u8],
-    /// What it needs besides the types.
+    /// Prerequisites other than the types.
     pub needs: &'static [Need],
-    /// The steps, with `;` or line ends between them.
+    /// The steps, separated by `;` or newlines.
     pub steps: &'static str,
 }
 
 impl Script {
-    /// The cases of this row.
+    /// Expands the template into cases.
     #[must_use]
     pub fn cases(&'static self) -> Vec<Case> {
         let verb = if self.name.starts_with("preempt-and-abort/") { "abort" } else { "preempt" };
@@ -98,7 +110,7 @@ impl Script {
 }
 
 impl Case {
-    /// The steps of a case that has any, one on each line.
+    /// The steps of a scripted case, one per line.
     #[must_use]
     pub fn steps(&self) -> Option<String> {
         match &self.body {
@@ -107,10 +119,10 @@ impl Case {
         }
     }
 
-    /// Whether the steps of the case can be read; a test holds all tables to it.
+    /// Checks that the case's script parses.
     ///
     /// # Errors
-    /// The first step that cannot.
+    /// Returns the first invalid step.
     pub fn check(&self) -> Result<(), ScriptError> {
         match &self.body {
             Body::Script(text) => parse::parse(text).map(drop),
@@ -119,7 +131,7 @@ impl Case {
     }
 }
 
-/// Another type that is of the all-registrants kind when this one is.
+/// A different type, which is an all registrants type exactly if `kind` is.
 const fn other_type(kind: u8) -> u8 {
     match kind {
         1 => 5,

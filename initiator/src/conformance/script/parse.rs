@@ -1,10 +1,10 @@
-//! Steps, read.
+//! The script parser.
 
 use lunkeep_common::scsi::Asc;
 
 use super::super::wire;
 
-/// A step that cannot be read. At fault: a table of this suite.
+/// A syntax error in a script, which is a bug in this suite.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("step {step:?}: {reason}")]
 pub struct ScriptError {
@@ -14,25 +14,25 @@ pub struct ScriptError {
     pub reason: String,
 }
 
-/// A port: its letter, and whether it goes through the second portal.
+/// A port's letter, and whether it uses the second portal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Who {
+pub(super) struct PortId {
     pub(super) letter: char,
     pub(super) second: bool,
 }
 
-/// A step.
+/// A parsed step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub(super) text: String,
-    pub(super) act: Act,
-    /// What must come, any of these.
+    pub(super) act: Action,
+    /// The acceptable results.
     pub(super) expect: Vec<Expect>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Act {
-    By(Who, Verb),
+pub(super) enum Action {
+    By(PortId, PortAction),
     Keys(Vec<u64>),
     Holder(Option<(u64, u8)>),
     Status(Vec<Listed>),
@@ -45,16 +45,16 @@ pub(super) enum Act {
 /// A registration that must be in READ FULL STATUS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Listed {
-    pub(super) who: Who,
+    pub(super) who: PortId,
     pub(super) key: u64,
     pub(super) holds: bool,
     pub(super) all: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(super) enum PortAction {
     Out { action: u8, key: u64, action_key: u64, scope_type: u8, options: Options },
-    Move { key: u64, action_key: u64, to: Who, options: Options },
+    Move { key: u64, action_key: u64, to: PortId, options: Options },
     In(u8),
     Plain(Plain),
     Write(u8),
@@ -63,7 +63,7 @@ pub(super) enum Verb {
     NoAttention,
     Login,
     Logout,
-    Cut,
+    Disconnect,
     Reset(Reset),
 }
 
@@ -97,13 +97,13 @@ pub(super) struct Options {
     pub(super) port: Option<u16>,
 }
 
-/// SPEC_I_PT.
+/// The TransportIDs to send with SPEC_I_PT.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Ports {
     #[default]
     None,
-    Of(Vec<Who>),
-    Cut,
+    Of(Vec<PortId>),
+    Truncated,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,7 +115,7 @@ pub(super) enum Expect {
     Refused,
 }
 
-/// The steps of a text.
+/// Splits a script into steps.
 pub(super) fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.split(['\n', ';']).map(str::trim).filter(|line| !line.is_empty())
 }
@@ -158,19 +158,19 @@ fn hex(text: &str) -> Result<u8, String> {
 fn key(text: &str) -> Result<u64, String> {
     match text.as_bytes() {
         [b'0'] => Ok(0),
-        // No byte of a key equals another, so that no wrong order of bytes goes unseen.
+        // All bytes of a key differ, which exposes byte order errors.
         [letter @ b'a'..=b'f'] => Ok(0x1032_5476_98ba_dc00 | u64::from(*letter)),
         _ => Err(format!("{text:?} is no key")),
     }
 }
 
-fn who(text: &str) -> Result<Who, String> {
+fn who(text: &str) -> Result<PortId, String> {
     let (letter, second) = match text.strip_suffix('2') {
         Some(letter) => (letter, true),
         None => (text, false),
     };
     match letter.chars().next() {
-        Some(letter @ 'A'..='E') if text.len() == 1 + usize::from(second) => Ok(Who { letter, second }),
+        Some(letter @ 'A'..='E') if text.len() == 1 + usize::from(second) => Ok(PortId { letter, second }),
         _ => Err(format!("{text:?} is no port")),
     }
 }
@@ -179,25 +179,25 @@ fn number<T: std::str::FromStr<Err = std::num::ParseIntError>>(text: &str) -> Re
     text.parse().map_err(|error| format!("{text:?}: {error}"))
 }
 
-fn act(text: &str) -> Result<Act, String> {
+fn act(text: &str) -> Result<Action, String> {
     let words: Vec<&str> = text.split_whitespace().collect();
     Ok(match words.as_slice() {
         ["keys", keys @ ..] => {
             let mut keys = keys.iter().map(|text| key(text)).collect::<Result<Vec<_>, _>>()?;
             keys.sort_unstable();
-            Act::Keys(keys)
+            Action::Keys(keys)
         }
-        ["holder", "none"] => Act::Holder(None),
-        ["holder", holder, kind] => Act::Holder(Some((key(holder)?, hex(kind)?))),
+        ["holder", "none"] => Action::Holder(None),
+        ["holder", holder, kind] => Action::Holder(Some((key(holder)?, hex(kind)?))),
         ["status", listed @ ..] => {
-            Act::Status(listed.iter().map(|text| self::listed(text)).collect::<Result<_, _>>()?)
+            Action::Status(listed.iter().map(|text| self::listed(text)).collect::<Result<_, _>>()?)
         }
-        ["persists", "0"] => Act::Persists(false),
-        ["persists", "1"] => Act::Persists(true),
-        ["mark"] => Act::Mark,
-        ["generation", by] => Act::Generation(number(by)?),
-        ["restart"] => Act::Restart,
-        [port, verb, rest @ ..] => Act::By(who(port)?, self::verb(verb, rest)?),
+        ["persists", "0"] => Action::Persists(false),
+        ["persists", "1"] => Action::Persists(true),
+        ["mark"] => Action::Mark,
+        ["generation", by] => Action::Generation(number(by)?),
+        ["restart"] => Action::Restart,
+        [port, verb, rest @ ..] => Action::By(who(port)?, self::verb(verb, rest)?),
         _ => return Err("there is no such step".into()),
     })
 }
@@ -208,11 +208,11 @@ fn listed(text: &str) -> Result<Listed, String> {
     Ok(Listed { who: who(port)?, key: key(letter)?, holds: rest.contains('*'), all: rest.contains('+') })
 }
 
-fn verb(verb: &str, rest: &[&str]) -> Result<Verb, String> {
+fn verb(verb: &str, rest: &[&str]) -> Result<PortAction, String> {
     use wire::{CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER, REGISTER_AND_IGNORE, RELEASE, RESERVE};
     let out = |action, own: &str, other: &str, scope_type: &str, rest: &[&str]| {
         let (key, action_key, scope_type) = (key(own)?, key(other)?, hex(scope_type)?);
-        Ok::<_, String>(Verb::Out { action, key, action_key, scope_type, options: options(rest)? })
+        Ok::<_, String>(PortAction::Out { action, key, action_key, scope_type, options: options(rest)? })
     };
     Ok(match (verb, rest) {
         ("register", [own, new, rest @ ..]) => out(REGISTER, own, new, "0", rest)?,
@@ -224,27 +224,27 @@ fn verb(verb: &str, rest: &[&str]) -> Result<Verb, String> {
         ("abort", [own, victim, kind, rest @ ..]) => out(PREEMPT_AND_ABORT, own, victim, kind, rest)?,
         ("out", [action, own, other, kind, rest @ ..]) => out(hex(action)?, own, other, kind, rest)?,
         ("move", [own, new, to, rest @ ..]) => {
-            Verb::Move { key: key(own)?, action_key: key(new)?, to: who(to)?, options: options(rest)? }
+            PortAction::Move { key: key(own)?, action_key: key(new)?, to: who(to)?, options: options(rest)? }
         }
-        ("in", [action]) => Verb::In(hex(action)?),
-        ("tur", []) => Verb::Plain(Plain::TestUnitReady),
-        ("inquiry", []) => Verb::Plain(Plain::Inquiry),
-        ("luns", []) => Verb::Plain(Plain::ReportLuns),
-        ("read", []) => Verb::Plain(Plain::Read),
-        ("reserve6", []) => Verb::Plain(Plain::Reserve6),
-        ("release6", []) => Verb::Plain(Plain::Release6),
-        ("reserve10", []) => Verb::Plain(Plain::Reserve10),
-        ("release10", []) => Verb::Plain(Plain::Release10),
-        ("write", [byte]) => Verb::Write(hex(byte)?),
-        ("block", [byte]) => Verb::Block(hex(byte)?),
-        ("ua", [code]) => Verb::Attention(asc(code)?),
-        ("noua", []) => Verb::NoAttention,
-        ("login", []) => Verb::Login,
-        ("logout", []) => Verb::Logout,
-        ("cut", []) => Verb::Cut,
-        ("lureset", []) => Verb::Reset(Reset::Unit),
-        ("warmreset", []) => Verb::Reset(Reset::Warm),
-        ("coldreset", []) => Verb::Reset(Reset::Cold),
+        ("in", [action]) => PortAction::In(hex(action)?),
+        ("tur", []) => PortAction::Plain(Plain::TestUnitReady),
+        ("inquiry", []) => PortAction::Plain(Plain::Inquiry),
+        ("luns", []) => PortAction::Plain(Plain::ReportLuns),
+        ("read", []) => PortAction::Plain(Plain::Read),
+        ("reserve6", []) => PortAction::Plain(Plain::Reserve6),
+        ("release6", []) => PortAction::Plain(Plain::Release6),
+        ("reserve10", []) => PortAction::Plain(Plain::Reserve10),
+        ("release10", []) => PortAction::Plain(Plain::Release10),
+        ("write", [byte]) => PortAction::Write(hex(byte)?),
+        ("block", [byte]) => PortAction::Block(hex(byte)?),
+        ("ua", [code]) => PortAction::Attention(asc(code)?),
+        ("noua", []) => PortAction::NoAttention,
+        ("login", []) => PortAction::Login,
+        ("logout", []) => PortAction::Logout,
+        ("cut", []) => PortAction::Disconnect,
+        ("lureset", []) => PortAction::Reset(Reset::Unit),
+        ("warmreset", []) => PortAction::Reset(Reset::Warm),
+        ("coldreset", []) => PortAction::Reset(Reset::Cold),
         _ => return Err(format!("a port cannot {verb:?} with {rest:?}")),
     })
 }
@@ -256,7 +256,7 @@ fn options(words: &[&str]) -> Result<Options, String> {
             ("aptpl", _) => options.aptpl = true,
             ("all", _) => options.all = true,
             ("unreg", _) => options.unregister = true,
-            ("ports=!", _) => options.ports = Ports::Cut,
+            ("ports=!", _) => options.ports = Ports::Truncated,
             (_, Some(("ports", list))) => {
                 options.ports = Ports::Of(list.split(',').map(who).collect::<Result<_, _>>()?);
             }
@@ -273,21 +273,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_read_with_options_and_expectation() {
+    fn parses_options_and_expectations() {
         let steps =
             parse("A2 register 0 a aptpl ports=B,C = illegal 26/00 | conflict\nkeys b a; mark").unwrap();
         assert_eq!(steps.len(), 3);
-        let Act::By(who, Verb::Out { action: 0, key: 0, action_key, options, .. }) = &steps[0].act else {
+        let Action::By(who, PortAction::Out { action: 0, key: 0, action_key, options, .. }) = &steps[0].act
+        else {
             panic!("{:?}", steps[0])
         };
         assert!(who.second && *action_key & 0xff == u64::from(b'a') && options.aptpl);
         assert!(matches!(&options.ports, Ports::Of(ports) if ports.len() == 2));
         assert_eq!(steps[0].expect.len(), 2);
-        assert!(matches!(&steps[1].act, Act::Keys(keys) if keys.is_sorted() && keys.len() == 2));
+        assert!(matches!(&steps[1].act, Action::Keys(keys) if keys.is_sorted() && keys.len() == 2));
     }
 
     #[test]
-    fn what_is_no_step_is_refused() {
+    fn rejects_invalid_steps() {
         for text in [
             "A",
             "F tur",

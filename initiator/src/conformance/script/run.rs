@@ -1,4 +1,4 @@
-//! Steps, done.
+//! The script interpreter.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use super::super::case::Stop;
 use super::super::lab::Lab;
 use super::super::port::{Answer, Command, Port};
 use super::super::wire::{self, ListFlags};
-use super::parse::{Act, Expect, Listed, Options, Plain, Ports, Reset, Step, Verb, Who, parse};
+use super::parse::{Action, Expect, Listed, Options, Plain, PortAction, PortId, Ports, Reset, Step, parse};
 use crate::iscsi::commands::Transfer;
 use crate::iscsi::engine::Error;
 
-/// Unit attentions about reservations (SPC-4 §5.13.11) and about the commands that they ended (SAM-5 §5.3.3).
-const ABOUT_RESERVATIONS: [Asc; 4] = [
+/// Unit attentions for reservation changes (SPC-4 §5.13.11) and the commands that they abort (SAM-5 §5.3.3).
+const RESERVATION_ATTENTIONS: [Asc; 4] = [
     Asc { code: 0x2a, qualifier: 0x03 },
     Asc { code: 0x2a, qualifier: 0x04 },
     Asc { code: 0x2a, qualifier: 0x05 },
@@ -23,25 +23,25 @@ const ABOUT_RESERVATIONS: [Asc; 4] = [
 ];
 
 /// A running script.
-struct Stage<'a> {
+struct Interpreter<'a> {
     lab: &'a mut Lab,
-    ports: BTreeMap<Who, Port>,
+    ports: BTreeMap<PortId, Port>,
     mark: u32,
 }
 
 /// Runs the steps of a case.
 pub(in super::super) async fn run(lab: &mut Lab, text: &str) -> Result<(), Stop> {
     let steps = parse(text).map_err(|error| Stop::Failed(format!("internal error in the suite: {error}")))?;
-    let mut stage = Stage { lab, ports: BTreeMap::new(), mark: 0 };
-    // Whoever has a part in it is logged in from the beginning, so that unit attentions have somewhere to go.
+    let mut interpreter = Interpreter { lab, ports: BTreeMap::new(), mark: 0 };
+    // Log in all ports first, so that each can receive unit attentions.
     for step in &steps {
-        if let Act::By(who, _) = step.act {
-            stage.enter(who).await?;
+        if let Action::By(who, _) = step.act {
+            interpreter.ensure_logged_in(who).await?;
         }
     }
     let mut result = Ok(());
     for step in &steps {
-        result = stage.step(step).await.map_err(|stop| match stop {
+        result = interpreter.step(step).await.map_err(|stop| match stop {
             Stop::Failed(reason) => Stop::Failed(format!("{}: {reason}", step.text)),
             Stop::NotSupported(reason) => Stop::NotSupported(format!("{}: {reason}", step.text)),
         });
@@ -49,15 +49,15 @@ pub(in super::super) async fn run(lab: &mut Lab, text: &str) -> Result<(), Stop>
             break;
         }
     }
-    for port in stage.ports.values_mut() {
+    for port in interpreter.ports.values_mut() {
         drop(port.log_out().await);
     }
     result
 }
 
-impl Stage<'_> {
-    /// The node and the ISID of a port: D is A's node, E has A's ISID.
-    fn make(&self, who: Who) -> Result<Port, Stop> {
+impl Interpreter<'_> {
+    /// Creates a port. D shares A's node, and E shares A's ISID.
+    fn new_port(&self, who: PortId) -> Result<Port, Stop> {
         let (node, isid) = match who.letter {
             'A' => ("a", 1),
             'B' => ("b", 2),
@@ -68,9 +68,9 @@ impl Stage<'_> {
         self.lab.port(node, isid, who.second)
     }
 
-    async fn enter(&mut self, who: Who) -> Result<(), Stop> {
+    async fn ensure_logged_in(&mut self, who: PortId) -> Result<(), Stop> {
         if !self.ports.contains_key(&who) {
-            let mut port = self.make(who)?;
+            let mut port = self.new_port(who)?;
             port.open()
                 .await
                 .map_err(|error| Stop::Failed(format!("{} cannot log in: {error}", who.letter)))?;
@@ -79,7 +79,7 @@ impl Stage<'_> {
         Ok(())
     }
 
-    fn port(&mut self, who: Who) -> Result<&mut Port, Stop> {
+    fn port(&mut self, who: PortId) -> Result<&mut Port, Stop> {
         self.ports
             .get_mut(&who)
             .ok_or_else(|| Stop::Failed("internal error in the suite: no such port".into()))
@@ -87,62 +87,64 @@ impl Stage<'_> {
 
     async fn step(&mut self, step: &Step) -> Result<(), Stop> {
         match &step.act {
-            Act::By(who, verb) => self.by(*who, verb, &step.expect).await,
-            Act::Keys(expected) => {
+            Action::By(who, verb) => self.port_step(*who, verb, &step.expect).await,
+            Action::Keys(expected) => {
                 let (_, found) = self.lab.keys().await?;
                 equal(*expected == found, || format!("READ KEYS shows {found:x?}, not {expected:x?}"))
             }
-            Act::Holder(expected) => {
+            Action::Holder(expected) => {
                 let found = self.lab.reservation().await?;
                 equal(*expected == found, || format!("READ RESERVATION shows {found:x?}, not {expected:x?}"))
             }
-            Act::Status(expected) => self.status(expected).await,
-            Act::Persists(expected) => {
+            Action::Status(expected) => self.status(expected).await,
+            Action::Persists(expected) => {
                 let data = self.lab.read(wire::REPORT_CAPABILITIES).await?;
                 let found = wire::capabilities(&data).map_err(Stop::Failed)?.persist_active;
                 equal(*expected == found, || format!("PTPL_A is {found}"))
             }
-            Act::Mark => {
+            Action::Mark => {
                 self.mark = self.lab.keys().await?.0;
                 Ok(())
             }
-            Act::Generation(by) => {
+            Action::Generation(by) => {
                 let (found, _) = self.lab.keys().await?;
                 let grown = found.wrapping_sub(self.mark);
                 equal(grown == *by, || {
                     format!("PRGENERATION has grown by {grown}, from {} to {found}", self.mark)
                 })
             }
-            Act::Restart => {
-                self.ports.values_mut().for_each(Port::cut);
+            Action::Restart => {
+                self.ports.values_mut().for_each(Port::disconnect);
                 self.lab.restart().await
             }
         }
     }
 
-    async fn by(&mut self, who: Who, verb: &Verb, expect: &[Expect]) -> Result<(), Stop> {
+    async fn port_step(&mut self, who: PortId, verb: &PortAction, expect: &[Expect]) -> Result<(), Stop> {
         let block_length = self.lab.facts.block_length;
         let command = match verb {
-            Verb::Out { action, key, action_key, scope_type, options } => {
+            PortAction::Out { action, key, action_key, scope_type, options } => {
                 let ports = self.transport_ids(&options.ports)?;
                 let flags = ListFlags { aptpl: options.aptpl, all_target_ports: options.all };
                 let mut list = wire::basic_list(*key, *action_key, flags, ports.as_deref());
                 list.resize(options.len.unwrap_or(list.len()), 0);
                 out(*action, *scope_type, list)
             }
-            Verb::Move { key, action_key, to, options } => {
-                self.relocation(*key, *action_key, *to, options).await?
+            PortAction::Move { key, action_key, to, options } => {
+                self.register_and_move(*key, *action_key, *to, options).await?
             }
-            Verb::In(action) => Command::new(wire::reserve_in(*action, 8192), Transfer::In(8192)),
-            Verb::Plain(plain) => plain.command(block_length),
-            Verb::Write(byte) => {
+            PortAction::In(action) => Command::new(wire::reserve_in(*action, 8192), Transfer::In(8192)),
+            PortAction::Plain(plain) => plain.command(block_length),
+            PortAction::Write(byte) => {
                 let data = Bytes::from(vec![*byte; block_length as usize]);
                 Command::new(wire::pad([0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0]), Transfer::Out(data))
             }
-            Verb::Block(byte) => return self.block(who, *byte).await,
-            Verb::Attention(_) | Verb::NoAttention => return self.attention(who, verb).await,
-            Verb::Login | Verb::Logout | Verb::Cut => return self.session(who, verb).await,
-            Verb::Reset(reset) => return self.reset(who, *reset).await,
+            PortAction::Block(byte) => return self.block(who, *byte).await,
+            PortAction::Attention(_) | PortAction::NoAttention => return self.attention(who, verb).await,
+            PortAction::Login | PortAction::Logout | PortAction::Disconnect => {
+                return self.session(who, verb).await;
+            }
+            PortAction::Reset(reset) => return self.reset(who, *reset).await,
         };
         let port = self.port(who)?;
         let answer = if expect.iter().any(|one| matches!(one, Expect::Attention(_))) {
@@ -151,41 +153,41 @@ impl Stage<'_> {
             port.send(&command).await
         };
         // SPC-4 §5.15.2.4.4: a standby port must handle reservations, but need not write.
-        if let (Verb::Write(_), Answer::Check(SenseKey::NotReady, Asc::TARGET_PORT_IN_STANDBY_STATE)) =
+        if let (PortAction::Write(_), Answer::Check(SenseKey::NotReady, Asc::TARGET_PORT_IN_STANDBY_STATE)) =
             (verb, &answer)
         {
             return Err(Stop::NotSupported(answer.to_string()));
         }
-        judge(&answer, expect)
+        check_response(&answer, expect)
     }
 
-    /// SPEC_I_PT: TransportIDs of ports that may not have logged in.
+    /// The TransportIDs for SPEC_I_PT. The ports need not be logged in.
     fn transport_ids(&self, ports: &Ports) -> Result<Option<Vec<Vec<u8>>>, Stop> {
         let all = match ports {
             Ports::None => return Ok(None),
             Ports::Of(all) => all.clone(),
-            Ports::Cut => vec![Who { letter: 'B', second: false }],
+            Ports::Truncated => vec![PortId { letter: 'B', second: false }],
         };
-        let id = |who: &Who| {
-            let port = self.make(*who)?;
+        let id = |who: &PortId| {
+            let port = self.new_port(*who)?;
             Ok(wire::transport_id(port.identity().name.as_str(), port.identity().isid.0))
         };
         let mut ids = all.iter().map(id).collect::<Result<Vec<_>, Stop>>()?;
-        if *ports == Ports::Cut {
-            // The last one promises four bytes more than there are.
+        if *ports == Ports::Truncated {
+            // Leave the ID four bytes shorter than its length field says.
             ids.iter_mut().for_each(|id| id.truncate(id.len().saturating_sub(4)));
         }
         Ok(Some(ids))
     }
 
-    async fn relocation(
+    async fn register_and_move(
         &mut self,
         key: u64,
         action_key: u64,
-        to: Who,
+        to: PortId,
         options: &Options,
     ) -> Result<Command, Stop> {
-        let port = self.make(to)?;
+        let port = self.new_port(to)?;
         let id = wire::transport_id(port.identity().name.as_str(), port.identity().isid.0);
         let target_port = match options.port {
             Some(port) => port,
@@ -195,7 +197,8 @@ impl Stage<'_> {
         Ok(out(wire::REGISTER_AND_MOVE, 0, list))
     }
 
-    /// RELATIVE TARGET PORT IDENTIFIER of the first portal: that of a registration made through it, or 1, the usual one.
+    /// The first portal's RELATIVE TARGET PORT IDENTIFIER, taken from a registration made through it.
+    /// Defaults to 1.
     async fn target_port(&mut self) -> Result<u16, Stop> {
         let first: Vec<String> =
             self.ports.iter().filter(|(who, _)| !who.second).map(|(_, port)| port.text()).collect();
@@ -212,7 +215,7 @@ impl Stage<'_> {
         let kind = self.lab.reservation().await?.map(|(_, kind)| kind);
         let mut missing = found.clone();
         for listed in expected {
-            let port = self.make(listed.who)?.text();
+            let port = self.new_port(listed.who)?.text();
             let fits = |one: &wire::Registration| {
                 one.port == port
                     && one.key == listed.key
@@ -220,7 +223,8 @@ impl Stage<'_> {
                     && (listed.all || !one.all_target_ports)
             };
             match missing.iter().position(fits) {
-                // A registration for all target ports may be listed once, or once for each and without ALL_TG_PT (SPC-4 §6.15.5).
+                // A registration for all target ports may be listed once, or once for each and without
+                // ALL_TG_PT (SPC-4 §6.15.5).
                 Some(_) if listed.all => missing.retain(|one| !fits(one)),
                 Some(at) => drop(missing.remove(at)),
                 None => {
@@ -235,7 +239,7 @@ impl Stage<'_> {
         equal(missing.is_empty(), || format!("READ FULL STATUS has unexpected entries: {missing:x?}"))
     }
 
-    async fn block(&mut self, who: Who, byte: u8) -> Result<(), Stop> {
+    async fn block(&mut self, who: PortId, byte: u8) -> Result<(), Stop> {
         let command = Plain::Read.command(self.lab.facts.block_length);
         match self.port(who)?.send(&command).await {
             Answer::Good(data) => equal(data.iter().all(|found| *found == byte), || {
@@ -245,36 +249,38 @@ impl Stage<'_> {
         }
     }
 
-    async fn attention(&mut self, who: Who, verb: &Verb) -> Result<(), Stop> {
+    async fn attention(&mut self, who: PortId, verb: &PortAction) -> Result<(), Stop> {
         let port = self.port(who)?;
-        port.settle().await;
+        port.drain_attentions().await;
         let seen = std::mem::take(&mut port.attentions);
         match verb {
-            Verb::Attention(expected) => {
+            PortAction::Attention(expected) => {
                 equal(seen.contains(expected), || format!("reported {seen:?}, expected {expected:?}"))
             }
             _ => {
-                let about = seen.iter().any(|asc| ABOUT_RESERVATIONS.contains(asc));
+                let about = seen.iter().any(|asc| RESERVATION_ATTENTIONS.contains(asc));
                 equal(!about, || format!("reported {seen:?}, expected nothing"))
             }
         }
     }
 
-    async fn session(&mut self, who: Who, verb: &Verb) -> Result<(), Stop> {
+    async fn session(&mut self, who: PortId, verb: &PortAction) -> Result<(), Stop> {
         let port = self.port(who)?;
         match verb {
-            Verb::Login => port.log_in().await.map_err(|error| Stop::Failed(format!("the login: {error}"))),
-            Verb::Logout => {
+            PortAction::Login => {
+                port.log_in().await.map_err(|error| Stop::Failed(format!("the login: {error}")))
+            }
+            PortAction::Logout => {
                 port.log_out().await.map_err(|error| Stop::Failed(format!("the logout: {error}")))
             }
             _ => {
-                port.cut();
+                port.disconnect();
                 Ok(())
             }
         }
     }
 
-    async fn reset(&mut self, who: Who, reset: Reset) -> Result<(), Stop> {
+    async fn reset(&mut self, who: PortId, reset: Reset) -> Result<(), Stop> {
         let function = match reset {
             Reset::Unit => TaskManagementFunction::LogicalUnitReset,
             Reset::Warm => TaskManagementFunction::TargetWarmReset,
@@ -290,12 +296,12 @@ impl Stage<'_> {
                 return Err(Stop::NotSupported(format!("{function:?}: {result:?}")));
             }
             Ok(result) => return Err(Stop::Failed(format!("{function:?}: {result:?}"))),
-            // A cold reset ends the session, perhaps before its own answer (RFC 7143 §11.5.1).
+            // A cold reset may end the session before its response arrives (RFC 7143 §11.5.1).
             Err(Error::Lost { .. }) if reset == Reset::Cold => {}
             Err(error) => return Err(Stop::Failed(format!("{function:?}: {error}"))),
         }
         if reset == Reset::Cold {
-            self.ports.values_mut().for_each(Port::cut);
+            self.ports.values_mut().for_each(Port::disconnect);
         }
         Ok(())
     }
@@ -325,8 +331,8 @@ impl Plain {
     }
 }
 
-/// Holds an answer to what was expected.
-fn judge(answer: &Answer, expect: &[Expect]) -> Result<(), Stop> {
+/// Checks a response against the expected results.
+fn check_response(answer: &Answer, expect: &[Expect]) -> Result<(), Stop> {
     let fits = |one: &Expect| match (one, answer) {
         (Expect::Good, Answer::Good(_)) | (Expect::Conflict, Answer::Conflict) => true,
         (Expect::Illegal(code), Answer::Check(SenseKey::IllegalRequest, asc)) => code == asc,
@@ -337,7 +343,7 @@ fn judge(answer: &Answer, expect: &[Expect]) -> Result<(), Stop> {
     if expect.iter().any(fits) {
         return Ok(());
     }
-    if answer.lacks() {
+    if answer.is_unsupported() {
         return Err(Stop::NotSupported(answer.to_string()));
     }
     Err(Stop::Failed(format!("answered {answer}")))

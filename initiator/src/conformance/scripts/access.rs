@@ -1,6 +1,7 @@
-//! Access to the medium and to the parameter data, seen at what they carry. The commands one by one are in the matrix.
+//! Cases for access to data under a reservation, and for unit attentions. The matrix covers individual
+//! commands.
 
-use super::{ADMITTING, ALL, EXCLUSIVE, each, one};
+use super::{ALL, EXCLUSIVE, REGISTRANT_ACCESS, each, one};
 use crate::conformance::script::Script;
 
 const ACCESS: &str = "SPC-4 §5.13.1";
@@ -29,7 +30,7 @@ pub(super) const TABLE: &[Script] = &[
     ),
     each(
         "access/registrant",
-        ADMITTING,
+        REGISTRANT_ACCESS,
         ACCESS,
         "With a registrants type a registrant reads and writes.",
         "A register 0 a; B register 0 b; A reserve a {T}; B write 22; A block 22; B block 22",

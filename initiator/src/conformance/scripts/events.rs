@@ -1,4 +1,5 @@
-//! What reservations live through: logouts, lost connections, session reinstatement, resets, and a loss of power.
+//! Cases for the persistence of reservations across logout, connection loss, session reinstatement, resets
+//! and power loss.
 
 use super::{ALL, SINGLE, each, one};
 use crate::conformance::case::Need;

@@ -1,6 +1,7 @@
-//! The cases that are steps, in tables. The language of the steps is that of [`Script`].
+//! The scripted cases, written in the language of [`Script`].
 //!
-//! Requirements were written from SPC-4, SAM-5 and RFC 7143; where the standard leaves a choice, the steps allow each.
+//! The requirements come from SPC-4, SAM-5 and RFC 7143. Where a standard allows several behaviours, the
+//! steps accept each.
 
 mod access;
 mod events;
@@ -13,17 +14,17 @@ mod spc2;
 use super::case::Need;
 use super::script::Script;
 
-/// All types.
+/// All reservation types.
 const ALL: &[u8] = &[1, 3, 5, 6, 7, 8];
-/// One nexus holds the reservation.
+/// Types with a single holder.
 const SINGLE: &[u8] = &[1, 3, 5, 6];
-/// Only the holder has access.
+/// Types in which registration grants no access.
 const EXCLUSIVE: &[u8] = &[1, 3];
-/// Registrants have access, one of them is the holder.
+/// The registrants only types.
 const REGISTRANTS_ONLY: &[u8] = &[5, 6];
-/// Registrants have access, whoever holds it.
-const ADMITTING: &[u8] = &[5, 6, 7, 8];
-/// All registrants are holders.
+/// Types that give all registrants access.
+const REGISTRANT_ACCESS: &[u8] = &[5, 6, 7, 8];
+/// The all registrants types.
 const ALL_REGISTRANTS: &[u8] = &[7, 8];
 
 /// Every table, in the order in which the cases run.
@@ -33,7 +34,7 @@ pub fn all() -> impl Iterator<Item = &'static Script> {
         .flatten()
 }
 
-/// A case.
+/// A single case.
 const fn one(
     name: &'static str,
     clause: &'static str,
@@ -55,7 +56,7 @@ const fn each(
 }
 
 impl Script {
-    /// The same case with needs.
+    /// Sets the script's prerequisites.
     const fn needing(self, needs: &'static [Need]) -> Self {
         Self { needs, ..self }
     }

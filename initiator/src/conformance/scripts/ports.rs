@@ -1,4 +1,4 @@
-//! What names other ports: REGISTER AND MOVE, SPEC_I_PT, ALL_TG_PT, and nexuses through two target ports.
+//! Cases that involve other ports: REGISTER AND MOVE, SPEC_I_PT, ALL_TG_PT, and a second target port.
 
 use super::{ALL_REGISTRANTS, SINGLE, each, one};
 use crate::conformance::case::Need;

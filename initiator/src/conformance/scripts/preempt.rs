@@ -1,4 +1,4 @@
-//! PREEMPT and PREEMPT AND ABORT, which treat registrations and the reservation alike.
+//! Cases for PREEMPT and PREEMPT AND ABORT, which have the same effect on registrations and the reservation.
 
 use super::{ALL, ALL_REGISTRANTS, SINGLE, each, one};
 use crate::conformance::script::Script;
@@ -8,7 +8,7 @@ const RESERVATION: &str = "SPC-4 §5.13.11.2.5";
 const REMOVING: &str = "SPC-4 §5.13.11.2.7";
 const OUT: &str = "SPC-4 §6.16";
 
-/// Each row once for PREEMPT and once for PREEMPT AND ABORT.
+/// Expands each row once for PREEMPT and once for PREEMPT AND ABORT.
 macro_rules! both {
     ($(one $name:literal, $clause:expr, $requirement:literal, $steps:literal;)* @ $(each $of:literal, $types:expr, $in:expr, $wants:literal, $do:literal;)*) => {
         &[

@@ -1,6 +1,6 @@
-//! REGISTER, REGISTER AND IGNORE EXISTING KEY, and what unregistering does.
+//! Cases for REGISTER, REGISTER AND IGNORE EXISTING KEY, unregistering and PRGENERATION.
 
-use super::{ADMITTING, ALL, ALL_REGISTRANTS, EXCLUSIVE, REGISTRANTS_ONLY, SINGLE, each, one};
+use super::{ALL, ALL_REGISTRANTS, EXCLUSIVE, REGISTRANT_ACCESS, REGISTRANTS_ONLY, SINGLE, each, one};
 use crate::conformance::script::Script;
 
 const REGISTERING: &str = "SPC-4 §5.13.7";
@@ -200,7 +200,7 @@ pub(super) const TABLE: &[Script] = &[
     ),
     each(
         "unregister/access-ends",
-        ADMITTING,
+        REGISTRANT_ACCESS,
         UNREGISTERING,
         "Access that came with a registration ends with it.",
         "A register 0 a; B register 0 b; A reserve a {T}; B write 11; B register b 0; B write 22 = conflict; A block 11",

@@ -1,6 +1,6 @@
-//! RESERVE, RELEASE and CLEAR.
+//! Cases for the RESERVE, RELEASE and CLEAR service actions.
 
-use super::{ADMITTING, ALL, ALL_REGISTRANTS, EXCLUSIVE, SINGLE, each, one};
+use super::{ALL, ALL_REGISTRANTS, EXCLUSIVE, REGISTRANT_ACCESS, SINGLE, each, one};
 use crate::conformance::script::Script;
 
 const RESERVING: &str = "SPC-4 §5.13.9";
@@ -108,7 +108,7 @@ pub(super) const TABLE: &[Script] = &[
     ),
     each(
         "release/told",
-        ADMITTING,
+        REGISTRANT_ACCESS,
         RELEASING,
         "With a registrants type, the other registrants get RESERVATIONS RELEASED.",
         "A register 0 a; B register 0 b; A reserve a {T}; C tur; A release a {T}; B ua 2a/04; A noua; C noua",

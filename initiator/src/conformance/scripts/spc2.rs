@@ -1,6 +1,6 @@
-//! RESERVE and RELEASE, and the exceptions that devices with persistent reservations make for them.
+//! Cases for SPC-2 RESERVE and RELEASE, and their interaction with persistent reservations.
 
-use super::{ADMITTING, ALL, EXCLUSIVE, each, one};
+use super::{ALL, EXCLUSIVE, REGISTRANT_ACCESS, each, one};
 use crate::conformance::case::Need;
 use crate::conformance::script::Script;
 
@@ -39,7 +39,7 @@ pub(super) const TABLE: &[Script] = &[
     each("spc-2/of-the-holder", ALL, COMPATIBLE, "RESERVE and RELEASE of a holder are done and change nothing.",
         "A register 0 a; A reserve a {T}; A reserve6; A reserve10; A release6; A release10; holder {H} {T}; B write 11 = conflict")
         .needing(&[Need::CompatibleHandling]),
-    each("spc-2/of-a-registrant", ADMITTING, COMPATIBLE, "RESERVE and RELEASE of a registrant are done and change nothing where registrants have access.",
+    each("spc-2/of-a-registrant", REGISTRANT_ACCESS, COMPATIBLE, "RESERVE and RELEASE of a registrant are done and change nothing where registrants have access.",
         "A register 0 a; B register 0 b; A reserve a {T}; B reserve6; B reserve10; B release6; B release10; holder {H} {T}; A write 11; B write 22; C write 33 = conflict")
         .needing(&[Need::CompatibleHandling]),
     each("spc-2/of-a-registrant", EXCLUSIVE, COMPATIBLE, "RESERVE and RELEASE of a registrant conflict where only the holder has access.",
