@@ -1,4 +1,4 @@
-//! Arguments that may hold a secret: an error must not repeat it.
+//! Keeps secrets in arguments out of error messages.
 
 use std::ffi::OsStr;
 
@@ -7,7 +7,8 @@ use clap::error::{ContextValue, ErrorKind};
 use clap::{Arg, Command, Error};
 use lunkeep_common::text::{escape, redact_argument};
 
-/// Reads a URL, or what may be one. In place of clap's own use of a function, whose errors repeat the whole argument.
+/// A value parser for arguments that may be URLs. Unlike clap's function parser, it redacts secrets from
+/// errors.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Secretive<T>(pub(super) fn(&str) -> Result<T, String>);
 
@@ -25,10 +26,10 @@ impl<T: Clone + Send + Sync + 'static> TypedValueParser for Secretive<T> {
     }
 }
 
-/// What clap says by itself, without secrets: it repeats arguments that it has no place for, or that are no portal.
+/// Redacts secrets from clap's own errors, which quote unexpected or invalid arguments.
 pub(super) fn without_secrets(mut error: Error) -> Error {
-    let told: Vec<_> = error.context().map(|(kind, value)| (kind, value.clone())).collect();
-    for (kind, value) in told {
+    let context: Vec<_> = error.context().map(|(kind, value)| (kind, value.clone())).collect();
+    for (kind, value) in context {
         if let ContextValue::String(text) = value {
             error.insert(kind, ContextValue::String(shown(&text)));
         }
@@ -36,7 +37,7 @@ pub(super) fn without_secrets(mut error: Error) -> Error {
     error
 }
 
-/// An argument up to the secret that it may have.
+/// Redacts and escapes an argument for display.
 fn shown(text: &str) -> String {
     escape(redact_argument(text))
 }

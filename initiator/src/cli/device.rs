@@ -1,4 +1,4 @@
-//! The LUNs of the command line as block devices that get through cuts: over one path, or over several.
+//! Opens LUNs named on the command line as reconnecting block devices, over one path or several.
 
 use std::fmt;
 use std::sync::Arc;
@@ -52,13 +52,13 @@ enum Sharing {
 /// An opened LUN.
 pub(super) struct Opened {
     pub(super) device: Arc<dyn BlockDevice>,
-    way: Way,
+    connection: Connection,
     /// The port of a single session whose slot was not requested.
     port: Option<InitiatorPort>,
     target: IscsiName,
 }
 
-/// A path as commands tell of it.
+/// A path's status in command output.
 #[derive(Debug, Serialize)]
 pub(super) struct PathPart {
     path: String,
@@ -75,15 +75,15 @@ impl fmt::Display for PathPart {
     }
 }
 
-enum Way {
+enum Connection {
     One(block::Lun),
-    Several(Multipath),
+    Multi(Multipath),
 }
 
-/// Path slots that this call has taken.
-static TAKEN: AtomicU16 = AtomicU16::new(0);
+/// Number of path slots that this process has used.
+static SLOTS_USED: AtomicU16 = AtomicU16::new(0);
 
-/// Opens the LUN of a URL, over the paths that were given besides.
+/// Opens the LUN at `url`, with `more` as additional paths.
 pub(super) async fn open(
     url: &Url,
     more: &[Url],
@@ -91,11 +91,11 @@ pub(super) async fn open(
     paths: &PathArguments,
 ) -> Result<Opened, Failure> {
     let (login, target) = (connection.login(), url.target.clone());
-    let next_slot = || TAKEN.fetch_add(1, Ordering::Relaxed);
+    let next_slot = || SLOTS_USED.fetch_add(1, Ordering::Relaxed);
     let path_timeout = Duration::from_secs(paths.path_timeout);
     if more.is_empty() {
         let (lun, port) = login.open_lun(url, &[], next_slot(), path_timeout).await?;
-        return Ok(Opened { device: Arc::new(lun.clone()), way: Way::One(lun), port, target });
+        return Ok(Opened { device: Arc::new(lun.clone()), connection: Connection::One(lun), port, target });
     }
     let urls: Vec<_> = std::iter::once(url).chain(more).map(|url| (url.clone(), next_slot())).collect();
     let limits = login.limits(path_timeout);
@@ -106,14 +106,19 @@ pub(super) async fn open(
     };
     let settings =
         MultipathSettings { policy, key: paths.reservation_key, limits, ..MultipathSettings::default() };
-    let several = login.open_paths(&urls, settings).await?;
-    Ok(Opened { device: Arc::new(several.clone()), way: Way::Several(several), port: None, target })
+    let multipath = login.open_paths(&urls, settings).await?;
+    Ok(Opened {
+        device: Arc::new(multipath.clone()),
+        connection: Connection::Multi(multipath),
+        port: None,
+        target,
+    })
 }
 
 impl Opened {
     /// Opens another LUN of the target over the same session.
     pub(super) async fn beside(&self, number: Lun) -> Result<Self, Failure> {
-        let Way::One(lun) = &self.way else {
+        let Connection::One(lun) = &self.connection else {
             return Err(Failure::usage("LUNs with several paths cannot share a session"));
         };
         let lun = lun.beside(number).await?;
@@ -125,28 +130,28 @@ impl Opened {
             );
             return Err(Failure::conflict(message));
         }
-        Ok(Self { device: Arc::new(lun.clone()), way: Way::One(lun), port, target })
+        Ok(Self { device: Arc::new(lun.clone()), connection: Connection::One(lun), port, target })
     }
 
-    /// The target of its first path; LUNs of one target can be copied by it.
+    /// The target of the first path. Copies within one target can be offloaded.
     pub(super) const fn target(&self) -> &IscsiName {
         &self.target
     }
 
-    /// A path for commands that are no requests.
+    /// A usable path, for commands other than block I/O.
     pub(super) fn lun(&self) -> Result<block::Lun, Failure> {
         let gone = || Failure { exit: Exit::Lost, message: "all paths to the LUN are down".into() };
-        match &self.way {
-            Way::One(lun) => Ok(lun.clone()),
-            Way::Several(several) => several.lun().ok_or_else(gone),
+        match &self.connection {
+            Connection::One(lun) => Ok(lun.clone()),
+            Connection::Multi(multipath) => multipath.lun().ok_or_else(gone),
         }
     }
 
-    /// Its paths, if there are several.
+    /// The status of each path. Empty for a single-path LUN.
     pub(super) fn paths(&self) -> Vec<PathPart> {
-        let paths = match &self.way {
-            Way::One(_) => Vec::new(),
-            Way::Several(several) => several.paths(),
+        let paths = match &self.connection {
+            Connection::One(_) => Vec::new(),
+            Connection::Multi(multipath) => multipath.paths(),
         };
         let part = |PathInfo { name, group, up, access, reason }| PathPart {
             path: name,
@@ -158,11 +163,11 @@ impl Opened {
         paths.into_iter().map(part).collect()
     }
 
-    /// Waits for what is under way, and logs out.
+    /// Waits for outstanding requests and logs out.
     pub(super) async fn close(self) {
-        match &self.way {
-            Way::One(lun) => lun.close().await,
-            Way::Several(several) => several.close().await,
+        match &self.connection {
+            Connection::One(lun) => lun.close().await,
+            Connection::Multi(multipath) => multipath.close().await,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `discover`: the targets of a portal.
+//! `discover`: lists the targets of a portal.
 
 use clap::Args;
 use lunkeep_common::text::{DiscoveredTarget, TargetAddress};
@@ -36,7 +36,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let node = arguments.connection.node(&arguments.url)?;
     let mut found = node.initiator.discover(&arguments.url.portal).await?;
     for target in &mut found {
-        // RFC 7143 Appendix C: no address means the portal that was asked.
+        // A target without addresses is reachable at the queried portal (RFC 7143 Appendix C).
         if target.addresses.is_empty() {
             target.addresses.push(arguments.url.portal.clone());
         }

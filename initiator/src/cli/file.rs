@@ -1,5 +1,7 @@
-//! Files with the content of a disk. None is written to that another program has open for itself, such as the image that a target serves, and none is an
-//! image in a format of its own: its bytes are not those of the disk.
+//! Safety checks for files that hold raw disk data.
+//!
+//! A file that another program has locked, such as a served image, is never written. Image formats are
+//! refused, because their bytes are not the disk's contents.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::os::unix::fs::FileExt as _;
@@ -7,7 +9,7 @@ use std::path::Path;
 
 use super::failure::Failure;
 
-/// What image formats are called, how their files begin, and what their names end in.
+/// Each image format's name, magic and file extensions.
 const IMAGES: [(&str, &[u8], &[&str]); 4] = [
     ("VHDX", b"vhdxfile", &["vhdx", "avhdx"]),
     ("VHD", b"conectix", &["vhd", "avhd"]),
@@ -15,21 +17,21 @@ const IMAGES: [(&str, &[u8], &[&str]); 4] = [
     ("VMDK", b"KDMV", &["vmdk"]),
 ];
 
-/// Bytes of the footer that a VHD of fixed size ends with, and that begins like other VHDs do.
+/// Length of a VHD footer. A fixed VHD has its magic only there.
 const VHD_FOOTER_LEN: u64 = 512;
 
-/// Refuses to take an image for the disk in it.
+/// Fails if the file is a disk image rather than raw data.
 pub(super) fn refuse_image(path: &Path, file: &File) -> Result<(), Failure> {
     let len = file.metadata().map_or(0, |metadata| metadata.len());
-    let starts = |mark: &[u8], at: u64| {
-        let mut found = vec![0; mark.len()];
-        file.read_exact_at(&mut found, at).is_ok() && found == mark
+    let starts = |magic: &[u8], at: u64| {
+        let mut found = vec![0; magic.len()];
+        file.read_exact_at(&mut found, at).is_ok() && found == magic
     };
     let footer = len.checked_sub(VHD_FOOTER_LEN);
-    let is_image = |name: &str, mark: &[u8]| {
-        starts(mark, 0) || name == "VHD" && footer.is_some_and(|footer| starts(mark, footer))
+    let is_image = |name: &str, magic: &[u8]| {
+        starts(magic, 0) || name == "VHD" && footer.is_some_and(|footer| starts(magic, footer))
     };
-    match IMAGES.iter().find(|(name, mark, _)| is_image(name, mark)) {
+    match IMAGES.iter().find(|(name, magic, _)| is_image(name, magic)) {
         Some((name, ..)) => Err(Failure::usage(format!(
             "{}: this is a {name} image, not raw disk data; convert it to raw first with `lunkeep-target image convert` or `qemu-img convert`",
             path.display()
@@ -38,7 +40,7 @@ pub(super) fn refuse_image(path: &Path, file: &File) -> Result<(), Failure> {
     }
 }
 
-/// Refuses to write the bytes of a disk into a file that everybody would take for an image.
+/// Fails if the file's extension suggests an image format, since the output is raw data.
 pub(super) fn refuse_image_name(path: &Path) -> Result<(), Failure> {
     let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
     match IMAGES.iter().find(|(.., extensions)| extensions.contains(&extension.as_str())) {
@@ -51,21 +53,21 @@ pub(super) fn refuse_image_name(path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Opens a file, and makes it if there is none. What is in it stays. It is locked until it is closed.
+/// Opens or creates a file without truncating it, and locks it until it is closed.
 pub(super) fn open(path: &Path) -> Result<File, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::local(format!("{}: {error}", path.display()));
     if path.metadata().is_ok_and(|found| !found.is_file()) {
-        // A pipe, a terminal or /dev/null: it is there for writing alone, and for everybody.
+        // A pipe, terminal or device such as /dev/null is opened write-only and not locked.
         return OpenOptions::new().write(true).open(path).map_err(|error| failed(&error));
     }
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
-    // Who may write it need not be one who may read it.
+    // The file may be writable but not readable.
     let file =
         opened.or_else(|_| OpenOptions::new().write(true).open(path)).map_err(|error| failed(&error))?;
     let is_locked = match file.try_lock() {
         Ok(()) => false,
         Err(TryLockError::WouldBlock) => true,
-        // SMB reports a conflict as EACCES. Where there are no locks, there is nobody to ask.
+        // SMB reports a lock conflict as EACCES. Other errors mean that locks are unsupported.
         Err(TryLockError::Error(error)) => error.kind() == std::io::ErrorKind::PermissionDenied,
     };
     if is_locked {
@@ -81,9 +83,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_not_taken_for_its_disk() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("disk");
+    fn image_files_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("disk");
         let refused = |content: &[u8]| {
             std::fs::write(&path, content).unwrap();
             refuse_image(&path, &File::open(&path).unwrap()).is_err()

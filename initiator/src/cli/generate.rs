@@ -1,4 +1,5 @@
-//! `lunkeep-initiator generate`, which `--help` does not list: what packages have beside the program.
+//! `lunkeep-initiator generate`: a hidden command that writes manual pages and shell completions for
+//! packages.
 
 use std::path::PathBuf;
 
@@ -30,7 +31,8 @@ pub(super) fn run(what: &What) -> Result<(), Failure> {
         What::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "lunkeep-initiator", &mut text);
-            // clap_complete calls the program by two names in what it makes for bash, and finds no command then.
+            // clap_complete's bash script spells the hyphenated program name in two ways, which breaks
+            // subcommand completion.
             let text =
                 String::from_utf8_lossy(&text).replace("lunkeep__subcmd__initiator", "lunkeep__initiator");
             output::lines(text.trim_end());

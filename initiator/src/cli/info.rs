@@ -1,4 +1,4 @@
-//! `info`: what a LUN is, and what was negotiated.
+//! `info`: shows a LUN's properties and the negotiated session parameters.
 
 use std::fmt;
 
@@ -35,9 +35,9 @@ struct Document {
     capacity: CapacityPart,
     limits: Option<LimitsPart>,
     provisioning: Option<ProvisioningPart>,
-    /// Numbers of the target's LUNs, and others as hexadecimal text.
+    /// The target's LUNs, in decimal, or in hexadecimal for other addressing methods.
     luns: Vec<String>,
-    /// All paths, if more were given.
+    /// The status of all paths, if several were given.
     paths: Vec<PathPart>,
 }
 
@@ -104,7 +104,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let mut document = gather(&node, &lun).await?;
     lun.session().clone().logout().await?;
     if !arguments.paths.paths.is_empty() {
-        // Its path slot is one of those that are used now.
+        // Release the path slot, which the multipath device needs.
         drop(node);
         let Arguments { url, paths, connection } = arguments;
         let opened = device::open(url, &paths.paths, connection, paths).await?;
@@ -175,7 +175,7 @@ async fn gather(node: &Node, lun: &LunHandle) -> Result<Document, Failure> {
     })
 }
 
-/// A page's body; `None` when the device does not have it.
+/// Reads a VPD page's body. `None` if the device rejects the page.
 async fn page(lun: &LunHandle, code: u8) -> Result<Option<bytes::Bytes>, Failure> {
     match until_processed(|| lun.vital_product_data(code)).await {
         Ok(body) => Ok(Some(body)),
@@ -209,12 +209,12 @@ fn session(node: &Node, lun: &LunHandle) -> SessionPart {
     }
 }
 
-/// Text of a field that is filled up with spaces, or with the zeroes that some targets put there.
+/// Decodes a field that is padded with spaces or, by some targets, with NULs.
 fn text(field: &[u8]) -> String {
     String::from_utf8_lossy(field).trim_matches(['\0', ' ']).to_owned()
 }
 
-/// The names of the logical unit itself.
+/// The designators associated with the logical unit.
 fn identifiers(body: &[u8]) -> Vec<String> {
     let hex = |bytes: &[u8]| data_encoding::HEXLOWER.encode(bytes);
     vpd::decode_designations(body)

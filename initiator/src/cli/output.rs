@@ -1,7 +1,7 @@
-//! The only place that prints. Results go to standard output, errors and progress to standard error.
+//! The only module that prints. Results go to standard output, errors and progress to standard error.
 //!
-//! A reader that went away (`lunkeep-initiator ... | head`) is not an error: what it did not want is dropped.
-//! Control characters are escaped here, and the secrets of URLs are hidden on standard error.
+//! A closed pipe (`lunkeep-initiator ... | head`) is not an error, and further output is dropped. Control
+//! characters are escaped, and secrets in URLs are redacted on standard error.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -12,20 +12,20 @@ use indicatif::{ProgressBar, ProgressStyle};
 use lunkeep_common::text::escape;
 use serde::Serialize;
 
-/// Standard output for data: without the library's buffer, which passes text on line by line and so cuts a block in two.
+/// Unbuffered standard output for binary data. The standard library's line buffering would split blocks.
 ///
 /// # Errors
-/// Standard output is closed.
+/// Fails if standard output is closed.
 pub(super) fn bytes() -> io::Result<File> {
     Ok(File::from(io::stdout().as_fd().try_clone_to_owned()?))
 }
 
-/// Whether writing failed because nobody reads any more.
+/// Whether a write failed because the reader closed the pipe.
 pub(super) fn reader_left(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::BrokenPipe
 }
 
-/// Whether a part of the result could not be written, though somebody wanted it.
+/// Whether output was lost for a reason other than a closed pipe.
 pub(super) fn is_lost() -> bool {
     lunkeep_console::stdout_failed()
 }
@@ -35,12 +35,12 @@ pub(super) fn line(text: impl Display) {
     lines(escape(text));
 }
 
-/// Prints several lines to standard output. Names and text from peers in them must have been through [`escape`].
+/// Prints several lines to standard output. The caller must [`escape`] any names and text from peers.
 pub(super) fn lines(text: impl Display) {
     lunkeep_console::stdout(&text.to_string());
 }
 
-/// Prints a document to standard output.
+/// Prints a JSON document to standard output.
 pub(super) fn json(document: &impl Serialize) {
     match serde_json::to_string_pretty(document) {
         Ok(text) => lines(text),
@@ -58,12 +58,12 @@ pub(super) fn error(text: impl Display) {
     note(format_args!("error: {text}"));
 }
 
-/// As [`error`], for several lines whose names are escaped already.
+/// Like [`error`], for several lines that are already escaped.
 pub(super) fn error_lines(text: impl Display) {
     lunkeep_console::stderr(&format!("error: {text}"));
 }
 
-/// A bar that counts to `total` on standard error when that is a terminal and `wanted`, else nothing.
+/// A progress bar that counts to `total`. Hidden unless `wanted` is set and standard error is a terminal.
 pub(super) fn progress_of(total: usize, wanted: bool) -> ProgressBar {
     if !wanted || !io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -75,7 +75,8 @@ pub(super) fn progress_of(total: usize, wanted: bool) -> ProgressBar {
     }
 }
 
-/// A bar on standard error when that is a terminal, else nothing. `total` is in bytes; `None` when it is not known.
+/// A progress bar for `total` bytes, or a spinner if that is unknown. Hidden unless standard error is a
+/// terminal.
 pub(super) fn progress(total: Option<u64>) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();

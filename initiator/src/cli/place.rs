@@ -1,4 +1,4 @@
-//! The Unix socket that a device is served on, and how clients are told of it.
+//! The Unix socket of an NBD export, and its address in the formats that clients use.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -9,14 +9,14 @@ use super::failure::Failure;
 use super::temporary::Folder;
 use crate::nbd::Socket;
 
-/// The socket's path, and the folder that was made for it, which goes with this.
+/// The socket's path, and any temporary directory, which is removed on drop.
 pub(super) struct Place {
     pub(super) path: PathBuf,
     _folder: Option<Folder>,
 }
 
 impl Place {
-    /// Binds a socket at `wanted`, or in a folder of its own.
+    /// Binds a socket at `wanted`, or in a new temporary directory.
     pub(super) fn bind(wanted: Option<&Path>) -> Result<(Self, Socket), Failure> {
         let (path, folder) = match wanted {
             Some(path) => (path.to_owned(), None),
@@ -34,7 +34,7 @@ impl Place {
         Ok((Self { path, _folder: folder }, socket))
     }
 
-    /// What a command finds in its environment.
+    /// The environment variables for a child command.
     pub(super) fn variables(&self, export: &str) -> Vec<(&'static str, OsString)> {
         vec![("NBD_SOCKET", self.path.clone().into()), ("NBD_URI", self.uri(export).into())]
     }
@@ -44,14 +44,14 @@ impl Place {
         format!("nbd+unix:///{}?socket={}", utf8_percent_encode(export, SEGMENT), percent_path(&self.path))
     }
 
-    /// libguestfs has URIs of its own.
+    /// The URI in libguestfs's own syntax.
     pub(super) fn guestfish(&self, export: &str) -> String {
         format!("nbd:///{}?socket={}", utf8_percent_encode(export, SEGMENT), percent_path(&self.path))
     }
 
-    /// QEMU's option for a disk.
+    /// The value of QEMU's `-drive` option.
     pub(super) fn drive(&self, export: &str) -> String {
-        // QEMU's way to write a comma in an option.
+        // QEMU escapes a comma in an option by doubling it.
         let comma = |text: String| text.replace(',', ",,");
         let path = comma(self.path.display().to_string());
         let named =
@@ -68,7 +68,7 @@ fn percent_path(path: &Path) -> String {
     percent_encode(path.as_os_str().as_encoded_bytes(), PATH).to_string()
 }
 
-/// For a shell.
+/// Quotes text for a POSIX shell.
 pub(super) fn quoted(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,+%@".contains(c);
     if !text.is_empty() && text.chars().all(plain) {
@@ -82,14 +82,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uris_name_any_path_and_any_export() {
+    fn uri_escapes_path_and_export() {
         let at = |path: &str| Place { path: path.into(), _folder: None };
         assert_eq!(at("/run/my disk/nbd?.sock").uri(""), "nbd+unix:///?socket=/run/my%20disk/nbd%3F.sock");
         assert_eq!(at("/a").uri("x/y"), "nbd+unix:///x%2Fy?socket=/a");
     }
 
     #[test]
-    fn what_is_printed_can_be_pasted_into_a_shell() {
+    fn quoting_is_shell_safe() {
         assert_eq!(quoted("/run/nbd.sock"), "/run/nbd.sock");
         assert_eq!(quoted("nbd+unix:///?socket=/a"), "'nbd+unix:///?socket=/a'");
         assert_eq!(quoted("it's"), r"'it'\''s'");

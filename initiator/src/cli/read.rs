@@ -1,4 +1,4 @@
-//! `read`: a LUN into a file.
+//! `read`: copies a LUN to a file.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -72,7 +72,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The bytes that were asked for, all within the LUN.
+/// The requested byte range, which must lie within the LUN.
 fn range(arguments: &Arguments, size: u64) -> Result<Range<u64>, Failure> {
     let from = arguments.offset;
     let to = match arguments.length {
@@ -87,7 +87,7 @@ fn range(arguments: &Arguments, size: u64) -> Result<Range<u64>, Failure> {
     }
 }
 
-/// Reads whole blocks and hands over the bytes that were asked for, in order, as long as `sink` takes them.
+/// Reads whole blocks and passes the requested bytes to `sink` in order, until it returns `Break`.
 async fn copy(
     device: &dyn BlockDevice,
     range: Range<u64>,
@@ -118,7 +118,7 @@ async fn copy(
     Ok(())
 }
 
-/// The part of `data`, which begins at byte `start` of the LUN, that lies in `range`.
+/// The part of `data` that lies in `range`. `data` begins at byte `start` of the LUN.
 fn within<'data>(data: &'data [u8], start: u64, range: &Range<u64>) -> &'data [u8] {
     let clamp =
         |at: u64| usize::try_from(at.saturating_sub(start)).map_or(data.len(), |at| at.min(data.len()));
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_cut_to_the_bytes_that_were_asked_for() {
+    fn blocks_are_trimmed_to_range() {
         let data = [0, 1, 2, 3, 4, 5, 6, 7];
         assert_eq!(within(&data, 8, &(0..100)), data);
         assert_eq!(within(&data, 8, &(10..100)), [2, 3, 4, 5, 6, 7]);

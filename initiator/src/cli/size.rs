@@ -3,7 +3,7 @@
 use lunkeep_common::config::size;
 pub(super) use lunkeep_common::config::size::display as show;
 
-/// Reads an offset or a length. Nothing grows here, so a leading `+` is only a sign.
+/// Parses an offset or a length. A leading `+` is only a sign here, not a relative size.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
     size::parse(text.strip_prefix('+').unwrap_or(text))
 }

@@ -1,6 +1,7 @@
-//! Folders for one process. Who is killed leaves its folder behind, and the next process clears it.
+//! Per-process temporary directories. One left by a killed process is removed by the next process.
 //!
-//! A process holds a lock on a file in its folder for as long as it lives. The file gets its name when it is locked: a folder without it is being made.
+//! A process holds a lock on a file in its directory while it lives. The file is renamed into place only
+//! after it is locked, so a directory without it is still being created.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,7 +14,7 @@ use tempfile::TempDir;
 const PREFIX: &str = "lunkeep-nbd-";
 const LOCK: &str = "lock";
 
-/// A folder, for this user alone. It goes when this is dropped.
+/// A temporary directory owned by this user, removed on drop.
 #[derive(Debug)]
 pub(super) struct Folder {
     made: TempDir,
@@ -21,9 +22,9 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    /// Makes one below `parent`, and clears those of processes that are gone.
+    /// Creates a directory in `parent`, after removing those of dead processes.
     pub(super) fn make(parent: &Path) -> io::Result<Self> {
-        clear(parent);
+        remove_stale(parent);
         let made = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent)?;
         let unnamed = made.path().join("lock.new");
         let lock = File::create_new(&unnamed)?;
@@ -37,8 +38,8 @@ impl Folder {
     }
 }
 
-/// What cannot be cleared stays: it is in nobody's way.
-fn clear(parent: &Path) {
+/// Removes the directories of dead processes. Errors are ignored, since leftovers are harmless.
+fn remove_stale(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let ours = entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes())
             && entry.metadata().is_ok_and(|found| found.is_dir() && found.uid() == geteuid().as_raw());
@@ -53,11 +54,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_folder_of_a_process_that_is_gone_is_cleared_and_no_other_one() {
+    fn only_stale_directories_are_removed() {
         let parent = tempfile::tempdir().unwrap();
         let lives = Folder::make(parent.path()).unwrap();
         let Folder { made, _lock } = Folder::make(parent.path()).unwrap();
-        // As the end of its process does it.
+        // Simulate a killed process: the directory stays and the lock is released.
         let killed = made.keep();
         drop(_lock);
         let being_made = parent.path().join(format!("{PREFIX}new"));

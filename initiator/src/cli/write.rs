@@ -1,4 +1,4 @@
-//! `write`: a file to a LUN.
+//! `write`: copies a file to a LUN.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -51,7 +51,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let opened = device::open(url, &paths.paths, connection, paths).await?;
     let device = &opened.device;
     let geometry = device.geometry();
-    // What is known is checked before the first block is written.
+    // If the length is known, validate it before writing anything.
     check(&name, &geometry, arguments.offset, len.unwrap_or(0))?;
 
     let bar = output::progress(len);
@@ -89,7 +89,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Waits for the oldest write; `false` when there is none.
+/// Waits for the oldest write. Returns `false` if there is none.
 async fn finish_one(
     writes: &mut VecDeque<(u64, Answer)>,
     bar: &indicatif::ProgressBar,
@@ -100,7 +100,7 @@ async fn finish_one(
     Ok(true)
 }
 
-/// Whole blocks within the LUN.
+/// Checks that a range is block-aligned and within the LUN.
 fn check(name: &str, geometry: &Geometry, at: u64, len: u64) -> Result<(), Failure> {
     let (block_len, size) = (u64::from(geometry.block_len), geometry.size);
     if !at.is_multiple_of(block_len) {
@@ -140,7 +140,7 @@ mod tests {
     use crate::block::testing::MemoryDevice;
 
     #[test]
-    fn only_whole_blocks_within_the_lun_are_written() {
+    fn unaligned_or_oversized_input_rejected() {
         let geometry = MemoryDevice::new(512, 8).geometry();
         let refused = |at, len| check("in", &geometry, at, len).err().map(|failure| failure.message);
         assert_eq!(refused(0, 4096), None);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_gives_little_at_a_time_fills_the_buffer() {
+    fn fill_handles_short_reads() {
         struct OneByte<'a>(&'a [u8]);
         impl Read for OneByte<'_> {
             fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

@@ -1,19 +1,20 @@
-//! `bench`: puts load on a LUN and measures it.
+//! `bench`: a load generator for a LUN.
 //!
 //! ```text
-//! arguments -> Plan -> one Worker per session, all on one thread -> Tally, merged -> Report
+//! arguments -> Plan -> one Worker per session, all on one thread -> merged Stats -> Report
 //! ```
 //!
-//! The generator must be cheaper than what it measures: sessions are driven in place ([`Direct`](crate::iscsi::engine::Direct)), all
-//! answers of one receive are taken before the next commands leave in one write, and the clock is read once per batch. Its own
-//! processor time is part of the result, so that a run which measured the generator shows as one.
+//! The generator must be cheaper than the target that it measures. Sessions are therefore driven inline
+//! ([`Direct`](crate::iscsi::engine::Direct)), all responses from one receive are processed before the next
+//! commands go out in one write, and the clock is read once per batch. The report includes the generator's
+//! own CPU time, which shows when it was the bottleneck.
 //!
-//! Deliberately not here: any look at the data that was read. `read` and the suites do that.
+//! The data that is read is not verified.
 
 mod plan;
 mod processor;
 mod report;
-mod tally;
+mod stats;
 mod worker;
 
 use std::time::{Duration, Instant};
@@ -24,9 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use self::plan::{Pattern, Plan};
-use self::processor::ProcessorTime;
+use self::processor::CpuTime;
 use self::report::Report;
-use self::tally::Tally;
+use self::stats::Stats;
 use self::worker::{Window, Worker};
 use super::connection::ConnectionArguments;
 use super::failure::Failure;
@@ -82,7 +83,7 @@ pub(super) struct Arguments {
     connection: ConnectionArguments,
 }
 
-/// Reads a number of seconds, at least `MIN` milliseconds.
+/// Parses a duration in seconds, of at least `MIN` milliseconds.
 fn seconds<const MIN: u64>(text: &str) -> Result<Duration, String> {
     let seconds: f64 = text.parse().map_err(|_| String::from("not a number of seconds"))?;
     let range = Duration::from_millis(MIN)..=Duration::from_secs(86400);
@@ -93,7 +94,7 @@ fn seconds<const MIN: u64>(text: &str) -> Result<Duration, String> {
 }
 
 impl Arguments {
-    /// What does not need the LUN to be known as wrong.
+    /// Validates the arguments that do not depend on the LUN.
     fn check(&self) -> Result<(), Failure> {
         if self.pattern.writes() && !self.destructive {
             return Err(Failure::usage(format!(
@@ -120,10 +121,10 @@ impl Arguments {
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     arguments.check()?;
-    // Known early, so that nobody waits for a run without its result.
+    // Check `--pid` now rather than after the run.
     let mut processes = vec![None];
     processes.extend(arguments.pid.map(Some));
-    processes.iter().try_for_each(|&process| ProcessorTime::of(process).map(drop))?;
+    processes.iter().try_for_each(|&process| CpuTime::of(process).map(drop))?;
 
     let seed = match arguments.seed {
         Some(seed) => seed,
@@ -150,16 +151,15 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     for worker in workers {
         running.spawn(worker.run(window));
     }
-    let measure =
-        || processes.iter().map(|&process| ProcessorTime::of(process)).collect::<Result<Vec<_>, _>>();
-    let mut tallies: Vec<Tally> = Vec::new();
-    watch(&mut running, &mut tallies, sleep_until(window.start.into())).await?;
+    let measure = || processes.iter().map(|&process| CpuTime::of(process)).collect::<Result<Vec<_>, _>>();
+    let mut all_stats: Vec<Stats> = Vec::new();
+    collect_results(&mut running, &mut all_stats, sleep_until(window.start.into())).await?;
     let before = measure()?;
-    watch(&mut running, &mut tallies, sleep_until(window.end.into())).await?;
+    collect_results(&mut running, &mut all_stats, sleep_until(window.end.into())).await?;
     let after = measure()?;
-    watch(&mut running, &mut tallies, std::future::pending()).await?;
+    collect_results(&mut running, &mut all_stats, std::future::pending()).await?;
     let used = before.iter().zip(&after).map(|(before, after)| after.since(before)).collect();
-    let report = Report::new(arguments, &plan, &tallies, used);
+    let report = Report::new(arguments, &plan, &all_stats, used);
     if arguments.connection.json {
         output::json(&report)
     } else {
@@ -168,10 +168,11 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Takes in what sessions did, until `end`, or until all have ended. The first one that fails ends the run.
-async fn watch(
-    running: &mut JoinSet<Result<Tally, Failure>>,
-    tallies: &mut Vec<Tally>,
+/// Collects the sessions' results until `end` resolves or all have finished. The first failure aborts the
+/// run.
+async fn collect_results(
+    running: &mut JoinSet<Result<Stats, Failure>>,
+    all_stats: &mut Vec<Stats>,
     end: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     let mut end = std::pin::pin!(end);
@@ -179,7 +180,7 @@ async fn watch(
         tokio::select! {
             () = &mut end => return Ok(()),
             ended = running.join_next() => match ended {
-                Some(Ok(tally)) => tallies.push(tally?),
+                Some(Ok(stats)) => all_stats.push(stats?),
                 Some(Err(error)) => return Err(Failure::local(format!("internal task failed: {error}"))),
                 None => return Ok(()),
             }
@@ -187,16 +188,16 @@ async fn watch(
     }
 }
 
-/// The initiator ports of the sessions. A load is no cluster node: it holds no reservation and must not end a session of this
-/// node, so its ISIDs are random and not those of the path slots.
+/// Generates the sessions' initiator ports. ISIDs are random rather than taken from path slots, because a
+/// benchmark holds no reservation and must not reinstate one of this node's sessions.
 struct Ports {
     name: IscsiName,
-    /// 24 bits.
+    /// The 24 random bits of the ISID.
     seed: u32,
 }
 
 impl Ports {
-    /// Type 10b "random": 24 random bits, and the session as qualifier (RFC 7143 §11.12.5).
+    /// An ISID of type 10b (random), with the session number as its qualifier (RFC 7143 §11.12.5).
     fn identity(&self, session: u16) -> Identity {
         let ([_, a, b, c], [high, low]) = (self.seed.to_be_bytes(), session.to_be_bytes());
         Identity { name: self.name.clone(), isid: Isid([0x80, a, b, c, high, low]) }

@@ -1,4 +1,4 @@
-//! What is read or written, and where: a plan for all sessions, and the share of each.
+//! Generates the addresses and directions of each session's commands.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::cli::transfer::Unit;
 use crate::iscsi::commands::{CommandError, Operation, Read, Request, Write};
 use crate::random::Random;
 
-/// `--read-share` when it is not given.
+/// The default of `--read-share`.
 const READ_SHARE: u8 = 70;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -56,17 +56,17 @@ impl fmt::Display for Pattern {
     }
 }
 
-/// Checked against the LUN.
+/// The workload of all sessions, validated against the LUN.
 #[derive(Debug)]
 pub(super) struct Plan {
     pattern: Pattern,
-    /// Reads in a hundred commands.
+    /// Percentage of reads.
     read_share: u64,
     block_len: u32,
-    /// Blocks of one command.
+    /// Blocks per command.
     blocks: u32,
-    /// Commands that fit the span.
-    pub(super) places: u64,
+    /// Number of command-sized slots in the span.
+    pub(super) slots: u64,
     sessions: u64,
     seed: u64,
     depth: usize,
@@ -95,8 +95,8 @@ impl Plan {
                 "--span goes beyond the end of the LUN, which has {len} bytes"
             )));
         }
-        let (places, sessions) = (span / size, u64::from(arguments.sessions));
-        if places < sessions {
+        let (slots, sessions) = (span / size, u64::from(arguments.sessions));
+        if slots < sessions {
             return Err(Failure::usage(format!(
                 "a span of {span} bytes has no room for a block of {size} bytes per session"
             )));
@@ -113,24 +113,24 @@ impl Plan {
             read_share,
             block_len,
             blocks,
-            places,
+            slots,
             sessions,
             seed: random.next(),
             depth: usize::from(arguments.queue_depth),
-            // A multiple of eight bytes was drawn; blocks of a LUN may be shorter in theory.
+            // The data was generated in units of eight bytes, so trim it to the command size.
             data: Arc::new(Bytes::from(data).slice(..usize::try_from(size).unwrap_or(0))),
         })
     }
 
-    /// The commands of one session.
-    pub(super) fn share(&self, session: u16) -> Share {
-        let begin = self.places * u64::from(session) / self.sessions;
-        let end = self.places * (u64::from(session) + 1) / self.sessions;
+    /// The workload of one session.
+    pub(super) fn share(&self, session: u16) -> Workload {
+        let begin = self.slots * u64::from(session) / self.sessions;
+        let end = self.slots * (u64::from(session) + 1) / self.sessions;
         let mut random = Random(self.seed ^ (u64::from(session) << 32));
         random.next();
-        Share {
+        Workload {
             sequential: self.pattern.is_sequential().then_some(Sequence { begin, end, next: begin }),
-            places: self.places,
+            slots: self.slots,
             read_share: self.read_share,
             force_unit_access: self.pattern == Pattern::FuaWrite,
             block_len: self.block_len,
@@ -141,13 +141,13 @@ impl Plan {
         }
     }
 
-    /// Bytes of one command.
+    /// Bytes per command.
     pub(super) fn block_size(&self) -> u64 {
         u64::from(self.blocks) * u64::from(self.block_len)
     }
 }
 
-/// A part of the span that is gone through again and again.
+/// A session's part of the span, which it traverses repeatedly.
 #[derive(Debug)]
 struct Sequence {
     begin: u64,
@@ -155,11 +155,11 @@ struct Sequence {
     next: u64,
 }
 
-/// Endless commands for one session.
+/// An endless stream of commands for one session.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(super) struct Workload {
     sequential: Option<Sequence>,
-    places: u64,
+    slots: u64,
     read_share: u64,
     force_unit_access: bool,
     block_len: u32,
@@ -169,34 +169,34 @@ pub(super) struct Share {
     data: Bytes,
 }
 
-/// Which way a command's data goes.
+/// The direction of a command's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
     Read,
     Write,
 }
 
-impl Share {
-    /// The next command and its first place in the span.
+impl Workload {
+    /// The direction and slot of the next command.
     pub(super) fn next(&mut self) -> (Direction, u64) {
-        let place = match &mut self.sequential {
+        let slot = match &mut self.sequential {
             Some(sequence) => {
-                let place = sequence.next;
-                sequence.next = if place + 1 < sequence.end { place + 1 } else { sequence.begin };
-                place
+                let slot = sequence.next;
+                sequence.next = if slot + 1 < sequence.end { slot + 1 } else { sequence.begin };
+                slot
             }
-            None => self.random.below(self.places),
+            None => self.random.below(self.slots),
         };
         let reads = match self.read_share {
             0 => false,
             100 => true,
             share => self.random.below(100) < share,
         };
-        (if reads { Direction::Read } else { Direction::Write }, place)
+        (if reads { Direction::Read } else { Direction::Write }, slot)
     }
 
-    pub(super) fn request(&self, direction: Direction, place: u64) -> Result<Request, CommandError> {
-        let (lba, blocks, block_len) = (place * u64::from(self.blocks), self.blocks, self.block_len);
+    pub(super) fn request(&self, direction: Direction, slot: u64) -> Result<Request, CommandError> {
+        let (lba, blocks, block_len) = (slot * u64::from(self.blocks), self.blocks, self.block_len);
         match direction {
             Direction::Read => Read { lba, blocks, block_len, force_unit_access: false }.request(),
             Direction::Write => {
@@ -206,7 +206,7 @@ impl Share {
         }
     }
 
-    /// Bytes of one command.
+    /// Bytes per command.
     pub(super) fn len(&self) -> u64 {
         u64::from(self.blocks) * u64::from(self.block_len)
     }

@@ -1,4 +1,4 @@
-//! Processor time of a process.
+//! Measures the CPU time of a process.
 
 use std::time::{Duration, Instant};
 
@@ -7,23 +7,24 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::cli::failure::Failure;
 
-/// What a process had used at some moment, user and system together.
+/// A sample of a process's CPU time, user plus system.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ProcessorTime {
+pub(super) struct CpuTime {
     at: Instant,
     used: Duration,
 }
 
-/// What a process used in a while.
+/// CPU usage over an interval.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Used {
+pub(super) struct CpuUsage {
     pub(super) seconds: f64,
-    /// Processors that it kept busy: 1.0 is one all the time.
+    /// Average number of busy processors.
     pub(super) processors: f64,
 }
 
-impl ProcessorTime {
-    /// Of a process, or of this one. For another the resolution is a clock tick, 10 ms.
+impl CpuTime {
+    /// Samples a process, or this one if `None`. For other processes the resolution is one clock tick (10
+    /// ms).
     pub(super) fn of(process: Option<u32>) -> Result<Self, Failure> {
         let used = match process {
             None => own(),
@@ -37,9 +38,9 @@ impl ProcessorTime {
         Ok(Self { at: Instant::now(), used })
     }
 
-    pub(super) fn since(&self, earlier: &Self) -> Used {
+    pub(super) fn since(&self, earlier: &Self) -> CpuUsage {
         let seconds = self.used.saturating_sub(earlier.used).as_secs_f64();
-        Used { seconds, processors: seconds / self.at.duration_since(earlier.at).as_secs_f64().max(1e-9) }
+        CpuUsage { seconds, processors: seconds / self.at.duration_since(earlier.at).as_secs_f64().max(1e-9) }
     }
 }
 
@@ -53,9 +54,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_shows_and_the_kernel_agrees_with_itself() {
-        let (ours, proc) =
-            (|| ProcessorTime::of(None).unwrap(), || ProcessorTime::of(Some(std::process::id())).unwrap());
+    fn busy_loop_uses_cpu_time() {
+        let (ours, proc) = (|| CpuTime::of(None).unwrap(), || CpuTime::of(Some(std::process::id())).unwrap());
         let (before, before_proc) = (ours(), proc());
         while ours().since(&before).seconds < 0.05 {}
         let (own, other) = (ours().since(&before).seconds, proc().since(&before_proc).seconds);

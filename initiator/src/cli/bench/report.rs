@@ -1,4 +1,4 @@
-//! What came out, for people and as JSON.
+//! The benchmark report, as text and JSON.
 
 use std::fmt;
 
@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::Arguments;
 use super::plan::Plan;
-use super::processor::Used;
-use super::tally::{Tally, Times};
+use super::processor::CpuUsage;
+use super::stats::{Latencies, Stats};
 use crate::cli::size;
 
 /// The JSON document.
@@ -19,18 +19,18 @@ pub(super) struct Report {
     sessions: u16,
     /// Bytes of the LUN that were used.
     span: u64,
-    /// Seconds that were measured.
+    /// Length of the measurement.
     seconds: f64,
     total: Rate,
     #[serde(skip_serializing_if = "Option::is_none")]
     reads: Option<Rate>,
     #[serde(skip_serializing_if = "Option::is_none")]
     writes: Option<Rate>,
-    /// Commands per second of the slowest and of the fastest session.
+    /// IOPS of the slowest and the fastest session.
     session_iops: [f64; 2],
-    /// This program.
+    /// CPU usage of this program.
     generator: Processor,
-    /// The process of `--pid`.
+    /// CPU usage of the process given by `--pid`.
     #[serde(skip_serializing_if = "Option::is_none")]
     process: Option<Processor>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Report {
 struct Rate {
     commands: u64,
     iops: f64,
-    /// Powers of ten.
+    /// Decimal megabytes per second.
     mb_per_s: f64,
     latency_us: Latency,
 }
@@ -57,30 +57,30 @@ struct Latency {
 
 #[derive(Debug, Serialize)]
 struct Processor {
-    /// User and system together.
+    /// User plus system time.
     cpu_seconds: f64,
     cpu_us_per_command: f64,
-    /// Processors that were busy.
+    /// Average number of busy processors.
     processors: f64,
 }
 
 impl Report {
-    /// `used` is of this program first.
-    pub(super) fn new(arguments: &Arguments, plan: &Plan, tallies: &[Tally], used: Vec<Used>) -> Self {
+    /// `used` has this program's CPU usage first, then that of `--pid`.
+    pub(super) fn new(arguments: &Arguments, plan: &Plan, all_stats: &[Stats], used: Vec<CpuUsage>) -> Self {
         let seconds = arguments.time.as_secs_f64();
-        let mut all = Tally::new(plan.block_size());
-        tallies.iter().for_each(|tally| all.add(tally));
-        let rate = |times: &Times| Rate {
-            commands: times.commands(),
-            iops: real(times.commands()) / seconds,
-            mb_per_s: real(all.bytes(times)) / 1e6 / seconds,
+        let mut all = Stats::new(plan.block_size());
+        all_stats.iter().for_each(|stats| all.add(stats));
+        let rate = |latencies: &Latencies| Rate {
+            commands: latencies.commands(),
+            iops: real(latencies.commands()) / seconds,
+            mb_per_s: real(all.bytes(latencies)) / 1e6 / seconds,
             latency_us: Latency {
-                mean: times.mean_us(),
-                p50: times.percentile_us(50.0),
-                p90: times.percentile_us(90.0),
-                p99: times.percentile_us(99.0),
-                p999: times.percentile_us(99.9),
-                max: times.max_us(),
+                mean: latencies.mean_us(),
+                p50: latencies.percentile_us(50.0),
+                p90: latencies.percentile_us(90.0),
+                p99: latencies.percentile_us(99.0),
+                p999: latencies.percentile_us(99.9),
+                max: latencies.max_us(),
             },
         };
         let mut both = all.reads.clone();
@@ -98,14 +98,14 @@ impl Report {
             block_size: plan.block_size(),
             queue_depth: arguments.queue_depth,
             sessions: arguments.sessions,
-            span: plan.places * plan.block_size(),
+            span: plan.slots * plan.block_size(),
             seconds,
             total: rate(&both),
             reads: each.then(|| rate(&all.reads)),
             writes: each.then(|| rate(&all.writes)),
             session_iops: [
-                session(tallies.iter().map(Tally::commands).min()),
-                session(tallies.iter().map(Tally::commands).max()),
+                session(all_stats.iter().map(Stats::commands).min()),
+                session(all_stats.iter().map(Stats::commands).max()),
             ],
             generator: used.next().unwrap_or_else(idle),
             process: used.next(),

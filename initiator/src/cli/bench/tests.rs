@@ -1,4 +1,4 @@
-//! The checks of the command line, the plan of a load, and its tally.
+//! Tests of argument validation, workload generation and statistics.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ fn plan(flags: &str) -> Result<Plan, Failure> {
 }
 
 #[test]
-fn nothing_is_written_unless_that_is_asked_for() {
+fn writes_require_destructive_flag() {
     for pattern in ["seqwrite", "randwrite", "fuawrite", "mixed"] {
         let failure = plan(&format!("--pattern {pattern}")).unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
@@ -44,15 +44,15 @@ fn nothing_is_written_unless_that_is_asked_for() {
 fn only_fuawrite_sets_the_fua_bit() {
     for (pattern, fua) in [("fuawrite", true), ("randwrite", false)] {
         let mut share = plan(&format!("--pattern {pattern} --destructive")).unwrap().share(0);
-        let (direction, place) = share.next();
+        let (direction, slot) = share.next();
         assert_eq!(direction, Direction::Write);
         // Byte 1, bit 3 of the CDB (SBC-3, WRITE(16)).
-        assert_eq!(share.request(direction, place).unwrap().cdb[1] & 0x08 != 0, fua, "{pattern}");
+        assert_eq!(share.request(direction, slot).unwrap().cdb[1] & 0x08 != 0, fua, "{pattern}");
     }
 }
 
 #[test]
-fn what_does_not_fit_the_lun_is_refused_by_name() {
+fn invalid_arguments_name_the_flag() {
     for (flags, culprit) in [
         ("--block-size 1000", "--block-size 1000"),
         ("--block-size 0", "--block-size 0"),
@@ -74,20 +74,20 @@ fn what_does_not_fit_the_lun_is_refused_by_name() {
 }
 
 #[test]
-fn sessions_share_the_span_without_gap_or_overlap() {
+fn sessions_partition_the_span() {
     let plan = plan("--pattern seqread --sessions 3 --span 100K").unwrap();
     let mut seen = Vec::new();
     for session in 0..3 {
         let mut share = plan.share(session);
         let first = share.next().1;
         seen.push(first);
-        seen.extend(std::iter::from_fn(|| Some(share.next().1).filter(|&place| place != first)));
+        seen.extend(std::iter::from_fn(|| Some(share.next().1).filter(|&slot| slot != first)));
     }
     assert_eq!(seen, (0..25).collect::<Vec<_>>());
 }
 
 #[test]
-fn random_places_cover_the_span_and_nothing_else_and_differ_between_sessions() {
+fn random_workload_covers_the_span() {
     let plan = plan("--pattern mixed --destructive --read-share 30 --sessions 2 --span 64K").unwrap();
     let draw = |session| {
         let mut share = plan.share(session);
@@ -102,12 +102,12 @@ fn random_places_cover_the_span_and_nothing_else_and_differ_between_sessions() {
 }
 
 #[test]
-fn a_tally_of_several_sessions_has_all_their_commands() {
-    let (mut one, mut other) = (Tally::new(512), Tally::new(512));
+fn stats_merge_across_sessions() {
+    let (mut one, mut other) = (Stats::new(512), Stats::new(512));
     (1..=99).for_each(|us| one.count(Direction::Read, Duration::from_micros(us)));
     other.count(Direction::Read, Duration::from_millis(5));
     other.count(Direction::Write, Duration::from_micros(7));
-    let mut all = Tally::new(512);
+    let mut all = Stats::new(512);
     all.add(&one);
     all.add(&other);
     assert_eq!((all.commands(), all.bytes(&all.reads), all.writes.commands()), (101, 51_200, 1));

@@ -1,50 +1,50 @@
-//! One session under load: keeps its queue depth and notes how long each command took.
+//! Drives one session at a constant queue depth and records its latencies.
 
 use std::time::Instant;
 
 use lunkeep_common::scsi::{Lun, Status};
 use rustc_hash::FxHashMap;
 
-use super::plan::{Direction, Share};
-use super::tally::Tally;
+use super::plan::{Direction, Workload};
+use super::stats::Stats;
 use crate::cli::failure::{Exit, Failure};
 use crate::iscsi::commands::{CommandError, Completion, Operation, TestUnitReady};
 use crate::iscsi::engine::Direct;
 use crate::iscsi::session::{Event, TaskFailure, Ticket};
 use crate::limits::UNIT_ATTENTIONS_MAX;
 
-/// When commands count: those that end in it.
+/// The measurement interval. A command counts if it completes within it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     pub(super) start: Instant,
     pub(super) end: Instant,
 }
 
-/// A session whose unit attentions are over.
+/// A session whose initial unit attentions have been cleared.
 pub(super) struct Worker {
     direct: Direct,
     lun: Lun,
-    share: Share,
-    under_way: FxHashMap<Ticket, (Instant, Direction)>,
+    share: Workload,
+    in_flight: FxHashMap<Ticket, (Instant, Direction)>,
 }
 
 impl Worker {
-    /// Clears what a new session is told first (power on, SPC-4 §5.14).
-    pub(super) async fn start(mut direct: Direct, lun: Lun, share: Share) -> Result<Self, Failure> {
+    /// Clears the new session's unit attentions, such as power on (SPC-4 §5.14).
+    pub(super) async fn start(mut direct: Direct, lun: Lun, share: Workload) -> Result<Self, Failure> {
         let request = TestUnitReady.request().map_err(|error| Failure::local(error.to_string()))?;
         for _ in 0..UNIT_ATTENTIONS_MAX {
             direct.submit(lun, request.clone())?;
             if finished(next(&mut direct).await?, TestUnitReady.name())?.status == Status::Good {
-                let under_way = FxHashMap::default();
-                return Ok(Self { direct, lun, share, under_way });
+                let in_flight = FxHashMap::default();
+                return Ok(Self { direct, lun, share, in_flight });
             }
         }
         Err(Failure { exit: Exit::Device, message: format!("LUN {lun} did not become ready") })
     }
 
-    /// Puts load on until the window is over, then logs out.
-    pub(super) async fn run(mut self, window: Window) -> Result<Tally, Failure> {
-        let mut tally = Tally::new(self.share.len());
+    /// Issues commands until the window ends, then logs out.
+    pub(super) async fn run(mut self, window: Window) -> Result<Stats, Failure> {
+        let mut stats = Stats::new(self.share.len());
         let mut now = Instant::now();
         let mut leaving = false;
         loop {
@@ -52,33 +52,33 @@ impl Worker {
                 leaving = true;
                 self.direct.logout();
             }
-            while !leaving && self.under_way.len() < self.share.depth {
-                let (direction, place) = self.share.next();
-                let request = self.share.request(direction, place);
+            while !leaving && self.in_flight.len() < self.share.depth {
+                let (direction, slot) = self.share.next();
+                let request = self.share.request(direction, slot);
                 let request = request.map_err(|error| Failure::local(error.to_string()))?;
                 let ticket = self.direct.submit(self.lun, request)?;
-                self.under_way.insert(ticket, (now, direction));
+                self.in_flight.insert(ticket, (now, direction));
             }
             self.direct.turn().await?;
-            // One look at the clock for all that came together: after the receive, and before the next commands leave.
+            // Read the clock once per batch, between receiving responses and sending the next commands.
             now = Instant::now();
             while let Some(event) = self.direct.poll_event() {
                 match event {
                     Event::Command { ticket, result } => {
-                        let Some((begun, direction)) = self.under_way.remove(&ticket) else { continue };
+                        let Some((begun, direction)) = self.in_flight.remove(&ticket) else { continue };
                         self.check(direction, result)?;
                         if (window.start..window.end).contains(&now) {
-                            tally.count(direction, now.saturating_duration_since(begun));
+                            stats.count(direction, now.saturating_duration_since(begun));
                         }
                     }
-                    Event::LoggedOut => return Ok(tally),
+                    Event::LoggedOut => return Ok(stats),
                     _ => {}
                 }
             }
         }
     }
 
-    /// A command that failed would be counted as a fast one.
+    /// Fails the run on any error, because a failed command would count as a fast one.
     fn check(&self, direction: Direction, result: Result<Completion, TaskFailure>) -> Result<(), Failure> {
         let (name, expected) = match direction {
             Direction::Read => ("READ(16)", self.share.len()),
@@ -99,7 +99,7 @@ impl Worker {
     }
 }
 
-/// The result of the only command under way.
+/// Waits for the only outstanding command.
 async fn next(direct: &mut Direct) -> Result<Result<Completion, TaskFailure>, Failure> {
     loop {
         if let Some(Event::Command { result, .. }) = direct.poll_event() {

@@ -1,4 +1,4 @@
-//! `conformance`: judges a target by the standards.
+//! `conformance`: tests a target against the standards.
 
 mod table;
 
@@ -15,7 +15,7 @@ use super::url::{self, Url};
 use crate::cli::argument::Secretive;
 use crate::conformance::{self, Case, CaseReport, Portal, Report, Settings, Totals, Verdict};
 
-/// Longest command limit of the suite: cases wait for several of them.
+/// Cap on the suite's command timeout, since a case may wait for several commands.
 const LIMIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
@@ -26,8 +26,8 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Test persistent reservations: every service action, type, role and command, with up to five initiator ports. Clears all
-    /// reservations and overwrites data on the LUN.
+    /// Test persistent reservations: every service action, type, role and command, with up to five initiator
+    /// ports. Clears all reservations and overwrites data on the LUN.
     Reservations(Box<Reservations>),
     /// Print reports saved with --json as a Markdown table, one column per report.
     Table {
@@ -56,11 +56,12 @@ struct Reservations {
     /// List the cases with their requirements and clauses, without running them.
     #[arg(long)]
     list: bool,
-    /// Shell command that restarts the target as after a power loss, and exits when done. Without it, cases that need a restart
-    /// are skipped.
+    /// Shell command that restarts the target as after a power loss, and exits when done. Without it, cases
+    /// that need a restart are skipped.
     #[arg(long, value_name = "COMMAND")]
     restart_command: Option<String>,
-    /// Use the same initiator name for all ports, with different ISIDs. For targets that allow few initiator names.
+    /// Use the same initiator name for all ports, with different ISIDs. For targets that allow few initiator
+    /// names.
     #[arg(long)]
     one_name: bool,
     /// Print each case as it finishes.
@@ -122,7 +123,7 @@ impl Reservations {
         })
     }
 
-    /// The cases that are asked for.
+    /// The cases selected by `--only`.
     fn cases(&self) -> Result<Vec<Case>, Failure> {
         let mut cases = conformance::cases();
         for only in &self.only {
@@ -182,10 +183,10 @@ fn line(case: &CaseReport) -> String {
     format!("{:<14} {}{reason}", case.verdict.text(), case.name)
 }
 
-/// What did not pass, with the requirement and the reason; a line for each group; the totals.
+/// Formats the report: the cases that did not pass, a line per group, and the totals.
 fn text(report: &Report) -> String {
     let mut lines = vec![format!("{} of {}", report.suite, report.target.device)];
-    // What is not supported is so with every type and in every role, as a rule.
+    // A missing feature usually affects every type and role, so merge those cases into one line.
     for verdict in [Verdict::NotRun, Verdict::NotSupported] {
         let mut folded: Vec<(String, &CaseReport, usize)> = Vec::new();
         for case in report.cases.iter().filter(|case| case.verdict == verdict) {
@@ -233,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_chooses_itself_and_what_is_below_it() {
+    fn filter_matches_whole_name_components() {
         assert!(matches("reserve/scope/type-1", "reserve/scope"));
         assert!(matches("reserve/scope/type-1", "reserve"));
         assert!(matches("reserve/scope/type-1", "reserve/scope/type-1"));

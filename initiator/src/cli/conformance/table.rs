@@ -1,4 +1,4 @@
-//! Saved reports beside each other, as Markdown.
+//! Formats saved reports side by side, as Markdown.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -81,7 +81,7 @@ fn markdown(columns: &[Column]) -> String {
         lines.push(String::new());
         lines.push("| case | requirement | found |".to_owned());
         lines.push(rule(3));
-        // The types of one case fail alike as a rule: one line for each case, with the reason of the first.
+        // A case usually fails the same way for every type, so print it once with the first reason.
         for name in groups(std::slice::from_ref(column), case_of) {
             let of: Vec<&&Entry> = missed.iter().filter(|case| case_of(&case.name) == name).collect();
             let Some(first) = of.first() else { continue };
@@ -97,7 +97,7 @@ fn markdown(columns: &[Column]) -> String {
     lines.iter().map(lunkeep_common::text::escape).collect::<Vec<_>>().join("\n")
 }
 
-/// Names in the order in which they first appear, each once.
+/// The distinct values of `of` over all case names, in order of first appearance.
 fn groups(columns: &[Column], of: impl Fn(&str) -> String) -> Vec<String> {
     let mut all = Vec::new();
     for case in columns.iter().flat_map(|column| &column.saved.cases) {
@@ -109,7 +109,7 @@ fn groups(columns: &[Column], of: impl Fn(&str) -> String) -> Vec<String> {
     all
 }
 
-/// What makes a row of the table: the command in the matrix, the group elsewhere.
+/// A case's row in the table: its command for matrix cases, otherwise its group.
 fn family(name: &str) -> String {
     let mut parts = name.split('/');
     match (parts.next(), parts.next()) {
@@ -119,12 +119,12 @@ fn family(name: &str) -> String {
     }
 }
 
-/// A case without its type and role.
+/// A case's name without the type and role.
 pub(super) fn case_of(name: &str) -> String {
     name.split("/type-").next().unwrap_or(name).to_owned()
 }
 
-/// `12`, or `10 of 12`, or `not supported`.
+/// Summarises a group's verdicts, such as `10 passed, **2 failed**` or `not supported`.
 fn tally(column: &Column, group: &str) -> String {
     let count = |verdict: Option<&str>| {
         let in_group = |case: &&Entry| family(&case.name) == group;
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_stand_beside_each_other_and_failures_are_told_once_for_all_types() {
+    fn table_merges_failures_across_types() {
         let text = markdown(&[
             column(
                 "ours",

@@ -1,4 +1,4 @@
-//! How far a copy is, in a file: what is needed to go on safely after it was interrupted.
+//! The checkpoint file that lets an interrupted copy resume safely.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use super::through::Part;
 use crate::block::Geometry;
 use crate::iscsi::engine::stable_file;
 
-/// What identifies an end.
+/// Identifies the source or the destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct EndId {
@@ -24,7 +24,7 @@ impl EndId {
     }
 }
 
-/// The content of the file.
+/// The stored form of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct State {
@@ -34,13 +34,13 @@ struct State {
     offset: u64,
     to_offset: u64,
     length: u64,
-    /// Bytes from the beginning that are on the destination's stable storage.
+    /// Length of the prefix that is durable at the destination.
     flushed: u64,
 }
 
 const VERSION: u32 = 1;
 
-/// The file of a copy that can be resumed.
+/// A checkpoint file.
 #[derive(Debug)]
 pub(super) struct Checkpoint {
     path: PathBuf,
@@ -48,7 +48,7 @@ pub(super) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// That of `path`: of the same copy when the file is there, else a new one.
+    /// Loads the checkpoint at `path`, which must describe the same copy. Starts at zero if there is no file.
     pub(super) fn open(
         path: &Path,
         source: &Geometry,
@@ -96,7 +96,7 @@ impl Checkpoint {
         self.state.flushed
     }
 
-    /// Notes that the destination has flushed so many bytes. The file is replaced as a whole, and durable.
+    /// Records that the destination has flushed `flushed` bytes. The file is replaced atomically and durably.
     pub(super) fn advance(&mut self, flushed: u64) -> Result<(), Failure> {
         self.state.flushed = flushed;
         let write = || {
@@ -107,14 +107,14 @@ impl Checkpoint {
         write().map_err(|error| Failure::local(format!("{}: {error}", self.path.display())))
     }
 
-    /// The copy is done.
+    /// Deletes the checkpoint file.
     pub(super) fn remove(self) -> Result<(), Failure> {
         stable_file::remove(&self.path)
             .map_err(|error| Failure::local(format!("{}: {error}", self.path.display())))
     }
 }
 
-/// What tells two copies apart.
+/// Describes how two checkpoints differ.
 fn difference(found: &State, expected: &State) -> String {
     let ends = [
         ("source", &found.source, &expected.source),
@@ -140,9 +140,9 @@ mod tests {
     use crate::block::testing::MemoryDevice;
 
     #[test]
-    fn only_the_same_copy_goes_on() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("state");
+    fn checkpoint_resumes_only_same_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
         let geometry = |identity: &str, blocks| {
             MemoryDevice::new(512, blocks).with(|geometry| geometry.identity = identity.into()).geometry()
         };

@@ -1,4 +1,4 @@
-//! A file that is copied to. Nothing in it changes before everything was checked.
+//! A destination file. It is not modified until all checks have passed.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,14 +9,14 @@ use super::super::file;
 use super::identity;
 use crate::block::{BlockDevice, FileDevice};
 
-/// What becomes of what is in the file.
+/// What happens to the file's existing contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Content {
-    /// The copy replaces it.
-    Goes,
-    /// The copy goes over a part of it.
-    Stays,
-    /// It is that of the same copy, which was interrupted.
+    /// They are discarded.
+    Replace,
+    /// They are kept outside the copied range.
+    Keep,
+    /// They are the result of an interrupted run of the same copy.
     Resumed,
 }
 
@@ -26,29 +26,29 @@ pub(super) struct DestinationFile {
     file: File,
     identity: String,
     content: Content,
-    made: bool,
-    /// Bytes that it has during the copy.
+    is_new: bool,
+    /// The file's length during the copy.
     len: u64,
 }
 
 impl DestinationFile {
-    /// Opens the file; the copy ends at byte `end` of it.
+    /// Opens or creates the file. `end` is the offset at which the copy ends.
     pub(super) fn open(path: &Path, end: u64, content: Content) -> Result<Self, Failure> {
         if path.exists() && !path.is_file() {
             return Err(Failure::local(format!("{}: not a regular file", path.display())));
         }
         file::refuse_image_name(path)?;
-        // Only an exclusive create proves that the file is ours: `stat` may fail, or answer from a cache.
+        // Only an exclusive create proves that the file is new: `stat` may fail or return cached results.
         let created = File::create_new(path).is_ok();
         let file = file::open(path)?;
         let (identity, metadata) = identity(path, &file)?;
-        let made = created && metadata.len() == 0;
+        let is_new = created && metadata.len() == 0;
         let len = match content {
-            Content::Goes => end,
-            Content::Stays => metadata.len().max(end),
+            Content::Replace => end,
+            Content::Keep => metadata.len().max(end),
             Content::Resumed => metadata.len(),
         };
-        Ok(Self { path: path.to_owned(), file, identity, content, made, len })
+        Ok(Self { path: path.to_owned(), file, identity, content, is_new, len })
     }
 
     pub(super) fn device(&self) -> Result<Arc<dyn BlockDevice>, Failure> {
@@ -56,23 +56,23 @@ impl DestinationFile {
         Ok(Arc::new(FileDevice::new(file, self.len, false, self.identity.clone())))
     }
 
-    /// Whether all of it will be zeroes before the copy begins.
+    /// Whether the file will be all zeroes when the copy starts.
     pub(super) fn begins_empty(&self) -> bool {
-        self.made || self.content == Content::Goes
+        self.is_new || self.content == Content::Replace
     }
 
-    /// The copy begins.
+    /// Truncates or extends the file for the copy.
     pub(super) fn begin(&self) -> Result<(), Failure> {
-        if self.content == Content::Goes {
+        if self.content == Content::Replace {
             self.file.set_len(0).map_err(|error| self.failed(&error))?;
         }
         self.file.set_len(self.len).map_err(|error| self.failed(&error))
     }
 
-    /// There will be no copy.
-    pub(super) fn give_up(&self) {
-        if self.made && self.path.metadata().is_ok_and(|found| found.len() == 0) {
-            // It is empty, and no harm where it cannot be removed.
+    /// Removes the file if it was created for this copy and is still empty.
+    pub(super) fn abandon(&self) {
+        if self.is_new && self.path.metadata().is_ok_and(|found| found.len() == 0) {
+            // A leftover empty file is harmless.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -87,17 +87,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn giving_up_removes_only_a_new_file_that_is_still_empty() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.raw");
-        let open = || DestinationFile::open(&path, 512, Content::Goes).unwrap();
-        open().give_up();
+    fn abandon_removes_only_new_empty_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.raw");
+        let open = || DestinationFile::open(&path, 512, Content::Replace).unwrap();
+        open().abandon();
         assert!(!path.exists());
         let destination = open();
         fs::write(&path, "another program's").unwrap();
-        destination.give_up();
+        destination.abandon();
         drop(destination);
-        open().give_up();
+        open().abandon();
         assert_eq!(fs::read(&path).unwrap(), b"another program's");
     }
 }

@@ -1,6 +1,7 @@
-//! `copy`: from a LUN or a file to a LUN or a file.
+//! `copy`: copies between LUNs and files.
 //!
-//! Between LUNs of one target the target is asked to copy by itself first; everything else goes through this program.
+//! Between LUNs of one target, the copy is offloaded with EXTENDED COPY if possible. Otherwise the data
+//! passes through this host.
 
 mod checkpoint;
 mod destination;
@@ -29,24 +30,24 @@ use crate::block::{BlockDevice, Event, Io};
 use crate::cli::argument::Secretive;
 use checkpoint::Checkpoint;
 use destination::{Content, DestinationFile};
-use offload::{Offload, Refusal};
+use offload::{Offload, OffloadError};
 use source::SourceFile;
-use through::{End, Ends, Part, Tally};
+use through::{ByteCounts, CopyError, Ends, Part};
 
-/// Bytes after which the destination is flushed and the checkpoint is written.
-const STRETCH: u64 = 64 << 20;
+/// Bytes copied between two checkpoints. The destination is flushed before each.
+const CHECKPOINT_INTERVAL: u64 = 64 << 20;
 
-/// Restarts of the device that a copy gets through.
+/// Number of device restarts that a copy tolerates.
 const RESTARTS_MAX: u32 = 16;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// Source: iscsi://[user[%password]@]host[:port]/target/lun, or a file.
-    #[arg(value_name = "SOURCE", value_parser = Secretive(place))]
-    source: Place,
+    #[arg(value_name = "SOURCE", value_parser = Secretive(location))]
+    source: Location,
     /// Destination: a URL, or a file to create or overwrite.
-    #[arg(value_name = "DESTINATION", value_parser = Secretive(place), required_unless_present = "to", conflicts_with = "to")]
-    destination: Option<Place>,
+    #[arg(value_name = "DESTINATION", value_parser = Secretive(location), required_unless_present = "to", conflicts_with = "to")]
+    destination: Option<Location>,
     /// Copy to this LUN of the source's target instead of DESTINATION.
     #[arg(long, value_name = "LUN", value_parser = |text: &str| url::lun(text).ok_or("not a number from 0 to 65535"))]
     to: Option<Lun>,
@@ -56,14 +57,15 @@ pub(super) struct Arguments {
     /// Bytes to copy [default: up to the end of the source].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     length: Option<u64>,
-    /// Offset in the destination [default: same as --offset; 0 for a file]. If given, the rest of a destination file is
-    /// preserved.
+    /// Offset in the destination [default: same as --offset; 0 for a file]. If given, the rest of a
+    /// destination file is preserved.
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     to_offset: Option<u64>,
     /// Offload the copy to the target (EXTENDED COPY), which is possible between LUNs of one target.
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     offload: When,
-    /// Record progress in this file, and resume from it if it exists. It is deleted when the copy is complete.
+    /// Record progress in this file, and resume from it if it exists. It is deleted when the copy is
+    /// complete.
     #[arg(long, value_name = "FILE")]
     resume: Option<PathBuf>,
     /// Read back source and destination after the copy and compare them.
@@ -83,11 +85,12 @@ impl Arguments {
         device::open(url, more, &self.connection, &self.paths).await
     }
 
-    /// Opens the LUN that is copied to: over the session of the one that is copied from, if both are reached in the same way.
-    async fn open_destination(&self, url: &Url, source: &Open) -> Result<Opened, Failure> {
+    /// Opens the destination LUN. It shares the source's session if the URLs differ only in the LUN and there
+    /// are no other paths.
+    async fn open_destination(&self, url: &Url, source: &Endpoint) -> Result<Opened, Failure> {
         let one_path = self.paths.paths.is_empty() && self.to_path.is_empty();
         match (&self.source, source) {
-            (Place::Lun(from), Open::Lun(opened)) if one_path && from.differs_in_lun(url) => {
+            (Location::Lun(from), Endpoint::Lun(opened)) if one_path && from.differs_in_lun(url) => {
                 opened.beside(url.lun).await
             }
             _ => self.open(url, &self.to_path).await,
@@ -102,17 +105,17 @@ enum When {
     Never,
 }
 
-/// An end of a copy as the command line names it.
+/// A source or destination, as given on the command line.
 #[derive(Clone, Debug)]
-enum Place {
+enum Location {
     Lun(Url),
     File(PathBuf),
 }
 
-/// What begins like a URL is one.
-fn place(text: &str) -> Result<Place, String> {
+/// Parses a URL or a file name. Text that looks like a malformed URL is rejected.
+fn location(text: &str) -> Result<Location, String> {
     if text.starts_with("iscsi://") {
-        return url::parse(text).map(Place::Lun);
+        return url::parse(text).map(Location::Lun);
     }
     if text.is_empty() || ["iscsi:", "iser://"].iter().any(|scheme| text.starts_with(scheme)) {
         return Err("not a file or an iscsi:// URL".into());
@@ -120,16 +123,16 @@ fn place(text: &str) -> Result<Place, String> {
     if text == "-" {
         return Err("copy does not support standard input or output; use `read` or `write`".into());
     }
-    Ok(Place::File(text.into()))
+    Ok(Location::File(text.into()))
 }
 
-/// An end that is open.
-enum Open {
+/// An opened source or destination.
+enum Endpoint {
     Lun(Opened),
     File(Arc<dyn BlockDevice>),
 }
 
-impl Open {
+impl Endpoint {
     fn device(&self) -> &Arc<dyn BlockDevice> {
         match self {
             Self::Lun(opened) => &opened.device,
@@ -148,40 +151,40 @@ impl Open {
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let destination = destination(arguments)?;
     let (source, source_file) = match &arguments.source {
-        Place::Lun(url) => (Open::Lun(arguments.open(url, &arguments.paths.paths).await?), None),
-        Place::File(path) => {
+        Location::Lun(url) => (Endpoint::Lun(arguments.open(url, &arguments.paths.paths).await?), None),
+        Location::File(path) => {
             let file = SourceFile::open(path)?;
-            (Open::File(file.device()?), Some(file))
+            (Endpoint::File(file.device()?), Some(file))
         }
     };
     let length = length(arguments, source.device())?;
     let to = match destination {
-        Place::Lun(_) => arguments.to_offset.unwrap_or(arguments.offset),
-        Place::File(_) => arguments.to_offset.unwrap_or(0),
+        Location::Lun(_) => arguments.to_offset.unwrap_or(arguments.offset),
+        Location::File(_) => arguments.to_offset.unwrap_or(0),
     };
     let part = Part { from: arguments.offset, to, len: length };
     let (destination, file) = match &destination {
-        Place::Lun(url) => (Open::Lun(arguments.open_destination(url, &source).await?), None),
-        Place::File(path) => {
+        Location::Lun(url) => (Endpoint::Lun(arguments.open_destination(url, &source).await?), None),
+        Location::File(path) => {
             let file = destination_file(path, part, arguments)?;
-            (Open::File(file.device()?), Some(file))
+            (Endpoint::File(file.device()?), Some(file))
         }
     };
     let zeroed = file.as_ref().is_some_and(DestinationFile::begins_empty);
     let ends = Ends { source: source.device().clone(), destination: destination.device().clone(), zeroed };
     let prepared = prepare(arguments, &ends, part, (&source, &destination)).await;
     if let Some(file) = &file {
-        if prepared.is_ok() { file.begin()? } else { file.give_up() }
+        if prepared.is_ok() { file.begin()? } else { file.abandon() }
     }
-    let (checkpoint, way) = prepared?;
-    let mut copy = Copy { ends, part, way, checkpoint, tally: Tally::default() };
+    let (checkpoint, offload) = prepared?;
+    let mut copy = Copy { ends, part, offload, checkpoint, counts: ByteCounts::default() };
     let resumed = copy.checkpoint.as_ref().map_or(0, Checkpoint::flushed);
     let copied = copy.run(arguments.offload, arguments.verify).await;
     let checked = copy.check(source_file.as_ref());
     let offloaded = copied?;
     checked?;
-    copy.forget()?;
-    let tally = copy.tally;
+    copy.delete_checkpoint()?;
+    let counts = copy.counts;
     drop(copy);
     source.close().await;
     destination.close().await;
@@ -193,21 +196,21 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
             "to_offset": part.to,
             "offloaded": offloaded,
             "resumed_at": resumed,
-            "data_bytes": tally.data,
-            "zero_bytes": tally.zeroes,
+            "data_bytes": counts.data,
+            "zero_bytes": counts.zeroes,
             "verified": arguments.verify,
         }));
     }
     Ok(())
 }
 
-/// The destination, whichever way it is named.
-fn destination(arguments: &Arguments) -> Result<Place, Failure> {
+/// Resolves the destination from DESTINATION or `--to`.
+fn destination(arguments: &Arguments) -> Result<Location, Failure> {
     if let Some(destination) = &arguments.destination {
         return Ok(destination.clone());
     }
     match (&arguments.source, arguments.to) {
-        (Place::Lun(url), Some(lun)) => Ok(Place::Lun(Url { lun, ..url.clone() })),
+        (Location::Lun(url), Some(lun)) => Ok(Location::Lun(Url { lun, ..url.clone() })),
         _ => Err(Failure::usage("--to names a LUN of the source's target, but the source is a file")),
     }
 }
@@ -223,22 +226,22 @@ fn length(arguments: &Arguments, source: &Arc<dyn BlockDevice>) -> Result<u64, F
     }
 }
 
-/// Checks everything, and changes nothing.
+/// Runs all checks, without modifying anything.
 async fn prepare(
     arguments: &Arguments,
     ends: &Ends,
     part: Part,
-    (source, destination): (&Open, &Open),
+    (source, destination): (&Endpoint, &Endpoint),
 ) -> Result<(Option<Checkpoint>, Option<Offload>), Failure> {
     let geometries = (ends.source.geometry(), ends.destination.geometry());
     let checkpoint = arguments.resume.as_deref();
     let checkpoint =
         checkpoint.map(|path| Checkpoint::open(path, &geometries.0, &geometries.1, part)).transpose()?;
     check(ends, part)?;
-    Ok((checkpoint, way(arguments, source, destination).await?))
+    Ok((checkpoint, prepare_offload(arguments, source, destination).await?))
 }
 
-/// Whole blocks within both, and not over itself.
+/// Checks that the range is block-aligned, fits the destination and does not overlap itself.
 fn check(ends: &Ends, part: Part) -> Result<(), Failure> {
     let (source, destination) = (ends.source.geometry(), ends.destination.geometry());
     let block = u64::from(source.block_len.max(destination.block_len));
@@ -264,7 +267,7 @@ fn check(ends: &Ends, part: Part) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A file's identity: what stays the same when it is written.
+/// Identifies a file by device and inode, which do not change when it is written.
 fn identity(path: &Path, file: &File) -> Result<(String, std::fs::Metadata), Failure> {
     let metadata = file.metadata().map_err(|error| Failure::local(format!("{}: {error}", path.display())))?;
     if !metadata.is_file() {
@@ -273,10 +276,10 @@ fn identity(path: &Path, file: &File) -> Result<(String, std::fs::Metadata), Fai
     Ok((format!("file.{:x}.{:x}", metadata.dev(), metadata.ino()), metadata))
 }
 
-/// The file that is copied to, as it is.
+/// Opens the destination file without modifying it.
 fn destination_file(path: &Path, part: Part, arguments: &Arguments) -> Result<DestinationFile, Failure> {
     let end = part.to.checked_add(part.len).ok_or_else(|| Failure::usage("--to-offset is too large"))?;
-    if let Place::File(source) = &arguments.source
+    if let Location::File(source) = &arguments.source
         && let (Ok(a), Ok(b)) = (std::fs::metadata(source), std::fs::metadata(path))
         && (a.dev(), a.ino()) == (b.dev(), b.ino())
     {
@@ -285,17 +288,21 @@ fn destination_file(path: &Path, part: Part, arguments: &Arguments) -> Result<De
     let content = if arguments.resume.as_deref().is_some_and(Path::exists) {
         Content::Resumed
     } else if arguments.to_offset.is_some() {
-        Content::Stays
+        Content::Keep
     } else {
-        Content::Goes
+        Content::Replace
     };
     DestinationFile::open(path, end, content)
 }
 
-/// Asks the target whether it can copy, where that is wanted and possible.
-async fn way(arguments: &Arguments, source: &Open, destination: &Open) -> Result<Option<Offload>, Failure> {
+/// Prepares an offloaded copy, if it is wanted and possible.
+async fn prepare_offload(
+    arguments: &Arguments,
+    source: &Endpoint,
+    destination: &Endpoint,
+) -> Result<Option<Offload>, Failure> {
     let always = arguments.offload == When::Always;
-    let (Open::Lun(from), Open::Lun(to)) = (source, destination) else {
+    let (Endpoint::Lun(from), Endpoint::Lun(to)) = (source, destination) else {
         let why = "--offload always needs two LUNs of one target";
         return if always { Err(Failure::usage(why)) } else { Ok(None) };
     };
@@ -309,22 +316,22 @@ async fn way(arguments: &Arguments, source: &Open, destination: &Open) -> Result
     let prepared = Offload::prepare((from.lun()?, block_len(from)), (to.lun()?, block_len(to))).await;
     match prepared {
         Ok(offload) => Ok(Some(offload)),
-        Err(Refusal::Unable(_)) if !always => Ok(None),
-        Err(Refusal::Unable(failure) | Refusal::Failed(failure)) => Err(failure),
+        Err(OffloadError::Unsupported(_)) if !always => Ok(None),
+        Err(OffloadError::Unsupported(failure) | OffloadError::Failed(failure)) => Err(failure),
     }
 }
 
 struct Copy {
     ends: Ends,
     part: Part,
-    /// The target's own copying, if it is to be tried.
-    way: Option<Offload>,
+    /// The offloaded copy, unless it is disabled or was refused.
+    offload: Option<Offload>,
     checkpoint: Option<Checkpoint>,
-    tally: Tally,
+    counts: ByteCounts,
 }
 
 impl Copy {
-    /// All that was asked for; whether the target did it.
+    /// Copies and optionally verifies. Returns whether the copy was offloaded.
     async fn run(&mut self, when: When, verify: bool) -> Result<bool, Failure> {
         let offloaded = self.transfer(when).await?;
         if verify {
@@ -333,27 +340,26 @@ impl Copy {
         Ok(offloaded)
     }
 
-    /// Copies everything that is not there yet, and flushes it; whether the target did it.
+    /// Copies and flushes everything after the checkpoint. Returns whether the copy was offloaded.
     async fn transfer(&mut self, when: When) -> Result<bool, Failure> {
         let bar = output::progress(Some(self.part.len));
         let mut at = self.checkpoint.as_ref().map_or(0, Checkpoint::flushed);
         let (mut events, mut restarts) = (self.ends.destination.events(), 0);
         while at < self.part.len {
             bar.set_position(at);
-            let len = STRETCH.min(self.part.len - at);
-            let stretch = Part { from: self.part.from + at, to: self.part.to + at, len };
-            self.stretch(stretch, when, |bytes| bar.inc(bytes)).await.map_err(|failure| {
-                failure
-                    .while_doing(format_args!("bytes from offset {} may not have been copied", stretch.from))
+            let len = CHECKPOINT_INTERVAL.min(self.part.len - at);
+            let batch = Part { from: self.part.from + at, to: self.part.to + at, len };
+            self.copy_part(batch, when, |bytes| bar.inc(bytes)).await.map_err(|failure| {
+                failure.while_doing(format_args!("bytes from offset {} may not have been copied", batch.from))
             })?;
             self.ends.destination.submit(Io::Flush).await?;
-            // What the target copied by itself is no write of this session, and a flush does not tell that it is lost.
-            if self.way.is_some() && has_restarted(&mut events) {
+            // Offloaded data is not tracked as this session's writes, so a flush would not report its loss.
+            if self.offload.is_some() && has_restarted(&mut events) {
                 restarts += 1;
                 if restarts > RESTARTS_MAX {
                     let message = format!(
                         "the device restarted {restarts} times; bytes from offset {} may not have been copied",
-                        stretch.from
+                        batch.from
                     );
                     return Err(Failure { exit: Exit::Lost, message });
                 }
@@ -365,65 +371,69 @@ impl Copy {
             }
         }
         bar.finish_and_clear();
-        Ok(self.way.is_some())
+        Ok(self.offload.is_some())
     }
 
-    async fn stretch(&mut self, stretch: Part, when: When, mut done: impl FnMut(u64)) -> Result<(), Failure> {
-        if let Some(offload) = &self.way {
+    async fn copy_part(&mut self, batch: Part, when: When, mut done: impl FnMut(u64)) -> Result<(), Failure> {
+        if let Some(offload) = &self.offload {
             let mut offloaded = 0;
-            match offload.copy(stretch, |bytes| offloaded += bytes).await {
+            match offload.copy(batch, |bytes| offloaded += bytes).await {
                 Ok(()) => {
                     done(offloaded);
                     return Ok(());
                 }
-                Err(Refusal::Unable(failure)) if when == When::Auto => {
+                Err(OffloadError::Unsupported(failure)) if when == When::Auto => {
                     output::note(format_args!(
                         "the target cannot offload the copy ({failure}); copying through this host"
                     ));
-                    self.way = None;
+                    self.offload = None;
                 }
-                // A command of the copy manager is not sent again after a cut, and reads and writes are; they also tell what else is wrong.
-                Err(Refusal::Failed(failure)) if when == When::Auto => {
+                // Unlike EXTENDED COPY, reads and writes are resent after a disconnect, and give more precise
+                // errors.
+                Err(OffloadError::Failed(failure)) if when == When::Auto => {
                     output::note(format_args!(
                         "the offloaded copy failed ({failure}); copying this part through this host"
                     ));
                 }
-                Err(Refusal::Unable(failure) | Refusal::Failed(failure)) => return Err(failure),
+                Err(OffloadError::Unsupported(failure) | OffloadError::Failed(failure)) => {
+                    return Err(failure);
+                }
             }
         }
-        let moved = through::copy(&self.ends, stretch, done).await.map_err(failed)?;
-        self.tally.add(moved);
+        let moved = through::copy(&self.ends, batch, done).await.map_err(failed)?;
+        self.counts.add(moved);
         Ok(())
     }
 
     async fn verify(&mut self) -> Result<(), Failure> {
         let bar = output::progress(Some(self.part.len));
         let verified = through::verify(&self.ends, self.part, |bytes| bar.inc(bytes)).await;
-        // Pieces are compared in any order, so nothing is known to be good up to the difference: the next copy begins anew.
-        if matches!(verified, Err(End::Differs(_))) {
-            self.forget()?;
+        // Chunks are compared out of order, so even the part before the difference is unverified. The next
+        // run must start over.
+        if matches!(verified, Err(CopyError::Differs(_))) {
+            self.delete_checkpoint()?;
         }
         verified.map_err(failed)?;
         bar.finish_and_clear();
         Ok(())
     }
 
-    /// An error if the file that is copied from was changed meanwhile. What was copied of it is of no use then: the next copy begins anew.
+    /// Fails if the source file changed during the copy, and deletes the now invalid checkpoint.
     fn check(&mut self, source: Option<&SourceFile>) -> Result<(), Failure> {
         let checked = source.map_or(Ok(()), SourceFile::check);
         if checked.is_err() {
-            self.forget()?;
+            self.delete_checkpoint()?;
         }
         checked
     }
 
-    /// Leaves nothing from which a copy could go on.
-    fn forget(&mut self) -> Result<(), Failure> {
+    /// Deletes the checkpoint, so that the next run starts over.
+    fn delete_checkpoint(&mut self) -> Result<(), Failure> {
         self.checkpoint.take().map_or(Ok(()), Checkpoint::remove)
     }
 }
 
-/// Whether the device has told so since this was asked last, or that it could not write, which comes to the same.
+/// Whether the device has reported a restart or a lost write since the last call.
 fn has_restarted(events: &mut broadcast::Receiver<Event>) -> bool {
     let mut restarted = false;
     loop {
@@ -431,22 +441,22 @@ fn has_restarted(events: &mut broadcast::Receiver<Event>) -> bool {
             Ok(Event::UnitAttention { asc }) => restarted |= is_restart(asc),
             Ok(Event::WriteLost { .. }) => restarted = true,
             Ok(_) => {}
-            // What was missed may have been one.
+            // A missed event may have been a restart.
             Err(TryRecvError::Lagged(_)) => restarted = true,
             Err(TryRecvError::Empty | TryRecvError::Closed) => return restarted,
         }
     }
 }
 
-fn failed(end: End) -> Failure {
+fn failed(end: CopyError) -> Failure {
     match end {
-        End::Source(error) => Failure::from(error).while_doing("source"),
-        End::Destination(error) => Failure::from(error).while_doing("destination"),
-        End::Differs(at) => Failure {
+        CopyError::Source(error) => Failure::from(error).while_doing("source"),
+        CopyError::Destination(error) => Failure::from(error).while_doing("destination"),
+        CopyError::Differs(at) => Failure {
             exit: Exit::Differs,
             message: format!("the copy differs from its source at byte {at} of the source"),
         },
-        End::Task(error) => Failure::local(format!("internal task failed: {error}")),
+        CopyError::Task(error) => Failure::local(format!("internal task failed: {error}")),
     }
 }
 
@@ -465,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_whole_block_or_beyond_an_end_is_refused_before_anything_is_copied() {
+    fn unaligned_or_oversized_range_rejected() {
         let ends = ends((512, 2048), (4096, 256));
         let refused =
             |from, to, len| check(&ends, Part { from, to, len }).err().map(|failure| failure.message);
@@ -478,9 +488,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_that_is_known_to_be_wrong_begins_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let state = folder.path().join("state");
+    async fn failed_verify_deletes_checkpoint() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path().join("state");
         let ends = ends((512, 64), (512, 64));
         let part = Part { from: 0, to: 0, len: 64 * 512 };
         let open =
@@ -488,7 +498,7 @@ mod tests {
         open().advance(part.len).unwrap();
         let verify = async || {
             let (ends, checkpoint) = (ends.clone(), Some(open()));
-            let mut copy = Copy { ends, part, way: None, checkpoint, tally: Tally::default() };
+            let mut copy = Copy { ends, part, offload: None, checkpoint, counts: ByteCounts::default() };
             copy.verify().await.map_err(|failure| failure.exit)
         };
         assert_eq!((verify().await, open().flushed()), (Ok(()), part.len));
@@ -498,16 +508,17 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_whose_source_was_changed_begins_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let (state, path) = (folder.path().join("state"), folder.path().join("source"));
+    fn modified_source_deletes_checkpoint() {
+        let dir = tempfile::tempdir().unwrap();
+        let (state, path) = (dir.path().join("state"), dir.path().join("source"));
         std::fs::write(&path, [7; 512]).unwrap();
         let (source, ends) = (SourceFile::open(&path).unwrap(), ends((512, 1), (512, 1)));
         let part = Part { from: 0, to: 0, len: 512 };
         let mut checkpoint =
             Checkpoint::open(&state, &ends.source.geometry(), &ends.destination.geometry(), part).unwrap();
         checkpoint.advance(part.len).unwrap();
-        let mut copy = Copy { ends, part, way: None, checkpoint: Some(checkpoint), tally: Tally::default() };
+        let mut copy =
+            Copy { ends, part, offload: None, checkpoint: Some(checkpoint), counts: ByteCounts::default() };
         copy.check(Some(&source)).unwrap();
         assert!(state.exists());
         File::options().write(true).open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
@@ -516,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_not_copied_over_itself() {
+    fn overlapping_self_copy_is_rejected() {
         let one = MemoryDevice::new(512, 2048);
         let ends = Ends { source: Arc::new(one.clone()), destination: Arc::new(one), zeroed: false };
         let refused = |from, to, len| check(&ends, Part { from, to, len }).is_err();

@@ -1,4 +1,4 @@
-//! A copy that the target does by itself (EXTENDED COPY): no data comes here.
+//! Offloads a copy to the target with EXTENDED COPY, so that no data passes through this host.
 
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
 use lunkeep_common::scsi::third_party_copy::{Cscd, CscdId, ExtendedCopyList, ListIdUsage, Segment};
@@ -12,38 +12,38 @@ use crate::iscsi::commands::{CommandError, ExtendedCopy, VitalProductData};
 use crate::iscsi::engine::Error;
 use crate::iscsi::engine::retry::until_processed;
 
-/// Bytes of one command: it must end before its time limit.
+/// Bytes per command, small enough to finish within the command timeout.
 const CHUNK_LEN: u64 = 32 << 20;
 
-/// Longest designator that a CSCD descriptor has room for.
+/// The longest designator that fits in a CSCD descriptor.
 const DESIGNATOR_LEN_MAX: usize = 20;
 
-/// The two LUNs of one target, as its copy manager knows them.
+/// An offloaded copy between two LUNs of one target.
 pub(super) struct Offload {
-    /// The command goes to the destination.
+    /// The destination LUN, which receives the commands.
     to: Lun,
     cscds: [Cscd; 2],
 }
 
-/// How a target refused to copy.
-pub(super) enum Refusal {
-    /// It does not copy, or not between these: it can be done in another way.
-    Unable(Failure),
-    /// Anything else.
+/// Why an offloaded copy failed.
+pub(super) enum OffloadError {
+    /// The target does not support this copy, so a host copy may succeed.
+    Unsupported(Failure),
+    /// Any other error.
     Failed(Failure),
 }
 
 impl Offload {
-    pub(super) async fn prepare(from: (Lun, u32), to: (Lun, u32)) -> Result<Self, Refusal> {
+    pub(super) async fn prepare(from: (Lun, u32), to: (Lun, u32)) -> Result<Self, OffloadError> {
         let cscds = [cscd(&from.0, from.1).await?, cscd(&to.0, to.1).await?];
         Ok(Self { to: to.0, cscds })
     }
 
-    /// Copies `part`, whole blocks of both; the destination is not flushed.
-    pub(super) async fn copy(&self, part: Part, mut done: impl FnMut(u64)) -> Result<(), Refusal> {
+    /// Copies `part`, which must be aligned to both block sizes. Does not flush the destination.
+    pub(super) async fn copy(&self, part: Part, mut done: impl FnMut(u64)) -> Result<(), OffloadError> {
         let [source, destination] = self.cscds.each_ref().map(|cscd| cscd.block_len);
         let mut plan = part;
-        while let Some((segment, len)) = next(&mut plan, source, destination) {
+        while let Some((segment, len)) = next_segment(&mut plan, source, destination) {
             let list = ExtendedCopyList {
                 list_identifier: 0,
                 usage: ListIdUsage::None,
@@ -51,16 +51,17 @@ impl Offload {
                 segments: vec![segment],
             };
             let command = ExtendedCopy(list);
-            until_processed(|| self.to.run(&command)).await.map_err(refusal)?;
+            until_processed(|| self.to.run(&command)).await.map_err(classify)?;
             done(len);
         }
         Ok(())
     }
 }
 
-/// Whether another way of copying may succeed: the target has no such command, or its copy manager does not take these LUNs or this list.
-fn refusal(error: Error) -> Refusal {
-    let unable = match &error {
+/// Classifies an error. ILLEGAL REQUEST and COPY ABORTED mean that the target does not support the command,
+/// these LUNs or this parameter list.
+fn classify(error: Error) -> OffloadError {
+    let unsupported = match &error {
         Error::Command {
             error: CommandError::Status { status: Status::CheckCondition, sense: Some(sense), .. },
             ..
@@ -70,11 +71,11 @@ fn refusal(error: Error) -> Refusal {
         _ => false,
     };
     let failure = Failure::from(error);
-    if unable { Refusal::Unable(failure) } else { Refusal::Failed(failure) }
+    if unsupported { OffloadError::Unsupported(failure) } else { OffloadError::Failed(failure) }
 }
 
-/// The next segment and its bytes, which are then no longer in `plan`.
-fn next(plan: &mut Part, source: u32, destination: u32) -> Option<(Segment, u64)> {
+/// Removes the next segment from `plan` and returns it with its length in bytes.
+fn next_segment(plan: &mut Part, source: u32, destination: u32) -> Option<(Segment, u64)> {
     let block = u64::from(source);
     let whole = u64::from(source.max(destination));
     let most = CHUNK_LEN.min(u64::from(u16::MAX) * block);
@@ -92,14 +93,14 @@ fn next(plan: &mut Part, source: u32, destination: u32) -> Option<(Segment, u64)
     Some((segment, len))
 }
 
-/// The name by which the copy manager knows a LUN.
-async fn cscd(lun: &Lun, block_len: u32) -> Result<Cscd, Refusal> {
+/// Builds the descriptor that identifies a LUN to the copy manager.
+async fn cscd(lun: &Lun, block_len: u32) -> Result<Cscd, OffloadError> {
     let page =
-        until_processed(|| lun.run(&VitalProductData(DEVICE_IDENTIFICATION))).await.map_err(refusal)?;
+        until_processed(|| lun.run(&VitalProductData(DEVICE_IDENTIFICATION))).await.map_err(classify)?;
     let name = decode_designations(&page).into_iter().filter(fits).max_by_key(rank);
     let none = || {
         let why = "the LUN has no designator usable for EXTENDED COPY (NAA, EUI-64 or T10)";
-        Refusal::Unable(Failure::local(why))
+        OffloadError::Unsupported(Failure::local(why))
     };
     Ok(Cscd { device_type: 0, designation: name.ok_or_else(none)?, block_len })
 }
@@ -109,7 +110,7 @@ fn fits(name: &Designation) -> bool {
     name.association == Association::LogicalUnit && rank(name) > 0 && len <= DESIGNATOR_LEN_MAX
 }
 
-/// The better known a type of name is, the higher.
+/// Ranks designator types by how widely they are supported. Zero is unusable.
 const fn rank(name: &Designation) -> u8 {
     match name.designator {
         Designator::Naa(_) => 3,
@@ -124,10 +125,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_cut_into_segments_of_whole_blocks_of_both() {
+    fn segments_align_to_both_block_sizes() {
         let mut plan = Part { from: 4096, to: 8192, len: (100 << 20) - 4096 };
         let (mut at, mut total) = ((8, 2), 0);
-        while let Some((segment, len)) = next(&mut plan, 512, 4096) {
+        while let Some((segment, len)) = next_segment(&mut plan, 512, 4096) {
             assert_eq!((segment.source_lba, segment.destination_lba), at);
             assert_eq!(u64::from(segment.blocks) * 512, len);
             assert!(len % 4096 == 0 && len <= CHUNK_LEN);
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lun_is_named_by_the_best_name_that_a_descriptor_holds() {
+    fn cscd_uses_best_fitting_designator() {
         let of = |designator| Designation { association: Association::LogicalUnit, designator };
         let naa = of(Designator::Naa(vec![0x60; 16]));
         let long = of(Designator::T10VendorId { vendor: "A".into(), identifier: vec![b'x'; 20] });

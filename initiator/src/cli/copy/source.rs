@@ -1,4 +1,4 @@
-//! A file that is copied from. It must stay as it is: a copy that has parts of it from before and after a change is no copy.
+//! A source file. It must not change during the copy, or the result would mix old and new data.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,17 +14,17 @@ use crate::block::{BlockDevice, FileDevice};
 pub(super) struct SourceFile {
     path: PathBuf,
     file: File,
-    content: Content,
+    fingerprint: Fingerprint,
 }
 
-/// What tells that a file has other content: the time of its last change is part of the identity.
+/// A fingerprint for detecting changes. The identity includes the modification time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Content {
+struct Fingerprint {
     identity: String,
     len: u64,
 }
 
-impl Content {
+impl Fingerprint {
     fn of(path: &Path, file: &File) -> Result<Self, Failure> {
         let (identity, metadata) = identity(path, file)?;
         let identity = format!("{identity}@{}.{}", metadata.mtime(), metadata.mtime_nsec());
@@ -36,19 +36,19 @@ impl SourceFile {
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let file = File::open(path).map_err(|error| failed(path, error))?;
         file::refuse_image(path, &file)?;
-        let content = Content::of(path, &file)?;
-        Ok(Self { path: path.to_owned(), file, content })
+        let fingerprint = Fingerprint::of(path, &file)?;
+        Ok(Self { path: path.to_owned(), file, fingerprint })
     }
 
     pub(super) fn device(&self) -> Result<Arc<dyn BlockDevice>, Failure> {
         let file = self.file.try_clone().map_err(|error| failed(&self.path, error))?;
-        let Content { identity, len } = self.content.clone();
+        let Fingerprint { identity, len } = self.fingerprint.clone();
         Ok(Arc::new(FileDevice::new(file, len, true, identity)))
     }
 
-    /// An error if it has changed since it was opened.
+    /// Fails if the file has changed since it was opened.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        if Content::of(&self.path, &self.file)? == self.content {
+        if Fingerprint::of(&self.path, &self.file)? == self.fingerprint {
             return Ok(());
         }
         Err(failed(&self.path, "it was modified during the copy, so the copy may be inconsistent"))
@@ -64,9 +64,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_was_changed_while_it_was_copied_is_told_of() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+    fn modified_source_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         std::fs::write(&path, [7; 100]).unwrap();
         let file = File::options().write(true).open(&path).unwrap();
         let shorten = || file.set_len(50).unwrap();
@@ -77,7 +77,7 @@ mod tests {
             change();
             assert!(source.check().unwrap_err().message.contains("modified during the copy"));
         }
-        // Another file in its place is none of its business.
+        // Unlinking or replacing the path does not affect the open file.
         let source = SourceFile::open(&path).unwrap();
         std::fs::remove_file(&path).unwrap();
         source.check().unwrap();

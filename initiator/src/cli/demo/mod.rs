@@ -1,4 +1,4 @@
-//! `demo`: a target and three nodes on this machine. The node that owns the disk dies, again and again, and another goes on.
+//! `demo`: runs a target and three nodes locally, and repeatedly fails the disk's owner to show takeovers.
 
 pub(super) mod node;
 mod process;
@@ -17,17 +17,17 @@ use super::failure::{Exit, Failure};
 use super::output;
 use super::running::Signals;
 use node::now;
-use process::{Line, Process, Said};
+use process::{Line, NodeOutput, Process};
 use show::{Fault, Takeover};
 
-/// Bytes of the disk.
+/// Size of the disk in bytes.
 const SIZE: u64 = 16 << 20;
-/// Bytes of a block of the disk.
+/// Block size in bytes.
 const BLOCK_LEN: usize = 512;
-/// Writes that an owner has acknowledged before it dies.
+/// Writes that an owner completes before the next fault.
 const WRITES: u32 = 100;
-/// For anything that a node is waited for.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for any output from the nodes.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -45,14 +45,13 @@ pub(super) struct Arguments {
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let mut signals = Signals::listen()?;
     let program = process::target_program(arguments.target_program.as_deref())?;
-    let folder = tempfile::Builder::new().prefix("lunkeep-demo-").tempdir();
-    let folder =
-        folder.map_err(|error| Failure::local(format!("cannot create a temporary directory: {error}")))?;
-    let disk = folder.path().join("disk.raw");
+    let dir = tempfile::Builder::new().prefix("lunkeep-demo-").tempdir();
+    let dir = dir.map_err(|error| Failure::local(format!("cannot create a temporary directory: {error}")))?;
+    let disk = dir.path().join("disk.raw");
     let (target, url) = Process::target(&program, &disk, SIZE)?;
-    let mut cluster = Cluster::start(&url, folder.path(), &disk)?;
+    let mut cluster = Cluster::start(&url, dir.path(), &disk)?;
     let takeovers = tokio::select! {
-        takeovers = cluster.play(arguments) => takeovers?,
+        takeovers = cluster.run_takeovers(arguments) => takeovers?,
         () = signals.next() => return Err(Failure::local("stopped before the demonstration finished")),
     };
     let acknowledged = cluster.acknowledged;
@@ -74,35 +73,36 @@ struct Node {
 
 struct Cluster<'a> {
     url: &'a str,
-    folder: &'a Path,
+    dir: &'a Path,
     disk: &'a Path,
     nodes: Vec<Node>,
-    said: UnboundedReceiver<Said>,
-    says: UnboundedSender<Said>,
-    /// The newest write of each block that was acknowledged.
+    received: UnboundedReceiver<NodeOutput>,
+    sender: UnboundedSender<NodeOutput>,
+    /// The newest acknowledged write of each block.
     newest: Vec<Tag>,
     acknowledged: u64,
 }
 
 impl<'a> Cluster<'a> {
-    fn start(url: &'a str, folder: &'a Path, disk: &'a Path) -> Result<Self, Failure> {
-        let (says, said) = unbounded_channel();
+    fn start(url: &'a str, dir: &'a Path, disk: &'a Path) -> Result<Self, Failure> {
+        let (sender, received) = unbounded_channel();
         let newest = vec![(0, 0); usize::try_from(node::BLOCKS).unwrap_or_default()];
-        let mut cluster = Self { url, folder, disk, nodes: Vec::new(), said, says, newest, acknowledged: 0 };
+        let mut cluster =
+            Self { url, dir, disk, nodes: Vec::new(), received, sender, newest, acknowledged: 0 };
         for number in 1..=3 {
-            let node = cluster.begin(number)?;
+            let node = cluster.spawn_node(number)?;
             cluster.nodes.push(node);
         }
         Ok(cluster)
     }
 
-    fn begin(&self, number: u8) -> Result<Node, Failure> {
-        let process = Process::node(number, self.url, self.folder, self.says.clone())?;
+    fn spawn_node(&self, number: u8) -> Result<Node, Failure> {
+        let process = Process::node(number, self.url, self.dir, self.sender.clone())?;
         Ok(Node { number, process, stands_by: false, ended: false })
     }
 
-    /// All takeovers.
-    async fn play(&mut self, arguments: &Arguments) -> Result<Vec<Takeover>, Failure> {
+    /// Runs all takeovers.
+    async fn run_takeovers(&mut self, arguments: &Arguments) -> Result<Vec<Takeover>, Failure> {
         let mut owner = self.wait(|node, line| (line.what == "owns").then_some(node)).await?;
         show::begin(self.url, owner, arguments.json);
         let bar = output::progress_of(arguments.takeovers as usize, show::is_long(arguments.takeovers));
@@ -122,7 +122,7 @@ impl<'a> Cluster<'a> {
         Ok(takeovers)
     }
 
-    /// Has the owner die, and the next one write.
+    /// Injects a fault into the owner and waits for its successor's first write.
     async fn take_over(&mut self, owner: u8, fault: Fault) -> Result<Takeover, Failure> {
         let mut writes = 0;
         while writes < WRITES || self.nodes.iter().any(|node| node.number != owner && !node.stands_by) {
@@ -151,13 +151,13 @@ impl<'a> Cluster<'a> {
         let wrote = |node, line: &Line| (node == to && line.what == "wrote").then_some(line.at);
         let wrote = self.wait(wrote).await?;
         if fault == Fault::Frozen {
-            // It goes on with a write that it had begun, and is refused.
+            // Resume the old owner, whose next write must be rejected.
             self.signal(owner, Signal::CONT);
         }
         while self.nodes.iter().any(|node| node.number == owner && !node.ended) {
-            self.hear().await?;
+            self.next_line().await?;
         }
-        let again = self.begin(owner)?;
+        let again = self.spawn_node(owner)?;
         if let Some(node) = self.nodes.iter_mut().find(|node| node.number == owner) {
             *node = again;
         }
@@ -169,10 +169,10 @@ impl<'a> Cluster<'a> {
         self.nodes.iter().filter(|node| node.number == number).for_each(|node| node.process.signal(signal));
     }
 
-    /// Waits until `find` makes something of what a node says.
+    /// Waits until `find` accepts a line of node output.
     async fn wait<T>(&mut self, mut find: impl FnMut(u8, &Line) -> Option<T>) -> Result<T, Failure> {
         loop {
-            if let Some((node, line)) = self.hear().await?
+            if let Some((node, line)) = self.next_line().await?
                 && let Some(found) = find(node, &line)
             {
                 return Ok(found);
@@ -180,12 +180,11 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// What a node says next; none when one has ended.
-    async fn hear(&mut self) -> Result<Option<(u8, Line)>, Failure> {
-        let said = timeout(PATIENCE, self.said.recv()).await.ok().flatten();
-        let Said { node, line } = said.ok_or_else(|| {
-            Failure::local(format!("no output from the nodes for {} s", PATIENCE.as_secs()))
-        })?;
+    /// The next line of node output, or `None` if a node has exited.
+    async fn next_line(&mut self) -> Result<Option<(u8, Line)>, Failure> {
+        let received = timeout(TIMEOUT, self.received.recv()).await.ok().flatten();
+        let NodeOutput { node, line } = received
+            .ok_or_else(|| Failure::local(format!("no output from the nodes for {} s", TIMEOUT.as_secs())))?;
         let of = self.nodes.iter_mut().find(|known| known.number == node);
         let Some(line) = line else {
             of.into_iter().for_each(|known| known.ended = true);
@@ -211,7 +210,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Reads the image behind the target's back: each block must have its newest acknowledged write, or a newer one.
+    /// Reads the image file directly and checks that each block holds its newest acknowledged write or a
+    /// later one.
     fn check(&self) -> Result<(), Failure> {
         let image = std::fs::read(self.disk);
         let image = image.map_err(|error| Failure::local(format!("{}: {error}", self.disk.display())))?;

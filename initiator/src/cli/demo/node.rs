@@ -1,12 +1,11 @@
-//! One node of the demonstration, in a process of its own: it waits until the LUN is free or its owner is gone, takes it, and writes until it
-//! is told that it has lost it.
+//! One node of the demo, in its own process. It waits until the LUN is free or its owner has failed, claims
+//! it, and writes until it loses the claim. On SIGTERM it hands the LUN over cleanly.
 //!
-//! On SIGTERM it leaves the LUN in order.
+//! It prints one line per event: the monotonic clock in microseconds, the event's name, and its arguments.
 //!
-//! What happens it prints, a line each: microseconds of the machine's monotonic clock, a word, and what belongs to it.
-//!
-//! Nodes know of each other by a Unix socket each in one folder. Who is connected gets a byte now and then; an end, or silence, counts as the
-//! node's death. That is enough here because a wrong guess is harmless: the owner that was thought dead is fenced, and learns of it.
+//! Each node listens on a Unix socket in a shared directory and sends heartbeats to its clients. A closed or
+//! silent connection counts as the node's death. This is sufficient because a false suspicion is safe: the
+//! suspected owner is fenced and finds that out.
 
 use std::io::ErrorKind;
 use std::num::NonZeroU16;
@@ -34,18 +33,18 @@ use crate::cluster::claim::{ClaimKey, Departure, Event, Evidence, Failure as Cla
 use crate::iscsi::engine::{Config, Identity};
 use crate::iscsi::session::Timing;
 
-/// The tag of the demonstration's cluster.
+/// The demo's cluster tag.
 const CLUSTER: NonZeroU16 = NonZeroU16::MAX;
-/// Between two signs of life.
-const BEAT: Duration = Duration::from_millis(50);
-/// Silence after which a node counts as dead.
-const SILENCE: Duration = Duration::from_millis(200);
-/// What is said to those who listen: that one lives, and that one has left the LUN.
+/// The heartbeat interval.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
+/// The heartbeat timeout.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Heartbeat bytes: the node is alive, or it has released the LUN.
 const ALIVE: u8 = 1;
 const LEFT: u8 = 2;
-/// Between two writes.
+/// The delay between writes.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Blocks that are written, in turn.
+/// Number of blocks that are written in rotation.
 pub(super) const BLOCKS: u64 = 16;
 
 #[derive(Debug, Args)]
@@ -60,14 +59,14 @@ pub(in super::super) struct Arguments {
     folder: PathBuf,
 }
 
-/// Microseconds of the clock that all processes of the machine share.
+/// The system-wide monotonic clock, in microseconds.
 pub(super) fn now() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let (seconds, nanoseconds) = (time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs());
     seconds * 1_000_000 + nanoseconds / 1000
 }
 
-fn say(what: std::fmt::Arguments<'_>) {
+fn print_event(what: std::fmt::Arguments<'_>) {
     output::line(format_args!("{} {what}", now()));
 }
 
@@ -76,7 +75,7 @@ pub(in super::super) async fn run(arguments: &Arguments) -> Result<ExitCode, Fai
     let own = socket(folder, (*number).into());
     let listener = listen(&own).map_err(|error| Failure::local(format!("{}: {error}", own.display())))?;
     let (leaves, left) = watch::channel(false);
-    tokio::spawn(live(listener, left));
+    tokio::spawn(serve_heartbeats(listener, left));
     let mut signals = Signals::listen()?;
 
     let lun = Claimed::open(config(url, *number)?).await?;
@@ -84,7 +83,7 @@ pub(in super::super) async fn run(arguments: &Arguments) -> Result<ExitCode, Fai
     let epoch = claim(&lun, folder).await?;
     let steps: Vec<String> =
         lun.steps().iter().map(|step| format!("{}={}", step.what, step.took.as_micros())).collect();
-    say(format_args!("owns {epoch} {}", steps.join(" ")));
+    print_event(format_args!("owns {epoch} {}", steps.join(" ")));
 
     for number in 1_u32.. {
         let block = u64::from(number) % BLOCKS;
@@ -95,7 +94,7 @@ pub(in super::super) async fn run(arguments: &Arguments) -> Result<ExitCode, Fai
             force_unit_access: false,
         };
         match lun.submit(write).await {
-            Ok(_) => say(format_args!("wrote {block} {epoch} {number}")),
+            Ok(_) => print_event(format_args!("wrote {block} {epoch} {number}")),
             Err(error) if matches!(error.cause, Cause::ClaimLost(_) | Cause::ReservationConflict) => {
                 lost(&mut events).await;
                 return Ok(Exit::ClaimLost.into());
@@ -107,7 +106,7 @@ pub(in super::super) async fn run(arguments: &Arguments) -> Result<ExitCode, Fai
             error => Err(error),
         }) {
             if matches!(event, Event::Lost(_)) {
-                say(format_args!("lost"));
+                print_event(format_args!("lost"));
                 return Ok(Exit::ClaimLost.into());
             }
         }
@@ -116,9 +115,9 @@ pub(in super::super) async fn run(arguments: &Arguments) -> Result<ExitCode, Fai
             () = signals.next() => {
                 lun.park().await?;
                 leaves.send_replace(true);
-                say(format_args!("left"));
-                // For those who stand by, to hear of it.
-                sleep(SILENCE).await;
+                print_event(format_args!("left"));
+                // Give the standby nodes time to receive `LEFT`.
+                sleep(HEARTBEAT_TIMEOUT).await;
                 break;
             }
         }
@@ -126,17 +125,17 @@ pub(in super::super) async fn run(arguments: &Arguments) -> Result<ExitCode, Fai
     Ok(Exit::Success.into())
 }
 
-/// Waits until the claim says so too.
+/// Waits for the claim's `Lost` event and prints it.
 async fn lost(events: &mut tokio::sync::broadcast::Receiver<Event>) {
     loop {
         match events.recv().await {
-            Ok(Event::Lost(_)) | Err(RecvError::Closed) => return say(format_args!("lost")),
+            Ok(Event::Lost(_)) | Err(RecvError::Closed) => return print_event(format_args!("lost")),
             Ok(_) | Err(RecvError::Lagged(_)) => {}
         }
     }
 }
 
-/// A block that says who wrote it.
+/// A block filled with the writer's epoch and the write's number.
 fn tagged(epoch: u32, number: u32, block_len: u32) -> Bytes {
     [epoch, number].map(u32::to_be_bytes).concat().into_iter().cycle().take(block_len as usize).collect()
 }
@@ -153,7 +152,7 @@ fn config(url: &url::Url, number: u8) -> Result<ClaimedConfig, Failure> {
     Ok(ClaimedConfig { watch: Duration::from_millis(100), ..config })
 }
 
-/// Stands by until the LUN is ours.
+/// Waits as a standby until the LUN is claimed, and returns the epoch.
 async fn claim(lun: &Claimed, folder: &Path) -> Result<u32, Failure> {
     let mut departure = None;
     loop {
@@ -166,11 +165,11 @@ async fn claim(lun: &Claimed, folder: &Path) -> Result<u32, Failure> {
             Err(ClaimError::Failed(
                 ClaimFailure::Busy { holder: Some(holder) } | ClaimFailure::LostRace { now: Some(holder) },
             )) => {
-                say(format_args!("stands_by"));
-                departure = death(folder, holder).await;
-                say(format_args!("notices"));
+                print_event(format_args!("stands_by"));
+                departure = watch_holder(folder, holder).await;
+                print_event(format_args!("notices"));
             }
-            // Others are at it.
+            // Other nodes are claiming it.
             Err(ClaimError::Failed(ClaimFailure::Busy { .. } | ClaimFailure::LostRace { .. })) => {
                 sleep(PAUSE).await;
             }
@@ -179,17 +178,17 @@ async fn claim(lun: &Claimed, folder: &Path) -> Result<u32, Failure> {
     }
 }
 
-/// Waits until the node that holds the LUN leaves it, or counts as dead.
-async fn death(folder: &Path, holder: Key) -> Option<Departure> {
+/// Waits until the holder releases the LUN (`None`) or is considered dead.
+async fn watch_holder(folder: &Path, holder: Key) -> Option<Departure> {
     let node = ClaimKey::of(holder).map_or(0, |key| key.node.number());
     let why = match UnixStream::connect(socket(folder, node)).await {
         Err(error) => format!("it cannot be reached: {error}"),
         Ok(mut stream) => loop {
-            match timeout(SILENCE, stream.read_u8()).await {
+            match timeout(HEARTBEAT_TIMEOUT, stream.read_u8()).await {
                 Ok(Ok(LEFT)) => return None,
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => break format!("its connection ended: {error}"),
-                Err(_) => break format!("it was silent for {} ms", SILENCE.as_millis()),
+                Err(_) => break format!("it was silent for {} ms", HEARTBEAT_TIMEOUT.as_millis()),
             }
         },
     };
@@ -200,7 +199,7 @@ fn socket(folder: &Path, node: u16) -> PathBuf {
     folder.join(format!("node-{node}.sock"))
 }
 
-/// In the place of what an earlier life of the node has left.
+/// Binds the socket, replacing one left by an earlier incarnation.
 fn listen(path: &Path) -> std::io::Result<UnixListener> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -209,12 +208,12 @@ fn listen(path: &Path) -> std::io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
-/// Gives signs of life to all who ask for them.
-async fn live(listener: UnixListener, left: watch::Receiver<bool>) {
+/// Sends heartbeats to every client.
+async fn serve_heartbeats(listener: UnixListener, left: watch::Receiver<bool>) {
     while let Ok((mut stream, _)) = listener.accept().await {
         let mut left = left.clone();
         tokio::spawn(async move {
-            let mut beat = interval(BEAT);
+            let mut beat = interval(HEARTBEAT_INTERVAL);
             loop {
                 let sign = tokio::select! {
                     _ = beat.tick() => ALIVE,

@@ -1,4 +1,4 @@
-//! The processes of the demonstration: each is killed with its handle.
+//! The demo's child processes. Each is killed when its handle is dropped.
 
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader};
@@ -11,13 +11,13 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::super::failure::Failure;
 
-/// What a node said, or `None` when it has ended.
-pub(super) struct Said {
+/// A line from a node. `line` is `None` when the node has exited.
+pub(super) struct NodeOutput {
     pub(super) node: u8,
     pub(super) line: Option<Line>,
 }
 
-/// A line of a node: when, what, and what belongs to it.
+/// A parsed line of node output: timestamp, event name and arguments.
 pub(super) struct Line {
     pub(super) at: u64,
     pub(super) what: String,
@@ -30,7 +30,7 @@ impl Line {
         Some(Self { at: words.next()?.parse().ok()?, what: words.next()?, rest: words.collect() })
     }
 
-    /// Word number `at` as a number.
+    /// Parses argument `at` as a number.
     pub(super) fn number(&self, at: usize) -> Option<u32> {
         self.rest.get(at)?.parse().ok()
     }
@@ -44,7 +44,7 @@ impl Process {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
         if std::env::var_os("LUNKEEP_LOG").is_none() {
-            // What they say of sessions and reservations would drown the timeline.
+            // Session and reservation logs would clutter the timeline.
             command.env("LUNKEEP_LOG", "error");
         }
         let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
@@ -52,13 +52,13 @@ impl Process {
         Ok((Self(child), out))
     }
 
-    /// `serve` of a disk on the loopback interface, and the URL of the disk.
+    /// Starts a target that serves `disk` on loopback, and returns the disk's URL.
     pub(super) fn target(program: &Path, disk: &Path, size: u64) -> Result<(Self, String), Failure> {
         let disk = format!("{},size={size}", disk.display());
         let words = ["serve", "--json", "--listen", "127.0.0.1:0", "--disk", &disk].map(OsStr::new);
         let (process, out) = Self::start(program, &words)?;
         let mut text = String::new();
-        // The document may have several lines: it is complete when it can be read.
+        // The JSON may span several lines, so read until it parses.
         for line in BufReader::new(out).lines().map_while(Result::ok) {
             text.push_str(&line);
             if let Ok(document) = serde_json::from_str::<Value>(&text) {
@@ -71,35 +71,36 @@ impl Process {
         Err(Failure::local(format!("{} exited before serving the disk", program.display())))
     }
 
-    /// A node, whose lines go to `said`.
+    /// Starts a node and forwards its output to `output`.
     pub(super) fn node(
         number: u8,
         url: &str,
-        folder: &Path,
-        said: UnboundedSender<Said>,
+        dir: &Path,
+        output: UnboundedSender<NodeOutput>,
     ) -> Result<Self, Failure> {
         let program = std::env::current_exe();
         let program =
             program.map_err(|error| Failure::local(format!("cannot locate this program: {error}")))?;
         let text = number.to_string();
         let words = ["demo-node", url, "--number", &text, "--folder"].map(OsStr::new);
-        let (process, out) = Self::start(&program, &[&words[..], &[folder.as_os_str()]].concat())?;
+        let (process, out) = Self::start(&program, &[&words[..], &[dir.as_os_str()]].concat())?;
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
                 let line = Line::read(&line);
-                // Nobody listens when the demonstration is over.
-                if line.is_some() && said.send(Said { node: number, line }).is_err() {
+                // The receiver is dropped when the demo ends.
+                if line.is_some() && output.send(NodeOutput { node: number, line }).is_err() {
                     return;
                 }
             }
-            drop(said.send(Said { node: number, line: None }));
+            drop(output.send(NodeOutput { node: number, line: None }));
         });
         Ok(process)
     }
 
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(id) = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw) {
-            // Gone already, if this fails; it was not waited for, so the number is nobody else's.
+            // This fails only if the child has exited. It has not been reaped, so its PID cannot have been
+            // reused.
             let _ = kill_process(id, signal);
         }
     }
@@ -112,7 +113,7 @@ impl Drop for Process {
     }
 }
 
-/// The target's program: the one that was named, one beside this program, or one in `PATH`.
+/// Locates the target program: `named`, else next to this program, else in `PATH`.
 pub(super) fn target_program(named: Option<&Path>) -> Result<PathBuf, Failure> {
     const NAME: &str = "lunkeep-target";
     if let Some(named) = named {
@@ -120,7 +121,7 @@ pub(super) fn target_program(named: Option<&Path>) -> Result<PathBuf, Failure> {
     }
     let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join(NAME)));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = beside.into_iter().chain(std::env::split_paths(&path).map(|folder| folder.join(NAME)));
+    let found = beside.into_iter().chain(std::env::split_paths(&path).map(|dir| dir.join(NAME)));
     found.into_iter().find(|file| file.is_file()).ok_or_else(|| {
         Failure::usage(format!("{NAME} is neither next to this program nor in PATH; use --target-program"))
     })

@@ -1,4 +1,4 @@
-//! What the demonstration shows: the timeline of each takeover, or of many how long each step took.
+//! The demo's output: a timeline per takeover, or percentiles per step for long runs.
 
 use std::fmt::Write as _;
 
@@ -7,20 +7,20 @@ use serde_json::json;
 
 use super::super::output;
 
-/// Above this, takeovers are summed up and not shown one by one.
+/// With more takeovers than this, only a summary is shown.
 const SHOWN_MAX: u32 = 6;
-/// Characters of the longest bar.
+/// Width of the longest bar, in characters.
 const BAR: u64 = 30;
 
-/// What happens to an owner.
+/// The fault injected into an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Fault {
     /// SIGKILL.
     Killed,
-    /// SIGSTOP, and SIGCONT when another node writes.
+    /// SIGSTOP, then SIGCONT once another node has written.
     Frozen,
-    /// SIGTERM: it leaves the disk in order.
+    /// SIGTERM, which causes a clean handover.
     Asked,
 }
 
@@ -28,7 +28,7 @@ impl Fault {
     const ALL: [(Self, &'static str); 3] =
         [(Self::Killed, "killed"), (Self::Frozen, "frozen"), (Self::Asked, "asked")];
 
-    /// They take turns.
+    /// The faults are used in rotation.
     pub(super) const fn of_round(round: u32) -> Self {
         match round % 3 {
             0 => Self::Killed,
@@ -45,7 +45,7 @@ struct Step {
     microseconds: u64,
 }
 
-/// The steps, in their order, with what happens in each.
+/// The steps of a takeover, in order, with their descriptions.
 const STEPS: [(&str, &str); 8] = [
     ("detect", "another node detects the failure"),
     ("look", "read the current holder and its key"),
@@ -66,7 +66,7 @@ pub(super) struct Takeover {
     steps: Vec<Step>,
 }
 
-/// Reads a step as a node prints it: `name=microseconds`.
+/// Parses a step in the form `name=microseconds`.
 pub(super) fn step(text: &str) -> Option<(&'static str, u64)> {
     let (name, took) = text.split_once('=')?;
     let (name, _) = STEPS.into_iter().find(|(known, _)| *known == name)?;
@@ -74,7 +74,8 @@ pub(super) fn step(text: &str) -> Option<(&'static str, u64)> {
 }
 
 impl Takeover {
-    /// `times` are those of the fault, of its detection, of the claim and of the first write, in microseconds.
+    /// `times` has the timestamps of the fault, its detection, the claim and the first write, in
+    /// microseconds.
     pub(super) fn new(
         fault: Fault,
         from: u8,
@@ -100,7 +101,7 @@ impl Takeover {
     }
 }
 
-/// Whether so many takeovers are summed up.
+/// Whether a run is too long to show each takeover.
 pub(super) const fn is_long(takeovers: u32) -> bool {
     takeovers > SHOWN_MAX
 }
@@ -112,7 +113,7 @@ pub(super) fn begin(url: &str, owner: u8, json: bool) {
     }
 }
 
-/// Microseconds for people.
+/// Formats microseconds as milliseconds.
 fn milliseconds(microseconds: u64) -> String {
     format!("{}.{} ms", microseconds / 1000, microseconds % 1000 / 100)
 }
@@ -151,7 +152,7 @@ fn timeline(number: u32, Takeover { fault, from, to, epoch, steps }: &Takeover) 
     text
 }
 
-/// Of sorted values, the one that `percent` of them do not exceed.
+/// The nearest-rank percentile of sorted values.
 fn percentile(sorted: &[u64], percent: usize) -> u64 {
     let at = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
     sorted.get(at).copied().unwrap_or(0)
@@ -205,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeline_splits_the_outage_by_step_and_adds_up() {
+    fn timeline_steps_sum_to_total() {
         let commands = ["look=200", "register=100", "fence=300", "fence=100", "record=900", "other=5"];
         let commands = commands.into_iter().filter_map(step).collect();
         let takeover = Takeover::new(Fault::Killed, 1, 2, 7, [1000, 1400, 3400, 3900], commands);
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_values_that_were_measured() {
+    fn percentile_uses_nearest_rank() {
         let sorted: Vec<u64> = (1..=200).collect();
         assert_eq!([50, 99, 100].map(|percent| percentile(&sorted, percent)), [100, 198, 200]);
         assert_eq!(percentile(&[], 50), 0);

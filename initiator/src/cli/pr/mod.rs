@@ -1,7 +1,8 @@
-//! `pr`: the persistent reservations of a LUN, by hand.
+//! `pr`: inspects and changes a LUN's persistent reservations.
 //!
-//! Every call is a session of its own. Registrations belong to the initiator port, which the state folder and the path slot
-//! make the same at each call; with another `--slot` one is another node to the device.
+//! Each invocation opens its own session. Registrations belong to the initiator port, which the state
+//! directory and path slot keep stable across invocations. A different `--slot` is a different initiator port
+//! to the device.
 
 mod print;
 pub(super) mod values;
@@ -44,8 +45,8 @@ enum Action {
     Clear(Clear),
     /// Register another initiator and move the reservation to it.
     Move(Move),
-    /// Reserve a LUN whose target has lost its reservations (PERSISTENT RESERVATION INFORMATION LOST). This initiator becomes
-    /// the only registrant.
+    /// Reserve a LUN whose target has lost its reservations (PERSISTENT RESERVATION INFORMATION LOST). This
+    /// initiator becomes the only registrant.
     ReplaceLost(Replace),
 }
 
@@ -71,8 +72,8 @@ struct Register {
     /// Replace any existing key (REGISTER AND IGNORE EXISTING KEY).
     #[arg(long)]
     ignore: bool,
-    /// Keep registrations and the reservation across a power loss. Applies to the whole LUN; the most recent registration
-    /// decides.
+    /// Keep registrations and the reservation across a power loss. Applies to the whole LUN; the most recent
+    /// registration decides.
     #[arg(long)]
     aptpl: bool,
     /// Register on all target ports, not only that of the URL (ALL_TG_PT).
@@ -166,7 +167,7 @@ impl Action {
         }
     }
 
-    /// What to send; `None` for what only looks.
+    /// The PERSISTENT RESERVE OUT command to send, or `None` for a query.
     fn command(&self) -> Option<PersistentReserveOut> {
         let with = |key: Key| BasicList { key, ..BasicList::default() };
         Some(match self {
@@ -217,8 +218,9 @@ impl Action {
 }
 
 impl Action {
-    /// A registration is refused when the initiator gives another key than it has (SPC-4 §5.13.7), and none is zero.
-    fn explained(&self, error: Error) -> Failure {
+    /// Adds advice to a REGISTER conflict, which means that `--old-key` does not match the current key (SPC-4
+    /// §5.13.7). An unregistered initiator's key is zero.
+    fn explain(&self, error: Error) -> Failure {
         let conflict = matches!(&error, Error::Command { error, .. } if error.is_conflict());
         let (refusal, failure) = (error.to_string(), Failure::from(error));
         let Self::Register(Register { ignore: false, old_key, .. }) = self else { return failure };
@@ -240,7 +242,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let json = common.connection.json;
     match (&arguments.action, arguments.action.command()) {
         (_, Some(command)) => {
-            until_processed(|| lun.run(&command)).await.map_err(|error| arguments.action.explained(error))?;
+            until_processed(|| lun.run(&command)).await.map_err(|error| arguments.action.explain(error))?;
             print::done(json, &command, &node);
         }
         (Action::Keys(_), None) => {
@@ -261,7 +263,7 @@ async fn logout(lun: LunHandle) -> Result<(), Failure> {
     Ok(lun.session().clone().logout().await?)
 }
 
-/// What a device need not have: `None` when it says so, or has more registrations than this can tell of.
+/// Maps an optional query to `None` if it is unsupported or its result exceeds the allocation length.
 fn optional<T>(result: Result<T, Error>) -> Result<Option<T>, Failure> {
     match result {
         Ok(value) => Ok(Some(value)),

@@ -1,4 +1,4 @@
-//! What `pr` prints.
+//! Output of the `pr` commands.
 
 use std::fmt::Write as _;
 
@@ -31,9 +31,9 @@ struct Status {
     generation: u32,
     reservation: Option<Reservation>,
     keys: Vec<String>,
-    /// Absent when the device has no READ FULL STATUS, or more of them than that can tell of.
+    /// Absent if READ FULL STATUS is unsupported, or its result exceeds the allocation length.
     registrations: Option<Vec<Registration>>,
-    /// Absent when the device has no REPORT CAPABILITIES.
+    /// Absent if REPORT CAPABILITIES is unsupported.
     capabilities: Option<CapabilitiesPart>,
 }
 
@@ -41,7 +41,7 @@ struct Status {
 struct Reservation {
     r#type: u8,
     type_name: &'static str,
-    /// Absent when all registrants hold it.
+    /// Absent for the all registrants types.
     key: Option<String>,
 }
 
@@ -67,7 +67,7 @@ struct CapabilitiesPart {
     allow_commands: u8,
 }
 
-/// After a PERSISTENT RESERVE OUT.
+/// Prints the result of a PERSISTENT RESERVE OUT.
 pub(super) fn done(json: bool, command: &PersistentReserveOut, node: &Node) {
     let service_action = command.action().name();
     let (initiator, isid) = (node.name.to_string(), node.slot.identity().isid.to_string());
@@ -78,7 +78,7 @@ pub(super) fn done(json: bool, command: &PersistentReserveOut, node: &Node) {
     }
 }
 
-/// `pr keys`.
+/// Prints the output of `pr keys`.
 pub(super) fn keys(json: bool, keys: &ReadKeys) {
     if json {
         return output::json(&Keys { generation: keys.generation, keys: texts(keys) });
@@ -93,7 +93,7 @@ fn texts(keys: &ReadKeys) -> Vec<String> {
     keys.keys.iter().map(ToString::to_string).collect()
 }
 
-/// `pr status`.
+/// Prints the output of `pr status`.
 pub(super) fn status(
     json: bool,
     keys: &ReadKeys,
@@ -178,19 +178,19 @@ fn text(status: &Status) -> String {
             );
         }),
     }
-    if let Some(can) = &status.capabilities {
+    if let Some(caps) = &status.capabilities {
         let types: Vec<&str> = TYPES
             .iter()
-            .filter(|(kind, ..)| can.types.contains(&(*kind as u8)))
+            .filter(|(kind, ..)| caps.types.contains(&(*kind as u8)))
             .map(|(.., short)| *short)
             .collect();
         let features: Vec<&str> = [
-            (can.persist_through_power_loss, "APTPL"),
-            (can.persist_through_power_loss_active, "APTPL active"),
-            (can.specify_initiator_ports, "SPEC_I_PT"),
-            (can.all_target_ports, "ALL_TG_PT"),
-            (can.compatible_reservation_handling, "CRH"),
-            (can.replace_lost_reservation, "REPLACE LOST RESERVATION"),
+            (caps.persist_through_power_loss, "APTPL"),
+            (caps.persist_through_power_loss_active, "APTPL active"),
+            (caps.specify_initiator_ports, "SPEC_I_PT"),
+            (caps.all_target_ports, "ALL_TG_PT"),
+            (caps.compatible_reservation_handling, "CRH"),
+            (caps.replace_lost_reservation, "REPLACE LOST RESERVATION"),
         ]
         .into_iter()
         .filter(|(has, _)| *has)

@@ -1,8 +1,8 @@
-//! Keys, types and initiator ports as people write them.
+//! Parsers for reservation keys, types and initiator ports.
 
 use lunkeep_common::scsi::persistent::{Key, ReservationType, TransportId};
 
-/// Names and numbers of the types; `print` uses the first name.
+/// Each reservation type with its long and short name.
 pub(super) const TYPES: [(ReservationType, &str, &str); 6] = [
     (ReservationType::WriteExclusive, "write-exclusive", "we"),
     (ReservationType::ExclusiveAccess, "exclusive-access", "ea"),
@@ -21,7 +21,7 @@ pub(super) fn type_name(kind: ReservationType) -> &'static str {
     TYPES.iter().find(|(known, ..)| *known == kind).map_or("unknown", |(_, name, _)| name)
 }
 
-/// Reads a type.
+/// Parses a reservation type by number or name.
 pub(super) fn kind(text: &str) -> Result<ReservationType, String> {
     TYPES
         .iter()
@@ -34,7 +34,7 @@ pub(super) fn kind(text: &str) -> Result<ReservationType, String> {
         })
 }
 
-/// Reads a key: up to sixteen hexadecimal digits, with or without `0x`.
+/// Parses a key: up to 16 hexadecimal digits, with or without `0x`.
 pub(in super::super) fn key(text: &str) -> Result<Key, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     if digits.is_empty() || digits.len() > 16 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -43,7 +43,8 @@ pub(in super::super) fn key(text: &str) -> Result<Key, String> {
     u64::from_str_radix(digits, 16).map(Key).map_err(|error| error.to_string())
 }
 
-/// Reads an initiator port, `name,i,0x` and twelve hexadecimal digits (RFC 7143 §4.4.3), or a name alone.
+/// Parses an initiator name, optionally followed by `,i,0x` and a 12-digit hexadecimal ISID (RFC 7143
+/// §4.4.3).
 pub(super) fn transport_id(text: &str) -> Result<TransportId, String> {
     TransportId::from_text(text).map_err(|error| error.to_string())
 }
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_have_a_number_a_name_and_a_short_one() {
+    fn types_parse_by_number_or_name() {
         for (expected, name, short) in TYPES {
             for text in [name, short, &(expected as u8).to_string()] {
                 assert_eq!(kind(text), Ok(expected));
@@ -75,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read_as_they_are_printed() {
+    fn initiator_ports_round_trip() {
         let text = "iqn.2026-11.org:a,i,0x80000000001f";
         let TransportId::Port(port) = transport_id(text).unwrap() else { panic!("it has an ISID") };
         assert_eq!(port.to_string(), text);

@@ -1,4 +1,4 @@
-//! Commands and their times, of one session or of several.
+//! Command counts and latency histograms.
 
 use std::time::Duration;
 
@@ -6,23 +6,23 @@ use hdrhistogram::Histogram;
 
 use super::plan::Direction;
 
-/// Two significant digits more than anybody compares; a histogram of a minute then takes some hundred kilobytes at most.
+/// The histogram's precision. Three digits keep it within a few hundred kilobytes.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// The longest time that is told apart, in nanoseconds: the longest `--timeout`.
+/// The largest recordable latency, which equals the maximum `--timeout`.
 const LONGEST_NS: u64 = 3_600_000_000_000;
 
 #[derive(Clone, Debug)]
-pub(super) struct Tally {
-    /// Bytes of one command.
+pub(super) struct Stats {
+    /// Bytes per command.
     len: u64,
-    pub(super) reads: Times,
-    pub(super) writes: Times,
+    pub(super) reads: Latencies,
+    pub(super) writes: Latencies,
 }
 
-impl Tally {
+impl Stats {
     pub(super) fn new(len: u64) -> Self {
-        Self { len, reads: Times::default(), writes: Times::default() }
+        Self { len, reads: Latencies::default(), writes: Latencies::default() }
     }
 
     pub(super) fn count(&mut self, direction: Direction, time: Duration) {
@@ -32,13 +32,13 @@ impl Tally {
         }
     }
 
-    /// Commands.
+    /// The number of reads and writes.
     pub(super) fn commands(&self) -> u64 {
         self.reads.commands() + self.writes.commands()
     }
 
-    pub(super) fn bytes(&self, times: &Times) -> u64 {
-        times.commands() * self.len
+    pub(super) fn bytes(&self, latencies: &Latencies) -> u64 {
+        latencies.commands() * self.len
     }
 
     pub(super) fn add(&mut self, other: &Self) {
@@ -47,14 +47,14 @@ impl Tally {
     }
 }
 
-/// Times of commands.
+/// A latency histogram, allocated on first use.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Times(Option<Histogram<u64>>);
+pub(super) struct Latencies(Option<Histogram<u64>>);
 
-impl Times {
+impl Latencies {
     pub(super) fn count(&mut self, time: Duration) {
         if self.0.is_none() {
-            // The bounds are valid, so it is made.
+            // This cannot fail, since the bounds are valid constants.
             self.0 = Histogram::new_with_bounds(1, LONGEST_NS, SIGNIFICANT_DIGITS).ok();
         }
         if let Some(histogram) = &mut self.0 {
@@ -74,7 +74,7 @@ impl Times {
         }
     }
 
-    /// The time within which so many in a hundred commands ended, in microseconds; 0 without commands.
+    /// A latency percentile in microseconds, or 0 without samples.
     pub(super) fn percentile_us(&self, percentile: f64) -> f64 {
         self.0.as_ref().map_or(0.0, |histogram| us(histogram.value_at_percentile(percentile)))
     }
