@@ -1,343 +1,358 @@
-//! Every bound of the initiator, with its reason. Bounds of the protocol are in `lunkeep_common::limits`.
+//! The initiator's limits and timeouts, each with its reason. Protocol limits are in
+//! `lunkeep_common::limits`.
 
 use std::time::Duration;
 
-/// Commands that one session holds at a time, sent or waiting for the target's window. Deep enough to keep a fast target
-/// busy with small commands; each costs at most [`TRANSFER_LEN_MAX`] of memory.
+/// Commands per session, in flight or waiting for the command window. Enough to saturate a fast target with
+/// small commands. Each uses at most [`TRANSFER_LEN_MAX`] of memory.
 pub const TASKS_MAX: usize = 256;
 
-/// Longest data of one command in bytes. Targets state their own limit (Block Limits VPD page); this one bounds our memory.
+/// Bytes per command. This bounds our memory; targets state their own limit in the Block Limits VPD page.
 pub const TRANSFER_LEN_MAX: u32 = 16 * 1024 * 1024;
 
-/// Bytes of data that a session has handed out and whose memory it may use again: what one command brings at most.
+/// Bytes of returned read buffers that a session tracks for reuse, equal to the largest transfer.
 pub const REUSED_LEN_MAX: usize = TRANSFER_LEN_MAX as usize;
 
-/// Text responses of one exchange. A list of targets in the smallest data segments needs 128 of them.
+/// Text responses per exchange. A full target list in the smallest data segments needs 128.
 pub const TEXT_ROUNDS_MAX: u32 = 1024;
 
-/// Connections that are given up for one request that nothing answers, before the session is: a target that answers pings on three
-/// connections and this request on none has lost it for good.
+/// Connections dropped over one unanswered request before the session is dropped too. A target that answers
+/// pings on three connections but never the request has lost it.
 pub const CONNECTIONS_GIVEN_UP_MAX: u32 = 2;
 
-/// How long one address of a host has before the next is tried beside it. RFC 8305 §5 recommends this.
+/// Delay before a host's next address is tried in parallel, as RFC 8305 §5 recommends.
 pub const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
-/// The first and the longest pause between two tries to replace a lost connection. Short enough to come back well within a usual
-/// Time2Retain of 20 s, long enough not to flood a target that is starting.
+/// Initial backoff for replacing a lost connection. The range is short enough to reconnect within a typical
+/// Time2Retain of 20 s, and long enough not to flood a starting target.
 pub const REJOIN_PAUSE_MIN: Duration = Duration::from_millis(250);
-/// See [`REJOIN_PAUSE_MIN`].
+/// Maximum backoff for replacing a lost connection; see [`REJOIN_PAUSE_MIN`].
 pub const REJOIN_PAUSE_MAX: Duration = Duration::from_secs(4);
 
-/// Connections of one session: more gain nothing, and each is a socket at the target.
+/// Connections per session. More add no throughput, and each uses a socket at the target.
 pub const CONNECTIONS_MAX: u16 = 64;
 
-/// Redirections followed in one login, so that targets that point at each other end in an error.
+/// Redirections followed per login, which bounds redirect loops.
 pub const REDIRECTS_MAX: u32 = 4;
 
-/// Bytes of encoded PDUs that wait for the socket. More are encoded when these have left, so that sequence numbers and task
-/// management are never far from the wire.
+/// Bytes of encoded PDUs queued for the socket. A short queue keeps sequence numbers current and task
+/// management prompt.
 pub const OUTPUT_LEN_MAX: usize = 1024 * 1024;
 
-/// Path slots of one state folder: sessions that one node can have at a time under one name. Each claimed LUN needs one; each open one is a
-/// socket and a locked file, and a process usually has 1024 of both.
+/// Path slots per state directory, and so concurrent sessions per initiator name. Each claimed LUN needs one.
+/// Each open slot uses a socket and a lock file, of typically 1024 descriptors per process.
 pub const SLOTS_MAX: u16 = 256;
 
-/// How often TEST UNIT READY is tried while unit attentions are reported: each clears one, and a target queues few.
+/// Retries after unit attentions. Each retry clears one, and targets queue only a few.
 pub const UNIT_ATTENTIONS_MAX: u32 = 16;
 
-/// LUNs that REPORT LUNS may return; 16384 is all that single-level addressing has.
+/// LUNs accepted from REPORT LUNS, the full range of single-level addressing.
 pub const LUNS_MAX: usize = 16384;
 
-/// Bytes of one READ or WRITE of `read`, `write` and the block device, unless the target allows less.
+/// Bytes per READ or WRITE in `read`, `write` and the block device, unless the target's limit is lower.
 pub const CHUNK_LEN: u32 = 1024 * 1024;
 
-/// READs or WRITEs that `read` and `write` keep under way.
+/// Commands that `read` and `write` keep in flight.
 pub const PIPELINE_DEPTH: usize = 8;
 
-/// Sessions of one `bench`: as many as a target of a large cluster has, well within the usual limit of 1024 open files.
+/// Sessions per `bench` run: as many as a large cluster's target has, and below the usual limit of 1024 open
+/// files.
 pub const BENCH_SESSIONS_MAX: u16 = 1000;
 
-/// Longest data of one request of a block device in bytes; the provider holds it in memory, and what is longer can be cut by the caller.
+/// Bytes per block device request, which is held in memory. Callers can split longer ones.
 pub const REQUEST_LEN_MAX: u64 = 64 * 1024 * 1024;
 
-/// Bytes of one WRITE SAME unless the target allows less: few enough that it ends well within a command's time on a disk that really
-/// writes the zeroes.
+/// Bytes per WRITE SAME, unless the target's limit is lower. Small enough to finish within the command
+/// timeout on a disk that writes every block.
 pub const WRITE_SAME_LEN_MAX: u64 = 64 * 1024 * 1024;
 
-/// Descriptors of one UNMAP, so that its list fits 4 KiB.
+/// Descriptors per UNMAP, so that the parameter list fits in 4 KiB.
 pub const UNMAP_DESCRIPTORS_MAX: u32 = 255;
 
-/// Commands that a block device keeps under way at its target; below [`TASKS_MAX`], so that there is always room for those that ask what
-/// the device is, or that claim it.
+/// Commands that a block device keeps in flight. Below [`TASKS_MAX`], which leaves room for probes and claim
+/// commands.
 pub const COMMANDS_MAX: usize = TASKS_MAX - 16;
 
-/// Requests that a block device holds, under way or waiting; more wait at the caller.
+/// Requests in flight or queued in a block device. Further callers wait.
 pub const REQUESTS_MAX: usize = 1024;
 
-/// How often one command is sent again because it was aborted or refused. Busy states do not count: they may last.
+/// Retries of an aborted or rejected command. Busy statuses are not counted, since they may persist.
 pub const TRIES_MAX: u32 = 16;
 
-/// The first and the longest pause before a device that was busy is asked again.
+/// Initial backoff after a busy status.
 pub const BUSY_PAUSE_MIN: Duration = Duration::from_millis(2);
-/// See [`BUSY_PAUSE_MIN`].
+/// Maximum backoff after a busy status.
 pub const BUSY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Events of a block device that wait for a slow receiver; older ones are dropped.
+/// Block device events buffered for a slow receiver. Older ones are dropped.
 pub const EVENTS_MAX: usize = 256;
 
-/// Connections to portals that are tried at a time while a session is lost: the oldest is given up for a new one.
+/// Concurrent connection attempts while a session is down. A new attempt replaces the oldest.
 pub const DIALS_MAX: usize = 16;
 
-/// How long a login may take after a cut, at first: each that stalls doubles it, up to the limit for logins. What was begun before the
-/// network was gone again must not keep the next try from being made.
+/// Initial login timeout after a disconnect. It doubles with each stalled login, up to the configured limit,
+/// so that a login interrupted by another outage does not delay the next attempt.
 pub const RELOGIN_LIMIT_MIN: Duration = Duration::from_secs(1);
 
-/// How long a new claim waits for one of its ports to become active, and the pause between its attempts.
+/// How long a new claim waits for one of its ports to become active, and how often it polls.
 pub(crate) const ACTIVE_PORT_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const ACTIVE_PORT_POLL: Duration = Duration::from_millis(200);
 
-/// Unit attentions in a row that a claim's command is sent again after.
+/// Consecutive unit attentions after which a claim's command is retried.
 pub const CLAIM_ATTENTIONS_MAX: u32 = 32;
 
-/// Sessions that an attempt to claim a unit may lose: each costs its command again, and a target that cannot be reached is the caller's to
-/// wait for.
+/// Sessions that one claim attempt may lose. Each loss repeats a command; waiting for an unreachable target
+/// is left to the caller.
 pub const CLAIM_SESSIONS_MAX: u32 = 16;
 
-/// How often an attempt to claim a unit begins anew because others changed what it had read.
+/// Restarts of a claim attempt because other nodes changed the state that it had read.
 pub const CLAIM_ROUNDS_MAX: u32 = 8;
 
-/// Registrations that one who joins a shared claim ends for those who have left it. Each costs a change of the record at the target, and whoever
-/// comes next ends the others.
+/// Stale registrations of departed nodes that a node removes when it joins a shared claim. Each costs a state
+/// update at the target, and the next joiner removes the rest.
 pub const CLAIM_TIDIED_MAX: usize = 64;
 
-/// How often registrations that are too many for one command are read by two, since others changed them in between.
+/// Attempts to get a consistent READ KEYS and READ RESERVATION pair, which replaces READ FULL STATUS when
+/// there are too many registrations.
 pub const REGISTRATION_LOOKS_MAX: u32 = 16;
 
-/// Longest data of one NBD request, which clients are told: what the protocol recommends, and what clients assume without being told.
+/// Bytes per NBD request, as advertised to clients. This is the protocol's recommendation and clients'
+/// default.
 pub const NBD_TRANSFER_LEN_MAX: u32 = 32 * 1024 * 1024;
 
-/// NBD requests of one client under way. QEMU has 16, the kernel 128.
+/// Requests in flight per NBD client. QEMU uses 16 and the kernel 128.
 pub const NBD_REQUESTS_MAX: u32 = 128;
 
-/// Bytes of data of one NBD client under way, replies that it does not read included. Two of the longest requests.
+/// Bytes in flight per NBD client, including unread replies: two maximum-size requests.
 pub const NBD_BYTES_MAX: u32 = 2 * NBD_TRANSFER_LEN_MAX;
 
-/// NBD clients of one socket. Programs with several connections have four to sixteen.
+/// NBD clients per socket. Multi-connection clients use 4 to 16.
 pub const NBD_CLIENTS_MAX: usize = 32;
 
-/// Bytes of the data of one NBD option: a name of 4096 bytes, and as much besides.
+/// Bytes per NBD option: a 4096-byte name and as much again for other fields.
 pub const NBD_OPTION_LEN_MAX: u32 = 8192;
 
-/// Options of one NBD handshake; clients need fewer than ten.
+/// Options per NBD handshake. Clients need fewer than ten.
 pub const NBD_OPTIONS_MAX: u32 = 64;
 
-/// For an NBD handshake, so that silent clients do not keep their places.
+/// NBD handshake timeout, so that idle connections do not occupy client slots.
 pub const NBD_HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
 
-/// For a device to say what size it has, before an NBD client is told the one that is known.
+/// Timeout for refreshing the device size, after which an NBD client gets the cached size.
 pub const NBD_REFRESH_LIMIT: Duration = Duration::from_secs(3);
 
-/// Extents in one answer to NBD_CMD_BLOCK_STATUS; clients ask on from where it ends.
+/// Extents per NBD_CMD_BLOCK_STATUS reply. Clients request the rest separately.
 pub const NBD_EXTENTS_MAX: usize = 4096;
 
-/// For a client to take its last replies when its connection ends.
+/// How long a client may take to read its remaining replies when its connection closes.
 pub const NBD_REPLY_LIMIT: Duration = Duration::from_secs(5);
 
-/// Events of a claim that are kept for a receiver that lags.
+/// Claim events buffered for a slow receiver.
 pub const CLAIM_EVENTS_KEPT: usize = 256;
 
-/// Nodes of a cluster: a heartbeat names all of them, and fits a datagram of an Ethernet frame.
+/// Nodes per cluster. A heartbeat lists all of them and must fit in one Ethernet frame.
 pub const NODES_MAX: usize = 64;
 
-/// Networks between nodes. Each heartbeat is sent over all of them.
+/// Networks between nodes. Each heartbeat is sent on all of them.
 pub const NETWORKS_MAX: u8 = 8;
 
-/// Coordinator units: more make a race longer, and five survive the loss of two.
+/// Coordinator LUNs. Five tolerate the loss of two, and more would slow the race for them.
 pub const COORDINATORS_MAX: u8 = 5;
 
-/// The shortest and the longest time between heartbeats: below, the scheduling of an idle machine looks like silence; above, nobody would wait
-/// for a takeover.
+/// Minimum heartbeat interval. Below this, scheduling delays on an idle machine look like failures.
 pub const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
-/// See [`HEARTBEAT_MIN`].
+/// Maximum heartbeat interval. Above this, takeovers would be too slow to be useful.
 pub const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
 
-/// Heartbeats that may be missed before a node is suspected.
+/// Maximum number of missed heartbeats before a node is suspected.
 pub const MISSES_MAX: u32 = 100;
 
-/// Bytes of what a node says of itself to the others: the states of [`RESOURCES_MAX`] resources in each of [`GROUPS_MAX`] groups, and what operators want.
+/// Bytes of state that a node publishes to its peers: [`RESOURCES_MAX`] resource states in each of
+/// [`GROUPS_MAX`] groups, and the operator's desired state.
 pub const PEER_STATE_LEN_MAX: usize = 48 * 1024;
 
-/// Bytes of a configuration file of the node daemon: far more than the largest cluster needs.
+/// Size of the node daemon's configuration file, far above what the largest cluster needs.
 pub const CONFIG_LEN_MAX: u64 = 1024 * 1024;
 
-/// Bytes of a file with a secret: what has more is another file, or a device without an end.
+/// Size of a secret file. Anything larger is the wrong file or an endless device.
 pub const SECRET_FILE_LEN_MAX: usize = 64 * 1024;
 
-/// Fewest bytes of what the nodes of a cluster share: 96 bits of random ones in Base64. Who knows it can write to LUNs through the nodes.
+/// Minimum length of the cluster secret: 96 random bits in Base64. The secret allows writing to LUNs through
+/// the nodes.
 pub const CLUSTER_SECRET_LEN_MIN: usize = 16;
 
-/// Groups of a cluster. What a node says of all of them must fit [`PEER_STATE_LEN_MAX`].
+/// Groups per cluster. A node's state for all of them must fit in [`PEER_STATE_LEN_MAX`].
 pub const GROUPS_MAX: usize = 64;
 
-/// LUNs of one group; each is a session of every node that may run it.
+/// LUNs per group. Each needs a session on every node that may run the group.
 pub const LUNS_OF_GROUP_MAX: usize = 16;
 
-/// Resources of one group.
+/// Resources per group.
 pub const RESOURCES_MAX: usize = 64;
 
-/// Shortest time without a lease after which resources are killed: a machine under load stalls for as long as a part of it.
+/// Minimum time without a lease before resources are killed. A loaded machine can stall for a good part of
+/// this.
 pub const SELF_FENCE_MIN: Duration = Duration::from_millis(500);
 
-/// For killed processes to be gone, before another node counts on it.
+/// Time allowed for killed processes to exit before another node assumes that they have.
 pub const FENCE_SLACK: Duration = Duration::from_millis(500);
 
-/// Between two tries to claim a group's LUNs.
+/// Delay between attempts to claim a group's LUNs.
 pub const CLAIM_PAUSE: Duration = Duration::from_millis(200);
 
-/// Between two tries to claim a LUN that somebody outside the cluster holds.
+/// Delay between attempts to claim a LUN that is held from outside the cluster.
 pub const STRANGER_PAUSE: Duration = Duration::from_secs(5);
 
-/// The first and the longest pause before a resource that failed is started again; the very first restart is immediate.
+/// Initial backoff for restarting a failed resource. The first restart is immediate.
 pub const RESTART_PAUSE_MIN: Duration = Duration::from_secs(1);
-/// See [`RESTART_PAUSE_MIN`].
+/// Maximum backoff for restarting a failed resource.
 pub const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// Longest time that a node leaves a group alone because it failed there, unless `retry_after` is longer.
+/// Maximum time for which a node avoids a group that failed on it, unless `retry_after` is longer.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// Bytes of a line that a resource writes; a longer one is told as several.
+/// Bytes per line of resource output. Longer lines are split.
 pub const OUTPUT_LINE_MAX: usize = 4096;
 
-/// Lines of resources, and answers, that wait in a guard for its daemon. More lines are dropped, and a daemon that takes no answers counts as dead.
+/// Output lines and replies that a guard queues for its daemon. Further lines are dropped, and a daemon that
+/// reads no replies is considered dead.
 pub const GUARD_LINES_MAX: usize = 1024;
 
-/// The shortest time limit for the `monitor` of an OCF agent or a systemd unit: what most agents ask for in their metadata.
+/// Minimum `monitor` timeout of an OCF agent or systemd unit, the value that most agents' metadata suggests.
 #[cfg(feature = "node")]
 pub(crate) const AGENT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 
-/// For a guard to begin its exit when asked; then the daemon kills it. Less than [`FENCE_SLACK`].
+/// How long a guard has to begin exiting before the daemon kills it. Less than [`FENCE_SLACK`].
 #[cfg(feature = "node")]
 pub(crate) const GUARD_GRACE: Duration = Duration::from_millis(300);
 
-/// How long `stop` commands wait for killed processes to exit. One that is blocked in the kernel must not keep an address on the node.
+/// How long `stop` commands wait for killed processes to exit. One that is blocked in the kernel must not
+/// keep an address on the node.
 #[cfg(feature = "node")]
 pub(crate) const KILL_WAIT: Duration = Duration::from_millis(200);
 
-/// Between two keepalives to a watchdog device, whose shortest timeout is a second.
+/// Keepalive interval for a watchdog device, whose shortest timeout is one second.
 #[cfg(feature = "node")]
 pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Between two looks whether a resource that was started is there.
+/// Polling interval for the readiness of a started resource.
 pub const READY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Events that a node keeps in memory, and that a watcher may lag behind.
+/// Events that a node keeps in memory, which is also how far a watcher may lag.
 pub const JOURNAL_KEPT: usize = 1024;
 
-/// Bytes of the event log. One older file of this length is kept beside it.
+/// Size of the event log. One rotated file of the same size is kept.
 pub const JOURNAL_LEN_MAX: u64 = 8 * 1024 * 1024;
 
-/// Watchers of the control socket, and others that ask, at a time.
+/// Concurrent clients of the control socket, including watchers.
 pub const CONTROL_CLIENTS_MAX: usize = 64;
 
-/// Bytes of the name of a folder for sockets. The path of a socket has 107 (unix(7)), and one in the folder is bound with 14 after that of the folder.
+/// Length of the socket directory's path. A socket path has at most 107 bytes (unix(7)), of which 14 are
+/// needed within the directory.
 pub const SOCKETS_PATH_MAX: usize = 93;
 
-/// Bytes of a question at the control socket.
+/// Bytes per request on the control socket.
 pub const CONTROL_LINE_MAX: u64 = 4096;
 
-/// Between two tries to open a LUN of a group.
+/// Delay between attempts to open a group's LUN.
 pub const OPEN_PAUSE: Duration = Duration::from_millis(500);
 
-/// For one claim of a LUN, its fence included: the target may wait as long with that as its medium takes.
+/// Timeout for claiming one LUN. This includes the fence, for which the target waits on its storage.
 pub const CLAIM_LIMIT: Duration = Duration::from_secs(30);
 
-/// For a LUN to be parked, its flush included. Then it is left as it is, and whoever comes next asks this node.
+/// Timeout for flushing and parking a LUN. After that it is left as it is, and the next owner contacts this
+/// node.
 pub const PARK_LIMIT: Duration = Duration::from_secs(10);
 
-/// For a node that is asked to help to take a connection, to say who it is, and to answer a read. Longer than a healthy medium stalls.
+/// Timeout for a proxy node to accept a connection, identify itself or answer a read. Longer than healthy
+/// storage stalls.
 pub const HELP_SILENCE: Duration = Duration::from_secs(5);
 
-/// Between two looks whether a helper answers and the path is back.
+/// Polling interval for the proxy node's health and for the return of the direct path.
 pub const HELP_PAUSE: Duration = Duration::from_millis(500);
 
-/// How often in a row the path must be seen before a node returns to it.
+/// Consecutive successful probes of the direct path before a node returns to it.
 pub const PATH_LOOKS: u32 = 2;
 
-/// How often a claim is tried that continues another one: its holder may be leaving it at the same time.
+/// Attempts to continue another node's claim, whose holder may be releasing it concurrently.
 pub const CONTINUE_TRIES: u32 = 3;
 
-/// Owners that may ask a node for help at a time.
+/// Owners that may use one node as a proxy at a time.
 pub const HELPED_MAX: usize = 64;
 
-/// Bytes of what such an owner says before NBD begins.
+/// Bytes of the proxy request that precedes the NBD handshake.
 pub const PLEA_LEN_MAX: u16 = 4096;
 
-/// Bytes of data that a node sends to another with one code.
+/// Bytes of data per authenticated frame between nodes.
 pub const RELAY_FRAME_LEN: usize = 256 * 1024;
 
-/// How long a node looks for another one through which it reaches its LUNs, before the group goes elsewhere.
+/// How long a node searches for a proxy to its LUNs before the group moves to another node.
 pub const REDIRECT_LIMIT: Duration = Duration::from_secs(15);
 
-/// For portals to answer at the start once another one of the same LUN has.
+/// How long the remaining portals may take to respond at startup, once one portal of the LUN has.
 pub const PATH_GRACE: Duration = Duration::from_secs(1);
 
-/// How often a node looks at its timers. A lease is renewed as often.
+/// Interval of a node's timer checks and lease renewals.
 pub const TICK: Duration = Duration::from_millis(100);
 
-/// Lines that programs of a group may write in [`OUTPUT_WINDOW`]: as many as people read.
+/// Lines of output that a group's programs may log per [`OUTPUT_WINDOW`], about as many as a person can read.
 pub const OUTPUT_LINES_MAX: u32 = 200;
 
-/// See [`OUTPUT_LINES_MAX`].
+/// The window of [`OUTPUT_LINES_MAX`].
 pub const OUTPUT_WINDOW: Duration = Duration::from_secs(60);
 
-/// How long a guard of which nothing runs may hear nothing. It is told so after half of that.
+/// Lease length of an idle guard. It is renewed at half of this.
 pub const GUARD_REST: Duration = Duration::from_secs(60);
 
-/// After the end of a guard until the next one is started in advance: when a group has just left, the node has better things to do.
+/// Delay before a spare guard is started after one exits, so that it does not compete with a group's
+/// handover.
 pub const GUARD_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a member may say nothing of itself before groups are claimed without its word.
+/// How long to wait for a member's state before groups are claimed without it.
 pub const REPORT_WAIT: Duration = Duration::from_secs(3);
 
-/// For a node daemon to take a question.
+/// Timeout for a node daemon to accept a control request.
 pub const CONTROL_LIMIT: Duration = Duration::from_secs(5);
 
-/// Bytes of the name of a lock: as long as a path can be.
+/// Bytes per lock name, enough for any file path.
 pub const LOCK_NAME_LEN_MAX: usize = 4096;
 
-/// Bytes of a name that stand on the unit as they are. Six of the longest fit the smallest block.
+/// Longest lock name that is stored verbatim. Six such entries fit in the smallest block.
 pub const LOCK_PLAIN_NAME_LEN_MAX: usize = 64;
 
-/// For a command that lost its lock to end by itself; then it is killed. What it writes is refused already.
+/// How long a command that lost its lock may take to exit before it is killed. Its writes are already
+/// rejected.
 pub const LOCK_COMMAND_LIMIT: Duration = Duration::from_secs(5);
 
-/// Bytes of a node's state in one datagram, so that it fits an Ethernet frame.
+/// Bytes of node state per datagram, so that it fits in an Ethernet frame.
 pub const STATE_PART_LEN: usize = 1200;
 
-/// Rounds of agreement that storage is ahead of need, so that no view waits for a disk. A round takes milliseconds, and there are 2^52.
+/// Agreement rounds reserved on disk in advance, so that no view change waits for a write. A round takes
+/// milliseconds, and 2^52 are available.
 pub const EPOCHS_AHEAD: u64 = 64;
 
-/// How often one coordinator is tried while others write to it.
+/// Attempts on one coordinator LUN while other nodes write to it.
 pub const COORDINATOR_ROUNDS_MAX: u32 = 8;
 
-/// Events of membership that are kept for a receiver that lags.
+/// Membership events buffered for a slow receiver.
 pub const MEMBER_EVENTS_KEPT: usize = 256;
 
-/// Bytes of a datagram between nodes that are looked at; none is longer.
+/// Receive buffer size for datagrams between nodes. No valid datagram is longer.
 pub const DATAGRAM_LEN_MAX: usize = 2048;
 
-/// Datagrams that wait for the membership of a node; more are dropped, as networks do.
+/// Datagrams queued for the membership task. Further ones are dropped, like network loss.
 pub const DATAGRAMS_WAITING_MAX: usize = 1024;
 
-/// Between two notes in the log about nodes with another secret: heartbeats of such a node are many, and anybody can send some.
+/// Minimum interval between warnings about nodes with a different secret. Their heartbeats are frequent, and
+/// anyone can send some.
 pub const FOREIGN_NOTE_PAUSE: Duration = Duration::from_secs(60);
 
-/// Between two tries to write what a node must remember.
+/// Delay between attempts to write the membership state file.
 pub const MEMORY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long an answer to a command of a claim is waited for before the device is asked whether it was reset meanwhile; then again and again. Longer
-/// than such commands take, far shorter than the time after which they are given up.
+/// How long a claim's command may go unanswered before the device is probed for a reset, and the interval of
+/// further probes. Longer than such commands take, and far shorter than their timeout.
 pub const CLAIM_SILENCE: Duration = Duration::from_millis(300);
 
-/// How often a shared claim is tried again when others who begin at the same time were faster.
+/// Retries of a shared claim after losing a race with other starting nodes.
 pub const SHARED_CLAIM_TRIES: u32 = 10;
