@@ -321,11 +321,13 @@ fn cluster_takes_only_a_parked_default_claim_of_another_tag() {
     };
     assert!(takes(offered.key(), Some(peers(0))));
     assert!(!takes(offered.key(), None), "another `claim` command");
+    let mut with_standbys = KeyFlags::default();
+    with_standbys.heartbeat = true;
     for refused in [
         ClaimKey { kind: KeyKind::Exclusive, ..offered }.key(),
         ClaimKey { cluster: 0xbeef.try_into().unwrap(), ..offered }.key(),
         ClaimKey { node: id(1), ..offered }.key(),
-        offered.key_with(KeyFlags { heartbeat: true, ..KeyFlags::default() }),
+        offered.key_with(with_standbys),
     ] {
         assert!(!takes(refused, Some(peers(0))), "{refused}");
     }
