@@ -12,12 +12,14 @@ mod api {
 }
 
 mod compat {
+    mod cache_record;
     mod cluster;
     mod fixture;
     mod images;
     mod initiator;
     mod interface;
     mod metadata_area;
+    mod snapshots;
     mod target_state;
     mod tools;
 }

@@ -1,4 +1,4 @@
-//! A rolling upgrade from release 0.1.0: released and current nodes form one cluster and take the group from each other.
+//! A rolling upgrade from each release: released and current nodes form one cluster and take the group from each other.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -14,16 +14,15 @@ use rustix::process::Signal;
 use super::lab::{Lab, NAMES, PROGRAMS, online};
 use super::redirect::{Client, Tags};
 
-/// The commit of release 0.1.0.
-const RELEASE: &str = "e47cdf2";
-
-/// The programs in the directory `LUNKEEP_RELEASED`, or with `--full` those built from git. `None`: the test is skipped.
-fn released() -> Option<Programs> {
-    let directory = match std::env::var_os("LUNKEEP_RELEASED") {
-        Some(directory) => PathBuf::from(directory),
-        None if full() => build()?,
+/// The programs in `LUNKEEP_RELEASED/RELEASE`, or with `--full` those built from `commit`.
+/// `None`: the test is skipped.
+fn released(release: &str, commit: &str) -> Option<Programs> {
+    let given = std::env::var_os("LUNKEEP_RELEASED").map(|directory| PathBuf::from(directory).join(release));
+    let directory = match given.filter(|directory| directory.exists()) {
+        Some(directory) => directory,
+        None if full() => build(release, commit)?,
         None => {
-            skip("", "needs --full, or LUNKEEP_RELEASED with the programs of release 0.1.0");
+            skip("", &format!("needs --full, or the released programs in $LUNKEEP_RELEASED/{release}"));
             return None;
         }
     };
@@ -31,14 +30,14 @@ fn released() -> Option<Programs> {
     Some(Programs { target: program("lunkeep-target"), initiator: program("lunkeep-initiator") })
 }
 
-fn build() -> Option<PathBuf> {
-    let source = foreign::root().join(".build/released");
+fn build(release: &str, commit: &str) -> Option<PathBuf> {
+    let source = foreign::root().join(".build/released").join(release);
     std::fs::create_dir_all(&source).unwrap();
     let archive = source.join("source.tar");
     let mut git = Command::new("git");
-    git.current_dir(foreign::root()).args(["archive", RELEASE, "--output"]).arg(&archive);
+    git.current_dir(foreign::root()).args(["archive", commit, "--output"]).arg(&archive);
     if foreign::find("git").is_none() || !run(&mut git, PATIENCE).success() {
-        skip("", &format!("needs a git checkout that has commit {RELEASE}"));
+        skip("", &format!("needs a git checkout that has commit {commit}"));
         return None;
     }
     run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive), PATIENCE).expect_success();
@@ -104,8 +103,17 @@ impl Upgrade {
 }
 
 #[test]
-fn released_and_current_nodes_fail_over_to_each_other() {
-    let Some(released) = released() else { return };
+fn rolling_upgrade_from_0_1_0() {
+    roll("0.1.0", "e47cdf2");
+}
+
+#[test]
+fn rolling_upgrade_from_0_1_1() {
+    roll("0.1.1", "1321604");
+}
+
+fn roll(release: &str, commit: &str) {
+    let Some(released) = released(release, commit) else { return };
     // The target may be upgraded before the nodes or after them.
     for target in [released.target, PROGRAMS.target] {
         let lab = Lab::start_as(Programs { target, ..released });

@@ -1,7 +1,7 @@
-//! The state of cluster nodes (identity, membership, operator orders, event log) and the coordinator record.
+//! The state of cluster nodes (identity, membership, operator orders, event log, stop records) and the coordinator record.
 
 use std::fs;
-use std::net::{TcpListener, UdpSocket};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::cluster::membership::Record;
@@ -10,6 +10,7 @@ use lunkeep_tests::process::{Daemon, PATIENCE};
 use lunkeep_tests::target::{Folder, Programs, Target};
 use rustix::process::Signal;
 use serde_json::Value;
+use uuid::Uuid;
 
 use super::fixture;
 use super::tools::{self, TODAY, assert_includes, read_json, run};
@@ -19,32 +20,38 @@ pub(super) struct Cluster<'a> {
     programs: Programs,
     folder: &'a Folder,
     target: Target,
+    /// Where node `a` serves its metrics.
+    pub(super) metrics: SocketAddr,
 }
 
 impl<'a> Cluster<'a> {
     pub(super) fn new(programs: Programs, folder: &'a Folder) -> Self {
+        Self::with_resources(programs, folder, r#"{ name = "program", run = "exec sleep 600" }"#)
+    }
+
+    fn with_resources(programs: Programs, folder: &'a Folder, resources: &str) -> Self {
         let target = tools::serve(programs, folder, "--disk data.img,size=8M --disk coordinator.img,size=1M");
         let free_port = || {
             let tcp = TcpListener::bind("127.0.0.1:0").ok()?;
             Some((UdpSocket::bind(tcp.local_addr().ok()?).ok()?, tcp))
         };
-        let ports = [(); 2].map(|()| (0..100).find_map(|_| free_port()).expect("a free port"));
-        let [a, b] = ports.map(|(_, tcp)| tcp.local_addr().unwrap());
+        let ports = [(); 3].map(|()| (0..100).find_map(|_| free_port()).expect("a free port"));
+        let [a, b, metrics] = ports.map(|(_, tcp)| tcp.local_addr().unwrap());
         let (data, coordinator) = (target.url(0), target.url(1));
         let config = format!(
             r#"cluster = "lab"
             state = "state"
             join_wait = "1s"
-            node = [{{ name = "a", addresses = ["{a}"] }}, {{ name = "b", addresses = ["{b}"] }}]
+            node = [{{ name = "a", addresses = ["{a}"], metrics = "{metrics}" }}, {{ name = "b", addresses = ["{b}"] }}]
             coordinator = [{{ url = "{coordinator}" }}]
             [[group]]
             name = "data"
             nodes = ["a"]
             lun = [{{ url = "{data}" }}]
-            resource = [{{ name = "program", run = "exec sleep 600" }}]"#
+            resource = [{resources}]"#
         );
         folder.write("lab.toml", config);
-        Self { programs, folder, target }
+        Self { programs, folder, target, metrics }
     }
 
     pub(super) fn start(&self, node: &str) -> Daemon {
@@ -104,7 +111,11 @@ fn record(programs: Programs, folder: &Folder) {
     cluster.wait(|status| status["nodes"][1]["state"] == "absent" && status["quorate"] == true);
     stop(a);
     cluster.target.stop();
-    // These name the recording host's cgroups, whose processes a starting node kills.
+    remove_cgroup_lists(folder);
+}
+
+/// They name the recording host's cgroups, whose processes a starting node kills.
+fn remove_cgroup_lists(folder: &Folder) {
     for path in tools::find(folder.path(), &|name| name == "cgroups") {
         fs::remove_file(path).unwrap();
     }
@@ -142,5 +153,51 @@ fn a_node_resumes_with_its_state_and_its_coordinator() {
         assert!(log().starts_with(&old_log));
         assert_eq!(state("initiator/identity.json")["isid_seed"], identity["isid_seed"]);
         assert!(state("membership.json")["incarnation"].as_u64() > membership["incarnation"].as_u64());
+    }
+}
+
+/// Leaves the stop records of two resources, as a node does whose daemon and guard are killed together.
+fn record_started(programs: Programs, folder: &Folder) {
+    let commands = r#"start = "true", monitor = "true", stop = "echo $NAME >> stopped""#;
+    let resources = format!(
+        r#"{{ name = "files", {commands}, env = {{ NAME = "first" }} }},
+        {{ name = "server", {commands}, env = {{ NAME = "second" }}, after = ["files"] }}"#
+    );
+    let cluster = Cluster::with_resources(programs, folder, &resources);
+    let nodes = ["b", "a"].map(|node| cluster.start(node));
+    cluster.online();
+    let paths = tools::find(&folder.file("state/lab/a/started"), &|_| true);
+    let records: Vec<_> = paths.into_iter().map(|path| (fs::read(&path).unwrap(), path)).collect();
+    assert_eq!(records.len(), 2);
+    cluster.ask("stop data");
+    nodes.into_iter().for_each(stop);
+    cluster.target.stop();
+    for (bytes, path) in records {
+        fs::write(path, bytes).unwrap();
+    }
+    fs::remove_file(folder.file("stopped")).unwrap();
+    remove_cgroup_lists(folder);
+}
+
+#[test]
+fn stop_records_are_executed() {
+    for archive in fixture::archives("stop-records", record_started) {
+        for rebooted in [false, true] {
+            let folder = archive.unpack();
+            let records = || tools::find(&folder.file("state/lab/a/started"), &|_| true);
+            for path in records() {
+                let mut record = read_json(&path);
+                record["boot"] = if rebooted { Uuid::max() } else { tools::boot_id() }.to_string().into();
+                fs::write(path, record.to_string()).unwrap();
+            }
+            // Today's configuration has neither resource, so only the records say how to stop them.
+            let cluster = Cluster::new(TODAY, &folder);
+            let a = cluster.start("a");
+            let stopped = || fs::read_to_string(folder.file("stopped")).unwrap_or_default();
+            cluster.wait(|_| stopped().lines().count() >= 2);
+            stop(a);
+            assert_eq!(stopped(), "second\nfirst\n");
+            assert!(records().is_empty(), "{:?}", records());
+        }
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn archives(name: &str, write: impl FnOnce(Programs, &Folder)) -> Vec
 pub(super) struct Archive(PathBuf);
 
 impl Archive {
-    /// A fresh copy, with the modification times that VHD parent locators depend on.
+    /// A fresh copy, with extended attributes and with the modification times that VHD parent locators depend on.
     pub(super) fn unpack(&self) -> Folder {
         let folder = Folder::new();
         println!("unpacking {}", self.0.display());
@@ -61,6 +61,12 @@ pub(super) fn origin(folder: &Folder) -> String {
 
 fn tar(mode: &[&str], archive: &Path, folder: &Folder, rest: &[&str]) {
     let mut command = Command::new("tar");
-    command.args(mode).arg(archive).arg("-C").arg(folder.path()).args(rest);
+    command
+        .args(["--xattrs", "--xattrs-include=user.*"])
+        .args(mode)
+        .arg(archive)
+        .arg("-C")
+        .arg(folder.path())
+        .args(rest);
     process::run(&mut command, PATIENCE).expect_success();
 }

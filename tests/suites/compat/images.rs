@@ -1,7 +1,7 @@
-//! Images: snapshot chains, and a VHDX with its metadata sidecar after `kill -9`.
+//! Images: snapshot chains, and a dynamic disk with its metadata sidecar after `kill -9`.
 
 use std::fs;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 
 use lunkeep_tests::target::{Folder, Programs};
 use uuid::Uuid;
@@ -50,11 +50,21 @@ fn check_chain(format: &str) {
 }
 
 #[test]
-fn unflushed_vhdx_writes_of_a_killed_release_are_recovered() {
+fn vhdx_sidecar_is_replayed() {
+    check_sidecar("vhdx");
+}
+
+#[test]
+fn vhd_sidecar_is_replayed() {
+    check_sidecar("vhd");
+}
+
+fn check_sidecar(format: &str) {
+    let disk = format!("disk.{format}");
     let record = |programs: Programs, folder: &Folder| {
-        let create = "image create disk.vhdx --size 8M --block-size 1M";
-        run(programs.target, folder, create).expect_success();
-        let target = serve(programs, folder, "--disk disk.vhdx --no-control");
+        let create = format!("image create {disk} --size 8M --block-size 1M");
+        run(programs.target, folder, &create).expect_success();
+        let target = serve(programs, folder, &format!("--disk {disk} --no-control"));
         let mut peer = login(&target, 1);
         write_pattern(&mut peer, 1);
         flush(&mut peer);
@@ -62,27 +72,29 @@ fn unflushed_vhdx_writes_of_a_killed_release_are_recovered() {
         write_pattern(&mut peer, 6);
         target.kill();
     };
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-    let this_boot = Uuid::parse_str(boot.trim()).unwrap();
-    for archive in fixture::archives("vhdx-killed", record) {
+    for archive in fixture::archives(&format!("{format}-killed"), record) {
         // After a reboot the sidecar is void. That is also the control: the image alone lacks the last two writes.
-        for (boot, seeds) in [(this_boot, &[1, 3, 6][..]), (Uuid::max(), &[1])] {
+        for (boot, seeds) in [(tools::boot_id(), &[1, 3, 6][..]), (Uuid::max(), &[1])] {
             let folder = archive.unpack();
-            rebind_sidecar(&folder, boot);
-            let target = serve(TODAY, &folder, "--disk disk.vhdx");
+            rebind_sidecar(&folder, &disk, boot);
+            let target = serve(TODAY, &folder, &format!("--disk {disk}"));
             assert_content(&target, seeds);
             target.stop();
-            run(TODAY.target, &folder, "image check disk.vhdx").expect_success();
+            run(TODAY.target, &folder, &format!("image check {disk}")).expect_success();
         }
     }
 }
 
 /// The sidecar is named after the image's inode and holds the host's boot ID in bytes 16 to 31. No archive can keep
 /// these two valid, so they are set here. Everything else is as the release wrote it.
-fn rebind_sidecar(folder: &Folder, boot: Uuid) {
+fn rebind_sidecar(folder: &Folder, disk: &str, boot: Uuid) {
     let found = tools::find(folder.path(), &|name| name.starts_with(".lunkeep-open-"));
-    let sidecar =
-        folder.file(&format!(".lunkeep-open-{}", folder.file("disk.vhdx").metadata().unwrap().ino()));
-    fs::rename(&found[0], &sidecar).unwrap();
-    fs::OpenOptions::new().write(true).open(sidecar).unwrap().write_all_at(boot.as_bytes(), 16).unwrap();
+    let mut bytes = fs::read(&found[0]).unwrap();
+    bytes[16..32].copy_from_slice(boot.as_bytes());
+    if disk.ends_with(".vhd") {
+        let checksum = crc32c::crc32c(&bytes[..124]);
+        bytes[124..128].copy_from_slice(&checksum.to_be_bytes());
+    }
+    fs::remove_file(&found[0]).unwrap();
+    folder.write(&format!(".lunkeep-open-{}", folder.file(disk).metadata().unwrap().ino()), bytes);
 }

@@ -4,9 +4,11 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 
 use lunkeep_tests::process::Daemon;
-use lunkeep_tests::target::{Folder, Programs};
+use lunkeep_tests::target::{Folder, Programs, Target};
+use serde_json::Value;
 
 use super::fixture;
+use super::target_state::rebind;
 use super::tools::{self, MIB, TODAY, assert_includes, json, pattern, run, serve};
 
 const DISK: &str = "--disk disk.img,size=8M";
@@ -29,14 +31,17 @@ fn the_initiator_keeps_its_port_and_so_its_reservation() {
     }
 }
 
+/// Claims LUN 0 and returns the epoch.
+fn claim(programs: Programs, folder: &Folder, target: &Target, flags: &str) -> Value {
+    let line = format!("claim {} --node 3 {flags} --json -- true", target.url(0));
+    json(programs.initiator, folder, &line)["epoch"].clone()
+}
+
 #[test]
 fn claims_continue_from_the_epoch_in_the_claim_record() {
-    let claim = |programs: Programs, folder: &Folder, url: &str| {
-        json(programs.initiator, folder, &format!("claim {url} --node 3 --json -- true"))["epoch"].clone()
-    };
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, DISK);
-        assert_eq!([(); 2].map(|()| claim(programs, folder, &target.url(0))), [1, 2]);
+        assert_eq!([(); 2].map(|()| claim(programs, folder, &target, "--layout last-mib")), [1, 2]);
         target.stop();
         // Reservation keys hold the epoch too. Without them only the record has it.
         fs::remove_dir_all(folder.file("disk.img.lunkeep")).unwrap();
@@ -44,7 +49,24 @@ fn claims_continue_from_the_epoch_in_the_claim_record() {
     for archive in fixture::archives("claim-record", record) {
         let folder = archive.unpack();
         let target = serve(TODAY, &folder, DISK);
-        assert_eq!(claim(TODAY, &folder, &target.url(0)), 3);
+        assert_eq!(claim(TODAY, &folder, &target, ""), 3);
+    }
+}
+
+#[test]
+fn whole_disk_claim_record_is_kept() {
+    let record = |programs: Programs, folder: &Folder| {
+        let target = serve(programs, folder, DISK);
+        assert_eq!([(); 2].map(|()| claim(programs, folder, &target, "--layout whole-disk")), [1, 2]);
+        target.stop();
+        fs::remove_file(folder.file("disk.img.lunkeep/reservations.json")).unwrap();
+    };
+    for archive in fixture::archives("claim-whole-disk", record) {
+        let folder = archive.unpack();
+        rebind(&folder);
+        let target = serve(TODAY, &folder, DISK);
+        assert_eq!(claim(TODAY, &folder, &target, ""), 3);
+        assert!(fs::read(folder.file("disk.img")).unwrap().iter().all(|byte| *byte == 0));
     }
 }
 
@@ -68,6 +90,7 @@ fn locks_in_the_lock_area_are_still_held() {
     };
     for archive in fixture::archives("lock-area", record) {
         let folder = archive.unpack();
+        rebind(&folder);
         let target = serve(TODAY, &folder, DISK);
         let lock = |line: &str| run(TODAY.initiator, &folder, &format!("lock {} {line}", target.url(0)));
         let list = tools::parse(&lock("--list --json").expect_success());

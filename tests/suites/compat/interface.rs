@@ -18,20 +18,27 @@ type Facts = BTreeSet<String>;
 
 #[track_caller]
 fn assert_kept(name: &str, list: fn(Programs) -> Facts) {
+    assert_kept_or(name, |_| false, list);
+}
+
+/// `still_holds` decides about a released fact that today's list lacks.
+#[track_caller]
+fn assert_kept_or(name: &str, still_holds: fn(&str) -> bool, list: fn(Programs) -> Facts) {
     let text = |facts: Facts| facts.into_iter().map(|fact| fact + "\n").collect::<String>();
     let releases = fixture::files(name, |programs, path| fs::write(path, text(list(programs))).unwrap());
     let today = list(TODAY);
     for path in releases {
         let released = fs::read_to_string(&path).unwrap();
         assert!(!released.is_empty(), "{} is empty", path.display());
-        let lost: Vec<_> = released.lines().filter(|fact| !today.contains(*fact)).collect();
+        let lost: Vec<_> =
+            released.lines().filter(|fact| !today.contains(*fact) && !still_holds(fact)).collect();
         assert!(lost.is_empty(), "no longer true of {}:\n{}", path.display(), lost.join("\n"));
     }
 }
 
 #[test]
 fn commands_and_flags_are_kept() {
-    assert_kept("flags.txt", |programs| {
+    assert_kept_or("flags.txt", is_alias, |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         for (name, program) in [("target", programs.target), ("initiator", programs.initiator)] {
             // `generate` is hidden from the help, but packagers use it.
@@ -45,6 +52,42 @@ fn commands_and_flags_are_kept() {
         }
         facts
     });
+}
+
+/// Whether a long option that the help no longer lists is still accepted in its released form.
+fn is_alias(fact: &str) -> bool {
+    let (command, form) = fact.split_once(": ").unwrap();
+    let (program, command) = command.split_once(' ').unwrap_or((command, ""));
+    let program = if program == "target" { TODAY.target } else { TODAY.initiator };
+    let parse = |option: &str| run(program, &Folder::new(), &format!("{command} {option} -h"));
+    let takes_value = |option: &str| {
+        let outcome = parse(&format!("{option}=1"));
+        outcome.success() || outcome.stderr.contains("invalid value '1'")
+    };
+    form.starts_with("--")
+        && match form.split(' ').collect::<Vec<_>>()[..] {
+            [option] => parse(option).success(),
+            [option, "VALUE"] => takes_value(option),
+            [option, "[VALUE]"] => parse(option).success() && takes_value(option),
+            [option, choice] => parse(&format!("{option}={choice}")).success(),
+            _ => false,
+        }
+}
+
+#[test]
+fn alias_check_rejects_lost_flags() {
+    for (fact, holds) in [
+        ("initiator claim: --json", true),
+        ("initiator claim: --mode VALUE", true),
+        ("initiator claim: --mode shared", true),
+        ("initiator claim: --json VALUE", false),
+        ("initiator claim: --mode", false),
+        ("initiator claim: --mode unknown", false),
+        ("initiator claim: --unknown VALUE", false),
+        ("target unknown: --json", false),
+    ] {
+        assert_eq!(is_alias(fact), holds, "{fact}");
+    }
 }
 
 fn first_word(text: &str) -> Option<String> {
@@ -91,7 +134,7 @@ fn arguments(help: &str) -> Vec<String> {
 #[test]
 fn configuration_keys_are_accepted() {
     let secrets = [("USER_SECRET", "correct-horse-battery"), ("OWN_SECRET", "staple of the target")];
-    let check = |programs: Programs, path: &std::path::Path| {
+    let check = |path: &std::path::Path| {
         let folder = Folder::new();
         fs::copy(path, folder.file("config.toml")).unwrap();
         folder.write("user.secret", secrets[0].1);
@@ -99,17 +142,15 @@ fn configuration_keys_are_accepted() {
         folder.write("data.img", [0; 4096]);
         fs::create_dir(folder.file("parents")).unwrap();
         let mut command = if path.ends_with("node.toml") {
-            tools::command(programs.initiator, &folder, "node config.toml --name a --check")
+            tools::command(TODAY.initiator, &folder, "node config.toml --name a --check")
         } else {
-            tools::command(programs.target, &folder, "serve config.toml --check")
+            tools::command(TODAY.target, &folder, "serve config.toml --check")
         };
         process::run(command.envs(secrets), PATIENCE).expect_success();
     };
-    for name in ["target.toml", "target-env.toml", "node.toml"] {
+    for name in ["target.toml", "target-env.toml", "target-ceph.toml", "node.toml"] {
         // Written by hand, so a release has a file of its own only if it adds keys.
-        let releases =
-            fixture::files(name, |programs, _| check(programs, &fixture::root().join("0.1.0").join(name)));
-        releases.iter().for_each(|path| check(TODAY, path));
+        fixture::files(name, |_, _| {}).iter().for_each(|path| check(path));
     }
 }
 
@@ -234,6 +275,51 @@ fn output_of_serve_ctl_and_the_initiator_is_kept() {
 }
 
 #[test]
+fn output_of_snapshots_and_clones_is_kept() {
+    assert_kept("output-snapshots.txt", |programs| {
+        let (mut facts, folder) = (Facts::new(), Folder::new());
+        run(programs.target, &folder, "image create golden.vhdx --size 8M").expect_success();
+        let _target = serve(programs, &folder, "--disk a.vhdx,size=8M --control sock");
+        let lines = [
+            "ctl --socket sock --json snapshot create one",
+            "ctl --socket sock --json snapshot create one",
+            "ctl --socket sock --json snapshot list",
+            "ctl --socket sock --json snapshot revert one",
+            "ctl --socket sock --json snapshot delete one",
+            "ctl --socket sock --json lun clone golden.vhdx b.vhdx",
+            "ctl --socket sock --json lun limit 1 --iops 100 --bandwidth 10M",
+            "ctl --socket sock --json gateway list",
+            "ctl --socket sock save",
+        ];
+        outputs(&mut facts, programs.target, &folder, "", &lines);
+        facts
+    });
+}
+
+#[test]
+fn output_of_claims_is_kept() {
+    assert_kept("output-claims.txt", |programs| {
+        let (mut facts, folder) = (Facts::new(), Folder::new());
+        let target =
+            serve(programs, &folder, "--disk a.img,size=8M --disk b.img,size=8M --disk c.img,size=8M");
+        let lines = [
+            "attach URL/0 --also 1 --json -- true",
+            "claim URL/0 --status --json",
+            "claim URL/0 --layout last-mib --json -- false",
+            "claim URL/0 --migrate --json",
+            "claim URL/0 --standby --json -- true",
+            "claim URL/0 --release --json",
+            "claim URL/1 --mode shared --json -- true",
+            "lock URL/2 name -- true",
+            "lock URL/2 --list --json",
+        ];
+        let url = format!("iscsi://{}/{IQN}", target.portal());
+        outputs(&mut facts, programs.initiator, &folder, &url, &lines);
+        facts
+    });
+}
+
+#[test]
 fn output_of_the_cluster_commands_is_kept() {
     assert_kept("output-cluster.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
@@ -242,8 +328,21 @@ fn output_of_the_cluster_commands_is_kept() {
         let nodes = ["a", "b"].map(|node| cluster.start(node));
         fields(&mut facts, "cluster status: ", &cluster.online());
         cluster.ask("events").iter().for_each(|event| fields(&mut facts, "cluster events: ", event));
+        metrics(&mut facts, &Door::Web(cluster.metrics, None).ask("GET", "/metrics", None).body);
         nodes.into_iter().for_each(cluster::stop);
         facts
+    });
+}
+
+/// Hosts match multipath and driver rules against these fields, and Windows builds device IDs from them.
+#[test]
+fn inquiry_identity_is_kept() {
+    assert_kept("inquiry.txt", |programs| {
+        let folder = Folder::new();
+        let target = serve(programs, &folder, "--disk a.img,size=1M");
+        let data = login(&target, 1).command_in(0, &[0x12, 0, 0, 0, 255, 0], 255).data;
+        let fields = [("vendor", 8..16), ("product", 16..32), ("revision", 32..36)];
+        fields.map(|(name, range)| format!("{name} {:?}", String::from_utf8_lossy(&data[range]))).into()
     });
 }
 
@@ -283,15 +382,20 @@ fn routes_and_metrics_are_kept() {
         fields(&mut facts, "GET /health gives ", &get("/health").json());
         fields(&mut facts, "GET /v1/unknown gives ", &get("/v1/unknown").json());
 
-        for sample in get("/metrics").body.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            let (name, rest) = sample.split_once(['{', ' ']).unwrap();
-            facts.insert(format!("metric {name}"));
-            for (label, _) in rest.split("\",").filter_map(|pair| pair.split_once("=\"")) {
-                facts.insert(format!("metric {name} {{{label}}}"));
-            }
-        }
+        metrics(&mut facts, &get("/metrics").body);
         facts
     });
+}
+
+/// Adds the name and the labels of each sample.
+fn metrics(facts: &mut Facts, page: &str) {
+    for sample in page.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (name, rest) = sample.split_once(['{', ' ']).unwrap();
+        facts.insert(format!("metric {name}"));
+        for (label, _) in rest.split("\",").filter_map(|pair| pair.split_once("=\"")) {
+            facts.insert(format!("metric {name} {{{label}}}"));
+        }
+    }
 }
 
 /// Adds the fields that `schema` describes. Names of schemas and the way they are combined are free to change.

@@ -20,7 +20,6 @@ fn state_beside_the_image_is_kept() {
     check("state-beside-image", "--disk disk.vhdx,size=8M");
 }
 
-/// The archives have designators of NAA 3h.
 #[test]
 fn an_identity_with_naa_5_is_kept() {
     use lunkeep_target::store::{HostFiles, LunIdentity, record};
@@ -141,9 +140,10 @@ pub(super) fn rebind(folder: &Folder) {
     let here = folder.path().canonicalize().unwrap();
     let image = tools::find(&here, &|name| name.starts_with("disk."))[0].metadata().unwrap();
     let born = image.created().ok().map(|time| time.duration_since(UNIX_EPOCH).unwrap().as_nanos());
-    for path in tools::find(&here, &|name| {
+    let records = tools::find(&here, &|name| {
         ["content.json", "identity.json", "image.json", "moved.json"].contains(&name)
-    }) {
+    });
+    for path in records.into_iter().filter(|path| !path.starts_with(here.join("initiator"))) {
         let text = fs::read_to_string(&path).unwrap();
         let text = text.replace(&fixture::origin(folder), here.to_str().unwrap());
         let [mut header, mut body] = <[Value; 2]>::try_from(tools::parse(&text)).unwrap();

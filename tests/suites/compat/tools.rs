@@ -5,9 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lunkeep_tests::process::{self, Outcome, PATIENCE};
+use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::wire::Peer;
+use rustix::fs::XattrFlags;
 use serde_json::Value;
+use uuid::Uuid;
 
 pub(super) const TODAY: Programs = lunkeep_tests::programs!();
 pub(super) const IQN: &str = "iqn.2026-11.org.example:compat";
@@ -44,6 +47,29 @@ pub(super) fn parse(text: &str) -> Vec<Value> {
 
 pub(super) fn read_json(path: &Path) -> Value {
     parse(&fs::read_to_string(path).unwrap()).swap_remove(0)
+}
+
+pub(super) fn boot_id() -> Uuid {
+    Uuid::parse_str(fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap().trim()).unwrap()
+}
+
+/// The extended attributes of `path` whose name starts with `prefix`.
+pub(super) fn attributes(path: &Path, prefix: &str) -> Vec<(String, Vec<u8>)> {
+    let mut buffer = [0; 4096];
+    let len = rustix::fs::listxattr(path, &mut buffer[..]).unwrap_or(0);
+    let names = String::from_utf8(buffer[..len].to_vec()).unwrap();
+    let read = |name: &str| {
+        let len = rustix::fs::getxattr(path, name, &mut buffer[..]).unwrap();
+        (name.to_owned(), buffer[..len].to_vec())
+    };
+    names.split('\0').filter(|name| name.starts_with(prefix)).map(read).collect()
+}
+
+/// Whether temporary files can have extended attributes. If not, the test counts as skipped.
+pub(super) fn has_attributes() -> bool {
+    let folder = Folder::new();
+    let result = rustix::fs::setxattr(folder.write("file", ""), "user.test", b"", XattrFlags::empty());
+    result.inspect_err(|error| skip("", &format!("no extended attributes in TMPDIR: {error}"))).is_ok()
 }
 
 /// Serves the target [`IQN`].

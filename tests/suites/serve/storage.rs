@@ -240,7 +240,7 @@ fn a_new_lun_takes_the_sector_size_of_its_device_and_an_existing_one_keeps_its_o
     let record = luns.path().join("sector-size.json");
     assert!(record.exists());
     // Version 1 of the record must stay readable.
-    fs::write(&record, include_bytes!("../../../fixtures/sector-size-1.json")).unwrap();
+    fs::write(&record, include_bytes!("../../../fixtures/compat/0.1.1/sector-size.json")).unwrap();
     set_sector("512");
     let target = device.serve(&folder, "");
     assert_eq!(block_size(&target), 4096);

@@ -126,19 +126,28 @@ fn the_reservation_suite_passes_across_two_gateways() {
     table("reservation suite on gateways", &report["totals"].to_string());
 }
 
-/// The fixture has the serial number below, and the parked claim of node 5 in its third epoch.
 #[test]
-fn a_state_of_version_1_opens_whole() {
+fn released_state_opens_whole() {
+    open_fixture("fixtures/compat/0.1.1/gateway-lun", "5c244ae7dcec3882");
+}
+
+#[test]
+fn state_without_optional_fields_opens_whole() {
+    open_fixture("fixtures/gateway-lun-1", "3ed584de030e8c00");
+}
+
+/// Each fixture has the parked claim of node 5 in its third epoch.
+fn open_fixture(directory: &str, serial: &str) {
     let Some(pool) = Pool::shared() else { return };
     pool.rbd(&["create", "--size", "4M", &pool.spec(IMAGE)]);
     let mut group = Group::on(pool, 0);
-    let (object, fixture) = (group.object(), foreign::root().join("fixtures/gateway-lun-1"));
+    let (object, fixture) = (group.object(), foreign::root().join(directory));
     for (object, file) in [(&object, "state"), (&object.replace(".lun.", ".claims."), "claims")] {
         group.rados(&["put", object, fixture.join(file).to_str().unwrap()]).expect_success();
     }
     group.rados(&["setxattr", &object, "version", &group.state()["version"].to_string()]).expect_success();
     group.add();
     let lun = &group.ctl(0, &["status"])["targets"][0]["luns"][0];
-    assert_eq!((&lun["serial"], &lun["reserved"]), (&"3ed584de030e8c00".into(), &true.into()));
+    assert_eq!((&lun["serial"], &lun["reserved"]), (&serial.into(), &true.into()));
     assert_eq!((&lun["claim"]["node"], &lun["claim"]["epoch"]), (&5.into(), &3.into()));
 }

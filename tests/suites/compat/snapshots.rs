@@ -1,0 +1,78 @@
+//! The snapshot catalog, and the extended attribute that leads to a snapshot's children in other directories.
+
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+
+use lunkeep_tests::target::{Folder, Programs};
+use rustix::fs::{XattrFlags, setxattr};
+
+use super::fixture;
+use super::tools::{self, TODAY, assert_content, assert_includes, login, run, serve, write_pattern};
+
+const FLAGS: &str = "--disk disk.vhdx,size=8M --disk second.vhd,size=8M --control sock";
+
+/// Takes the snapshots `one` and `two`, with a write before, between and after them.
+fn record(programs: Programs, folder: &Folder) {
+    let target = serve(programs, folder, FLAGS);
+    for (seed, name) in [(1, "one"), (2, "two")] {
+        write_pattern(&mut login(&target, 1), seed);
+        programs.ctl(&target, &["snapshot", "create", name]);
+    }
+    write_pattern(&mut login(&target, 1), 5);
+    folder.write("list.json", programs.ctl(&target, &["snapshot", "list"]).to_string());
+    target.stop();
+}
+
+#[test]
+fn catalog_is_kept() {
+    for archive in fixture::archives("snapshot-catalog", record) {
+        let folder = archive.unpack();
+        let target = serve(TODAY, &folder, FLAGS);
+        let list = fs::read_to_string(folder.file("list.json")).unwrap();
+        let list = list.replace(&fixture::origin(&folder), folder.path().to_str().unwrap());
+        let mut list = tools::parse(&list).swap_remove(0);
+        for snapshot in list["snapshots"].as_array_mut().unwrap() {
+            for file in snapshot["files"].as_array_mut().unwrap() {
+                file.as_object_mut().unwrap().remove("disk_usage");
+            }
+        }
+        assert_includes(&TODAY.ctl(&target, &["snapshot", "list"]), &list);
+        assert_content(&target, &[1, 2, 5]);
+        for (name, seeds) in [("one", &[1][..]), ("two", &[1, 2])] {
+            TODAY.ctl(&target, &["snapshot", "revert", name]);
+            assert_content(&target, seeds);
+        }
+    }
+}
+
+#[test]
+fn children_attribute_protects_snapshot() {
+    if !tools::has_attributes() {
+        return;
+    }
+    let archives = fixture::archives("children-attribute", |programs, folder| {
+        record(programs, folder);
+        fs::create_dir(folder.file("other")).unwrap();
+        let create = "image create other/child.vhdx --parent disk.one.vhdx --parent-dir .";
+        run(programs.target, folder, create).expect_success();
+    });
+    for archive in archives {
+        // The control: while the attribute names the recording's directory, nothing leads to the child.
+        for in_place in [true, false] {
+            let folder = archive.unpack();
+            let parent = folder.file("disk.one.vhdx");
+            let [(name, value)] = &tools::attributes(&parent, "user.lunkeep.children")[..] else {
+                panic!("the fixture has no children attribute");
+            };
+            assert_eq!(*value, format!("{}/other", fixture::origin(&folder)).into_bytes());
+            if in_place {
+                let here = folder.file("other");
+                setxattr(&parent, name, here.as_os_str().as_bytes(), XattrFlags::REPLACE).unwrap();
+            }
+            let _target = serve(TODAY, &folder, FLAGS);
+            let outcome = run(TODAY.target, &folder, "ctl --socket sock snapshot delete one");
+            assert_eq!(outcome.success(), !in_place, "{outcome}");
+            assert_eq!(outcome.stderr.contains("child.vhdx"), in_place, "{outcome}");
+        }
+    }
+}
