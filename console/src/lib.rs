@@ -21,6 +21,13 @@ use lunkeep_common::text::{escape, escape_lines, redact};
 
 pub use queue::{Queue, Sink};
 
+/// The commit that the programs were built from, if it is known.
+pub const COMMIT: Option<&str> =
+    if env!("BUILD_COMMIT").is_empty() { None } else { Some(env!("BUILD_COMMIT")) };
+
+/// What `--version` prints after the program's name: `0.1.2` or `0.1.2 (COMMIT)`.
+pub const LONG_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("BUILD_SUFFIX"));
+
 /// Bytes that wait for each stream.
 const CAPACITY: usize = 1 << 20;
 

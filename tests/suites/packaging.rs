@@ -3,6 +3,7 @@
 mod packaging {
     pub(crate) mod install;
     pub(crate) mod service;
+    mod version;
 }
 
 use std::os::unix::fs::PermissionsExt;

@@ -44,7 +44,8 @@ use lunkeep_common::text::url;
 
 /// Discovers iSCSI targets, and reads, writes and copies their LUNs.
 #[derive(Debug, Parser)]
-#[command(name = "lunkeep-initiator", version, max_term_width = 100, after_help = EXIT_CODES)]
+#[command(name = "lunkeep-initiator", version = lunkeep_console::LONG_VERSION)]
+#[command(max_term_width = 100, after_help = EXIT_CODES)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -19,7 +19,7 @@ pub use exit::Exit;
 
 /// Serves virtual disk images as iSCSI LUNs, and manages images.
 #[derive(Debug, Parser)]
-#[command(name = "lunkeep-target", version, max_term_width = 100)]
+#[command(name = "lunkeep-target", version = lunkeep_console::LONG_VERSION, max_term_width = 100)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]

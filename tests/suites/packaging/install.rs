@@ -33,6 +33,7 @@ impl Sandbox {
     fn run(&self, command: &mut Command, directory: &str) -> String {
         command.current_dir(self.path(directory)).env("CARGO_TARGET_DIR", self.path("build"));
         command.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
+        command.env_remove("LUNKEEP_COMMIT");
         // The crates' long random tests have their own step.
         command.env_remove("LUNKEEP_FULL");
         run(command, LIMIT).expect_success()
@@ -67,7 +68,7 @@ impl Sandbox {
 }
 
 /// Serves a new image with the target in `bin`, and writes and reads it with the initiator there.
-fn serves_a_disk(bin: &Path) {
+pub(super) fn serves_a_disk(bin: &Path) {
     let folder = Folder::new();
     let mut serve = Command::new(bin.join("lunkeep-target"));
     serve.args(["serve", "--json", "--listen", "127.0.0.1:0", "--disk", "disk.vhdx,size=16M"]);
@@ -94,6 +95,7 @@ fn crates_git_install_and_deb_each_serve_a_disk() {
     }
     let sandbox = Sandbox::new();
     let mut installed = Vec::new();
+    let commit = sandbox.run(Command::new("git").args(["rev-parse", "--short=10", "HEAD"]), "clone");
 
     let readme = fs::read_to_string(sandbox.path("clone/README.md")).unwrap();
     let install = readme.split('`').find_map(|code| code.strip_prefix("cargo install --locked --git URL "));
@@ -124,6 +126,11 @@ fn crates_git_install_and_deb_each_serve_a_disk() {
 
     for bin in &installed {
         serves_a_disk(&sandbox.path(bin));
+        let suffix = if *bin == "crates/bin" { String::new() } else { format!(" ({})", commit.trim()) };
+        for name in &CRATES[2..] {
+            let version = sandbox.run(Command::new(sandbox.path(bin).join(name)).arg("--version"), "");
+            assert_eq!(version, format!("{name} {}{suffix}\n", env!("CARGO_PKG_VERSION")), "{bin}");
+        }
     }
     if installed.contains(&"crates/bin") {
         sandbox.cargo("test --workspace --no-fail-fast", "crates");

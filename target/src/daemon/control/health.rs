@@ -34,6 +34,8 @@ pub(super) struct ServerHealth {
     server: model::Health,
     /// The worst state of any LUN: `ok`, `low_space`, `stalled` or `failed`.
     storage: String,
+    /// The commit that the program was built from, if it is known.
+    commit: Option<String>,
 }
 
 /// The state of the server.
@@ -144,7 +146,11 @@ impl Manager {
             (false, false) => "ok",
         };
         let server = model::Health { status: status.into(), version: env!("CARGO_PKG_VERSION").into() };
-        Ok(ServerHealth { server, storage: worst.name().into() })
+        Ok(ServerHealth {
+            server,
+            storage: worst.name().into(),
+            commit: lunkeep_console::COMMIT.map(Into::into),
+        })
     }
 
     /// Every LUN that the engine serves.

@@ -200,6 +200,7 @@ pub(super) static GROW_LUN: Schema = Schema { name: "GrowLun", about: "A LUN and
 
 #[rustfmt::skip]
 pub(super) static HEALTH: Schema = Schema { name: "Health", about: "Whether the server is up and its LUNs are healthy.", fields: &[
+    may("commit", Text, "The commit that the program was built from, if it is known"),
     must("status", Text, "`draining` while logins are refused, else `degraded` if a LUN is stalled or failed, else `ok`"),
     must("storage", Text, "The worst state of any LUN: `ok`, `low_space`, `stalled` or `failed`"),
     must("version", Text, "Program version"),
