@@ -1,7 +1,6 @@
 //! Logins that come to nothing, sessions that end while the medium works for them, and what they must not leave behind.
 
 use std::net::TcpStream;
-use std::time::Instant;
 
 use lunkeep_target::limits::DISCOVERY_SESSIONS_MAX;
 use lunkeep_tests::wire::INITIATOR;
@@ -76,12 +75,14 @@ fn a_login_whose_last_answer_nobody_takes_leaves_no_session_behind() {
 
 #[test]
 fn of_connections_that_do_not_log_in_the_oldest_goes_when_there_are_too_many() {
-    let bench = Bench::with(|config| config.settings.logins_max = 8);
+    let bench = Bench::with(|config| {
+        config.settings.logins_max = 8;
+        // Longer than any wait of this test, so that only the limit can close a connection.
+        config.settings.login_timeout = Duration::from_secs(3600);
+    });
     let mut logged_in = bench.login(ISID);
     let mut silent: Vec<_> = (0..50).map(|_| Peer::connect(bench.portal)).collect();
-    let begun = Instant::now();
     silent.drain(..42).for_each(|mut old| assert!(old.until_closed().is_empty()));
-    assert!(begun.elapsed() < Settings::default().login_timeout, "they were ended by the login timeout");
     // The youngest can still log in, and so can one that comes now; who is logged in has noticed nothing.
     let youngest = silent.last_mut().unwrap();
     youngest.send(&login_request(0x87, 2, &login_keys()));
