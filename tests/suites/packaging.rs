@@ -2,6 +2,7 @@
 
 mod packaging {
     pub(crate) mod install;
+    mod python;
     pub(crate) mod service;
     mod version;
 }

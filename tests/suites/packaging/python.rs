@@ -1,0 +1,69 @@
+//! The Python module, and the files that `packaging/build-release` makes.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::process::Command;
+
+use lunkeep_tests::foreign;
+use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::target::Folder;
+
+use super::install::serves_a_disk;
+use crate::{PROGRAMS, repository, run};
+
+/// Makes the directory `bin` with the programs under their installed names.
+fn link_programs(folder: &Folder) {
+    fs::create_dir(folder.file("bin")).unwrap();
+    symlink(PROGRAMS.target, folder.file("bin/lunkeep-target")).unwrap();
+    symlink(PROGRAMS.initiator, folder.file("bin/lunkeep-initiator")).unwrap();
+}
+
+/// Runs the module's tests and the example of its manual page.
+fn run_tests(mut pytest: Command, folder: &Folder) {
+    pytest.args(["-q", "-W", "error", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
+    pytest.arg(repository().join("tests/python")).current_dir(folder.path());
+    if foreign::available_for("the manual's example", &["qemu-io"]) {
+        let page = fs::read_to_string(repository().join("docs/python.md")).unwrap();
+        let example = page.split("```").find_map(|block| block.strip_prefix("python\n")).unwrap();
+        pytest.arg(folder.write("test_example.py", example));
+    }
+    run(&mut pytest, 600).expect_success();
+}
+
+#[test]
+fn module_and_fixtures_work() {
+    if !foreign::available(&["pytest"]) {
+        return;
+    }
+    let folder = Folder::new();
+    link_programs(&folder);
+    let mut pytest = foreign::command("pytest");
+    pytest.args(["-p", "lunkeep.pytest_plugin"]).env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1");
+    pytest.env("PYTHONPATH", repository().join("packaging/python/src"));
+    pytest.env("LUNKEEP_PROGRAMS", folder.file("bin"));
+    run_tests(pytest, &folder);
+}
+
+#[test]
+fn release_files_install_and_serve() {
+    if !full() {
+        return skip("", "installs from PyPI: tests/run --full");
+    }
+    if !foreign::available(&["dpkg-deb", "objdump", "python3"]) {
+        return;
+    }
+    let folder = Folder::new();
+    link_programs(&folder);
+    let script = r#""$0" --programs bin --out out
+        (cd out && sha256sum --check SHA256SUMS)
+        mkdir tar && tar -xf out/lunkeep-$1-*.tar.gz --strip-components=1 -C tar
+        dpkg-deb -x out/lunkeep_$1-1_*.deb deb
+        python3 -m venv venv && venv/bin/pip install -q out/lunkeep-$1-*manylinux*.whl pytest"#;
+    let mut shell = Command::new("bash");
+    shell.args(["-euc", script]).arg(repository().join("packaging/build-release"));
+    run(shell.arg(env!("CARGO_PKG_VERSION")).current_dir(folder.path()), 1800).expect_success();
+    for bin in ["tar/bin", "deb/usr/bin", "venv/bin"] {
+        serves_a_disk(&folder.file(bin));
+    }
+    run_tests(Command::new(folder.file("venv/bin/pytest")), &folder);
+}
