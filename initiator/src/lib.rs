@@ -75,6 +75,8 @@ pub mod nbd;
 pub mod node;
 #[cfg(any(feature = "cli", test))]
 mod random;
+#[cfg(feature = "node")]
+mod supervisor;
 
 pub use api::{Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby};
 #[doc(no_inline)]

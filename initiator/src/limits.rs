@@ -320,8 +320,7 @@ pub const LOCK_NAME_LEN_MAX: usize = 4096;
 /// Longest lock name that is stored verbatim. Six such entries fit in the smallest block.
 pub const LOCK_PLAIN_NAME_LEN_MAX: usize = 64;
 
-/// How long a command that lost its lock may take to exit before it is killed. Its writes are already
-/// rejected.
+/// The default time between SIGTERM and SIGKILL for the COMMAND of `lock`, `claim` and `attach`.
 pub const LOCK_COMMAND_LIMIT: Duration = Duration::from_secs(5);
 
 /// Bytes of node state per datagram, so that it fits in an Ethernet frame.

@@ -32,6 +32,8 @@ mod sockets;
 mod standby;
 #[path = "claims/standby_rig.rs"]
 mod standby_rig;
+#[path = "claims/supervision.rs"]
+mod supervision;
 #[path = "claims/takeovers.rs"]
 mod takeovers;
 #[path = "claims/target.rs"]

@@ -17,8 +17,9 @@ use tokio::task::JoinSet;
 use super::connection::ConnectionArguments;
 use super::device::{self, Opened, PathArguments};
 use super::failure::{Exit, Failure};
+use super::job::{GraceArguments, Job, JobArguments, Limits};
 use super::place::{Place, quoted};
-use super::running::{Force, Group, Running, Signals};
+use super::signals::Signals;
 use super::{output, size, url};
 use crate::block::{Answer, BlockDevice, Event, ExtentsAnswer, Geometry, Io, Refreshed};
 use crate::cli::argument::Secretive;
@@ -44,6 +45,8 @@ pub(super) struct Arguments {
     /// Create a kernel block device (ublk) instead of a socket. Not supported yet.
     #[arg(long)]
     ublk: bool,
+    #[command(flatten)]
+    grace: GraceArguments,
     #[command(flatten)]
     paths: PathArguments,
     #[command(flatten)]
@@ -200,35 +203,26 @@ async fn serve(
     let end = server.end();
     let mut serving = tokio::spawn(server.run());
     let variables = place.variables(&arguments.export);
-    let mut command = Running::start(&arguments.command, &variables, Group::Ours)?;
-    if command.is_none() || arguments.connection.json {
+    // No other node waits for a plain attachment, so COMMAND needs no lease and Ctrl-Z is only a pause.
+    let flags = JobArguments { grace: arguments.grace, foreground: true };
+    let mut job = Job::start(&arguments.command, variables, flags, Limits::default()).await?;
+    if !job.has_command() || arguments.connection.json {
         announce(arguments, first, more, place);
     }
-    let result = loop {
-        tokio::select! {
-            status = Running::ended(&mut command) => break status.map(ExitCode::from),
-            () = signals.next() => match &command {
-                // It decides when to end, and we end with it.
-                Some(command) => command.stop(Force::Ask),
-                None => break Ok(Exit::Success.into()),
-            },
-            served = &mut serving => {
-                let why = served.map_or_else(|error| error.to_string(), |served| match served {
-                    Ok(()) => "it ended".to_owned(),
-                    Err(error) => error.to_string(),
-                });
-                return Err(Failure::local(format!("{}: {why}", place.path.display())));
-            }
-            event = events.recv() => match event {
-                Ok(Event::Dead { reason }) => break Err(Failure { exit: Exit::Lost, message: reason }),
-                Ok(event) => tell(&event, device, "the LUN"),
-                Err(RecvError::Lagged(_)) => {}
-                Err(RecvError::Closed) => {
-                    break Err(Failure { exit: Exit::Lost, message: "the LUN is no longer available".into() });
-                }
-            },
+    let failure = tokio::select! {
+        _ = job.wait(signals) => None,
+        failure = disk_ended(&mut events, device) => Some(failure),
+        served = &mut serving => {
+            let why = served.map_or_else(|error| error.to_string(), |served| match served {
+                Ok(()) => "it ended".to_owned(),
+                Err(error) => error.to_string(),
+            });
+            job.stop(signals).await;
+            return Err(Failure::local(format!("{}: {why}", place.path.display())));
         }
     };
+    job.stop(signals).await;
+    let result = failure.map_or_else(|| job.exit_code().map(ExitCode::from), Err);
     end.cancel();
     let drained = tokio::select! {
         drained = serving => drained,
@@ -239,6 +233,19 @@ async fn serve(
         Ok(Err(error)) => result.and(Err(Failure::local(format!("{}: {error}", place.path.display())))),
         Err(error) => result.and(Err(Failure::local(format!("internal task failed: {error}")))),
     }
+}
+
+/// Reports the LUN's events, and returns when the disk has ended. Every reason to stop COMMAND is here.
+async fn disk_ended(events: &mut Receiver<Event>, device: &Arc<dyn BlockDevice>) -> Failure {
+    let message = loop {
+        match events.recv().await {
+            Ok(Event::Dead { reason }) => break reason,
+            Ok(event) => tell(&event, device, "the LUN"),
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => break "the LUN is no longer available".into(),
+        }
+    };
+    Failure { exit: Exit::Lost, message }
 }
 
 /// Flushes what no client has, and logs out.

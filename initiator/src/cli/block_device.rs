@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use super::failure::Failure;
 use super::output;
-use super::running::Signals;
+use super::signals::Signals;
 use crate::nbd::local;
 
 #[derive(Debug, Args)]

@@ -12,7 +12,7 @@ use super::output;
 use super::url::Url;
 use crate::api::login::{self, Login, LoginError, Secret};
 use crate::iscsi::engine::state::Slot;
-use crate::iscsi::engine::{Config, Identity, Initiator, LunHandle};
+use crate::iscsi::engine::{Identity, Initiator, LunHandle};
 use crate::limits::CONNECTIONS_MAX;
 
 /// Arguments of every command.
@@ -131,14 +131,6 @@ impl ConnectionArguments {
             (login.header_digest, login.data_digest) = (DigestPolicy::Require, DigestPolicy::Require);
         }
         Ok(Initiator::new(login.config(identity)?))
-    }
-
-    /// A path slot and its session configuration; `number` counts the slots that this command has already taken.
-    pub(super) fn slot(&self, url: &Url, number: u16) -> Result<(Slot, Config), Failure> {
-        let login = self.login();
-        let slot = login.state()?.take_slot(self.slot.map(|first| first.saturating_add(number)))?;
-        let identity = Identity { name: self.name()?, isid: slot.identity().isid };
-        Ok((slot, login.for_url(url).config(identity)?))
     }
 
     /// Logs in to the target of a URL.

@@ -19,13 +19,14 @@ mod failure;
 mod file;
 mod generate;
 mod info;
+mod job;
 mod lock;
 mod node;
 mod output;
 mod place;
 mod pr;
 mod read;
-mod running;
+mod signals;
 mod size;
 mod temporary;
 mod transfer;
@@ -118,6 +119,9 @@ enum Command {
     /// Subreaper that the watchdog starts for each program, to track its descendants.
     #[command(hide = true)]
     Warden,
+    /// Supervisor that `attach`, `claim` and `lock` start for COMMAND.
+    #[command(hide = true)]
+    Supervise,
     /// Helper that provides a claimed LUN as a block device.
     #[command(hide = true)]
     Device(block_device::Arguments),
@@ -127,7 +131,7 @@ impl Command {
     /// Whether others depend on it while it runs, so that it must never wait for the reader of its output.
     fn is_service(&self) -> bool {
         match self {
-            Self::Attach(_) | Self::Device(_) | Self::Guard { .. } | Self::Warden => true,
+            Self::Attach(_) | Self::Device(_) | Self::Guard { .. } | Self::Warden | Self::Supervise => true,
             Self::Claim(arguments) => arguments.serves(),
             Self::Lock(arguments) => !arguments.list,
             Self::Node(arguments) => !arguments.check,
@@ -170,6 +174,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
     let mut builder = match command {
         Command::Guard { cgroup } => return node::run_guard(cgroup),
         Command::Warden => return node::run_warden(),
+        Command::Supervise => return job::run_supervisor(),
         // Its sessions never wait for each other, so a second thread would only add switches.
         Command::Bench(_) => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -200,6 +205,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::Generate { what } => generate::run(&what),
             Command::Guard { cgroup } => return node::run_guard(cgroup),
             Command::Warden => return node::run_warden(),
+            Command::Supervise => return job::run_supervisor(),
         };
         done.map(|()| Exit::Success.into())
     })

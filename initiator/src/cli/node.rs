@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::failure::{Exit, Failure};
 use super::output;
-use super::running::Signals;
+use super::signals::Signals;
 use crate::cluster::keys::NodeId;
 use crate::node::daemon::{self, control_socket};
 use crate::node::settings::{ClusterSettings, PathLost};

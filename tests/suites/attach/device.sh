@@ -160,6 +160,11 @@ signals() {
 	"$INITIATOR" claim "$url" --state node1 --node 1 --device dev/1 -- sh -ec 'mount dev/1 mnt; : >mnt/kept; umount mnt'
 	dies KILL
 
+	# A file system that the command leaves mounted is written back before the device is removed.
+	"$INITIATOR" claim "$url" --state node1 --node 1 --device dev/1 -- sh -ec 'mount dev/1 mnt; echo cached >mnt/left'
+	umount mnt
+	"$INITIATOR" claim "$url" --state node1 --node 1 --device dev/1 -- sh -ec 'mount dev/1 mnt; grep -q cached mnt/left; umount mnt'
+
 	# A request in flight fails when the device's own process is killed.
 	hold 1
 	fault delay 600000 --operation read

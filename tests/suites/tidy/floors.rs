@@ -46,6 +46,7 @@ const UNLISTED: &[(&str, usize)] = &[
     ("random", 0),
     ("redirect", 3),
     ("redirect_driver", 7),
+    ("supervisor", 4),
 ];
 
 /// Paths in the initiator whose first component only groups modules. The rule applies to the modules inside.

@@ -11,7 +11,7 @@ use lunkeep_common::text::TargetAddress;
 use super::super::argument::Secretive;
 use super::super::connection::ConnectionArguments;
 use super::super::failure::{Exit, Failure};
-use super::super::running::Signals;
+use super::super::signals::Signals;
 use super::super::url;
 use crate::api::login::{self, Claimant};
 use crate::block::BlockDevice as _;
@@ -88,7 +88,7 @@ pub(in super::super) struct Arguments {
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86400))]
     patience: Option<u64>,
     #[command(flatten)]
-    pub(super) supervision: super::guard::SupervisionArguments,
+    pub(super) supervision: super::supervision::SupervisionArguments,
     /// Unix socket for NBD, created with mode 0600 [default: in a temporary directory]. Without COMMAND, the claim is held until SIGINT
     /// or SIGTERM.
     #[arg(long, value_name = "PATH")]
@@ -134,7 +134,7 @@ pub(in super::super) fn cluster(text: &str) -> Result<NonZeroU16, String> {
     tag.ok_or_else(|| "not a hexadecimal number from 1 to ffff".to_owned())
 }
 
-fn standby_timeout(text: &str) -> Result<Duration, String> {
+pub(super) fn standby_timeout(text: &str) -> Result<Duration, String> {
     let least = Claimed::STANDBY_TIMEOUT_MIN;
     let timeout = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     let timeout = timeout.filter(|timeout| *timeout >= least);

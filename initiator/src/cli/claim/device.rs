@@ -1,19 +1,22 @@
 //! The block device of `claim --device`. Other processes provide and flush it, because this one must stay able to serve its requests and to exit.
 
-use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::task::{JoinHandle, spawn_blocking};
+
 use super::super::failure::Failure;
-use super::super::running::{Force, Group, Running};
 use crate::nbd::local;
+use crate::supervisor::{children, own_program};
 
 pub(super) struct Device {
     link: PathBuf,
     socket: PathBuf,
     /// `None` after it has exited or was killed.
-    process: Option<Running>,
+    process: Option<Helper>,
     /// `device abort`, which follows a kill.
-    aborting: Option<Running>,
+    aborting: Option<Helper>,
 }
 
 /// Finds the usual mistakes before anybody is fenced.
@@ -30,7 +33,7 @@ impl Device {
     pub(super) async fn attach(link: &Path, socket: &Path, silence: u64) -> Result<Self, Failure> {
         let link = std::path::absolute(link).map_err(|error| failure(link, error))?;
         let mut device = Self { link, socket: socket.to_owned(), process: None, aborting: None };
-        device.process = device.helper("run", &["--timeout", &silence.to_string()])?;
+        device.process = Some(device.helper("run", &["--timeout", &silence.to_string()])?);
         let link = device.link.clone();
         // The process has a time limit for each of its steps.
         let ready = async {
@@ -53,7 +56,8 @@ impl Device {
 
     /// Returns once, when the device has stopped by itself.
     pub(super) async fn failed(&mut self) -> Failure {
-        drop(Running::ended(&mut self.process).await);
+        let Some(process) = &mut self.process else { return std::future::pending().await };
+        drop((&mut process.exit).await);
         self.abort();
         failure(&self.link, "the block device has failed")
     }
@@ -61,20 +65,19 @@ impl Device {
     /// Fails all pending and later I/O.
     pub(super) fn abort(&mut self) {
         if let Some(process) = self.process.take() {
-            process.stop(Force::Kill);
+            let _ = kill_process_group(process.group, Signal::KILL);
             // If it cannot be started, `detach` does the same later.
-            self.aborting = self.helper("abort", &[]).ok().flatten();
+            self.aborting = self.helper("abort", &[]).ok();
         }
     }
 
     /// Flushes the device, unless it was aborted, and removes it.
     pub(super) async fn detach(&mut self) -> Result<(), Failure> {
-        if self.aborting.is_some() {
-            drop(Running::ended(&mut self.aborting.take()).await);
+        if let Some(aborting) = self.aborting.take() {
+            drop(aborting.exit.await);
         }
         let flags: &[&str] = if self.process.is_some() { &["--must-flush"] } else { &[] };
-        let code = Running::ended(&mut self.helper("stop", flags)?).await;
-        if code? == 0 {
+        if self.helper("stop", flags)?.exit.await.unwrap_or(false) {
             self.process = None;
             Ok(())
         } else {
@@ -82,13 +85,21 @@ impl Device {
         }
     }
 
-    fn helper(&self, action: &str, flags: &[&str]) -> Result<Option<Running>, Failure> {
-        let mut words: Vec<OsString> = ["/proc/self/exe", "device", action].map(Into::into).into();
-        words.push(self.link.clone().into());
-        words.extend(flags.iter().map(Into::into));
+    fn helper(&self, action: &str, flags: &[&str]) -> Result<Helper, Failure> {
+        let mut command = own_program("device");
         // Its own process group: Ctrl-C must not end it before the flush.
-        Running::start(&words, &[("NBD_SOCKET", self.socket.clone().into())], Group::Own)
+        command.arg(action).arg(&self.link).args(flags).env("NBD_SOCKET", &self.socket).process_group(0);
+        let mut child = children::spawn(&mut command).map_err(|error| failure(&self.link, error))?;
+        let group = Pid::from_child(&child);
+        Ok(Helper { group, exit: spawn_blocking(move || child.wait().is_ok_and(|status| status.success())) })
     }
+}
+
+/// A `device` process. It has no supervisor, because it must outlive this process to release the device.
+struct Helper {
+    group: Pid,
+    /// Whether it has succeeded.
+    exit: JoinHandle<bool>,
 }
 
 impl Drop for Device {

@@ -1,31 +1,26 @@
 //! Serves the LUN, and stops the command when the claim is lost.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::timeout;
 
 use super::super::failure::{Exit, Failure};
+use super::super::job::{Job, Outcome, unconfirmed};
 use super::super::place::Place;
-use super::super::running::{Force, Group, Running, Signals};
-use super::Arguments;
+use super::super::signals::Signals;
 use super::device::Device;
 use super::report::Reporter;
+use super::{Arguments, ENDING, supervision};
 use crate::block::{BlockDevice as _, Io};
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Phase};
 use crate::nbd::{Export, Server};
 
-/// Pause between two looks whether a process group has ended.
-const GROUP_PAUSE: Duration = Duration::from_millis(20);
-/// For the system to clear away what was killed; where nobody does that, it looks as if it were still there.
-const CLEARED_WITHIN: Duration = Duration::from_secs(1);
-
-/// An attempt at the claim that goes on while the command runs already.
+/// An attempt at the claim that continues while COMMAND runs (`--early`).
 pub(super) type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
 
 /// Runs the command, and leaves the claim after it.
@@ -33,7 +28,7 @@ pub(super) async fn run(
     arguments: &Arguments,
     lun: &Claimed,
     (epoch, claiming): (Option<u32>, Option<Claiming<'_>>),
-    mut events: Receiver<Event>,
+    events: Receiver<Event>,
     reporter: &Reporter,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
@@ -65,9 +60,13 @@ pub(super) async fn run(
     };
     let link = device.as_ref().map(|device| device.link().to_owned());
     variables.extend(link.clone().map(|link| ("LUNKEEP_DEVICE", link.into())));
-    let group = if arguments.supervision.foreground { Group::Ours } else { Group::Own };
-    let command = attached.and_then(|()| Running::start(&arguments.command, &variables, group));
-    let told = |epoch| {
+    let job = async {
+        attached?;
+        let limits = supervision::limits(arguments, lun);
+        Job::start(&arguments.command, variables, arguments.supervision.job, limits).await
+    }
+    .await;
+    let granted = |epoch| {
         let socket = place.path.display().to_string();
         reporter.claimed(
             epoch,
@@ -77,20 +76,18 @@ pub(super) async fn run(
             arguments.command.is_empty(),
         );
     };
-    if let (Ok(_), Some(epoch)) = (&command, epoch) {
-        told(epoch);
-    }
-    let mut result = match command {
-        Ok(command) => {
-            // If this process is killed, a standby starts the same command on another node.
-            let _watchdog = command.as_ref().filter(|_| arguments.standby).and_then(Running::watchdog);
-            let device = device.as_mut();
-            let mut guard =
-                Guard { arguments, reporter, command, device, claiming, kill_at: None, loss: None };
-            guard.watch(&mut events, signals, told).await
+    let mut result = match job {
+        Ok(job) => {
+            epoch.into_iter().for_each(granted);
+            let disk = Disk { arguments, lun, reporter, events, claiming, device: device.as_mut() };
+            disk.supervise(job, signals, granted).await
         }
         Err(failure) => Err(failure),
     };
+    if matches!(&result, Err(failure) if failure.exit == Exit::Lost) {
+        // Abandoned processes still exist, so the LUN is not handed on.
+        return result.map(ExitCode::from);
+    }
     if let Some(device) = &mut device {
         let detached = tokio::select! {
             detached = device.detach() => detached,
@@ -127,7 +124,7 @@ fn hurried() -> Failure {
     stays("interrupted by a second signal")
 }
 
-/// Flushes, and leaves the LUN to whoever comes next, if it is claimed. An attempt at it that was begun goes on to its end first.
+/// Flushes and parks the LUN if it is claimed. An attempt that is under way completes first.
 pub(super) async fn leave(
     arguments: &Arguments,
     lun: &Claimed,
@@ -139,14 +136,14 @@ pub(super) async fn leave(
         let phase =
             status.wait_for(|status| status.phase != Phase::Claiming).await.map(|status| status.phase);
         let left = if phase.is_ok_and(|phase| matches!(phase, Phase::Owned | Phase::Verifying)) {
-            // It tells of what a restart of the target has lost.
+            // The flush reports writes that a restart of the target has lost.
             let flushed = lun.submit(Io::Flush).await;
             let parked = lun.park().await;
             flushed.map_err(Failure::from).and(parked.map_err(Failure::from)).map(|()| reporter.left())
         } else {
             Ok(())
         };
-        // Also when nobody has heard of it before the command had ended.
+        // The loss may have gone unnoticed until the command had ended.
         if lun.status().borrow().phase == Phase::Lost { Err(unflushed(reporter)) } else { left }
     };
     tokio::select! {
@@ -159,119 +156,97 @@ pub(super) async fn leave(
     Ok(())
 }
 
-struct Guard<'a> {
-    arguments: &'a Arguments,
-    reporter: &'a Reporter,
-    command: Option<Running>,
-    device: Option<&'a mut Device>,
-    claiming: Option<Claiming<'a>>,
-    /// The command was asked to end, and is killed then.
-    kill_at: Option<Instant>,
-    /// Why the claim is over.
-    loss: Option<String>,
+/// Why the disk has ended while COMMAND ran.
+enum End {
+    /// The claim is lost, or another node may have taken it.
+    Lost(String),
+    /// The supervisor's lease has expired. The claim itself may still be valid.
+    Expired(String),
+    /// The block device has failed.
+    Device(Failure),
 }
 
-impl Guard<'_> {
-    /// Until the command has ended, or a signal has come where there is none.
-    async fn watch(
-        &mut self,
-        events: &mut Receiver<Event>,
+/// Watches the claim and its block device.
+struct Disk<'a> {
+    arguments: &'a Arguments,
+    lun: &'a Claimed,
+    reporter: &'a Reporter,
+    events: Receiver<Event>,
+    claiming: Option<Claiming<'a>>,
+    device: Option<&'a mut Device>,
+}
+
+impl Disk<'_> {
+    /// Runs until COMMAND and its descendants have exited, and stops them if the disk ends first.
+    async fn supervise(
+        mut self,
+        mut job: Job,
         signals: &mut Signals,
-        told: impl Fn(u32),
+        granted: impl Fn(u32),
     ) -> Result<u8, Failure> {
+        let end = tokio::select! {
+            outcome = job.wait(signals) => match outcome {
+                Outcome::Finished => None,
+                Outcome::Expired(reason) => Some(End::Expired(reason)),
+                Outcome::Abandoned => return Err(hurried()),
+            },
+            end = self.ended(granted) => Some(end),
+        };
+        if let Some(End::Lost(reason) | End::Expired(reason)) = &end {
+            self.reporter.lost(reason);
+            // A process that waits for the device cannot be stopped.
+            self.device.iter_mut().for_each(|device| device.abort());
+        }
+        job.stop(signals).await;
+        let code = job.exit_code();
+        if let (Ok(code), true) = (&code, job.has_command()) {
+            self.reporter.ended(*code);
+        }
+        let stopped = if job.has_command() { ", and the command was stopped" } else { "" };
+        let lost = |reason| Failure {
+            exit: Exit::ClaimLost,
+            message: format!("the claim was lost{stopped}: {reason}"),
+        };
+        match end {
+            None => code,
+            Some(End::Device(failure)) => Err(failure),
+            Some(End::Lost(reason)) => Err(lost(reason)),
+            Some(End::Expired(reason)) => {
+                // Unless a standby has taken over, the LUN would stay held by nobody.
+                if code.is_ok() {
+                    drop(timeout(ENDING, self.lun.park()).await);
+                }
+                Err(lost(reason))
+            }
+        }
+    }
+
+    /// Reports the claim's events, and returns when the disk has ended. Every reason to stop COMMAND is here.
+    async fn ended(&mut self, granted: impl Fn(u32)) -> End {
         let patience = self.arguments.patience();
-        let mut doubt_until = None;
-        let mut broken = None;
-        let code = loop {
+        let mut unconfirmed = pin!(unconfirmed(self.lun, patience));
+        loop {
             tokio::select! {
-                code = Running::ended(&mut self.command) => break code?,
-                () = signals.next() => {
-                    if self.command.is_none() {
-                        break 0;
-                    }
-                    self.stop();
-                }
-                failure = failed(&mut self.device) => {
-                    broken = Some(failure);
-                    self.stop();
-                }
+                failure = failed(&mut self.device) => return End::Device(failure),
                 claimed = claimed(&mut self.claiming) => {
                     self.claiming = None;
                     match claimed {
-                        Ok(epoch) => told(epoch),
-                        Err(failure) => self.lose(failure.message),
+                        Ok(epoch) => granted(epoch),
+                        Err(failure) => return End::Lost(failure.message),
                     }
                 }
-                event = events.recv() => match event {
-                    Ok(Event::Suspended) => {
-                        doubt_until = Some(Instant::now() + patience);
-                        self.reporter.doubtful();
-                    }
-                    Ok(Event::Resumed) => {
-                        doubt_until = None;
-                        self.reporter.confirmed();
-                    }
-                    Ok(Event::Lost(loss)) => self.lose(loss.to_string()),
-                    Err(RecvError::Closed) => self.lose("the LUN is no longer reachable".into()),
+                event = self.events.recv() => match event {
+                    Ok(Event::Suspended) => self.reporter.doubtful(),
+                    Ok(Event::Resumed) => self.reporter.confirmed(),
+                    Ok(Event::Lost(loss)) => return End::Lost(loss.to_string()),
+                    Err(RecvError::Closed) => return End::Lost("the LUN is no longer reachable".into()),
                     Ok(_) | Err(RecvError::Lagged(_)) => {}
                 },
-                () = at(doubt_until) => {
-                    doubt_until = None;
+                () = &mut unconfirmed => {
                     let seconds = patience.as_secs();
-                    self.lose(format!("it could not be confirmed for {seconds} s, and another node may own the LUN"));
-                }
-                () = at(self.kill_at) => {
-                    self.kill_at = None;
-                    self.command.iter().for_each(|command| command.stop(Force::Kill));
+                    return End::Lost(format!("it could not be confirmed for {seconds} s, and another node may own the LUN"));
                 }
             }
-            if (self.loss.is_some() || broken.is_some()) && self.command.is_none() {
-                break 0;
-            }
-        };
-        if self.command.is_some() {
-            self.reporter.ended(code);
-        }
-        match self.loss.take() {
-            Some(loss) => {
-                self.end_others().await;
-                let stopped = if self.command.is_some() { ", and the command was stopped" } else { "" };
-                Err(Failure {
-                    exit: Exit::ClaimLost,
-                    message: format!("the claim was lost{stopped}: {loss}"),
-                })
-            }
-            None => broken.map_or(Ok(code), Err),
-        }
-    }
-
-    fn lose(&mut self, why: String) {
-        if self.loss.is_none() {
-            self.reporter.lost(&why);
-            self.loss = Some(why);
-            // A process that waits for the device cannot be stopped.
-            self.device.iter_mut().for_each(|device| device.abort());
-            self.stop();
-        }
-    }
-
-    /// Asks the command to end; kills it when it is asked again.
-    fn stop(&mut self) {
-        let Some(command) = &self.command else { return };
-        let asked = self.kill_at.is_some();
-        command.stop(if asked { Force::Kill } else { Force::Ask });
-        self.kill_at = Some(Instant::now() + Duration::from_secs(self.arguments.supervision.grace));
-    }
-
-    /// What the command has started may have outlived it.
-    async fn end_others(&self) {
-        let Some(command) = &self.command else { return };
-        let kill_at = self.kill_at.unwrap_or_else(Instant::now);
-        while command.has_left_others() && Instant::now() < kill_at + CLEARED_WITHIN {
-            if kill_at <= Instant::now() {
-                command.stop(Force::Kill);
-            }
-            sleep(GROUP_PAUSE).await;
         }
     }
 }
@@ -288,22 +263,4 @@ async fn failed(device: &mut Option<&mut Device>) -> Failure {
         Some(device) => device.failed().await,
         None => std::future::pending().await,
     }
-}
-
-async fn at(time: Option<Instant>) {
-    match time {
-        Some(time) => sleep_until(time).await,
-        None => std::future::pending().await,
-    }
-}
-
-/// The flags that control how COMMAND is run and stopped.
-#[derive(Debug, clap::Args)]
-pub(super) struct SupervisionArguments {
-    /// Seconds between SIGTERM and SIGKILL for COMMAND and its descendants.
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(0..=3600))]
-    pub(super) grace: u64,
-    /// Keep COMMAND in the terminal's process group, so that it can read the terminal. Its children are then not stopped.
-    #[arg(long)]
-    pub(super) foreground: bool,
 }

@@ -7,6 +7,7 @@ mod guard;
 mod maintenance;
 mod report;
 pub(super) mod status;
+mod supervision;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::time::timeout;
 pub(super) use arguments::{Arguments, CLUSTER, cluster, incarnation, node};
 
 use super::failure::{Exit, Failure};
-use super::running::Signals;
+use super::signals::Signals;
 use crate::cluster::claim;
 use crate::cluster::claim::driver::ClaimError;
 use acquire::{acquire, unanswered};

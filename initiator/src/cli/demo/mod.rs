@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::failure::{Exit, Failure};
 use super::output;
-use super::running::Signals;
+use super::signals::Signals;
 use node::now;
 use process::{Line, NodeOutput, Process};
 use show::{Fault, Takeover};

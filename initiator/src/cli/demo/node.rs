@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{interval, sleep, timeout};
 
 use super::super::failure::{Exit, Failure};
-use super::super::running::Signals;
+use super::super::signals::Signals;
 use super::super::{output, url};
 use crate::block::{BlockDevice as _, Cause, Io, LunConfig};
 use crate::cli::argument::Secretive;

@@ -10,16 +10,18 @@ use std::time::Duration;
 
 use clap::Args;
 use lunkeep_common::text::TargetAddress;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::claim::{self, incarnation};
 use super::connection::ConnectionArguments;
 use super::failure::{Exit, Failure};
+use super::job::{Job, JobArguments, Limits, Outcome, unconfirmed};
 use super::output;
 use super::place::Place;
-use super::running::{Force, Group, Running, Signals};
+use super::signals::Signals;
 use super::url::{self, Url};
-use crate::block::{BlockDevice, Io, LunConfig};
+use crate::api::login;
+use crate::block::{BlockDevice, Io};
 use crate::cli::argument::Secretive;
 use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Failure as ClaimFailure, Holder, Mode as ClaimMode};
@@ -27,7 +29,7 @@ use crate::cluster::keys::{Departure, Evidence, NodeId};
 use crate::cluster::lock::driver::{AcquireError, Lock, LockLun, LockSpace, Locks, LocksConfig};
 use crate::cluster::lock::{Mode, Pace, Resource, Span};
 use crate::iscsi::session::Timing;
-use crate::limits::{LOCK_COMMAND_LIMIT, SHARED_CLAIM_TRIES};
+use crate::limits::SHARED_CLAIM_TRIES;
 use crate::nbd::{Export, Server};
 
 #[derive(Debug, Args)]
@@ -37,7 +39,7 @@ COMMAND accesses the LUN through NBD_SOCKET or NBD_URI, read-only with --shared.
 
 Exit codes:
   that of COMMAND  COMMAND exited
-  10               this node was fenced, and COMMAND was stopped
+  10               this node was fenced or --path-timeout expired, and COMMAND was stopped
   11               the lock is held by another node; COMMAND was not run
   others           see `lunkeep-initiator --help`")]
 pub(super) struct Arguments {
@@ -60,8 +62,13 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "A-B", value_parser = span)]
     range: Option<Span>,
     /// Fence a holder that has not responded for this many seconds, and take its locks; 0: never.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
-    patience: u64,
+    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 10)]
+    holder_timeout: u64,
+    /// Stop COMMAND when the target has been unreachable, or this process stopped, for this many seconds.
+    #[arg(long, value_name = "SECONDS", default_value_t = login::PATH_TIMEOUT, value_parser = clap::value_parser!(u64).range(1..=86400))]
+    path_timeout: u64,
+    #[command(flatten)]
+    job: JobArguments,
     /// List lock holders and waiters.
     #[arg(long, conflicts_with_all = ["name", "shared", "wait", "no_wait", "range", "command"])]
     pub(super) list: bool,
@@ -106,7 +113,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         () = signals.next() => return Ok(interrupted()),
     };
     let luns = [Some(&claimed), lock_lun.as_ref()];
-    let locks = match Locks::start(space, config(arguments.patience)) {
+    let locks = match Locks::start(space, config(arguments.holder_timeout)) {
         Ok(locks) => locks,
         Err(error) => {
             drop(timeout(arguments.connection.limit(), leave(None, luns)).await);
@@ -114,19 +121,22 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
     };
     let result = match wait(arguments, &locks, name, &mut signals).await {
-        Ok(Some(lock)) => match hold(arguments, name, &claimed, lock, &mut signals).await.transpose() {
-            Some(result) => result,
-            None => return Err(hurried()),
-        },
+        Ok(Some(lock)) => {
+            match hold(arguments, name, (&claimed, lock_lun.as_ref()), lock, &mut signals).await {
+                Ok(Held::Released(code)) => Ok(code),
+                Ok(Held::Kept(failure)) => return Err(failure),
+                Err(failure) => Err(failure),
+            }
+        }
         Ok(None) => Ok(interrupted()),
         Err(failure) => Err(failure),
     };
-    // A lock that could not be given back is taken by others when they need it.
+    // If the release fails, other nodes break the lock when they need it.
     drop(timeout(arguments.connection.limit(), leave(Some(&locks), luns)).await);
     result
 }
 
-/// As a shell tells of a command that SIGINT ended.
+/// A shell's exit code for SIGINT.
 fn interrupted() -> ExitCode {
     130.into()
 }
@@ -147,7 +157,7 @@ async fn leave(locks: Option<&Locks>, luns: [Option<&Claimed>; 2]) {
 }
 
 impl Arguments {
-    /// Logs in as a node of its own: each process has a path slot, and a key that no other has had.
+    /// Logs in with a port and a new key for this process.
     async fn open(
         &self,
         url: &Url,
@@ -155,14 +165,16 @@ impl Arguments {
         incarnation: u32,
         layout: DiskLayout,
     ) -> Result<Claimed, Failure> {
-        let (slot, mut engine) = self.connection.slot(url, slot)?;
+        let claimant = login::Claimant { cluster: self.cluster, node: self.node };
+        let (mut lun, node) = self.connection.login().claim_session(url, slot, claimant).await?;
+        // A holder polls several times a second, so a longer silence is already suspect.
+        lun.engine.timing.silence = Duration::from_secs(1);
         if !self.portals.is_empty() {
-            // A silent path must be left before other nodes run out of patience.
-            engine.timing = Timing { command: engine.timing.command, ..Timing::tight() };
+            // A silent path must be left before the --holder-timeout of other nodes expires.
+            lun.engine.timing = Timing { command: lun.engine.timing.command, ..Timing::tight() };
         }
-        let node = self.node.unwrap_or_else(|| NodeId::of_name(&engine.identity.name));
-        let mut lun = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
-        lun.slot = Some(slot);
+        lun.limits.path = Duration::from_secs(self.path_timeout);
+        lun.limits.request = lun.limits.request.max(lun.limits.path * 2);
         if url.target == self.url.target {
             lun.portals.extend(self.portals.iter().cloned());
         }
@@ -171,7 +183,7 @@ impl Arguments {
     }
 }
 
-/// Shares the LUN, and the lock LUN if there is one. Joining stops the writes of all other initiators, so what can be checked is checked first.
+/// Claims the LUN and any lock LUN in shared mode. That blocks the writes of other initiators, so checks come first.
 async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dyn LockSpace>), Failure> {
     let incarnation = incarnation()?;
     let Some(url) = &arguments.lock_lun else {
@@ -206,7 +218,7 @@ async fn share(lun: &Claimed) -> Result<(), Failure> {
     let mut tries = 0;
     loop {
         match lun.acquire().await {
-            // Nobody is shut out of a LUN that is shared: others only began at the same time.
+            // Another node joined at the same time; nobody was fenced.
             Err(ClaimError::Failed(ClaimFailure::LostRace { .. })) if tries < SHARED_CLAIM_TRIES => {
                 tries += 1
             }
@@ -215,16 +227,16 @@ async fn share(lun: &Claimed) -> Result<(), Failure> {
     }
 }
 
-fn config(patience: u64) -> LocksConfig {
-    let silence = Duration::from_secs(patience);
-    let reason = format!("no response for {patience} seconds");
+fn config(holder_timeout: u64) -> LocksConfig {
+    let silence = Duration::from_secs(holder_timeout);
+    let reason = format!("no response for {holder_timeout} seconds");
     let judge = move |owner| {
         output::note(format_args!("note: fenced the holder with key {owner}: {reason}"));
         Some(Departure::new(owner, Evidence::Operator { reason: reason.clone() }))
     };
     LocksConfig {
         pace: Pace { silence, ..Pace::default() },
-        judge: if patience == 0 { None } else { Some(Box::new(judge)) },
+        judge: if holder_timeout == 0 { None } else { Some(Box::new(judge)) },
         ..LocksConfig::default()
     }
 }
@@ -258,15 +270,22 @@ async fn wait(
     }
 }
 
-/// Runs the command, and gives the lock back when everything that it wrote is on the LUN; `None` when a second signal came while that was
-/// waited for.
+/// How [`hold`] ended.
+enum Held {
+    /// The command has exited with this code.
+    Released(ExitCode),
+    /// A write may still be in flight, so other nodes must fence this one before they get the lock.
+    Kept(Failure),
+}
+
+/// Runs the command, and releases the lock when everything that it wrote is on the LUN.
 async fn hold(
     arguments: &Arguments,
     name: &Resource,
-    claimed: &Claimed,
+    (claimed, lock_lun): (&Claimed, Option<&Claimed>),
     lock: Lock,
     signals: &mut Signals,
-) -> Result<Option<ExitCode>, Failure> {
+) -> Result<Held, Failure> {
     let (place, socket) = Place::bind(None)?;
     let export = Export {
         name: String::new(),
@@ -278,46 +297,51 @@ async fn hold(
     let (end, serving) = (server.end(), tokio::spawn(server.run()));
     let mut variables = place.variables("");
     variables.push(("LUNKEEP_LOCK", name.to_string().into()));
-    let mut command = Running::start(&arguments.command, &variables, Group::Own)?;
-    let tell = |command: &Option<Running>, force| command.iter().for_each(|command| command.stop(force));
-    let result = loop {
+    let patience = Duration::from_secs(arguments.path_timeout);
+    let limits = Limits { stall: Some(patience), self_fence: None };
+    let mut job = Job::start(&arguments.command, variables, arguments.job, limits).await?;
+    let lost = |reason: &str| Failure {
+        exit: Exit::ClaimLost,
+        message: format!("{reason} while it held {name}, and the command was stopped"),
+    };
+    let unreachable = async {
         tokio::select! {
-            code = Running::ended(&mut command) => break code.map(ExitCode::from),
-            // It decides when to end, and we end with it.
-            () = signals.next() => tell(&command, Force::Ask),
-            () = lock.ended() => {
-                tell(&command, Force::Ask);
-                tokio::select! {
-                    _ = Running::ended(&mut command) => {}
-                    () = sleep(LOCK_COMMAND_LIMIT) => {}
-                }
-                // And what it has started.
-                tell(&command, Force::Kill);
-                let message = format!("this node was fenced while it held {name}, and the command was stopped");
-                break Err(Failure { exit: Exit::ClaimLost, message });
-            }
+            () = unconfirmed(claimed, patience) => {}
+            () = unconfirmed(lock_lun.unwrap_or(claimed), patience) => {}
         }
     };
+    let (failure, keep) = tokio::select! {
+        outcome = job.wait(signals) => match outcome {
+            Outcome::Finished => (None, false),
+            Outcome::Expired(reason) => (Some(lost(&reason)), false),
+            Outcome::Abandoned => (Some(hurried()), true),
+        },
+        () = lock.ended() => (Some(lost("this node was fenced")), false),
+        () = unreachable => {
+            let reason = format!("this node could not reach the target for {} s", patience.as_secs());
+            (Some(lost(&reason)), true)
+        }
+    };
+    job.stop(signals).await;
     end.cancel();
-    let lost = matches!(result, Err(Failure { exit: Exit::ClaimLost, .. }));
     let flushed = async {
         drop(serving.await);
-        if !arguments.shared && !lost {
-            claimed.submit(Io::Flush).await?;
-        }
-        Ok::<_, Failure>(())
+        if arguments.shared { Ok(()) } else { claimed.submit(Io::Flush).await.map(drop) }
     };
-    tokio::select! {
-        flushed = flushed => flushed?,
-        () = signals.second() => if !lost {
-            // A write may still be under way: nobody gets the lock before this node is shut out.
-            std::mem::forget(lock);
-            return Ok(None);
-        }
-    }
-    // Whoever leaves waits until it is given back.
+    let flushed = tokio::select! {
+        biased;
+        () = std::future::ready(()), if keep || job.is_abandoned() => None,
+        flushed = flushed => Some(flushed),
+        () = signals.second() => None,
+    };
+    let Some(flushed) = flushed else {
+        std::mem::forget(lock);
+        return Ok(Held::Kept(failure.unwrap_or_else(hurried)));
+    };
+    // `leave` waits for the release.
     drop(lock);
-    result.map(Some)
+    failure.map_or(flushed.map_err(Failure::from), Err)?;
+    Ok(Held::Released(job.exit_code()?.into()))
 }
 
 impl From<AcquireError> for Failure {

@@ -162,6 +162,8 @@ pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::R
         Provider::Other => return Ok(flushed),
         Provider::Nobody => {}
         Provider::Ready(mut control) => {
+            // A file system that is still mounted has its own cache, which BLKFLSBUF writes back and fsync does not.
+            drop(program("blockdev").arg("--flushbufs").arg(path).output());
             flushed = File::open(path).and_then(|device| device.sync_all());
             // It may have exited since.
             drop(control.write_u8(0).await);

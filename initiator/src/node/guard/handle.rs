@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rustix::process::{Pid, Signal, getpid, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, pipe};
@@ -16,13 +16,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::cgroup::{Cgroup, Cgroups};
 use super::launch::Launch;
-use super::processes::{adopt_orphans, below, kill_all, kill_below, own_program};
-use super::protocol::{Answer, Ask, Exit, Report, speak};
+use super::protocol::{Answer, Ask, Exit, Report};
 use super::record::Record;
 use crate::limits::GUARD_GRACE;
 use crate::node::policy::Moment;
+use crate::supervisor::cgroup::{Cgroup, Cgroups};
+use crate::supervisor::tree::{kill_all, kill_below};
+use crate::supervisor::{children, forward, own_program};
 
 /// A program for a guard to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,9 +80,6 @@ impl Shared {
 /// All guards of this process, which starts no other children. Clones are the same.
 #[derive(Clone)]
 pub struct Guards {
-    alive: Arc<Mutex<Vec<Pid>>>,
-    /// Children that it had before, from the program that it took the place of.
-    strangers: Arc<[Pid]>,
     cgroups: Option<Cgroups>,
 }
 
@@ -91,29 +89,14 @@ impl Guards {
     /// # Errors
     /// The system's.
     pub fn new(cgroups: Option<Cgroups>) -> io::Result<Self> {
-        let strangers = below(getpid(), &[])?.into();
-        adopt_orphans()?;
-        Ok(Self { alive: Arc::default(), strangers, cgroups })
+        children::adopt_orphans()?;
+        Ok(Self { cgroups })
     }
 
     /// Whether the kernel kills what a guard has started, as one.
     #[must_use]
     pub const fn have_cgroups(&self) -> bool {
         self.cgroups.is_some()
-    }
-
-    fn alive(&self) -> MutexGuard<'_, Vec<Pid>> {
-        self.alive.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Starts a guard's process, which starts nothing itself before it is asked to.
-    fn spawn(&self, mut command: Command) -> io::Result<Pid> {
-        // Held, so that it is not taken for what another one left.
-        let mut alive = self.alive();
-        let child = command.spawn()?.id();
-        let pid = i32::try_from(child).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidData)?;
-        alive.push(pid);
-        Ok(pid)
     }
 
     /// A guard has ended: what is in its cgroup was its own, and everything below this process that is neither below another guard nor in the cgroup
@@ -123,8 +106,7 @@ impl Guards {
         if let Some(cgroup) = cgroup {
             cgroup.kill();
         }
-        self.alive().retain(|pid| *pid != guard);
-        // They may take as long to die as storage takes to answer. So the list is held for each look alone: whoever starts a guard needs it.
+        children::forget(guard);
         kill_all(|| self.orphans());
         if let Some(cgroup) = cgroup {
             cgroup.end();
@@ -133,9 +115,7 @@ impl Guards {
 
     /// What guards that are gone have left.
     fn orphans(&self) -> io::Result<Vec<Pid>> {
-        let alive = self.alive();
-        let mut left = below(getpid(), &[&alive[..], &self.strangers[..]].concat())?;
-        drop(alive);
+        let mut left = children::orphans()?;
         left.retain(|pid| !self.cgroups.as_ref().is_some_and(|cgroups| cgroups.have(*pid)));
         Ok(left)
     }
@@ -160,9 +140,11 @@ impl Guard {
         let (reports, reporter) = io::pipe()?;
         let reports = pipe::Receiver::from_owned_fd(reports.into())?;
         let mut command = own_program("guard");
-        command.stdin(OwnedFd::from(theirs)).stdout(reporter);
+        command.process_group(0).stdin(OwnedFd::from(theirs)).stdout(reporter);
         command.args(cgroup.as_ref().map(Cgroup::path));
-        let started = guards.spawn(command);
+        let started = children::spawn(&mut command).map(|child| Pid::from_child(&child));
+        // Closes this process's copies of the guard's socket and pipe.
+        drop(command);
         if let (Err(_), Some(cgroup)) = (&started, &cgroup) {
             cgroup.end();
         }
@@ -179,7 +161,7 @@ impl Guard {
             stops: Mutex::default(),
             gone: watch::channel(false).0,
         });
-        tokio::spawn(speak(writer, asked));
+        tokio::spawn(forward(writer, asked));
         tokio::spawn(listen(reader, reports, Arc::clone(&shared), listener, guards.clone()));
         let guard = Self { shared, asks };
         guard.lease(lease);
@@ -306,12 +288,12 @@ impl Run {
         }
     }
 
-    /// Asks it to end, and its process group with it (SIGTERM).
+    /// Sends SIGTERM to it and its descendants. It has ended when all of them have.
     pub fn terminate(&self) {
         self.guard.ask(Ask::Terminate(self.run));
     }
 
-    /// Kills it and its process group.
+    /// Kills it and its descendants.
     pub fn kill(&self) {
         self.guard.ask(Ask::Kill(self.run));
     }
@@ -372,39 +354,4 @@ async fn listen(
         known.state.send_replace(State::Ended(Exit::Guard));
     }
     shared.gone.send_replace(true);
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::AtomicBool;
-
-    use super::*;
-
-    #[test]
-    fn a_guard_that_is_just_being_started_is_not_taken_for_what_another_one_has_left() {
-        let guards = Guards { alive: Arc::default(), strangers: Arc::default(), cgroups: None };
-        let done = AtomicBool::new(false);
-        let (started, taken) = std::thread::scope(|scope| {
-            let looks = scope.spawn(|| {
-                let mut taken = Vec::new();
-                while !done.load(Ordering::Relaxed) {
-                    taken.extend(guards.orphans().unwrap());
-                }
-                taken
-            });
-            let started: Vec<Pid> = (0..20)
-                .map(|_| {
-                    let mut command = Command::new("sleep");
-                    command.arg("1000");
-                    guards.spawn(command).unwrap()
-                })
-                .collect();
-            done.store(true, Ordering::Relaxed);
-            (started, looks.join().unwrap())
-        });
-        for guard in &started {
-            kill_process(*guard, Signal::KILL).unwrap();
-        }
-        assert!(started.iter().all(|guard| !taken.contains(guard)));
-    }
 }

@@ -12,14 +12,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::cgroup::Cgroup;
-use super::processes::{adopt_orphans, kill_children, kill_children_within, reap, stay};
-use super::protocol::{Answer, Ask, say, standard_input};
+use super::protocol::{Answer, Ask};
 use super::runs::{tell, watch};
 use super::{cleanup, warden};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_LINES_MAX, KILL_WAIT};
 use crate::node::policy::Moment;
+use crate::supervisor::cgroup::Cgroup;
+use crate::supervisor::tree::{become_subreaper, kill_children, kill_children_within, reap};
+use crate::supervisor::{ignore_signals, send, standard_input};
 
 /// At most that long nobody looks at the time.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -44,7 +45,7 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     // Before it starts anything.
     cgroup.as_ref().map_or(Ok(()), Cgroup::enter)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    adopt_orphans()?;
+    become_subreaper()?;
     let mut records = Records::default();
     let result = runtime.block_on(guard(&mut records));
     // Tells the daemon not to interrupt what follows. Unlike a message, this cannot block.
@@ -74,7 +75,7 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
 /// Returns when everything is to die. Nothing here waits for a disk or for another process: the lease ends in time.
 async fn guard(records: &mut Records) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(standard_input()?);
-    let _kept = stay()?;
+    let _handlers = ignore_signals()?;
     let mut children = signal(SignalKind::child())?;
     let (says, said) = mpsc::channel(GUARD_LINES_MAX);
     let (output, lines) = mpsc::channel(GUARD_LINES_MAX);
@@ -125,7 +126,7 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                 records.starting.remove(&run);
             }
             // What programs have left behind.
-            _ = children.recv() => drop(reap()),
+            _ = children.recv() => drop(reap(|_, _| {})),
             // The timer stands still while the machine sleeps, and the lease does not.
             () = tokio::time::sleep(left.min(PAUSE_MAX)) => {}
         }
@@ -145,7 +146,7 @@ async fn answer(
             line = lines.recv() => line,
         };
         let Some(answer) = answer else { return };
-        if say(&mut writer, &answer).await.is_err() {
+        if send(&mut writer, &answer).await.is_err() {
             return;
         }
     }

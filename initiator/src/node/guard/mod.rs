@@ -1,31 +1,28 @@
-//! The guard: a small process that starts the resources of one group, and kills and stops them when it hears no more from the daemon.
+//! The guard: a watchdog process that starts the resources of one group, and kills and stops them when the daemon
+//! no longer renews its lease.
 //!
 //! ```text
-//! daemon ──Guard──(socket: protocol)──> guard process ──> a warden for each program ──> the program, and whatever it starts
-//!            lease until T                 after T, or when the socket ends: SIGKILL to all of them, then `stop` (`cleanup`)
+//! daemon ──Guard──(socket: protocol)──> guard process ──> a supervisor (warden) for each program ──> the program
+//!            lease until T                 after T, or when the socket ends: SIGKILL to all, then `stop` (`cleanup`)
 //! ```
 //!
-//! Everything that it starts descends from it, also processes that leave their process group and their session and lose their parents: it is
-//! the subreaper of all of them (PR_SET_CHILD_SUBREAPER). So "all of them" is what /proc shows below it, and what is in its cgroup, where it has one.
-//! In the same way a warden knows what is left of one program alone.
+//! The guard is a subreaper, so it also inherits the daemons that `start` commands leave behind, and the tree of a
+//! supervisor that is killed. Where possible it runs in a cgroup of its own.
 //!
-//! A lease is a moment of the clock that goes on while the machine sleeps. A daemon that is stopped, dead or stuck renews none, and one that has
-//! lost its claim must not.
+//! A lease is a reading of a clock that advances while the machine is suspended. A daemon that is stopped, dead or
+//! hung cannot renew it, and one that has lost its claim must not.
 //!
-//! Deliberately not here: which resource comes when (`policy`), and resources of other users that this one may not kill.
+//! The order of resources is decided in `policy`. Processes that this user may not signal cannot be killed.
 
-mod cgroup;
 mod cleanup;
 mod handle;
 mod inside;
 mod launch;
-mod processes;
 mod protocol;
 mod record;
 mod runs;
 mod warden;
 
-pub use cgroup::Cgroups;
 pub(crate) use handle::Stops;
 pub use handle::{Guard, Guards, Listener, Program, Run};
 pub use inside::main;
@@ -33,3 +30,5 @@ pub(crate) use launch::Launch;
 pub use protocol::Exit;
 pub(crate) use record::{Record, Step};
 pub use warden::main as warden;
+
+pub use crate::supervisor::cgroup::Cgroups;

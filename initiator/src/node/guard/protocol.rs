@@ -1,14 +1,9 @@
-//! What daemon and guard say to each other, and guard and warden: one JSON document on each line.
+//! Messages between the daemon and a guard, one JSON document per line.
 
 use std::fmt;
-use std::io;
-use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncWrite, AsyncWriteExt as _};
-use tokio::net::UnixStream;
-use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::launch::Launch;
 use super::record::Record;
@@ -32,9 +27,9 @@ pub(super) enum Ask {
     },
     /// Stop the resources with these records, and exit.
     Adopt(Vec<PathBuf>),
-    /// Ask a program to end (SIGTERM), and its process group with it.
+    /// Send SIGTERM to a program and its descendants. It has ended when all of them have.
     Terminate(u32),
-    /// Kill a program and its process group.
+    /// Kill a program and its descendants.
     Kill(u32),
 }
 
@@ -102,33 +97,4 @@ impl fmt::Display for Exit {
             Self::Guard => f.write_str("its watchdog has exited"),
         }
     }
-}
-
-/// What is at the other end of standard input, which stays open when this is closed: whoever is there hears of the end of this process.
-///
-/// # Errors
-/// The system's.
-pub(super) fn standard_input() -> io::Result<UnixStream> {
-    let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    socket.set_nonblocking(true)?;
-    UnixStream::from_std(socket)
-}
-
-/// Says whatever comes, until nobody listens any more or nothing can come.
-pub(super) async fn speak(mut writer: impl AsyncWrite + Unpin, mut said: UnboundedReceiver<Ask>) {
-    while let Some(ask) = said.recv().await {
-        if say(&mut writer, &ask).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Says one thing.
-///
-/// # Errors
-/// Nobody listens any more.
-pub(super) async fn say(writer: &mut (impl AsyncWrite + Unpin), what: &impl Serialize) -> io::Result<()> {
-    let mut line = serde_json::to_vec(what)?;
-    line.push(b'\n');
-    writer.write_all(&line).await
 }

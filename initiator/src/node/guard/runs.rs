@@ -1,16 +1,18 @@
 //! One program as its guard sees it: the conversation with its warden, and its output.
 
 use std::io;
+use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::net::UnixStream;
-use tokio::net::unix::pipe;
+use tokio::net::unix::{OwnedWriteHalf, pipe};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::protocol::{Answer, Ask, Exit, speak};
-use super::warden::{self, Warden};
+use super::protocol::{Answer, Ask, Exit};
+use super::warden::{self, Program, Warden};
 use crate::limits::OUTPUT_LINE_MAX;
+use crate::supervisor::{Lease, Reply, Request, Start, Status, send};
 
 /// A daemon that does not read is as good as none.
 pub(super) fn tell(says: &mpsc::Sender<Answer>, answer: Answer) -> io::Result<()> {
@@ -46,10 +48,16 @@ pub(super) async fn watch(
         Err(error) => tracing::warn!(%error, "output of a program is lost"),
     }
     let (reader, writer) = UnixStream::from_std(socket)?.into_split();
-    tokio::spawn(speak(writer, asked));
+    tokio::spawn(relay(writer, asked));
     let mut answers = BufReader::new(reader).lines();
     while let Some(line) = answers.next_line().await? {
-        let answer = serde_json::from_str(&line)?;
+        let answer = match serde_json::from_str(&line)? {
+            Reply::Started { .. } => Answer::Began(run),
+            Reply::Failed(reason) => Answer::Ended(run, Exit::NotStarted(reason)),
+            Reply::Ended(Status::Code(code)) => Answer::Ended(run, Exit::Code(code)),
+            Reply::Ended(Status::Signal(signal)) => Answer::Ended(run, Exit::Signal(signal)),
+            Reply::Expired(_) => continue,
+        };
         let ended = matches!(answer, Answer::Ended(..));
         tell(&says, answer)?;
         if ended {
@@ -57,6 +65,22 @@ pub(super) async fn watch(
         }
     }
     Err(io::Error::other("the subreaper of a program exited before the program"))
+}
+
+/// Passes the daemon's requests on. The guard enforces the group's lease, and the daemon the grace time.
+async fn relay(mut writer: OwnedWriteHalf, mut asked: mpsc::UnboundedReceiver<Ask>) -> io::Result<()> {
+    while let Some(ask) = asked.recv().await {
+        match ask {
+            Ask::Run { launch, whole, record, .. } => {
+                let (program, leftovers) = (Program { launch, record }, whole.then_some(Duration::ZERO));
+                send(&mut writer, &Start { program, leftovers, lease: Lease::UNLIMITED }).await?;
+            }
+            Ask::Terminate(_) => send(&mut writer, &Request::Terminate { grace: Duration::MAX }).await?,
+            Ask::Kill(_) => send(&mut writer, &Request::Kill).await?,
+            Ask::Lease(_) | Ask::Adopt(_) => {}
+        }
+    }
+    Ok(())
 }
 
 /// What a program writes, line by line. Lines that nobody takes are dropped: a resource never waits for its daemon.

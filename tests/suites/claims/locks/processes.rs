@@ -6,7 +6,7 @@ use std::time::Duration;
 use lunkeep_tests::process::{Daemon, PATIENCE, wait_for_end_of};
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::{foreign, programs};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 const PROGRAMS: Programs = programs!();
@@ -137,14 +137,13 @@ fn who_lists_the_locks_of_a_lun_that_one_node_has_is_told_why_there_are_none() {
 #[test]
 fn the_lock_of_a_killed_process_is_free_at_once_for_its_machine_and_soon_for_others() {
     let lab = Lab::new();
-    for (machine, patience) in [("one", "0"), ("two", "1")] {
+    for (machine, timeout) in [("one", "0"), ("two", "1")] {
         let (mut held, command) = lab.hold("one", &["a"]);
         held.signal(Signal::KILL);
-        // Nobody is left to end its command.
-        kill_process(command, Signal::KILL).unwrap();
+        wait_for_end_of(command.as_raw_nonzero().get());
         held.wait(PATIENCE).expect("it was killed");
         assert_eq!(lab.list().len(), 1);
-        ends_with(&mut lab.start(machine, &["a", "--patience", patience], "exit 3"), 3);
+        ends_with(&mut lab.start(machine, &["a", "--holder-timeout", timeout], "exit 3"), 3);
         assert_eq!(lab.list(), Vec::<Value>::new());
     }
     lab.target.stop();

@@ -1,8 +1,8 @@
-//! Cgroups: each guard is in one of its own, and so is all that it starts, from birth. The kernel kills them at once: however fast they fork, and
-//! whoever they run as. (Linux, Documentation/admin-guide/cgroup-v2.rst)
+//! Version 2 cgroups, which let the kernel kill a whole tree at once, however fast it forks and whichever users it
+//! runs as (Linux, Documentation/admin-guide/cgroup-v2.rst). The node daemon gives each watchdog process one.
 //!
-//! They lie beside each other below the cgroup of the daemon, which must be this user's to change: root's is, and a service manager can give one away
-//! (`Delegate=yes`). What begins with the same name is of one life of a daemon, and the next life ends it first.
+//! They are children of the daemon's cgroup, which must be writable: by root, or through `Delegate=yes`. Those of
+//! one run of the daemon share a name prefix, and the next run kills them first.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
@@ -17,24 +17,24 @@ use procfs::process::{MountInfos, Process};
 use procfs::{ProcResult, ProcessCGroups};
 use rustix::process::Pid;
 
-use super::processes::reap;
+use super::tree::reap;
 
-/// File in the folder of a node with what the cgroups of its last life are called.
+/// The file in a node's state directory that holds the name prefix of its last run.
 const MEMO: &str = "cgroups";
 
-/// Where the guards of one daemon have their cgroups.
+/// Creates the cgroups of one daemon's watchdog processes.
 #[derive(Clone, Debug)]
 pub struct Cgroups {
-    /// Path and beginning of the name.
+    /// The path up to the part of the name that differs.
     prefix: String,
     next: Arc<AtomicU32>,
 }
 
 impl Cgroups {
-    /// For the daemon whose folder this is. Kills what an earlier life of it has left in cgroups, and blocks until that is dead.
+    /// Kills the cgroups of the last daemon that used the state directory `folder`, and blocks until they are empty.
     ///
     /// # Errors
-    /// Why there are none.
+    /// Fails if cgroup version 2 is not mounted, not writable, or cannot kill.
     pub fn open(folder: &Path) -> Result<Self, String> {
         let memo = folder.join(MEMO);
         if let Ok(prefix) = fs::read_to_string(&memo)
@@ -53,10 +53,10 @@ impl Cgroups {
         let own = find()
             .map_err(|error| error.to_string())?
             .ok_or("the cgroup of this process is not in a mounted cgroup2 file system")?;
-        let life = getrandom::u32().map_err(|error| format!("cannot get random bytes: {error}"))?;
-        let prefix = own.join(format!("lunkeep-{life:08x}-"));
+        let run = getrandom::u32().map_err(|error| format!("cannot get random bytes: {error}"))?;
+        let prefix = own.join(format!("lunkeep-{run:08x}-"));
         let prefix = prefix.to_str().ok_or_else(|| at(&own, &"the name is not valid UTF-8"))?.to_owned();
-        // Before there is any.
+        // Recorded before the first cgroup exists.
         fs::write(&memo, &prefix).map_err(|error| at(&memo, &error))?;
         let cgroups = Self { prefix, next: Arc::default() };
         let first = cgroups.create("trial").map_err(|error| at(&own, &error))?;
@@ -65,16 +65,16 @@ impl Cgroups {
         fit.map(|()| cgroups)
     }
 
-    /// A new one, with nothing in it.
-    pub(super) fn create(&self, name: &str) -> io::Result<Cgroup> {
+    /// Creates an empty cgroup.
+    pub(crate) fn create(&self, name: &str) -> io::Result<Cgroup> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = PathBuf::from(format!("{}{name}-{number}", self.prefix));
         fs::create_dir(&path)?;
         Ok(Cgroup { path })
     }
 
-    /// Whether a process is in one of them.
-    pub(super) fn have(&self, process: Pid) -> bool {
+    /// Whether a process is in one of these cgroups.
+    pub(crate) fn have(&self, process: Pid) -> bool {
         let cgroups = Process::new(process.as_raw_nonzero().get()).and_then(|process| process.cgroups());
         let own = cgroups.as_ref().ok().and_then(unified).unwrap_or_default();
         // As seen from the root of version 2, which need not be where it is mounted.
@@ -83,11 +83,11 @@ impl Cgroups {
     }
 }
 
-/// Whether cgroups of a daemon can be called so. Of a torn file others' may begin with what is left.
+/// Whether this is a whole prefix. A truncated one could match the cgroups of other daemons.
 fn is_prefix(prefix: &str) -> bool {
     let name =
         Path::new(prefix).file_name().and_then(OsStr::to_str).and_then(|name| name.strip_prefix("lunkeep-"));
-    name.and_then(|name| name.strip_suffix('-')).is_some_and(|life| life.len() == 8)
+    name.and_then(|name| name.strip_suffix('-')).is_some_and(|run| run.len() == 8)
 }
 
 /// The cgroups whose paths begin with `prefix`.
@@ -100,48 +100,48 @@ fn of(prefix: &str) -> Vec<Cgroup> {
         .collect()
 }
 
-/// The cgroup of a guard.
+/// The cgroup of a watchdog process.
 #[derive(Debug)]
-pub(super) struct Cgroup {
+pub(crate) struct Cgroup {
     path: PathBuf,
 }
 
 impl Cgroup {
-    /// One that somebody else has made.
-    pub(super) const fn at(path: PathBuf) -> Self {
+    /// Refers to an existing cgroup.
+    pub(crate) const fn at(path: PathBuf) -> Self {
         Self { path }
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Moves this process here. What it starts from now on is here too. The kernel takes several milliseconds for it.
-    pub(super) fn enter(&self) -> io::Result<()> {
+    /// Moves this process, and so its future children, into the cgroup. Takes several milliseconds.
+    pub(crate) fn enter(&self) -> io::Result<()> {
         fs::write(self.path.join("cgroup.procs"), "0")
     }
 
     /// Moves this process to the cgroup above.
-    pub(super) fn leave(&self) -> io::Result<()> {
+    pub(crate) fn leave(&self) -> io::Result<()> {
         let above = self.path.parent().ok_or(io::ErrorKind::NotFound)?;
         fs::write(above.join("cgroup.procs"), "0")
     }
 
-    /// Kills all that is here and below, and returns before it is dead.
-    pub(super) fn kill(&self) {
-        // When this fails there is no such cgroup any more, and so nothing in it.
+    /// Kills all processes in the cgroup and below it, without waiting for them.
+    pub(crate) fn kill(&self) {
+        // Fails only if the cgroup is gone.
         let _ = fs::write(self.path.join("cgroup.kill"), "1");
     }
 
-    /// Kills all that is here and below, and removes the cgroup. Blocks until all of it is dead.
-    pub(super) fn end(&self) {
+    /// Kills all processes, blocks until they are dead, and removes the cgroup.
+    pub(crate) fn end(&self) {
         let mut pause = Duration::from_millis(1);
         self.kill();
         while self.is_populated() {
-            reap();
+            reap(|_, _| {});
             thread::sleep(pause);
             pause = (pause * 2).min(Duration::from_millis(50));
-            // What was moved here meanwhile.
+            // Processes may have been moved in since.
             self.kill();
         }
         remove(&self.path);
@@ -152,7 +152,7 @@ impl Cgroup {
         events.is_ok_and(|events| events.lines().any(|line| line == "populated 1"))
     }
 
-    /// Whether it can do what guards need it for.
+    /// Checks that processes can be moved into the cgroup and killed there.
     fn is_fit(&self, above: &Path) -> Result<(), String> {
         if !self.path.join("cgroup.kill").exists() {
             return Err("the kernel has no `cgroup.kill` (Linux 5.14)".into());
@@ -165,14 +165,14 @@ impl Cgroup {
                 kind.trim_end()
             ));
         }
-        // Who moves a process needs this file of what lies above both places (cgroup-v2.rst, "Delegation Containment").
+        // Moving a process needs this file of the common ancestor (cgroup-v2.rst, "Delegation Containment").
         let procs = above.join("cgroup.procs");
         let opened = OpenOptions::new().write(true).open(&procs);
         opened.map(drop).map_err(|error| format!("{}: {error}", procs.display()))
     }
 }
 
-/// Removes a cgroup without processes, and those in it, which resources may have made.
+/// Removes an empty cgroup, and any that resources have created in it.
 fn remove(path: &Path) {
     for entry in fs::read_dir(path).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_of_a_torn_file_names_no_cgroups() {
+    fn truncated_prefix_is_rejected() {
         let prefix = "/sys/fs/cgroup/system.slice/lunkeep-node.service/lunkeep-0123abcd-";
         assert!(is_prefix(prefix));
         for len in 0..prefix.len() {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cgroup_of_a_process_is_found_where_version_2_is_mounted() {
+    fn finds_own_cgroup_in_each_mount_layout() {
         let unified = "31 23 0:26 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup2 rw,nsdelegate";
         let hybrid = "33 32 0:30 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
                       42 32 0:39 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw";

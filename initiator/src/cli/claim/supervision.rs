@@ -1,0 +1,28 @@
+//! The flags of `claim` that control how COMMAND is run and stopped.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use super::super::job::{JobArguments, Limits, SelfFence};
+use super::arguments::{Arguments, standby_timeout};
+use crate::cluster::claim::driver::Claimed;
+
+#[derive(Debug, Args)]
+pub(super) struct SupervisionArguments {
+    #[command(flatten)]
+    pub(super) job: JobArguments,
+    /// With --standby: kill COMMAND before a standby may take over, even if the outage then proves short. SECONDS is the shortest
+    /// --standby-timeout of the other nodes [default: that of this node].
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, value_parser = standby_timeout)]
+    #[arg(requires_all = ["standby", "command"], conflicts_with_all = ["early", "wait", "force"])]
+    self_fence: Option<Option<Duration>>,
+}
+
+pub(super) fn limits(arguments: &Arguments, lun: &Claimed) -> Limits {
+    let self_fence = arguments.supervision.self_fence.map(|timeout| SelfFence {
+        timeout: timeout.unwrap_or_else(|| arguments.standby_timeout()),
+        heartbeat: lun.confirmed_heartbeat(),
+    });
+    Limits { stall: Some(arguments.patience()), self_fence }
+}

@@ -1,0 +1,76 @@
+//! The owner's side of a supervisor's death: its tree passes to the owner, which must tell it from its other children.
+//!
+//! Being a subreaper is a property of the process, so the list of known children is global too.
+
+use std::io;
+use std::process::{Child, Command};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rustix::process::{Pid, WaitId, WaitIdOptions, getpid, waitid};
+
+use super::tree;
+
+static KNOWN: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
+
+fn known() -> MutexGuard<'static, Vec<Pid>> {
+    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Makes this process a subreaper. Its present children are spared, such as those of a shell that it replaced.
+pub(crate) fn adopt_orphans() -> io::Result<()> {
+    // Most processes have none, and need not search /proc.
+    if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok() {
+        let mut known = known();
+        let present = tree::below(getpid(), &known)?;
+        known.extend(present);
+    }
+    tree::become_subreaper()
+}
+
+/// Starts a child. It and its descendants do not count as orphans until [`forget`] is called.
+pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
+    // Locked first, so that a concurrent search cannot find the child before it is listed.
+    let mut known = known();
+    let child = command.spawn()?;
+    known.push(Pid::from_child(&child));
+    Ok(child)
+}
+
+pub(crate) fn forget(child: Pid) {
+    known().retain(|pid| *pid != child);
+}
+
+/// The live descendants of this process that belong to no known child.
+pub(crate) fn orphans() -> io::Result<Vec<Pid>> {
+    tree::below(getpid(), &known())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn starting_child_is_no_orphan() {
+        let done = AtomicBool::new(false);
+        let (mut started, found) = std::thread::scope(|scope| {
+            let search = scope.spawn(|| {
+                let mut found = Vec::new();
+                while !done.load(Ordering::Relaxed) {
+                    found.extend(orphans().unwrap());
+                }
+                found
+            });
+            let started: Vec<_> =
+                (0..20).map(|_| spawn(Command::new("sleep").arg("1000")).unwrap()).collect();
+            done.store(true, Ordering::Relaxed);
+            (started, search.join().unwrap())
+        });
+        for child in &mut started {
+            child.kill().unwrap();
+            drop(child.wait());
+        }
+        assert!(started.iter().all(|child| !found.contains(&Pid::from_child(child))));
+    }
+}

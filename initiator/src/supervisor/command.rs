@@ -1,0 +1,191 @@
+//! Supervises a user's command, which inherits the owner's environment, standard streams and terminal.
+
+use std::ffi::OsString;
+use std::io::{self, IoSlice, IoSliceMut, Write as _};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
+use rustix::process::{Pid, Signal, kill_process, setsid};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedReadHalf;
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::protocol::{Lease, Reply, Request, Start, Status, forward, send};
+use super::{children, own_program, serve, tree};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Program {
+    pub(crate) name: OsString,
+    pub(crate) arguments: Vec<OsString>,
+    /// Added to the owner's environment.
+    pub(crate) environment: Vec<(String, OsString)>,
+    /// Stay in the owner's process group, which may read the terminal and gets its signals.
+    pub(crate) foreground: bool,
+}
+
+/// The entry point of the supervisor process.
+pub(crate) fn main() -> io::Result<()> {
+    let input = receive_input()?;
+    serve(|Program { name, arguments, environment, foreground }| {
+        let mut command = Command::new(&name);
+        command.args(arguments).envs(environment).stdin(input);
+        if !foreground {
+            command.process_group(0);
+        }
+        let child =
+            command.spawn().map_err(|error| io::Error::other(format!("{}: {error}", name.display())))?;
+        if foreground {
+            // The program has inherited the owner's group. Leave it, so that Ctrl-Z cannot stop the supervisor.
+            // A new group in the same session would also change whether the owner's counts as orphaned.
+            let _ = setsid();
+        }
+        Ok(child)
+    })
+}
+
+/// The control socket is the supervisor's standard input, so the owner's own is passed over it (unix(7)).
+fn send_input(socket: &std::os::unix::net::UnixStream) -> io::Result<()> {
+    let input = io::stdin();
+    let descriptors = [input.as_fd()];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&descriptors));
+    sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
+    Ok(())
+}
+
+fn receive_input() -> io::Result<OwnedFd> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let input = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+        _ => None,
+    });
+    input.ok_or_else(|| io::Error::other("no standard input was passed"))
+}
+
+/// What [`Supervised::next`] reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Event {
+    /// The lease has expired, and the tree is being stopped.
+    Expired(Lease),
+    /// The whole tree has exited.
+    Ended(Status),
+    /// The supervisor died, and this process has killed the tree.
+    Orphaned,
+}
+
+/// A running command. Dropping it kills the tree, without waiting for it.
+pub(crate) struct Supervised {
+    supervisor: Pid,
+    requests: mpsc::UnboundedSender<Request>,
+    replies: Lines<BufReader<OwnedReadHalf>>,
+    /// Kills the tree after the supervisor's death.
+    cleanup: Option<JoinHandle<()>>,
+    backstop: Option<Backstop>,
+}
+
+impl Supervised {
+    /// Returns when the program runs. Descendants that outlive it get `grace`.
+    pub(crate) async fn start(program: Program, grace: Duration, lease: Lease) -> io::Result<Self> {
+        let foreground = program.foreground;
+        let (supervisor, socket) = spawn_supervisor(foreground)
+            .map_err(|error| io::Error::other(format!("cannot start the supervisor process: {error}")))?;
+        let (reader, mut writer) = socket.into_split();
+        // If the supervisor has died, the first read shows it.
+        drop(send(&mut writer, &Start { program, leftovers: Some(grace), lease }).await);
+        let (requests, queue) = mpsc::unbounded_channel();
+        tokio::spawn(forward(writer, queue));
+        let replies = BufReader::new(reader).lines();
+        let mut this = Self { supervisor, requests, replies, cleanup: None, backstop: None };
+        match this.receive().await {
+            Some(Reply::Started { pid }) => {
+                this.backstop = Backstop::start(if foreground { pid } else { -pid });
+                Ok(this)
+            }
+            Some(Reply::Failed(reason)) => Err(io::Error::other(reason)),
+            _ => Err(io::Error::other("the supervisor process has died")),
+        }
+    }
+
+    pub(crate) fn request(&self, request: Request) {
+        if self.cleanup.is_none() {
+            let _ = self.requests.send(request);
+            // In case it was stopped. It is not reaped before the cleanup, so the ID is still its own.
+            let _ = kill_process(self.supervisor, Signal::CONT);
+        }
+    }
+
+    /// Cancel-safe. Must not be called again after [`Event::Ended`] or [`Event::Orphaned`].
+    pub(crate) async fn next(&mut self) -> Event {
+        let event = match self.receive().await {
+            Some(Reply::Expired(lease)) => return Event::Expired(lease),
+            Some(Reply::Ended(status)) => Event::Ended(status),
+            _ => Event::Orphaned,
+        };
+        self.backstop.take().into_iter().for_each(Backstop::dismiss);
+        event
+    }
+
+    /// `None` when the supervisor has died and its tree has been killed.
+    async fn receive(&mut self) -> Option<Reply> {
+        if self.cleanup.is_none()
+            && let Ok(Some(line)) = self.replies.next_line().await
+            && let Ok(reply) = serde_json::from_str(&line)
+        {
+            return Some(reply);
+        }
+        let supervisor = self.supervisor;
+        let cleanup = self.cleanup.get_or_insert_with(|| {
+            children::forget(supervisor);
+            spawn_blocking(|| tree::kill_all(children::orphans))
+        });
+        drop(cleanup.await);
+        None
+    }
+}
+
+fn spawn_supervisor(foreground: bool) -> io::Result<(Pid, UnixStream)> {
+    children::adopt_orphans()?;
+    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+    send_input(&ours)?;
+    ours.set_nonblocking(true)?;
+    let mut command = own_program("supervise");
+    command.stdin(OwnedFd::from(theirs));
+    if !foreground {
+        command.process_group(0);
+    }
+    let child = children::spawn(&mut command)?;
+    Ok((Pid::from_child(&child), UnixStream::from_std(ours)?))
+}
+
+/// A shell that kills the program when its input ends without a line. Owner and supervisor have the same
+/// executable and similar names, so a kill by name hits both, and then only this is left.
+struct Backstop(Child);
+
+impl Backstop {
+    /// `victim` is a process, or a process group if negative. Without a shell there is no backstop.
+    fn start(victim: i32) -> Option<Self> {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", "trap '' HUP INT TERM; read -r _ || kill -s KILL -- \"$0\"", &victim.to_string()]);
+        shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+        children::spawn(&mut shell).map(Self).ok()
+    }
+
+    fn dismiss(mut self) {
+        if let Some(mut input) = self.0.stdin.take() {
+            drop(input.write_all(b"\n"));
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! The process supervisor of `claim`, `lock`, `attach` and the node daemon.
+//!
+//! ```text
+//! owner ──(socket: protocol)──> supervisor process ──> program ──> its descendants
+//! ```
+//!
+//! Each program gets a supervisor process as its parent. The supervisor is a subreaper (PR_SET_CHILD_SUBREAPER),
+//! so a descendant stays below it whatever happens to its parent, process group, session or cgroup. When the
+//! supervisor has no children, nothing is left of the program.
+//!
+//! | Event | Action on the whole tree |
+//! |---|---|
+//! | The owner requests it, or its [`Lease`] expires | SIGTERM, and SIGKILL after the grace time |
+//! | The program exits and leaves descendants | The same, unless they are to be kept |
+//! | The owner dies | SIGKILL |
+//! | The supervisor dies | SIGKILL from the owner, which is a subreaper too ([`children`]) |
+//!
+//! Processes that this user may not signal, and processes blocked in the kernel, can only be waited for.
+
+pub(crate) mod cgroup;
+pub(crate) mod children;
+#[cfg(feature = "cli")]
+pub(crate) mod command;
+mod process;
+mod protocol;
+pub(crate) mod tree;
+
+pub(crate) use process::{ignore_signals, own_program, serve};
+#[cfg(feature = "cli")]
+pub(crate) use protocol::now;
+pub(crate) use protocol::{Lease, Reply, Request, Start, Status, forward, send, standard_input};

@@ -1,0 +1,262 @@
+//! The supervisor process.
+
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use procfs::process::Process;
+use rustix::process::{Pid, Signal, WaitStatus, kill_process_group};
+use rustix::thread::set_name;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, BufReader, Lines};
+use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::time::sleep;
+
+use super::protocol::{Lease, Reply, Request, Start, Status, now, send, standard_input};
+use super::tree;
+
+/// Timers stop while the machine is suspended and leases do not, so the clock is read at least this often.
+const SLEEP_MAX: Duration = Duration::from_millis(500);
+/// How long leftover descendants may finish undisturbed, such as a compressor that reads the program's output.
+const LINGER: Duration = Duration::from_secs(1);
+/// Processes that outlive SIGKILL for this long are reported.
+const STUCK: Duration = Duration::from_secs(5);
+
+/// Runs this executable with a hidden subcommand, even if an upgrade has replaced the file.
+pub(crate) fn own_program(subcommand: &str) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("lunkeep-initiator").arg(subcommand);
+    command
+}
+
+/// Catches the signals that a service manager or a terminal sends to every process.
+pub(crate) fn ignore_signals() -> io::Result<Vec<unix::Signal>> {
+    // A signal that is ignored already, as under nohup(1), must stay so: children inherit that, but no handler.
+    let ignored = Process::myself().and_then(|process| process.status()).map_or(0, |status| status.sigign);
+    let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup(), SignalKind::quit()];
+    kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0).map(signal).collect()
+}
+
+/// Supervises one program for the owner at the other end of standard input. `spawn` starts it, and may block.
+pub(crate) fn serve<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Child>) -> io::Result<()> {
+    set_name(c"lunkeep-warden")?;
+    tree::become_subreaper()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(supervise(spawn))
+}
+
+async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Child>) -> io::Result<()> {
+    let _handlers = ignore_signals()?;
+    let mut exits = signal(SignalKind::child())?;
+    let (reader, mut writer) = standard_input()?.into_split();
+    let mut requests = BufReader::new(reader).lines();
+    let Some(Start { program, leftovers, lease }) = receive(&mut requests).await else { return Ok(()) };
+    let program = match spawn(program) {
+        Ok(child) => Pid::from_child(&child),
+        Err(error) => return send(&mut writer, &Reply::Failed(error.to_string())).await,
+    };
+    // A failed send means that the owner is gone, which the next read shows.
+    drop(send(&mut writer, &Reply::Started { pid: program.as_raw_nonzero().get() }).await);
+    let mut schedule = Schedule::new(lease);
+    let (mut status, mut has_owner, mut warned) = (None, true, false);
+    loop {
+        let has_children = tree::reap(|pid, how| {
+            if pid == program && status.is_none() {
+                status = Some(Status::of(how));
+                leftovers.inspect(|grace| schedule.program_exited(now(), *grace));
+            }
+        });
+        if let Some(status) = status.filter(|_| !has_children || !schedule.is_stopping()) {
+            drop(send(&mut writer, &Reply::Ended(status)).await);
+            return Ok(());
+        }
+        let expired = schedule.expire(now());
+        match schedule.due(now()) {
+            Some(Action::Terminate) => tree::terminate(program),
+            Some(Action::Kill) => {
+                // Faster than a search of /proc. The ID cannot be reused before the program is reaped.
+                if status.is_none() {
+                    let _ = kill_process_group(program, Signal::KILL);
+                }
+                let alive = tree::kill_once();
+                if !alive.is_empty() && !warned && now() > schedule.kill_at.saturating_add(STUCK) {
+                    warned = true;
+                    tracing::warn!("waiting for processes that SIGKILL has not ended: {}", list(&alive));
+                }
+            }
+            None => {}
+        }
+        if let Some(lease) = expired {
+            drop(send(&mut writer, &Reply::Expired(lease)).await);
+        }
+        tokio::select! {
+            request = receive(&mut requests), if has_owner => {
+                has_owner = request.is_some();
+                schedule.request(now(), request.unwrap_or(Request::Kill));
+            }
+            _ = exits.recv() => {}
+            () = sleep(schedule.pause(now())) => {}
+        }
+    }
+}
+
+/// `None` when the owner is gone.
+async fn receive<T: DeserializeOwned>(lines: &mut Lines<impl AsyncBufRead + Unpin>) -> Option<T> {
+    serde_json::from_str(&lines.next_line().await.ok()??).ok()
+}
+
+fn list(pids: &[Pid]) -> String {
+    pids.iter().take(16).map(|pid| pid.as_raw_nonzero().to_string()).collect::<Vec<_>>().join(", ")
+}
+
+impl Status {
+    fn of(status: WaitStatus) -> Self {
+        status.exit_status().map_or(Self::Signal(status.terminating_signal().unwrap_or(0)), Self::Code)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Terminate,
+    Kill,
+}
+
+/// Decides when the tree is signalled. A stop that has begun can be hastened, but not postponed.
+#[derive(Debug)]
+struct Schedule {
+    lease: Lease,
+    terminate_at: Duration,
+    kill_at: Duration,
+    /// SIGTERM has been sent; it is sent once.
+    terminated: bool,
+}
+
+impl Schedule {
+    const fn new(lease: Lease) -> Self {
+        Self { lease, terminate_at: Duration::MAX, kill_at: Duration::MAX, terminated: false }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.terminate_at.min(self.kill_at) != Duration::MAX
+    }
+
+    fn stop(&mut self, terminate_at: Duration, kill_at: Duration) {
+        self.terminate_at = self.terminate_at.min(terminate_at);
+        self.kill_at = self.kill_at.min(kill_at);
+    }
+
+    fn request(&mut self, now: Duration, request: Request) {
+        match request {
+            Request::Renew(lease) if now < self.lease_end() => self.lease = lease,
+            Request::Renew(_) => {}
+            Request::Terminate { grace } => self.stop(now, now.saturating_add(grace)),
+            Request::Kill => self.stop(Duration::MAX, now),
+        }
+    }
+
+    /// A grace time that is already running is not cut short: a wrapper script often exits before its worker.
+    fn program_exited(&mut self, now: Duration, grace: Duration) {
+        if !self.is_stopping() {
+            let terminate_at = now + LINGER.min(grace);
+            self.stop(terminate_at, terminate_at.saturating_add(grace));
+        }
+    }
+
+    fn lease_end(&self) -> Duration {
+        self.lease.terminate_at.min(self.lease.kill_at)
+    }
+
+    /// Returns the lease if it has just expired.
+    fn expire(&mut self, now: Duration) -> Option<Lease> {
+        let lease =
+            (now >= self.lease_end()).then(|| std::mem::replace(&mut self.lease, Lease::UNLIMITED))?;
+        self.stop(lease.terminate_at, lease.kill_at);
+        Some(lease)
+    }
+
+    fn due(&mut self, now: Duration) -> Option<Action> {
+        if now >= self.kill_at {
+            return Some(Action::Kill);
+        }
+        (now >= self.terminate_at && !std::mem::replace(&mut self.terminated, true))
+            .then_some(Action::Terminate)
+    }
+
+    fn pause(&self, now: Duration) -> Duration {
+        if let Some(late) = now.checked_sub(self.kill_at) {
+            // SIGKILL is repeated, less and less often, because a process can fork while /proc is read.
+            return late.clamp(Duration::from_millis(1), SLEEP_MAX);
+        }
+        let terminate_at = if self.terminated { Duration::MAX } else { self.terminate_at };
+        terminate_at.min(self.kill_at).min(self.lease_end()).saturating_sub(now).min(SLEEP_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Action::{Kill, Terminate};
+    use super::*;
+
+    const fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    const fn lease(terminate: u64, kill: u64) -> Lease {
+        Lease { terminate_at: at(terminate), kill_at: at(kill) }
+    }
+
+    /// The actions from second `from` up to the first SIGKILL, or for a minute.
+    fn actions(schedule: &mut Schedule, from: u64) -> Vec<(u64, Action)> {
+        let mut actions = Vec::new();
+        for second in from..from + 60 {
+            schedule.expire(at(second));
+            actions.extend(schedule.due(at(second)).map(|action| (second, action)));
+            if actions.last().is_some_and(|(_, action)| *action == Kill) {
+                break;
+            }
+        }
+        actions
+    }
+
+    #[test]
+    fn only_a_valid_lease_is_renewed() {
+        for (renewed_at, expected) in
+            [(9, [(20, Terminate), (25, Kill)]), (10, [(10, Terminate), (15, Kill)])]
+        {
+            let mut schedule = Schedule::new(lease(10, 15));
+            schedule.request(at(renewed_at), Request::Renew(lease(20, 25)));
+            assert_eq!(actions(&mut schedule, renewed_at), expected);
+        }
+        let mut schedule = Schedule::new(lease(10, 15));
+        assert_eq!(schedule.expire(at(10)), Some(lease(10, 15)));
+        schedule.request(at(11), Request::Renew(lease(20, 25)));
+        assert_eq!(actions(&mut schedule, 11), [(11, Terminate), (15, Kill)]);
+    }
+
+    #[test]
+    fn lease_cuts_grace_short() {
+        let mut schedule = Schedule::new(lease(10, 2));
+        schedule.request(at(1), Request::Terminate { grace: at(5) });
+        assert_eq!(actions(&mut schedule, 1), [(1, Terminate), (2, Kill)]);
+    }
+
+    #[test]
+    fn grace_outlasts_the_program() {
+        let mut schedule = Schedule::new(Lease::UNLIMITED);
+        schedule.request(at(1), Request::Terminate { grace: Duration::MAX });
+        schedule.program_exited(at(1), Duration::ZERO);
+        assert_eq!(actions(&mut schedule, 1), [(1, Terminate)]);
+        schedule.request(at(70), Request::Kill);
+        assert_eq!(actions(&mut schedule, 70), [(70, Kill)]);
+    }
+
+    #[test]
+    fn leftovers_linger_unless_grace_is_zero() {
+        for (grace, expected) in [(5, &[(2, Terminate), (7, Kill)][..]), (0, &[(1, Kill)])] {
+            let mut schedule = Schedule::new(Lease::UNLIMITED);
+            schedule.program_exited(at(1), at(grace));
+            assert_eq!(actions(&mut schedule, 1), expected);
+        }
+    }
+}

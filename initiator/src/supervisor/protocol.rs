@@ -1,0 +1,94 @@
+//! Messages between a supervisor and its owner, one JSON document per line. Both run the same executable.
+
+use std::io;
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::sync::mpsc::UnboundedReceiver;
+
+/// The owner's first message.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Start<P> {
+    pub(crate) program: P,
+    /// The grace time for descendants that remain when the program exits by itself. `None` keeps them: they
+    /// pass to the owner.
+    pub(crate) leftovers: Option<Duration>,
+    pub(crate) lease: Lease,
+}
+
+/// The owner's further messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// Replaces the lease, unless it has expired.
+    Renew(Lease),
+    /// SIGTERM now, and SIGKILL after `grace`.
+    Terminate {
+        grace: Duration,
+    },
+    Kill,
+}
+
+/// When the supervisor signals the tree by itself, as readings of [`now`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lease {
+    pub(crate) terminate_at: Duration,
+    pub(crate) kill_at: Duration,
+}
+
+impl Lease {
+    pub(crate) const UNLIMITED: Self = Self { terminate_at: Duration::MAX, kill_at: Duration::MAX };
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    Started {
+        pid: i32,
+    },
+    /// The program could not be started. This is the last reply.
+    Failed(String),
+    /// This lease was not renewed in time, and the tree is being stopped.
+    Expired(Lease),
+    /// The program has exited, and so have all descendants that are not kept. This is the last reply.
+    Ended(Status),
+}
+
+/// How the program itself ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Status {
+    Code(i32),
+    Signal(i32),
+}
+
+/// The clock of leases. All processes share it, and it advances while the machine is suspended.
+pub(crate) fn now() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
+}
+
+/// A duplicate of standard input, which must be a socket. The peer sees end-of-file only when this process exits.
+pub(crate) fn standard_input() -> io::Result<UnixStream> {
+    let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    UnixStream::from_std(socket)
+}
+
+/// Sends queued messages until the queue or the peer is gone.
+pub(crate) async fn forward(
+    mut writer: impl AsyncWrite + Unpin,
+    mut queue: UnboundedReceiver<impl Serialize>,
+) {
+    while let Some(message) = queue.recv().await {
+        if send(&mut writer, &message).await.is_err() {
+            return;
+        }
+    }
+}
+
+pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    writer.write_all(&line).await
+}

@@ -1,0 +1,188 @@
+//! Finds, signals and reaps the descendants of a process.
+
+use std::collections::HashMap;
+use std::io;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use procfs::ProcError;
+use procfs::process::{Process, all_processes};
+use rustix::io::Errno;
+use rustix::process::{
+    Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
+};
+
+/// Makes this process the parent of every descendant that loses its own.
+pub(crate) fn become_subreaper() -> io::Result<()> {
+    // The IDs in the /proc of another PID namespace would name unrelated processes.
+    if !Process::myself().is_ok_and(|process| process.pid == getpid().as_raw_nonzero().get()) {
+        return Err(io::Error::other("/proc is not mounted for this PID namespace"));
+    }
+    Ok(set_child_subreaper(Some(getpid()))?)
+}
+
+/// Sends SIGTERM once to every descendant of this process, and SIGCONT so that a stopped one can handle it.
+pub(super) fn terminate(program: Pid) {
+    // Listed first: a command that a signal handler starts to clean up must not be terminated.
+    let found = search(getpid(), &[]);
+    let in_group = |process: &Found| process.group == program.as_raw_nonzero().get();
+    let has_group = found.as_ref().map_or(true, |found| found.iter().any(in_group));
+    for signal in [Signal::TERM, Signal::CONT] {
+        // A signal to the group also reaches members that were forked during the search.
+        if has_group {
+            let _ = kill_process_group(program, signal);
+        }
+        for process in found.iter().flatten().filter(|process| !in_group(process)) {
+            let _ = kill_process(process.pid, signal);
+        }
+    }
+}
+
+/// Sends SIGKILL to the descendants of this process that one search finds, and returns them.
+pub(super) fn kill_once() -> Vec<Pid> {
+    let alive = below(getpid(), &[]).unwrap_or_default();
+    kill_each(&alive);
+    alive
+}
+
+fn kill_each(pids: &[Pid]) {
+    for pid in pids {
+        // Fails if the process is gone, or belongs to another user.
+        let _ = kill_process(*pid, Signal::KILL);
+    }
+}
+
+/// Kills the descendants of `root`. Blocks as [`kill_all`] does.
+pub(crate) fn kill_below(root: Pid) {
+    kill_all(|| below(root, &[]));
+}
+
+/// Kills the descendants of this process, a subreaper, until it has no children. Blocks as [`kill_all`] does.
+pub(crate) fn kill_children() {
+    while has_children() {
+        kill_below(getpid());
+        // A process that is hidden from this user (`hidepid`, proc(5)) can only be waited for.
+        if has_children() {
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+/// As [`kill_children`], but gives up after `limit`. Returns whether all are dead.
+pub(crate) fn kill_children_within(limit: Duration) -> bool {
+    let (deadline, mut pause) = (Instant::now() + limit, Duration::from_millis(1));
+    while has_children() {
+        kill_once();
+        if Instant::now() >= deadline {
+            return !has_children();
+        }
+        thread::sleep(pause);
+        pause = (pause * 2).min(Duration::from_millis(20));
+    }
+    true
+}
+
+/// Kills the processes that `find` returns until there are none. A process that waits for storage dies only when
+/// its request ends, so this can block for as long.
+pub(crate) fn kill_all(find: impl Fn() -> io::Result<Vec<Pid>>) {
+    let mut pause = Duration::from_millis(1);
+    loop {
+        let alive = find();
+        reap(|_, _| {});
+        match alive {
+            Ok(alive) if alive.is_empty() => return,
+            Ok(alive) => kill_each(&alive),
+            Err(error) => tracing::warn!(%error, "cannot list the remaining processes; retrying"),
+        }
+        thread::sleep(pause);
+        pause = (pause * 2).min(Duration::from_millis(50));
+    }
+}
+
+fn has_children() -> bool {
+    reap(|_, _| {})
+}
+
+/// Reaps every child that has exited and passes it to `exited`. Returns whether other children remain.
+pub(crate) fn reap(mut exited: impl FnMut(Pid, WaitStatus)) -> bool {
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some((pid, status))) => exited(pid, status),
+            Ok(None) => return true,
+            Err(error) => return error != Errno::CHILD,
+        }
+    }
+}
+
+/// Whether all threads of a process have exited. It is also shown as a zombie when only its main thread has.
+const fn has_ended(state: char, threads: i64) -> bool {
+    matches!(state, 'Z' | 'X') && threads <= 1
+}
+
+/// The live descendants of `root`, without the subtrees of `spared`. Fails if /proc cannot be read, for example
+/// for lack of file descriptors.
+pub(super) fn below(root: Pid, spared: &[Pid]) -> io::Result<Vec<Pid>> {
+    Ok(search(root, spared)?.into_iter().map(|process| process.pid).collect())
+}
+
+struct Found {
+    pid: Pid,
+    group: i32,
+}
+
+fn search(root: Pid, spared: &[Pid]) -> io::Result<Vec<Found>> {
+    let mut children: HashMap<i32, Vec<(i32, i32, bool)>> = HashMap::new();
+    for process in all_processes().map_err(io::Error::other)? {
+        let stat = match process.and_then(|process| process.stat()) {
+            // Gone, or hidden from this user (`hidepid`, proc(5)).
+            Err(ProcError::NotFound(_) | ProcError::PermissionDenied(_)) => continue,
+            stat => stat.map_err(io::Error::other)?,
+        };
+        let ended = has_ended(stat.state, stat.num_threads);
+        children.entry(stat.ppid).or_default().push((stat.pid, stat.pgrp, ended));
+    }
+    let mut found = Vec::new();
+    let mut parents = vec![root.as_raw_nonzero().get()];
+    while let Some(parent) = parents.pop() {
+        for (id, group, ended) in children.remove(&parent).unwrap_or_default() {
+            let Some(pid) = Pid::from_raw(id).filter(|pid| !spared.contains(pid)) else { continue };
+            parents.push(id);
+            if !ended {
+                found.push(Found { pid, group });
+            }
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn finds_process_with_invalid_utf8_name() {
+        // A name has 15 bytes (proc_pid_comm(5)).
+        let name = "printf '\\303' >/proc/$$/comm; echo; read end";
+        let mut child = Command::new("sh")
+            .args(["-c", name])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let found = below(getpid(), &[]).unwrap();
+        child.kill().unwrap();
+        drop(child.wait());
+        assert!(found.contains(&Pid::from_child(&child)));
+    }
+
+    #[test]
+    fn zombie_with_threads_is_alive() {
+        assert!(has_ended('Z', 1) && has_ended('X', 0));
+        assert!(!has_ended('Z', 2), "the first thread alone has ended");
+        assert!(!has_ended('S', 1) && !has_ended('D', 1));
+    }
+}

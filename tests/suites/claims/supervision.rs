@@ -1,0 +1,331 @@
+//! How `claim`, `lock` and `attach` run and stop COMMAND and its descendants.
+
+use std::io::Write as _;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use lunkeep_initiator::block::Io;
+use lunkeep_tests::foreign;
+use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::valve_relay::{Valve, ValveRelay};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use super::standby_rig::{PROGRAMS, Rig, connect, exit_code};
+
+const TOOLS: [&str; 4] = ["claim", "claim --foreground", "lock name", "attach"];
+
+/// Starts two workers that ignore SIGTERM: one in a session of its own and without a parent, one under timeout(1).
+const STUBBORN: &str = r#"
+    worker='trap "" TERM; echo $0 $$; exec sleep 100'
+    (setsid sh -c "$worker" detached &)
+    timeout 100 sh -c "$worker" timed &
+    echo supervisor $PPID
+    echo shell $$
+"#;
+
+/// Runs `check` for all cases at once, each with its own target.
+fn each<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn(&Rig, T) + Sync) {
+    std::thread::scope(|scope| {
+        for case in cases {
+            scope.spawn(|| check(&Rig::new(), case));
+        }
+    });
+}
+
+/// `words` is a subcommand and its flags. The script runs in the rig's directory.
+fn command(rig: &Rig, url: &str, state: &str, words: &str, script: &str) -> Command {
+    let mut words = words.split(' ');
+    let mut command = Command::new(PROGRAMS.initiator);
+    command.args(words.next()).arg(url).args(words).args(["--state", state, "--", "sh", "-c", script]);
+    command.current_dir(rig.folder.path());
+    command
+}
+
+fn start(rig: &Rig, words: &str, script: &str) -> Daemon {
+    Daemon::start(&mut command(rig, &rig.target.url(0), "first", words, script))
+}
+
+fn start_behind_relay(rig: &Rig, words: &str, script: &str) -> (Daemon, ValveRelay) {
+    let relay = ValveRelay::to(rig.target.portal());
+    let url = rig.target.url(0).replace(&rig.target.portal().to_string(), &relay.portal().to_string());
+    (Daemon::start(&mut command(rig, &url, "first", words, script)), relay)
+}
+
+/// The rest of the output line that starts with `name`.
+#[track_caller]
+fn value(holder: &Daemon, name: &str) -> String {
+    holder.wait_for_output(|lines| {
+        lines.iter().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+    })
+}
+
+#[track_caller]
+fn pid(holder: &Daemon, name: &str) -> Pid {
+    Pid::from_raw(value(holder, name).parse().unwrap()).unwrap()
+}
+
+#[track_caller]
+fn workers(holder: &Daemon) -> [Pid; 2] {
+    [pid(holder, "detached"), pid(holder, "timed")]
+}
+
+fn runs(pid: Pid) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
+    stat.is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+#[track_caller]
+fn wait_until_dead(pids: &[Pid]) {
+    let end = Instant::now() + PATIENCE;
+    while pids.iter().copied().any(runs) {
+        assert!(Instant::now() < end, "{pids:?} still run");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn descendants_keep_the_disk_during_grace() {
+    let script = r#"
+        echo socket $NBD_SOCKET
+        echo shell $$
+        setsid sh -c 'trap "echo saving; until [ -e saved ]; do sleep 0.02; done; exit" TERM; echo ready; sleep 100 & wait'
+        echo unreachable
+    "#;
+    each(TOOLS, |rig, tool| {
+        let mut holder = start(rig, &format!("{tool} --grace 600"), script);
+        value(&holder, "ready");
+        holder.signal(Signal::TERM);
+        value(&holder, "saving");
+        wait_until_dead(&[pid(&holder, "shell")]);
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let disk = connect(&json!({ "socket": value(&holder, "socket") })).await.expect(tool);
+            disk.submit(Io::Write { offset: 0, data: vec![7; 512].into(), force_unit_access: false })
+                .await
+                .unwrap();
+        });
+        rig.folder.write("saved", "");
+        assert_eq!(exit_code(&mut holder), Some(143), "{holder}");
+        assert_eq!(rig.image()[..512], [7; 512]);
+    });
+}
+
+#[test]
+fn grace_or_second_signal_kills_the_tree() {
+    each(TOOLS.into_iter().flat_map(|tool| [(tool, 1), (tool, 600)]), |rig, (tool, grace)| {
+        let mut holder = start(rig, &format!("{tool} --grace {grace}"), &format!("{STUBBORN} wait"));
+        let (workers, shell) = (workers(&holder), pid(&holder, "shell"));
+        holder.signal(Signal::TERM);
+        if grace == 600 {
+            wait_until_dead(&[shell]);
+            assert_eq!(holder.wait(Duration::from_millis(500)), None, "{holder}");
+            assert!(workers.into_iter().all(runs), "control: SIGTERM alone does not end them");
+            holder.signal(Signal::INT);
+        }
+        assert_eq!(exit_code(&mut holder), Some(143), "{holder}");
+        assert!(!workers.into_iter().any(runs), "{holder}");
+    });
+}
+
+#[test]
+fn leftovers_end_before_the_holder() {
+    let script = format!("{STUBBORN} until [ -e go ]; do sleep 0.02; done; exit 3");
+    each(TOOLS, |rig, tool| {
+        let mut holder = start(rig, &format!("{tool} --grace 0"), &script);
+        let workers = workers(&holder);
+        rig.folder.write("go", "");
+        assert_eq!(exit_code(&mut holder), Some(3), "{holder}");
+        assert!(!workers.into_iter().any(runs), "{holder}");
+    });
+}
+
+#[test]
+fn lock_is_held_while_leftovers_run() {
+    let rig = Rig::new();
+    let mut holder = start(&rig, "lock name --grace 600", &format!("{STUBBORN} exit 3"));
+    let workers = workers(&holder);
+    wait_until_dead(&[pid(&holder, "shell")]);
+    let next =
+        || run(&mut command(&rig, &rig.target.url(0), "next", "lock name --no-wait", "true"), PATIENCE);
+    assert_eq!(next().code(), Some(11));
+    workers.into_iter().for_each(|worker| kill_process(worker, Signal::KILL).unwrap());
+    assert_eq!(exit_code(&mut holder), Some(3), "{holder}");
+    next().expect_success();
+}
+
+#[test]
+fn tree_dies_with_holder() {
+    each(TOOLS, |rig, tool| {
+        let mut holder = start(rig, &format!("{tool} --grace 600"), &format!("{STUBBORN} wait"));
+        let workers = workers(&holder);
+        holder.kill();
+        wait_until_dead(&workers);
+    });
+}
+
+#[test]
+fn tree_dies_with_supervisor() {
+    each(TOOLS, |rig, tool| {
+        let mut holder = start(rig, &format!("{tool} --grace 600"), &format!("{STUBBORN} wait"));
+        let workers = workers(&holder);
+        kill_process(pid(&holder, "supervisor"), Signal::KILL).unwrap();
+        assert_eq!(exit_code(&mut holder), Some(1), "{holder}");
+        assert!(holder.log().contains("the supervisor process"), "{holder}");
+        assert!(!workers.into_iter().any(runs), "{holder}");
+    });
+}
+
+#[test]
+fn process_group_dies_with_holder_and_supervisor() {
+    let rig = Rig::new();
+    let mut holder = start(&rig, "claim --json", &format!("sleep 100 & echo member $!; {STUBBORN} wait"));
+    let (workers, supervisor) = (workers(&holder), pid(&holder, "supervisor"));
+    holder.wait_for_output(|lines| lines.iter().any(|line| line.contains("\"claimed\"")).then_some(()));
+    kill_process(supervisor, Signal::STOP).unwrap();
+    holder.signal(Signal::STOP);
+    kill_process(supervisor, Signal::KILL).unwrap();
+    holder.kill();
+    wait_until_dead(&[pid(&holder, "shell"), pid(&holder, "member")]);
+    // The control for the other tests: without a supervisor these escape.
+    workers.into_iter().for_each(|worker| kill_process(worker, Signal::KILL).unwrap());
+}
+
+#[test]
+fn stopped_supervisor_is_resumed() {
+    let rig = Rig::new();
+    let mut holder = start(&rig, "claim", "kill -s STOP $PPID; exit 3");
+    assert_eq!(exit_code(&mut holder), Some(3), "{holder}");
+}
+
+#[test]
+fn tree_ends_while_holder_is_stopped() {
+    each(
+        [("claim --patience", 3), ("lock name --path-timeout", 3), ("claim --patience", 600)],
+        |rig, (tool, limit)| {
+            let mut holder = start(rig, &format!("{tool} {limit} --grace 1"), &format!("{STUBBORN} wait"));
+            let workers = workers(&holder);
+            holder.signal(Signal::STOP);
+            if limit == 600 {
+                std::thread::sleep(Duration::from_secs(5));
+                holder.signal(Signal::CONT);
+                return assert!(workers.into_iter().all(runs), "control: a shorter stop is a pause");
+            }
+            wait_until_dead(&workers);
+            holder.signal(Signal::CONT);
+            assert_eq!(exit_code(&mut holder), Some(10), "{holder}");
+            assert!(holder.log().contains("stopped or hung for 3 s"), "{holder}");
+            // Nobody had taken over, so the holder has parked the LUN or released the lock.
+            let next = if tool.starts_with("lock") { "lock name --no-wait" } else { "claim" };
+            run(&mut command(rig, &rig.target.url(0), "next", next, "true"), PATIENCE).expect_success();
+        },
+    );
+}
+
+#[test]
+fn cut_off_lock_stops_its_command() {
+    each([3, 600], |rig, limit| {
+        let words = format!("lock name --path-timeout {limit} --grace 0");
+        let (mut holder, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
+        let workers = workers(&holder);
+        relay.set(Valve::Closed);
+        if limit == 600 {
+            assert_eq!(holder.wait(Duration::from_secs(4)), None, "{holder}");
+            assert!(workers.into_iter().all(runs), "control: a shorter outage is a pause");
+            relay.set(Valve::Open);
+            holder.signal(Signal::TERM);
+            return assert_eq!(exit_code(&mut holder), Some(137), "{holder}");
+        }
+        assert_eq!(exit_code(&mut holder), Some(10), "{holder}");
+        assert!(holder.log().contains("could not reach the target"), "{holder}");
+        assert!(!workers.into_iter().any(runs), "{holder}");
+    });
+}
+
+#[test]
+fn self_fence_precedes_the_successor() {
+    each([(" --self-fence=4", true), (" --self-fence=4", false), ("", true)], |rig, (flag, cut)| {
+        let words = format!("claim --standby --standby-timeout 600 --patience 600 --grace 600{flag}");
+        let (mut owner, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
+        let worker = workers(&owner)[0];
+        let probe = format!(
+            "grep -qs sleep /proc/{}/comm && echo old runs || echo old dead",
+            worker.as_raw_nonzero()
+        );
+        let words = "claim --standby --standby-timeout 4";
+        let standby = Daemon::start(&mut command(rig, &rig.target.url(0), "next", words, &probe));
+        standby.wait_for_log("standing by");
+        // Longer than the timeout: heartbeats renew the lease.
+        assert_eq!(owner.wait(Duration::from_millis(4500)), None, "{owner}");
+        if cut {
+            relay.set(Valve::Silent)
+        } else {
+            owner.signal(Signal::STOP)
+        }
+        assert_eq!(value(&standby, "old"), if flag.is_empty() { "runs" } else { "dead" }, "{owner}");
+        if !flag.is_empty() {
+            relay.set(Valve::Open);
+            owner.signal(Signal::CONT);
+            assert_eq!(exit_code(&mut owner), Some(10), "{owner}");
+        }
+    });
+}
+
+#[test]
+fn self_fence_needs_a_standby_with_a_command() {
+    let rig = Rig::new();
+    for flags in [
+        "--self-fence -- true",
+        "--self-fence --wait -- true",
+        "--self-fence --force -- true",
+        "--self-fence --standby --socket unused",
+        "--self-fence --standby --early -- true",
+        "--self-fence=0.1 --standby -- true",
+    ] {
+        let refused = rig.run(1, &flags.split(' ').collect::<Vec<_>>());
+        assert_eq!(refused.code(), Some(2), "{flags}: {refused}");
+    }
+}
+
+#[test]
+fn command_inherits_only_the_callers_descriptors() {
+    let script =
+        "read -r line; echo input $line; echo open $(ls /proc/self/fd); kill -s HUP $$; echo survived";
+    each(TOOLS, |rig, tool| {
+        let inner = command(rig, &rig.target.url(0), "first", tool, script);
+        let mut caller = Command::new("sh");
+        caller.args([
+            "-c",
+            "trap '' HUP; exec 7</dev/null; echo given $(ls /proc/self/fd); exec \"$@\"",
+            "sh",
+        ]);
+        caller.arg(inner.get_program()).args(inner.get_args()).current_dir(rig.folder.path());
+        let (mut holder, mut input) = Daemon::with_input(&mut caller);
+        input.write_all(b"hello\n").unwrap();
+        assert_eq!(exit_code(&mut holder), Some(0), "an ignored SIGHUP stays ignored: {holder}");
+        assert_eq!(value(&holder, "input"), "hello");
+        assert_eq!(value(&holder, "open"), value(&holder, "given"), "{tool}");
+    });
+}
+
+#[test]
+fn foreground_command_reads_the_terminal() {
+    if !foreign::available(&["script"]) {
+        return;
+    }
+    each(["claim --foreground", "lock name --foreground", "attach"], |rig, tool| {
+        rig.folder.write("job", format!("read -r line; echo input $line; {STUBBORN} wait"));
+        let (subcommand, flags) = tool.split_once(' ').unwrap_or((tool, ""));
+        let (program, url) = (PROGRAMS.initiator, rig.target.url(0));
+        let line = format!("exec '{program}' {subcommand} {url} {flags} --state first --grace 1 -- sh job");
+        let mut script = Command::new("script");
+        script.args(["-qec", &line, "/dev/null"]).env("SHELL", "/bin/sh").current_dir(rig.folder.path());
+        let (mut terminal, mut keys) = Daemon::with_input(&mut script);
+        keys.write_all(b"hello\n").unwrap();
+        assert_eq!(value(&terminal, "input"), "hello");
+        let workers = workers(&terminal);
+        // Ctrl-C
+        keys.write_all(b"\x03").unwrap();
+        assert!(matches!(exit_code(&mut terminal), Some(130 | 143)), "{terminal}");
+        assert!(!workers.into_iter().any(runs), "{terminal}");
+    });
+}
