@@ -71,6 +71,11 @@ fn the_agent_takes_over_from_a_frozen_node_but_not_from_a_live_one() {
 }
 
 #[test]
+fn agent_stop_fails_with_the_final_flush() {
+    check("unflushed");
+}
+
+#[test]
 fn the_agent_passes_ocf_tester() {
     let Some(agents) = Agents::find() else { return };
     let folder = Folder::new();

@@ -259,6 +259,18 @@ takeover() {
 	[[ $(head -n 1 disk.raw) == two ]]
 }
 
+unflushed() {
+	agent 1 start
+	pattern one 4K | dd of=dev/1 oflag=direct status=none
+	fault error 3/0c/00 --operation flush
+	exits 1 agent 1 stop 2>stop.log
+	grep -q 'the last writes may be lost' stop.log
+	fault remove
+	# Nothing is left, so a second attempt succeeds.
+	exits 7 agent 1 monitor
+	agent 1 stop
+}
+
 starts() { [[ $(wc -l <starts) == "$1" ]]; }
 is_clean() { ! grep -q " $PWD/mnt " /proc/mounts && is_gone; }
 
