@@ -222,6 +222,10 @@ pub const GUARD_LINES_MAX: usize = 1024;
 #[cfg(feature = "node")]
 pub(crate) const AGENT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 
+/// The longest timeout taken from the metadata of an OCF agent: the longest that can be configured.
+#[cfg(feature = "node")]
+pub(crate) const ADVERTISED_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+
 /// How long a guard has to begin exiting before the daemon kills it. Less than [`FENCE_SLACK`].
 #[cfg(feature = "node")]
 pub(crate) const GUARD_GRACE: Duration = Duration::from_millis(300);

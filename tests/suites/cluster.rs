@@ -2,6 +2,7 @@
 
 mod cluster {
     pub(crate) mod agents;
+    pub(crate) mod blocks;
     pub(crate) mod cleanup;
     pub(crate) mod copies;
     pub(crate) mod failovers;

@@ -17,7 +17,7 @@ use super::output;
 use crate::limits::CONTROL_LIMIT;
 use crate::node::control::{AdminCommand, Reply, Request};
 use crate::node::journal::Entry;
-use crate::node::status::{GroupStatus, Status, UNKNOWN};
+use crate::node::status::{BLOCKED, GroupStatus, Status, UNKNOWN};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -62,7 +62,8 @@ enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Return a group to its configured placement: undo `move` and `stop`, and clear its failure count.
+    /// Return a group to its configured placement: undo `move` and `stop`, clear its failure count, and retry a
+    /// failed stop.
     Start {
         /// Group name.
         group: String,
@@ -79,6 +80,16 @@ enum Command {
     /// Allow a node to run groups again.
     Undrain {
         /// Node name.
+        node: String,
+    },
+    /// Let a group start although one of its resources could not be stopped on a node.
+    ///
+    /// First make sure that the resource is not active there, for example by powering the node off. Otherwise it
+    /// will be active on two nodes.
+    Unblock {
+        /// Group name.
+        group: String,
+        /// The node that blocks it.
         node: String,
     },
 }
@@ -105,6 +116,9 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Start { group, wait } => (AdminCommand::Start { group: group.clone() }, wait.seconds),
         Command::Drain { node, wait } => (AdminCommand::Drain { node: node.clone() }, wait.seconds),
         Command::Undrain { node } => (AdminCommand::Undrain { node: node.clone() }, 0),
+        Command::Unblock { group, node } => {
+            (AdminCommand::Unblock { group: group.clone(), node: node.clone() }, 0)
+        }
     };
     let mut client = ask(&path, &Request::Command(order.clone())).await?;
     match client.prompt().await.and_then(|answer| answer.ok_or_else(|| silent(&path))) {
@@ -125,7 +139,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
 async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), Failure> {
     let mut last = Failure { exit: Exit::Lost, message: "the node daemon stopped responding".into() };
     let (failure, when) = match timeout(Duration::from_secs(seconds), reach(path, order, &mut last)).await {
-        Ok(Ok(())) => return Ok(()),
+        Ok(Ok(true)) => return Ok(()),
+        Ok(Ok(false)) => (last, String::new()),
         Ok(Err(failure)) => (Failure { exit: Exit::Lost, ..failure }, String::new()),
         Err(_) => (last, format!(" after {seconds} s")),
     };
@@ -133,12 +148,28 @@ async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), F
     Err(failure.while_doing(format_args!("the command was accepted, but is {what}{when}")))
 }
 
-async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<(), Failure> {
+/// Watches the status, and keeps in `last` what is still missing. Returns `true` when the command is in effect,
+/// and `false` when a block makes further waiting pointless.
+async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<bool, Failure> {
     let mut client = ask(path, &Request::Watch).await?;
+    let mut is_noted = false;
     while let Some(status) = client.answer().await? {
-        match open(order, &status) {
-            Some(open) => *last = open,
-            None => return Ok(()),
+        let Some(open) = open(order, &status) else { return Ok(true) };
+        *last = open;
+        let group =
+            unsettled(order, &status).filter(|group| status.quorate && group.blockers().next().is_some());
+        match (order, group) {
+            (AdminCommand::Start { group }, Some(_)) => {
+                if !std::mem::replace(&mut is_noted, true) {
+                    output::note(format_args!(
+                        "note: {group} is blocked; waiting for another attempt to stop it"
+                    ));
+                }
+            }
+            // Other nodes are still stopping it.
+            (AdminCommand::Stop { .. }, Some(group)) if group.state != BLOCKED => {}
+            (_, Some(_)) => return Ok(false),
+            (_, None) => {}
         }
     }
     Err(silent(path))
@@ -151,6 +182,9 @@ fn open(order: &AdminCommand, status: &Status) -> Option<Failure> {
         return Some(Failure { exit: Exit::Lost, message });
     }
     let group = unsettled(order, status)?;
+    if let Some(reason) = group.explain_block() {
+        return Some(Failure::local(reason));
+    }
     let is_open = |name: &&str| match order {
         AdminCommand::Drain { node } => name == node,
         _ => group.state == UNKNOWN,
@@ -182,11 +216,11 @@ fn unsettled<'a>(order: &AdminCommand, status: &'a Status) -> Option<&'a GroupSt
             };
             let settled = |group: &GroupStatus| match group.state.as_str() {
                 "offline" => !elsewhere(group),
-                state => ["online", "down", UNKNOWN].contains(&state),
+                state => ["online", "down", BLOCKED, UNKNOWN].contains(&state),
             };
             status.groups.iter().find(|group| !is_free(group) || !settled(group))
         }
-        AdminCommand::Undrain { .. } => None,
+        AdminCommand::Undrain { .. } | AdminCommand::Unblock { .. } => None,
     }
 }
 
@@ -253,6 +287,7 @@ fn show(status: &Status) {
         rows.push([group.name.clone(), group.state.clone(), node, last]);
     }
     table(&rows);
+    status.groups.iter().filter_map(GroupStatus::explain_block).for_each(output::line);
 }
 
 fn table(rows: &[[String; 4]]) {

@@ -27,6 +27,19 @@ pub(crate) enum Agent {
     Systemd,
 }
 
+/// The timeouts in an OCF agent's metadata; zero where it gives none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Timeouts {
+    pub(crate) start: Duration,
+    pub(crate) stop: Duration,
+    pub(crate) monitor: Duration,
+}
+
+impl Timeouts {
+    pub(crate) const NONE: Self =
+        Self { start: Duration::ZERO, stop: Duration::ZERO, monitor: Duration::ZERO };
+}
+
 /// What a command is run for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
@@ -38,7 +51,6 @@ pub(crate) enum Operation {
     /// `monitor` of a resource that is expected to be stopped.
     Probe,
     /// `meta-data` and `validate-all`.
-    #[cfg(feature = "cli")]
     Check,
 }
 
@@ -50,7 +62,6 @@ impl Operation {
             Self::Start => ":start",
             Self::Stop => ":stop",
             Self::Monitor | Self::Probe => ":monitor",
-            #[cfg(feature = "cli")]
             Self::Check => ":check",
         };
         format!("{resource}{suffix}")

@@ -4,8 +4,10 @@
 //! else. So `stop` runs in one way, whether the claim, the quorum, the daemon or the guard was lost.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 
@@ -56,53 +58,83 @@ pub(super) struct Cleanup {
     pub(super) directory: PathBuf,
     pub(super) guards: Guards,
     pub(super) listener: Listener,
-    /// Resources to probe, unless they have a record.
-    pub(super) probes: Vec<Record>,
-    /// The operator has cleared the group's failures, so a plain `stop` that fails again is not tried any more.
-    pub(super) pardoned: bool,
+    /// The records of the configured resources, to look for those that have none on disk.
+    pub(super) configured: Vec<Record>,
+    /// Resources whose `stop` is not retried if it fails once more.
+    pub(super) abandon: BTreeSet<String>,
 }
 
 impl Cleanup {
     /// `stops` is what the group's last guard has reported. All of its processes must be dead.
     pub(super) async fn run(self, stops: Stops) -> Vec<Cleaned> {
-        self.try_run(stops).await.unwrap_or_else(|error| {
-            let detail = format!("cannot stop the group's resources: {error}");
-            vec![Cleaned { resource: None, result: Err(detail), consequence: Consequence::Ban }]
-        })
+        let directory = self.directory.clone();
+        let error = match self.try_run(stops).await {
+            Ok(outcome) => return outcome,
+            Err(error) => error,
+        };
+        // A node that merely cannot write its probes, for example on a full disk, must not block the others.
+        let records = spawn_blocking(move || Record::list(&directory)).await;
+        let is_idle =
+            matches!(records, Ok(Ok(records)) if !records.iter().any(|(_, record)| record.is_current()));
+        let consequence = if is_idle { Consequence::Ban } else { Consequence::Block };
+        vec![Cleaned {
+            resource: None,
+            result: Err(format!("cannot stop the group's resources: {error}")),
+            consequence,
+        }]
     }
 
     async fn try_run(self, mut stops: Stops) -> io::Result<Vec<Cleaned>> {
-        let (directory, probes) = (self.directory.clone(), self.probes);
-        let left = spawn_blocking(move || list_with(&directory, probes)).await??;
+        let (directory, configured) = (self.directory.clone(), self.configured);
+        let left = spawn_blocking(move || prepare(&directory, configured)).await??;
         let untried = left.into_iter().filter(|(_, record)| !stops.contains_key(&record.resource));
         let untried: Vec<PathBuf> = untried.map(|(path, _)| path).collect();
         if !untried.is_empty() {
             let guard = Guard::start(&self.guards, &self.group, Moment::MAX, self.listener)?;
             stops.extend(guard.adopt(untried).await);
         }
-        spawn_blocking(move || conclude(&self.directory, stops, self.pardoned)).await?
+        spawn_blocking(move || conclude(&self.directory, stops, &self.abandon)).await?
     }
 }
 
-fn list_with(directory: &Path, probes: Vec<Record>) -> io::Result<Vec<(PathBuf, Record)>> {
+/// Lists the records, after bringing them up to date with the configured resources.
+fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf, Record)>> {
     let mut records = Record::list(directory)?;
-    for probe in probes {
-        if !records.iter().any(|(_, record)| record.resource == probe.resource) {
-            let path = directory.join(format!("{}.probe", probe.resource));
-            probe.write(&path)?;
-            records.push((path, probe));
+    for current in configured {
+        match records.iter().find(|(_, record)| record.resource == current.resource) {
+            Some((path, stored)) if stored.stop.timeout < current.stop.timeout => {
+                extend_timeout(directory, path, current.stop.timeout)?;
+            }
+            // A `run` process cannot outlive its guard and its warden.
+            None if current.probe.is_some() && !current.process => {
+                let path = directory.join(format!("{}.probe", current.resource));
+                current.write(&path)?;
+                records.push((path, current));
+            }
+            _ => {}
         }
     }
     Ok(records)
 }
 
+/// A `stop` that timed out under an earlier configuration or release would otherwise do so at every retry.
+fn extend_timeout(directory: &Path, path: &Path, timeout: Duration) -> io::Result<()> {
+    // The guard of an earlier daemon may be reading or removing the record.
+    let lock = File::open(directory)?;
+    lock.lock()?;
+    let Some(mut record) = Record::read(path)? else { return Ok(()) };
+    record.stop.timeout = timeout;
+    record.stop.launch.environment.extend(record.agent.variables(timeout, Duration::ZERO));
+    record.write(path)
+}
+
 /// A record that is still there is a failed stop.
-fn conclude(directory: &Path, mut stops: Stops, pardoned: bool) -> io::Result<Vec<Cleaned>> {
+fn conclude(directory: &Path, mut stops: Stops, abandon: &BTreeSet<String>) -> io::Result<Vec<Cleaned>> {
     let mut failed = Vec::new();
     for (path, record) in Record::list(directory)? {
         let reason = stops.remove(&record.resource).and_then(Result::err);
         let reason = reason.unwrap_or_else(|| "its watchdog exited before `stop` had finished".into());
-        let consequence = consequence(&record, pardoned);
+        let consequence = consequence(&record, abandon.contains(&record.resource));
         if consequence == Consequence::None {
             Record::remove(&path)?;
         }
@@ -117,14 +149,14 @@ fn conclude(directory: &Path, mut stops: Stops, pardoned: bool) -> io::Result<Ve
 }
 
 /// What follows from a failed stop.
-fn consequence(record: &Record, pardoned: bool) -> Consequence {
+fn consequence(record: &Record, is_abandoned: bool) -> Consequence {
     match (record.agent, record.is_current()) {
-        _ if record.process => Consequence::None,
+        _ if record.process || is_abandoned => Consequence::None,
         // A plain `monitor` may see the service of another node, and a plain `stop` may fail for what is not there.
-        (Agent::Commands, current) if pardoned || !current => Consequence::None,
+        (Agent::Commands, false) => Consequence::None,
         (_, true) => Consequence::Reset,
         // The node would be reset again after every boot.
-        (_, false) => Consequence::Ban,
+        (_, false) => Consequence::Block,
     }
 }
 
@@ -139,13 +171,17 @@ pub(super) async fn former_groups(
     for entry in std::fs::read_dir(directory(folder)).into_iter().flatten().flatten() {
         let group = entry.file_name().to_string_lossy().into_owned();
         if !is_current(&group) {
+            // Nothing retries these, so only the records of agents and units are kept for the next start.
+            let records =
+                Record::list(&entry.path()).unwrap_or_default().into_iter().map(|(_, record)| record);
+            let plain = records.filter(|record| record.agent == Agent::Commands);
             let cleanup = Cleanup {
                 listener: listener(&group),
                 group: group.clone(),
                 directory: entry.path(),
                 guards: guards.clone(),
-                probes: Vec::new(),
-                pardoned: true,
+                configured: Vec::new(),
+                abandon: plain.map(|record| record.resource).collect(),
             };
             results.push((group, cleanup.run(Stops::new()).await));
         }

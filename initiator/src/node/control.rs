@@ -54,6 +54,11 @@ pub(crate) enum AdminCommand {
     Undrain {
         node: String,
     },
+    /// Declare that no resource of the group is active on the node, although a stop has failed there.
+    Unblock {
+        group: String,
+        node: String,
+    },
 }
 
 /// The response to a command, or to an invalid request.

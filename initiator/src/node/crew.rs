@@ -7,7 +7,7 @@
 //!
 //! When the group is killed, its guard runs the `stop` commands; see `cleanup`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -101,12 +101,10 @@ impl Crew {
     }
 
     /// Stops what has a record or is found by a probe; [`News::Killed`] follows in the next life. `environment` is for the probes.
-    pub(super) fn clean(&mut self, environment: &[(String, String)], pardoned: bool) {
+    pub(super) fn clean(&mut self, environment: &[(String, String)], abandon: BTreeSet<String>) {
         let records = (0..self.spec.resources.len())
             .filter_map(|index| cleanup::record(&self.spec, index, environment));
-        // A `run` process cannot outlive its guard and its warden.
-        let probes = records.filter(|record| record.probe.is_some() && !record.process).collect();
-        let ended = self.end_with(self.cleanup(probes, pardoned));
+        let ended = self.end_with(self.cleanup(records.collect(), abandon));
         self.tell_killed(ended);
     }
 
@@ -120,14 +118,14 @@ impl Crew {
         self.has_records
     }
 
-    fn cleanup(&self, probes: Vec<Record>, pardoned: bool) -> Option<Cleanup> {
+    fn cleanup(&self, configured: Vec<Record>, abandon: BTreeSet<String>) -> Option<Cleanup> {
         Some(Cleanup {
             group: self.spec.name.clone(),
             directory: self.records.clone()?,
             guards: self.guards.clone(),
             listener: Arc::clone(&self.listener),
-            probes,
-            pardoned,
+            configured,
+            abandon,
         })
     }
 
@@ -236,7 +234,7 @@ impl Crew {
 
     /// Kills and stops what is left; done when it is gone, and what was killed before too.
     pub fn end(&mut self) -> impl Future<Output = ()> + Send + 'static {
-        self.end_with(self.cleanup(Vec::new(), false).filter(|_| self.has_records))
+        self.end_with(self.cleanup(Vec::new(), BTreeSet::new()).filter(|_| self.has_records))
     }
 
     fn end_with(&mut self, cleanup: Option<Cleanup>) -> WaitForCancellationFutureOwned {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::sync::{broadcast, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use zeroize::Zeroizing;
 
@@ -28,13 +28,13 @@ use super::journal::Journal;
 use super::metrics::Exporter;
 use super::policy::group::Group;
 use super::policy::{Absent, Action, Cleaned, EventKind, Moment, Place, Report, Situation, Standing, Wishes};
-use super::relay;
 use super::settings::{ClusterSettings, PathLost, secrets};
 use super::sockets::{Sockets, SocketsError};
 use super::status::Status;
 use super::storage::{self, Storage, StorageContext};
 use super::watchdog::Watchdog;
 use super::wishes::Keeper;
+use super::{ocf, relay};
 use crate::cluster::keys::{Departure, Evidence, NodeId, Origin, Peers};
 use crate::cluster::membership::driver::{
     CoordinatorUnit, Member, MemberConfig, Memory, MemoryError, Snapshot, now,
@@ -144,18 +144,22 @@ struct Daemon {
 /// Runs a node with the state directory `folder`. The first message on `ends` moves its groups away and
 /// stops it; the second stops it at once.
 pub(crate) async fn serve(
-    cluster: ClusterSettings,
+    mut cluster: ClusterSettings,
     node: NodeId,
     folder: PathBuf,
     mut ends: mpsc::Receiver<()>,
 ) -> Result<(), EndError> {
-    let cluster = Arc::new(cluster);
     let local = |error: &dyn std::fmt::Display| EndError::Local(error.to_string());
     let at =
         |path: &Path, error: &dyn std::fmt::Display| EndError::Local(format!("{}: {error}", path.display()));
     std::fs::create_dir_all(&folder).map_err(|error| at(&folder, &error))?;
     // First: another daemon of this node may run, though somebody has removed its socket, and all that follows would be done to what it has.
     let memory = Memory::open(&membership_memory(&folder), node)?;
+    let loading = spawn_blocking(move || {
+        ocf::load_timeouts(&mut cluster, node);
+        Arc::new(cluster)
+    });
+    let cluster = loading.await.map_err(|error| local(&error))?;
     let mut socket = Socket::bind(&control_socket(&folder))?;
     let listener = socket.take_listener().map_err(|error| local(&error))?;
     let (keeper, mut wishes) = Keeper::open(&folder)?;
@@ -266,6 +270,7 @@ pub(crate) async fn serve(
     let patience = if matches!(result, Err(EndError::Hurried)) { FENCE_SLACK } else { Duration::MAX };
     drop(timeout(patience, daemon.kill()).await);
     daemon.member.leave().await;
+    drop(timeout(FENCE_SLACK, daemon.keeper.finish()).await);
     serving.abort();
     result
 }
@@ -282,6 +287,7 @@ impl Daemon {
     ) -> Result<(), EndError> {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut idle_since = None;
         loop {
             tokio::select! {
                 event = events.recv() => {
@@ -315,9 +321,20 @@ impl Daemon {
             }
             self.decide();
             if self.standing == Standing::Leaving && self.slots.iter().all(|slot| slot.group.is_away()) {
-                return Ok(());
+                // Nodes of earlier releases never confirm a block.
+                let waited = now().saturating_sub(*idle_since.get_or_insert_with(now));
+                if self.are_blocks_known() || waited >= REPORT_WAIT {
+                    return Ok(());
+                }
             }
         }
+    }
+
+    /// Whether all members have this node's blocks, and know which of them are cleared.
+    fn are_blocks_known(&self) -> bool {
+        let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
+        let mut reports = others.filter_map(|node| self.reports.get(node)?.1.as_ref());
+        reports.all(|report| self.wishes.blocks_known_to(&report.wishes, self.me))
     }
 
     async fn kill(&mut self) {
@@ -515,8 +532,11 @@ impl Daemon {
                 continue;
             };
             group.plan(now, &situation);
-            if let Some(pardoned) = group.poll_cleanup() {
-                crew.clean(&names(&self.cluster, self.me, &group.spec().name), pardoned);
+            if group.publish_block(&mut self.wishes) {
+                self.keeper.keep(&self.wishes, None);
+            }
+            if let Some(abandon) = group.poll_cleanup() {
+                crew.clean(&names(&self.cluster, self.me, &group.spec().name), abandon);
             }
             if crew.is_stuck(now) {
                 group.unguarded(now);
@@ -599,7 +619,12 @@ impl Daemon {
         }
         let told = self.member.set_state(report.bytes().into());
         // What keeps a group from running can be long; that it does not run matters more, and always fits.
-        if let Err(error) = told.or_else(|_| self.member.set_state(report.in_short().bytes().into())) {
+        let shortened = || {
+            let mut short = report.in_short();
+            short.wishes.drop_cleared_blocks(self.me);
+            short.bytes()
+        };
+        if let Err(error) = told.or_else(|_| self.member.set_state(shortened().into())) {
             tracing::error!(%error, "cannot publish this node's state");
         }
         self.report = report;

@@ -247,6 +247,7 @@ fn log(record: &Entry, is_repeat: bool) {
         | EventKind::Failed
         | EventKind::Killed
         | EventKind::GivenUp
+        | EventKind::Blocked
         | EventKind::Silent
         | EventKind::NoView
         | EventKind::Differs => tracing::warn!(target: LOG_TARGET, "{line}"),

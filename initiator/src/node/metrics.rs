@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::control::ControlServer;
 use super::journal::{Journal, event_name};
 use super::policy::{EventKind, Fitness, ResourceState};
-use super::status::{NodeStatus, Status, UNKNOWN};
+use super::status::{BLOCKED, NodeStatus, Status, UNKNOWN};
 use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT};
 
 /// Pause after `accept` has failed, for example for lack of file descriptors.
@@ -31,15 +31,17 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Limit of a connection's buffer, and so of a request header.
 const BUFFER_LEN: usize = 16 << 10;
 
-const GROUP_STATES: [&str; 7] = ["online", "starting", "stopping", "claiming", "offline", "down", UNKNOWN];
+const GROUP_STATES: [&str; 8] =
+    ["online", "starting", "stopping", "claiming", "offline", "down", BLOCKED, UNKNOWN];
 
-const GROUP_EVENTS: [EventKind; 6] = [
+const GROUP_EVENTS: [EventKind; 7] = [
     EventKind::Claimed,
     EventKind::Refused,
     EventKind::Suspended,
     EventKind::Lost,
     EventKind::Killed,
     EventKind::GivenUp,
+    EventKind::Blocked,
 ];
 
 /// Where the values come from.
@@ -158,6 +160,13 @@ fn groups(text: &mut Text, status: &Status) {
         for node in &group.nodes {
             let labels = [("group", group.name.as_str()), ("node", &node.name)];
             text.value("group_active", &labels, u8::from(group.holders().any(|name| name == node.name)));
+        }
+    }
+    text.head("group_blocked", "gauge", "1 while a failed stop on the node blocks the group.");
+    for group in &status.groups {
+        for node in &group.nodes {
+            let labels = [("group", group.name.as_str()), ("node", &node.name)];
+            text.value("group_blocked", &labels, u8::from(node.state == BLOCKED));
         }
     }
     text.head("group_eligible", "gauge", "1 while the node could run the group.");

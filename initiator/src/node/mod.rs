@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! settings           the configuration
-//! agent              conventions of OCF agents and systemd
+//! agent, ocf         conventions of OCF agents and systemd
 //! policy  (pure)     who runs what, and what this node does next
 //! storage            the LUNs of a group: sessions, claims, sockets for its resources
 //! crew               its resources: started, watched and stopped through the group's guard
@@ -25,6 +25,7 @@ pub mod guard;
 pub mod journal;
 mod metrics;
 pub mod needs;
+pub(crate) mod ocf;
 pub mod policy;
 pub mod relay;
 pub(crate) mod settings;

@@ -2,12 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::policy::{Absent, Phase, Place, Report, Share, Situation, Standing};
+use super::policy::{Absent, Block, Phase, Place, Report, Share, Situation, Standing};
 use super::settings::{ClusterSettings, GroupSettings};
 use crate::cluster::keys::NodeId;
 
 /// The state of a group that a node may have, and nobody knows: the node is not heard, or has not heard yet what an operator said.
 pub const UNKNOWN: &str = "unknown";
+
+/// The state of a group that no node starts because a resource could not be stopped, and of the node concerned.
+pub(crate) const BLOCKED: &str = "blocked";
 
 /// The cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +51,7 @@ pub struct NodeStatus {
 pub struct GroupStatus {
     /// Its name.
     pub name: String,
-    /// `online`, `starting`, `stopping`, `claiming`, `offline`, `down` when an operator wants it so, or [`UNKNOWN`].
+    /// `online`, `starting`, `stopping`, `claiming`, `offline`, `blocked`, `down` when an operator wants it so, or [`UNKNOWN`].
     pub state: String,
     /// The node that has it; of several, the one that is furthest. [`GroupStatus::holders`] has all.
     pub node: Option<String>,
@@ -78,7 +81,7 @@ pub struct ResourceStatus {
 pub struct ShareStatus {
     /// The node.
     pub name: String,
-    /// `online`, `starting`, `stopping`, `claiming`, `away` or [`UNKNOWN`].
+    /// `online`, `starting`, `stopping`, `claiming`, `away`, `blocked` or [`UNKNOWN`].
     pub state: String,
     /// `able`, `no path`, `failed` or `absent`.
     pub fitness: String,
@@ -142,12 +145,40 @@ impl GroupStatus {
         self.nodes.iter().filter(|share| share.state == UNKNOWN).map(|share| share.name.as_str())
     }
 
+    /// Explains why the group is blocked and how to proceed, if it is.
+    pub(crate) fn explain_block(&self) -> Option<String> {
+        let ShareStatus { name: node, trouble, .. } = self.blockers().next()?;
+        Some(format!(
+            "{group} is blocked on {node} ({}); it starts nowhere until the stop succeeds or {node} has rebooted. \
+             If the resource is certainly not active there, run `lunkeep-initiator cluster unblock {group} {node}`",
+            trouble.as_deref().unwrap_or_default(),
+            group = self.name,
+        ))
+    }
+
+    /// The nodes on which a resource could not be stopped.
+    pub(crate) fn blockers(&self) -> impl Iterator<Item = &ShareStatus> {
+        self.nodes.iter().filter(|share| share.state == BLOCKED)
+    }
+
     fn of(spec: &ClusterSettings, group: &GroupSettings, situation: &Situation, absent: &Absent) -> Self {
         let share = |node: &NodeId| -> Option<&Share> {
             situation.members.get(node).and_then(|report: &Report| report.groups.get(&group.name))
         };
+        // A node that still has the claim is running the stop a second time, which may yet succeed.
+        let is_blocked = |node: NodeId| {
+            situation.wishes.block(&group.name, node) == Block::Active
+                && share(&node).is_none_or(|share| share.epoch.is_none())
+        };
+        // A node that is stopping the group after a takeover reports the truth.
+        let is_stale = |node: NodeId| {
+            absent.is_superseded(&group.name, node)
+                && share(&node).is_some_and(|share| share.phase != Phase::Stopping)
+        };
+        let blocker = group.nodes.iter().copied().find(|node| is_blocked(*node));
         // Of two that say that they have it, the one with the older claim is about to learn better.
         let shares = group.nodes.iter().filter_map(|node| Some((*node, share(node)?)));
+        let shares = shares.filter(|(node, _)| !is_blocked(*node) && !is_stale(*node));
         let there = shares.filter(|(_, share)| share.phase != Phase::Away).max_by_key(|(node, share)| {
             let rank = [Phase::Claiming, Phase::Stopping, Phase::Starting, Phase::Online];
             // Those that share it have no order.
@@ -155,20 +186,24 @@ impl GroupStatus {
             (epoch, rank.iter().position(|phase| *phase == share.phase), std::cmp::Reverse(*node))
         });
         let state_on = |node: NodeId| match share(&node).map_or(Phase::Away, |share| share.phase) {
+            _ if is_blocked(node) => BLOCKED,
+            _ if is_stale(node) => UNKNOWN,
             Phase::Away if absent.may_have(&group.name, node, situation) => UNKNOWN,
             phase => phase.name(),
         };
         let wanted = situation.wishes.place(&group.name);
         let state = match there {
             Some((_, share)) => share.phase.name(),
+            None if blocker.is_some() => BLOCKED,
             None if group.nodes.iter().any(|node| state_on(*node) == UNKNOWN) => UNKNOWN,
             None if wanted == Place::Nowhere => "down",
             None => "offline",
         };
+        let shown = there.map(|(node, _)| node).or(blocker);
         let resource = |(place, resource): (usize, &super::settings::ResourceSettings)| ResourceStatus {
             name: resource.name.clone(),
-            state: match there.and_then(|(_, share)| share.resources.get(place)) {
-                None if state == UNKNOWN => UNKNOWN,
+            state: match shown.and_then(|node| share(&node)?.resources.get(place)) {
+                None if [UNKNOWN, BLOCKED].contains(&state) => UNKNOWN,
                 known => known.copied().unwrap_or_default().name(),
             }
             .to_owned(),
@@ -180,7 +215,7 @@ impl GroupStatus {
         Self {
             name: group.name.clone(),
             state: state.to_owned(),
-            node: there.map(|(node, _)| spec.name_of(node)),
+            node: shown.map(|node| spec.name_of(node)),
             through: there
                 .and_then(|(_, share)| share.through)
                 .and_then(NodeId::new)
@@ -195,7 +230,9 @@ impl GroupStatus {
                     name: spec.name_of(*node),
                     state: state_on(*node).to_owned(),
                     fitness: share(node).map_or("absent", |share| share.fitness.name()).to_owned(),
-                    trouble: share(node).and_then(|share| share.trouble.clone()),
+                    trouble: share(node)
+                        .and_then(|share| share.trouble.clone())
+                        .or_else(|| is_blocked(*node).then(|| "a resource could not be stopped".to_owned())),
                 })
                 .collect(),
         }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use super::daemon::EndError;
 use super::policy::Wishes;
@@ -15,7 +16,7 @@ use crate::iscsi::engine::stable_file;
 type Done = oneshot::Sender<Result<(), String>>;
 type Asked = (Wishes, Option<Done>);
 
-pub(super) struct Keeper(UnboundedSender<Asked>);
+pub(super) struct Keeper(UnboundedSender<Asked>, JoinHandle<()>);
 
 impl Keeper {
     /// With what is there already.
@@ -25,13 +26,19 @@ impl Keeper {
     pub(super) fn open(folder: &Path) -> Result<(Self, Wishes), EndError> {
         let before = read(folder)?;
         let (asks, asked) = mpsc::unbounded_channel();
-        tokio::spawn(write(file(folder), asked));
-        Ok((Self(asks), before))
+        Ok((Self(asks, tokio::spawn(write(file(folder), asked))), before))
     }
 
     /// Writes them down; `done` is told when they are on stable storage.
     pub(super) fn keep(&self, wishes: &Wishes, done: Option<Done>) {
         drop(self.0.send((wishes.clone(), done)));
+    }
+
+    /// Waits until everything passed to [`Keeper::keep`] has been written.
+    pub(super) async fn finish(self) {
+        let Self(queue, writer) = self;
+        drop(queue);
+        drop(writer.await);
     }
 }
 
@@ -52,7 +59,7 @@ pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
     };
     wishes.map_err(|error| {
         let told = format!(
-            "{}: {error}; this file records which groups and nodes were stopped by an operator. Remove it only while \
+            "{}: {error}; this file records which groups are blocked, and which groups and nodes were stopped by an operator. Remove it only while \
              another node is running, which has a copy; otherwise those groups start again",
             path.display()
         );

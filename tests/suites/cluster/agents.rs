@@ -122,6 +122,7 @@ const AGENT: &str = r#"
 echo "$1 $OCF_RESKEY_CRM_meta_timeout $OCF_RESKEY_CRM_meta_interval" >> FOLDER/trace
 env > FOLDER/environment.$1
 case $1 in
+meta-data) echo '<resource-agent><action name="start" timeout="90s"/><action name="stop" timeout="2m"/></resource-agent>' ;;
 start) touch FOLDER/up; exit "$(cat FOLDER/code)" ;;
 stop) rm -f FOLDER/up ;;
 monitor) test -e FOLDER/up && exit 190; exit 7 ;;
@@ -143,7 +144,9 @@ fn an_agent_gets_the_ocf_environment_and_may_be_degraded() {
     site.wait_for("two monitors", |site| site.read("trace").matches("monitor 20000 100\n").count() >= 2);
     site.cluster("a", &["stop", "data"]).expect_success();
     let trace = site.read("trace").replace("monitor 20000 100\n", "");
-    assert_eq!(trace, "monitor 20000 0\nstart 60000 0\nstop 30000 0\n");
+    assert_eq!(trace, "meta-data 20000 0\nmonitor 20000 0\nstart 90000 0\nstop 30000 0\n");
+    let notes = site.check().stderr;
+    assert!(notes.contains("`stop_timeout` is shorter than the 120 s"), "{notes}");
     let environment = site.read("environment.start");
     for variable in [
         "OCF_RESKEY_text=a b",
@@ -157,6 +160,19 @@ fn an_agent_gets_the_ocf_environment_and_may_be_degraded() {
     ] {
         assert!(environment.lines().any(|line| line == variable), "{variable} is not in {environment}");
     }
+}
+
+#[test]
+fn advertised_timeouts_are_the_defaults() {
+    let resource = r#"resource = [{ name = "r", ocf = "test:Own", env = { OCF_ROOT = "FOLDER" } }]"#;
+    let mut site = Site::new(&["a"], "", resource);
+    site.script("resource.d/test/Own", AGENT);
+    site.folder.write("code", "0");
+    site.boot("a");
+    site.wait_online("a");
+    site.cluster("a", &["stop", "data"]).expect_success();
+    let trace = site.read("trace");
+    assert!(trace.contains("start 90000 0\n") && trace.ends_with("stop 120000 0\n"), "{trace}");
 }
 
 #[test]

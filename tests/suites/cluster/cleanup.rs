@@ -117,7 +117,7 @@ fn a_process_that_cannot_die_does_not_hold_up_the_stops() {
 }
 
 /// A resource that is the file `up.NODE`. Its `stop` fails on node a while the file `busy` exists.
-const MARKER: &str = r#"
+pub(super) const MARKER: &str = r#"
 [[group.resource]]
 name = "r"
 directory = "FOLDER"
@@ -141,8 +141,9 @@ fn a_probe_stops_only_what_it_finds() {
 }
 
 #[test]
-fn a_failed_stop_keeps_the_group_off_the_node_until_a_retry_succeeds() {
-    let mut site = Site::new(&["a", "b", "c"], "", &format!("retry_after = \"1s\"\n{MARKER}"));
+fn without_a_block_a_failed_stop_bans_only_its_node() {
+    let group = format!("retry_after = \"1s\"\n{MARKER}on_stop_failure = \"move\"\n");
+    let mut site = Site::new(&["a", "b", "c"], "", &group);
     ["a", "b", "c"].iter().for_each(|name| site.boot(name));
     site.wait_online("a");
     site.wait_share("b", |share| share.fitness == "able");
@@ -150,6 +151,7 @@ fn a_failed_stop_keeps_the_group_off_the_node_until_a_retry_succeeds() {
     site.wait_for("the move", |site| site.cluster("a", &["move", "data", "b"]).success());
     let trouble = "r could not be stopped: `stop`: it exited with code 1";
     assert_eq!(site.wait_failed("a"), trouble);
+    assert!(site.has("up.a") && site.has("up.b"));
     assert!(site.cluster("a", &["move", "data", "a"]).expect_failure().contains(trouble));
     site.node("a").kill();
     site.boot("a");
@@ -201,6 +203,7 @@ fn keepalives_to_the_watchdog_device_end_with_a_failed_stop() {
     assert_eq!(site.read("device"), sent);
 
     // The operator gives up on the command.
+    site.cluster("a", &["unblock", "data", "a"]).expect_success();
     site.cluster("a", &["start", "data", "--wait", "0"]).expect_success();
     site.wait_online("a");
     site.wait_for("more keepalives", |site| site.read("device").len() > sent.len());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lunkeep_initiator::node::policy::{Place, Wishes};
 use lunkeep_initiator::node::spec::{Isolated, PathLost};
+use lunkeep_tests::report::full;
 use lunkeep_tests::simulation::runs::{Findings, hold, missed};
 
 use super::world::{Without, World};
@@ -14,7 +15,11 @@ const SIZES: [(usize, usize); 4] = [(3, 2), (3, 5), (5, 4), (16, 2)];
 
 /// One world: a time of troubles, then peace, in which everything must come up again.
 fn live(seed: u64, without: Without) -> Findings {
-    let (nodes, groups) = SIZES[usize::try_from(seed % 4).unwrap()];
+    live_with(seed, without, &SIZES, trouble)
+}
+
+fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(&mut World)) -> Findings {
+    let (nodes, groups) = sizes[usize::try_from(seed % sizes.len() as u64).unwrap()];
     let mut world = World::new(seed, nodes, groups, without);
     world.run(Duration::from_secs(8));
     world.frailty = 1000;
@@ -25,6 +30,7 @@ fn live(seed: u64, without: Without) -> Findings {
     }
     world.frailty = 0;
     world.cut.clear();
+    world.stuck.clear();
     for id in world.ids() {
         world.heal(id);
         world.part(id, 0);
@@ -98,6 +104,37 @@ fn trouble(world: &mut World) {
         }),
         _ => ids.iter().for_each(|id| world.part(*id, 0)),
     }
+}
+
+/// The usual troubles, and stops that fail until the cause goes, the node is reset or an operator steps in.
+fn trouble_with_stops(world: &mut World) {
+    let ids = world.ids();
+    let [id, other] = [(); 2].map(|()| ids[world.sim.random.index(ids.len())]);
+    let number = world.sim.random.index(world.spec.groups.len());
+    let stuck = world.stuck.iter().nth(world.sim.random.index(world.stuck.len().max(1))).copied();
+    match (world.sim.random.below(10), stuck) {
+        (0 | 1, _) | (2..=6, None) => {
+            world.stuck.extend(world.online(number).into_iter().map(|owner| (owner, number)));
+            world.wish(id, |wishes| wishes.set_place(&format!("g{number}"), Place::On(id.number()), id));
+        }
+        (2, Some((node, _))) => world.hurt(node, true),
+        (3, Some((node, _))) => world.part(node, 1),
+        (4, Some((node, _))) => world.reset(node),
+        (5, Some((node, group))) => world.unblock(node, group, other),
+        (6, Some(place)) => drop(world.stuck.remove(&place)),
+        _ => trouble(world),
+    }
+}
+
+#[test]
+fn failed_stops_block_groups_until_they_are_resolved() {
+    // The default run takes only the smallest clusters, which are the cheapest.
+    let sizes = if full() { &SIZES[..] } else { &SIZES[..1] };
+    let run = |without| move |seed| live_with(seed, without, sizes, trouble_with_stops);
+    let total = hold("clusters with failed stops", "3 or more nodes", [15, 10_000], run(Without::Nothing));
+    assert!(total["failed stops"] > 0, "no stop has ever failed");
+    let title = "clusters with failed stops: runs until the oracle misses a safeguard";
+    missed(title, "blocks end with the daemon of their node", "B: ", run(Without::Block));
 }
 
 #[test]

@@ -47,25 +47,24 @@ impl Site {
         Self { nodes: BTreeMap::new(), target, folder, environment: Vec::new(), prefix }
     }
 
-    fn command(&self, name: &str) -> Command {
+    fn command(&self, name: &str, program: &str) -> Command {
         let mut command = Command::new("env");
-        command.args(&self.prefix).args([
-            PROGRAMS.initiator,
-            "node",
-            &self.folder.name("site.toml"),
-            "--name",
-            name,
-        ]);
+        command.args(&self.prefix).args([program, "node", &self.folder.name("site.toml"), "--name", name]);
         command.envs(self.environment.iter().cloned());
         command
     }
 
     pub(crate) fn boot(&mut self, name: &str) {
-        self.nodes.insert(name.to_owned(), Daemon::start(&mut self.command(name)));
+        self.boot_as(name, PROGRAMS.initiator);
+    }
+
+    /// Starts a node with another `lunkeep-initiator`.
+    pub(crate) fn boot_as(&mut self, name: &str, program: &str) {
+        self.nodes.insert(name.to_owned(), Daemon::start(&mut self.command(name, program)));
     }
 
     pub(crate) fn check(&self) -> Outcome {
-        process::run(self.command("a").arg("--check"), PATIENCE)
+        process::run(self.command("a", PROGRAMS.initiator).arg("--check"), PATIENCE)
     }
 
     /// Runs a command where the nodes run.
@@ -112,7 +111,7 @@ impl Site {
         PROGRAMS.initiator([&["cluster", "--json", "--socket", &socket], words].concat())
     }
 
-    fn status(&self, node: &str) -> Option<Status> {
+    pub(crate) fn status(&self, node: &str) -> Option<Status> {
         serde_json::from_str(&self.cluster(node, &["status"]).stdout).ok()
     }
 

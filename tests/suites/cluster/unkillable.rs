@@ -69,6 +69,7 @@ const STUCK: &str = r#"
 name = "program"
 start = "sleep 1000 & echo $(cut -d' ' -f4 /proc/$PPID/stat) $! > FOLDER/trace"
 stop = "false"
+on_stop_failure = "move"
 monitor = "test ! -e FOLDER/broken"
 interval = "200ms"
 "#;
@@ -223,8 +224,12 @@ fn what_was_left_by_all_of_a_node_is_killed_at_the_next_start_beside_what_cannot
         all.sort_by_key(|id| depth(*id));
         let all = || all.iter().rev().map(|id| Pid::from_raw(*id).unwrap());
         lone.node.signal(Signal::STOP);
-        all().for_each(|id| kill_process(id, Signal::STOP).unwrap());
-        all().for_each(|id| kill_process(id, Signal::KILL).unwrap());
+        for signal in [Signal::STOP, Signal::KILL] {
+            // The warden of a `monitor` may have exited since it was listed.
+            all().for_each(|id| {
+                assert!(matches!(kill_process(id, signal), Ok(()) | Err(rustix::io::Errno::SRCH)))
+            });
+        }
         lone.node.kill();
         let Some(waits) = Frozen::new(left[frozen]) else { return };
         assert!(left.into_iter().all(runs), "it has died by itself");

@@ -16,7 +16,7 @@ use super::redirect::{Client, Tags};
 
 /// The programs in `LUNKEEP_RELEASED/RELEASE`, or with `--full` those built from `commit`.
 /// `None`: the test is skipped.
-fn released(release: &str, commit: &str) -> Option<Programs> {
+pub(super) fn released(release: &str, commit: &str) -> Option<Programs> {
     let given = std::env::var_os("LUNKEEP_RELEASED").map(|directory| PathBuf::from(directory).join(release));
     let directory = match given.filter(|directory| directory.exists()) {
         Some(directory) => directory,

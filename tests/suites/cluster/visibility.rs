@@ -40,6 +40,7 @@ fn metrics_follow_a_failover_and_a_resource_failure() {
         r#"node_up{node="a"} 1"#,
         r#"node_configuration_differs{node="a"} 0"#,
         r#"group_active{group="data",node="a"} 1"#,
+        r#"group_blocked{group="data",node="b"} 0"#,
         r#"group_eligible{group="data",node="b"} 1"#,
         r#"group_events_total{group="data",event="claimed"} 0"#,
         r#"resource_failures_total{group="data",resource="program"} 0"#,

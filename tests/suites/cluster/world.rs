@@ -33,6 +33,8 @@ pub(crate) enum Without {
     Wait,
     /// Who joins others does not look whether it still is one of a majority.
     Membership,
+    /// A node that cannot stop a resource does not publish a block that outlasts its daemon.
+    Block,
 }
 
 pub(crate) enum Event {
@@ -45,14 +47,31 @@ pub(crate) enum Event {
 /// What is late.
 #[derive(Clone, Debug)]
 pub(crate) enum Due {
-    Claim { over: Option<Key> },
-    Started { resource: usize, life: u32 },
-    Broke { resource: usize, life: u32 },
-    Stopped { resource: usize, life: u32 },
+    Claim {
+        over: Option<Key>,
+    },
+    Started {
+        resource: usize,
+        life: u32,
+    },
+    Broke {
+        resource: usize,
+        life: u32,
+    },
+    Stopped {
+        resource: usize,
+        life: u32,
+    },
     Killed,
+    /// A clean-up that gives up on these resources has finished.
+    Cleaned {
+        abandon: BTreeSet<String>,
+    },
     Released,
     Lost,
-    Redirect { helper: NodeId },
+    Redirect {
+        helper: NodeId,
+    },
 }
 
 /// What runs of a group on a node, whatever its daemon thinks.
@@ -116,6 +135,11 @@ pub(crate) struct World {
     pub(crate) cursed: BTreeSet<(NodeId, usize)>,
     /// Paths that are not there: (node, group).
     pub(crate) cut: BTreeSet<(NodeId, usize)>,
+    /// Where `stop` fails: (node, group).
+    pub(crate) stuck: BTreeSet<(NodeId, usize)>,
+    /// Resources that are still active after a failed stop, by (node, group), and for how long the node has since
+    /// been a member with its daemon running.
+    leftovers: BTreeMap<(NodeId, usize), (BTreeSet<String>, u64)>,
     /// Resources fail once in so many steps; 0: never.
     pub(crate) frailty: u64,
     /// How often each group was claimed.
@@ -139,7 +163,7 @@ fn text(nodes: usize, groups: usize, random: &mut Random) -> String {
         text += ["path_lost = \"move\"\n", "path_wait = \"1s\"\n", "path_wait = \"1s\"\n"][random.index(3)];
         text += &format!("lun = [{{ url = \"iscsi://127.0.0.1/iqn.2026-11.org.example:lab/{number}\" }}]\n");
         for resource in 0..1 + random.index(4) {
-            text += &format!("[[group.resource]]\nname = \"r{resource}\"\nrun = \"x\"\nafter = [");
+            text += &format!("[[group.resource]]\nname = \"r{resource}\"\nstart = \"x\"\nafter = [");
             for other in 0..resource {
                 text += &if random.one_in(2) { format!("\"r{other}\",") } else { String::new() };
             }
@@ -177,6 +201,8 @@ impl World {
             said: BTreeMap::new(),
             cursed: BTreeSet::new(),
             cut: BTreeSet::new(),
+            stuck: BTreeSet::new(),
+            leftovers: BTreeMap::new(),
             frailty: 0,
             claims: vec![0; groups],
             without,
@@ -192,14 +218,61 @@ impl World {
     fn start(&mut self, id: NodeId) {
         self.sim.start(host(id));
         let groups = self.spec.groups.iter().map(|group| Group::new(&self.spec, Arc::new(group.clone()), id));
+        // Only a block depends on the stored wishes. Otherwise the node must cope with losing them.
+        let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
             places: self.spec.groups.iter().map(|_| Place::default()).collect(),
-            wishes: Wishes::default(),
+            wishes: stored.map(|node| node.wishes.clone()).unwrap_or_default(),
             side: self.nodes.get(&id).map_or(0, |node| node.side),
             since: self.sim.now,
         };
         self.nodes.insert(id, node);
+        for (_, number) in self.leftovers.keys().filter(|(node, _)| *node == id) {
+            self.nodes.get_mut(&id).unwrap().groups[*number].clean();
+        }
+    }
+
+    /// Resets a node, which ends the resources that it could not stop.
+    pub(crate) fn reset(&mut self, id: NodeId) {
+        self.heal(id);
+        self.hurt(id, true);
+        self.leftovers.retain(|(node, _), _| *node != id);
+    }
+
+    /// An operator ends a resource by hand, and lifts the node's block with a command to node `via`.
+    pub(crate) fn unblock(&mut self, id: NodeId, number: usize, via: NodeId) {
+        if self.nodes.get_mut(&via).unwrap().wishes.unblock(&format!("g{number}"), id, via) {
+            self.leftovers.remove(&(id, number));
+            self.sim.found.count("unblocked");
+        }
+    }
+
+    /// Retries the failed stops of a group.
+    fn clean_up(&mut self, id: NodeId, number: usize, abandon: &BTreeSet<String>) {
+        let is_stuck = self.stuck.contains(&(id, number));
+        let left = self.leftovers.get_mut(&(id, number)).map(|(names, _)| {
+            names.retain(|name| is_stuck && !abandon.contains(name));
+            names.clone()
+        });
+        self.leftovers.retain(|_, (names, _)| !names.is_empty());
+        let now = self.sim.clock(host(id));
+        let group = &mut self.nodes.get_mut(&id).unwrap().groups[number];
+        group.cleaned(now, &left.unwrap_or_default());
+        group.killed(now);
+    }
+
+    /// No node claims a group while a resource is left on another one that has had time to report it.
+    fn judge_claim(&mut self, id: NodeId, number: usize) {
+        let mut known =
+            self.leftovers.iter().filter(|((_, group), (_, heard))| *group == number && *heard > 3 * DETECT);
+        if let Some(((other, _), _)) = known.next().filter(|_| !self.spec.groups[number].is_shared()) {
+            let wrong = format!(
+                "B: {id}: g{number} is claimed while it is still active on {other}\n{}",
+                self.state(number)
+            );
+            self.sim.wrong(wrong);
+        }
     }
 
     pub(crate) fn ids(&self) -> Vec<NodeId> {
@@ -289,7 +362,14 @@ impl World {
                 for group in 0..self.units.len() {
                     self.plan(id, group, &situation);
                 }
-                self.nodes.get_mut(&id).unwrap().wishes = situation.wishes;
+                let node = self.nodes.get_mut(&id).unwrap();
+                node.wishes = situation.wishes;
+                for group in node.groups.iter().filter(|_| self.without != Without::Block) {
+                    group.publish_block(&mut node.wishes);
+                }
+                let left =
+                    self.leftovers.iter_mut().filter(|((node, _), _)| *node == id && view.contains(&id));
+                left.for_each(|(_, (_, heard))| *heard += STEP);
             }
             for group in 0..self.units.len() {
                 self.guard(id, group);
@@ -339,6 +419,13 @@ impl World {
             self.sim.own(host(id), 0, Event::Due { id, group: number, due });
         }
         group.plan(now, situation);
+        if let Some(abandon) = group.poll_cleanup() {
+            self.sim.own(
+                host(id),
+                0..5 * STEP,
+                Event::Due { id, group: number, due: Due::Cleaned { abandon } },
+            );
+        }
         place.lease = group.lease();
         if group.overtakes(situation.wishes.place(&group.spec().name)) {
             let name = group.spec().name.clone();
@@ -352,6 +439,9 @@ impl World {
     }
 
     fn act(&mut self, id: NodeId, number: usize, action: Action) {
+        if matches!(action, Action::Claim { .. }) {
+            self.judge_claim(id, number);
+        }
         let cursed = self.cursed.contains(&(id, number));
         let needs = |resource: usize| self.spec.groups[number].resources[resource].after.clone();
         let users = |resource: usize| {
@@ -469,8 +559,11 @@ impl World {
     }
 
     fn happen(&mut self, id: NodeId, number: usize, due: &Due) {
-        if let Due::Redirect { helper } = due {
-            return self.redirect(id, number, *helper);
+        match due {
+            Due::Redirect { helper } => return self.redirect(id, number, *helper),
+            Due::Cleaned { abandon } => return self.clean_up(id, number, abandon),
+            Due::Killed => return self.clean_up(id, number, &BTreeSet::new()),
+            _ => {}
         }
         let (now, reaches) = (self.sim.clock(host(id)), !self.cut.contains(&(id, number)));
         let is_member = self.without == Without::Membership || self.view().contains(&id);
@@ -503,11 +596,15 @@ impl World {
             }
             Due::Broke { resource, life } if *life == place.life => group.broke(now, *resource, "it failed"),
             Due::Stopped { resource, life } if *life == place.life => {
+                if self.stuck.contains(&(id, number)) {
+                    self.leftovers.entry((id, number)).or_default().0.insert(format!("r{resource}"));
+                    self.sim.found.count("failed stops");
+                    return group.stopped(now, *resource, Err("it is busy".into()));
+                }
                 place.running.remove(resource);
                 group.stopped(now, *resource, Ok(()));
             }
             Due::Started { .. } | Due::Broke { .. } | Due::Stopped { .. } => {}
-            Due::Killed => group.killed(now),
             Due::Released => {
                 if reaches && unit.key.is_some_and(mine) {
                     unit.parked = true;
@@ -524,7 +621,7 @@ impl World {
                 place.losing = false;
                 group.lost(now, "taken");
             }
-            Due::Redirect { .. } => {}
+            Due::Redirect { .. } | Due::Cleaned { .. } | Due::Killed => {}
         }
     }
 

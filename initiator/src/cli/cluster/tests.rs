@@ -58,6 +58,7 @@ async fn an_order_succeeds_only_if_it_is_known_to_be_carried_out() {
     let table = [
         ("down", true, false, None),
         ("online", true, false, Some(Exit::Failure)),
+        ("blocked", true, true, Some(Exit::Failure)),
         ("unknown", true, false, Some(Exit::Lost)),
         ("down", false, false, Some(Exit::Lost)),
         ("stopping", true, true, Some(Exit::Lost)),

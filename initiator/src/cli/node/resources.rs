@@ -1,18 +1,14 @@
-//! What `node --check` finds out about resources: whether their users and the watchdog device exist, and what their OCF agents say of the parameters.
-
-use std::io::{self, Read as _, Seek as _};
-use std::time::{Duration, Instant};
+//! The part of `node --check` that concerns resources: users, the watchdog device, and the parameters and
+//! timeouts of OCF agents.
 
 use lunkeep_common::config::nearest;
-use roxmltree::{Document, Node, ParsingOptions};
+use roxmltree::{Document, Node};
 use rustix::fs::{Access, access};
-use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::cluster::keys::NodeId;
-use crate::limits::CONFIG_LEN_MAX;
 use crate::node::agent::{Agent, OCF_ERR_ARGS, OCF_ERR_CONFIGURED, OCF_ERR_UNIMPLEMENTED, Operation};
-use crate::node::guard::Launch;
-use crate::node::settings::{ClusterSettings, ResourceSettings, Start};
+use crate::node::ocf::{self, Output};
+use crate::node::settings::{ClusterSettings, ResourceSettings};
 
 /// Parameters that the agents' shell library reads, and that no metadata lists.
 const IMPLICIT: [&str; 4] = ["trace_ra", "trace_file", "trace_dir", "OCF_CHECK_LEVEL"];
@@ -21,7 +17,7 @@ const IMPLICIT: [&str; 4] = ["trace_ra", "trace_file", "trace_dir", "OCF_CHECK_L
 pub(super) struct Findings {
     /// The resource cannot start.
     pub(super) errors: Vec<String>,
-    /// It may start once its storage is there.
+    /// Warnings; for example, the resource may need its storage to be there.
     pub(super) notes: Vec<String>,
 }
 
@@ -47,25 +43,17 @@ pub(super) fn check(cluster: &ClusterSettings, node: NodeId) -> Findings {
 }
 
 fn resource(spec: &ResourceSettings) -> Result<Findings, String> {
-    let (Start::Command(words) | Start::Process(words)) = &spec.start;
-    let program = words.first().cloned().unwrap_or_default();
-    let launch = |action: &str| spec.launch(Operation::Check, &[program.clone(), action.to_owned()], &[]);
-    let timeout = spec.timeout(Operation::Check);
-    launch("").account().map_err(|error| error.to_string())?;
+    spec.launch(Operation::Check, &[], &[]).account().map_err(|error| error.to_string())?;
     if spec.agent != Agent::Ocf {
         return Ok(Findings::default());
     }
-    // The directory may be on the group's storage, and any user may read the metadata.
-    let metadata = run(&Launch { user: None, directory: None, ..launch("meta-data") }, timeout)
-        .map_err(|error| format!("cannot run its agent: {error}"))?;
-    if metadata.code != 0 {
-        return Err(format!("`meta-data` {}", metadata.failure()));
-    }
+    let text = ocf::metadata(spec)?;
+    let metadata = ocf::parse(&text)?;
     let given = spec.environment.iter().filter_map(|(name, _)| name.strip_prefix("OCF_RESKEY_"));
-    let errors = parameters(&metadata.stdout, &given.collect::<Vec<_>>())?;
-    let mut findings = Findings { errors, notes: Vec::new() };
+    let errors = parameters(&metadata, &given.collect::<Vec<_>>());
+    let mut findings = Findings { errors, notes: short_timeouts(spec, &metadata) };
     if findings.errors.is_empty() {
-        match run(&launch("validate-all"), timeout) {
+        match ocf::validate(spec) {
             Ok(Output { code: 0 | OCF_ERR_UNIMPLEMENTED, .. }) => {}
             Ok(output @ Output { code: OCF_ERR_ARGS | OCF_ERR_CONFIGURED, .. }) => {
                 findings.errors.push(format!("`validate-all` {}", output.failure()));
@@ -78,10 +66,7 @@ fn resource(spec: &ResourceSettings) -> Result<Findings, String> {
 }
 
 /// Compares the `given` parameters with the agent's metadata.
-fn parameters(metadata: &str, given: &[&str]) -> Result<Vec<String>, String> {
-    let options = ParsingOptions { allow_dtd: true, ..ParsingOptions::default() };
-    let document = Document::parse_with_options(metadata.trim_start(), options)
-        .map_err(|error| format!("its agent's metadata is not valid XML: {error}"))?;
+fn parameters(document: &Document<'_>, given: &[&str]) -> Vec<String> {
     let known: Vec<Node<'_, '_>> =
         document.descendants().filter(|node| node.has_tag_name("parameter")).collect();
     let names = || known.iter().filter_map(|parameter| parameter.attribute("name"));
@@ -102,49 +87,21 @@ fn parameters(metadata: &str, given: &[&str]) -> Result<Vec<String>, String> {
             errors.push(format!("its agent requires the parameter `{name}`"));
         }
     }
-    Ok(errors)
+    errors
 }
 
-struct Output {
-    code: i32,
-    stdout: String,
-    stderr: String,
-}
-
-impl Output {
-    fn failure(&self) -> String {
-        let meaning =
-            Agent::Ocf.meaning(self.code).map(|meaning| format!(" ({meaning})")).unwrap_or_default();
-        let stated = self.stderr.lines().rev().find_map(|line| line.strip_prefix("ocf-exit-reason:"));
-        let reason = stated.or(self.stderr.lines().last()).map(|reason| format!(": {reason}"));
-        format!("exited with code {}{meaning}{}", self.code, reason.unwrap_or_default())
-    }
-}
-
-fn run(launch: &Launch, timeout: Duration) -> io::Result<Output> {
-    // Files, because a process that the agent leaves behind would keep a pipe open.
-    let files = [tempfile::tempfile()?, tempfile::tempfile()?];
-    let (stdout, stderr) = (files[0].try_clone()?, files[1].try_clone()?);
-    let mut child = launch.spawn(|command| {
-        command.stdout(stdout).stderr(stderr);
-    })?;
-    let deadline = Instant::now() + timeout;
-    let status = loop {
-        if let Some(status) = child.try_wait()? {
-            break status;
-        }
-        if Instant::now() >= deadline {
-            kill_process_group(Pid::from_child(&child), Signal::KILL)?;
-            return Err(io::Error::other(format!("it took longer than {} s", timeout.as_secs())));
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    };
-    let code = status.code().ok_or_else(|| io::Error::other(format!("it ended with {status}")))?;
-    let [stdout, stderr] = files.map(|mut file| -> io::Result<String> {
-        let mut bytes = Vec::new();
-        file.rewind()?;
-        file.take(CONFIG_LEN_MAX).read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    });
-    Ok(Output { code, stdout: stdout?, stderr: stderr? })
+/// Returns a note for each configured timeout that is shorter than the agent asks for.
+fn short_timeouts(resource: &ResourceSettings, metadata: &Document<'_>) -> Vec<String> {
+    let advertised = ocf::timeouts(metadata);
+    let timeouts = [
+        ("start_timeout", resource.start_timeout, advertised.start),
+        ("stop_timeout", resource.stop_timeout, advertised.stop),
+    ];
+    let short =
+        timeouts.into_iter().filter(|(_, configured, least)| configured.is_some_and(|time| time < *least));
+    short
+        .map(|(key, _, least)| {
+            format!("`{key}` is shorter than the {} s that its agent asks for", least.as_secs_f32())
+        })
+        .collect()
 }

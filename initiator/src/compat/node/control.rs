@@ -105,6 +105,10 @@ impl Control {
                     AdminCommand::Start { group } => Order::Start { group },
                     AdminCommand::Drain { node } => Order::Drain { node },
                     AdminCommand::Undrain { node } => Order::Undrain { node },
+                    AdminCommand::Unblock { .. } => {
+                        pending.refuse("this node does not support `unblock`".into());
+                        continue;
+                    }
                 };
                 drop(orders.send(Asked { order, pending }).await);
             }

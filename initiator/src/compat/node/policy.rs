@@ -1,5 +1,6 @@
 //! The released events, and the policy's functions that take the released configuration types.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -7,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::spec::{ClusterSpec, GroupSpec};
 use crate::cluster::keys::NodeId;
 use crate::node::policy::{
-    Absent, Action, EventKind, Failures, GroupEvent, Moment, Place, Placement, Refusal, Report, Share,
-    Situation, Verdict, Wishes, choose, group,
+    Absent, Action, Block, Cleaned, Consequence, EventKind, Failures, GroupEvent, Moment, Place, Placement,
+    Refusal, Report, Share, Situation, Verdict, Wishes, choose, group,
 };
 
 /// Defines [`Kind`] with the released events, and maps each later event to the closest of them.
@@ -45,7 +46,7 @@ kinds! {
     released: Claiming, Claimed, ClaimTook, Refused, Lost, Suspended, Resumed, Redirected, Starting, Started,
         Failed, Online, Leaving, Killed, Released, GivenUp, Output, NodeStarted, NodeLeaves, Silent,
         View, NoView, Wish, Differs;
-    later:
+    later: Blocked => GivenUp, Unblocked => Released,
 }
 
 /// An event of a group.
@@ -168,5 +169,37 @@ impl Group {
         fn stopped(now: Moment, resource: usize, result: Result<(), String>);
         fn killed(now: Moment);
         fn unguarded(now: Moment);
+    }
+}
+
+/// For the cluster simulation, which plays the daemon's part in clean-ups.
+impl Group {
+    forward! {
+        &mut Self;
+        fn clean();
+        fn poll_cleanup() -> Option<BTreeSet<String>>;
+    }
+
+    forward! {
+        &Self;
+        fn publish_block(wishes: &mut Wishes) -> bool;
+    }
+
+    /// Finishes a clean-up in which these resources could not be stopped.
+    pub fn cleaned(&mut self, now: Moment, failed: &BTreeSet<String>) {
+        let failure = |name: &String| Cleaned {
+            resource: Some(name.clone()),
+            result: Err("`stop` failed".into()),
+            consequence: Consequence::Block,
+        };
+        self.machine.cleaned(now, &failed.iter().map(failure).collect::<Vec<_>>());
+    }
+}
+
+/// For the cluster simulation, which plays the operator.
+impl Wishes {
+    /// Lifts the node's block of the group with a command to node `by`, and returns whether there was one.
+    pub fn unblock(&mut self, group: &str, node: NodeId, by: NodeId) -> bool {
+        self.block(group, node) == Block::Active && self.set_block(group, node, Block::Waived, by)
     }
 }

@@ -5,7 +5,8 @@ use lunkeep_common::config::nearest;
 use super::Daemon;
 use crate::cluster::membership::driver::now;
 use crate::node::control::{AdminCommand, PendingCommand};
-use crate::node::policy::{EventKind, Place, Voice, Wishes};
+use crate::node::policy::{Block, EventKind, Place, Voice, Wishes};
+use crate::node::status::GroupStatus;
 
 impl Daemon {
     pub(super) fn order(&mut self, pending: PendingCommand) {
@@ -62,6 +63,9 @@ impl Daemon {
                         "{name} runs on several nodes at once; use `drain` to remove it from one"
                     ));
                 }
+                if let Some(reason) = status.group(name).and_then(GroupStatus::explain_block) {
+                    return Err(reason);
+                }
                 let known =
                     status.group(name).and_then(|group| group.nodes.iter().find(|share| share.name == *to));
                 let drained = status.nodes.iter().any(|node| node.name == *to && node.drained);
@@ -94,6 +98,14 @@ impl Daemon {
             AdminCommand::Undrain { node: name } => {
                 let id = node(name)?;
                 wishes.set_drained(id, false, voice);
+            }
+            AdminCommand::Unblock { group: name, node: on } => {
+                group(name)?;
+                let id = node(on)?;
+                if wishes.block(name, id) != Block::Active {
+                    return Err(format!("{name} is not blocked on {on}"));
+                }
+                wishes.set_block(name, id, Block::Waived, self.me);
             }
         }
         Ok(wishes)

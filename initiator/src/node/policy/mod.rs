@@ -39,6 +39,7 @@ pub(crate) use place::choose;
 pub use place::{Placement, Situation};
 pub use report::{Fitness, Held, Phase, Report, Share, Standing};
 pub use resources::ResourceState;
+pub(crate) use wishes::Block;
 pub use wishes::{Place, Voice, Wishes};
 
 #[doc(hidden)]

@@ -35,6 +35,9 @@ pub(crate) enum EventKind {
     Released,
     /// The group is banned from this node.
     GivenUp,
+    /// A node could not stop a resource, so no other node starts the group.
+    Blocked,
+    Unblocked,
     /// A resource wrote a line.
     Output,
     NodeStarted,

@@ -38,12 +38,14 @@ pub struct Placement {
 /// | what is true | who |
 /// |---|---|
 /// | an operator wants it down | nobody |
+/// | a failed stop blocks it | the node that runs it already, if that is healthy |
 /// | an operator moved it to a node that is able | that node |
 /// | it is on a node that is able | that node |
 /// | some nodes are able | the one that comes first in the configuration |
 /// | it is on a node that is being drained, and no other is able | that node |
 ///
 /// A group that several nodes run at a time belongs to each of the first that are able, those before the others that have it already.
+/// A node that blocks it still counts as one of them.
 pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
     let Situation { members, wishes, .. } = situation;
     let known = |node: NodeId| -> Option<(Standing, &Share)> {
@@ -65,11 +67,16 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
         Place::Anywhere => None,
         Place::On(node) => group.nodes.iter().copied().find(|known| known.number() == node && able(*known)),
     };
+    let blockers: Vec<NodeId> = wishes.blockers(&group.name).collect();
     if group.is_shared() {
         // Those that have it stay, so that nothing moves without need; nobody waits for another one to let go.
         let mut chosen: Vec<NodeId> = group.nodes.iter().copied().filter(|node| able(*node)).collect();
+        chosen.retain(|node| holds(*node) || !blockers.contains(node));
         chosen.sort_by_key(|node| !holds(*node));
-        chosen.truncate(usize::try_from(group.nodes_at_once).unwrap_or(usize::MAX));
+        let wanted = usize::try_from(group.nodes_at_once).unwrap_or(usize::MAX);
+        let running = chosen.iter().filter(|node| holds(**node)).count();
+        let blocked = blockers.iter().filter(|node| !chosen.contains(node)).count();
+        chosen.truncate(wanted.saturating_sub(blocked).max(running).min(wanted));
         let last = chosen.is_empty() && holds(me) && fit(me);
         let best = chosen.first().copied();
         return Placement { owner: Some(me).filter(|me| last || chosen.contains(me)), best, holder: None };
@@ -77,5 +84,6 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
     let best = wanted.or_else(|| group.nodes.iter().copied().find(|node| able(*node)));
     let stays = wanted.or_else(|| holder.filter(|node| able(*node)));
     let last = holder.filter(|node| fit(*node));
-    Placement { owner: stays.or(best).or(last), best, holder }
+    let owner = if blockers.is_empty() { stays.or(best).or(last) } else { last };
+    Placement { owner, best, holder }
 }

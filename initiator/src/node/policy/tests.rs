@@ -1,5 +1,6 @@
 //! The tables: who gets a group, what follows from failures, which word of an operator counts.
 
+mod blocks;
 mod quorum;
 
 use std::path::Path;
@@ -573,4 +574,27 @@ fn a_group_counts_as_down_or_offline_only_if_it_is_known_to_be_on_no_node() {
     assert_eq!(state(&mut absent, &had, &ordered), "unknown", "nobody has heard it yet");
     ordered.members.values_mut().for_each(|report| report.wishes = told.wishes.clone());
     assert_eq!(state(&mut absent, &had, &ordered), "down");
+}
+
+#[test]
+fn superseded_report_is_not_shown_as_online() {
+    let cluster = cluster("");
+    let with_epochs = |nodes, epochs: [Option<u32>; 3]| {
+        let mut situation = situation(nodes);
+        for (id, report) in &mut situation.members {
+            report.groups.get_mut("g").unwrap().epoch = epochs[usize::from(id.number()) - 1];
+        }
+        situation
+    };
+    let stale = with_epochs("o..", [Some(2), None, None]);
+    let mut absent = Absent::default();
+    let mut state = |situation: &Situation| {
+        absent.update(&cluster, situation, |id| stale.members.get(&id));
+        Status::build(&cluster, node(3), Some(1), situation, &absent).groups.remove(0).state
+    };
+    assert_eq!(state(&stale), "online");
+    assert_eq!(state(&with_epochs("-o.", [None, Some(3), None])), "online");
+    // Node a is a member again, but its report is still the one from before the takeover.
+    assert_eq!(state(&stale), "unknown");
+    assert_eq!(state(&with_epochs("o..", [Some(4), None, None])), "online");
 }

@@ -1,4 +1,5 @@
-//! What operators want. Every node has all of it, and the latest word counts. From where each node claims LUNs spreads and is kept with it.
+//! The state that every node stores and gossips: operators' commands, the nodes' initiator ports, and blocks
+//! after failed stops. Of two versions of an entry the later wins. Earlier releases ignore unknown fields.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +23,18 @@ pub enum Place {
     /// Nowhere: it is to be down.
     #[serde(rename = "n")]
     Nowhere,
+}
+
+/// Whether a node's failed stop keeps a group off the other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Block {
+    #[serde(rename = "c")]
+    Cleared,
+    /// An operator has lifted it. The node gives up on the stop, and then clears the entry.
+    #[serde(rename = "w")]
+    Waived,
+    #[serde(rename = "a")]
+    Active,
 }
 
 /// Who says a word.
@@ -75,6 +88,9 @@ pub struct Wishes {
     /// From where each node claims LUNs.
     #[serde(rename = "o", skip_serializing_if = "BTreeMap::is_empty")]
     origins: BTreeMap<u16, Said<Origin>>,
+    /// By group and node.
+    #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
+    blocks: BTreeMap<String, BTreeMap<u16, Said<Block>>>,
 }
 
 impl Wishes {
@@ -124,6 +140,43 @@ impl Wishes {
         *count = count.saturating_add(1);
     }
 
+    pub(crate) fn block(&self, group: &str, node: NodeId) -> Block {
+        self.block_entry(group, node).map_or(Block::Cleared, |entry| entry.what)
+    }
+
+    fn block_entry(&self, group: &str, node: NodeId) -> Option<&Said<Block>> {
+        self.blocks.get(group)?.get(&node.number())
+    }
+
+    /// The nodes that block the group.
+    pub(crate) fn blockers(&self, group: &str) -> impl Iterator<Item = NodeId> {
+        let entries = self.blocks.get(group).into_iter().flatten();
+        entries.filter(|(_, entry)| entry.what == Block::Active).filter_map(|(node, _)| NodeId::new(*node))
+    }
+
+    /// Returns whether the entry has changed. The version rises by only one, so that an operator's waiver cannot
+    /// override a later block.
+    pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
+        let differs = self.block(group, node) != block;
+        if differs {
+            say(self.blocks.entry(group.to_owned()).or_default(), node.number(), block, by.into());
+        }
+        differs
+    }
+
+    /// Whether `other` has caught up with all block entries of `node`.
+    pub(crate) fn blocks_known_to(&self, other: &Self, node: NodeId) -> bool {
+        self.blocks.keys().all(|group| other.block_entry(group, node) >= self.block_entry(group, node))
+    }
+
+    /// Drops the cleared blocks of all nodes but `me`, to shorten a report. Each node still spreads its own.
+    pub(crate) fn drop_cleared_blocks(&mut self, me: NodeId) {
+        self.blocks.retain(|_, entries| {
+            entries.retain(|node, entry| *node == me.number() || entry.what != Block::Cleared);
+            !entries.is_empty()
+        });
+    }
+
     /// Whether both have the same last word about a group on a node.
     #[must_use]
     pub fn agrees(&self, other: &Self, group: &str, node: NodeId) -> bool {
@@ -136,6 +189,9 @@ impl Wishes {
         let mut changed = later(&mut self.places, &other.places);
         changed |= later(&mut self.drained, &other.drained);
         changed |= later(&mut self.origins, &other.origins);
+        for (group, entries) in &other.blocks {
+            changed |= later(self.blocks.entry(group.clone()).or_default(), entries);
+        }
         changed | later(&mut self.pardons, &other.pardons)
     }
 
@@ -143,6 +199,11 @@ impl Wishes {
     pub(crate) fn prune(&mut self, cluster: &ClusterSettings) {
         self.places.retain(|group, _| cluster.group(group).is_some());
         self.pardons.retain(|group, _| cluster.group(group).is_some());
+        self.blocks.retain(|group, entries| {
+            let allowed = cluster.group(group).map_or(&[][..], |group| &group.nodes);
+            entries.retain(|node, _| allowed.iter().any(|id| id.number() == *node));
+            !entries.is_empty()
+        });
         let known = |node: &u16| NodeId::new(*node).is_some_and(|node| cluster.nodes.contains_key(&node));
         self.drained.retain(|node, _| known(node));
         // A node that was removed may still hold a LUN: it is dead, or its group would have moved.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::model::{
     ClusterSettings, Failback, GroupSettings, Isolated, LunSettings, NodeSettings, PathLost,
-    ResourceSettings, Start,
+    ResourceSettings, Start, StopFailure,
 };
 use crate::cluster::keys::NodeId;
 use crate::iscsi::engine::url::Url;
@@ -44,6 +44,7 @@ impl ClusterSettings {
             format!("{name} {tag} {{{nodes}}} [{}] [{}]", join(coordinators, lun), join(groups, group));
         let by_name: BTreeMap<_, _> = groups.iter().map(|group| (&group.name, group)).collect();
         text.extend(by_name.into_values().filter_map(group_options));
+        text.extend(groups.iter().flat_map(later_keys));
         crc32c::crc32c(text.as_bytes())
     }
 }
@@ -137,6 +138,10 @@ fn resource(resource: &ResourceSettings) -> String {
         user: _,
         directory: _,
         environment: _,
+        // See `later_keys`.
+        on_stop_failure: _,
+        // Nodes may have different versions of an agent.
+        advertised: _,
     } = resource;
     let start = match start {
         Start::Process(words) => format!("Process({})", command(words)),
@@ -182,6 +187,12 @@ fn resource_options(resource: &ResourceSettings) -> Option<String> {
         option(directory.as_deref().map(path)),
         join(environment, |(name, value)| format!("({}, {})", quoted(name), quoted(value))),
     ))
+}
+
+/// The keys that were added after release 0.1.1, where they differ from their defaults.
+fn later_keys(group: &GroupSettings) -> Vec<String> {
+    let moving = group.resources.iter().filter(|resource| resource.on_stop_failure == StopFailure::Move);
+    moving.map(|resource| format!(" {}/{} on_stop_failure=move", group.name, resource.name)).collect()
 }
 
 fn join<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
@@ -244,11 +255,22 @@ mod tests {
     }
 
     #[test]
+    fn advertised_timeouts_leave_the_checksum_alone() {
+        let mut cluster = parse("x", KEYS_0_1_1, Path::new("")).unwrap();
+        for resource in &mut cluster.groups[0].resources {
+            (resource.advertised.start, resource.advertised.stop) = (Duration::MAX, Duration::MAX);
+        }
+        assert_eq!(cluster.checksum(), checksum(KEYS_0_1_1));
+    }
+
+    #[test]
     fn only_shared_settings_change_the_checksum() {
         for (from, to, differs) in [
             ("port = 80", "port = 81", true),
             ("\"6s\"", "\"7s\"", true),
             ("device = false", "device = true", true),
+            ("needs_quorum = true", "needs_quorum = true\non_stop_failure = \"move\"", true),
+            ("needs_quorum = true", "needs_quorum = true\non_stop_failure = \"block\"", false),
             ("27415", "27416", false),
             ("27414", "27416", false),
         ] {

@@ -16,7 +16,9 @@ mod time;
 use std::path::Path;
 
 use lunkeep_common::config::{ConfigError, Problem};
-pub(crate) use model::{ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings};
+pub(crate) use model::{
+    ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings, StopFailure,
+};
 pub use model::{Failback, Isolated, PathLost, Portals, Start};
 pub(super) use resolve::devices::abort as device_abort;
 pub(crate) use resolve::resolve;
@@ -58,7 +60,7 @@ pub(crate) fn read(path: &Path) -> Result<String, LoadError> {
         return Err(unreadable(format!("it has {length} bytes; the limit is {CONFIG_LEN_MAX}")));
     }
     let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
-    lunkeep_common::config::encoding::decode(&bytes).map(Into::into).map_err(unreadable)
+    lunkeep_common::config::encoding::decode(&bytes).map_err(unreadable)
 }
 
 /// Parses `text` without reading any file. Errors call it `name`.

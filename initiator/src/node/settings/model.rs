@@ -12,7 +12,7 @@ use lunkeep_common::text::TargetAddress;
 use crate::cluster::keys::NodeId;
 use crate::iscsi::engine::url::Url;
 use crate::limits::AGENT_TIMEOUT_MIN;
-use crate::node::agent::{Agent, Operation};
+use crate::node::agent::{Agent, Operation, Timeouts};
 use crate::node::guard::Launch;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -169,8 +169,20 @@ pub(crate) struct ResourceSettings {
     /// As configured. [`ResourceSettings::timeout`] applies the defaults.
     pub(crate) start_timeout: Option<Duration>,
     pub(crate) stop_timeout: Option<Duration>,
+    /// From the metadata of an OCF agent. The daemon fills it in as it starts.
+    pub(crate) advertised: Timeouts,
     /// Time between two calls of `monitor`.
     pub(crate) interval: Duration,
+    pub(crate) on_stop_failure: StopFailure,
+}
+
+/// What happens to the group when a resource cannot be stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StopFailure {
+    /// No other node starts it.
+    Block,
+    /// Another node starts it, although the resource may still be active.
+    Move,
 }
 
 impl ResourceSettings {
@@ -189,17 +201,22 @@ impl ResourceSettings {
             environment: Vec::new(),
             start_timeout: None,
             stop_timeout: None,
+            advertised: Timeouts::NONE,
             interval: Duration::from_secs(10),
+            on_stop_failure: StopFailure::Block,
         }
     }
 
+    /// An agent advertises the least time that it needs, so its figures only ever raise the defaults.
     pub(crate) fn timeout(&self, operation: Operation) -> Duration {
         match operation {
-            Operation::Run | Operation::Start => self.start_timeout.unwrap_or(START_TIMEOUT),
-            Operation::Stop => self.stop_timeout.unwrap_or(STOP_TIMEOUT),
+            Operation::Run | Operation::Start => {
+                self.start_timeout.unwrap_or(START_TIMEOUT.max(self.advertised.start))
+            }
+            Operation::Stop => self.stop_timeout.unwrap_or(STOP_TIMEOUT.max(self.advertised.stop)),
             _ if self.agent == Agent::Commands => self.interval,
             // Agents are slow shell scripts, so a short interval must not make them fail.
-            _ => self.interval.max(AGENT_TIMEOUT_MIN),
+            _ => self.interval.max(AGENT_TIMEOUT_MIN).max(self.advertised.monitor),
         }
     }
 

@@ -68,6 +68,7 @@ pub(crate) const KEYS: [(&str, &[&str]); 6] = [
             "start_timeout",
             "stop_timeout",
             "interval",
+            "on_stop_failure",
         ],
     ),
 ];
@@ -83,6 +84,7 @@ pub(crate) const DICTIONARY: Dictionary = Dictionary {
         ("address", "the key is `addresses`, with one address for each network"),
         ("command", "the key is `run` for a long-running process, and `start` for a command that exits"),
         ("exec", "the key is `run` for a long-running process, and `start` for a command that exits"),
+        ("on_fail", "the key is `on_stop_failure`"),
         ("depends", "the key is `after`"),
         ("requires", "the key is `after`"),
         ("preferred", "`nodes` is in the order of preference"),
@@ -202,6 +204,7 @@ pub(crate) struct Resource {
     pub(crate) start_timeout: Option<At<String>>,
     pub(crate) stop_timeout: Option<At<String>>,
     pub(crate) interval: Option<At<String>>,
+    pub(crate) on_stop_failure: Option<At<String>>,
 }
 
 pub(crate) type Variables = BTreeMap<At<String>, Value>;

@@ -158,6 +158,7 @@ fn errors_give_position_and_advice() {
         (resource("run = \"x\"\nparams = { a = 1 }"), "only OCF agents have `params`"),
         (resource("run = \"x\"\nenv = { \"A=B\" = 1 }"), "invalid environment variable"),
         (resource("run = \"x\"\nuser = \"\""), "the value is empty"),
+        (resource("run = \"x\"\non_stop_failure = \"ignore\""), "write \"block\" or \"move\""),
         (resource("run = []"), "the command is empty"),
         (resource("run = 5"), "a shell command line, or a list"),
         (resource("run = \"x\"\nafter = [\"r\"]"), "this resource depends on itself"),

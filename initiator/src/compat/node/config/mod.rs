@@ -123,5 +123,9 @@ mod tests {
     fn released_readers_reject_later_keys() {
         assert!(parse("x", KEYS_0_1_1, Path::new("")).is_ok());
         assert!(toml::from_str::<tables::File>(KEYS_0_1_1).is_err());
+        let later = KEYS_0_1_1.replace("needs_quorum = true", "on_stop_failure = \"move\"");
+        assert!(settings::parse("x", &later, Path::new("")).is_ok());
+        let error = parse("x", &later, Path::new("")).unwrap_err().to_string();
+        assert!(error.contains("`on_stop_failure` is not supported"), "{error}");
     }
 }

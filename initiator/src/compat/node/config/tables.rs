@@ -274,6 +274,7 @@ impl Resource {
             env: None,
             directory: None,
             needs_quorum: None,
+            on_stop_failure: None,
         }
     }
 }

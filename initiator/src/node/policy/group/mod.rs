@@ -14,7 +14,7 @@
 //! | `claims` | whether this node may claim the LUNs, and from whom |
 //! | `luns` | what became of the LUNs |
 //! | `processes` | what became of the resources |
-//! | `cleanup` | probes at start-up, and failed stops |
+//! | `cleanup` | probes at start-up, failed stops and blocks |
 //! | `quorum` | resources that run only with quorum |
 
 mod claims;
@@ -231,6 +231,7 @@ impl Group {
     /// What the node says of it to the others.
     pub(crate) fn share(&self, now: Moment) -> Share {
         let phase = match self.stage {
+            Stage::Away if self.leftovers.is_blocking() => Phase::Stopping,
             Stage::Away => Phase::Away,
             Stage::Claiming => Phase::Claiming,
             Stage::Up if self.resources.all(ResourceState::Running) => Phase::Online,
@@ -250,7 +251,7 @@ impl Group {
             epoch: self.epoch,
             wants: self.wants,
             disowns: self.disowns,
-            resources: if phase.holds() { self.resources.states() } else { Vec::new() },
+            resources: if phase.holds() { self.reported_states() } else { Vec::new() },
             through: self.detour.through.filter(|_| phase.holds()).map(NodeId::number),
             trouble: self.leftovers.trouble().or(no_path).or(self.trouble.as_ref()).cloned(),
         }

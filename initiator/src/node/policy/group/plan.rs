@@ -73,6 +73,7 @@ impl Group {
             self.trouble = None;
             self.claim_at = now;
         }
+        self.observe_blocks(wishes);
         self.answer(situation);
         let held = self.others(situation).into_iter().filter(|(_, share)| share.phase.holds());
         let seen = held.filter_map(|(node, share)| Some((node, share.epoch?))).next_back();
@@ -133,7 +134,8 @@ impl Group {
             });
             return self.leave(why);
         }
-        let best = placement.best.filter(|best| *best != self.me && situation.quorate);
+        let can_move = situation.quorate && situation.wishes.blockers(&self.spec.name).next().is_none();
+        let best = placement.best.filter(|best| *best != self.me && can_move);
         self.better = best.map(|best| match self.better {
             Some((node, since)) if node == best => (node, since),
             _ => (best, now),

@@ -1,5 +1,6 @@
 //! What became of the resources of a group, and what follows from a failure.
 
+use super::cleanup::can_block;
 use super::{Group, Stage};
 use crate::node::policy::{EventKind, Moment, ResourceState, Verdict};
 
@@ -69,6 +70,7 @@ impl Group {
             }
             Err(reason) => {
                 self.tell(EventKind::Failed, Some(resource), reason);
+                self.leftovers.retrying |= self.spec.resources.get(resource).is_some_and(can_block);
                 self.kill("a resource could not be stopped", self.stage == Stage::Up);
             }
         }
@@ -77,7 +79,7 @@ impl Group {
     /// Nothing of the group runs any more, because it was to be so or without a word.
     pub(crate) fn killed(&mut self, now: Moment) {
         let count = self.spec.resources.len();
-        self.leftovers.cleaning = false;
+        (self.leftovers.cleaning, self.leftovers.retrying) = (false, false);
         match self.stage {
             Stage::Killing { again: true } => {
                 (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));

@@ -7,7 +7,7 @@ use super::{HOUR, Resolver, SECOND};
 use crate::limits::RESOURCES_MAX;
 use crate::node::agent::Agent;
 use crate::node::settings::tables::{At, Group, Resource, Value, Variables, Words};
-use crate::node::settings::{ResourceSettings, Start};
+use crate::node::settings::{ResourceSettings, Start, StopFailure};
 
 const OCF_ROOT: &str = "/usr/lib/ocf";
 
@@ -110,6 +110,7 @@ impl Resolver<'_> {
             start_timeout: self.optional_time(table.start_timeout.as_ref(), SECOND..=24 * HOUR),
             stop_timeout: self.optional_time(table.stop_timeout.as_ref(), Duration::ZERO..=24 * HOUR),
             interval: self.time(table.interval.as_ref(), defaults.interval, intervals),
+            on_stop_failure: self.stop_failure(table.on_stop_failure.as_ref()),
             ..defaults
         };
         let [start, stop, monitor] = match (&table.ocf, &table.systemd) {
@@ -132,6 +133,17 @@ impl Resolver<'_> {
             monitor: Some(monitor),
             ..resource
         })
+    }
+
+    fn stop_failure(&mut self, text: Option<&At<String>>) -> StopFailure {
+        match text.map(|text| (text, text.get_ref().as_str())) {
+            None | Some((_, "block")) => StopFailure::Block,
+            Some((_, "move")) => StopFailure::Move,
+            Some((text, _)) => {
+                self.problem(text.span(), "unknown `on_stop_failure` action", "write \"block\" or \"move\"");
+                StopFailure::Block
+            }
+        }
     }
 
     fn own_commands(&mut self, table: &Resource, resource: ResourceSettings) -> Option<ResourceSettings> {

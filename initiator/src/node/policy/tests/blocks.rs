@@ -1,0 +1,180 @@
+//! A failed stop blocks the group.
+
+use super::*;
+
+const NOW: Moment = Duration::from_secs(5);
+const RESOURCE: &str = r#"resource = [{ name = "r", start = "x", stop = "y" }]"#;
+
+fn failure() -> [Cleaned; 1] {
+    [Cleaned { resource: Some("r".into()), result: Err("busy".into()), consequence: Consequence::Reset }]
+}
+
+/// Plans as the daemon does, and returns the node's entry.
+fn step(group: &mut Group, wishes: &mut Wishes) -> Block {
+    group.plan(NOW, &Situation { wishes: wishes.clone(), ..situation("...") });
+    group.publish_block(wishes);
+    wishes.block("g", node(1))
+}
+
+/// Node a was told to move the group to b, and its first `stop` has failed.
+fn stopping(resource: &str) -> (Group, Wishes) {
+    let (mut group, mut wishes) = (planned(&cluster(resource), NOW), Wishes::default());
+    group.claimed(NOW, 1, true);
+    group.started(NOW, 0, Ok(()));
+    wishes.set_place("g", Place::On(2), node(2));
+    assert_eq!(step(&mut group, &mut wishes), Block::Cleared);
+    group.stopped(NOW, 0, Err("busy".into()));
+    (group, wishes)
+}
+
+/// The second `stop` has failed too.
+fn failed(resource: &str) -> (Group, Wishes) {
+    let (mut group, mut wishes) = stopping(resource);
+    group.cleaned(NOW, &failure());
+    group.killed(NOW);
+    group.released(NOW, "");
+    step(&mut group, &mut wishes);
+    (group, wishes)
+}
+
+fn finish_cleanup(group: &mut Group, outcome: &[Cleaned]) {
+    group.cleaned(NOW, outcome);
+    group.killed(NOW);
+}
+
+fn b_claims(situation: &Situation) -> bool {
+    let cluster = cluster(RESOURCE);
+    let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(2));
+    group.path(Ok(()));
+    group.plan(NOW, situation);
+    actions(&mut group) == [Action::Claim { over: None }]
+}
+
+fn with_report(group: &Group, wishes: Wishes) -> Situation {
+    let mut situation = Situation { wishes, ..situation("...") };
+    situation.members.get_mut(&node(1)).unwrap().groups.insert("g".into(), group.share(NOW));
+    situation
+}
+
+#[test]
+fn block_begins_with_the_first_failure() {
+    let (mut group, mut wishes) = stopping(RESOURCE);
+    assert_eq!(step(&mut group, &mut wishes), Block::Active);
+    finish_cleanup(&mut group, &[]);
+    assert_eq!(step(&mut group, &mut wishes), Block::Cleared);
+}
+
+#[test]
+fn block_outlasts_its_node_unless_the_resource_opts_out() {
+    let moving = RESOURCE.replace(" }", r#", on_stop_failure = "move" }"#);
+    for (resource, claims) in [(RESOURCE, false), (&moving, true)] {
+        let (group, wishes) = failed(resource);
+        assert_eq!(b_claims(&with_report(&group, wishes.clone())), claims);
+        let stored = serde_json::from_slice(&serde_json::to_vec(&wishes).unwrap()).unwrap();
+        assert_eq!(b_claims(&Situation { wishes: stored, ..situation("-..") }), claims);
+    }
+}
+
+#[test]
+fn stored_blocks_are_read() {
+    let stored =
+        r#"{"b":{"g":{"1":{"v":1,"b":1,"t":"a"},"2":{"v":2,"b":3,"t":"w"},"3":{"v":2,"b":3,"t":"c"}}}}"#;
+    let wishes: Wishes = serde_json::from_str(stored).unwrap();
+    assert_eq!(
+        [1, 2, 3].map(|id| wishes.block("g", node(id))),
+        [Block::Active, Block::Waived, Block::Cleared]
+    );
+    assert_eq!(serde_json::to_string(&wishes).unwrap(), stored);
+}
+
+#[test]
+fn report_alone_blocks_earlier_releases() {
+    assert!(!b_claims(&with_report(&failed(RESOURCE).0, Wishes::default())));
+}
+
+#[test]
+fn restarted_daemon_keeps_the_block_until_it_has_cleaned_up() {
+    for (outcome, expected) in [(&failure()[..], Block::Active), (&[], Block::Cleared)] {
+        let (cluster, mut wishes) = (cluster(RESOURCE), failed(RESOURCE).1);
+        let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
+        group.clean();
+        assert_eq!(step(&mut group, &mut wishes), Block::Active);
+        finish_cleanup(&mut group, outcome);
+        assert_eq!(step(&mut group, &mut wishes), expected);
+    }
+}
+
+#[test]
+fn start_retries_and_only_unblock_gives_up() {
+    let (mut group, mut wishes) = failed(RESOURCE);
+    wishes.pardon("g");
+    assert_eq!(step(&mut group, &mut wishes), Block::Active);
+    assert_eq!(group.poll_cleanup(), Some([].into()));
+    finish_cleanup(&mut group, &failure());
+
+    wishes.set_block("g", node(1), Block::Waived, node(3));
+    assert_eq!(step(&mut group, &mut wishes), Block::Waived);
+    assert!(b_claims(&with_report(&group, wishes.clone())), "the last attempt is not waited for");
+    assert_eq!(group.poll_cleanup(), Some(["r".to_owned()].into()));
+    finish_cleanup(&mut group, &[]);
+    assert_eq!(step(&mut group, &mut wishes), Block::Cleared);
+}
+
+#[test]
+fn late_waiver_does_not_lift_a_newer_block() {
+    let mut own = failed(RESOURCE).1;
+    let mut remote = own.clone();
+    own.set_block("g", node(1), Block::Cleared, node(1));
+    own.set_block("g", node(1), Block::Active, node(1));
+    remote.set_block("g", node(1), Block::Waived, node(3));
+    assert!(!own.blocks_known_to(&remote, node(1)));
+    assert!(!own.merge(&remote) && remote.merge(&own));
+    assert!(remote.block("g", node(1)) == Block::Active && own.blocks_known_to(&remote, node(1)));
+}
+
+#[test]
+fn blocked_group_stays_where_it_runs_and_gets_no_replacement() {
+    // Node a blocks it, and an operator wants it on c.
+    for (keys, nodes, expected) in [
+        ("", "-..", ""),
+        ("", "-o.", "b"),
+        ("", "-D.", "b"),
+        ("nodes_at_once = 2", "-o.", "b"),
+        ("nodes_at_once = 2", "...", "b"),
+        ("nodes_at_once = 2", "-oo", "bc"),
+    ] {
+        let (cluster, mut situation) = (cluster(keys), situation(nodes));
+        situation.wishes.merge(&failed(RESOURCE).1);
+        situation.wishes.set_place("g", Place::On(3), node(3));
+        let owns = |(me, report): (&NodeId, &Report)| {
+            let placement = choose(&cluster.groups[0], &situation, *me, &report.groups["g"]);
+            (placement.owner == Some(*me)).then(|| cluster.name_of(*me))
+        };
+        assert_eq!(situation.members.iter().filter_map(owns).collect::<String>(), expected, "{keys} {nodes}");
+    }
+}
+
+#[test]
+fn removing_the_node_from_the_group_lifts_its_block() {
+    let (mut cluster, mut wishes) = (cluster(RESOURCE), failed(RESOURCE).1);
+    wishes.prune(&cluster);
+    assert_eq!(wishes.blockers("g").count(), 1);
+    cluster.groups[0].nodes.remove(0);
+    wishes.prune(&cluster);
+    assert_eq!(wishes.blockers("g").count(), 0);
+}
+
+#[test]
+fn status_shows_the_block_of_a_member_and_of_an_absent_node() {
+    let (group, wishes) = failed(RESOURCE);
+    for (situation, resource) in [
+        (with_report(&group, wishes.clone()), "broken"),
+        (Situation { wishes, ..situation("-..") }, "unknown"),
+    ] {
+        let status = Status::build(&cluster(RESOURCE), node(2), Some(1), &situation, &Absent::default());
+        let group = &status.groups[0];
+        assert_eq!((&*group.state, group.node.as_deref()), ("blocked", Some("a")));
+        assert_eq!(group.resources[0].state, resource);
+        assert!(group.explain_block().unwrap().contains("cluster unblock g a"));
+    }
+}

@@ -1,0 +1,130 @@
+//! A resource that cannot be stopped blocks its group. `cleanup` has the control, in which the resource opts out.
+
+use lunkeep_tests::process::PATIENCE;
+use rustix::process::Signal;
+
+use super::cleanup::MARKER;
+use super::lab::PROGRAMS;
+use super::site::Site;
+use super::upgrade;
+
+/// The group is online on a, where its `stop` will fail. Nodes b and c run `others`.
+fn busy(others: &str) -> Site {
+    let mut site = Site::new(&["a", "b", "c"], "", &format!("retry_after = \"1h\"\n{MARKER}"));
+    site.boot("a");
+    ["b", "c"].iter().for_each(|name| site.boot_as(name, others));
+    site.wait_online("a");
+    site.wait_for("all nodes are eligible", |site| {
+        let is_eligible = |name| {
+            site.status(name)
+                .is_some_and(|status| status.groups[0].nodes.iter().all(|node| node.fitness == "able"))
+        };
+        ["a", "b", "c"].into_iter().all(is_eligible)
+    });
+    site.folder.write("busy", "");
+    site
+}
+
+#[track_caller]
+fn expect_refusal(site: &Site, via: &str, command: &[&str]) {
+    let outcome = site.cluster(via, command);
+    let advice = ["data is blocked on a", "cluster unblock data a"];
+    assert!(
+        outcome.code() == Some(1) && advice.iter().all(|text| outcome.stderr.contains(text)),
+        "{outcome}"
+    );
+}
+
+/// Waits until `via` has quorum and sees the group blocked by node a, whose fitness is as given.
+#[track_caller]
+fn wait_blocked(site: &Site, via: &str, fitness: &str) {
+    site.wait_for("the block", |site| {
+        site.status(via).is_some_and(|status| {
+            let group = &status.groups[0];
+            let is_ready = group.nodes[1..].iter().all(|node| node.fitness == "able");
+            status.quorate && is_ready && group.state == "blocked" && group.nodes[0].fitness == fitness
+        })
+    });
+    assert_eq!(site.read("trace"), "start\n");
+}
+
+#[test]
+fn commands_fail_until_a_retry_succeeds() {
+    let mut site = busy(PROGRAMS.initiator);
+    expect_refusal(&site, "c", &["move", "data", "b"]);
+    expect_refusal(&site, "c", &["move", "data", "c"]);
+    expect_refusal(&site, "c", &["stop", "data"]);
+    expect_refusal(&site, "c", &["start", "data", "--wait", "1"]);
+    assert!(site.events("c").contains("\"blocked\""));
+    site.node("a").kill();
+    wait_blocked(&site, "c", "absent");
+    site.boot("a");
+    wait_blocked(&site, "c", "failed");
+    std::fs::remove_file(site.folder.file("busy")).unwrap();
+    site.cluster("c", &["start", "data"]).expect_success();
+    assert_eq!(site.read("trace"), "start\nstop\nstart\n");
+}
+
+#[test]
+fn block_outlasts_all_daemons_until_the_operator_lifts_it() {
+    let mut site = busy(PROGRAMS.initiator);
+    for name in ["a", "b", "c"] {
+        site.node(name).signal(Signal::TERM);
+        site.node(name).wait(PATIENCE).unwrap();
+    }
+    site.edit("join_wait = \"20s\"", "join_wait = \"0s\"");
+    ["b", "c"].iter().for_each(|name| site.boot(name));
+    wait_blocked(&site, "b", "absent");
+    assert!(site.cluster("b", &["unblock", "data", "c"]).expect_failure().contains("not blocked on c"));
+    site.cluster("b", &["unblock", "data", "a"]).expect_success();
+    site.wait_online("b");
+    site.boot("a");
+    site.wait_for("a has given up on the stop", |site| {
+        let records = std::fs::read_dir(site.folder.file("state/site/a/started/data")).unwrap();
+        records.count() == 0
+    });
+    site.wait_share("a", |share| share.state == "away" && share.fitness == "able");
+}
+
+#[test]
+fn reboot_lifts_the_block() {
+    let mut site = busy(PROGRAMS.initiator);
+    expect_refusal(&site, "b", &["move", "data", "b"]);
+    site.node("a").kill();
+    // After a reboot the resource is gone, and its record names an earlier boot.
+    std::fs::remove_file(site.folder.file("up.a")).unwrap();
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    for entry in std::fs::read_dir(site.folder.file("state/site/a/started/data")).unwrap() {
+        let path = entry.unwrap().path();
+        std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace(boot.trim(), "earlier"))
+            .unwrap();
+    }
+    site.boot("a");
+    site.wait_online("b");
+}
+
+#[test]
+fn longer_timeout_applies_to_a_stored_stop() {
+    let resource =
+        r#"resource = [{ name = "r", start = "true", stop = "sleep 0.5", stop_timeout = "100ms" }]"#;
+    let mut site = Site::new(&["a"], "", resource);
+    site.boot("a");
+    site.wait_online("a");
+    expect_refusal(&site, "a", &["stop", "data"]);
+    site.node("a").kill();
+    site.edit("stop_timeout = \"100ms\"", "stop_timeout = \"1m\"");
+    site.boot("a");
+    site.wait_share("a", |share| share.state == "away" && share.fitness == "able");
+}
+
+#[test]
+fn released_nodes_wait_for_a_blocked_member() {
+    let Some(released) = upgrade::released("0.1.1", "1321604") else { return };
+    let site = busy(released.initiator);
+    expect_refusal(&site, "a", &["move", "data", "b"]);
+    expect_refusal(&site, "a", &["start", "data", "--wait", "3"]);
+    assert_eq!(site.status("b").unwrap().groups[0].state, "stopping");
+    assert_eq!(site.read("trace"), "start\n");
+    site.cluster("a", &["unblock", "data", "a"]).expect_success();
+    site.wait_for("a new start", |site| site.read("trace") == "start\nstart\n");
+}
