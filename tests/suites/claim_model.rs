@@ -5,6 +5,8 @@
 
 #[path = "claim_model/failover.rs"]
 mod failover;
+#[path = "claim_model/replay.rs"]
+mod replay;
 #[path = "claim_model/views.rs"]
 mod views;
 

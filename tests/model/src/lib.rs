@@ -10,6 +10,7 @@ pub mod coordinator;
 pub mod failover;
 pub mod layout;
 mod queue;
+pub mod replay;
 pub mod views;
 
 use std::collections::BTreeSet;

@@ -1,0 +1,36 @@
+//! Replay of unflushed writes, searched completely, with and without each safeguard.
+
+use std::fmt::Write as _;
+
+use lunkeep_model::replay::{CONTAINED, DURABLE, FRESH, Replay};
+use lunkeep_model::search;
+use lunkeep_tests::report::{full, table as report};
+
+/// Name, change, and the property that then fails.
+type Control = (&'static str, fn(&mut Replay), &'static str);
+
+const CONTROLS: [Control; 7] = [
+    ("only a reported restart is replayed", |model| model.distrusts_sessions = false, DURABLE),
+    ("a FUA write leaves the older entry", |model| model.fua_removes = false, DURABLE),
+    ("a flush retires later writes", |model| model.retires_earlier_only = false, DURABLE),
+    ("a flush counts across a loss", |model| model.resends = false, DURABLE),
+    ("reads pass the replay", |model| model.holds_reads = false, FRESH),
+    ("a revert goes unnoticed", |model| model.checks_content = false, CONTAINED),
+    ("the buffer outlives the claim", |model| model.discards = false, CONTAINED),
+];
+
+#[test]
+fn replay_needs_each_safeguard() {
+    let base = if full() { Replay::base(4, 3) } else { Replay::base(3, 2) };
+    let outcome = search(base.clone(), None);
+    let mut table = format!("base\t{}\n", outcome.states);
+    assert!(outcome.complete && outcome.violated.is_empty() && outcome.unseen.is_empty(), "{outcome:#?}");
+    for (name, change, fails) in CONTROLS {
+        let mut model = base.clone();
+        change(&mut model);
+        let outcome = search(model, Some(&[fails]));
+        let _ = writeln!(table, "{name}\t{}\t{:?}", outcome.states, outcome.violated);
+        assert!(outcome.violated.contains(fails), "{name}: {outcome:#?}");
+    }
+    report("claim-model-replay", &table);
+}
