@@ -76,6 +76,15 @@ pub const COMMANDS_MAX: usize = TASKS_MAX - 16;
 /// Requests in flight or queued in a block device. Further callers wait.
 pub const REQUESTS_MAX: usize = 1024;
 
+/// Default bytes of unflushed writes that an exclusive claim keeps for replay.
+pub(crate) const REPLAY_BUFFER: u64 = 64 << 20;
+
+/// Bytes that each entry of the replay buffer counts besides its data, which bounds their number.
+pub(crate) const REPLAY_ENTRY_LEN: u64 = 128;
+
+/// Bytes that a replay writes between two flushes. A further loss repeats only the current batch.
+pub(crate) const REPLAY_BATCH_MAX: u64 = 8 << 20;
+
 /// Retries of an aborted or rejected command. Busy statuses are not counted, since they may persist.
 pub const TRIES_MAX: u32 = 16;
 

@@ -62,7 +62,7 @@ impl Claim {
         let mut tasks = JoinSet::new();
         tasks.spawn(monitor(claimed.observer(), events, path_timeout, end.clone()));
         let held = Arc::new(Held { claimed: claimed.clone(), end, _monitor: tasks });
-        Ok(Self { disk: Disk(Backend::Claim(held.clone())), held, epoch })
+        Ok(Self { disk: Disk::new(Backend::Claim(held.clone())), held, epoch })
     }
 
     /// A number that increases with every exclusive claim of the LUN, for use as a fencing token. It is random for a shared claim.

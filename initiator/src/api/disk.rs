@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::sync::broadcast;
 
 use super::claim::Held;
+use super::writers::Writer;
 use super::{Error, ErrorKind, Options};
 use crate::block::multipath::Multipath;
 use crate::block::{Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, Lun, Refreshed};
@@ -19,8 +20,16 @@ use crate::block::{Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, I
 ///
 /// Clones share the session, which ends when the last one is dropped. A resent write can overwrite another node's newer write, so use a
 /// [`Claim`](super::Claim) if several nodes write to the LUN.
-#[derive(Clone)]
-pub struct Disk(pub(super) Backend);
+pub struct Disk {
+    backend: Backend,
+    writer: Arc<Writer>,
+}
+
+impl Clone for Disk {
+    fn clone(&self) -> Self {
+        Self { backend: self.backend.clone(), writer: self.writer.child() }
+    }
+}
 
 #[derive(Clone)]
 pub(super) enum Backend {
@@ -29,7 +38,28 @@ pub(super) enum Backend {
     Claim(Arc<Held>),
 }
 
+impl Backend {
+    fn device(&self) -> &dyn BlockDevice {
+        match self {
+            Self::Lun(lun) => lun,
+            Self::Multipath(paths) => paths,
+            Self::Claim(held) => &held.claimed,
+        }
+    }
+
+    fn submit(&self, io: Io) -> Answer {
+        match self {
+            Self::Claim(held) => held.submit(io),
+            _ => self.device().submit(io),
+        }
+    }
+}
+
 impl Disk {
+    pub(super) fn new(backend: Backend) -> Self {
+        Self { backend, writer: Arc::default() }
+    }
+
     /// Opens `iscsi://[user[%password]@]host[:port]/target/lun` with the default [`Options`].
     pub async fn open(url: &str) -> Result<Self, Error> {
         Options::new(url).open().await
@@ -63,6 +93,9 @@ impl Disk {
     }
 
     /// Makes all completed writes durable, or fails with [`WritesLost`](super::ErrorKind::WritesLost).
+    ///
+    /// A loss fails the first flush after it, and the next flush of every clone that had unflushed writes. An
+    /// exclusive claim repairs losses itself; see [`Options::replay_buffer`].
     pub async fn flush(&self) -> Result<(), Error> {
         self.run(Io::Flush).await
     }
@@ -86,7 +119,7 @@ impl Disk {
 
     /// Waits for outstanding requests and logs out, without flushing. A claimed LUN stays reserved for this node.
     pub async fn close(&self) {
-        match &self.0 {
+        match &self.backend {
             Backend::Lun(lun) => lun.close().await,
             Backend::Multipath(paths) => paths.close().await,
             Backend::Claim(held) => held.close().await,
@@ -98,44 +131,40 @@ impl Disk {
     }
 
     async fn request(&self, io: Io) -> Result<Bytes, Error> {
-        self.submit(io).await.map_err(|error| match (&self.0, &error.cause) {
+        self.submit(io).await.map_err(|error| match (&self.backend, &error.cause) {
             // A request can be the first to notice the fence. The conflict always ends the claim.
             (Backend::Claim(_), Cause::ReservationConflict) => Error::new(ErrorKind::ClaimLost, error),
             _ => error.into(),
         })
     }
-
-    fn device(&self) -> &dyn BlockDevice {
-        match &self.0 {
-            Backend::Lun(lun) => lun,
-            Backend::Multipath(paths) => paths,
-            Backend::Claim(held) => &held.claimed,
-        }
-    }
 }
 
 impl BlockDevice for Disk {
     fn geometry(&self) -> Geometry {
-        self.device().geometry()
+        self.backend.device().geometry()
     }
 
     fn refresh(&self) -> Refreshed {
-        self.device().refresh()
+        self.backend.device().refresh()
     }
 
     fn submit(&self, io: Io) -> Answer {
-        match &self.0 {
-            Backend::Claim(held) => held.submit(io),
-            _ => self.device().submit(io),
+        if matches!(io, Io::Flush) {
+            let backend = self.backend.clone();
+            self.writer.flush(move || backend.submit(io))
+        } else if io.changes_data() && !io.is_durable() {
+            self.writer.write(|| self.backend.submit(io))
+        } else {
+            self.backend.submit(io)
         }
     }
 
     fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {
-        self.device().extents(range)
+        self.backend.device().extents(range)
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {
-        self.device().events()
+        self.backend.device().events()
     }
 }
 

@@ -8,6 +8,7 @@ mod options;
 mod owner;
 pub(crate) mod plain;
 mod standby;
+mod writers;
 
 pub use claim::Claim;
 pub use disk::Disk;

@@ -198,6 +198,17 @@ impl Options {
         self
     }
 
+    /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
+    /// cache. 64 MiB by default. With zero such a loss fails a flush with
+    /// [`WritesLost`](super::ErrorKind::WritesLost).
+    ///
+    /// The claim holds on to the buffers that were passed to [`Disk::write`], and flushes by itself when half of
+    /// the limit is used.
+    pub fn replay_buffer(mut self, bytes: u64) -> Self {
+        self.claim.replay_buffer = bytes;
+        self
+    }
+
     /// Makes [`acquire`](Self::acquire) and [`take_over`](Self::take_over) send heartbeats, so that a [`Standby`] can replace this node. Off by
     /// default; a claim won by a standby always sends them.
     pub fn heartbeat(mut self, enabled: bool) -> Self {
@@ -229,11 +240,11 @@ impl Options {
         let path_timeout = self.path_timeout.unwrap_or(Duration::from_secs(login::PATH_TIMEOUT));
         if self.urls.len() == 1 {
             let (lun, _) = self.login.clone().open_lun(url, &self.portals, 0, path_timeout).await?;
-            return Ok(Disk(Backend::Lun(lun)));
+            return Ok(Disk::new(Backend::Lun(lun)));
         }
         let paths: Vec<_> = self.all_paths(url).zip(0..).collect();
         let settings = MultipathSettings { limits: self.login.limits(path_timeout), ..Default::default() };
-        Ok(Disk(Backend::Multipath(self.login.clone().open_paths(&paths, settings).await?)))
+        Ok(Disk::new(Backend::Multipath(self.login.clone().open_paths(&paths, settings).await?)))
     }
 
     /// Claims the LUN if it is free or parked, or fails with [`ErrorKind::Busy`].

@@ -15,6 +15,7 @@
 
 pub mod delivery;
 mod file;
+pub(crate) mod flush_queue;
 pub mod io;
 mod lun;
 pub mod multipath;

@@ -32,6 +32,7 @@ struct State {
     mapped: Vec<bool>,
     log: Vec<String>,
     failures: VecDeque<(Outcome, Cause)>,
+    flush_failure: Option<Cause>,
     tells_extents: bool,
     /// It has more blocks of zeroes, and tells when it is asked.
     grown: usize,
@@ -59,6 +60,7 @@ impl MemoryDevice {
             mapped: vec![false; blocks],
             log: Vec::new(),
             failures: VecDeque::new(),
+            flush_failure: None,
             tells_extents: true,
             grown: 0,
         };
@@ -100,6 +102,15 @@ impl MemoryDevice {
         self.state(|state| state.failures.push_back((outcome, cause)));
     }
 
+    /// The next flush fails.
+    pub(crate) fn fail_flush(&self, cause: Cause) {
+        self.state(|state| state.flush_failure = Some(cause));
+    }
+
+    pub(crate) fn announce(&self, event: Event) {
+        drop(self.shared.events.send(event));
+    }
+
     pub(crate) fn content(&self) -> Vec<u8> {
         self.state(|state| state.content.clone())
     }
@@ -139,7 +150,7 @@ impl State {
             Io::Write { offset, data, .. } => {
                 put(self, range(*offset, data.len() as u64)?, Some(data), true);
             }
-            Io::Flush => {}
+            Io::Flush => self.flush_failure.take().map_or(Ok(()), Err)?,
             Io::Unmap { ranges } => {
                 for part in ranges {
                     put(self, range(part.start, part.end - part.start)?, None, false);

@@ -6,7 +6,7 @@ use lunkeep_common::scsi::Asc;
 
 use super::RequestId;
 
-/// Changes that were answered without being on stable storage are numbered as they are answered.
+/// A running count of the changes that were acknowledged without being durable. With replay it counts bytes.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     answered: u64,
@@ -24,9 +24,19 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// A change was answered.
-    pub(super) const fn handle_change(&mut self) {
-        self.answered += 1;
+    /// Counts an acknowledged change, and returns its position.
+    pub(super) const fn handle_change(&mut self, amount: u64) -> u64 {
+        self.answered += amount;
+        self.answered
+    }
+
+    pub(super) const fn unflushed_amount(&self) -> u64 {
+        self.answered - self.flushed
+    }
+
+    /// Forgets all changes so far, and their loss.
+    pub(super) const fn forget(&mut self) {
+        (self.flushed, self.lost, self.told) = (self.answered, false, None);
     }
 
     /// What a flush covers that is sent now.

@@ -65,6 +65,8 @@ pub(super) struct Job {
     pub(super) failure: Option<Failure>,
     /// Nobody waits for it.
     pub(super) abandoned: bool,
+    /// It belongs to `replay`, not to a caller.
+    pub(super) internal: bool,
     /// It is a flush, and what it covers may be lost.
     pub(super) cache_lost: bool,
     read: BytesMut,
@@ -97,6 +99,7 @@ impl Job {
             found_done: false,
             failure: None,
             abandoned: false,
+            internal: false,
             cache_lost: false,
             read: BytesMut::new(),
             whole: Bytes::new(),

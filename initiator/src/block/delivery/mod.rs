@@ -22,7 +22,8 @@
 //! * What must not be done twice (COMPARE AND WRITE) is never sent again before its place was read.
 //! * What is answered while another device may be in its place is no answer: it is asked again of the one that was meant, or the request fails.
 //! * After a restart of the device, or when it says that a write has failed after its answer, requests that are not answered begin anew, and a flush
-//!   fails if what it covers may be lost. When nobody hears that, the next one does.
+//!   fails if what it covers may be lost. When nobody hears that, the next one does. Under an exclusive claim
+//!   `replay` repairs such a loss instead.
 //! * Every request is answered at its deadline, or as soon after it as the target says that it is aborted; for that there is a limit too.
 //! * A registration or a reservation is never made here.
 //!
@@ -32,12 +33,15 @@
 //! Deliberately not here: sessions (`session`), when to log in again ([`Reconnect`]), several paths.
 
 mod cache;
+mod completion;
 mod job;
 mod limits;
 mod news;
 mod policy;
 mod probe;
 mod reconnect;
+mod replay;
+mod replay_buffer;
 mod shape;
 #[cfg(test)]
 mod tests;
@@ -45,10 +49,9 @@ mod verdict;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use lunkeep_common::scsi::Asc;
 use rustc_hash::FxHashMap;
 
 pub use limits::Limits;
@@ -60,12 +63,13 @@ pub use verdict::Ended;
 
 use crate::block::io::{Cause, Event, Io, IoError, Outcome};
 use crate::iscsi::commands::Request;
-use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, COMMANDS_MAX, TRIES_MAX};
+use crate::limits::COMMANDS_MAX;
 use cache::Cache;
-use job::{Flight, Job, Place};
+use completion::settle;
+use job::{Job, Place};
 use policy::Mode;
+use replay::Replay;
 use shape::Piece;
-use verdict::{Pace, Verdict, judge};
 
 /// Whether a safeguard is in force: always, but in the controls of the tests, which take one away.
 macro_rules! keeps {
@@ -111,8 +115,8 @@ pub struct Delivery {
     changing: VecDeque<RequestId>,
     /// Requests that may have something to send, by turn.
     ready: VecDeque<RequestId>,
-    /// Commands at the target, by age.
-    commands: VecDeque<(CommandId, RequestId)>,
+    /// Commands at the target, by age, with their [`replay::cost`].
+    commands: VecDeque<(CommandId, RequestId, u64)>,
     next_command: u64,
     aborts: VecDeque<CommandId>,
     answers: VecDeque<(RequestId, Result<Bytes, IoError>)>,
@@ -127,6 +131,7 @@ pub struct Delivery {
     /// Why there is no session.
     reason: Reason,
     cache: Cache,
+    replay: Replay,
     /// The safeguard that a control takes away.
     #[cfg(test)]
     without: Option<tests::Safeguard>,
@@ -170,6 +175,7 @@ impl Delivery {
             give_up: false,
             reason: std::sync::Arc::new(NeverHad),
             cache: Cache::default(),
+            replay: Replay::default(),
             #[cfg(test)]
             without: None,
         }
@@ -189,13 +195,13 @@ impl Delivery {
     /// Requests that are waiting or under way.
     #[must_use]
     pub fn under_way(&self) -> usize {
-        self.jobs.len()
+        self.jobs.len() - self.replay.jobs.len()
     }
 
     /// Whether nothing is waiting or under way.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.jobs.is_empty()
+        self.under_way() == 0
     }
 
     /// Takes a request, with a number that none under way has. Its answer comes from [`Delivery::poll_answer`].
@@ -314,6 +320,11 @@ impl Delivery {
             self.link = Link::Down { since: now };
         }
         self.commands.clear();
+        self.replay.in_flight = 0;
+        self.drop_internal_jobs();
+        if keeps!(self, Sessions) {
+            self.start_replay();
+        }
         self.aborts.clear();
         self.give_up = false;
         let mut over = Vec::new();
@@ -330,150 +341,6 @@ impl Delivery {
         over.sort_unstable();
         over.into_iter().for_each(|id| self.answer_lost(id));
         self.ask(Occasion::Cut, now);
-    }
-
-    /// A command ended. One that is not known has been answered for already.
-    pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
-        let deferred = ended.deferred_error();
-        self.take_end(command, ended, now);
-        if let Some(sense) = deferred {
-            self.earlier_failed(sense);
-        }
-    }
-
-    fn take_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
-        let Ok(at) = self.commands.binary_search_by_key(&command, |(command, _)| *command) else { return };
-        let Some((_, id)) = self.commands.remove(at) else { return };
-        let block_len = self.shape.geometry.block_len;
-        let Some(job) = self.jobs.get_mut(&id) else { return };
-        let place = Place::Sent(command);
-        let Some(index) = job.flights.iter().position(|flight| flight.place == place) else { return };
-        let Some(flight) = job.flights.get_mut(index) else { return };
-        flight.aborting = false;
-        let read_len = match (&flight.piece, flight.reads_back) {
-            (Piece::CompareAndWrite { .. }, false) => 0,
-            (piece, _) => piece.read_len(block_len),
-        };
-        let probe = Piece::Read { lba: 0, blocks: 0 };
-        let judged = if flight.reads_back { &probe } else { &flight.piece };
-        match judge(judged, read_len, ended) {
-            // Another device may have said so: it is asked again once that is out of the question.
-            Verdict::Done(_) if self.unsure => self.doubted(id, index, true),
-            Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
-                self.doubted(id, index, false);
-            }
-            Verdict::Done(data) => self.done(id, index, data),
-            Verdict::Again { pace, maybe_done, cause } => {
-                flight.tries += 1;
-                if flight.tries > TRIES_MAX && pace != Pace::Lasting {
-                    let maybe_done = maybe_done || flight.maybe_done;
-                    return self.failed(id, index, cause, maybe_done);
-                }
-                let until = (pace != Pace::AtOnce).then(|| now + pause(flight.tries));
-                flight.place = Place::Waiting(until);
-                settle(flight, maybe_done && keeps!(self, ReadBack));
-                self.again(id, until);
-            }
-            Verdict::Attention(asc) => {
-                flight.place = Place::Waiting(None);
-                self.again(id, None);
-                self.attention(asc, Some(command), now);
-            }
-            Verdict::NoWriteSame => {
-                // The piece is cut anew, as data: nothing of the request may be both.
-                job.flights.remove(index);
-                job.flights.retain(|flight| {
-                    !matches!((&flight.piece, flight.place), (Piece::Zero { .. }, Place::Waiting(_)))
-                });
-                if !std::mem::replace(&mut job.cut.plain_zeroes, true) {
-                    job.cut.rewind();
-                }
-                self.shape.write_same = false;
-                self.again(id, None);
-            }
-            Verdict::Failed { cause, maybe_done } => {
-                let conflict = matches!(cause, Cause::ReservationConflict);
-                let told = cause.asc();
-                // Another one may take its place.
-                let absent = told == Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
-                self.unsure |= absent;
-                self.probe_wanted |= absent || told == Some(Asc::LBA_OUT_OF_RANGE);
-                let maybe_done = maybe_done || flight.maybe_done;
-                self.failed(id, index, cause, maybe_done);
-                if conflict {
-                    self.ask(Occasion::Conflict, now);
-                }
-            }
-        }
-    }
-
-    /// A piece is to be sent again, since it is not known which device answered.
-    fn doubted(&mut self, id: RequestId, index: usize, maybe_done: bool) {
-        let Some(flight) = self.jobs.get_mut(&id).and_then(|job| job.flights.get_mut(index)) else { return };
-        flight.place = Place::Waiting(None);
-        settle(flight, maybe_done);
-        self.again(id, None);
-    }
-
-    fn done(&mut self, id: RequestId, index: usize, data: Bytes) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
-        let Some(flight) = job.flights.get_mut(index) else { return };
-        if flight.reads_back {
-            let Piece::CompareAndWrite { expected, data: wanted, .. } = &flight.piece else { return };
-            (flight.reads_back, flight.maybe_done) = (false, false);
-            if data != *wanted {
-                if data == *expected {
-                    flight.place = Place::Waiting(None);
-                    return self.again(id, None);
-                }
-                return self.failed(id, index, Cause::InDoubt, true);
-            }
-            job.found_done = true;
-        }
-        let flight = job.flights.swap_remove(index);
-        match &flight.piece {
-            Piece::Read { .. } => job.keep(flight.at, data),
-            Piece::Flush => self.cache.handle_flush(flight.covers),
-            _ => job.touched = true,
-        }
-        if matches!(job.io, Io::Flush) && job.cache_lost {
-            job.fail(Cause::CacheLost, true);
-        }
-        if job.failure.is_none() && job.is_done(&self.shape) {
-            if job.io.changes_data() && !job.io.is_durable() {
-                self.cache.handle_change();
-            }
-            let read = job.take_read();
-            return self.answer(id, Ok(read));
-        }
-        self.again(id, None);
-    }
-
-    fn failed(&mut self, id: RequestId, index: usize, cause: Cause, maybe_done: bool) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
-        job.flights.remove(index);
-        job.fail(cause, maybe_done);
-        self.finish_if_over(id);
-    }
-
-    /// A piece of a request waits to be sent again, or there is more of it to send.
-    fn again(&mut self, id: RequestId, until: Option<Instant>) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
-        if job.failure.is_some() {
-            let cause = Cause::Closed;
-            job.fail(cause, false);
-            return self.finish_if_over(id);
-        }
-        match until {
-            Some(until) => {
-                self.timers.insert((until, id));
-            }
-            None if !job.queued => {
-                job.queued = true;
-                self.ready.push_back(id);
-            }
-            None => {}
-        }
     }
 
     /// The command that was handed out last.
@@ -508,7 +375,8 @@ impl Delivery {
 
     /// Such a flush has succeeded.
     pub fn handle_flushed(&mut self, covers: u64) {
-        self.cache.handle_flush(covers);
+        self.retire(covers);
+        self.unblock();
     }
 
     /// What must happen now that it is `now`.
@@ -568,7 +436,7 @@ impl Delivery {
     /// Whether [`Delivery::poll_command`] may have a command.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready.is_empty() || self.wants_internal_jobs()
     }
 
     /// The next command to send, and how it is named.
@@ -580,13 +448,20 @@ impl Delivery {
             && self.commands.len() < most
             && leave.as_ref().is_none_or(|leave| leave())
         {
+            if self.wants_internal_jobs() {
+                self.start_internal_jobs(now);
+            }
             let id = self.ready.pop_front()?;
+            if self.jobs.get(&id).is_some_and(|job| job.number <= self.admitted && self.must_wait(job)) {
+                self.replay.blocked.push(id);
+                continue;
+            }
             let Some(job) = self.jobs.get_mut(&id) else { continue };
             job.queued = false;
             if job.failure.is_some() || job.waits_for > 0 || job.number > self.admitted {
                 continue;
             }
-            if matches!(job.io, Io::Flush) && (self.cache.is_lost() || job.cache_lost) {
+            if matches!(job.io, Io::Flush) && !job.internal && (self.cache.is_lost() || job.cache_lost) {
                 job.fail(Cause::CacheLost, true);
                 self.finish_if_over(id);
                 continue;
@@ -615,7 +490,9 @@ impl Delivery {
             self.next_command += 1;
             let command = CommandId(self.next_command);
             flight.place = Place::Sent(command);
-            self.commands.push_back((command, id));
+            let cost = replay::cost(&flight.piece);
+            self.commands.push_back((command, id, cost));
+            self.replay.in_flight += cost;
             if job.has_next(&self.shape, now) {
                 job.queued = true;
                 self.ready.push_back(id);
@@ -661,6 +538,7 @@ impl Delivery {
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
         ids.sort_unstable();
         ids.into_iter().for_each(|id| self.answer_lost(id));
+        self.stop_replay();
         self.mode = Mode::Failing(self.lost());
     }
 
@@ -669,6 +547,7 @@ impl Delivery {
         let mut all: Vec<_> = self.jobs.iter().map(|(&id, job)| (job.number, id)).collect();
         all.sort_unstable();
         self.ready.clear();
+        self.replay.blocked.clear();
         for (_, id) in all {
             let Some(job) = self.jobs.get_mut(&id) else { continue };
             job.queued = job.waits_for == 0 && job.failure.is_none();
@@ -716,6 +595,10 @@ impl Delivery {
                 self.ready.push_back(blocked);
             }
         }
+        if job.internal {
+            self.internal_job_ended(id, result.as_ref().err().map(|error| &error.cause));
+            return self.unblock();
+        }
         if job.abandoned {
             return;
         }
@@ -730,15 +613,3 @@ impl Delivery {
 #[derive(Debug, thiserror::Error)]
 #[error("no session has been established yet")]
 struct NeverHad;
-
-/// What an earlier try may have done.
-const fn settle(flight: &mut Flight, maybe_done: bool) {
-    flight.maybe_done |= maybe_done;
-    if maybe_done && matches!(flight.piece, Piece::CompareAndWrite { .. }) {
-        flight.reads_back = true;
-    }
-}
-
-fn pause(tries: u32) -> Duration {
-    BUSY_PAUSE_MIN.saturating_mul(1 << tries.saturating_sub(1).min(16)).min(BUSY_PAUSE_MAX)
-}

@@ -30,6 +30,13 @@ impl Delivery {
         self.unsure |= restarts || replaces.contains(&asc);
         // Nothing is sent or completed while the device is `unsure`, so the decision can wait for the probe.
         let deferred = restarts && self.cache.id.is_some() && asc != Asc::MEDIUM_MAY_HAVE_CHANGED;
+        if restarts {
+            self.start_replay();
+        }
+        if asc == Asc::MEDIUM_MAY_HAVE_CHANGED && self.has_unflushed_entries() {
+            // The buffer belongs to the previous medium.
+            self.stop_replay();
+        }
         if deferred {
             self.cache.restart = Some(asc);
         } else if restarts {
@@ -58,7 +65,7 @@ impl Delivery {
         } else if id.is_some() && id != before {
             // The unit attention may have been lost with a session.
             if before.is_some() {
-                self.begin_anew();
+                self.handle_loss();
             }
             self.cache.id = id;
         }
@@ -72,7 +79,7 @@ impl Delivery {
     fn lose_cache(&mut self) {
         self.cache.unproven_restarts += 1;
         if self.shape.geometry.volatile_cache {
-            self.begin_anew();
+            self.handle_loss();
         }
     }
 
@@ -81,12 +88,19 @@ impl Delivery {
         if matches!(sense.key, SenseKey::NoSense | SenseKey::RecoveredError | SenseKey::Completed) {
             return;
         }
-        self.begin_anew();
+        self.handle_loss();
         self.events.push_back(Event::WriteLost { sense });
     }
 
-    /// What was not flushed may be gone.
-    fn begin_anew(&mut self) {
+    /// Unflushed writes may be gone: they are replayed, or else reported as lost.
+    fn handle_loss(&mut self) {
+        if !self.start_replay() {
+            self.lose_writes();
+        }
+    }
+
+    /// Makes the next flush fail if anything is unflushed, and restarts partly completed requests.
+    pub(super) fn lose_writes(&mut self) {
         if !keeps!(self, Cache) {
             return;
         }
@@ -106,7 +120,8 @@ impl Delivery {
         if !keeps!(self, Recheck) {
             return;
         }
-        let mut ids: Vec<_> = self.commands.iter().filter(|(id, _)| *id < on).map(|(_, job)| *job).collect();
+        let mut ids: Vec<_> =
+            self.commands.iter().filter(|(id, ..)| *id < on).map(|(_, job, _)| *job).collect();
         ids.sort_unstable();
         ids.dedup();
         ids.into_iter().for_each(|id| self.abort_job(id, now));

@@ -65,6 +65,7 @@ impl Delivery {
 
     /// Answers everything with `cause` from now on. What is at the target is aborted, and answered when that is done.
     pub fn fail(&mut self, cause: Cause, now: Instant) {
+        self.stop_replay();
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
@@ -88,10 +89,15 @@ impl Delivery {
         self.admitted = self.admitted.min(self.next_number);
     }
 
-    /// Whether everything that [`Delivery::drain`] let through has ended.
+    pub(super) const fn is_draining(&self) -> bool {
+        self.admitted != u64::MAX
+    }
+
+    /// Whether everything that [`Delivery::drain`] let through has ended, and what a claim has kept for replay
+    /// is flushed.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        self.jobs.values().all(|job| job.number > self.admitted)
+        self.jobs.values().all(|job| job.number > self.admitted) && !self.has_unflushed_entries()
     }
 
     /// Ends [`Delivery::drain`].

@@ -16,7 +16,10 @@ pub(super) async fn ask(lun: &Lun, range: Range<u64>, block_len: u32) -> Vec<Ext
     let block_len = u64::from(block_len.max(1));
     let lba = range.start / block_len;
     for _ in 0..UNIT_ATTENTIONS_MAX {
+        let before = lun.replay_transitions();
         match lun.run(&GetLbaStatus { lba }).await {
+            // A lost write looks like a hole until it is replayed.
+            Ok(_) if !before.is_multiple_of(2) || before != lun.replay_transitions() => break,
             Ok(told) => return extents(lba, &told, block_len, &range),
             Err(Error::Command { error, .. }) if error.is_news() => {}
             Err(error) => {

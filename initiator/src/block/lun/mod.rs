@@ -85,6 +85,8 @@ pub(super) enum Change {
     Fail(Cause),
     GoOn(Option<Leave>),
     Admit,
+    /// With the size of the replay buffer.
+    BeginClaim(u64),
 }
 
 /// What handles see without asking the task.
@@ -96,6 +98,8 @@ struct Shared {
     session: Mutex<Option<SessionInfo>>,
     events: broadcast::Sender<Event>,
     unproven_restarts: AtomicU64,
+    /// See [`Delivery::replay_transitions`](crate::block::delivery::Delivery::replay_transitions).
+    replay_transitions: AtomicU64,
 }
 
 /// What all handles of a LUN are.
@@ -247,6 +251,16 @@ impl Lun {
     pub async fn close(&self) {
         // When nobody answers, it is closed already.
         self.ask(What::Close).await;
+    }
+
+    /// Starts the accounting of a claim that was just granted, and keeps up to `replay_buffer` bytes of its
+    /// unflushed writes for replay, until [`Lun::fail`]. Only an exclusive claim may pass more than zero.
+    pub(crate) async fn begin_claim(&self, replay_buffer: u64) {
+        self.change(Change::BeginClaim(replay_buffer)).await;
+    }
+
+    fn replay_transitions(&self) -> u64 {
+        self.0.shared.replay_transitions.load(Ordering::SeqCst)
     }
 
     /// Whether the device has FUA (DPOFUA).

@@ -573,8 +573,12 @@ impl Task {
             }
             (Owner::Raw { after, operation, reply, .. }, unit) => {
                 // It is told once, and to the requests it matters as much as to whoever sent this.
-                if let (Some(sense), Some(unit)) = (news(&result), unit) {
-                    unit.core.handle_news(sense, Some(after), now);
+                if let Some(unit) = unit {
+                    if let Some(sense) = news(&result) {
+                        unit.core.handle_news(sense, Some(after), now);
+                    }
+                    // The sender must be able to see any loss that was reported before this status.
+                    unit.tell();
                     unit.touch(&mut self.touched);
                 }
                 let Some(wire) = &self.wire else { return };

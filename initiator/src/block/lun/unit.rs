@@ -73,6 +73,7 @@ impl Unit {
             session: Mutex::new(Some(info.clone())),
             events,
             unproven_restarts: 0.into(),
+            replay_transitions: 0.into(),
         });
         let room = Arc::new(Semaphore::new(REQUESTS_MAX));
         let mut unit = Self {
@@ -172,6 +173,7 @@ impl Unit {
             Change::Fail(cause) => self.core.fail(cause, now),
             Change::GoOn(leave) => self.core.go_on(leave),
             Change::Admit => self.core.admit(),
+            Change::BeginClaim(replay_buffer) => self.core.begin_claim(replay_buffer),
         }
     }
 
@@ -294,6 +296,7 @@ impl Unit {
             self.shared.unproven_restarts.store(self.core.unproven_restarts(), Ordering::SeqCst);
             self.announce(event);
         }
+        self.shared.replay_transitions.store(self.core.replay_transitions(), Ordering::SeqCst);
         let mut answered = false;
         while let Some((id, result)) = self.core.poll_answer() {
             if let Some(reply) = self.replies.remove(&id) {

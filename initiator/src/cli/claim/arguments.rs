@@ -12,7 +12,7 @@ use super::super::argument::Secretive;
 use super::super::connection::ConnectionArguments;
 use super::super::failure::{Exit, Failure};
 use super::super::signals::Signals;
-use super::super::url;
+use super::super::{size, url};
 use crate::api::login::{self, Claimant};
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
@@ -28,7 +28,7 @@ its URI for qemu, nbdcopy and nbd-client. LUNKEEP_DEVICE is the path of --device
 Exit codes:
   COMMAND's  COMMAND exited, and the LUN was flushed and parked
    7         the LUN is in use; COMMAND was not run
-  10         the claim was lost, and COMMAND was stopped
+  10         the claim or its unflushed writes were lost, and COMMAND was stopped
   others     see `lunkeep-initiator --help`; COMMAND was not run, or was stopped
 If COMMAND uses the same codes, the events of --json tell them apart.";
 
@@ -87,6 +87,10 @@ pub(in super::super) struct Arguments {
     /// [default: 60, or 10 with --standby].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86400))]
     patience: Option<u64>,
+    /// Memory for unflushed writes, which an exclusive claim writes again after a crash of the target. With 0, such a
+    /// crash ends the claim.
+    #[arg(long, value_name = "SIZE", default_value = "64M", value_parser = size::parse)]
+    replay_buffer: u64,
     #[command(flatten)]
     pub(super) supervision: super::supervision::SupervisionArguments,
     /// Unix socket for NBD, created with mode 0600 [default: in a temporary directory]. Without COMMAND, the claim is held until SIGINT
@@ -184,7 +188,12 @@ impl Arguments {
             LayoutArgument::LastMib => DiskLayout::LastMib,
         };
         let wait_for_target = Duration::from_secs(self.wait_for_target.unwrap_or(0).into());
-        let options = ClaimOptions { layout, heartbeat: self.standby, wait_for_target };
+        let options = ClaimOptions {
+            layout,
+            heartbeat: self.standby,
+            wait_for_target,
+            replay_buffer: self.replay_buffer,
+        };
         let config = self.config().await?;
         let lun = tokio::select! {
             lun = Claimed::open_with(config, options) => lun?,

@@ -252,19 +252,27 @@ fn a_restarted_node_fences_its_previous_life_on_another_group() {
 }
 
 #[test]
-fn a_flush_fails_after_a_failover_to_a_port_with_another_cache() {
-    with_two_groups(async |setup| {
-        let other_cache = |pdu: &mut Lie| {
-            if let (0x25, Some([0x12, 1, 0xd4, ..])) = (pdu.opcode(), pdu.cdb) {
-                pdu.data[20] ^= 1;
+fn failover_to_another_cache_replays_or_fails_the_flush() {
+    for mode in MODES {
+        with_two_groups(async |setup| {
+            let other_cache = |pdu: &mut Lie| {
+                if let (0x25, Some([0x12, 1, 0xd4, ..])) = (pdu.opcode(), pdu.cdb) {
+                    pdu.data[20] ^= 1;
+                }
+            };
+            let second = Liar::to(setup.portals[1], Box::new(|_| {}), Box::new(other_cache));
+            let node = setup.open(1, mode, &[setup.relays[0].portal(), second.portal()]).await;
+            node.acquire().await.unwrap();
+            write(&node, 0, 1).await.unwrap();
+            let image = std::fs::File::options().write(true).open(setup.folder.file("disk.raw")).unwrap();
+            std::os::unix::fs::FileExt::write_all_at(&image, &[0; 512], 0).unwrap();
+            setup.relays[0].set(Valve::Closed);
+            match node.submit(Io::Flush).await {
+                Ok(_) => assert_eq!((mode, stamp(&node, 0).await), (EXCLUSIVE, 1)),
+                Err(error) => {
+                    assert!(mode != EXCLUSIVE && matches!(error.cause, Cause::CacheLost), "{error}")
+                }
             }
-        };
-        let second = Liar::to(setup.portals[1], Box::new(|_| {}), Box::new(other_cache));
-        let node = setup.open(1, EXCLUSIVE, &[setup.relays[0].portal(), second.portal()]).await;
-        node.acquire().await.unwrap();
-        write(&node, 0, 1).await.unwrap();
-        setup.relays[0].set(Valve::Closed);
-        let error = node.submit(Io::Flush).await.unwrap_err();
-        assert!(matches!(error.cause, Cause::CacheLost), "{error}");
-    });
+        });
+    }
 }

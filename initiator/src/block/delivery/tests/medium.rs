@@ -31,6 +31,8 @@ pub(super) struct Task {
     /// Blocks that are still to be written, in the order in which it happens.
     pub(super) left: VecDeque<(usize, u64)>,
     pub(super) begun: bool,
+    /// The blocks when it began. A flush covers no later write.
+    covers: [(u64, u64); BLOCKS],
 }
 
 #[derive(Debug)]
@@ -73,7 +75,7 @@ impl Device {
             Transfer::Out(data) => data.clone(),
             _ => Bytes::new(),
         };
-        self.tasks.insert(key, Task { cdb, data, left: VecDeque::new(), begun: false });
+        self.tasks.insert(key, Task { cdb, data, left: VecDeque::new(), begun: false, covers: self.now });
     }
 
     /// One step of a task: `None` when there is more to do, or what it ends with.
@@ -92,6 +94,7 @@ impl Device {
         }
         let task = self.tasks.get_mut(&key)?;
         if !std::mem::replace(&mut task.begun, true) {
+            task.covers = self.now;
             let blocks: Vec<(usize, u64)> = match &task.cdb {
                 Cdb::Write(w) => (block(w.lba)..).zip(values(&task.data)).collect(),
                 Cdb::WriteSame(w) => (block(w.lba)..).take(w.blocks as usize).map(|at| (at, 0)).collect(),
@@ -127,7 +130,11 @@ impl Device {
         let task = self.tasks.remove(&key)?;
         let mut data = Bytes::new();
         match task.cdb {
-            Cdb::SynchronizeCache(_) => self.durable = self.now,
+            Cdb::SynchronizeCache(_) => {
+                for (durable, covered) in self.durable.iter_mut().zip(task.covers) {
+                    *durable = std::cmp::max_by_key(*durable, covered, |(_, version)| *version);
+                }
+            }
             Cdb::Write(w) if w.force_unit_access => {
                 for at in block(w.lba)..block(w.lba) + w.blocks as usize {
                     self.durable[at] = self.now[at];

@@ -4,6 +4,7 @@ mod deferred;
 mod durable;
 mod medium;
 mod oracle;
+mod replay;
 mod restarts;
 mod world;
 
@@ -33,6 +34,16 @@ pub(super) enum Safeguard {
     Deadline,
     /// A COMPARE AND WRITE that may have been done is looked for before it is sent again.
     ReadBack,
+    /// Every new session starts a replay.
+    Sessions,
+    /// A FUA write removes the older entry from the replay buffer.
+    Supersede,
+    /// A flush retires only entries that were acknowledged before it was sent.
+    Covers,
+    /// Commands that were in flight at a loss are sent again.
+    Resend,
+    /// Requests wait for the replay.
+    Hold,
 }
 
 const FAULTS: Faults = Faults {

@@ -37,7 +37,7 @@ pub(super) struct Oracle {
 }
 
 /// The blocks of a write and what it puts there.
-fn puts(io: &Io) -> Vec<(usize, u64)> {
+pub(super) fn puts(io: &Io) -> Vec<(usize, u64)> {
     match io {
         Io::Write { offset, data, .. } | Io::CompareAndWrite { offset, data, .. } => {
             let first = usize::try_from(*offset).unwrap() / BLOCK;

@@ -10,6 +10,7 @@ use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 use super::super::{CommandId, Delivery, Ended, Limits, Loss, Reconnect, ReconnectLimits, RequestId, Shape};
 use super::medium::{BLOCK, BLOCKS, Device, check, status};
 use super::oracle::Oracle;
+use super::replay::Promises;
 use super::{Safeguard, broken};
 use crate::block::io::{Geometry, Io};
 use crate::iscsi::commands::Request;
@@ -110,6 +111,10 @@ pub(super) struct World {
     left: u64,
     pub(super) cuts: u64,
     pub(super) restarts: u64,
+    /// The checks of a world that keeps writes for replay.
+    pub(super) promises: Option<Promises>,
+    /// Restarts that interrupted a replay.
+    pub(super) interrupted_replays: u64,
 }
 
 pub(super) const LIMITS: Limits = Limits {
@@ -179,11 +184,19 @@ impl World {
             left: requests,
             cuts: 0,
             restarts: 0,
+            promises: None,
+            interrupted_replays: 0,
         };
         for user in 0..6 {
             world.plan(MS * 5, Happening::Submit(user));
         }
         world
+    }
+
+    /// Keeps up to `limit` bytes for replay, as an exclusive claim does.
+    pub(super) fn claim(&mut self, limit: u64) {
+        self.core.begin_claim(limit);
+        self.promises = Some(Promises::default());
     }
 
     fn hits(&mut self, one_in: u64) -> bool {
@@ -229,6 +242,9 @@ impl World {
 
     /// Does what the state machines want.
     fn drain(&mut self) {
+        if let Some(promises) = &mut self.promises {
+            promises.check_storage(&self.device);
+        }
         while self.session.is_none()
             && let Some(_portal) = self.reconnect.poll_try(self.now)
         {
@@ -265,6 +281,7 @@ impl World {
         while let Some((id, result)) = self.core.poll_answer() {
             let limit = LIMITS.request + LIMITS.abort;
             self.oracle.answered(id, &result, &self.device, self.now, limit);
+            self.promises.iter_mut().for_each(|promises| promises.completed(id, &result));
             if let Some(user) = self.users.remove(&id) {
                 self.plan(MS * 10, Happening::Submit(user));
             }
@@ -328,6 +345,7 @@ impl World {
         let io = self.any_request();
         let id = RequestId(self.left);
         self.oracle.submitted(id, &io, self.now);
+        self.promises.iter_mut().for_each(|promises| promises.submitted(id, &io));
         self.users.insert(id, user);
         self.core.submit(id, io, self.now);
         if self.hits(self.faults.abandon) {
@@ -362,7 +380,8 @@ impl World {
                 force_unit_access: self.random.below(2) == 0,
             },
             _ => {
-                let block = 11;
+                // With replay, also on blocks that have unflushed writes.
+                let block = if self.promises.is_some() { first } else { 11 };
                 let expected = Bytes::copy_from_slice(&self.device.now[block].0.to_be_bytes());
                 let data = tags(1);
                 Io::CompareAndWrite { offset: (block * BLOCK) as u64, expected, data }
@@ -371,6 +390,10 @@ impl World {
     }
 
     fn arrive(&mut self, session: u64, command: CommandId, request: &Request) {
+        if !self.core.replay_transitions().is_multiple_of(2) && self.hits(self.faults.restart) {
+            self.interrupted_replays += 1;
+            return self.restart();
+        }
         if self.hits(self.faults.lost) {
             return;
         }
@@ -458,6 +481,10 @@ impl World {
                 .for_each(|(session, command)| self.plan(MS * 900, Happening::Step(session, command)));
         } else {
             self.device.tasks.clear();
+        }
+        if self.promises.is_some() && self.hits(3) {
+            // An earlier session took the unit attentions, and its response was lost.
+            self.device.attentions.clear();
         }
         if self.device.attentions.front() != Some(&Asc::POWER_ON) {
             self.device.attentions.push_front(Asc::NEXUS_LOSS);

@@ -8,6 +8,7 @@ use lunkeep_common::scsi::persistent::Key;
 use crate::block::{LunConfig, OpenError};
 use crate::cluster::claim::{DiskLayout, Failure, LayoutError, Loss, Machine, Mode, NodeId, Peers, Phase};
 use crate::iscsi::engine::Error;
+use crate::limits::REPLAY_BUFFER;
 
 /// What [`Claimed::open`](super::Claimed::open) needs.
 #[derive(Debug)]
@@ -39,7 +40,7 @@ impl ClaimedConfig {
 }
 
 /// Further settings for [`Claimed::open_with`](super::Claimed::open_with).
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClaimOptions {
     /// Whether the claim exposes the whole LUN.
@@ -48,6 +49,20 @@ pub struct ClaimOptions {
     pub heartbeat: bool,
     /// How long the first login is retried while the target is unavailable.
     pub wait_for_target: Duration,
+    /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
+    /// cache. 64 MiB by default; zero turns replay off.
+    pub replay_buffer: u64,
+}
+
+impl Default for ClaimOptions {
+    fn default() -> Self {
+        Self {
+            layout: DiskLayout::default(),
+            heartbeat: false,
+            wait_for_target: Duration::ZERO,
+            replay_buffer: REPLAY_BUFFER,
+        }
+    }
 }
 
 /// Where a claim stands.

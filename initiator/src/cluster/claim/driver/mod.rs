@@ -122,15 +122,18 @@ impl Claimed {
         let (asks, asked) = mpsc::channel(16);
         let (events, _) = broadcast::channel(CLAIM_EVENTS_KEPT);
         let (status_in, status) = watch::channel(Status::of(&machine));
+        let shared = matches!(mode, claim::Mode::Shared { .. });
+        // A replay could overwrite another sharer's newer write.
+        let options =
+            ClaimOptions { replay_buffer: if shared { 0 } else { options.replay_buffer }, ..options };
         let task =
-            Task::new(machine, paths, options.layout, doubts, (events.clone(), status_in, space_in), early);
+            Task::new(machine, paths, options.clone(), doubts, (events.clone(), status_in, space_in), early);
         let steps = task.steps();
         tokio::spawn(task.run(asked, told, watch));
         let (confirmed, heartbeat) = watch::channel(None);
         if options.heartbeat {
             tokio::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed));
         }
-        let shared = matches!(mode, claim::Mode::Shared { .. });
         Ok(Self { lun, cluster, shared, local, space, asks, events, status, steps, heartbeat })
     }
 

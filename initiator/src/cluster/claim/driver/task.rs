@@ -11,7 +11,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::config::{ClaimError, Status, Step};
+use super::config::{ClaimError, ClaimOptions, Status, Step};
 use super::doubt::{Doubts, Told, What};
 use super::execute::Run;
 use super::metadata::Metadata;
@@ -39,7 +39,7 @@ pub(super) struct Task {
     machine: Machine,
     lun: Lun,
     paths: Roaming,
-    layout: DiskLayout,
+    options: ClaimOptions,
     metadata: Arc<Metadata>,
     space: watch::Sender<Space>,
     doubts: Doubts,
@@ -69,7 +69,7 @@ impl Task {
     pub(super) fn new(
         mut machine: Machine,
         paths: Roaming,
-        layout: DiskLayout,
+        options: ClaimOptions,
         doubts: Doubts,
         (events, status, space): (broadcast::Sender<Event>, watch::Sender<Status>, watch::Sender<Space>),
         early: bool,
@@ -81,7 +81,7 @@ impl Task {
             paths,
             metadata: Arc::new(Metadata::new(lun.clone())),
             lun,
-            layout,
+            options,
             space,
             doubts,
             heard: 0,
@@ -219,7 +219,7 @@ impl Task {
         match ask {
             Ask::Claim(departure, layout, reply) => {
                 if matches!(phase, Phase::Idle | Phase::Lost) && self.claiming.is_none() {
-                    self.machine.set_layout(layout.unwrap_or(self.layout));
+                    self.machine.set_layout(layout.unwrap_or(self.options.layout));
                     self.claiming = Some((departure, reply));
                     self.settle();
                 } else {
@@ -307,6 +307,7 @@ impl Task {
             match &event {
                 Event::Owned { .. } => {
                     self.space.send_replace(Space { location: self.metadata.location(), held: true });
+                    self.lun.begin_claim(self.options.replay_buffer).await;
                 }
                 Event::Lost(_) | Event::Parked { .. } => self.space.send_modify(|space| space.held = false),
                 _ => {}

@@ -1,0 +1,147 @@
+//! Reports lost writes to every handle of a disk that made them, not only to the first that flushes.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use rustc_hash::{FxHashMap, FxHashSet};
+
+use crate::block::flush_queue::FlushQueue;
+use crate::block::{Answer, Cause, IoError, Outcome};
+
+/// The state of all handles of one disk, by their numbers.
+#[derive(Default)]
+struct Table {
+    handles: u64,
+    writes: u64,
+    losses: u64,
+    /// The number of each handle's last unflushed write.
+    unflushed: FxHashMap<u64, u64>,
+    /// Handles whose next flush fails.
+    lost: FxHashSet<u64>,
+}
+
+fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
+    table.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// One handle's share of that state.
+#[derive(Default)]
+pub(super) struct Writer {
+    number: u64,
+    /// The handle that it was cloned from, which takes over its writes when it is dropped.
+    parent: Weak<Self>,
+    table: Arc<Mutex<Table>>,
+    flushes: Arc<FlushQueue>,
+}
+
+impl Writer {
+    /// The writer for a clone of this handle.
+    pub(super) fn child(self: &Arc<Self>) -> Arc<Self> {
+        let mut table = lock(&self.table);
+        table.handles += 1;
+        let (number, parent) = (table.handles, Arc::downgrade(self));
+        Arc::new(Self { number, parent, table: self.table.clone(), flushes: self.flushes.clone() })
+    }
+
+    /// Runs a change that is not durable.
+    pub(super) fn write(self: &Arc<Self>, submit: impl FnOnce() -> Answer) -> Answer {
+        let (writer, losses) = (self.clone(), lock(&self.table).losses);
+        let answer = submit();
+        Box::pin(async move {
+            let done = answer.await?;
+            let mut table = lock(&writer.table);
+            // It may have completed before that loss, while this future was not polled.
+            if table.losses != losses {
+                table.lost.insert(writer.number);
+            }
+            table.writes += 1;
+            let write = table.writes;
+            table.unflushed.insert(writer.number, write);
+            Ok(done)
+        })
+    }
+
+    /// Runs a flush.
+    pub(super) fn flush(self: &Arc<Self>, submit: impl FnOnce() -> Answer + Send + 'static) -> Answer {
+        let (writer, table) = (self.clone(), self.table.clone());
+        let flush = self.flushes.flush(move || {
+            let covers = lock(&table).writes;
+            let answer = submit();
+            Box::pin(async move {
+                let result = answer.await;
+                let table = &mut *lock(&table);
+                if result.is_ok() {
+                    table.unflushed.retain(|_, write| *write > covers);
+                } else if result.as_ref().is_err_and(is_loss) {
+                    table.losses += 1;
+                    table.lost.extend(table.unflushed.drain().map(|(handle, _)| handle));
+                }
+                result
+            })
+        });
+        Box::pin(async move {
+            let result = flush.await;
+            if result.as_ref().err().is_none_or(is_loss) && lock(&writer.table).lost.remove(&writer.number) {
+                return Err(IoError { request: "flush", outcome: Outcome::Unknown, cause: Cause::CacheLost });
+            }
+            result
+        })
+    }
+}
+
+const fn is_loss(error: &IoError) -> bool {
+    matches!(error.cause, Cause::CacheLost)
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        let parent = self.parent.upgrade().map(|parent| parent.number);
+        let mut table = lock(&self.table);
+        let (write, lost) = (table.unflushed.remove(&self.number), table.lost.remove(&self.number));
+        let Some(parent) = parent else { return };
+        if let Some(write) = write {
+            let last = table.unflushed.entry(parent).or_default();
+            *last = write.max(*last);
+        }
+        if lost {
+            table.lost.insert(parent);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::block::testing::MemoryDevice;
+    use crate::block::{BlockDevice as _, Io};
+
+    fn write(writer: &Arc<Writer>, device: &MemoryDevice) -> Answer {
+        let io = Io::WriteZeroes { offset: 0, len: 512, may_unmap: false, force_unit_access: false };
+        writer.write(|| device.submit(io))
+    }
+
+    async fn reports_loss(writer: &Arc<Writer>, device: &MemoryDevice) -> bool {
+        let device = device.clone();
+        writer.flush(move || device.submit(Io::Flush)).await.is_err_and(|error| is_loss(&error))
+    }
+
+    #[tokio::test]
+    async fn each_writer_gets_the_loss_once() {
+        let (device, root) = (MemoryDevice::new(512, 8), Arc::<Writer>::default());
+        let [flushed, first, second, slow, parent] = [(); 5].map(|()| root.child());
+        write(&flushed, &device).await.unwrap();
+        assert!(!reports_loss(&root, &device).await);
+        for writer in [&first, &second, &parent.child()] {
+            write(writer, &device).await.unwrap();
+        }
+        let unpolled = write(&slow, &device);
+        device.fail_flush(Cause::CacheLost);
+        assert!(reports_loss(&first, &device).await);
+        unpolled.await.unwrap();
+        for writer in [&second, &slow, &parent] {
+            assert!(reports_loss(writer, &device).await);
+        }
+        for writer in [&root, &flushed, &first, &second, &slow, &parent] {
+            assert!(!reports_loss(writer, &device).await);
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Handles the status of a command: completes its request, sends it again, or fails it.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use lunkeep_common::scsi::Asc;
+
+use super::job::{Flight, Place};
+use super::shape::Piece;
+use super::verdict::{Pace, Verdict, judge};
+use super::{CommandId, Delivery, Ended, Occasion, RequestId, keeps};
+use crate::block::io::{Cause, Io};
+use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, TRIES_MAX};
+
+impl Delivery {
+    /// A command ended. One that is not known has been answered for already.
+    pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
+        let deferred = ended.deferred_error();
+        self.take_end(command, ended, now);
+        if let Some(sense) = deferred {
+            self.earlier_failed(sense);
+        }
+        self.unblock();
+    }
+
+    fn take_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
+        let Ok(at) = self.commands.binary_search_by_key(&command, |(command, ..)| *command) else { return };
+        let Some((_, id, cost)) = self.commands.remove(at) else { return };
+        self.replay.in_flight -= cost;
+        let is_suspect = self.is_suspect(command) && keeps!(self, Resend);
+        let can_replay = self.has_unflushed_entries();
+        let block_len = self.shape.geometry.block_len;
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let place = Place::Sent(command);
+        let Some(index) = job.flights.iter().position(|flight| flight.place == place) else { return };
+        let Some(flight) = job.flights.get_mut(index) else { return };
+        flight.aborting = false;
+        let read_len = match (&flight.piece, flight.reads_back) {
+            (Piece::CompareAndWrite { .. }, false) => 0,
+            (piece, _) => piece.read_len(block_len),
+        };
+        let probe = Piece::Read { lba: 0, blocks: 0 };
+        let judged = if flight.reads_back { &probe } else { &flight.piece };
+        match judge(judged, read_len, ended) {
+            // Another device may have said so: it is asked again once that is out of the question.
+            Verdict::Done(_) if self.unsure || is_suspect => self.doubted(id, index, true),
+            Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
+                self.doubted(id, index, false);
+            }
+            Verdict::Done(data) => self.done(id, index, data, now),
+            // A device may drop the writes that it could not flush, and complete the next flush.
+            Verdict::Failed { maybe_done: true, .. }
+                if matches!(flight.piece, Piece::Flush) && can_replay && !job.internal =>
+            {
+                self.doubted(id, index, false);
+                self.start_replay();
+            }
+            Verdict::Again { pace, maybe_done, cause } => {
+                flight.tries += 1;
+                if flight.tries > TRIES_MAX && pace != Pace::Lasting {
+                    let maybe_done = maybe_done || flight.maybe_done;
+                    return self.failed(id, index, cause, maybe_done);
+                }
+                let until = (pace != Pace::AtOnce).then(|| now + pause(flight.tries));
+                flight.place = Place::Waiting(until);
+                settle(flight, maybe_done && keeps!(self, ReadBack));
+                self.again(id, until);
+            }
+            Verdict::Attention(asc) => {
+                flight.place = Place::Waiting(None);
+                self.again(id, None);
+                self.attention(asc, Some(command), now);
+            }
+            Verdict::NoWriteSame => {
+                // The piece is cut anew, as data: nothing of the request may be both.
+                job.flights.remove(index);
+                job.flights.retain(|flight| {
+                    !matches!((&flight.piece, flight.place), (Piece::Zero { .. }, Place::Waiting(_)))
+                });
+                if !std::mem::replace(&mut job.cut.plain_zeroes, true) {
+                    job.cut.rewind();
+                }
+                self.shape.write_same = false;
+                self.again(id, None);
+            }
+            Verdict::Failed { cause, maybe_done } => {
+                let conflict = matches!(cause, Cause::ReservationConflict);
+                let told = cause.asc();
+                // Another one may take its place.
+                let absent = told == Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
+                self.unsure |= absent;
+                self.probe_wanted |= absent || told == Some(Asc::LBA_OUT_OF_RANGE);
+                let maybe_done = maybe_done || flight.maybe_done;
+                self.failed(id, index, cause, maybe_done);
+                if conflict {
+                    self.ask(Occasion::Conflict, now);
+                }
+            }
+        }
+    }
+
+    /// Sends a piece again, because its status proves nothing.
+    fn doubted(&mut self, id: RequestId, index: usize, maybe_done: bool) {
+        let Some(flight) = self.jobs.get_mut(&id).and_then(|job| job.flights.get_mut(index)) else { return };
+        flight.place = Place::Waiting(None);
+        settle(flight, maybe_done);
+        self.again(id, None);
+    }
+
+    fn done(&mut self, id: RequestId, index: usize, data: Bytes, now: Instant) {
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(flight) = job.flights.get_mut(index) else { return };
+        if flight.reads_back {
+            let Piece::CompareAndWrite { expected, data: wanted, force_unit_access, .. } = &mut flight.piece
+            else {
+                return;
+            };
+            (flight.reads_back, flight.maybe_done) = (false, false);
+            if data != *wanted {
+                if data == *expected {
+                    flight.place = Place::Waiting(None);
+                    return self.again(id, None);
+                }
+                return self.failed(id, index, Cause::InDoubt, true);
+            }
+            // The data may have been read from the cache.
+            (job.found_done, *force_unit_access) = (true, false);
+        }
+        let flight = job.flights.swap_remove(index);
+        match &flight.piece {
+            Piece::Read { .. } => job.keep(flight.at, data),
+            Piece::Flush => {
+                self.extend_deadlines(now);
+                self.retire(flight.covers);
+            }
+            piece => {
+                job.touched = true;
+                self.record(piece);
+            }
+        }
+        let replays = self.replays();
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        if matches!(job.io, Io::Flush) && job.cache_lost {
+            job.fail(Cause::CacheLost, true);
+        }
+        if job.failure.is_none() && job.is_done(&self.shape) {
+            if job.io.changes_data() && !job.io.is_durable() && !replays {
+                self.cache.handle_change(1);
+            }
+            let read = job.take_read();
+            return self.answer(id, Ok(read));
+        }
+        self.again(id, None);
+    }
+
+    fn failed(&mut self, id: RequestId, index: usize, cause: Cause, maybe_done: bool) {
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        job.flights.remove(index);
+        job.fail(cause, maybe_done);
+        self.finish_if_over(id);
+    }
+
+    /// A piece of a request waits to be sent again, or there is more of it to send.
+    fn again(&mut self, id: RequestId, until: Option<Instant>) {
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        if job.failure.is_some() {
+            let cause = Cause::Closed;
+            job.fail(cause, false);
+            return self.finish_if_over(id);
+        }
+        match until {
+            Some(until) => {
+                self.timers.insert((until, id));
+            }
+            None if !job.queued => {
+                job.queued = true;
+                self.ready.push_back(id);
+            }
+            None => {}
+        }
+    }
+}
+
+/// What an earlier try may have done.
+pub(super) const fn settle(flight: &mut Flight, maybe_done: bool) {
+    flight.maybe_done |= maybe_done;
+    if maybe_done && matches!(flight.piece, Piece::CompareAndWrite { .. }) {
+        flight.reads_back = true;
+    }
+}
+
+fn pause(tries: u32) -> Duration {
+    BUSY_PAUSE_MIN.saturating_mul(1 << tries.saturating_sub(1).min(16)).min(BUSY_PAUSE_MAX)
+}

@@ -1,0 +1,288 @@
+//! Replay: keeps unflushed writes, and writes them again whenever the device may have lost its cache.
+//!
+//! This is safe only while no other initiator can write, so an exclusive claim turns it on when it is
+//! granted, and [`Delivery::fail`] turns it off. `tests/model/src/replay.rs` is the model.
+//!
+//! * Every new session counts as a loss: the unit attention of a restart can be lost with a session, and the
+//!   cache identifier can miss a loss. So do a deferred error and a failed flush.
+//! * A command that was in flight at a loss is sent again, whatever its status.
+//! * Callers' requests, reads included, wait until the buffer is written and flushed.
+//! * COMPARE AND WRITE waits until its blocks are flushed. A replay therefore never writes older data
+//!   over its result, even if its response was lost.
+//!
+//! Replay and the flushes that bound the buffer run as internal jobs, with the retries of ordinary ones.
+
+use std::time::Instant;
+
+use lunkeep_common::scsi::{Asc, Sense, SenseKey};
+use tracing::{debug, warn};
+
+use super::job::Job;
+use super::replay_buffer::{Content, ReplayBuffer};
+use super::shape::Piece;
+use super::{CommandId, Delivery, RequestId, keeps};
+use crate::block::io::{Cause, Event, Io};
+use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
+
+#[derive(Debug, Default)]
+pub(super) struct Replay {
+    /// Bytes that may be unflushed. Zero turns replay off.
+    limit: u64,
+    buffer: ReplayBuffer,
+    /// The buffer must be written and flushed before callers' requests continue.
+    active: bool,
+    /// How often `active` has changed.
+    transitions: u64,
+    /// Position of the last loss. Entries up to it have not been written since.
+    lost_at: u64,
+    /// The last command that was sent before that loss.
+    suspect: u64,
+    /// Losses since the last successful flush. Each halves the batch, so that a flapping path still
+    /// makes progress.
+    interruptions: u32,
+    /// What the commands in flight will add to the unflushed bytes.
+    pub(super) in_flight: u64,
+    /// The internal jobs.
+    pub(super) jobs: Vec<RequestId>,
+    /// Callers' requests that wait for the replay or for a flush.
+    pub(super) blocked: Vec<RequestId>,
+}
+
+impl Replay {
+    const fn set_active(&mut self, active: bool) {
+        self.transitions += (self.active != active) as u64;
+        self.active = active;
+    }
+}
+
+/// What a command adds to the unflushed bytes. Overwritten data keeps counting until the next flush, because
+/// a trimmed entry still holds its whole allocation.
+pub(super) fn cost(piece: &Piece) -> u64 {
+    match piece {
+        _ if piece.has_force_unit_access() => 0,
+        Piece::Write { data, .. } | Piece::CompareAndWrite { data, .. } => {
+            data.len() as u64 + REPLAY_ENTRY_LEN
+        }
+        Piece::Zero { .. } => REPLAY_ENTRY_LEN,
+        Piece::Unmap { descriptors } => descriptors.len() as u64 * REPLAY_ENTRY_LEN,
+        Piece::Read { .. } | Piece::Flush => 0,
+    }
+}
+
+impl Delivery {
+    /// Starts the accounting of a new claim, which keeps up to `limit` bytes for replay. The writes of
+    /// earlier claims are forgotten, and so is their loss.
+    pub(crate) fn begin_claim(&mut self, limit: u64) {
+        self.stop_replay();
+        self.cache.forget();
+        self.replay.limit = if self.shape.geometry.volatile_cache { limit } else { 0 };
+    }
+
+    /// Odd during a replay, and different after each. Commands that bypass this queue can see stale data
+    /// unless it stays even and unchanged.
+    pub(crate) const fn replay_transitions(&self) -> u64 {
+        self.replay.transitions
+    }
+
+    pub(super) const fn replays(&self) -> bool {
+        self.replay.limit > 0
+    }
+
+    pub(super) fn has_unflushed_entries(&self) -> bool {
+        !self.replay.buffer.is_empty()
+    }
+
+    /// Records a command that the device has completed.
+    pub(super) fn record(&mut self, piece: &Piece) {
+        if !self.replays() {
+            return;
+        }
+        let block_len = u64::from(self.shape.geometry.block_len);
+        let bytes = |lba: u64, len: u64| lba * block_len..lba * block_len + len;
+        let blocks = |lba: u64, count: u32| bytes(lba, u64::from(count) * block_len);
+        let position = self.cache.handle_change(cost(piece));
+        let (removes, buffer) = (keeps!(self, Supersede), &mut self.replay.buffer);
+        match piece {
+            Piece::Write { lba, data, force_unit_access: false }
+            | Piece::CompareAndWrite { lba, data, force_unit_access: false, .. } => {
+                buffer.insert(bytes(*lba, data.len() as u64), Content::Data(data.clone()), position);
+            }
+            Piece::Write { lba, data, .. } if removes => buffer.remove(&bytes(*lba, data.len() as u64)),
+            Piece::Zero { lba, blocks: count, unmap } => {
+                buffer.insert(blocks(*lba, *count), Content::Zeroes { may_unmap: *unmap }, position);
+            }
+            Piece::Unmap { descriptors } => {
+                for range in descriptors {
+                    buffer.insert(blocks(range.lba, range.blocks), Content::Unmapped, position);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// A flush has succeeded that was sent at position `covers`.
+    pub(super) fn retire(&mut self, covers: u64) {
+        let until = if keeps!(self, Covers) { covers } else { u64::MAX };
+        let replay = &mut self.replay;
+        replay.buffer.retire(replay.lost_at, until);
+        replay.interruptions = 0;
+        replay.set_active(replay.active && !replay.buffer.is_empty());
+        if !replay.active {
+            self.cache.handle_flush(covers);
+        }
+    }
+
+    /// Restarts the timeouts of waiting requests after each batch of a replay, which is slow on a slow link.
+    pub(super) fn extend_deadlines(&mut self, now: Instant) {
+        if self.replay.active {
+            let deadline = now + self.limits.request;
+            for (at, id) in &mut self.deadlines {
+                *at = deadline;
+                self.jobs.entry(*id).and_modify(|job| job.deadline = deadline);
+            }
+        }
+    }
+
+    /// Whether a command was sent before the last possible loss, which may have undone it.
+    pub(super) const fn is_suspect(&self, command: CommandId) -> bool {
+        command.0 <= self.replay.suspect
+    }
+
+    /// The device may have lost its cache. Returns whether the buffer can repair that.
+    pub(super) fn start_replay(&mut self) -> bool {
+        if !self.replays() {
+            return false;
+        }
+        let (lost_at, replay) = (self.cache.answered(), &mut self.replay);
+        replay.interruptions += u32::from(replay.active);
+        (replay.lost_at, replay.suspect) = (lost_at, self.next_command);
+        replay.set_active(!replay.buffer.is_empty());
+        true
+    }
+
+    /// Turns replay off until the next claim. An unfinished replay becomes a loss that the next flush reports.
+    pub(super) fn stop_replay(&mut self) {
+        self.replay.buffer = ReplayBuffer::default();
+        self.replay.limit = 0;
+        if self.replay.active {
+            self.replay.set_active(false);
+            self.lose_writes();
+        }
+        for id in self.replay.jobs.clone() {
+            if let Some(job) = self.jobs.get_mut(&id) {
+                job.fail(Cause::Closed, false);
+            }
+            self.finish_if_over(id);
+        }
+    }
+
+    /// Drops the internal jobs of a lost session. The next login or path failover ends their commands.
+    pub(super) fn drop_internal_jobs(&mut self) {
+        for id in std::mem::take(&mut self.replay.jobs) {
+            self.jobs.remove(&id);
+            self.deadlines.retain(|&(_, other)| other != id);
+        }
+    }
+
+    /// An internal job has ended, with `failure` unless it succeeded.
+    pub(super) fn internal_job_ended(&mut self, id: RequestId, failure: Option<&Cause>) {
+        self.replay.jobs.retain(|&other| other != id);
+        let Some(cause) = failure.filter(|_| self.replays()) else { return };
+        // These are tried again, unless the claim ends.
+        if self.unsure || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict) {
+            return;
+        }
+        if !self.replay.active {
+            self.start_replay();
+            return;
+        }
+        warn!(%cause, "cannot replay unflushed writes");
+        let sense = match cause {
+            Cause::Device { sense: Some(sense), .. } => sense.clone(),
+            _ => Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR),
+        };
+        self.stop_replay();
+        self.events.push_back(Event::WriteLost { sense });
+    }
+
+    /// Whether a caller's request must wait for the replay or for a flush.
+    pub(super) fn must_wait(&self, job: &Job) -> bool {
+        let Replay { limit, buffer, active, in_flight, jobs, .. } = &self.replay;
+        let is_write = |id| self.jobs.get(id).is_some_and(|job| job.io.changes_data());
+        match &job.io {
+            _ if job.internal => false,
+            // After a failed replay its last writes may still be in flight.
+            _ if (*active || jobs.first().is_some_and(is_write)) && keeps!(self, Hold) => true,
+            Io::Read { .. } | Io::Flush => false,
+            Io::CompareAndWrite { .. } => job.changes.iter().any(|range| buffer.overlaps(range)),
+            Io::Write { force_unit_access: true, .. } if self.shape.force_unit_access => false,
+            _ => *limit > 0 && self.buffered() + in_flight >= *limit,
+        }
+    }
+
+    fn buffered(&self) -> u64 {
+        if self.replay.buffer.is_empty() { 0 } else { self.cache.unflushed_amount() }
+    }
+
+    /// Whether [`Delivery::start_internal_jobs`] has work.
+    pub(super) fn wants_internal_jobs(&self) -> bool {
+        let Replay { limit, buffer, active, jobs, blocked, .. } = &self.replay;
+        if buffer.is_empty() || !jobs.is_empty() {
+            return false;
+        }
+        if *active {
+            // An older command could overlap the replay.
+            return self.commands.is_empty();
+        }
+        self.buffered() >= limit / 2 || !blocked.is_empty() || self.is_draining() && self.commands.is_empty()
+    }
+
+    /// Starts the next batch of a replay, or a flush.
+    pub(super) fn start_internal_jobs(&mut self, now: Instant) {
+        let Replay { buffer, active, lost_at, interruptions, .. } = &self.replay;
+        let requests = if *active && !buffer.has_after(*lost_at) {
+            let batch = REPLAY_BATCH_MAX.checked_shr(*interruptions).unwrap_or(0);
+            let mut len = 0;
+            let fits = |io: &Io| {
+                let fits = len == 0 || len < batch;
+                len += REPLAY_ENTRY_LEN + if let Io::Write { data, .. } = io { data.len() as u64 } else { 0 };
+                fits
+            };
+            let requests: Vec<_> = buffer.requests().take_while(fits).collect();
+            debug!(requests = requests.len(), "replaying unflushed writes");
+            requests
+        } else {
+            vec![Io::Flush]
+        };
+        for io in requests {
+            // Submitters count upwards.
+            self.next_number += 1;
+            let id = RequestId(u64::MAX - self.next_number);
+            let mut job = Job::new(io, 0, now + self.limits.request);
+            (job.internal, job.queued) = (true, true);
+            self.deadlines.push_back((job.deadline, id));
+            self.ready.push_back(id);
+            self.replay.jobs.push(id);
+            self.jobs.insert(id, job);
+        }
+    }
+
+    /// Queues the blocked requests that can continue, oldest first.
+    pub(super) fn unblock(&mut self) {
+        if self.replay.active || self.replay.blocked.is_empty() {
+            return;
+        }
+        let mut blocked = std::mem::take(&mut self.replay.blocked);
+        let mut free = Vec::new();
+        blocked.retain(|id| match self.jobs.get(id) {
+            Some(job) if self.must_wait(job) => true,
+            Some(_) => {
+                free.push(*id);
+                false
+            }
+            None => false,
+        });
+        self.replay.blocked = blocked;
+        free.into_iter().rev().for_each(|id| self.ready.push_front(id));
+    }
+}

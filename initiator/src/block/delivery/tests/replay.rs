@@ -1,0 +1,273 @@
+//! Replay under an exclusive claim: the simulation with stricter checks, and single cases.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use bytes::Bytes;
+use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
+
+use super::super::{Delivery, Ended, RequestId};
+use super::medium::{self, BLOCK, BLOCKS, Device};
+use super::oracle::puts;
+use super::world::{self, Faults, Without, World};
+use super::{FAULTS, LOSSES, Safeguard, broken, seeds};
+use crate::block::io::{Cause, Event, Io, IoError};
+use crate::iscsi::commands::Transfer;
+use crate::limits::REPLAY_ENTRY_LEN;
+
+const CRASHES: Faults = Faults { restart: 12, ..FAULTS };
+
+/// What callers were promised. Values grow with each write, so a smaller one is older.
+#[derive(Debug, Default)]
+pub(super) struct Promises {
+    acknowledged: [u64; BLOCKS],
+    durable: [u64; BLOCKS],
+    /// Requests, each with the values that were acknowledged before it was submitted.
+    pending: HashMap<RequestId, (Io, [u64; BLOCKS])>,
+    violations: Vec<&'static str>,
+}
+
+impl Promises {
+    pub(super) fn submitted(&mut self, id: RequestId, io: &Io) {
+        self.pending.insert(id, (io.clone(), self.acknowledged));
+    }
+
+    pub(super) fn completed(&mut self, id: RequestId, result: &Result<Bytes, IoError>) {
+        let Some((io, before)) = self.pending.remove(&id) else { return };
+        match (&io, result) {
+            (_, Err(IoError { cause: Cause::CacheLost, .. })) => self.violations.push("a loss was reported"),
+            (Io::Read { offset, .. }, Ok(data)) => {
+                let floors = &before[usize::try_from(*offset).unwrap() / BLOCK..];
+                let values = data.chunks(BLOCK).map(|block| u64::from_be_bytes(block.try_into().unwrap()));
+                if values.zip(floors).any(|(value, floor)| value < *floor) {
+                    self.violations.push("stale read");
+                }
+            }
+            (Io::Flush, Ok(_)) => {
+                self.durable
+                    .iter_mut()
+                    .zip(before)
+                    .for_each(|(durable, value)| *durable = value.max(*durable));
+            }
+            (_, Ok(_)) => {
+                for (block, value) in puts(&io) {
+                    self.acknowledged[block] = value;
+                    if io.is_durable() {
+                        self.durable[block] = value;
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Runs after every step. It checks what a successor would find if the node died now, for example in the
+    /// middle of a replay, whether or not the target's cache survives.
+    pub(super) fn check_storage(&mut self, device: &Device) {
+        if (0..BLOCKS).any(|block| device.now[block].0.min(device.durable[block].0) < self.durable[block]) {
+            self.violations.push("flushed write lost");
+        }
+    }
+}
+
+fn simulate(seed: u64, faults: Faults, without: Without) -> (World, Vec<&'static str>) {
+    let mut world = World::new(seed, faults, without, 120);
+    // A third of the worlds are always at the limit.
+    world.claim(if seed.is_multiple_of(3) { 4 * REPLAY_ENTRY_LEN } else { 1 << 20 });
+    world.run();
+    let mut violations = world.promises.take().unwrap().violations;
+    violations.dedup();
+    (world, violations)
+}
+
+#[test]
+fn crashes_lose_nothing() {
+    let (mut done, mut interrupted) = (0, 0);
+    for faults in [CRASHES, LOSSES] {
+        for seed in seeds() {
+            let (world, violations) = simulate(seed, faults, Without::Nothing);
+            let hangs = world.oracle.wrong.iter().any(|wrong| wrong.contains("never answered"));
+            assert!(violations.is_empty() && !hangs, "LUNKEEP_SEED={seed}: {violations:?}, hangs: {hangs}");
+            done += world.oracle.done;
+            interrupted += world.interrupted_replays;
+        }
+    }
+    assert!(done > 20_000 && interrupted > 100, "{done} requests, {interrupted} interrupted replays");
+}
+
+#[test]
+fn each_safeguard_is_needed() {
+    for (safeguard, faults, violation) in [
+        (Safeguard::Sessions, CRASHES, "flushed write lost"),
+        (Safeguard::Supersede, CRASHES, "flushed write lost"),
+        (Safeguard::Covers, CRASHES, "flushed write lost"),
+        (Safeguard::Resend, LOSSES, "stale read"),
+        (Safeguard::Hold, CRASHES, "stale read"),
+    ] {
+        let shows = |seed| simulate(seed, faults, Without::Safeguard(safeguard)).1.contains(&violation);
+        assert!((1..2000).any(shows), "no {violation} without {safeguard:?}");
+    }
+}
+
+/// A claim whose device is driven by hand.
+struct Claim {
+    core: Delivery,
+    now: Instant,
+    last: u64,
+}
+
+impl Claim {
+    fn new(limit: u64) -> Self {
+        let mut shape = world::shape();
+        (shape.geometry.unmap, shape.unmap_blocks_max) = (true, 16);
+        let mut core = Delivery::new(world::LIMITS, shape);
+        core.begin_claim(limit);
+        Self { core, now: Instant::now(), last: 0 }
+    }
+
+    /// With an unflushed write to block 0.
+    fn dirty() -> Self {
+        let mut claim = Self::new(1 << 20);
+        assert_eq!(claim.run(write(0, 1)), ["write 1"]);
+        claim
+    }
+
+    fn submit(&mut self, io: Io) {
+        self.last += 1;
+        self.core.submit(RequestId(self.last), io, self.now);
+    }
+
+    /// Completes commands one at a time with `status`, and returns their names.
+    fn serve(&mut self, status: impl Fn(&str) -> Option<Sense>) -> Vec<String> {
+        let mut log = Vec::new();
+        while let Some((command, name, request)) = self.core.poll_command(self.now) {
+            let good = || medium::status(Status::Good);
+            let completion = status(name).map_or_else(good, |sense| medium::check(&sense));
+            self.core.handle_end(command, Ended::Completed(completion), self.now);
+            log.push(match request.transfer {
+                Transfer::Out(data) if name == "write" => format!("write {}", data[0]),
+                _ => name.to_owned(),
+            });
+            assert!(log.len() < 100, "{log:?}");
+        }
+        log
+    }
+
+    fn run(&mut self, io: Io) -> Vec<String> {
+        self.submit(io);
+        self.serve(|_| None)
+    }
+
+    fn reconnect(&mut self) {
+        self.core.handle_down(broken(), self.now);
+        self.core.handle_up(self.core.shape().clone(), self.now);
+    }
+
+    fn last_error(&mut self) -> Option<Cause> {
+        std::iter::from_fn(|| self.core.poll_answer()).last().unwrap().1.err().map(|error| error.cause)
+    }
+}
+
+fn write(block: u64, value: u8) -> Io {
+    Io::Write { offset: block * 8, data: vec![value; 8].into(), force_unit_access: false }
+}
+
+fn medium_error() -> Sense {
+    Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR)
+}
+
+#[test]
+fn replays_only_the_latest_change() {
+    let mut claim = Claim::dirty();
+    (0..4).for_each(|block| drop(claim.run(write(block, 2))));
+    claim.run(Io::Unmap { ranges: std::iter::once(8..16).collect() });
+    claim.run(Io::WriteZeroes { offset: 16, len: 8, may_unmap: false, force_unit_access: false });
+    claim.run(Io::Write { offset: 24, data: vec![3; 8].into(), force_unit_access: true });
+    claim.reconnect();
+    assert_eq!(claim.run(write(9, 4)), ["write 2", "unmap", "write zeroes", "flush", "write 4"]);
+}
+
+#[test]
+fn compare_waits_for_flush_and_is_not_replayed() {
+    let mut claim = Claim::dirty();
+    let compare = Io::CompareAndWrite { offset: 0, expected: vec![1; 8].into(), data: vec![2; 8].into() };
+    assert_eq!(claim.run(compare), ["flush", "compare and write"]);
+    claim.reconnect();
+    assert!(claim.serve(|_| None).is_empty());
+}
+
+#[test]
+fn writes_wait_at_the_limit() {
+    let mut claim = Claim::new(4 * REPLAY_ENTRY_LEN);
+    (0..9).for_each(|block| claim.submit(write(block, 1)));
+    let sent: Vec<_> = std::iter::from_fn(|| claim.core.poll_command(claim.now)).collect();
+    assert_eq!(sent.len(), 4);
+    for (command, ..) in sent {
+        claim.core.handle_end(command, Ended::Completed(medium::status(Status::Good)), claim.now);
+    }
+    let log = claim.serve(|_| None);
+    assert_eq!((&*log[0], log.iter().filter(|name| *name == "write 1").count()), ("flush", 5));
+}
+
+#[test]
+fn new_claim_replays_nothing() {
+    let mut claim = Claim::dirty();
+    claim.reconnect();
+    claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
+    claim.core.begin_claim(1 << 20);
+    claim.core.go_on(None);
+    assert_eq!(claim.run(Io::Flush), ["flush"]);
+}
+
+#[test]
+fn medium_change_is_a_loss() {
+    let mut claim = Claim::dirty();
+    claim.core.handle_news(Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED), None, claim.now);
+    claim.core.handle_same();
+    assert!(claim.run(Io::Flush).is_empty());
+    assert!(matches!(claim.last_error(), Some(Cause::CacheLost)));
+}
+
+#[test]
+fn failed_flush_is_repaired() {
+    let (mut claim, first) = (Claim::dirty(), std::cell::Cell::new(true));
+    claim.submit(Io::Flush);
+    assert_eq!(claim.serve(|_| first.take().then(medium_error)), ["flush", "write 1", "flush", "flush"]);
+    assert!(claim.last_error().is_none());
+}
+
+#[test]
+fn failed_replay_is_a_loss() {
+    for failing in ["write", "flush"] {
+        let mut claim = Claim::dirty();
+        claim.reconnect();
+        claim.submit(Io::Flush);
+        claim.serve(|name| (name == failing).then(medium_error));
+        assert!(matches!(claim.last_error(), Some(Cause::CacheLost)), "{failing}");
+        assert_eq!(claim.core.poll_event(), Some(Event::WriteLost { sense: medium_error() }));
+    }
+}
+
+#[test]
+fn slow_replay_times_nothing_out() {
+    let mut claim = Claim::dirty();
+    claim.reconnect();
+    claim.submit(write(1, 2));
+    claim.now += world::LIMITS.request / 2;
+    for _ in ["write", "flush"] {
+        let (command, ..) = claim.core.poll_command(claim.now).unwrap();
+        claim.core.handle_end(command, Ended::Completed(medium::status(Status::Good)), claim.now);
+    }
+    claim.now += world::LIMITS.request / 2;
+    claim.core.handle_time(claim.now);
+    assert_eq!(claim.serve(|_| None), ["write 2"]);
+}
+
+#[test]
+fn drain_flushes_the_buffer() {
+    let mut claim = Claim::dirty();
+    claim.core.drain();
+    assert!(!claim.core.is_drained());
+    assert_eq!(claim.serve(|_| None), ["flush"]);
+    assert!(claim.core.is_drained());
+}
