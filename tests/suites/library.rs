@@ -4,6 +4,7 @@ mod library {
     mod api;
     mod availability;
     mod examples;
+    mod replay;
 }
 
 use std::process::Command;

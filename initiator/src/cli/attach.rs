@@ -200,7 +200,7 @@ async fn serve(
         server = server.and(attached.export(arguments)).map_err(local)?;
         others.spawn(listen(attached.export.clone(), attached.opened.device.clone()));
     }
-    let end = server.end();
+    let (end, writes_lost) = (server.end(), server.writes_lost());
     let mut serving = tokio::spawn(server.run());
     let variables = place.variables(&arguments.export);
     // No other node waits for a plain attachment, so COMMAND needs no lease and Ctrl-Z is only a pause.
@@ -212,6 +212,7 @@ async fn serve(
     let failure = tokio::select! {
         _ = job.wait(signals) => None,
         failure = disk_ended(&mut events, device) => Some(failure),
+        () = writes_lost.cancelled() => None,
         served = &mut serving => {
             let why = served.map_or_else(|error| error.to_string(), |served| match served {
                 Ok(()) => "it ended".to_owned(),
@@ -228,6 +229,11 @@ async fn serve(
         drained = serving => drained,
         () = signals.second() => return Err(hurried()),
     };
+    if writes_lost.is_cancelled() {
+        let message = "the target has lost unflushed writes, so the LUN was detached. The disk is as after a power \
+                       failure; `claim` would have written them again";
+        return Err(Failure { exit: Exit::Lost, message: message.into() });
+    }
     match drained {
         Ok(Ok(())) => result,
         Ok(Err(error)) => result.and(Err(Failure::local(format!("{}: {error}", place.path.display())))),

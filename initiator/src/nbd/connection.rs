@@ -15,6 +15,7 @@ use tracing::debug;
 
 use super::errno;
 use super::export::Export;
+use super::fail_stop::FailStop;
 use super::negotiation::{ALLOCATION_CONTEXT, Agreed, Negotiation, Step};
 use super::wire::{
     Chunk, Command, IHAVEOPT, NBDMAGIC, OPTION_LEN, REQUEST_LEN, Request, allocation, command, handshake,
@@ -53,6 +54,7 @@ pub(super) struct Patience {
 const BYTES_UNIT: u32 = 512;
 
 /// Serves one client until it leaves or `end` is cancelled. Requests that were taken by then are answered before this returns.
+/// Once the device has lost acknowledged writes, all requests of this client fail.
 ///
 /// # Errors
 /// See [`ConnectionError`].
@@ -64,7 +66,8 @@ pub async fn serve_connection<S>(
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    serve_one_of(stream, std::slice::from_ref(export), end).await
+    let device = Arc::new(FailStop::new(export.device.clone(), CancellationToken::new()));
+    serve_one_of(stream, &[Export { device, ..export.clone() }], end).await
 }
 
 /// [`serve_connection`] for a client that chooses among several exports.
@@ -395,7 +398,8 @@ impl Job {
             )));
         }
         if offset.checked_add(len).is_none_or(|end| end > geometry.size) {
-            let errno = if writes { errno::ENOSPC } else { errno::EINVAL };
+            // "Error values" prescribes ENOSPC for writes, and EINVAL for reads and trims.
+            let errno = if writes && kind != Command::Trim { errno::ENOSPC } else { errno::EINVAL };
             return Err(Refusal(errno, format!("the LUN ends at {}", geometry.size)));
         }
         Ok(())

@@ -1,229 +1,299 @@
-//! One of several clients of a device. A device tells once that it lost what was not flushed; each client is to hear it.
+//! Stops an export for good once its device has lost acknowledged writes.
 //!
-//! So flushes go to the device one after the other, and one answers all that waited for it to begin. It belongs to nobody: a client that leaves
-//! does not take along what the device says.
+//! A device reports a loss to one flush. That is not enough for a file system: the error may go to an
+//! application's `fdatasync`, and the file system then discards a journal that it still needs. If every later
+//! request fails too, the disk is left as after a power failure, from which file systems recover.
+//!
+//! A read must not return stale data before that flush. A device sends the event that precedes a loss before
+//! any later completion, so after such an event every completion is held until a flush has succeeded.
 
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::Bytes;
-use tokio::sync::{Mutex, broadcast};
+use lunkeep_common::scsi::{Asc, SenseKey, Status};
+use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::sync::broadcast::{self, Receiver};
+use tokio_util::sync::CancellationToken;
 
+use crate::block::flush_queue::FlushQueue;
+use crate::block::io::is_restart;
 use crate::block::{
     Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, IoError, Outcome, Refreshed,
 };
 
-/// A device with its clients.
-pub(super) struct Shared {
+/// The device as all clients of an export see it.
+#[derive(Clone)]
+pub(super) struct FailStop {
+    state: Arc<State>,
+    flushes: Arc<FlushQueue>,
+}
+
+struct State {
     device: Arc<dyn BlockDevice>,
-    flushes: Arc<Flushes>,
+    lost: CancellationToken,
+    events: Mutex<Receiver<Event>>,
+    /// Signs of a possible loss so far, and how many of them a flush has ruled out.
+    warnings: AtomicU64,
+    cleared: AtomicU64,
+    /// Non-durable changes that were submitted, that have ended, and that a successful flush covers.
+    submitted: AtomicU64,
+    ended: AtomicU64,
+    flushed: AtomicU64,
 }
 
-impl Shared {
-    pub(super) fn new(device: Arc<dyn BlockDevice>) -> Self {
-        Self { device, flushes: Arc::default() }
+/// Whether a loss may follow. A restart's unit attention can itself be lost, so a new session counts.
+fn is_warning(event: &Event) -> bool {
+    match event {
+        Event::PathUp { .. } | Event::WriteLost { .. } => true,
+        Event::UnitAttention { asc } => is_restart(*asc),
+        _ => false,
     }
-
-    /// The device for one more client.
-    pub(super) fn client(&self) -> Arc<dyn BlockDevice> {
-        let heard = Arc::new(AtomicU64::new(self.flushes.losses.load(Ordering::SeqCst)));
-        Arc::new(Client { device: self.device.clone(), flushes: self.flushes.clone(), heard })
-    }
 }
 
-#[derive(Default)]
-struct Flushes {
-    /// How many were begun.
-    begun: AtomicU64,
-    /// How often the device has lost something.
-    losses: AtomicU64,
-    turn: Mutex<Turn>,
-}
-
-#[derive(Default)]
-struct Turn {
-    under_way: Option<Answer>,
-    /// How the last one that ended failed, if it did.
-    failure: Option<IoError>,
-}
-
-impl Flushes {
-    /// What a flush says that is not among the first `before`.
-    async fn after(&self, before: u64, device: &dyn BlockDevice) -> Result<Bytes, IoError> {
-        let mut turn = self.turn.lock().await;
-        self.end(&mut turn).await;
-        if self.begun.load(Ordering::SeqCst) <= before {
-            self.begun.fetch_add(1, Ordering::SeqCst);
-            turn.under_way = Some(device.submit(Io::Flush));
-            self.end(&mut turn).await;
+/// Whether storage failed a request, as opposed to refusing it. Linux drops the pages of a failed `fsync`.
+fn is_storage_error(cause: &Cause) -> bool {
+    match cause {
+        Cause::Device { sense: Some(sense), .. } => {
+            matches!(sense.key, SenseKey::MediumError | SenseKey::HardwareError)
+                || sense.asc == Asc::SPACE_ALLOCATION_FAILED
         }
-        turn.failure.clone().map_or_else(|| Ok(Bytes::new()), Err)
-    }
-
-    /// Waits for the one that is under way.
-    async fn end(&self, turn: &mut Turn) {
-        let Some(flush) = &mut turn.under_way else { return };
-        let failure = flush.await.err();
-        if failure.as_ref().is_some_and(|error| matches!(error.cause, Cause::CacheLost)) {
-            self.losses.fetch_add(1, Ordering::SeqCst);
-        }
-        *turn = Turn { under_way: None, failure };
+        Cause::Device { status, sense: None } => *status == Status::CheckCondition,
+        Cause::Host(_) => true,
+        _ => false,
     }
 }
 
-struct Client {
-    device: Arc<dyn BlockDevice>,
-    flushes: Arc<Flushes>,
-    /// Of how many losses this client was told.
-    heard: Arc<AtomicU64>,
-}
-
-impl BlockDevice for Client {
-    fn geometry(&self) -> Geometry {
-        self.device.geometry()
-    }
-
-    fn refresh(&self) -> Refreshed {
-        self.device.refresh()
-    }
-
-    fn submit(&self, io: Io) -> Answer {
-        if !matches!(io, Io::Flush) {
-            return self.device.submit(io);
-        }
-        let request = io.name();
-        let (device, flushes, heard) = (self.device.clone(), self.flushes.clone(), self.heard.clone());
-        let before = flushes.begun.load(Ordering::SeqCst);
-        Box::pin(async move {
-            let result = flushes.after(before, &*device).await;
-            if result.as_ref().is_err_and(|error| !matches!(error.cause, Cause::CacheLost)) {
-                return result;
+impl State {
+    fn count_warnings(&self) -> u64 {
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        loop {
+            match events.try_recv() {
+                Ok(event) if !is_warning(&event) => {}
+                Ok(_) | Err(TryRecvError::Lagged(_)) => drop(self.warnings.fetch_add(1, SeqCst)),
+                Err(TryRecvError::Empty | TryRecvError::Closed) => return self.warnings.load(SeqCst),
             }
-            let losses = flushes.losses.load(Ordering::SeqCst);
-            if heard.swap(losses, Ordering::SeqCst) < losses {
-                return Err(IoError { request, outcome: Outcome::Unknown, cause: Cause::CacheLost });
+        }
+    }
+
+    fn is_dirty(&self) -> bool {
+        self.flushed.load(SeqCst) != self.submitted.load(SeqCst)
+    }
+
+    fn check(&self, request: &'static str, outcome: Outcome) -> Result<(), IoError> {
+        if self.lost.is_cancelled() {
+            Err(IoError { request, outcome, cause: Cause::CacheLost })
+        } else {
+            Ok(())
+        }
+    }
+
+    fn start_flush(self: Arc<Self>) -> Answer {
+        let (covers, warnings) = (self.ended.load(SeqCst), self.count_warnings());
+        let allowed = self.check("flush", Outcome::Unknown);
+        let flush = allowed.map(|()| self.device.submit(Io::Flush));
+        Box::pin(async move {
+            let result = flush?.await;
+            match &result {
+                Ok(_) => {
+                    self.flushed.fetch_max(covers, SeqCst);
+                    self.cleared.fetch_max(warnings, SeqCst);
+                }
+                Err(IoError { cause: Cause::CacheLost, .. }) => self.lost.cancel(),
+                Err(error) if is_storage_error(&error.cause) && self.is_dirty() => self.lost.cancel(),
+                Err(_) => {}
             }
             result
         })
     }
+}
+
+/// A non-durable change, which ends on drop.
+struct Change(Arc<State>);
+
+impl Drop for Change {
+    fn drop(&mut self) {
+        self.0.ended.fetch_add(1, SeqCst);
+    }
+}
+
+impl FailStop {
+    /// `lost` is cancelled at a loss. Exports that share it stop together.
+    pub(super) fn new(device: Arc<dyn BlockDevice>, lost: CancellationToken) -> Self {
+        let state = State {
+            events: Mutex::new(device.events()),
+            device,
+            lost,
+            warnings: 0.into(),
+            cleared: 0.into(),
+            submitted: 0.into(),
+            ended: 0.into(),
+            flushed: 0.into(),
+        };
+        Self { state: Arc::new(state), flushes: Arc::default() }
+    }
+
+    /// Detects a loss while no client sends requests. Returns when the device is closed.
+    pub(super) async fn monitor(self) {
+        let mut events = self.events();
+        loop {
+            drop(self.verify("flush").await);
+            if events.recv().await == Err(RecvError::Closed) {
+                return;
+            }
+        }
+    }
+
+    fn flush(&self) -> Answer {
+        let state = self.state.clone();
+        self.flushes.flush(|| state.start_flush())
+    }
+
+    /// Fails if writes were lost before this call, or if that cannot be determined.
+    async fn verify(&self, request: &'static str) -> Result<(), IoError> {
+        let state = &self.state;
+        let warnings = state.count_warnings();
+        if warnings > state.cleared.load(SeqCst) {
+            if state.is_dirty()
+                && let Err(IoError { cause, .. }) = self.flush().await
+                // A device reports a loss without sending the flush, so a refusal by the target rules one out.
+                && !matches!(cause, Cause::ReservationConflict | Cause::ReadOnly | Cause::NotSupported)
+            {
+                return Err(IoError { request, outcome: Outcome::Unknown, cause });
+            }
+            state.cleared.fetch_max(warnings, SeqCst);
+        }
+        state.check(request, Outcome::Unknown)
+    }
+
+    async fn complete<T>(&self, request: &'static str, result: Result<T, IoError>) -> Result<T, IoError> {
+        match &result {
+            Ok(_) => self.verify(request).await?,
+            // The EIO of another node's export, which sends no events.
+            Err(IoError { cause: Cause::Device { sense: None, .. }, .. }) => {
+                self.state.warnings.fetch_add(1, SeqCst);
+                self.verify(request).await?;
+            }
+            Err(_) => {}
+        }
+        result
+    }
+}
+
+impl BlockDevice for FailStop {
+    fn geometry(&self) -> Geometry {
+        self.state.device.geometry()
+    }
+
+    fn refresh(&self) -> Refreshed {
+        self.state.device.refresh()
+    }
+
+    fn submit(&self, io: Io) -> Answer {
+        let (request, this) = (io.name(), self.clone());
+        if let Err(error) = self.state.check(request, Outcome::NotDone) {
+            return Box::pin(std::future::ready(Err(error)));
+        }
+        if matches!(io, Io::Flush) {
+            return self.flush();
+        }
+        let change = (io.changes_data() && !io.is_durable()).then(|| {
+            self.state.submitted.fetch_add(1, SeqCst);
+            Change(self.state.clone())
+        });
+        let answer = self.state.device.submit(io);
+        Box::pin(async move {
+            let result = answer.await;
+            drop(change);
+            this.complete(request, result).await
+        })
+    }
 
     fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {
-        self.device.extents(range)
+        let (answer, this) = (self.state.device.extents(range)?, self.clone());
+        Some(Box::pin(async move { this.complete("block status", answer.await).await }))
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {
-        self.device.events()
+        self.state.device.events()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
-    use std::future::poll_fn;
-    use std::task::Poll;
-
-    use tokio::sync::oneshot;
+    use lunkeep_common::scsi::Sense;
 
     use super::*;
     use crate::block::testing::MemoryDevice;
 
-    type Said = Result<Bytes, IoError>;
+    const READ: Io = Io::Read { offset: 0, len: 512 };
+    const WRITE: Io = Io::WriteZeroes { offset: 0, len: 512, may_unmap: false, force_unit_access: false };
+    const RESTART: Event = Event::UnitAttention { asc: Asc::POWER_ON };
 
-    /// Its flushes say what they are told to, when they are told to; then they are done at once.
-    struct Prompted(MemoryDevice, std::sync::Mutex<VecDeque<oneshot::Receiver<Said>>>);
+    async fn dirty() -> (MemoryDevice, FailStop) {
+        let device = MemoryDevice::new(512, 8);
+        let export = FailStop::new(Arc::new(device.clone()), CancellationToken::new());
+        export.submit(WRITE).await.unwrap();
+        (device, export)
+    }
 
-    impl BlockDevice for Prompted {
-        fn geometry(&self) -> Geometry {
-            self.0.geometry()
+    async fn assert_stopped(device: &MemoryDevice, export: &FailStop) {
+        let submitted = device.log().len();
+        for io in [READ, WRITE, Io::Flush] {
+            assert!(matches!(export.submit(io).await.unwrap_err().cause, Cause::CacheLost));
         }
-
-        fn submit(&self, io: Io) -> Answer {
-            match self.1.lock().unwrap().pop_front().filter(|_| matches!(io, Io::Flush)) {
-                Some(said) => Box::pin(async { said.await.unwrap() }),
-                None => self.0.submit(io),
-            }
-        }
-
-        fn events(&self) -> broadcast::Receiver<Event> {
-            self.0.events()
-        }
-    }
-
-    /// A device with `N` flushes that wait to be told what to say.
-    fn prompted<const N: usize>() -> (Shared, [oneshot::Sender<Said>; N]) {
-        let (mut prompts, device) = (VecDeque::new(), MemoryDevice::new(512, 8));
-        let prompters = std::array::from_fn(|_| {
-            let (prompter, said) = oneshot::channel();
-            prompts.push_back(said);
-            prompter
-        });
-        (Shared::new(Arc::new(Prompted(device, prompts.into()))), prompters)
-    }
-
-    fn lost() -> Said {
-        Err(IoError { request: "flush", outcome: Outcome::Unknown, cause: Cause::CacheLost })
-    }
-
-    /// Whether there is no answer yet, having asked for it.
-    async fn waits(answer: &mut Answer) -> bool {
-        poll_fn(|context| Poll::Ready(answer.as_mut().poll(context).is_pending())).await
-    }
-
-    #[track_caller]
-    fn assert_lost(said: &Said) {
-        assert!(matches!(said, Err(IoError { cause: Cause::CacheLost, .. })), "{said:?}");
+        assert!(export.extents(0..512).unwrap().await.is_err());
+        assert_eq!(device.log().len(), submitted);
     }
 
     #[tokio::test]
-    async fn each_client_is_told_once_of_a_loss_that_it_was_there_for() {
-        let (shared, [flush]) = prompted();
-        let clients = [shared.client(), shared.client()];
-        flush.send(lost()).unwrap();
-        for client in clients {
-            assert_lost(&client.submit(Io::Flush).await);
-            client.submit(Io::Flush).await.unwrap();
+    async fn failed_flush_stops_the_export() {
+        let sense = Some(Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR));
+        for cause in [Cause::CacheLost, Cause::Device { status: Status::CheckCondition, sense }] {
+            let (device, export) = dirty().await;
+            device.fail_flush(cause);
+            export.submit(Io::Flush).await.unwrap_err();
+            assert_stopped(&device, &export).await;
         }
-        shared.client().submit(Io::Flush).await.unwrap();
     }
 
     #[tokio::test]
-    async fn none_is_told_that_all_is_well_while_another_ones_flush_may_tell_of_a_loss() {
-        let (shared, [flush]) = prompted();
-        let (one, other) = (shared.client(), shared.client());
-        let (mut one, mut other) = (one.submit(Io::Flush), other.submit(Io::Flush));
-        assert!(waits(&mut one).await);
-        assert!(waits(&mut other).await);
-        flush.send(lost()).unwrap();
-        assert_lost(&one.await);
-        assert_lost(&other.await);
+    async fn timed_out_flush_can_be_repeated() {
+        let (device, export) = dirty().await;
+        device.fail_flush(Cause::Deadline);
+        export.submit(Io::Flush).await.unwrap_err();
+        export.submit(Io::Flush).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_client_that_leaves_does_not_take_a_loss_along() {
-        let (shared, [flush]) = prompted();
-        let (leaves, stays) = (shared.client(), shared.client());
-        let mut left = leaves.submit(Io::Flush);
-        assert!(waits(&mut left).await);
-        drop((left, leaves));
-        flush.send(lost()).unwrap();
-        assert_lost(&stays.submit(Io::Flush).await);
+    async fn read_after_a_loss_fails() {
+        for event in [RESTART, Event::PathUp { path: String::new() }] {
+            let (device, export) = dirty().await;
+            let read = export.submit(READ);
+            device.fail_flush(Cause::CacheLost);
+            device.announce(event);
+            read.await.unwrap_err();
+            assert_stopped(&device, &export).await;
+        }
     }
 
     #[tokio::test]
-    async fn one_flush_answers_all_that_waited_for_it_to_begin_and_none_that_came_later() {
-        let (shared, [first, second, _third]) = prompted();
-        let client = shared.client();
-        let mut early = client.submit(Io::Flush);
-        assert!(waits(&mut early).await);
-        let [mut next, beside] = [client.submit(Io::Flush), client.submit(Io::Flush)];
-        first.send(Ok(Bytes::new())).unwrap();
-        early.await.unwrap();
-        assert!(waits(&mut next).await);
-        let mut late = client.submit(Io::Flush);
-        second.send(Ok(Bytes::new())).unwrap();
-        next.await.unwrap();
-        beside.await.unwrap();
-        assert!(waits(&mut late).await);
+    async fn harmless_restart_costs_one_flush() {
+        let (device, export) = dirty().await;
+        for _ in 0..2 {
+            device.announce(RESTART);
+            export.submit(READ).await.unwrap();
+        }
+        assert_eq!(device.log()[1..], ["read 0+512", "flush", "read 0+512"]);
+    }
+
+    #[tokio::test]
+    async fn idle_export_notices_a_loss() {
+        let (device, export) = dirty().await;
+        tokio::spawn(export.clone().monitor());
+        tokio::task::yield_now().await;
+        device.fail_flush(Cause::CacheLost);
+        device.announce(RESTART);
+        export.state.lost.cancelled().await;
     }
 }

@@ -4,6 +4,7 @@
 //! socket    the path: 0600, one server at a time
 //! server    accepts, bounds the number of clients, ends them in order
 //! connection  one client: handshake, then requests side by side
+//! fail_stop fails all requests once the device has lost writes
 //! client    the other end, for a device that another node serves
 //! local     an export as a block device of this machine
 //!   negotiation   (pure) options of the client and the answers to them
@@ -28,11 +29,11 @@ mod client;
 mod connection;
 mod errno;
 mod export;
+mod fail_stop;
 #[cfg(feature = "cli")]
 pub(crate) mod local;
 mod negotiation;
 mod server;
-mod shared;
 mod socket;
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,7 @@ use tracing::{debug, info, warn};
 
 use super::connection::serve_one_of;
 use super::export::{Export, ExportError};
-use super::shared::Shared;
+use super::fail_stop::FailStop;
 use super::socket::Socket;
 use super::zeroing;
 use crate::limits::NBD_CLIENTS_MAX;
@@ -21,6 +21,7 @@ pub struct Server {
     socket: Socket,
     exports: Vec<Export>,
     end: CancellationToken,
+    writes_lost: CancellationToken,
 }
 
 impl Server {
@@ -30,7 +31,12 @@ impl Server {
     /// A device that NBD has no words for.
     pub fn new(socket: Socket, export: Export) -> Result<Self, ExportError> {
         export.check()?;
-        Ok(Self { socket, exports: vec![export], end: CancellationToken::new() })
+        Ok(Self {
+            socket,
+            exports: vec![export],
+            end: CancellationToken::new(),
+            writes_lost: CancellationToken::new(),
+        })
     }
 
     /// Serves another device too. Clients that name none get the first.
@@ -53,6 +59,13 @@ impl Server {
         self.end.clone()
     }
 
+    /// Cancelled when a device has lost acknowledged writes. All requests to all exports fail from then on, so
+    /// that their users recover as from a power failure. Stop them, and start a new server.
+    #[must_use]
+    pub fn writes_lost(&self) -> CancellationToken {
+        self.writes_lost.child_token()
+    }
+
     /// Serves until [`Server::end`] is cancelled. Then the socket is gone and no request is under way.
     ///
     /// # Errors
@@ -60,8 +73,13 @@ impl Server {
     pub async fn run(mut self) -> io::Result<()> {
         let listener = self.socket.take_listener()?;
         let places = Arc::new(Semaphore::new(NBD_CLIENTS_MAX));
-        let exports: Vec<_> =
-            self.exports.into_iter().map(|export| (Shared::new(export.device.clone()), export)).collect();
+        let (mut exports, mut monitors) = (self.exports, JoinSet::new());
+        for export in &mut exports {
+            let device = FailStop::new(export.device.clone(), self.writes_lost.clone());
+            monitors.spawn(device.clone().monitor());
+            export.device = Arc::new(device);
+        }
+        exports.extend(exports.first().map(zeroing::view));
         let mut clients = JoinSet::new();
         let result = loop {
             let accepted = tokio::select! {
@@ -83,10 +101,7 @@ impl Server {
                 warn!("NBD client rejected: the limit of {NBD_CLIENTS_MAX} is reached");
                 continue;
             };
-            let own =
-                exports.iter().map(|(device, export)| Export { device: device.client(), ..export.clone() });
-            let (mut exports, end) = (own.collect::<Vec<_>>(), self.end.clone());
-            exports.extend(exports.first().map(zeroing::view));
+            let (exports, end) = (exports.clone(), self.end.clone());
             clients.spawn(async move {
                 serve(stream, &exports, end).await;
                 drop(place);
@@ -96,6 +111,8 @@ impl Server {
         drop(self.socket);
         self.end.cancel();
         while clients.join_next().await.is_some() {}
+        // A flush that a monitor drops leaves its loss to the caller's final flush.
+        monitors.shutdown().await;
         result
     }
 }

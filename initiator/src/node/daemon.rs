@@ -108,7 +108,7 @@ struct Slot {
     crew: Crew,
     /// Only where the group may run.
     storage: Option<Storage>,
-    /// What [`storage::News::Disk`] has told.
+    /// What [`storage::StorageEvent::Disk`] has told.
     disks: BTreeSet<u32>,
 }
 
@@ -282,7 +282,7 @@ impl Daemon {
         ends: &mut mpsc::Receiver<()>,
         events: &mut broadcast::Receiver<Event>,
         crews: &mut UnboundedReceiver<(usize, u32, crew::News)>,
-        storage: &mut UnboundedReceiver<(usize, storage::News)>,
+        storage: &mut UnboundedReceiver<(usize, storage::StorageEvent)>,
         orders: &mut mpsc::Receiver<PendingCommand>,
     ) -> Result<(), EndError> {
         let mut tick = interval(TICK);
@@ -444,28 +444,29 @@ impl Daemon {
         }
     }
 
-    fn storage_says(&mut self, group: usize, news: storage::News) {
+    fn storage_says(&mut self, group: usize, news: storage::StorageEvent) {
         let Some(Slot { group, crew, disks, .. }) = self.slots.get_mut(group) else { return };
         let now = now();
         match news {
-            storage::News::Path(path) => group.path(path),
-            storage::News::Disk(disk) => drop(disks.insert(disk)),
-            storage::News::Claimed { epoch, mut environment, took } => {
+            storage::StorageEvent::Path(path) => group.path(path),
+            storage::StorageEvent::Disk(disk) => drop(disks.insert(disk)),
+            storage::StorageEvent::Claimed { epoch, mut environment, took } => {
                 self.journal.record(EventKind::ClaimTook, Some(&group.spec().name), None, took);
                 environment.extend(names(&self.cluster, self.me, &group.spec().name));
                 environment.push(("LUNKEEP_EPOCH".to_owned(), epoch.to_string()));
                 crew.supply(environment);
                 group.claimed(now, epoch, self.member.view().is_some());
             }
-            storage::News::Refused(refusal) => group.refused(now, &refusal),
-            storage::News::Suspended => group.suspended(),
-            storage::News::Confirmed => group.confirmed(now),
-            storage::News::Lost(reason) => group.lost(now, &reason),
-            storage::News::Released(detail) => group.released(now, &detail),
-            storage::News::Redirected { through, epoch } => group.redirected(through, epoch),
-            storage::News::NotRedirected(reason) => group.not_redirected(now, &reason),
-            storage::News::Lent(to) => group.lent(to),
-            storage::News::NotFenced(node) => group.not_fenced(node),
+            storage::StorageEvent::Refused(refusal) => group.refused(now, &refusal),
+            storage::StorageEvent::Suspended => group.suspended(),
+            storage::StorageEvent::Confirmed => group.confirmed(now),
+            storage::StorageEvent::Lost(reason) => group.lost(now, &reason),
+            storage::StorageEvent::WritesLost(reason) => group.writes_lost(now, &reason),
+            storage::StorageEvent::Released(detail) => group.released(now, &detail),
+            storage::StorageEvent::Redirected { through, epoch } => group.redirected(through, epoch),
+            storage::StorageEvent::NotRedirected(reason) => group.not_redirected(now, &reason),
+            storage::StorageEvent::Lent(to) => group.lent(to),
+            storage::StorageEvent::NotFenced(node) => group.not_fenced(node),
         }
     }
 

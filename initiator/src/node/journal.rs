@@ -243,6 +243,7 @@ fn log(record: &Entry, is_repeat: bool) {
         }
         EventKind::Refused
         | EventKind::Lost
+        | EventKind::WritesLost
         | EventKind::Suspended
         | EventKind::Failed
         | EventKind::Killed

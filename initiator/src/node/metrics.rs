@@ -34,11 +34,12 @@ const BUFFER_LEN: usize = 16 << 10;
 const GROUP_STATES: [&str; 8] =
     ["online", "starting", "stopping", "claiming", "offline", "down", BLOCKED, UNKNOWN];
 
-const GROUP_EVENTS: [EventKind; 7] = [
+const GROUP_EVENTS: [EventKind; 8] = [
     EventKind::Claimed,
     EventKind::Refused,
     EventKind::Suspended,
     EventKind::Lost,
+    EventKind::WritesLost,
     EventKind::Killed,
     EventKind::GivenUp,
     EventKind::Blocked,

@@ -86,13 +86,15 @@ flushes() {
 	hold 1
 	[[ $(<"$queue/queue/write_cache") == "write back" && $(blockdev --getsize64 dev/1) == $((32 << 20)) ]]
 	pattern first 1M >one
-	# Only a flush that reaches the target can meet its fault.
+	# Only a flush that reaches the target can meet its fault. The write may then be lost, so the claim ends.
 	fault error 3/0c/00 --operation flush
 	dd if=one of=dev/1 bs=1M oflag=direct status=none
 	cmp -n 1M one disk.raw
 	exits 1 sync dev/1
+	exits 10 wait "$holder"
 	fault remove
-	sync dev/1
+	eventually is_gone
+	hold 1
 
 	# The loop driver zeroes by punching holes, which must not become UNMAP: targets may ignore that.
 	fault error 3/0c/00 --operation 0x42

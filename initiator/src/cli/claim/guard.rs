@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::super::failure::{Exit, Failure};
 use super::super::job::{Job, Outcome, unconfirmed};
@@ -15,7 +16,7 @@ use super::super::signals::Signals;
 use super::device::Device;
 use super::report::Reporter;
 use super::{Arguments, ENDING, supervision};
-use crate::block::{BlockDevice as _, Io};
+use crate::block::{BlockDevice as _, Cause, Io, IoError};
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Phase};
 use crate::nbd::{Export, Server};
@@ -41,7 +42,7 @@ pub(super) async fn run(
         device: Arc::new(lun.clone()),
     };
     let server = Server::new(socket, export).map_err(|error| Failure::local(error.to_string()))?;
-    let end = server.end();
+    let (end, writes_lost) = (server.end(), server.writes_lost());
     let serving = tokio::spawn(server.run());
 
     let own = || lun.status().borrow().key.unwrap_or_default();
@@ -79,7 +80,8 @@ pub(super) async fn run(
     let mut result = match job {
         Ok(job) => {
             epoch.into_iter().for_each(granted);
-            let disk = Disk { arguments, lun, reporter, events, claiming, device: device.as_mut() };
+            let device = device.as_mut();
+            let disk = Disk { arguments, lun, reporter, events, claiming, device, writes_lost: &writes_lost };
             disk.supervise(job, signals, granted).await
         }
         Err(failure) => Err(failure),
@@ -101,6 +103,14 @@ pub(super) async fn run(
         _ = serving => {}
         () = signals.second() => if !lost { return Err(hurried()) },
     }
+    if writes_lost.is_cancelled() {
+        // The loss may have been found only by the final flush of the device.
+        let failure = if lost { result.err() } else { None };
+        let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
+        // Any node can recover from here.
+        drop(timeout(ENDING, lun.park()).await);
+        return Err(failure);
+    }
     if !lost {
         leave(arguments, lun, reporter, signals).await?;
     }
@@ -118,6 +128,16 @@ fn unflushed(reporter: &Reporter) -> Failure {
     let message = "the claim was lost before the final flush; the last writes may be missing";
     reporter.lost(message);
     Failure { exit: Exit::ClaimLost, message: message.into() }
+}
+
+/// Reports a loss that could not be replayed. `stopped` completes the first sentence.
+fn lost_writes(reporter: &Reporter, stopped: &str) -> Failure {
+    reporter.writes_lost();
+    let message = format!(
+        "the target has lost unflushed writes, so the claim has ended{stopped}. The disk is as after a power \
+         failure; claim it again to recover"
+    );
+    Failure { exit: Exit::ClaimLost, message }
 }
 
 fn hurried() -> Failure {
@@ -139,7 +159,11 @@ pub(super) async fn leave(
             // The flush reports writes that a restart of the target has lost.
             let flushed = lun.submit(Io::Flush).await;
             let parked = lun.park().await;
-            flushed.map_err(Failure::from).and(parked.map_err(Failure::from)).map(|()| reporter.left())
+            let failure = |error: IoError| match error.cause {
+                Cause::CacheLost => lost_writes(reporter, ""),
+                _ => error.into(),
+            };
+            flushed.map_err(failure).and(parked.map_err(Failure::from)).map(|()| reporter.left())
         } else {
             Ok(())
         };
@@ -162,6 +186,8 @@ enum End {
     Lost(String),
     /// The supervisor's lease has expired. The claim itself may still be valid.
     Expired(String),
+    /// The target has lost writes that could not be replayed.
+    WritesLost,
     /// The block device has failed.
     Device(Failure),
 }
@@ -174,6 +200,7 @@ struct Disk<'a> {
     events: Receiver<Event>,
     claiming: Option<Claiming<'a>>,
     device: Option<&'a mut Device>,
+    writes_lost: &'a CancellationToken,
 }
 
 impl Disk<'_> {
@@ -192,8 +219,18 @@ impl Disk<'_> {
             },
             end = self.ended(granted) => Some(end),
         };
-        if let Some(End::Lost(reason) | End::Expired(reason)) = &end {
+        let stopped = if job.has_command() { ", and the command was stopped" } else { "" };
+        let lost = |reason: &str| {
             self.reporter.lost(reason);
+            Failure { exit: Exit::ClaimLost, message: format!("the claim was lost{stopped}: {reason}") }
+        };
+        let parks = matches!(end, Some(End::Expired(_)));
+        let failure = end.map(|end| match end {
+            End::Lost(reason) | End::Expired(reason) => lost(&reason),
+            End::WritesLost => lost_writes(self.reporter, stopped),
+            End::Device(failure) => failure,
+        });
+        if failure.as_ref().is_some_and(|failure| failure.exit == Exit::ClaimLost) {
             // A process that waits for the device cannot be stopped.
             self.device.iter_mut().for_each(|device| device.abort());
         }
@@ -202,23 +239,11 @@ impl Disk<'_> {
         if let (Ok(code), true) = (&code, job.has_command()) {
             self.reporter.ended(*code);
         }
-        let stopped = if job.has_command() { ", and the command was stopped" } else { "" };
-        let lost = |reason| Failure {
-            exit: Exit::ClaimLost,
-            message: format!("the claim was lost{stopped}: {reason}"),
-        };
-        match end {
-            None => code,
-            Some(End::Device(failure)) => Err(failure),
-            Some(End::Lost(reason)) => Err(lost(reason)),
-            Some(End::Expired(reason)) => {
-                // Unless a standby has taken over, the LUN would stay held by nobody.
-                if code.is_ok() {
-                    drop(timeout(ENDING, self.lun.park()).await);
-                }
-                Err(lost(reason))
-            }
+        // Unless a standby has taken over, the LUN would stay held by nobody.
+        if parks && code.is_ok() {
+            drop(timeout(ENDING, self.lun.park()).await);
         }
+        failure.map_or(code, Err)
     }
 
     /// Reports the claim's events, and returns when the disk has ended. Every reason to stop COMMAND is here.
@@ -227,6 +252,7 @@ impl Disk<'_> {
         let mut unconfirmed = pin!(unconfirmed(self.lun, patience));
         loop {
             tokio::select! {
+                () = self.writes_lost.cancelled() => return End::WritesLost,
                 failure = failed(&mut self.device) => return End::Device(failure),
                 claimed = claimed(&mut self.claiming) => {
                     self.claiming = None;

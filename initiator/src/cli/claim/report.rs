@@ -133,6 +133,10 @@ impl Reporter {
         self.say(&json!({ "event": "lost", "reason": reason }), None);
     }
 
+    pub(super) fn writes_lost(&self) {
+        self.say(&json!({ "event": "writes_lost" }), None);
+    }
+
     pub(super) fn ended(&self, code: u8) {
         self.say(&json!({ "event": "command_ended", "exit_code": code }), None);
     }

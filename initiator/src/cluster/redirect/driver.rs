@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::Key;
+use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -19,6 +20,7 @@ use crate::block::{
 };
 use crate::cluster::keys::NodeId;
 use crate::cluster::redirect::{Action, Continued, Owner, Refusal, RequestId, Way};
+use crate::limits::EVENTS_MAX;
 
 type Result<T> = std::result::Result<T, IoError>;
 
@@ -40,6 +42,8 @@ struct State {
     geometry: Geometry,
     /// What the present way leads to.
     device: Option<Arc<dyn BlockDevice>>,
+    /// Its events, until they are forwarded.
+    device_events: Option<broadcast::Receiver<Event>>,
     /// Cancelled when it is given up: nobody waits for its answers any more.
     given_up: CancellationToken,
     replies: HashMap<RequestId, oneshot::Sender<Result<Bytes>>>,
@@ -60,12 +64,13 @@ impl Redirected {
         let state = State {
             owner: Owner::new(me, claim),
             geometry,
+            device_events: Some(device.events()),
             device: Some(device),
             given_up: CancellationToken::new(),
             replies: HashMap::new(),
             actions,
         };
-        let (events, began) = (broadcast::channel(1).0, Instant::now());
+        let (events, began) = (broadcast::channel(EVENTS_MAX).0, Instant::now());
         let shared = Shared { began, events, state: Mutex::new(state) };
         (Self { shared: Arc::new(shared) }, wanted)
     }
@@ -109,7 +114,17 @@ impl Redirected {
 
     /// See [`Owner::path_is_back`].
     pub fn path_is_back(&self) {
+        if matches!(self.way(), Way::Through(_)) {
+            // The helper has replayed what an earlier restart lost. Once that is flushed, the restart does not
+            // count as a loss on return.
+            drop(self.submit(Io::Flush));
+        }
         self.shared.with(|owner, _| owner.path_is_back());
+    }
+
+    /// Forwards the events of the current path's device. Each completion does that too.
+    pub(crate) fn forward_events(&self) {
+        self.shared.with(|_, _| {});
     }
 
     /// Fails all requests from now on, and lets go of the devices.
@@ -122,7 +137,7 @@ impl Redirected {
 impl State {
     /// Ends with the present way.
     fn leave(&mut self) {
-        self.device = None;
+        (self.device, self.device_events) = (None, None);
         std::mem::take(&mut self.given_up).cancel();
     }
 }
@@ -147,7 +162,8 @@ impl Shared {
         let mut state = self.lock();
         if let Ok((_, device)) = &result {
             state.leave();
-            state.device = Some(Arc::clone(device));
+            (state.device, state.device_events) = (Some(Arc::clone(device)), Some(device.events()));
+            self.announce_path();
         }
         tell(&mut state.owner, result.map(|(next, _)| next), self.began.elapsed());
         if state.owner.way() == Way::Lost {
@@ -156,8 +172,21 @@ impl Shared {
         self.act(&mut state);
     }
 
+    /// Reports a new path, after which the next flush may find that writes were lost.
+    fn announce_path(&self) {
+        drop(self.events.send(Event::PathUp { path: "redirection".into() }));
+    }
+
     /// Does what the owner's machine wants.
     fn act(self: &Arc<Self>, state: &mut State) {
+        // An event must precede the completions that followed it on the device.
+        while let Some(events) = &mut state.device_events {
+            match events.try_recv() {
+                Ok(event) => drop(self.events.send(event)),
+                Err(TryRecvError::Lagged(_)) => self.announce_path(),
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+            }
+        }
         while let Some(dispatch) = state.owner.poll_dispatch() {
             let Some(device) = &state.device else { continue };
             let (answer, given_up) = (device.submit(dispatch.io), state.given_up.clone());

@@ -176,7 +176,47 @@ pub(crate) mod storage {
     use crate::cluster::membership::Secret;
     use crate::iscsi::engine::Config;
     use crate::iscsi::engine::state::{Slot, StateFolder};
-    use crate::node::storage::{News, Storage, StorageContext, login_config};
+    use crate::node::policy::Refusal;
+    use crate::node::storage::{Storage, StorageContext, StorageEvent, login_config};
+
+    /// An event of a group's LUNs.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    #[allow(missing_docs)]
+    pub enum News {
+        Path(Result<(), String>),
+        Disk(u32),
+        Claimed { epoch: u32, environment: Vec<(String, String)>, took: String },
+        Refused(Refusal),
+        Suspended,
+        Confirmed,
+        Lost(String),
+        Released(String),
+        Redirected { through: Option<NodeId>, epoch: Option<u32> },
+        NotRedirected(String),
+        NotFenced(NodeId),
+        Lent(Option<NodeId>),
+    }
+
+    impl News {
+        fn of(event: StorageEvent) -> Self {
+            match event {
+                StorageEvent::Path(path) => Self::Path(path),
+                StorageEvent::Disk(disk) => Self::Disk(disk),
+                StorageEvent::Claimed { epoch, environment, took } => {
+                    Self::Claimed { epoch, environment, took }
+                }
+                StorageEvent::Refused(refusal) => Self::Refused(refusal),
+                StorageEvent::Suspended => Self::Suspended,
+                StorageEvent::Confirmed => Self::Confirmed,
+                StorageEvent::Lost(reason) | StorageEvent::WritesLost(reason) => Self::Lost(reason),
+                StorageEvent::Released(detail) => Self::Released(detail),
+                StorageEvent::Redirected { through, epoch } => Self::Redirected { through, epoch },
+                StorageEvent::NotRedirected(reason) => Self::NotRedirected(reason),
+                StorageEvent::NotFenced(node) => Self::NotFenced(node),
+                StorageEvent::Lent(node) => Self::Lent(node),
+            }
+        }
+    }
 
     /// The identity and the directories with which a node claims LUNs.
     #[derive(Clone, Debug)]
@@ -222,7 +262,13 @@ pub(crate) mod storage {
             slot: u16,
             teller: UnboundedSender<(usize, News)>,
         ) -> Self {
-            Self::spawn(place.into_context(), group, &spec.settings(), slot, teller)
+            let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+            tokio::spawn(async move {
+                while let Some((group, event)) = events.recv().await {
+                    drop(teller.send((group, News::of(event))));
+                }
+            });
+            Self::spawn(place.into_context(), group, &spec.settings(), slot, sender)
         }
     }
 

@@ -46,7 +46,7 @@ kinds! {
     released: Claiming, Claimed, ClaimTook, Refused, Lost, Suspended, Resumed, Redirected, Starting, Started,
         Failed, Online, Leaving, Killed, Released, GivenUp, Output, NodeStarted, NodeLeaves, Silent,
         View, NoView, Wish, Differs;
-    later: Blocked => GivenUp, Unblocked => Released,
+    later: Blocked => GivenUp, Unblocked => Released, WritesLost => Lost,
 }
 
 /// An event of a group.

@@ -173,6 +173,7 @@ impl ClusterSpec {
             groups: self.groups.iter().map(GroupSpec::settings).collect(),
             portals: Portals::new(),
             watchdog: None,
+            replay_buffer: crate::limits::REPLAY_BUFFER,
         }
     }
 

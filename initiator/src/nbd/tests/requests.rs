@@ -99,7 +99,7 @@ async fn requests_that_do_not_fit_are_refused_with_the_number_that_says_why_and_
         (0, READ, u64::MAX - 511, 512, 22),
         (0, READ, 0, (32 << 20) + 512, 22),
         (0, ZERO, size - 512, 1024, 28),
-        (0, TRIM, size - 512, 1024, 28),
+        (0, TRIM, size - 512, 1024, 22),
         (0, TRIM, 100, 512, 22),
         (0, FLUSH, 512, 0, 22),
         (0, FLUSH, 0, 512, 22),

@@ -15,6 +15,8 @@ pub(crate) enum EventKind {
     Refused,
     /// Another node has taken the LUNs, or the target has lost their reservations.
     Lost,
+    /// The target has lost unflushed writes that could not be replayed, so the group restarts.
+    WritesLost,
     /// I/O is paused until the target confirms the claim.
     Suspended,
     Resumed,

@@ -38,6 +38,7 @@ impl ClusterSettings {
             secret_file: _,
             portals: _,
             watchdog: _,
+            replay_buffer: _,
         } = self;
         let nodes = join(nodes, |(id, settings)| format!("{}: {}", node_id(*id), node(settings)));
         let mut text =

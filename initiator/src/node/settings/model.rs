@@ -39,6 +39,8 @@ pub(crate) struct ClusterSettings {
     pub(crate) portals: Portals,
     /// The watchdog device.
     pub(crate) watchdog: Option<PathBuf>,
+    /// Bytes of unflushed writes that each exclusive claim keeps.
+    pub(crate) replay_buffer: u64,
     pub(crate) nodes: BTreeMap<NodeId, NodeSettings>,
     /// LUNs that break ties.
     pub(crate) coordinators: Vec<LunSettings>,

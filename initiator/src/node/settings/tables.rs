@@ -24,6 +24,7 @@ pub(crate) const KEYS: [(&str, &[&str]); 6] = [
             "secret_file",
             "portals",
             "watchdog",
+            "replay_buffer",
             "node",
             "coordinator",
             "group",
@@ -108,6 +109,7 @@ pub(crate) struct File {
     #[serde(default)]
     pub(crate) portals: BTreeMap<At<String>, Vec<At<String>>>,
     pub(crate) watchdog: Option<At<String>>,
+    pub(crate) replay_buffer: Option<At<Size>>,
     #[serde(default)]
     pub(crate) node: Vec<Node>,
     #[serde(default)]
@@ -174,6 +176,13 @@ pub(crate) struct Lun {
     pub(crate) user: Option<At<String>>,
     pub(crate) secret_file: Option<At<String>>,
     pub(crate) device: Option<At<Device>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "a size such as \"64M\", or a number of bytes")]
+pub(crate) enum Size {
+    Bytes(u64),
+    Text(String),
 }
 
 #[derive(Debug, Deserialize)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use lunkeep_common::scsi::persistent::Key;
 use tokio::time::timeout;
 
-use super::{News, Task};
+use super::{StorageEvent, Task};
 use crate::cluster::claim::Failure;
 use crate::cluster::claim::driver::{ClaimError, Claimed, Step};
 use crate::cluster::keys::{ClaimKey, Departure, Evidence, NodeId};
@@ -27,18 +27,22 @@ impl Task {
                 Err(refusal) => {
                     // What was won already is left to others.
                     self.leave().await;
-                    return self.tell(News::Refused(refusal));
+                    return self.tell(StorageEvent::Refused(refusal));
                 }
             }
         }
         match self.serve() {
             Ok(environment) => {
                 self.holds = true;
-                self.tell(News::Claimed { epoch: first.unwrap_or(0), environment, took: self.took() });
+                self.tell(StorageEvent::Claimed {
+                    epoch: first.unwrap_or(0),
+                    environment,
+                    took: self.took(),
+                });
             }
             Err(reason) => {
                 self.leave().await;
-                self.tell(News::Refused(Refusal::Unfit(reason)));
+                self.tell(StorageEvent::Refused(Refusal::Unfit(reason)));
             }
         }
     }
@@ -101,7 +105,7 @@ impl Task {
         for unit in &self.units {
             let (Some(claimed), Some(locks)) = (&unit.claimed, &unit.locks) else { continue };
             let Ok(Ok(keys)) = timeout(PARK_LIMIT, claimed.keys()).await else {
-                return self.tell(News::NotFenced(node));
+                return self.tell(StorageEvent::NotFenced(node));
             };
             let of_node = |key: &Key| {
                 ClaimKey::of(*key)

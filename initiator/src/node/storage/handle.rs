@@ -19,7 +19,7 @@ use crate::node::settings::{ClusterSettings, GroupSettings, PathLost};
 
 /// What became of the LUNs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub(crate) enum StorageEvent {
     /// There is a session to every one of them, or what keeps one from being there.
     Path(Result<(), String>),
     /// One of the disks that the group has, by the checksum of its identity.
@@ -41,6 +41,8 @@ pub enum News {
     Confirmed,
     /// A claim is gone.
     Lost(String),
+    /// A LUN has lost unflushed writes, and all exports of the group have stopped.
+    WritesLost(String),
     /// They are left; the text says which could not be parked.
     Released(String),
     /// One is used through another node, or all are used directly again.
@@ -77,13 +79,13 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Begins to log in. News go to `teller` with the number `group`; the slots of the state folder from `slot` on are theirs.
+    /// Begins to log in. StorageEvent go to `teller` with the number `group`; the slots of the state folder from `slot` on are theirs.
     pub(crate) fn spawn(
         place: StorageContext,
         group: usize,
         spec: &GroupSettings,
         slot: u16,
-        teller: UnboundedSender<(usize, News)>,
+        teller: UnboundedSender<(usize, StorageEvent)>,
     ) -> Self {
         let (orders, ordered) = mpsc::unbounded_channel();
         let (heard, hears) = mpsc::unbounded_channel();
@@ -117,7 +119,7 @@ impl Storage {
         self.pleas.clone()
     }
 
-    /// Has another node hold those that are out of reach: [`News::Redirected`] or [`News::NotRedirected`] follows.
+    /// Has another node hold those that are out of reach: `StorageEvent::Redirected` or `StorageEvent::NotRedirected` follows.
     pub fn redirect(&self, helper: NodeId) {
         drop(self.orders.send(Order::Redirect(helper)));
     }
@@ -127,12 +129,12 @@ impl Storage {
         drop(self.orders.send(Order::Fence(node, evidence)));
     }
 
-    /// Ends the help for another node: [`News::Lent`] follows.
+    /// Ends the help for another node: `StorageEvent::Lent` follows.
     pub fn recall(&self) {
         drop(self.orders.send(Order::Recall));
     }
 
-    /// Claims them: [`News::Claimed`] or [`News::Refused`] follows.
+    /// Claims them: `StorageEvent::Claimed` or `StorageEvent::Refused` follows.
     pub fn claim(&self, over: Option<Departure>) {
         drop(self.orders.send(Order::Claim(over)));
     }
@@ -142,7 +144,7 @@ impl Storage {
         drop(self.orders.send(Order::LetGo));
     }
 
-    /// Parks them when nothing uses them any more, which is when `free` is done: [`News::Released`] follows.
+    /// Parks them when nothing uses them any more, which is when `free` is done: `StorageEvent::Released` follows.
     pub fn release(&self, free: impl Future<Output = ()> + Send + 'static) {
         drop(self.orders.send(Order::Release(Box::pin(free))));
     }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::claims::go_on_with;
-use super::{Heard, News, Task};
+use super::{Heard, StorageEvent, Task};
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{Claimed, Status};
@@ -148,7 +148,9 @@ impl Task {
     }
 
     fn tell_loans(&self) {
-        self.tell(News::Lent(self.units.iter().find_map(|unit| unit.loan.as_ref().map(|loan| loan.to))));
+        self.tell(StorageEvent::Lent(
+            self.units.iter().find_map(|unit| unit.loan.as_ref().map(|loan| loan.to)),
+        ));
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::{Heard, StorageContext};
 use crate::block::{BlockDevice, Event, Limits, LunConfig, OpenError};
 use crate::cluster::claim::Mode;
-use crate::cluster::claim::driver::{ClaimError, Claimed, ClaimedConfig};
+use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig};
 use crate::iscsi::engine::state::Slot;
 use crate::iscsi::engine::{Config, chap, secret};
 use crate::iscsi::session::Timing;
@@ -64,7 +64,8 @@ pub(super) async fn open(
     let peers = Some(place.peers.clone());
     let config =
         ClaimedConfig { watch, peers, ..ClaimedConfig::new(lun, place.cluster.tag, place.node, mode) };
-    Claimed::open(config).await.map_err(|error| {
+    let options = ClaimOptions { replay_buffer: place.cluster.replay_buffer, ..ClaimOptions::default() };
+    Claimed::open_with(config, options).await.map_err(|error| {
         let replaced = matches!(&error, ClaimError::Open(OpenError::Identity { .. }));
         let help =
             if replaced { "; if the disk was replaced on purpose, restart the node daemons" } else { "" };

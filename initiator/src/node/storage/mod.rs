@@ -36,8 +36,9 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+pub use handle::Storage;
 pub(crate) use handle::StorageContext;
-pub use handle::{News, Storage};
+pub(crate) use handle::StorageEvent;
 pub(crate) use login::login_config;
 
 use super::relay::Asked;
@@ -163,6 +164,8 @@ enum Heard {
     Abandoned,
     /// The owner whom this node helped with the loan of this number has said goodbye.
     Returned(u64),
+    /// Its export has stopped, because acknowledged writes were lost.
+    WritesLost,
 }
 
 /// Sees to all of them, one thing at a time.
@@ -170,7 +173,7 @@ struct Task {
     place: StorageContext,
     group: usize,
     units: Vec<Unit>,
-    teller: UnboundedSender<(usize, News)>,
+    teller: UnboundedSender<(usize, StorageEvent)>,
     heard: UnboundedSender<(usize, Heard)>,
     shown: Option<Result<(), String>>,
     holds: bool,
@@ -219,7 +222,7 @@ impl Task {
         }
     }
 
-    fn tell(&self, news: News) {
+    fn tell(&self, news: StorageEvent) {
         drop(self.teller.send((self.group, news)));
     }
 
@@ -227,7 +230,7 @@ impl Task {
         let down = self.units.iter().find(|unit| !unit.up);
         let path = down.map_or(Ok(()), |unit| Err(unit.trouble.clone()));
         if self.shown.as_ref() != Some(&path) {
-            self.tell(News::Path(path.clone()));
+            self.tell(StorageEvent::Path(path.clone()));
             self.shown = Some(path);
         }
     }
@@ -265,13 +268,14 @@ impl Task {
         // What the claim of this node means for those who use the unit.
         let way = unit.device.as_ref().map_or(Way::Direct, Redirected::way);
         let direct = matches!(way, Way::Direct | Way::Asking(_));
+        unit.device.iter().for_each(Redirected::forward_events);
         match heard {
             Heard::Opened(Ok(claimed)) => {
                 unit.identity.get_or_insert_with(|| claimed.geometry().identity);
                 (unit.restarted, unit.news) = (Instant::now(), Some(claimed.events()));
                 (unit.claimed, unit.up) = (Some(claimed), true);
                 let disk = unit.disk();
-                self.tell(News::Disk(disk));
+                self.tell(StorageEvent::Disk(disk));
             }
             Heard::Opened(Err(reason)) => {
                 unit.trouble = reason;
@@ -283,14 +287,14 @@ impl Task {
                 // Nobody can help before it is known what became of the claim with which this node returns.
                 if way == Way::Returning {
                     unit.suspended = true;
-                    self.tell(News::Suspended);
+                    self.tell(StorageEvent::Suspended);
                 }
             }
             // What the group had is not there, and its programs are not to wait for it.
             Heard::Device(DeviceEvent::Dead { reason } | DeviceEvent::Replaced { reason }) => {
                 unit.trouble = format!("{name}: {reason}");
                 if self.holds && direct {
-                    self.tell(News::Lost(reason));
+                    self.tell(StorageEvent::Lost(reason));
                 }
                 self.open(number, OPEN_PAUSE);
             }
@@ -299,7 +303,7 @@ impl Task {
             }
             Heard::Claim(Event::Suspended) if direct => {
                 unit.suspended = true;
-                self.tell(News::Suspended);
+                self.tell(StorageEvent::Suspended);
             }
             Heard::Claim(Event::Resumed | Event::StillOurs) if direct || way == Way::Returning => {
                 unit.suspended = false;
@@ -312,11 +316,11 @@ impl Task {
                     device.way()
                 });
                 match way {
-                    Way::Lost => self.tell(News::Lost(reason)),
+                    Way::Lost => self.tell(StorageEvent::Lost(reason)),
                     // A helper may hold it, and is asked.
                     Way::Asking(_) => {
                         unit.suspended = true;
-                        self.tell(News::Suspended);
+                        self.tell(StorageEvent::Suspended);
                     }
                     _ => {}
                 }
@@ -327,6 +331,13 @@ impl Task {
             Heard::Wanted(action) => self.carry_out(number, action),
             Heard::Answered(over, answer) => self.helped(number, over, answer),
             Heard::Reclaimed(over, result) => self.reclaimed(number, over, result),
+            Heard::WritesLost if self.holds && unit.server.is_some() => {
+                let reason = format!("{name} LUN {} has lost unflushed writes", unit.spec.url.lun);
+                // The group's other LUNs stop too, as they would in a power failure.
+                self.end.cancel();
+                self.tell(StorageEvent::WritesLost(reason));
+            }
+            Heard::WritesLost => {}
             Heard::Look => self.look(number),
             Heard::Abandoned => self.abandoned(number),
             Heard::Returned(loan) => self.returned(number, loan).await,
@@ -336,7 +347,7 @@ impl Task {
     /// The target has said that a claim holds; that counts when all do.
     fn confirm(&self) {
         if self.holds && self.units.iter().all(|unit| !unit.suspended) {
-            self.tell(News::Confirmed);
+            self.tell(StorageEvent::Confirmed);
         }
     }
 }

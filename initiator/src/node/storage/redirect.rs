@@ -6,7 +6,7 @@ use lunkeep_common::scsi::persistent::Key;
 use tokio::time::{sleep, timeout};
 
 use super::claims::go_on_with;
-use super::{Heard, News, Task};
+use super::{Heard, StorageEvent, Task};
 use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::Claimed;
@@ -87,14 +87,14 @@ impl Task {
                 self.tell_way(Some(helper));
                 self.confirm();
             }
-            Way::Lost => self.tell(News::Lost(reason)),
+            Way::Lost => self.tell(StorageEvent::Lost(reason)),
             // Another one, which may hold it already.
             Way::Asking(_) => {}
             way => {
                 if way == Way::None {
                     self.attend(number, None);
                 }
-                self.tell(News::NotRedirected(reason));
+                self.tell(StorageEvent::NotRedirected(reason));
             }
         }
     }
@@ -121,7 +121,7 @@ impl Task {
                 let phase = unit.claimed.as_ref().map(|claimed| claimed.status().borrow().phase);
                 unit.suspended = phase != Some(Phase::Owned);
                 if unit.suspended {
-                    self.tell(News::Suspended);
+                    self.tell(StorageEvent::Suspended);
                 }
                 if self
                     .units
@@ -132,7 +132,7 @@ impl Task {
                 }
                 self.confirm();
             }
-            Way::Lost => self.tell(News::Lost(reason)),
+            Way::Lost => self.tell(StorageEvent::Lost(reason)),
             _ => self.stranded(number),
         }
     }
@@ -150,7 +150,7 @@ impl Task {
     fn tell_way(&self, through: Option<NodeId>) {
         let first = self.units.first().and_then(|unit| unit.device.as_ref());
         let epoch = first.and_then(|device| ClaimKey::of(device.claim())).map(|claim| claim.epoch);
-        self.tell(News::Redirected { through, epoch });
+        self.tell(StorageEvent::Redirected { through, epoch });
     }
 
     fn stranded(&mut self, number: usize) {
@@ -158,7 +158,7 @@ impl Task {
             unit.suspended = true;
         }
         self.attend(number, None);
-        self.tell(News::Suspended);
+        self.tell(StorageEvent::Suspended);
     }
 
     /// Returns to the unit when it is in reach again, and not to one that comes and goes.

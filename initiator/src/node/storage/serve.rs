@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::served::Served;
-use super::{Heard, News, Task, Unit};
+use super::{Heard, StorageEvent, Task, Unit};
 use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
@@ -60,6 +60,12 @@ impl Task {
                 device,
             };
             let server = Server::new(socket, export).map_err(|error| error.to_string())?;
+            let (lost, end, heard) = (server.writes_lost(), server.end(), self.heard.clone());
+            tokio::spawn(async move {
+                if end.run_until_cancelled(lost.cancelled()).await.is_some() {
+                    drop(heard.send((number, Heard::WritesLost)));
+                }
+            });
             unit.server = Some((server.end(), tokio::spawn(server.run())));
             environment.extend(names(&unit.spec.variable(), number, &path));
         }
@@ -68,7 +74,7 @@ impl Task {
 
     pub(super) async fn release(&mut self) {
         let trouble = self.leave().await;
-        self.tell(News::Released(trouble));
+        self.tell(StorageEvent::Released(trouble));
     }
 
     /// Programs that are being killed may wait in the kernel for a LUN, and die only when it answers: with an error, if it is out of reach.

@@ -207,6 +207,7 @@ impl File {
             coordinator: self.coordinator.iter().map(Lun::coordinator).collect(),
             group: self.group.iter().map(Group::current).collect(),
             watchdog: None,
+            replay_buffer: None,
             portals: BTreeMap::new(),
         }
     }

@@ -145,14 +145,23 @@ impl Group {
 
     /// The claim is gone.
     pub(crate) fn lost(&mut self, now: Moment, reason: &str) {
+        self.lose_disk(now, EventKind::Lost, reason, "the claim was lost");
+    }
+
+    /// A LUN has lost unflushed writes. The resources must recover as from a power failure.
+    pub(crate) fn writes_lost(&mut self, now: Moment, reason: &str) {
+        self.lose_disk(now, EventKind::WritesLost, reason, "its disk has failed");
+    }
+
+    fn lose_disk(&mut self, now: Moment, event: EventKind, reason: &str, why: &str) {
         let holds = matches!(self.stage, Stage::Up | Stage::Down | Stage::Killing { again: true });
         if holds {
             self.claim_at = now + CLAIM_PAUSE;
             // Resources whose disk was taken away fail, and are not to blame for it.
             self.failures = self.proven.clone();
             (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, Moment::ZERO));
-            self.tell(EventKind::Lost, None, self.names.substitute(reason));
-            self.kill("the claim was lost", false);
+            self.tell(event, None, self.names.substitute(reason));
+            self.kill(why, false);
         }
     }
 

@@ -10,19 +10,19 @@ use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lunkeep_common::config::{Problem, nearest};
+use lunkeep_common::config::{Problem, nearest, size};
 use lunkeep_common::name::IscsiName;
 
 use super::model::{
     ClusterSettings, Failback, GroupSettings, Isolated, LunSettings, NodeSettings, PathLost, Portals,
 };
-use super::tables::{At, File, Group, Lun, Node};
+use super::tables::{At, File, Group, Lun, Node, Size};
 use super::time;
 use crate::cluster::keys::NodeId;
 use crate::iscsi::engine::url;
 use crate::limits::{
     COORDINATORS_MAX, GROUPS_MAX, HEARTBEAT_MAX, HEARTBEAT_MIN, LUNS_OF_GROUP_MAX, MISSES_MAX, NETWORKS_MAX,
-    NODES_MAX, SELF_FENCE_MIN, SLOTS_MAX,
+    NODES_MAX, REPLAY_BUFFER, SELF_FENCE_MIN, SLOTS_MAX,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -121,10 +121,12 @@ impl Resolver<'_> {
         let secret_file = file.secret_file.as_ref().map(|file| self.directory.join(file.get_ref()));
         let state = file.state.as_ref().map(|state| self.directory.join(state.get_ref()));
         let watchdog = file.watchdog.as_ref().map(|device| self.directory.join(device.get_ref()));
+        let replay_buffer = file.replay_buffer.as_ref().map_or(REPLAY_BUFFER, |size| self.size(size));
         let portals = self.portals(file, &groups);
         Some(ClusterSettings {
             portals,
             watchdog,
+            replay_buffer,
             name: name?,
             tag,
             state,
@@ -137,6 +139,16 @@ impl Resolver<'_> {
             coordinators,
             groups,
         })
+    }
+
+    fn size(&mut self, value: &At<Size>) -> u64 {
+        match value.get_ref() {
+            Size::Bytes(bytes) => *bytes,
+            Size::Text(text) => size::parse(text).unwrap_or_else(|error| {
+                self.problem(value.span(), error, "");
+                0
+            }),
+        }
     }
 
     fn portals(&mut self, file: &File, groups: &[GroupSettings]) -> Portals {

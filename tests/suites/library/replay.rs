@@ -1,0 +1,181 @@
+//! Unflushed writes when the target comes back without them.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::process::Command;
+
+use lunkeep_initiator::block::{BlockDevice as _, ExtentKind};
+use lunkeep_initiator::{Disk, ErrorKind, Mode, Options};
+use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::target::{Folder, Target};
+use lunkeep_tests::valve_relay::ValveRelay;
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::{PROGRAMS, SIZE};
+
+const IQN: &str = "iqn.2026-11.org.example:replay";
+
+struct Host {
+    target: Option<Target>,
+    relay: ValveRelay,
+    folder: Folder,
+}
+
+fn serve(folder: &Folder) -> Target {
+    Target::serve(PROGRAMS, ["--iqn", IQN, "--disk", &format!("{},size={SIZE}", folder.name("disk.raw"))])
+}
+
+impl Host {
+    fn new() -> Self {
+        let folder = Folder::new();
+        let target = serve(&folder);
+        Self { relay: ValveRelay::to(target.portal()), target: Some(target), folder }
+    }
+
+    fn url(&self) -> String {
+        format!("iscsi://{}/{IQN}/0", self.relay.portal())
+    }
+
+    fn node(&self, node: u16) -> Options {
+        Options::new(&self.url()).state_dir(self.folder.file(&node.to_string())).node(node)
+    }
+
+    fn restart(&mut self, meanwhile: impl FnOnce(&str)) {
+        self.target.take().unwrap().kill();
+        meanwhile(&self.folder.name("disk.raw"));
+        let target = serve(&self.folder);
+        self.relay.lead_to(target.portal());
+        self.target = Some(target);
+    }
+
+    /// Restarts the target without the first MiB of its image.
+    fn lose_writes(&mut self) {
+        // Later changes are outside the window in which the cache identifier misses them.
+        self.restart(|image| {
+            std::thread::sleep(std::time::Duration::from_millis(450));
+            punch(image);
+        });
+    }
+
+    fn stored(&self, offset: u64) -> u8 {
+        let mut byte = [0];
+        File::open(self.folder.file("disk.raw")).unwrap().read_exact_at(&mut byte, offset).unwrap();
+        byte[0]
+    }
+}
+
+fn punch(image: &str) {
+    let file = File::options().write(true).open(image).unwrap();
+    fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 1 << 20).unwrap();
+}
+
+async fn write(disk: &Disk, offset: u64, value: u8) {
+    disk.write(offset, vec![value; 4096]).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exclusive_claim_restores_lost_writes() {
+    let mut host = Host::new();
+    let claim = host.node(1).acquire().await.unwrap();
+    for value in 1..3 {
+        write(&claim, 0, value).await;
+        // At once, so that the cache identifier does not change.
+        host.restart(punch);
+        let extents = claim.extents(0..4096).unwrap().await.unwrap();
+        assert_eq!(extents[0].kind, ExtentKind::Data);
+        assert_eq!(claim.read(0, 4096).await.unwrap(), vec![value; 4096]);
+    }
+    write(&claim, 0, 3).await;
+    host.restart(punch);
+    claim.claimed().park().await.unwrap();
+    assert_eq!(host.stored(0), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_beyond_the_buffer_complete() {
+    let host = Host::new();
+    let claim = host.node(1).replay_buffer(4096).acquire().await.unwrap();
+    claim.write(0, vec![7; 8 << 20]).await.unwrap();
+    assert_eq!(host.stored((8 << 20) - 1), 7);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_image_gets_no_replay() {
+    let mut host = Host::new();
+    let claim = host.node(1).acquire().await.unwrap();
+    write(&claim, 0, 1).await;
+    host.restart(|image| {
+        let backup = format!("{image}.backup");
+        File::create(&backup).unwrap().set_len(SIZE).unwrap();
+        fs::rename(backup, image).unwrap();
+    });
+    assert_eq!(claim.flush().await.unwrap_err().kind(), ErrorKind::ClaimLost);
+    assert_eq!(host.stored(0), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn successor_is_not_overwritten() {
+    let host = Host::new();
+    let claim = host.node(1).acquire().await.unwrap();
+    let claimed = claim.claimed().clone();
+    write(&claim, 0, 1).await;
+    let owner = host.node(2).acquire().await.unwrap_err().owner().unwrap();
+    let successor = host.node(2).take_over(owner).await.unwrap();
+    write(&successor, 0, 2).await;
+    successor.park().await.unwrap();
+    claimed.lun().renew();
+    assert_eq!(claim.flush().await.unwrap_err().kind(), ErrorKind::ClaimLost);
+    assert_eq!(host.stored(0), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_replay_every_writer_gets_the_error() {
+    for shared in [false, true] {
+        let mut host = Host::new();
+        let options = if shared { host.node(1).mode(Mode::Shared) } else { host.node(1).replay_buffer(0) };
+        let claim = options.acquire().await.unwrap();
+        let handles = [claim.clone(), claim.clone()];
+        write(&handles[0], 0, 1).await;
+        write(&handles[1], 4096, 2).await;
+        host.lose_writes();
+        for handle in handles {
+            assert_eq!(handle.flush().await.unwrap_err().kind(), ErrorKind::WritesLost);
+            handle.flush().await.unwrap();
+        }
+        assert_eq!(host.stored(0), 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_replay_an_idle_export_ends() {
+    for (words, code) in
+        [(&["claim", "--replay-buffer", "0"][..], 10), (&["claim", "--mode", "shared"], 10), (&["attach"], 6)]
+    {
+        let mut host = Host::new();
+        let geometry = host.node(2).open().await.unwrap().geometry();
+        let mut command = Command::new(PROGRAMS.initiator);
+        let (socket, state) = (host.folder.name("nbd.sock"), host.folder.name("1"));
+        command.args(words).args([&host.url(), "--json", "--socket", &socket, "--state", &state]);
+        let mut program = Daemon::start(command.args(["--", "sleep", "600"]));
+        program.wait_for_output(|lines| lines.iter().find(|line| line.contains("nbd+unix")).map(drop));
+        let stream = tokio::net::UnixStream::connect(&socket).await.unwrap();
+        let client = lunkeep_initiator::nbd::Remote::connect(stream, geometry).await.unwrap();
+        let data = vec![1; 4096].into();
+        client
+            .submit(lunkeep_initiator::block::Io::Write { offset: 0, data, force_unit_access: false })
+            .await
+            .unwrap();
+        host.lose_writes();
+        assert_eq!(
+            program.wait(PATIENCE).and_then(|status| status.code()),
+            Some(code),
+            "{words:?}: {program}"
+        );
+        assert!(program.log().contains("lost unflushed writes"), "{program}");
+        if words[0] == "claim" {
+            assert!(program.output().contains("\"writes_lost\""), "{program}");
+            // The LUN was parked.
+            host.node(2).acquire().await.unwrap();
+        }
+    }
+}
