@@ -34,6 +34,7 @@ pub mod scratch;
 pub mod simulation;
 pub mod slow_relay;
 pub mod target;
+pub mod target_host;
 pub mod test_environment;
 pub mod tgt;
 pub mod traced_folder;

@@ -3,6 +3,7 @@
 mod attach {
     mod bench;
     mod clients;
+    mod crashes;
     mod cuts;
     mod device;
     mod paths;

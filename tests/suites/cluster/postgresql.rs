@@ -8,7 +8,7 @@ mod rig;
 
 use std::collections::BTreeSet;
 
-use lunkeep_tests::report::{full, skip, table};
+use lunkeep_tests::report::{full, skip, table, test_name};
 use rustix::process::Signal;
 
 use self::outage::Outage;
@@ -26,13 +26,13 @@ enum Fault {
     Move,
     /// SIGKILL for the target.
     TargetRestart,
-    /// The target reports a power cycle, so a flush fails if writes were outstanding.
-    PowerCycle,
+    /// The target's host crashes, and loses the writes that were not flushed.
+    HostCrash,
 }
 
 impl Fault {
     const ALL: [Self; 6] =
-        [Self::Kill, Self::Freeze, Self::Partition, Self::Move, Self::TargetRestart, Self::PowerCycle];
+        [Self::Kill, Self::Freeze, Self::Partition, Self::Move, Self::TargetRestart, Self::HostCrash];
 
     /// Injects the fault, and repairs it once the client commits again.
     fn inject(self, rig: &mut Rig, owner: usize) {
@@ -60,7 +60,7 @@ impl Fault {
             // Failovers alone never reach the last node.
             Self::Move => move_group(rig, if owner == 2 { 0 } else { 2 }),
             Self::TargetRestart => rig.restart_target(),
-            Self::PowerCycle => rig.power_cycle_target(),
+            Self::HostCrash => rig.crash_host(owner),
         }
     }
 }
@@ -89,22 +89,67 @@ fn no_committed_row_is_lost_and_the_address_is_never_on_two_nodes() {
             assert_eq!(rig.overlaps.first(), None, "{fault:?}\n{}", rig.story());
             outages.push((fault, Outage::of(begin, &rig.client.commits(), &rig.events())));
         }
-        // A failed flush counts towards `restarts`.
-        rig.cluster(owner, &["start", "database"]).expect_success();
     }
     for node in former {
         move_group(&rig, node);
         assert_eq!(rig.settle(), node, "{}", rig.story());
     }
+    let rows = assert_rows_kept(&mut rig);
+    assert_eq!(rig.overlaps.first(), None, "{}", rig.story());
+    table("failovers of PostgreSQL", &outage::table(&outages, rows));
+    rig.shut_down();
+}
+
+/// Stops the client, and returns how many rows it has committed.
+fn assert_rows_kept(rig: &mut Rig) -> usize {
     rig.client.stop();
     let commits = rig.client.commits();
     let stored: BTreeSet<u64> =
         rig.psql("select id from rows").lines().map(|id| id.parse().unwrap()).collect();
     let lost: Vec<_> = commits.iter().filter(|commit| !stored.contains(&commit.row)).collect();
     assert!(lost.is_empty(), "lost: {lost:?}\n{}", rig.story());
-    assert_eq!(rig.overlaps.first(), None, "{}", rig.story());
-    table("failovers of PostgreSQL", &outage::table(&outages, commits.len()));
+    commits.len()
+}
+
+/// Crashes the target's host 20 times, each followed by a move. Returns how often the group was restarted.
+fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
+    if !full() {
+        skip("", "needs --full");
+        return None;
+    }
+    let mut rig = Rig::start(edit)?;
+    let mut owner = rig.settle();
+    for round in 0..20 {
+        // Its catalog and its files' metadata are written once, and never again by the client.
+        rig.psql(&format!("create database round{round}"));
+        rig.crash_host(owner);
+        owner = (rig.settle() + 1) % NAMES.len();
+        rig.cluster(owner, &["start", "database"]).expect_success();
+        move_group(&rig, owner);
+        assert_eq!(rig.settle(), owner, "{}", rig.story());
+        let query = format!("\\connect round{round}");
+        rig.psql(&query);
+        rig.psql(&format!("drop database round{round}"));
+    }
+    let rows = assert_rows_kept(&mut rig);
+    let events = rig.events();
+    let restarts = events.iter().filter(|event| event.detail.contains("lost unflushed writes")).count();
+    let errors = events.iter().filter(|event| event.detail.contains("Input/output error")).count();
+    assert!(restarts > 0 || errors == 0, "{}", rig.story());
+    table(&test_name(), &format!("20 host crashes under PostgreSQL: {rows} rows kept, {restarts} restarts"));
     rig.shut_down();
+    Some(restarts)
+}
+
+#[test]
+fn host_crashes_are_pauses() {
+    assert!(crash_and_move(|config| config).is_none_or(|restarts| restarts == 0));
+}
+
+#[test]
+fn without_replay_host_crashes_restart_the_group() {
+    let edit = |config: String| format!("replay_buffer = 0\n{config}");
+    assert!(crash_and_move(edit).is_none_or(|restarts| restarts > 0));
 }
 
 #[test]

@@ -12,7 +12,8 @@ use lunkeep_tests::foreign;
 use lunkeep_tests::network::{Network, Side};
 use lunkeep_tests::process::{Daemon, Outcome, PATIENCE, run};
 use lunkeep_tests::report::skip;
-use lunkeep_tests::target::{Folder, Target};
+use lunkeep_tests::target::Folder;
+use lunkeep_tests::target_host::TargetHost;
 use rustix::process::Signal;
 
 use super::address::{Overlaps, has_address};
@@ -42,7 +43,7 @@ pub(super) struct Rig {
     pub(super) overlaps: Overlaps,
     machines: Vec<Machine>,
     nodes: Vec<Daemon>,
-    target: Option<Target>,
+    host: TargetHost,
     folder: Folder,
     agents: Agents,
     postgresql_bin: PathBuf,
@@ -68,12 +69,18 @@ impl Rig {
         let config = SUBSTITUTIONS.iter().fold(example, |text, (from, to)| text.replace(from, to));
         folder.write("cluster.toml", edit(config));
         create_database(&machines[0], &folder.name("disk.raw"));
+        let flags = ["--log", "warn", "--allow-faults", "--iqn", "iqn.2026-11.org.example:cluster"];
+        let host = TargetHost::new(PROGRAMS, TARGET, &flags)?;
+        let image = host.name("disk.raw");
+        run(Command::new("cp").args(["--sparse=always", &folder.name("disk.raw"), &image]), PATIENCE)
+            .expect_success();
+        std::fs::File::open(image).unwrap().sync_all().unwrap();
         let mut rig = Self {
             client: Client::start(SocketAddr::from((FLOATING, 5432))),
             overlaps: Overlaps::watch(machines.iter().map(Machine::proc).collect(), FLOATING),
             machines,
             nodes: Vec::new(),
-            target: None,
+            host,
             folder,
             agents,
             postgresql_bin,
@@ -87,18 +94,17 @@ impl Rig {
 
     /// Kills the target, if it runs, and starts it.
     pub(super) fn restart_target(&mut self) {
-        if let Some(target) = self.target.take() {
-            target.kill();
-        }
-        let mut command = Command::new(PROGRAMS.target);
-        command.args(["serve", "--json", "--log", "warn", "--allow-faults", "--listen", TARGET]);
-        command.args(["--iqn", "iqn.2026-11.org.example:cluster", "--disk", &self.folder.name("disk.raw")]);
-        self.target = Some(Target::start(command));
+        self.host.serve("disk.raw");
     }
 
-    /// The target reports that it has lost its cache.
-    pub(super) fn power_cycle_target(&self) {
-        PROGRAMS.ctl(self.target.as_ref().unwrap(), &["fault", "power-cycle"]);
+    /// Crashes the target's host while it holds writes that `owner` has not flushed.
+    pub(super) fn crash_host(&mut self, owner: usize) {
+        self.psql("checkpoint");
+        // Starts write-back of ext4's metadata, as the kernel does by itself after vm.dirty_expire_centisecs.
+        let write_back = "dd if=/run/lunkeep/database/data iflag=nocache count=0 status=none";
+        self.machines[owner].shell(write_back);
+        self.host.crash();
+        self.restart_target();
     }
 
     /// Its first line of output is its process ID on its machine.
@@ -219,6 +225,7 @@ impl Rig {
             );
             assert!(!self.has_address(node) && !self.machines[node].has_mounted("/srv/database"));
         }
+        run(foreign::command("e2fsck").args(["-fn", &self.host.name("disk.raw")]), PATIENCE).expect_success();
     }
 }
 

@@ -1,0 +1,82 @@
+//! A target whose host can crash: everything that it has not synced is lost, in its images and in its state.
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use rustix::process::Signal;
+
+use crate::foreign;
+use crate::mount::Mount;
+use crate::process::{PATIENCE, run};
+use crate::target::{Folder, Programs, Target};
+
+/// A file system of its own, with a target that serves one image from it.
+pub struct TargetHost {
+    target: Option<Target>,
+    mount: Option<Mount>,
+    folder: Folder,
+    programs: Programs,
+    flags: Vec<String>,
+    listen: String,
+}
+
+impl TargetHost {
+    /// Starts no target yet. `flags` are added to `serve`. `None`: the test is skipped.
+    #[must_use]
+    pub fn new(programs: Programs, listen: &str, flags: &[&str]) -> Option<Self> {
+        if !foreign::available(&["mkfs.ext4", "xfs_io"]) {
+            return None;
+        }
+        let (folder, flags) = (Folder::new(), flags.iter().map(ToString::to_string).collect());
+        let options = ["-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", &folder.name("host.ext4"), "1G"];
+        run(foreign::command("mkfs.ext4").args(options), PATIENCE).expect_success();
+        let mut host = Self { target: None, mount: None, folder, programs, flags, listen: listen.into() };
+        host.mount = Some(host.mount()?);
+        Some(host)
+    }
+
+    fn mount(&self) -> Option<Mount> {
+        Mount::new(self.folder.file("host"), &["-o", "loop", &self.folder.name("host.ext4")])
+    }
+
+    /// The path of a file on the host.
+    #[must_use]
+    pub fn name(&self, file: &str) -> String {
+        self.folder.name(&format!("host/{file}"))
+    }
+
+    /// The running target.
+    #[must_use]
+    pub fn target(&self) -> &Target {
+        self.target.as_ref().expect("the target runs")
+    }
+
+    /// Kills the target if it runs, and serves `disk`, a file name with options. The address stays the same.
+    pub fn serve(&mut self, disk: &str) {
+        self.target.take().into_iter().for_each(Target::kill);
+        let mut command = Command::new(self.programs.target);
+        command
+            .args(["serve", "--json", "--listen", &self.listen, "--disk", &self.name(disk)])
+            .args(&self.flags);
+        let target = Target::start(command);
+        self.listen = SocketAddr::to_string(&target.portal());
+        self.target = Some(target);
+    }
+
+    /// Stops the target, shuts its file system down without a flush, kills it, and mounts the file system again.
+    pub fn crash(&mut self) {
+        let mut target = self.target.take().expect("the target runs");
+        target.daemon().signal(Signal::STOP);
+        // Without -f this is EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH.
+        run(foreign::command("xfs_io").args(["-x", "-c", "shutdown", &self.name("")]), PATIENCE)
+            .expect_success();
+        target.kill();
+        self.mount = None;
+        // Another test's mount namespace may keep the old file system alive, so a copy is mounted.
+        let (old, new) = (self.folder.file("host.ext4"), self.folder.file("copy.ext4"));
+        run(Command::new("cp").arg("--sparse=always").args([&old, &new]), PATIENCE).expect_success();
+        std::fs::rename(new, old).unwrap();
+        std::fs::remove_dir(self.folder.file("host")).unwrap();
+        self.mount = Some(self.mount().expect("the file system recovers"));
+    }
+}

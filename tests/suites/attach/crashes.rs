@@ -1,0 +1,214 @@
+//! ext4 on `claim --device` with fsyncing writers, while the target's host crashes.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use lunkeep_tests::mount::Mount;
+use lunkeep_tests::network::Network;
+use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::target::{Folder, Programs};
+use lunkeep_tests::target_host::TargetHost;
+use lunkeep_tests::{foreign, programs, report};
+use rustix::fs::{Advice, fadvise};
+use rustix::process::Signal;
+
+const PROGRAMS: Programs = programs!();
+const DISK: &str = "disk.raw,size=128M";
+const WRITERS: usize = 3;
+
+/// A node that has the LUN mounted.
+struct Owner {
+    mount: Mount,
+    claim: Daemon,
+    device: String,
+}
+
+struct Cluster {
+    host: TargetHost,
+    folder: Folder,
+    flags: &'static [&'static str],
+    /// The files that were synced.
+    synced: Vec<String>,
+    _network: Network,
+}
+
+fn content(name: &str) -> String {
+    name.repeat(700)
+}
+
+fn write_file(root: &Path, name: &str) -> io::Result<()> {
+    let path = root.join(name);
+    let mut file = File::create(&path)?;
+    file.write_all(content(name).as_bytes())?;
+    file.sync_all()?;
+    File::open(path.parent().unwrap())?.sync_all()
+}
+
+fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let end = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < end, "not in time: {what}");
+        thread::sleep(Duration::from_millis(5));
+    }
+}
+
+impl Cluster {
+    fn new(flags: &'static [&'static str]) -> Option<Self> {
+        if !foreign::available(&["nbdfuse", "e2fsck"]) {
+            return None;
+        }
+        // No other test can take the target's port while it is down.
+        let network = Network::enter()?;
+        let mut host = TargetHost::new(PROGRAMS, "127.0.0.1:0", &["--log", "warn"])?;
+        let options =
+            ["-q", "-b4096", "-E", "lazy_itable_init=0,lazy_journal_init=0", &host.name("disk.raw"), "128M"];
+        run(foreign::command("mkfs.ext4").args(options), PATIENCE).expect_success();
+        File::open(host.name("disk.raw")).unwrap().sync_all().unwrap();
+        host.serve(DISK);
+        Some(Self { host, folder: Folder::new(), flags, synced: Vec::new(), _network: network })
+    }
+
+    /// Mounts the LUN on another node, and checks the file system and every synced file.
+    fn take_over(&self, round: usize) -> Owner {
+        let (node, device) = ((round % 2 + 1).to_string(), self.folder.name("device"));
+        let mut command = Command::new(PROGRAMS.initiator);
+        command.args(["claim", &self.host.target().url(0), "--json", "--node", &node, "--device", &device]);
+        let claim = Daemon::start(command.arg("--state").arg(self.folder.file(&node)).args(self.flags));
+        claim.wait_for_output(|lines| lines.iter().find(|line| line.contains("\"claimed\"")).map(drop));
+        let fsck = |flags: &[&str]| run(foreign::command("e2fsck").args(flags).arg(&device), PATIENCE);
+        fsck(&["-p", "-E", "journal_only"]).expect_success();
+        fsck(&["-fn"]).expect_success();
+        let mount = Mount::new(self.folder.file(&format!("mount-{round}")), &[&device]).unwrap();
+        for name in &self.synced {
+            let found = fs::read_to_string(mount.name(name)).ok();
+            assert!(found == Some(content(name)), "round {round}: {name} is lost");
+        }
+        Owner { mount, claim, device }
+    }
+
+    /// Runs the writers while `during` runs, and then until each has synced a few more files or has failed.
+    fn write(
+        &mut self,
+        root: &Path,
+        directory: &str,
+        during: impl FnOnce(&mut TargetHost),
+    ) -> Vec<io::Error> {
+        let (stop, progress) = (AtomicBool::new(false), AtomicUsize::new(0));
+        if let Err(error) = fs::create_dir(root.join(directory)).and_then(|()| File::open(root)?.sync_all()) {
+            return vec![error];
+        }
+        thread::scope(|scope| {
+            let writer = |writer| {
+                let mut synced = Vec::new();
+                while !stop.load(SeqCst) && synced.len() < 30 {
+                    let name = format!("{directory}/{writer}-{}", synced.len());
+                    if let Err(error) = write_file(root, &name) {
+                        return (synced, Some(error));
+                    }
+                    synced.push(name);
+                    progress.fetch_add(1, SeqCst);
+                }
+                (synced, None)
+            };
+            let writers: Vec<_> = (0..WRITERS).map(|number| scope.spawn(move || writer(number))).collect();
+            let advance = || {
+                let goal = progress.load(SeqCst) + 4 * WRITERS;
+                wait_until("writers", || {
+                    progress.load(SeqCst) >= goal || writers.iter().all(|it| it.is_finished())
+                });
+            };
+            advance();
+            during(&mut self.host);
+            advance();
+            stop.store(true, SeqCst);
+            let ended = writers.into_iter().map(|writer| writer.join().unwrap());
+            ended
+                .filter_map(|(synced, error)| {
+                    self.synced.extend(synced);
+                    error
+                })
+                .collect()
+        })
+    }
+
+    /// Crashes the host right after ext4 has copied metadata out of its journal, which it does not flush.
+    fn crash_after_checkpoint(&mut self, owner: &Owner) {
+        let image = self.host.name("disk.raw");
+        let metadata = || {
+            let mut start = vec![0; 1 << 20];
+            File::open(&image).unwrap().read_exact_at(&mut start, 0).unwrap();
+            start
+        };
+        let before = metadata();
+        // Starts write-back, as the kernel does by itself after vm.dirty_expire_centisecs.
+        fadvise(File::open(&owner.device).unwrap(), 0, None, Advice::DontNeed).unwrap();
+        wait_until("write-back", || metadata() != before);
+        self.host.crash();
+        self.host.serve(DISK);
+    }
+}
+
+impl Owner {
+    /// Returns the claim's exit code and its events.
+    fn leave(mut self) -> (Option<i32>, String) {
+        run(foreign::command("umount").arg(self.mount.path()), PATIENCE).expect_success();
+        if self.claim.is_alive() {
+            self.claim.signal(Signal::TERM);
+        }
+        (self.claim.wait(PATIENCE).and_then(|status| status.code()), self.claim.output())
+    }
+}
+
+#[test]
+fn host_crash_is_a_pause() {
+    let Some(mut cluster) = Cluster::new(&[]) else { return };
+    let rounds = if report::full() { 100 } else { 2 };
+    for round in 0..rounds {
+        let owner = cluster.take_over(round);
+        let root = Path::new(owner.mount.path());
+        let mut errors = cluster.write(root, &format!("a{round}"), |host| {
+            if round % 2 == 1 {
+                host.crash();
+                host.serve(DISK);
+            }
+        });
+        if round % 2 == 0 {
+            cluster.crash_after_checkpoint(&owner);
+        }
+        errors.extend(cluster.write(root, &format!("b{round}"), |_| {}));
+        let (code, events) = owner.leave();
+        assert!(errors.is_empty() && code == Some(0), "round {round}: {errors:?}, {code:?}\n{events}");
+        assert!(events.contains("\"confirmed\""), "{events}");
+    }
+    assert_eq!(cluster.take_over(rounds).leave().0, Some(0));
+    report::table(
+        "host-crashes",
+        &format!("{rounds} host crashes under ext4: {} synced files kept", cluster.synced.len()),
+    );
+}
+
+#[test]
+fn without_replay_the_claim_ends() {
+    let Some(mut cluster) = Cluster::new(&["--replay-buffer", "0"]) else { return };
+    let rounds = if report::full() { 20 } else { 1 };
+    for round in 0..rounds {
+        let mut owner = cluster.take_over(round);
+        let root = Path::new(owner.mount.path()).to_owned();
+        assert!(cluster.write(&root, &format!("a{round}"), |_| {}).is_empty());
+        cluster.crash_after_checkpoint(&owner);
+        assert!(
+            !cluster.write(&root, &format!("b{round}"), |_| {}).is_empty(),
+            "round {round}: no write failed"
+        );
+        assert!(owner.claim.wait(PATIENCE).is_some(), "{}", owner.claim);
+        let (code, events) = owner.leave();
+        assert!(code == Some(10) && events.contains("\"writes_lost\""), "round {round}: {code:?}\n{events}");
+    }
+    assert_eq!(cluster.take_over(rounds).leave().0, Some(0));
+}
