@@ -3,6 +3,8 @@
 //! Each load is put on by one generator after the other, round by round, so that what else the machine does hits all of them. Ratios are
 //! medians of the ratios of neighbouring rounds. Processor time is the generator's own, from the operating system's accounting.
 
+mod replay;
+
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -24,15 +26,17 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 const HELP: &str = "\
-Usage: tests/bench-initiator [--rounds N] [--time SECONDS] [--no-cut] [--help]
+Usage: tests/bench-initiator [--rounds N] [--time SECONDS] [--no-cut] [--replay] [--help]
 
 Compares three load generators against one lunkeep-target: lunkeep-initiator's session and its block device, and libiscsi's
 iscsi-perf (Debian: libiscsi-bin). Prints IOPS, MB/s, processor time per command of the generator, and the ratios to libiscsi. Then
-cuts the network for a second under load, several times, and prints how long after its return the first request is answered.
+compares writes under a claim with and without its replay buffer. Last, it cuts the network for a second under load,
+several times, and prints how long after its return the first request is answered.
 
   --rounds N      rounds of each load (5)
   --time SECONDS  whole seconds measured in each round, for each generator (3)
   --no-cut        leave the cuts out
+  --replay        measure only the replay buffer
 Exit code: 0 done, 1 a failure, 2 a wrong call.";
 
 /// Name, block size, queue depth, random.
@@ -53,7 +57,7 @@ struct Round {
 }
 
 fn main() -> ExitCode {
-    let (mut rounds, mut time, mut cuts) = (5_usize, 3_u32, true);
+    let (mut rounds, mut time, mut cuts, mut reads) = (5_usize, 3_u32, true, true);
     let mut arguments = std::env::args().skip(1);
     while let Some(flag) = arguments.next() {
         let mut number =
@@ -72,6 +76,7 @@ fn main() -> ExitCode {
                 None => return wrong("--time needs a number from 1 to 600"),
             },
             "--no-cut" => cuts = false,
+            "--replay" => (cuts, reads) = (false, false),
             // The block device in a process of its own, whose processor time is told at the end.
             "--drive" => return drive(arguments),
             other => return wrong(&format!("unknown argument {other:?}")),
@@ -80,11 +85,14 @@ fn main() -> ExitCode {
     let folder = Folder::new();
     let target = serve(&folder);
     let url = target.url(0);
-    println!("| load | generator | IOPS | MB/s | CPU us | IOPS to libiscsi | CPU to libiscsi |");
-    println!("|---|---|--:|--:|--:|--:|--:|");
-    for &load in LOADS {
-        compare(&url, &folder, load, rounds, time);
+    if reads {
+        println!("| load | generator | IOPS | MB/s | CPU us | IOPS to libiscsi | CPU to libiscsi |");
+        println!("|---|---|--:|--:|--:|--:|--:|");
+        for &load in LOADS {
+            compare(&url, &folder, load, rounds, time);
+        }
     }
+    replay::compare(&url, &folder, rounds, time);
     if cuts {
         cut(&target, &folder);
     }
