@@ -138,6 +138,20 @@ fn a_warden_that_was_killed_before_it_had_a_program_is_replaced() {
     assert!(trace.starts_with(&format!("{guard} ")), "all of the group was killed: {trace}");
 }
 
+#[test]
+fn stop_waits_for_descendants() {
+    let lone = Lone::with("run = \"setsid sh worker $$; true\"\nstop_timeout = \"10m\"");
+    let save = "until [ -e go ]; do sleep 0.02; done; test -S $NBD_SOCKET && touch saved; exit";
+    lone.folder.write("worker", format!("trap '{save}' TERM; echo $1 $$ >> trace; sleep 1000 & wait"));
+    let (mut node, [wrapper, worker]) = lone.boot(&[], 1);
+    node.signal(Signal::TERM);
+    wait_for_end_of(wrapper);
+    assert_eq!(node.wait(Duration::from_millis(300)), None, "{node}");
+    lone.folder.write("go", "");
+    assert!(node.wait(PATIENCE).is_some_and(|status| status.success()), "{node}");
+    assert!(lone.folder.file("saved").exists() && !runs(worker));
+}
+
 /// What starts a node without cgroups.
 const WITHOUT: [&str; 5] = ["unshare", "--mount", "sh", "-c", "umount -a -t cgroup2 && exec \"$0\" \"$@\""];
 
