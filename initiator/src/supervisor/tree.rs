@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use procfs::ProcError;
-use procfs::process::{Process, all_processes};
+use procfs::process::all_processes;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
@@ -14,10 +14,6 @@ use rustix::process::{
 
 /// Makes this process the parent of every descendant that loses its own.
 pub(crate) fn become_subreaper() -> io::Result<()> {
-    // The IDs in the /proc of another PID namespace would name unrelated processes.
-    if !Process::myself().is_ok_and(|process| process.pid == getpid().as_raw_nonzero().get()) {
-        return Err(io::Error::other("/proc is not mounted for this PID namespace"));
-    }
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
