@@ -8,12 +8,12 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
 
 use super::metadata::Metadata;
-use super::task::Ask;
+use super::task::{Ask, Attempt};
 use super::{ClaimError, Claimed, registrations};
 use crate::block::Lun;
 use crate::cluster::claim::{
-    Answer, ClaimKey, ClaimRecord, DEFAULT_CLUSTER, Departure, DiskLayout, Evidence, Failure, KeyKind,
-    NodeId, RecordSite, Registrations, View,
+    Answer, ClaimKey, ClaimRecord, DEFAULT_CLUSTER, Departure, Evidence, Failure, KeyKind, NodeId,
+    RecordSite, Registrations, View,
 };
 use crate::iscsi::engine::retry::until_processed;
 use crate::iscsi::engine::state::{ClaimGuard, Slot};
@@ -42,14 +42,15 @@ impl Claimed {
         Self { local: None, ..self.clone() }
     }
 
-    /// [`Claimed::acquire`], optionally with a layout for this claim only.
-    pub(super) async fn acquire_as(&self, layout: Option<DiskLayout>) -> Result<u32, ClaimError> {
-        let mut result = self.ask(|reply| Ask::Claim(None, layout, reply)).await;
+    /// Claims the LUN, and fences what this node has abandoned there.
+    pub(super) async fn attempt(&self, attempt: Attempt) -> Result<u32, ClaimError> {
+        let mut result = self.ask(|reply| Ask::Claim(attempt.clone(), reply)).await;
         if let Err(ClaimError::Failed(Failure::Busy { holder: Some(holder) })) = result
             && self.is_own(holder)
             && self.abandoned_keys().await.contains(&holder)
         {
-            result = self.ask(|reply| Ask::Claim(Some(departure(holder)), layout, reply)).await;
+            let attempt = Attempt { departure: Some(departure(holder)), ..attempt };
+            result = self.ask(|reply| Ask::Claim(attempt, reply)).await;
         }
         if self.shared && result.is_ok() {
             for key in self.abandoned_keys().await {

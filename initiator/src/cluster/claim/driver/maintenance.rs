@@ -5,6 +5,7 @@ use lunkeep_common::scsi::persistent::BasicList;
 
 use super::metadata::Metadata;
 use super::reread::read_settled;
+use super::task::Attempt;
 use super::{ClaimError, Claimed};
 use crate::block::{BlockDevice as _, Io, IoError};
 use crate::cluster::claim::{ClaimKey, ClaimRecord, DiskLayout, Failure, KeyFlags, KeyKind, Layout};
@@ -45,7 +46,8 @@ impl Claimed {
             site.is_ok_and(|site| site.is_last_mib_for_sure())
         };
         self.exclusive("migrate")?;
-        let epoch = self.acquire_as(Some(DiskLayout::WholeDisk)).await?;
+        let epoch =
+            self.attempt(Attempt { layout: Some(DiskLayout::WholeDisk), ..Attempt::default() }).await?;
         if had_last_mib {
             self.vacate_last_mib().await.map_err(|error| failed("moving the old metadata", &error))?;
         }

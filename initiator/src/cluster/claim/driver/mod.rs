@@ -65,7 +65,7 @@ use crate::limits::CLAIM_EVENTS_KEPT;
 use doubt::Doubts;
 use local::LocalNode;
 use space::Space;
-use task::{Ask, Task};
+use task::{Ask, Attempt, Task};
 
 /// A claimed LUN. Cheap to clone. When the last handle is dropped it logs out, and the LUN stays reserved: [`Claimed::park`] first.
 #[derive(Clone, Debug)]
@@ -145,7 +145,7 @@ impl Claimed {
     /// # Errors
     /// [`ClaimError::Failed`] says who holds it, or what is wrong.
     pub async fn acquire(&self) -> Result<u32, ClaimError> {
-        self.acquire_as(None).await
+        self.attempt(Attempt::default()).await
     }
 
     /// As [`Claimed::acquire`], and takes it from an owner that takes part no more.
@@ -153,7 +153,8 @@ impl Claimed {
     /// # Errors
     /// [`ClaimError::Failed`].
     pub async fn take_over(&self, departure: Departure) -> Result<u32, ClaimError> {
-        self.ask(|reply| Ask::Claim(Some(departure), None, reply)).await
+        let attempt = Attempt { departure: Some(departure), ..Attempt::default() };
+        self.ask(|reply| Ask::Claim(attempt, reply)).await
     }
 
     /// Leaves the claim: requests under way end, the cache is flushed, the unit stays reserved for whoever comes next. Requests that come

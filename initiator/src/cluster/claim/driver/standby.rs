@@ -10,6 +10,7 @@ use lunkeep_common::scsi::persistent::{Key, ReadReservation, ReservationType};
 use tokio::time::{sleep, timeout};
 
 use super::detector::FailureDetector;
+use super::task::Attempt;
 use super::{ClaimError, Claimed};
 use crate::cluster::claim::{ClaimKey, Departure, Evidence, Failure, KeyKind};
 use crate::iscsi::commands::PersistentReadReservation;
@@ -75,21 +76,21 @@ impl Claimed {
     ) -> Result<u32, ClaimError> {
         let timeout = timeout.max(Self::STANDBY_TIMEOUT_MIN);
         let (mut dead, mut reported, mut failures) = (None, None, 0);
+        // Once for each holder, since the other contender may have died.
+        let mut defers = true;
         loop {
-            let attempt = match dead.take() {
-                Some(owner) => {
-                    report(StandbyEvent::TakingOver { owner });
-                    let reason = format!("no heartbeat for {timeout:?}");
-                    self.take_over(Departure::new(owner, Evidence::Cluster { reason })).await
-                }
-                None => self.acquire().await,
-            };
+            let departure = dead.take().map(|owner| {
+                report(StandbyEvent::TakingOver { owner });
+                Departure::new(owner, Evidence::Cluster { reason: format!("no heartbeat for {timeout:?}") })
+            });
+            let attempt = self.attempt(Attempt { departure, layout: None, defers }).await;
             let (holder, owner) = match attempt {
                 Err(ClaimError::Failed(Failure::Busy { holder })) => {
                     (holder, holder.filter(|&key| self.may_replace(key)))
                 }
                 Err(ClaimError::Failed(Failure::Namesake(other))) => (Some(other.key), None),
                 Err(ClaimError::Failed(Failure::LostRace { .. } | Failure::Sessions { .. })) => {
+                    defers = false;
                     sleep(RETRY).await;
                     self.back_off(timeout).await;
                     continue;
@@ -103,6 +104,7 @@ impl Claimed {
             };
             let waiting = StandbyEvent::Waiting { holder, replaceable: owner.is_some() };
             if reported.replace(waiting) != Some(waiting) {
+                defers = true;
                 report(waiting);
             }
             match owner {

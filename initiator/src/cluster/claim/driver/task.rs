@@ -24,10 +24,19 @@ use crate::iscsi::engine::let_go;
 
 type Reply<T> = oneshot::Sender<Result<T, ClaimError>>;
 
+/// The settings of one attempt at the claim.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Attempt {
+    pub(super) departure: Option<Departure>,
+    /// Overrides the configured layout.
+    pub(super) layout: Option<DiskLayout>,
+    /// See [`Machine::defer_to_contenders`].
+    pub(super) defers: bool,
+}
+
 /// What handles ask for.
 pub(super) enum Ask {
-    /// With a layout for this claim only.
-    Claim(Option<Departure>, Option<DiskLayout>, Reply<u32>),
+    Claim(Attempt, Reply<u32>),
     Leave(Option<Successor>, Reply<()>),
     Fence(Departure, Reply<()>),
 }
@@ -56,7 +65,7 @@ pub(super) struct Task {
     renewed: bool,
     /// Requests of before, which must end before a claim begins or is left.
     settling: Slot<()>,
-    claiming: Option<(Option<Departure>, Reply<u32>)>,
+    claiming: Option<(Attempt, Reply<u32>)>,
     /// This is not the first claim: a shared one gets another incarnation.
     claimed_before: bool,
     /// Requests wait for the first claim: nothing was sent yet.
@@ -217,10 +226,10 @@ impl Task {
     fn take(&mut self, ask: Ask) {
         let phase = self.machine.phase();
         match ask {
-            Ask::Claim(departure, layout, reply) => {
+            Ask::Claim(attempt, reply) => {
                 if matches!(phase, Phase::Idle | Phase::Lost) && self.claiming.is_none() {
-                    self.machine.set_layout(layout.unwrap_or(self.options.layout));
-                    self.claiming = Some((departure, reply));
+                    self.machine.set_layout(attempt.layout.unwrap_or(self.options.layout));
+                    self.claiming = Some((attempt, reply));
                     self.settle();
                 } else {
                     drop(reply.send(Err(ClaimError::Phase(phase))));
@@ -256,7 +265,7 @@ impl Task {
     /// Goes on with what waited for the end of the requests.
     async fn settled(&mut self) {
         match (self.machine.phase(), &self.claiming, &self.leaving) {
-            (Phase::Idle | Phase::Lost, Some((departure, _)), _) => {
+            (Phase::Idle | Phase::Lost, Some((attempt, _)), _) => {
                 if std::mem::replace(&mut self.claimed_before, true) {
                     match getrandom::u32() {
                         Ok(incarnation) => self.machine.set_incarnation(incarnation),
@@ -269,11 +278,14 @@ impl Task {
                         }
                     }
                 }
-                let begun = match departure {
+                let begun = match &attempt.departure {
                     Some(departure) => self.machine.take_over(departure),
                     None => self.machine.acquire(),
                 };
                 if begun.is_ok() {
+                    if attempt.defers {
+                        self.machine.defer_to_contenders();
+                    }
                     self.steps.lock().unwrap_or_else(PoisonError::into_inner).clear();
                     // Without a permit they wait.
                     self.lun.go_on_while(self.doubts.leave(None, self.heard)).await;

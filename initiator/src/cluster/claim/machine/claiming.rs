@@ -189,6 +189,9 @@ impl Machine {
         if view.namesake().is_some_and(|namesake| self.attempt.proof != Some(namesake.key)) {
             return self.withdraw(busy(view));
         }
+        if self.attempt.defers && self.key.is_none() && self.has_contender(view) {
+            return self.withdraw(Failure::LostRace { now: view.holder_key() });
+        }
         match self.wanted_layout().site(view, self.config.cluster, self.key, self.is_shared()) {
             Ok(site) => self.set_site(site),
             Err(reason) => return self.withdraw(Failure::Command { reason: reason.into() }),
@@ -213,6 +216,14 @@ impl Machine {
                 self.register(0);
             }
         }
+    }
+
+    /// Whether another node of this cluster is in the middle of an exclusive claim.
+    fn has_contender(&self, view: &View) -> bool {
+        let held = view.holder_key().and_then(|key| self.known(view, key)).map(|claim| claim.epoch);
+        let keys = view.keys.iter().filter_map(|&key| self.config.known(key));
+        keys.filter(|claim| claim.kind == KeyKind::Exclusive && claim.node != self.config.node)
+            .any(|claim| Some(claim.epoch) > held)
     }
 
     /// Who is registered, has not left, and is none of this cluster: its software and ours know nothing of each other.

@@ -133,6 +133,8 @@ pub(super) struct Attempt {
     pub(super) proof: Option<Key>,
     /// Nobody else's unit is taken, not even when it is parked.
     pub(super) directly: bool,
+    /// See [`Machine::defer_to_contenders`].
+    pub(super) defers: bool,
     /// Whose reservation we are after: a key, zero for all registrants, or nobody's.
     pub(super) taken: Option<Key>,
     /// A reservation that an earlier life of this node may have left to this nexus.
@@ -319,6 +321,12 @@ impl Machine {
     /// The phase, when there is a claim already.
     pub fn take_over(&mut self, departure: &Departure) -> Result<(), Phase> {
         self.begin(Some(departure.victim()), departure.is_direct())
+    }
+
+    /// Makes the attempt that has just begun fail with [`Failure::LostRace`](super::Failure::LostRace), without
+    /// changing anything, if another node has already registered for the next epoch.
+    pub(crate) const fn defer_to_contenders(&mut self) {
+        self.attempt.defers = true;
     }
 
     fn begin(&mut self, proof: Option<Key>, directly: bool) -> Result<(), Phase> {

@@ -334,6 +334,23 @@ fn cluster_takes_only_a_parked_default_claim_of_another_tag() {
 }
 
 #[test]
+fn deferring_attempt_leaves_the_lun_to_a_contender() {
+    let parked = key(1, KeyKind::Parked, 3);
+    for (defers, epoch, wins) in [(true, 4, false), (false, 4, true), (true, 3, true)] {
+        let mut bench =
+            Bench::used(&[(1, parked), (3, key(3, KeyKind::Exclusive, epoch))], Some((Some(1), KIND)));
+        let mut machine = machine(2);
+        machine.acquire().unwrap();
+        if defers {
+            machine.defer_to_contenders();
+        }
+        let lost = Event::Failed(Failure::LostRace { now: Some(parked) });
+        assert_eq!(bench.run(&mut machine), [if wins { Event::Owned { epoch: 4 } } else { lost }]);
+        assert_eq!(bench.sent.iter().any(|sent| matches!(sent, Command::RegisterAndIgnore { .. })), wins);
+    }
+}
+
+#[test]
 fn who_has_the_number_of_the_holder_waits_without_a_registration() {
     let theirs = key(7, KeyKind::Exclusive, 3);
     let mut bench = Bench::used(&[(1, theirs)], Some((Some(1), KIND)));
