@@ -10,15 +10,16 @@ use crate::iscsi::session::SubmitError;
 use crate::node::daemon::EndError;
 use crate::node::settings::LoadError;
 
-/// How a command ended, for the caller of the process. `--help` lists the same codes.
+/// The exit code of a command. `--help` lists the same codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
     /// Done.
     Success = 0,
-    /// A local failure, or an order that the cluster has not carried out.
+    /// A local failure, or a cluster command that did not take effect.
     Failure = 1,
-    /// A wrong command line or configuration, or a state folder that a node cannot use: the next start would end as well.
+    /// Invalid arguments or configuration, or a state directory that a node cannot use. A restart will not
+    /// help.
     Usage = 2,
     /// The portal or the node daemon is unreachable, timed out or is temporarily unavailable.
     Unreachable = 3,
@@ -26,9 +27,9 @@ pub enum Exit {
     Refused = 4,
     /// The device refused a command.
     Device = 5,
-    /// The session broke, or the cluster does not know whether an order is carried out.
+    /// The session broke, or the cluster could not confirm a command.
     Lost = 6,
-    /// A reservation of somebody else stands against it.
+    /// Another node's reservation conflicts with the command.
     Conflict = 7,
     /// The target failed a case of a conformance suite.
     Nonconforming = 8,
@@ -69,7 +70,7 @@ impl From<Exit> for ExitCode {
 pub struct Failure {
     /// The exit code.
     pub exit: Exit,
-    /// For a person: who is at fault and what to do.
+    /// What failed and what to do about it.
     pub message: String,
 }
 
@@ -88,7 +89,7 @@ impl Failure {
         Self { exit: Exit::Conflict, message: format!("{error}. {hint}") }
     }
 
-    /// The same failure, with what it was that failed before it.
+    /// Prefixes the message with the operation that failed.
     pub(super) fn while_doing(self, what: impl fmt::Display) -> Self {
         Self { message: format!("{what}: {}", self.message), ..self }
     }
@@ -108,7 +109,7 @@ impl From<Error> for Failure {
             Error::Login { .. } if error.is_transient() => Exit::Unreachable,
             Error::Login { .. } | Error::Redirects { .. } => Exit::Refused,
             Error::Command { .. } | Error::Task { .. } | Error::Text { .. } => Exit::Device,
-            // The target has asked for the end of the session, and that came before this.
+            // `Ending`: the target had requested a logout.
             Error::Lost { .. } | Error::Listing { .. } | Error::Submit(SubmitError::Ending) => Exit::Lost,
             Error::LoginConfig(_) => Exit::Usage,
             Error::Random(_) | Error::Submit(_) => Exit::Failure,

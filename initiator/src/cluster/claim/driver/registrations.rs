@@ -1,4 +1,4 @@
-//! Who is registered with a LUN, also where they are more than READ FULL STATUS can tell of.
+//! Reads a LUN's registrations, even if they are too many for READ FULL STATUS.
 
 use crate::block::Lun;
 use crate::cluster::claim::{Registrations, View};
@@ -23,7 +23,8 @@ pub(super) async fn read(lun: &Lun) -> Result<Registrations, Error> {
     Err(too_many)
 }
 
-/// Who holds the LUN and who is registered, past unit attentions; the requests and the claim are told of them.
+/// Reads the holder and the registrations. Unit attentions are passed to the claim, and the command is
+/// repeated.
 ///
 /// # Errors
 /// [`Error`].

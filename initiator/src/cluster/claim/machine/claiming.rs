@@ -1,4 +1,4 @@
-//! From the first look to the claim: register, win, reset, purge, record, confirm.
+//! Acquires a claim: inspect, register, reserve, reset, remove other keys, record the epoch, confirm.
 
 use lunkeep_common::claim_format::ClaimRecord;
 use lunkeep_common::scsi::persistent::{Key, ReservationType};
@@ -50,11 +50,11 @@ impl Machine {
                 }
                 Err(error) => self.withdraw(error.into()),
             },
-            // Its holder lets nobody read, and it is read after the win.
+            // The holder's reservation blocks reads, so the record is read after the takeover.
             (Step::ReadEpoch, Answer::Conflict) if self.attempt.taken.is_some_and(|key| key != Key(0)) => {
                 self.register(0);
             }
-            // Somebody reserved the unit in between.
+            // Another node has reserved the LUN since it was inspected.
             (Step::ReadEpoch, Answer::Conflict) => self.another_round(),
 
             (Step::Register, Answer::Good) if !self.fit => self.probe(),
@@ -74,7 +74,7 @@ impl Machine {
             (Step::StillLeft, Answer::Status(_)) => self.another_round(),
 
             (Step::Win, Answer::Good) => self.won(),
-            // Another was faster to open the unit to all, and who is registered holds it too.
+            // Another node made the shared reservation first. Every registrant holds it too.
             (Step::Win, Answer::Conflict) if matches!(self.config.mode, Mode::Shared { .. }) => {
                 (self.attempt.taken, self.attempt.inherited) = (None, Some(Key(0)));
                 self.another_round();
@@ -89,7 +89,7 @@ impl Machine {
             (Step::Reset, Answer::NotSupported) => self.unfit("it has no LOGICAL UNIT RESET"),
 
             (Step::Survey, Answer::Status(status)) => self.survey(&self.view(&status)),
-            // A conflict is a key that is gone, or our own: the last look tells.
+            // A conflict means that the victim's key or ours is gone. The final check finds out which.
             (Step::Purge, Answer::Good | Answer::Conflict) => self.purge(),
             (Step::ReadRecord, Answer::Block(block)) => self.number(block),
             // Nodes may have joined with the other layout in the meantime.
@@ -119,7 +119,7 @@ impl Machine {
         }
     }
 
-    /// A session of the attempt was lost, and there is a new one: what became of the last command is not known.
+    /// Continues on a new session. The outcome of the last command is unknown.
     pub(super) fn try_again(&mut self) {
         self.attempt.sessions += 1;
         let times = self.attempt.sessions;
@@ -130,11 +130,11 @@ impl Machine {
         }
     }
 
-    /// Nobody knows who used the unit, and all who did are to be shut out.
+    /// The target has lost its reservations, so all former users are fenced.
     fn replace_lost(&mut self) {
         let (kind, epoch) = match self.config.mode {
             Mode::Shared { incarnation } => (KeyKind::Shared, incarnation),
-            // The claim record tells more.
+            // The epoch is corrected from the claim record later.
             Mode::Exclusive { .. } => (KeyKind::Exclusive, 1),
         };
         self.set_site(self.wanted_layout().first_site());
@@ -179,11 +179,11 @@ impl Machine {
         }
     }
 
-    /// Whose the unit is, and whether we may go for it.
+    /// Decides from the current holder whether and how to claim the LUN.
     fn decide(&mut self, view: &View) {
         let joined = self.attempt.inherited.is_some() && matches!(self.config.mode, Mode::Shared { .. });
         if self.holds(view) {
-            // An answer was lost, and the unit is ours.
+            // A response was lost, but the command succeeded.
             return if joined { self.tidy(view) } else { self.won() };
         }
         if view.namesake().is_some_and(|namesake| self.attempt.proof != Some(namesake.key)) {
@@ -202,16 +202,16 @@ impl Machine {
         let stranger = self.kept_out_by(view);
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
-            // Somebody has had it since. Its epoch would not show that: who shares a unit leaves no record.
+            // Another node has used the LUN since. Shared claims have no epoch that would show it.
             Holder::AllRegistrants { .. } if self.attempt.directly => {
                 self.withdraw(Failure::LostRace { now: view.keys.first().copied() });
             }
-            // Not as we share it, if we do.
+            // Shared, but with another reservation type than ours.
             Holder::AllRegistrants { kind: held } if held != kind => self.challenge_all(view, held),
             _ if stranger.is_some() => self.withdraw(Failure::Busy { holder: stranger }),
             Holder::None => self.send(Step::ReadEpoch, Command::ReadRecord),
             Holder::AllRegistrants { .. } => {
-                // Whoever registers is a holder.
+                // Registering is enough to become a holder.
                 self.attempt.inherited = Some(Key(0));
                 self.register(0);
             }
@@ -226,26 +226,27 @@ impl Machine {
             .any(|claim| Some(claim.epoch) > held)
     }
 
-    /// Who is registered, has not left, and is none of this cluster: its software and ours know nothing of each other.
+    /// The unparked registrations of other clusters and other software, which do not coordinate with us.
     fn strangers(&self, view: &View) -> impl Iterator<Item = Key> {
-        // By force all of them go: whose registration looks as if its claim was left may use the unit.
+        // A forced claim removes them all: a foreign key may only look parked.
         let left =
             |key| !self.is_forced() && view.claim(key).is_some_and(|known| known.kind == KeyKind::Parked);
         view.keys.iter().copied().filter(move |&key| self.config.known(key).is_none() && !left(key))
     }
 
-    /// Whether others than nodes of this cluster are to be shut out.
+    /// Whether the attempt may fence registrants from outside this cluster.
     fn is_forced(&self) -> bool {
         self.attempt.proof.is_some_and(|victim| self.config.known(victim).is_none())
     }
 
-    /// A stranger who uses the unit, and whom nobody wants shut out. Who was shut out already, by the holder that we follow, is not let in
-    /// again, and keeps nobody out.
+    /// A foreign registrant that blocks this attempt. One that the previous holder had already excluded has
+    /// no access, and blocks nothing.
     fn kept_out_by(&self, view: &View) -> Option<Key> {
         self.strangers(view).next().filter(|_| !self.is_forced() && self.attempt.taken.is_none())
     }
 
-    /// Whether all who shared the unit have left it. Who tries to get it alone does not use it yet.
+    /// Whether all nodes that shared the LUN have parked it. A contender for an exclusive claim is not a user
+    /// yet.
     fn all_left(&self, view: &View) -> bool {
         let left = |key| self.config.known(key).is_some_and(|key| key.kind != KeyKind::Shared);
         matches!(view.holder, Holder::AllRegistrants { .. }) && view.keys.iter().copied().all(left)
@@ -255,7 +256,7 @@ impl Machine {
         self.config.known(key).is_some_and(|key| key.kind == KeyKind::Parked)
     }
 
-    /// The unit is held with `key`.
+    /// Continues an attempt on a LUN whose single holder has `key`.
     fn challenge(&mut self, view: &View, key: Key) {
         let known = self.known(view, key);
         // Another nexus with our number has the same key.
@@ -272,12 +273,12 @@ impl Machine {
         }
         match known {
             Some(known) => self.register(if known.kind == KeyKind::Shared { 0 } else { known.epoch }),
-            // Of a foreign key nothing follows, and the unit may have been used for something else.
+            // A foreign key has no epoch, and the LUN may have been used for something else.
             None => self.send(Step::ReadEpoch, Command::ReadRecord),
         }
     }
 
-    /// All who are registered hold the unit, with a reservation of type `held`.
+    /// Continues an attempt on a LUN with an all-registrants reservation of type `held`.
     fn challenge_all(&mut self, view: &View, held: ReservationType) {
         if !self.all_left(view) && self.attempt.proof != Some(Key(0)) {
             return self.withdraw(Failure::Busy { holder: None });
@@ -286,7 +287,7 @@ impl Machine {
         if held.admits_reads() {
             self.send(Step::ReadEpoch, Command::ReadRecord);
         } else {
-            // It is read after the win.
+            // The record is read after the takeover.
             self.register(0);
         }
     }
@@ -298,7 +299,7 @@ impl Machine {
 
     fn may_take(&self, view: &View, key: Key) -> bool {
         let Attempt { proof, directly, .. } = self.attempt;
-        // An earlier life or attempt of this node holds it through another target port.
+        // An earlier run or attempt of this node holds it through another target port.
         if view.is_held_elsewhere()
             && self.known(view, key).is_some_and(|known| known.node == self.config.node)
         {
@@ -320,7 +321,7 @@ impl Machine {
         let Some(epoch) = epoch else { return self.withdraw(Failure::NoEpochLeft) };
         let key = self.key_of(kind, epoch);
         if kind == KeyKind::Shared && self.key.is_some_and(|own| same_claim(own, key)) {
-            // Registered before in this attempt. If it is gone somebody has shut us out, and what was done to this key stays done.
+            // This attempt has registered before. If the key is gone it was fenced, and must not come back.
             return if self.attempt.registered && self.key == Some(key) {
                 self.registered();
             } else {
@@ -340,7 +341,7 @@ impl Machine {
     fn registered(&mut self) {
         match (self.attempt.inherited, self.attempt.taken, self.key) {
             (Some(_), _, _) => self.send(Step::Inherit, Command::ReadFullStatus),
-            // Zero stands for whoever is registered when it arrives, also for one who has begun to share the unit since the look.
+            // Key zero preempts all registrants, including any that joined since the LUN was inspected.
             (None, Some(Key(0)), _) if self.attempt.proof != Some(Key(0)) => {
                 self.send(Step::StillLeft, Command::ReadFullStatus);
             }
@@ -352,7 +353,7 @@ impl Machine {
         }
     }
 
-    /// A reservation that this nexus had stays, under the new key; one of another nexus of this node does not come along.
+    /// A reservation of this nexus continues under the new key. One of another nexus of this node does not.
     fn inherit(&mut self, view: &View) {
         let exclusive = matches!(self.config.mode, Mode::Exclusive { .. });
         if self.holds(view) {
@@ -367,7 +368,8 @@ impl Machine {
         }
     }
 
-    /// The unit is ours by an earlier claim of another mode: a holder that preempts itself changes the type (SPC-4 §5.13.11.2.3).
+    /// Whether an earlier claim of another mode holds the LUN on this nexus. A holder that preempts itself
+    /// changes the type (SPC-4 §5.13.11.2.3).
     fn has_other_type(&self, view: &View) -> bool {
         view.is_ours() && view.holder_key() == self.key
     }
@@ -380,7 +382,8 @@ impl Machine {
         }
     }
 
-    /// The reservation is ours. Commands that the target began while nobody held the unit, or whose abort it forgot, are ended now.
+    /// The reservation is ours. The reset aborts commands that began while the LUN was unreserved, and any
+    /// that the target failed to abort.
     fn won(&mut self) {
         self.send(Step::Reset, Command::LogicalUnitReset);
     }
@@ -400,8 +403,8 @@ impl Machine {
         }
     }
 
-    /// Ends the registrations of strangers, and those that others have left parked. Each of these held the unit for all, so that they could
-    /// not end it themselves: of several who leave at a time nobody would have been the last. We are registered, and the unit stays reserved.
+    /// Removes foreign and parked registrations from a shared LUN. Nodes park instead of unregistering,
+    /// because the reservation would end if all left at once. Our registration now keeps it.
     fn tidy(&mut self, view: &View) {
         if let Some(stranger) = self.kept_out_by(view) {
             return self.withdraw(Failure::Busy { holder: Some(stranger) });
@@ -413,7 +416,7 @@ impl Machine {
         if view.keys.iter().any(other_layout) {
             return self.withdraw(Failure::LostRace { now: None });
         }
-        // After a cut we come back as one of several.
+        // After a reconnection the attempt continues as one of the holders.
         self.attempt.inherited = Some(Key(0));
         let parked = view.keys.iter().copied().filter(|&key| self.is_parked(key));
         let own = self.left_elsewhere(view).filter(|&key| !self.is_parked(key));
@@ -422,7 +425,8 @@ impl Machine {
         if self.attempt.strangers.is_empty() && self.layout.is_none() { self.own() } else { self.purge() }
     }
 
-    /// Keys that earlier lives or attempts of this node left at other target ports. No login here has ended their commands.
+    /// Keys that earlier runs or attempts of this node left at other target ports. Our login has not aborted
+    /// their commands.
     fn left_elsewhere(&self, view: &View) -> impl Iterator<Item = Key> {
         let is_own = |&key: &Key| self.config.known(key).is_some_and(|known| known.node == self.config.node);
         view.elsewhere().map(|(_, key)| key).filter(is_own)
@@ -430,7 +434,7 @@ impl Machine {
 
     fn purge(&mut self) {
         match (self.attempt.strangers.pop(), self.config.mode, self.key) {
-            // It may belong to a node that is about to join again, whose commands are to be answered.
+            // Without abort: its node may be joining again, and needs the responses to its commands.
             (Some(victim), Mode::Shared { .. }, Some(own)) if self.is_parked(victim) => {
                 let kind = self.config.mode.kind();
                 self.send(Step::Purge, Command::Preempt { own, victim, kind });
@@ -443,7 +447,7 @@ impl Machine {
         }
     }
 
-    /// The claim record as the owner reads it: nobody else can write it now.
+    /// Chooses the epoch from the claim record, which no other node can write now.
     fn number(&mut self, block: Vec<u8>) {
         let last = match ClaimRecord::decode(&block) {
             Ok(record) => record,
@@ -452,7 +456,7 @@ impl Machine {
         self.attempt.block = block;
         self.adopt_site();
         let Some(own) = self.key else { return self.another_round() };
-        // A record with our key may be of an earlier claim: other software that had the unit in between has hidden its epoch.
+        // A record with our key may be from an earlier claim, if other software held the LUN in between.
         let behind = last.filter(|last| Some(last.key) != self.attempt.recorded && last.epoch >= self.epoch);
         let (kind, epoch) = match behind {
             _ if self.is_shared() => (KeyKind::Shared, Some(self.epoch)),
@@ -509,7 +513,7 @@ impl Machine {
         self.withdraw(Failure::Unfit { reason: reason.into() });
     }
 
-    /// Takes the attempt back: a registration is removed where it holds nothing, and parked where it may.
+    /// Withdraws the attempt. Our registration is removed, or parked if it may hold the reservation.
     fn withdraw(&mut self, failure: Failure) {
         if self.key.is_none() {
             return self.fail(failure);
@@ -547,7 +551,7 @@ impl Machine {
     }
 }
 
-/// Why nobody else gets a unit.
+/// The failure for a LUN that is in use.
 fn busy(view: &View) -> Failure {
     let busy = Failure::Busy { holder: view.holder_key() };
     view.namesake().cloned().map_or(busy, Failure::Namesake)

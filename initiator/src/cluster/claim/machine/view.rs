@@ -1,4 +1,4 @@
-//! Registrations and reservation as a claim looks at them.
+//! A claim's interpretation of a LUN's registrations and reservation.
 
 use std::num::NonZeroU16;
 
@@ -14,12 +14,12 @@ use crate::cluster::keys::{ClaimKey, KeyKind, Peers, is_handed_over};
 /// The cluster tag of `lunkeep-initiator claim` and the library, unless another is given.
 pub(crate) const DEFAULT_CLUSTER: NonZeroU16 = NonZeroU16::new(0x1ee7).unwrap();
 
-/// Who is registered with a unit.
+/// The registrations of a LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Registrations {
-    /// What READ FULL STATUS says.
+    /// The response to READ FULL STATUS.
     Each(FullStatus),
-    /// They are more than it can tell of, and all of them hold the unit: whose a key is does not matter then.
+    /// Too many for READ FULL STATUS. All of them hold the reservation, so their ports do not matter.
     All {
         /// Type of the reservation.
         kind: ReservationType,
@@ -29,7 +29,8 @@ pub enum Registrations {
 }
 
 impl Registrations {
-    /// What READ KEYS and then READ RESERVATION say; `None` where that does not do: there is one holder or none, or there were changes in between.
+    /// Combines READ KEYS and a later READ RESERVATION. Returns `None` unless all registrants hold the
+    /// reservation and nothing changed in between.
     #[must_use]
     pub fn of_keys(read: ReadKeys, reservation: ReadReservation) -> Option<Self> {
         let kind = reservation.held.map(|held| held.kind).filter(|kind| kind.is_all_registrants())?;
@@ -37,7 +38,7 @@ impl Registrations {
     }
 }
 
-/// Who holds a unit.
+/// The holder of a LUN's reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder {
     /// Nobody.
@@ -49,27 +50,27 @@ pub enum Holder {
         /// Type of the reservation.
         kind: ReservationType,
     },
-    /// Everyone who is registered.
+    /// All registrants.
     AllRegistrants {
         /// Type of the reservation.
         kind: ReservationType,
     },
 }
 
-/// A unit's registrations and reservation.
+/// A LUN's registrations and reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// Who holds it.
+    /// The reservation's holder.
     pub holder: Holder,
     /// The keys that are registered, each once.
     pub keys: Vec<Key>,
-    /// Who holds it is, or may be, the port that looks.
+    /// The local port is the holder, or may be.
     ours: bool,
     /// See [`View::namesake`].
     namesake: Option<Namesake>,
     /// See [`View::is_offered`].
     offered: bool,
-    /// Where the target tells the nexuses of the port that looks apart.
+    /// Set if the target's report distinguishes the local port's nexuses.
     own: Option<OwnNexuses>,
 }
 
@@ -84,7 +85,7 @@ struct OwnNexuses {
     holds_elsewhere: bool,
 }
 
-/// Who holds a unit with a key of this cluster, and is none of its nodes: another cluster has the same tag.
+/// A holder that has this cluster's tag but is not one of its nodes: another cluster uses the same tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namesake {
     /// Its key.
@@ -94,13 +95,13 @@ pub struct Namesake {
 }
 
 impl View {
-    /// What `registrations` say.
+    /// Interprets `registrations`.
     #[must_use]
     pub fn of(registrations: &Registrations) -> Self {
         Self::from(registrations, None)
     }
 
-    /// What `registrations` say to `port`.
+    /// Interprets `registrations` for the local `port`.
     pub(super) fn from(registrations: &Registrations, port: Option<&InitiatorPort>) -> Self {
         let unique = |mut keys: Vec<Key>| {
             keys.sort_unstable();
@@ -138,7 +139,7 @@ impl View {
         Self { holder, keys, ours, namesake: None, offered: false, own: None }
     }
 
-    /// Narrows "the port that looks" to its nexus with `target_port`. Does nothing if the target leaves the ISID out of its report.
+    /// Narrows the local port to its nexus with `target_port`. Does nothing if the target omits ISIDs.
     pub(super) fn locate(&mut self, status: &Registrations, port: &InitiatorPort, target_port: u16) {
         let Registrations::Each(status) = status else { return };
         let mut own = OwnNexuses::default();
@@ -161,7 +162,7 @@ impl View {
         self.own = Some(own);
     }
 
-    /// The key of the nexus that looks.
+    /// The key of the local nexus.
     pub(super) fn key_here(&self) -> Option<Key> {
         self.own.as_ref()?.here
     }
@@ -178,7 +179,8 @@ impl View {
 
     /// Looks for a [`Namesake`] of `cluster`, whose nodes are `peers`.
     ///
-    /// Where many share a unit, programs beside the nodes do so from ports of their own. Then a node of the cluster is there too.
+    /// Other programs join a shared LUN from their own ports. They are accepted if a node of the cluster is
+    /// registered too.
     pub(super) fn among(self, status: &Registrations, cluster: NonZeroU16, peers: &Peers) -> Self {
         let Registrations::Each(status) = status else { return self };
         let holders = status.registrants.iter().filter(|one| one.holds.is_some_and(Mode::has));
@@ -205,7 +207,8 @@ impl View {
         self.offered
     }
 
-    /// Another cluster with the same tag that has the unit, where it is known which ports the nodes of this one have.
+    /// The holder, if it belongs to another cluster with the same tag. Needs the ports of this cluster's
+    /// nodes.
     #[must_use]
     pub const fn namesake(&self) -> Option<&Namesake> {
         self.namesake.as_ref()
@@ -217,9 +220,9 @@ impl View {
         self.keys.contains(&key)
     }
 
-    /// What `key` stands for. Other software has keys of its own, and some look like those of claims: where the reservation is of a type
-    /// that no claim has, nothing is read from them, nor from that of a [`Namesake`]. And none says that a claim was left where nobody holds the
-    /// unit: who leaves keeps it reserved.
+    /// The claim that `key` stands for. Keys of other software can look like claims, so there is none if the
+    /// reservation has a type that claims do not use, or if the key is a [`Namesake`]'s. A key counts as
+    /// parked only on a reserved LUN, because parking keeps the reservation.
     #[must_use]
     pub fn claim(&self, key: Key) -> Option<ClaimKey> {
         let is_namesakes = self.namesake.as_ref().is_some_and(|namesake| namesake.key == key);
@@ -230,7 +233,7 @@ impl View {
         })
     }
 
-    /// Whether `key` holds the unit, from the port that looks, with a reservation of type `kind`.
+    /// Whether the local port holds a reservation of type `kind` with `key`.
     #[must_use]
     pub fn holds(&self, key: Key, kind: ReservationType) -> bool {
         match self.holder {
@@ -241,7 +244,7 @@ impl View {
         }
     }
 
-    /// Whether the port that looks holds the unit, alone or with others.
+    /// Whether the local port holds the reservation, alone or with others.
     pub(super) const fn is_ours(&self) -> bool {
         self.ours
     }
