@@ -2,7 +2,6 @@
 
 use std::num::NonZeroU16;
 
-use lunkeep_common::claim_format::KeyFlags;
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::persistent::{
     AnyTransportId, FullStatus, Key, ReadKeys, ReadReservation, Registrant, ReservationType, TransportId,
@@ -195,14 +194,12 @@ impl View {
             let claim = self.claim(one.key).filter(|claim| claim.cluster == DEFAULT_CLUSTER);
             one.holds.is_some_and(|kind| !kind.is_all_registrants())
                 && claim.is_some_and(|claim| is_handed_over(claim, &one.transport_id))
-                && !KeyFlags::of(one.key).heartbeat
         });
         Self { namesake, offered, ..self }
     }
 
     /// Whether a cluster may take the LUN whatever its tag: a `claim` command with the default tag and node
-    /// number has parked it, for example after formatting it. A claim with standbys offers nothing, because the
-    /// LUN is then only between two of its owners.
+    /// number has parked it, for example after formatting it.
     pub(super) const fn is_offered(&self) -> bool {
         self.offered
     }

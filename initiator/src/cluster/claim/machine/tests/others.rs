@@ -310,7 +310,7 @@ fn a_cluster_takes_what_an_operator_hands_over() {
 
 #[test]
 fn cluster_takes_only_a_parked_default_claim_of_another_tag() {
-    use crate::cluster::claim::{DEFAULT_CLUSTER, KeyFlags};
+    use crate::cluster::claim::DEFAULT_CLUSTER;
     let node = NodeId::of_name(&port(9).name);
     let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };
     let takes = |theirs: Key, peers| {
@@ -321,13 +321,10 @@ fn cluster_takes_only_a_parked_default_claim_of_another_tag() {
     };
     assert!(takes(offered.key(), Some(peers(0))));
     assert!(!takes(offered.key(), None), "another `claim` command");
-    let mut with_standbys = KeyFlags::default();
-    with_standbys.heartbeat = true;
     for refused in [
         ClaimKey { kind: KeyKind::Exclusive, ..offered }.key(),
         ClaimKey { cluster: 0xbeef.try_into().unwrap(), ..offered }.key(),
         ClaimKey { node: id(1), ..offered }.key(),
-        offered.key_with(with_standbys),
     ] {
         assert!(!takes(refused, Some(peers(0))), "{refused}");
     }
