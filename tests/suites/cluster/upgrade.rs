@@ -30,9 +30,17 @@ pub(super) fn released(release: &str, commit: &str) -> Option<Programs> {
     Some(Programs { target: program("lunkeep-target"), initiator: program("lunkeep-initiator") })
 }
 
+/// The programs of the latest release, as for [`released`].
+pub(crate) fn last_release() -> Option<Programs> {
+    released("0.1.1", "1321604")
+}
+
 fn build(release: &str, commit: &str) -> Option<PathBuf> {
     let source = foreign::root().join(".build/released").join(release);
     std::fs::create_dir_all(&source).unwrap();
+    // Several tests need the same release.
+    let lock = std::fs::File::create(source.join("build.lock")).unwrap();
+    lock.lock().unwrap();
     let archive = source.join("source.tar");
     let mut git = Command::new("git");
     git.current_dir(foreign::root()).args(["archive", commit, "--output"]).arg(&archive);

@@ -4,7 +4,8 @@
 //! A connection is about one claim: the helper's, which continues the one that the owner names. So no request needs to say whose it is, and none of
 //! another claim is taken: when the helper has lost it, the connection ends.
 
-mod sealed;
+mod channel;
+mod legacy;
 
 use std::collections::HashMap;
 use std::io;
@@ -25,7 +26,7 @@ use crate::cluster::membership::Secret;
 use crate::cluster::redirect::{Continued, Refusal};
 use crate::limits::{CLAIM_LIMIT, HELP_SILENCE, HELPED_MAX, PLEA_LEN_MAX};
 use crate::nbd::Remote;
-use sealed::{Side, secure};
+use channel::{Side, secure};
 
 /// What an owner asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

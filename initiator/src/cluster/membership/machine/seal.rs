@@ -36,6 +36,12 @@ impl Secret {
         Self::keyed(&self.code(parts))
     }
 
+    /// Derives a key for another protocol. `label` must not be a message that is signed elsewhere.
+    #[cfg(feature = "node")]
+    pub(crate) fn export_key(&self, label: &str) -> zeroize::Zeroizing<[u8; 32]> {
+        self.code(&[label.as_bytes()]).into()
+    }
+
     /// Appends the code.
     pub fn seal(&self, datagram: &mut Vec<u8>) {
         let code = self.code(&[datagram]);
