@@ -162,6 +162,10 @@ pub const CLAIM_EVENTS_KEPT: usize = 256;
 /// Nodes per cluster. A heartbeat lists all of them and must fit in one Ethernet frame.
 pub const NODES_MAX: usize = 64;
 
+/// Earlier installations of each node whose claims the cluster still recognises. Every report lists them.
+#[cfg(feature = "node")]
+pub(crate) const FORMER_ORIGINS_MAX: usize = 4;
+
 /// Networks between nodes. Each heartbeat is sent on all of them.
 pub const NETWORKS_MAX: u8 = 8;
 

@@ -12,6 +12,7 @@ mod cluster {
     pub(crate) mod postgresql;
     pub(crate) mod processes;
     pub(crate) mod redirect;
+    pub(crate) mod reinstall;
     pub(crate) mod relay_upgrade;
     pub(crate) mod runaways;
     pub(crate) mod shapes;

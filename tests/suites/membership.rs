@@ -10,10 +10,15 @@ use lunkeep_tests::report::full;
 use lunkeep_tests::simulation::MS;
 use lunkeep_tests::simulation::runs::{hold, missed};
 
-use world::{ALL_FAULTS, Plan, RESTARTS, Sabotage, run};
+use world::{ALL_FAULTS, Plan, REINSTALLS, RESTARTS, Sabotage, TIES, run};
 
-const NONE: Sabotage =
-    Sabotage { forgets_rounds: false, blind_writes: false, clock_stops: false, forgets_records: false };
+const NONE: Sabotage = Sabotage {
+    forgets_rounds: false,
+    blind_writes: false,
+    clock_stops: false,
+    forgets_records: false,
+    skips_recovery: false,
+};
 
 /// How long things go wrong.
 const UNTIL: u64 = 20_000 * MS;
@@ -62,6 +67,33 @@ fn a_half_goes_on_alone_whenever_the_other_one_dies_and_a_node_that_starts_again
     ] {
         hold("membership of halves", name, [12, 2_000], |seed| run(plan, seed));
     }
+}
+
+#[test]
+fn reinstalled_nodes_rejoin_without_a_second_view() {
+    for (nodes, coordinators, faults) in [
+        (2, 1, TIES),
+        (2, 3, REINSTALLS),
+        (3, 0, REINSTALLS),
+        (4, 3, REINSTALLS),
+        (4, 1, TIES),
+        (5, 0, REINSTALLS),
+    ] {
+        let row = format!("{nodes} nodes, {coordinators} coordinators");
+        let total = hold("membership with lost state", &row, [4, 3_000], |seed| {
+            let timing = if seed.is_multiple_of(4) { Timing::AGGRESSIVE } else { Timing::DEFAULT };
+            run(Plan { nodes, coordinators, timing, faults, ..TWO_NODES }, seed)
+        });
+        assert!(total["reinstalls"] > 0, "{row}: {total}");
+    }
+}
+
+#[test]
+fn voting_without_recovery_splits_the_cluster() {
+    let sabotage = Sabotage { skips_recovery: true, ..NONE };
+    let plan = Plan { timing: Timing::DEFAULT, faults: TIES, sabotage, ..TWO_NODES };
+    let title = "membership: runs until the oracle misses a safeguard";
+    missed(title, "a reinstalled node votes at once", "V1", |seed| run(plan, seed));
 }
 
 const SABOTAGES: [(&str, Sabotage, u16, u8); 4] = [

@@ -146,9 +146,9 @@ impl From<LoadError> for Failure {
 impl From<EndError> for Failure {
     fn from(error: EndError) -> Self {
         let exit = match error {
-            EndError::Wrong(_) => Exit::Usage,
+            EndError::Wrong(_) | EndError::Usurped { .. } => Exit::Usage,
             EndError::Hurried => Exit::Lost,
-            EndError::Local(_) | EndError::Usurped { .. } => Exit::Failure,
+            EndError::Local(_) => Exit::Failure,
         };
         Self { exit, message: error.to_string() }
     }

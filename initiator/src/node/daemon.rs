@@ -56,10 +56,10 @@ pub enum EndError {
     /// Something that it was given is wrong, and would be at the next start.
     #[error("{0}")]
     Wrong(String),
-    /// Another machine uses this node's number, or its state folder is older than it should be.
+    /// Another machine is running as this node.
     #[error(
-        "other nodes have seen a later incarnation of this node ({known}): another machine uses its number, or the \
-         state directory was restored from a copy"
+        "another machine is running as this node (incarnation {known}). To replace it, stop it and start this \
+         one again. To add this machine as a new node, give it its own [[node]] and an empty state directory"
     )]
     Usurped {
         /// The life that they know.
@@ -167,6 +167,27 @@ pub(crate) async fn serve(
     let state = StateFolder::open(&initiator_folder(&folder))?;
     let log = folder.join("events.jsonl");
     let journal = Arc::new(Journal::open(&log, &cluster.name_of(node)).map_err(|error| at(&log, &error))?);
+    let sockets = Sockets::make(&folder, &std::env::temp_dir())?;
+
+    let (crews_in, mut crews) = mpsc::unbounded_channel();
+    let (storage_in, mut storage) = mpsc::unbounded_channel();
+    let place = StorageContext {
+        cluster: Arc::clone(&cluster),
+        node,
+        state,
+        initiator: cluster.nodes.get(&node).and_then(|node| node.initiator.clone()),
+        sockets: sockets.path().to_owned(),
+        secret: secret(&cluster)?,
+        peers: Peers::default(),
+    };
+    let luns = cluster.groups.iter().map(|group| group.luns.len()).sum::<usize>();
+    let (_path_slots, coordinators) =
+        coordinators(&place, u16::try_from(luns).unwrap_or(u16::MAX)).map_err(EndError::Local)?;
+    let (member, mut events) =
+        Member::start(member_config(&cluster, node, place.secret.clone(), memory, coordinators))
+            .map_err(|error| local(&error))?;
+    // A clone would close its original's sessions, and on the same host kill the processes in its cgroups.
+    member.check_unique().await.map_err(|known| EndError::Usurped { known })?;
     // Nothing else runs yet, and nothing may before what an earlier life has left is dead.
     let cgroups = Cgroups::open(&folder);
     let kept = match &cgroups {
@@ -181,19 +202,6 @@ pub(crate) async fn serve(
     {
         log_cleanup(&journal, &group, &outcome);
     }
-    let sockets = Sockets::make(&folder, &std::env::temp_dir())?;
-
-    let (crews_in, mut crews) = mpsc::unbounded_channel();
-    let (storage_in, mut storage) = mpsc::unbounded_channel();
-    let place = StorageContext {
-        cluster: Arc::clone(&cluster),
-        node,
-        state,
-        initiator: cluster.nodes.get(&node).and_then(|node| node.initiator.clone()),
-        sockets: sockets.path().to_owned(),
-        secret: secret(&cluster)?,
-        peers: Peers::default(),
-    };
     let origin = place.state.origin(place.initiator.as_ref());
     wishes.set_origin(node, origin);
     let mut slots = Vec::new();
@@ -219,10 +227,6 @@ pub(crate) async fn serve(
     }
     let exporter = Exporter::bind(cluster.metrics(node)).await.map_err(EndError::Local)?;
     let _relay = listen(&place, &slots).await?;
-    let (_path_slots, coordinators) = coordinators(&place, path_slot).map_err(EndError::Local)?;
-    let (member, mut events) =
-        Member::start(member_config(&cluster, node, place.secret.clone(), memory, coordinators))
-            .map_err(|error| local(&error))?;
     slots.iter_mut().filter(|slot| slot.storage.is_some()).for_each(|slot| slot.group.clean());
     // Last, so that a start that fails does not leave it armed.
     let watchdog =
@@ -398,7 +402,7 @@ impl Daemon {
             let name = self.cluster.name_of(node);
             let before = known.map(|(_, report)| report.as_ref().map(|report| report.config));
             let config = report.as_ref().map(|report| report.config);
-            if config != Some(self.report.config) && before != Some(config) {
+            if config != Some(self.checksum) && before != Some(config) {
                 let what = if config.is_some() {
                     "has a different configuration"
                 } else {
@@ -417,6 +421,7 @@ impl Daemon {
         let older =
             self.reports.iter().filter(|(_, (_, report))| report.is_some()).map(|(node, _)| (*node, None));
         let known = self.wishes.origins().map(|(node, origin)| (node, Some(origin)));
+        self.peers.set_former(self.wishes.former_origins());
         self.peers.learn(older.chain(known).collect());
     }
 

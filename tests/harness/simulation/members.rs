@@ -67,6 +67,11 @@ impl Members {
         (member.machine, member.due) = (Some(machine), 0);
     }
 
+    /// The content of a node's state file.
+    pub fn durable(&mut self, node: usize) -> &mut Option<Durable> {
+        &mut self.members[node].durable
+    }
+
     /// A node is gone.
     pub fn stop(&mut self, node: usize) {
         self.members[node].machine = None;

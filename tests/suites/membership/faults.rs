@@ -1,5 +1,6 @@
 //! What goes wrong: partitions of every shape, loss, delay, pauses, crashes, a power cut for all, coordinators out of reach.
 
+use lunkeep_initiator::cluster::membership::Durable;
 use lunkeep_tests::simulation::MS;
 
 use super::{Event, World};
@@ -8,8 +9,43 @@ use super::{Event, World};
 pub(crate) const ALL_FAULTS: (u64, u64) = (0, 16);
 /// A node starts again at once, and not everybody hears it.
 pub(crate) const RESTARTS: (u64, u64) = (0, 0);
+/// Every fault, and often a node that loses its state.
+pub(crate) const REINSTALLS: (u64, u64) = (0, 22);
+/// A node loses its state while the coordinators are out of date, and returns into a partition.
+pub(crate) const TIES: (u64, u64) = (22, 22);
 
 impl World {
+    /// Splits the cluster into halves and reinstalls a node.
+    pub(super) fn split_and_reinstall(&mut self, node: usize) {
+        if self.side.is_none() {
+            let until = self.sim.now + 8_000 * MS;
+            self.members.network.cut(until, |from, to| from % 2 != to % 2);
+            self.reinstall(node);
+        }
+    }
+
+    /// Restarts a node with an empty or older state file, unless another node has not recovered from that yet.
+    fn reinstall(&mut self, node: usize) {
+        let has_state = |durable: &Option<Durable>| durable.is_some_and(|durable| durable.rounds > 1);
+        if !(0..self.nodes.len()).all(|other| other == node || has_state(self.members.durable(other))) {
+            return;
+        }
+        self.stop(node);
+        let current = *self.members.durable(node);
+        let backup = current.and_then(|current| self.backups.insert(node, current));
+        // A restored file cannot be told from a current one, so ties are not protected against it.
+        let restores = self.plan.coordinators == 0 && self.sim.random.one_in(2);
+        *self.members.durable(node) = match self.plan.sabotage.skips_recovery {
+            true => Some(Durable { incarnation: 0, rounds: 1 }),
+            false => backup.filter(|_| restores),
+        };
+        self.reinstalled.insert(node);
+        self.sim.found.count("reinstalls");
+        // The old installation's datagrams have arrived by then.
+        self.dead.insert(node);
+        self.sim.at(100 * MS..600 * MS, Event::Reinstalled { node });
+    }
+
     pub(super) fn fault(&mut self) {
         if self.side.is_some() {
             return;
@@ -51,6 +87,18 @@ impl World {
                         self.unreachable.insert((node, coordinator), until);
                     }
                 }
+            }
+            17..=21 => self.reinstall(a),
+            // A view forms that the coordinators do not learn of, and then one of its nodes is reinstalled.
+            22 => {
+                for node in 0..count {
+                    let until = self.sim.now + 3_000 * MS + self.sim.random.below(5_000 * MS);
+                    self.unreachable.extend((0..self.plan.coordinators).map(|unit| ((node, unit), until)));
+                }
+                self.stop(b);
+                self.sim.at(0..300 * MS, Event::Start { node: b });
+                self.sim.at(2_500 * MS, Event::Reinstall { node: a });
+                return self.sim.at(12_000 * MS, Event::Fault);
             }
             _ if self.sim.random.one_in(2) => self.members.network.lossy_until = until,
             _ => self.members.network.slow_until = until,

@@ -1,6 +1,7 @@
 //! Membership over real sockets, with coordinators that a real target serves.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::net::{SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
 use std::path::Path;
@@ -155,4 +156,19 @@ async fn one_that_is_left_wins(through: fn(SocketAddr) -> SocketAddr) {
     wait(&one, |snapshot| has(snapshot, &[1, 2])).await;
     drop((one, two));
     target.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reinstalled_node_breaks_no_tie_until_the_coordinator_is_zeroed() {
+    let folder = Folder::new();
+    let disk = folder.file("coordinator.raw");
+    let record = Record { cluster: NonZeroU16::MIN, epoch: 1 << 20, nodes: [id(1), id(2)].into() };
+    std::fs::write(&disk, record.encode(1 << 20)).unwrap();
+    let target = Target::serve(PROGRAMS, ["--disk", disk.to_str().unwrap()]);
+    let one = start(1, &addresses(2), folder.path(), vec![coordinator(&target, target.portal(), 1)]);
+    // A node with state would have won by then: the record names it.
+    tokio::time::sleep(Timing::DEFAULT.limit() * 4).await;
+    assert_eq!(one.view(), None);
+    std::fs::File::options().write(true).open(&disk).unwrap().write_all(&[0; 512]).unwrap();
+    wait(&one, |snapshot| has(snapshot, &[1])).await;
 }

@@ -3,7 +3,7 @@
 #[path = "faults.rs"]
 mod faults;
 
-pub(super) use faults::{ALL_FAULTS, RESTARTS};
+pub(super) use faults::{ALL_FAULTS, REINSTALLS, RESTARTS, TIES};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
@@ -11,7 +11,7 @@ use std::num::NonZeroU16;
 use bytes::Bytes;
 use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::cluster::membership::{
-    Ask, Config, Event as Told, Grounds, Incarnation, Machine, Race, Reply, Timing, View,
+    Ask, Config, Durable, Event as Told, Grounds, Incarnation, Machine, Race, Reply, Timing, View,
 };
 use lunkeep_tests::simulation::members::{Members, Word};
 use lunkeep_tests::simulation::runs::Findings;
@@ -30,6 +30,8 @@ pub(super) struct Sabotage {
     pub(super) clock_stops: bool,
     /// Coordinators have lost their records after a restart.
     pub(super) forgets_records: bool,
+    /// A reinstalled node votes without learning the epochs first.
+    pub(super) skips_recovery: bool,
 }
 
 /// What a run is like.
@@ -50,6 +52,12 @@ pub(super) struct Plan {
 enum Event {
     Word(Word),
     Start {
+        node: usize,
+    },
+    Reinstall {
+        node: usize,
+    },
+    Reinstalled {
         node: usize,
     },
     Asked {
@@ -102,6 +110,10 @@ pub(super) struct World {
     /// Nodes that died when all was well, and that this has happened.
     dead: BTreeSet<usize>,
     halved: bool,
+    /// Nodes that have lost state, and so may reuse epochs.
+    reinstalled: BTreeSet<usize>,
+    /// An earlier content of each node's state file.
+    backups: BTreeMap<usize, Durable>,
 }
 
 /// Runs one seed.
@@ -120,6 +132,8 @@ pub(super) fn run(plan: Plan, seed: u64) -> Findings {
         settled: 0,
         dead: BTreeSet::new(),
         halved: false,
+        reinstalled: BTreeSet::new(),
+        backups: BTreeMap::new(),
     };
     (0..count).for_each(|node| world.sim.at(0..500 * MS, Event::Start { node }));
     world.sim.at(3_000 * MS, Event::Fault);
@@ -156,6 +170,11 @@ impl World {
                 heard.into_iter().for_each(|node| self.pump(node));
             }
             Event::Start { node } => self.start(node),
+            Event::Reinstall { node } => self.split_and_reinstall(node),
+            Event::Reinstalled { node } => {
+                self.dead.remove(&node);
+                self.start(node);
+            }
             Event::Asked { node, race, ask } => self.asked(node, race, ask),
             Event::Replied { node, race, reply } => {
                 if let Some((serial, running)) = &mut self.nodes[node].race
@@ -243,7 +262,9 @@ impl World {
         }
         let Some(ours) = self.view(node) else { return };
         let mut others = (0..self.nodes.len()).filter_map(|other| Some((other, self.view(other)?)));
-        if let Some((other, theirs)) = others.find(|(_, view)| view.epoch != ours.epoch) {
+        if let Some((other, theirs)) =
+            others.find(|(_, view)| (view.epoch, &view.members) != (ours.epoch, &ours.members))
+        {
             let what = format!("V1: node {node} holds {ours:?}, and node {other} {theirs:?}");
             self.sim.wrong(what);
         }
@@ -256,7 +277,11 @@ impl World {
                 if view.members.get(&id(node)) != life.as_ref() {
                     self.sim.wrong(format!("V2: node {node} is told of a view without it: {view:?}"));
                 }
+                let proposer = usize::try_from(view.epoch & 0xfff).unwrap();
                 match self.views.get(&view.epoch) {
+                    Some(_) if self.reinstalled.contains(&proposer) => {
+                        self.views.insert(view.epoch, view);
+                    }
                     Some(first) if first.members != view.members => {
                         self.sim.wrong(format!("V3: two views have one epoch: {first:?} and {view:?}"));
                     }

@@ -2,7 +2,7 @@
 //!
 //! A copy of a cluster's configuration has its tag and its numbers, and so its reservation keys. Its ports are others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName};
@@ -51,21 +51,34 @@ pub(crate) fn is_handed_over(claim: ClaimKey, port: &AnyTransportId) -> bool {
 
 /// The nodes of a cluster, as far as one of them has heard of them. Clones are the same.
 #[derive(Clone, Debug, Default)]
-pub struct Peers(Arc<Mutex<BTreeMap<NodeId, Option<Origin>>>>);
+pub struct Peers(Arc<Mutex<Origins>>);
+
+#[derive(Debug, Default)]
+struct Origins {
+    current: BTreeMap<NodeId, Option<Origin>>,
+    former: BTreeSet<(NodeId, Origin)>,
+}
 
 impl Peers {
     /// Takes in all that is known. A node without an origin is one that does not tell it, since its version is older.
     pub fn learn(&self, known: BTreeMap<NodeId, Option<Origin>>) {
-        *self.lock() = known;
+        self.lock().current = known;
+    }
+
+    /// Sets the origins that nodes had before they were reinstalled. Their claims may still hold LUNs.
+    pub fn set_former(&self, former: impl IntoIterator<Item = (NodeId, Origin)>) {
+        self.lock().former = former.into_iter().collect();
     }
 
     /// Whether `port` is one of this node, and not of one with the same number in another cluster.
     pub(crate) fn have(&self, node: NodeId, port: &AnyTransportId) -> bool {
         let AnyTransportId::Iscsi(port) = port else { return false };
-        self.lock().get(&node).is_some_and(|known| known.is_none_or(|origin| origin.has(port)))
+        let Origins { current, former } = &*self.lock();
+        current.get(&node).is_some_and(|known| known.is_none_or(|origin| origin.has(port)))
+            || former.iter().any(|&(owner, origin)| owner == node && origin.has(port))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Option<Origin>>> {
+    fn lock(&self) -> MutexGuard<'_, Origins> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -40,6 +40,7 @@ impl Report {
     #[must_use]
     pub fn in_short(&self) -> Self {
         let mut short = self.clone();
+        short.wishes.clear_former_origins();
         short.groups.values_mut().for_each(|share| share.trouble = None);
         short
     }

@@ -1,13 +1,13 @@
 //! The state that every node stores and gossips: operators' commands, the nodes' initiator ports, and blocks
 //! after failed stops. Of two versions of an entry the later wins. Earlier releases ignore unknown fields.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::keys::{NodeId, Origin};
 use crate::cluster::membership::round;
-use crate::limits::NODES_MAX;
+use crate::limits::{FORMER_ORIGINS_MAX, NODES_MAX};
 use crate::node::settings::ClusterSettings;
 
 /// Where a group is to be.
@@ -91,6 +91,9 @@ pub struct Wishes {
     /// By group and node.
     #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
     blocks: BTreeMap<String, BTreeMap<u16, Said<Block>>>,
+    /// The origins that nodes had before they were reinstalled, with their versions.
+    #[serde(rename = "f", skip_serializing_if = "BTreeMap::is_empty")]
+    former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
 }
 
 impl Wishes {
@@ -117,11 +120,49 @@ impl Wishes {
         self.origins.iter().filter_map(|(node, said)| Some((NodeId::new(*node)?, said.what)))
     }
 
-    /// What a node says of itself.
+    /// The origins that nodes had before they were reinstalled. LUNs may still be claimed from them.
+    pub(crate) fn former_origins(&self) -> impl Iterator<Item = (NodeId, Origin)> {
+        let nodes = self.former_origins.iter().filter_map(|(node, all)| Some((NodeId::new(*node)?, all)));
+        nodes.flat_map(|(node, all)| all.iter().map(move |&(_, origin)| (node, origin)))
+    }
+
+    /// Drops the former origins, to shorten a report.
+    pub(super) fn clear_former_origins(&mut self) {
+        self.former_origins.clear();
+    }
+
+    /// Records this node's own origin.
     pub fn set_origin(&mut self, node: NodeId, origin: Origin) {
-        if self.origins.get(&node.number()).is_none_or(|said| said.what != origin) {
+        let before = self.origins.get(&node.number()).copied();
+        if before.is_none_or(|said| said.what != origin) {
             say(&mut self.origins, node.number(), origin, node.into());
+            self.add_former_origins(node.number(), before.map(|said| (said.version, said.what)));
         }
+    }
+
+    /// Keeps the node's latest origins other than the current one. Returns whether they have changed.
+    fn add_former_origins(&mut self, node: u16, more: impl IntoIterator<Item = (u32, Origin)>) -> bool {
+        let before = self.former_origins.remove(&node).unwrap_or_default();
+        let all: BTreeSet<_> = before.iter().copied().chain(more).collect();
+        let mut seen: BTreeSet<_> = self.origins.get(&node).map(|said| said.what).into_iter().collect();
+        let distinct = all.into_iter().rev().filter(|(_, origin)| seen.insert(*origin));
+        let after: BTreeSet<_> = distinct.take(FORMER_ORIGINS_MAX).collect();
+        let changed = after != before;
+        self.former_origins.extend((!after.is_empty()).then_some((node, after)));
+        changed
+    }
+
+    fn merge_origins(&mut self, other: &Self) -> bool {
+        let mut changed = false;
+        for (&node, &theirs) in &other.origins {
+            let ours = self.origins.get(&node).copied();
+            changed |= ours < Some(theirs);
+            self.origins.insert(node, ours.map_or(theirs, |ours| ours.max(theirs)));
+            let both = ours.into_iter().chain([theirs]).map(|said| (said.version, said.what));
+            let former = other.former_origins.get(&node).into_iter().flatten().copied();
+            changed |= self.add_former_origins(node, both.chain(former));
+        }
+        changed
     }
 
     /// A word of an operator, or of the node `by`.
@@ -188,10 +229,10 @@ impl Wishes {
     pub fn merge(&mut self, other: &Self) -> bool {
         let mut changed = later(&mut self.places, &other.places);
         changed |= later(&mut self.drained, &other.drained);
-        changed |= later(&mut self.origins, &other.origins);
         for (group, entries) in &other.blocks {
             changed |= later(self.blocks.entry(group.clone()).or_default(), entries);
         }
+        changed |= self.merge_origins(other);
         changed | later(&mut self.pardons, &other.pardons)
     }
 
@@ -209,6 +250,7 @@ impl Wishes {
         // A node that was removed may still hold a LUN: it is dead, or its group would have moved.
         if self.origins.len() > NODES_MAX {
             self.origins.retain(|node, _| known(node));
+            self.former_origins.retain(|node, _| known(node));
         }
     }
 }

@@ -24,7 +24,7 @@ pub enum MemoryError {
         source: io::Error,
     },
     /// It is not as this program wrote it.
-    #[error("{}: {reason}; do not restore an older copy: give the node a new number in the cluster configuration", path.display())]
+    #[error("{}: {reason}; remove the file, and the node rejoins as after a reinstallation", path.display())]
     Corrupt {
         /// Which.
         path: PathBuf,
@@ -166,7 +166,7 @@ mod tests {
         for content in ["", "{}", r#"{"version": 2, "incarnation": 1, "rounds": 1}"#] {
             fs::write(&path, content).unwrap();
             let error = Memory::open(&path, NODE).unwrap_err().to_string();
-            assert!(error.contains("membership.json") && error.contains("new number"), "{error}");
+            assert!(error.contains("membership.json") && error.contains("remove the file"), "{error}");
         }
     }
 }

@@ -41,7 +41,7 @@ pub struct MemberConfig {
     pub secret: Secret,
     /// Where each node is reached, this one too: one address for each network.
     pub addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
-    /// What this node must remember. Whoever loses it must not come back under the same number.
+    /// The node's state file.
     pub memory: Memory,
     /// The coordinator units, as many as the configuration says, in the same order at every node.
     pub coordinators: Vec<CoordinatorUnit>,
@@ -103,6 +103,8 @@ pub struct Snapshot {
     view: Option<Arc<View>>,
     /// On the clock of [`now`].
     until: Duration,
+    /// See [`Member::check_unique`].
+    unique: Option<Result<(), Incarnation>>,
     /// What each other node has said last, since it was heard first.
     pub states: BTreeMap<NodeId, PeerState>,
     /// How each other node is heard. Brought up to date with each heartbeat, without a notice.
@@ -152,10 +154,22 @@ impl Member {
         Ok((Self { config: of, incarnation, wishes: Arc::new(wishes), snapshots }, first))
     }
 
-    /// This life of the node.
+    /// The incarnation with which the node started. A node that had lost state joins with a higher one, which
+    /// its [`View`] shows.
     #[must_use]
     pub const fn incarnation(&self) -> Incarnation {
         self.incarnation
+    }
+
+    /// Waits until the peers have had time to report another machine that runs as this node. Call it before
+    /// logging in to a target, where a clone would close its original's sessions.
+    ///
+    /// # Errors
+    /// The other machine's incarnation.
+    pub async fn check_unique(&self) -> Result<(), Incarnation> {
+        let mut snapshots = self.snapshots.clone();
+        let checked = snapshots.wait_for(|snapshot| snapshot.unique.is_some()).await;
+        checked.ok().and_then(|snapshot| snapshot.unique).unwrap_or(Ok(()))
     }
 
     /// The view that this node may act on now; none while too few of its nodes are heard.

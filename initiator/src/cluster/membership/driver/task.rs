@@ -33,6 +33,7 @@ struct Task {
     events: broadcast::Sender<Event>,
     /// When the log was told last of a node with another secret.
     noted: Option<Duration>,
+    warned_of_recovery: bool,
 }
 
 /// Checks everything, and starts the thread. Gives the life that begins.
@@ -78,6 +79,7 @@ pub(super) fn start(
                         snapshot,
                         events,
                         noted: None,
+                        warned_of_recovery: false,
                     };
                     task.run(wishes, memory).await;
                 }
@@ -99,7 +101,13 @@ impl Task {
         let (remembered, mut stored) = mpsc::unbounded_channel();
         tokio::spawn(keep_memory(Arc::new(memory), remembering, remembered));
         let (judge, mut verdicts) = mpsc::unbounded_channel();
-        tokio::spawn(self.coordinators.clone().keep());
+        let (coordinators, mut snapshots) = (self.coordinators.clone(), self.snapshot.subscribe());
+        tokio::spawn(async move {
+            // A clone's login would close its original's session.
+            if snapshots.wait_for(|snapshot| snapshot.unique == Some(Ok(()))).await.is_ok() {
+                coordinators.keep().await;
+            }
+        });
         loop {
             self.machine.vouch(wishes.borrow().vouched);
             self.act(&remember, &judge);
@@ -119,7 +127,7 @@ impl Task {
                     self.publish(false);
                 }
                 Some(durable) = stored.recv() => self.machine.stored(now(), durable),
-                Some(verdict) = verdicts.recv() => self.machine.raced(now(), verdict),
+                Some(verdict) = verdicts.recv() => self.raced(verdict),
                 changed = wishes.changed() => {
                     if changed.is_err() {
                         return;
@@ -133,10 +141,27 @@ impl Task {
 
     fn hear(&mut self, (network, from, datagram): &Received) {
         let foreign = self.machine.handle_datagram(now(), *network, datagram);
+        if let (Some(reply), Some(socket)) =
+            (self.machine.poll_reply(), self.sockets.get(usize::from(*network)))
+        {
+            drop(socket.try_send_to(&reply, *from));
+        }
         if foreign && self.noted.is_none_or(|at| at + FOREIGN_NOTE_PAUSE <= now()) {
             self.noted = Some(now());
             tracing::warn!(
                 "ignoring the node at {from}: authentication failed; compare `cluster` and `secret_file` on both nodes"
+            );
+        }
+    }
+
+    fn raced(&mut self, verdict: Verdict) {
+        self.machine.raced(now(), verdict);
+        let used = verdict.newest > 0;
+        if used && self.machine.is_recovering() && !std::mem::replace(&mut self.warned_of_recovery, true) {
+            tracing::warn!(
+                "this node is new or has lost its state, so it waits for other nodes with half of the votes; \
+                 if they are gone for good, make sure that they are off and zero the first block of each \
+                 coordinator"
             );
         }
     }
@@ -177,8 +202,10 @@ impl Task {
         }
         self.snapshot.send_if_modified(|snapshot| {
             for event in &news {
-                if let Event::State(state) = event {
-                    snapshot.states.insert(state.node, state.clone());
+                match event {
+                    Event::State(state) => drop(snapshot.states.insert(state.node, state.clone())),
+                    Event::Usurped { known } => snapshot.unique = Some(Err(*known)),
+                    _ => {}
                 }
             }
             false
@@ -198,7 +225,10 @@ impl Task {
                 snapshot.view = view.cloned().map(Arc::new);
             }
             let left = self.machine.has_left();
-            let changed = news || left != snapshot.left;
+            let mut changed = news || left != snapshot.left;
+            if snapshot.unique.is_none() && self.machine.is_unique() {
+                (snapshot.unique, changed) = (Some(Ok(())), true);
+            }
             (snapshot.until, snapshot.left, snapshot.peers) = (until, left, self.machine.peers());
             changed
         });

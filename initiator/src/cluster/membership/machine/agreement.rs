@@ -18,6 +18,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::coordinator::Verdict;
+use super::identity::SURVEY_EPOCH;
+use super::peer::Peer;
 use super::state::{Machine, Proposal, epoch, round};
 use super::view::{Grounds, Incarnation, View};
 use super::wire::{Ballot, Members, Standing};
@@ -26,7 +28,9 @@ use crate::cluster::keys::NodeId;
 
 impl Machine {
     pub(super) fn agree(&mut self) {
-        self.propose_at = None;
+        if self.suspects_duplicate() || !self.recover_epochs() {
+            return;
+        }
         self.accept();
         self.conclude();
         self.propose();
@@ -40,10 +44,7 @@ impl Machine {
         let Standing::Agreed(grounds) = self.ballot.standing else { return None };
         let timing = self.config.timing;
         let confirmed = |node: &NodeId| {
-            let peer = self
-                .peers
-                .get(node)
-                .filter(|peer| peer.linked && peer.supports() == Some(self.ballot.epoch))?;
+            let peer = self.peers.get(node).filter(|peer| peer.linked && self.is_supported_by(peer))?;
             peer.confirmed
         };
         let others = self.ballot.members.keys().filter(|&&node| node != self.config.node);
@@ -60,7 +61,11 @@ impl Machine {
         })
     }
 
-    fn votes_of(&self, node: NodeId) -> u32 {
+    fn is_supported_by(&self, peer: &Peer) -> bool {
+        peer.supports(self.config.node, self.incarnation) == Some(self.ballot.epoch)
+    }
+
+    pub(super) fn votes_of(&self, node: NodeId) -> u32 {
         self.config.nodes.get(&node).copied().map_or(0, u32::from)
     }
 
@@ -114,9 +119,7 @@ impl Machine {
     /// Whom this node would have in the cluster.
     fn wished(&self, view: &Members) -> Members {
         let me = self.config.node;
-        let stays = |peer: &super::peer::Peer| {
-            peer.linked && !peer.report.as_ref().is_some_and(|report| report.leaving)
-        };
+        let stays = |peer: &Peer| peer.linked && !peer.report.as_ref().is_some_and(|report| report.leaving);
         let there: BTreeSet<NodeId> =
             self.peers.iter().filter(|(_, peer)| stays(peer)).map(|(&node, _)| node).collect();
         let recent = self.config.timing.limit() / 2;
@@ -218,9 +221,7 @@ impl Machine {
             return;
         }
         let others = self.ballot.members.keys().filter(|&&node| node != self.config.node);
-        let same = others
-            .filter_map(|node| self.peers.get(node))
-            .filter(|peer| peer.supports() == Some(self.ballot.epoch));
+        let same = others.filter_map(|node| self.peers.get(node)).filter(|peer| self.is_supported_by(peer));
         // One that has seen all of them accept is as good as all of them.
         let mut told = same.clone().filter_map(|peer| match peer.report.as_ref()?.ballot.standing {
             Standing::Agreed(grounds) => Some(grounds),
@@ -274,9 +275,13 @@ impl Machine {
     /// The coordinators have judged.
     pub(super) fn judged(&mut self, verdict: Verdict) {
         self.highest = self.highest.max(verdict.newest);
-        if self.racing.take_if(|epoch| *epoch == verdict.epoch).is_none()
-            || self.ballot.epoch != verdict.epoch
-        {
+        if self.racing.take_if(|epoch| *epoch == verdict.epoch).is_none() {
+            return;
+        }
+        if verdict.epoch == SURVEY_EPOCH {
+            return self.surveyed(verdict);
+        }
+        if self.ballot.epoch != verdict.epoch {
             return;
         }
         let of = u16::from(self.config.coordinators);
@@ -303,9 +308,7 @@ impl Machine {
         let view = self.reference();
         let wish = self.wished(&view);
         let agreed = matches!(self.ballot.standing, Standing::Agreed(_)) && self.ballot.members == wish;
-        let supports = |node: &NodeId| {
-            self.peers.get(node).is_none_or(|peer| peer.supports() == Some(self.ballot.epoch))
-        };
+        let supports = |node: &NodeId| self.peers.get(node).is_none_or(|peer| self.is_supported_by(peer));
         if (agreed && wish.keys().all(supports)) || !self.may_suffice(self.votes(&wish)) {
             self.wish = None;
             return;

@@ -18,6 +18,7 @@ use std::num::NonZeroU16;
 
 use bytes::{Buf, BufMut, TryGetError};
 
+use super::identity::SURVEY_EPOCH;
 use super::state::Proposal;
 use crate::cluster::keys::NodeId;
 use crate::limits::{COORDINATOR_ROUNDS_MAX, NODES_MAX};
@@ -217,18 +218,21 @@ impl Race {
             Err(ForeignBlock) => return self.next(false),
         };
         let Proposal { epoch, nodes, last_view, .. } = &self.proposal;
+        self.verdict.newest = self.verdict.newest.max(record.as_ref().map_or(0, |record| record.epoch));
+        if *epoch == SURVEY_EPOCH {
+            return self.next(record.is_none());
+        }
         if let Some(record) = record {
-            self.verdict.newest = self.verdict.newest.max(record.epoch);
             if record.cluster != self.cluster {
                 return self.next(false);
             }
-            if record.epoch == *epoch {
+            if record.epoch == *epoch && record.nodes == *nodes {
                 return self.next(true);
             }
             let later =
                 last_view.as_ref().filter(|(view, of)| *view > record.epoch && !record.nodes.is_disjoint(of));
             let holders = later.map_or(&record.nodes, |(_, nodes)| nodes);
-            if record.epoch > *epoch || holders.is_disjoint(nodes) {
+            if record.epoch >= *epoch || holders.is_disjoint(nodes) {
                 // The others may be on their way to the next one.
                 self.yielding = !std::mem::replace(&mut self.yielded, true);
                 if !self.yielding {

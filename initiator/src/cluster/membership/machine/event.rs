@@ -34,8 +34,7 @@ pub enum Event {
     },
     /// A node has a new state, or is in a new life.
     State(PeerState),
-    /// Others know a later life of this node: another machine has its number, or its state folder is older than it should be. This node takes
-    /// no part until that is mended.
+    /// Another machine is running as this node. This one takes no further part.
     Usurped {
         /// The life that they know.
         known: Incarnation,

@@ -13,6 +13,7 @@ mod agreement;
 mod config;
 mod coordinator;
 mod event;
+mod identity;
 mod peer;
 mod seal;
 mod state;

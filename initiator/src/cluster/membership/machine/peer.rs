@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::view::Incarnation;
 use super::wire::{Heard, Heartbeat, Part, Standing};
+use crate::cluster::keys::NodeId;
 
 /// Another node, as far as it was heard.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +28,8 @@ pub(super) struct Peer {
     pub(super) differs: bool,
     /// When our own state was sent to it last.
     pub(super) told: Option<Duration>,
+    /// When a probe from it was last answered.
+    pub(super) replied: Option<Duration>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -66,6 +69,10 @@ impl Peer {
                 && before.ballot == report.ballot
                 && links(before) == links(&report)
         });
+        // A reinstalled peer of 0.1.1 may reuse its incarnation, and with it the numbers of its states.
+        if self.report.as_ref().is_some_and(|before| before.heard.len() > report.heard.len()) {
+            (self.state, self.parts) = (0, Parts::default());
+        }
         self.report = Some(report);
         !same
     }
@@ -103,10 +110,12 @@ impl Peer {
         self.report.is_some()
     }
 
-    /// The epoch that it supports.
-    pub(super) fn supports(&self) -> Option<u64> {
-        let ballot = self.report.as_ref().map(|report| &report.ballot);
-        ballot.filter(|ballot| ballot.standing != Standing::Withdrawn).map(|ballot| ballot.epoch)
+    /// The epoch of the ballot that the peer supports, if that includes the given incarnation of `node`. The
+    /// epoch alone is ambiguous, because a proposer that lost its state may reuse it.
+    pub(super) fn supports(&self, node: NodeId, incarnation: Incarnation) -> Option<u64> {
+        let ballot = &self.report.as_ref()?.ballot;
+        let includes = ballot.members.get(&node) == Some(&incarnation);
+        (includes && ballot.standing != Standing::Withdrawn).then_some(ballot.epoch)
     }
 
     /// When it was heard last.

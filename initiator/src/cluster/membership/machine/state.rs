@@ -9,6 +9,7 @@ use lunkeep_common::scsi::persistent::Key;
 use super::config::{Config, ConfigError};
 use super::coordinator::Verdict;
 use super::event::{Event, PeerState, Why};
+use super::identity::Check;
 use super::peer::Peer;
 use super::seal::Secret;
 use super::view::{Incarnation, View};
@@ -21,7 +22,7 @@ use crate::limits::{EPOCHS_AHEAD, PEER_STATE_LEN_MAX, STATE_PART_LEN};
 pub struct Durable {
     /// The node's life.
     pub incarnation: u32,
-    /// Rounds (the upper part of epochs) up to here may have been used.
+    /// The highest round (the upper part of an epoch) that may have been used. Zero means unknown.
     pub rounds: u64,
 }
 
@@ -39,7 +40,7 @@ pub struct Transmit {
 /// Nodes that the coordinators are asked for, or told of. Only those with votes: the others decide nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// Epoch of the view that it would be, or is.
+    /// The view's epoch. Zero makes a read-only survey, which wins each coordinator that is unused.
     pub epoch: u64,
     /// Its nodes.
     pub nodes: BTreeSet<NodeId>,
@@ -74,6 +75,13 @@ pub struct Machine {
     checksum: u32,
     secret: Secret,
     pub(super) incarnation: Incarnation,
+    /// When this incarnation began.
+    pub(super) started: Duration,
+    pub(super) checks: BTreeMap<NodeId, Check>,
+    /// When to survey the coordinators, while the node does not know enough epochs to vote.
+    pub(super) survey_at: Option<Duration>,
+    /// The last datagram was a probe that should be answered.
+    reply_due: bool,
     pub(super) now: Duration,
     pub(super) stamp: u64,
     pub(super) next_beat: Duration,
@@ -111,15 +119,15 @@ pub struct Machine {
     announced: Option<u64>,
     lapsed_at: Option<Duration>,
     leaving: bool,
-    usurped: bool,
+    pub(super) usurped: bool,
     state: (u32, Bytes),
     transmits: VecDeque<Transmit>,
     pub(super) events: VecDeque<Event>,
 }
 
 impl Machine {
-    /// A new life of the node. `before` is what [`Machine::poll_store`] gave last in the one before; nothing when there was none. A node whose
-    /// storage is lost must not start again under its number: it might forget what it has agreed to.
+    /// Starts a new incarnation. `before` is the last value that was stored, or `None` for a node that is new
+    /// or has lost its storage.
     ///
     /// # Errors
     /// What is wrong with the configuration.
@@ -130,8 +138,14 @@ impl Machine {
         now: Duration,
     ) -> Result<Self, ConfigError> {
         config.check()?;
-        let bound_until = before.map_or(Duration::ZERO, |_| now + config.timing.release());
-        let before = before.unwrap_or_default();
+        Ok(Self::start(config, secret, before.unwrap_or_default(), now))
+    }
+
+    fn start(config: Config, secret: Secret, before: Durable, now: Duration) -> Self {
+        // Even a node without state may have had a predecessor.
+        let bound_until = now + config.timing.release();
+        let survey_at = (before.rounds == 0 && config.can_tie()).then_some(bound_until);
+        let rounds = if survey_at.is_some() { 0 } else { before.rounds + EPOCHS_AHEAD };
         let incarnation = before.incarnation.saturating_add(1);
         // Of what was accepted in earlier lives no more is known than this: nothing up to there may be accepted again.
         let ballot = Ballot {
@@ -140,7 +154,11 @@ impl Machine {
             standing: Standing::Accepted,
         };
         let others = config.nodes.keys().filter(|&&node| node != config.node);
-        Ok(Self {
+        Self {
+            started: now,
+            checks: others.clone().map(|&node| (node, Check::default())).collect(),
+            survey_at,
+            reply_due: false,
             peers: others.map(|&node| (node, Peer::default())).collect(),
             checksum: config.checksum(),
             secret,
@@ -150,7 +168,7 @@ impl Machine {
             next_beat: now,
             news: false,
             stored: None,
-            to_store: Durable { incarnation, rounds: before.rounds + EPOCHS_AHEAD },
+            to_store: Durable { incarnation, rounds },
             storing: false,
             forgetful: None,
             vouched: None,
@@ -174,10 +192,21 @@ impl Machine {
             transmits: VecDeque::new(),
             events: VecDeque::new(),
             config,
-        })
+        }
     }
 
-    /// This node's life.
+    /// Restarts in place above the incarnation that a peer knows. The stored rounds are evidently stale too.
+    pub(super) fn reincarnate(&mut self, known: Incarnation) {
+        let rounds = if self.config.can_tie() { 0 } else { self.to_store.rounds };
+        let before = Durable { incarnation: known.0, rounds };
+        let next = Self::start(self.config.clone(), self.secret.clone(), before, self.now);
+        let Self { storing, vouched, announced, leaving, state, events, highest, .. } =
+            std::mem::replace(self, next);
+        (self.storing, self.vouched, self.announced, self.leaving) = (storing, vouched, announced, leaving);
+        (self.state, self.events, self.highest) = (state, events, highest.max(self.highest));
+    }
+
+    /// This node's incarnation. It rises while the machine runs if peers turn out to know a higher one.
     #[must_use]
     pub const fn incarnation(&self) -> Incarnation {
         self.incarnation
@@ -268,15 +297,22 @@ impl Machine {
         if self.is_silent() {
             self.next_beat = now;
         }
-        (self.stored, self.storing, self.forgetful) = (Some(durable), false, None);
+        // The write may have begun before a reincarnation.
+        let current = (durable.incarnation == self.incarnation.0).then_some(durable);
+        (self.stored, self.storing, self.forgetful) = (current, false, None);
         self.review();
     }
 
-    /// Whether this round may be used; storage is kept ahead of need.
-    pub(super) fn may_use(&mut self, round: u64) -> bool {
+    /// Keeps the stored rounds well ahead of `round`, so that agreement rarely waits for the disk.
+    pub(super) const fn reserve_rounds(&mut self, round: u64) {
         if self.to_store.rounds < round + EPOCHS_AHEAD / 2 {
             self.to_store.rounds = round + EPOCHS_AHEAD;
         }
+    }
+
+    /// Whether the stored state covers `round`.
+    pub(super) fn may_use(&mut self, round: u64) -> bool {
+        self.reserve_rounds(round);
         let may = self.stored.is_some_and(|stored| round <= stored.rounds);
         if !may {
             self.forgetful.get_or_insert(self.now);
@@ -304,7 +340,7 @@ impl Machine {
     ///
     /// True when it looks like one of a node, and was not sealed with the secret of this cluster.
     pub fn handle_datagram(&mut self, now: Duration, network: u8, datagram: &[u8]) -> bool {
-        self.now = now;
+        (self.now, self.reply_due) = (now, false);
         let Some(Datagram { from, incarnation, stamp, configuration, body }) =
             Datagram::decode(datagram, &self.secret)
         else {
@@ -312,9 +348,24 @@ impl Machine {
         };
         let (own, me) = (self.stamp, self.config.node);
         let differs = configuration != self.checksum;
-        let Some(peer) = self.peers.get_mut(&from).filter(|_| network < self.config.networks) else {
+        let Some(known) = self.peers.get(&from).filter(|_| network < self.config.networks) else {
             return false;
         };
+        let passed = match &body {
+            Body::Heartbeat(_) if incarnation < known.incarnation => return false,
+            Body::Heartbeat(heartbeat) | Body::Probe(heartbeat) => {
+                self.check_record(from, heartbeat.heard.get(&me).copied())
+            }
+            Body::Part(_) => false,
+        };
+        let Some(peer) = self.peers.get_mut(&from) else { return false };
+        if matches!(body, Body::Probe(_)) {
+            // Rate-limited, because anyone can replay a probe from any address.
+            if passed && peer.replied.is_none_or(|at| now >= at + self.config.timing.interval / 2) {
+                (peer.replied, self.reply_due) = (Some(now), true);
+            }
+            return false;
+        }
         let (before, was_linked) = (peer.incarnation, peer.linked);
         if !peer.heard(incarnation, network, now) {
             return false;
@@ -324,6 +375,7 @@ impl Machine {
         }
         peer.differs = differs;
         match body {
+            Body::Probe(_) => {}
             Body::Part(part) => {
                 if let Some(payload) = peer.part(part) {
                     self.events.push_back(Event::State(PeerState { node: from, incarnation, payload }));
@@ -331,20 +383,22 @@ impl Machine {
             }
             Body::Heartbeat(heartbeat) => {
                 let of_me = heartbeat.heard.get(&me).copied();
-                let confirmed = of_me.filter(|heard| heard.incarnation == self.incarnation);
+                let confirmed = of_me.filter(|heard| passed && heard.incarnation == self.incarnation);
                 self.highest = self.highest.max(heartbeat.ballot.epoch);
                 let news = peer.report(stamp, confirmed.and_then(|heard| sent(own, heard.echo)), heartbeat);
-                if let Some(heard) = of_me.filter(|heard| heard.incarnation > self.incarnation)
-                    && !std::mem::replace(&mut self.usurped, true)
-                {
-                    self.events.push_back(Event::Usurped { known: heard.incarnation });
-                }
                 // Most heartbeats say nothing new, and are many in a large cluster.
                 let waits = self.announced.is_none() || self.lapsed_at.is_some() || self.withdrawn.is_some();
                 self.news |= self.look_at_links() || news || waits;
             }
         }
         false
+    }
+
+    /// The response to the datagram just handled, to be sent to its source address. It lets a clone at an
+    /// address that the cluster does not know find out that its original is running.
+    pub(crate) fn poll_reply(&mut self) -> Option<Bytes> {
+        let due = std::mem::take(&mut self.reply_due) && !self.is_silent();
+        due.then(|| self.datagram(Body::Heartbeat(self.heartbeat())))
     }
 
     /// Time has passed.
@@ -400,7 +454,8 @@ impl Machine {
         if self.is_silent() {
             return self.announce();
         }
-        if !self.leaving && !self.usurped {
+        self.propose_at = None;
+        if !self.leaving {
             self.agree();
         }
         self.announce();
@@ -477,14 +532,28 @@ impl Machine {
         datagram.encode(&self.secret)
     }
 
-    /// Says everything to everybody.
-    fn beat(&mut self) {
-        self.next_beat = self.now + self.config.timing.interval;
+    fn heartbeat(&self) -> Heartbeat {
         let heard = self.peers.iter().filter(|(_, peer)| peer.is_known());
         let heard = heard.map(|(&node, peer)| (node, peer.echo())).collect();
-        let heartbeat = Heartbeat { leaving: self.leaving, ballot: self.ballot.clone(), heard };
-        let datagram = self.datagram(Body::Heartbeat(heartbeat));
-        for &to in self.peers.keys() {
+        Heartbeat { leaving: self.leaving, ballot: self.ballot.clone(), heard }
+    }
+
+    /// Sends each peer a heartbeat, or a probe until its check has passed.
+    fn beat(&mut self) {
+        self.next_beat = self.now + self.config.timing.interval;
+        for (passed, body) in [(true, Body::Heartbeat as fn(_) -> _), (false, Body::Probe)] {
+            let peers = self.checks.iter().filter(|(_, check)| check.has_passed() == passed);
+            let peers: Vec<NodeId> = peers.map(|(&node, _)| node).collect();
+            if !peers.is_empty() {
+                self.send(&peers, body(self.heartbeat()));
+            }
+        }
+    }
+
+    /// Sends `body` to `peers` over every network.
+    fn send(&mut self, peers: &[NodeId], body: Body) {
+        let datagram = self.datagram(body);
+        for &to in peers {
             for network in 0..self.config.networks {
                 self.transmits.push_back(Transmit { to, network, datagram: datagram.clone() });
             }
@@ -521,12 +590,7 @@ impl Machine {
                 count: number(count),
                 data: payload.slice(from..to),
             };
-            let datagram = self.datagram(Body::Part(part));
-            for &to in &behind {
-                for network in 0..self.config.networks {
-                    self.transmits.push_back(Transmit { to, network, datagram: datagram.clone() });
-                }
-            }
+            self.send(&behind, Body::Part(part));
         }
         for node in behind {
             if let Some(peer) = self.peers.get_mut(&node) {

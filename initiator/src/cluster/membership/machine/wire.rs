@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0 to 5 | `LKNODE` |
 //! | 6 | version, 1 |
-//! | 7 | 1: heartbeat, 2: part of a state |
+//! | 7 | 1: heartbeat, 2: part of a state, 3: probe (laid out as a heartbeat; since 0.1.2) |
 //! | 8 to 21 | sender: node (2), incarnation (4), stamp (8) |
 //! | 22 to 25 | checksum of what all nodes must have alike in their configuration |
 //! | then | the heartbeat or the part |
@@ -29,6 +29,7 @@ const MAGIC: &[u8; 6] = b"LKNODE";
 const VERSION: u8 = 1;
 const HEARTBEAT: u8 = 1;
 const PART: u8 = 2;
+const PROBE: u8 = 3;
 /// In the number of a node that was heard: messages go back and forth with it.
 const LINKED: u16 = 1 << 15;
 const LEAVING: u8 = 1;
@@ -89,6 +90,8 @@ pub(super) struct Part {
 pub(super) enum Body {
     Heartbeat(Heartbeat),
     Part(Part),
+    /// A heartbeat that must not change the receiver's record of the sender; see [`super::identity`].
+    Probe(Heartbeat),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,13 +109,17 @@ impl Datagram {
         let mut out = Vec::with_capacity(256);
         out.put_slice(MAGIC);
         out.put_u8(VERSION);
-        out.put_u8(if matches!(self.body, Body::Heartbeat(_)) { HEARTBEAT } else { PART });
+        out.put_u8(match self.body {
+            Body::Heartbeat(_) => HEARTBEAT,
+            Body::Part(_) => PART,
+            Body::Probe(_) => PROBE,
+        });
         out.put_u16(self.from.number());
         out.put_u32(self.incarnation.0);
         out.put_u64(self.stamp);
         out.put_u32(self.configuration);
         match &self.body {
-            Body::Heartbeat(heartbeat) => heartbeat.encode(&mut out),
+            Body::Heartbeat(heartbeat) | Body::Probe(heartbeat) => heartbeat.encode(&mut out),
             Body::Part(Part { state, index, count, data }) => {
                 out.put_u32(*state);
                 out.put_slice(&[*index, *count]);
@@ -142,6 +149,7 @@ impl Datagram {
         let body = match kind {
             HEARTBEAT => Heartbeat::decode(body)?.map(Body::Heartbeat),
             PART => Part::decode(body)?.map(Body::Part),
+            PROBE => Heartbeat::decode(body)?.map(Body::Probe),
             _ => None,
         };
         Ok(body.map(|body| Self { from, incarnation, stamp, configuration, body }))

@@ -1,0 +1,168 @@
+//! Admission of a node whose state file was lost, restored or copied.
+//!
+//! **Incarnation.** A heartbeat replaces the receiver's record of its sender. So a starting node sends a peer
+//! only probes, which change nothing, until it has seen that peer's record of it:
+//!
+//! | The peer's record | Conclusion |
+//! |---|---|
+//! | keeps changing | Another machine is running as this node, and this one gives up. |
+//! | has this incarnation or a higher one | State was lost. The node restarts with a higher incarnation. |
+//! | has a lower one, or is missing | The node starts to send heartbeats. |
+//!
+//! Peers of 0.1.0 and 0.1.1 ignore probes, but send their records in every heartbeat.
+//!
+//! **Epochs.** A node without state does not know which ballots it accepted. Majorities stay exclusive all
+//! the same, because a starting node outwaits its predecessor's leases. Coordinators, however, order ties by
+//! epoch. Where ties are possible, the node therefore votes only after it has learned the highest epoch from
+//! peers with half of the votes, which overlap every majority, or has found the coordinators unused. Until
+//! then it stores zero rounds.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::config::{Config, Timing};
+use super::coordinator::Verdict;
+use super::event::Event;
+use super::state::{Machine, Proposal, round};
+use super::view::Incarnation;
+use super::wire::Heard;
+use crate::cluster::keys::NodeId;
+
+/// The epoch of the read-only proposal that asks whether the coordinators are unused. No ballot has it.
+pub(super) const SURVEY_EPOCH: u64 = 0;
+
+/// Progress of the check of one peer's record of this node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Check {
+    /// Nothing has been received from the peer.
+    #[default]
+    Pending,
+    /// The record is recent, so its process may still be running.
+    Watching(Watch),
+    /// The peer gets heartbeats.
+    Passed,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Watch {
+    record: (Incarnation, u32),
+    started: Duration,
+    changed: Duration,
+    received: Duration,
+}
+
+impl Check {
+    pub(super) const fn has_passed(self) -> bool {
+        matches!(self, Self::Passed)
+    }
+
+    /// A watch expires when its peer falls silent.
+    fn watch(self, now: Duration, timing: Timing) -> Option<Watch> {
+        match self {
+            Self::Watching(watch) if now < watch.received + timing.limit() => Some(watch),
+            _ => None,
+        }
+    }
+}
+
+impl Config {
+    /// Whether this node's votes can be part of a tie that the coordinators break.
+    pub(super) fn can_tie(&self) -> bool {
+        let own = self.nodes.get(&self.node).copied().map_or(0, u32::from);
+        self.coordinators > 0 && self.votes().is_multiple_of(2) && (1..=self.votes() / 2).contains(&own)
+    }
+}
+
+impl Machine {
+    /// Examines `from`'s record of this node. Returns whether the check has passed.
+    pub(super) fn check_record(&mut self, from: NodeId, record: Option<Heard>) -> bool {
+        let (now, timing) = (self.now, self.config.timing);
+        let Some(check) = self.checks.get_mut(&from) else { return false };
+        let known = record.map(|record| record.incarnation);
+        if check.has_passed() && known <= Some(self.incarnation) {
+            return true;
+        }
+        if self.usurped {
+            return false;
+        }
+        let watch = check.watch(now, timing);
+        // A process that displaced this one is not linked yet, but certainly recent.
+        if let Some(heard) = record.filter(|heard| heard.linked || watch.is_some() || check.has_passed()) {
+            let record = (heard.incarnation, heard.echo);
+            let started = watch.map_or(now, |watch| watch.started);
+            let changed = watch.filter(|watch| watch.record == record).map_or(now, |watch| watch.changed);
+            *check = Check::Watching(Watch { record, started, changed, received: now });
+            if changed >= started + timing.limit() * 2 {
+                self.give_up(heard.incarnation);
+            }
+            if now < changed + (timing.limit() / 2).max(timing.interval * 3 / 2) {
+                return false;
+            }
+        }
+        match known.filter(|&known| known >= self.incarnation) {
+            Some(known @ Incarnation(u32::MAX)) => self.give_up(known),
+            Some(known) => self.reincarnate(known),
+            None => {
+                self.checks.insert(from, Check::Passed);
+                // Not at once: in a large cluster many checks pass together.
+                self.next_beat = self.next_beat.min(now + timing.interval / 4);
+                return true;
+            }
+        }
+        false
+    }
+
+    fn give_up(&mut self, known: Incarnation) {
+        self.usurped = true;
+        self.events.push_back(Event::Usurped { known });
+    }
+
+    /// Whether another machine may be running as this node, according to some peer.
+    pub(super) fn suspects_duplicate(&self) -> bool {
+        self.usurped || self.checks.values().any(|check| check.watch(self.now, self.config.timing).is_some())
+    }
+
+    /// Whether peers have had time to respond, and none has reported a duplicate of this node.
+    pub(crate) fn is_unique(&self) -> bool {
+        let waited = self.now >= self.started + self.config.timing.interval * 2;
+        (waited || self.checks.values().all(|check| check.has_passed())) && !self.suspects_duplicate()
+    }
+
+    /// Whether the node does not yet know enough epochs to vote.
+    pub(crate) const fn is_recovering(&self) -> bool {
+        self.survey_at.is_some()
+    }
+
+    /// Returns whether the node knows enough epochs to vote, and otherwise tries to learn them.
+    pub(super) fn recover_epochs(&mut self) -> bool {
+        let Some(survey_at) = self.survey_at else { return true };
+        let linked = self.peers.iter().filter(|(_, peer)| peer.linked);
+        if 2 * linked.map(|(&node, _)| self.votes_of(node)).sum::<u32>() >= self.config.votes() {
+            self.finish_recovery();
+            return true;
+        }
+        if self.now >= survey_at && self.racing.is_none() {
+            self.racing = Some(SURVEY_EPOCH);
+            let nodes = BTreeSet::new();
+            self.races.push_back(Proposal { epoch: SURVEY_EPOCH, nodes, agreed: false, last_view: None });
+        }
+        false
+    }
+
+    /// Handles the result of a survey, in which each unused coordinator counts as won.
+    pub(super) fn surveyed(&mut self, verdict: Verdict) {
+        if 2 * verdict.won > u16::from(self.config.coordinators) {
+            self.finish_recovery();
+        } else if let Some(at) = &mut self.survey_at {
+            *at = self.now + self.config.timing.limit();
+        }
+    }
+
+    fn finish_recovery(&mut self) {
+        self.survey_at = None;
+        self.reserve_rounds(round(self.highest));
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,160 @@
+//! Nodes whose state directory was lost, restored or copied.
+
+use std::path::Path;
+use std::process::Command;
+
+use lunkeep_tests::process::{self, Daemon, PATIENCE};
+use lunkeep_tests::target::Programs;
+use rustix::process::Signal;
+
+use super::lab::{Lab, NAMES, PROGRAMS, online, runs, sockets};
+use super::upgrade::last_release;
+
+fn copy(from: &Path, to: &Path) {
+    process::run(Command::new("cp").arg("-a").args([from, to]), PATIENCE).expect_success();
+}
+
+fn erase(lab: &Lab, node: &str) {
+    std::fs::remove_dir_all(lab.file(node, "")).unwrap();
+}
+
+fn wait_for_members(lab: &Lab) {
+    lab.wait_for("all nodes are members", |lab| {
+        let complete = |name| {
+            let nodes = lab.status(name).map(|status| status.nodes);
+            nodes.is_some_and(|nodes| nodes.iter().all(|node| node.state == "member"))
+        };
+        NAMES.into_iter().all(complete)
+    });
+}
+
+/// Moves the group, and checks that it runs where every node says it does.
+fn move_to(lab: &Lab, node: &str) {
+    lab.cluster("c", &["move", "data", node]).expect_success();
+    lab.wait_for("the group runs where all nodes show it", |lab| {
+        let shown = |name| lab.status(name).as_ref().and_then(online).as_deref() == Some(node);
+        let begun = lab.begun().pop().unwrap();
+        begun.node == node && runs(begun.pid) && NAMES.into_iter().all(shown)
+    });
+}
+
+/// Node a dies as the owner, and returns first with a backup and then without any state.
+fn rejoin(mut lab: Lab) {
+    let backup = lab.file("backup", "");
+    copy(&lab.file("a", ""), &backup);
+    lab.node("a").kill();
+    lab.boot("a");
+    for restores in [true, false] {
+        wait_for_members(&lab);
+        move_to(&lab, "a");
+        let starts = lab.begun().len();
+        lab.node("a").kill();
+        assert_eq!(lab.next(starts).node, "b", "{}", lab.story());
+        erase(&lab, "a");
+        if restores {
+            copy(&backup, &lab.file("a", ""));
+        }
+        lab.boot("a");
+        wait_for_members(&lab);
+        move_to(&lab, "c");
+    }
+    move_to(&lab, "a");
+}
+
+#[test]
+fn restored_and_reinstalled_nodes_rejoin() {
+    rejoin(Lab::start(""));
+}
+
+#[test]
+fn reinstalled_node_rejoins_released_peers() {
+    let Some(released) = last_release() else { return };
+    rejoin(Lab::start_as(Programs { target: PROGRAMS.target, ..released }));
+}
+
+#[test]
+fn claim_of_an_earlier_installation_is_taken_over() {
+    let mut lab = Lab::start("");
+    NAMES.iter().rev().for_each(|name| lab.node(name).kill());
+    erase(&lab, "a");
+    NAMES.iter().for_each(|name| lab.boot(name));
+    lab.next(1);
+
+    // The owner parks the LUN and is reinstalled. Then only the state files know its former ports.
+    move_to(&lab, "b");
+    lab.cluster("c", &["stop", "data"]).expect_success();
+    let starts = lab.begun().len();
+    lab.node("b").kill();
+    erase(&lab, "b");
+    lab.boot("b");
+    lab.wait_for("b's former origin is stored", |lab| {
+        let wishes = std::fs::read(lab.file("c", "wishes.json")).unwrap();
+        let wishes: serde_json::Value = serde_json::from_slice(&wishes).unwrap();
+        wishes["f"].as_object().is_some_and(|former| former.len() == 2)
+    });
+    NAMES.iter().for_each(|name| lab.node(name).kill());
+    NAMES.iter().for_each(|name| lab.boot(name));
+    wait_for_members(&lab);
+    assert_eq!(lab.begun().len(), starts, "the group was stopped: {}", lab.story());
+    lab.cluster("c", &["start", "data"]).expect_success();
+    lab.next(starts);
+}
+
+#[test]
+fn clone_is_refused_with_advice_that_works() {
+    let mut lab = Lab::start("");
+    let state = lab.file("clone", "");
+    copy(&lab.file("a", ""), &state);
+    let (original, address) = (lab.spec("a"), sockets().0.local_addr().unwrap().to_string());
+    let old_address = original.nodes[&original.node("a").unwrap()].addresses[0].to_string();
+    let top = original.secret_file.as_ref().unwrap().with_file_name("a.toml");
+    let config = top.with_file_name("clone.toml");
+    std::fs::write(&config, std::fs::read_to_string(&top).unwrap().replace(&old_address, &address)).unwrap();
+    let clone = |config: &Path, name: &str| {
+        let mut command = Command::new(PROGRAMS.initiator);
+        command.arg("node").arg(config).args(["--name", name, "--state"]).arg(&state);
+        command
+    };
+
+    // Its incarnation rises with each attempt, which must not get it in.
+    for _ in 0..2 {
+        let outcome = process::run(&mut clone(&config, "a"), PATIENCE);
+        assert_eq!(outcome.status.and_then(|status| status.code()), Some(2), "{}", outcome.stderr);
+        assert!(outcome.stderr.contains("another machine is running as this node"), "{}", outcome.stderr);
+    }
+    assert!(!lab.story().contains("\"suspended\""), "{}", lab.story());
+    assert_eq!(lab.begun().len(), 1, "{}", lab.story());
+
+    // "To replace it, stop it and start this one again."
+    lab.node("a").signal(Signal::TERM);
+    lab.node("a").wait(PATIENCE).unwrap();
+    let mut replacement = Daemon::start(&mut clone(&top, "a"));
+    let move_to = |lab: &Lab, node: &str| {
+        let starts = lab.begun().len();
+        lab.wait_for("the clone can run the group", |lab| {
+            let group = lab.status("c").and_then(|status| status.group("data").cloned());
+            group.is_some_and(|group| group.nodes.iter().any(|on| on.name == node && on.fitness == "able"))
+                && lab.cluster("c", &["move", "data", node, "--wait", "5"]).success()
+        });
+        lab.wait_for("it runs there", |lab| lab.begun()[starts..].iter().any(|begun| begun.node == node));
+    };
+    lab.next(1);
+    move_to(&lab, "a");
+    replacement.signal(Signal::TERM);
+    replacement.wait(PATIENCE).unwrap();
+
+    // "To add this machine as a new node, give it its own [[node]] and an empty state directory."
+    for name in NAMES {
+        lab.edit(
+            name,
+            "[[group]]",
+            &format!("[[node]]\nname = \"d\"\naddresses = [\"{address}\"]\n[[group]]"),
+        );
+        lab.edit(name, "\"c\"]", "\"c\", \"d\"]");
+    }
+    ["b", "c"].iter().for_each(|name| lab.node(name).kill());
+    NAMES.iter().for_each(|name| lab.boot(name));
+    std::fs::remove_dir_all(&state).unwrap();
+    let _added = Daemon::start(&mut clone(&top, "d"));
+    move_to(&lab, "d");
+}
