@@ -15,6 +15,7 @@ mod cluster {
     pub(crate) mod reinstall;
     pub(crate) mod relay_upgrade;
     pub(crate) mod runaways;
+    pub(crate) mod scale;
     pub(crate) mod shapes;
     pub(crate) mod shared;
     pub(crate) mod simulation;

@@ -120,11 +120,12 @@ impl Task {
                     }
                     if self.machine.poll_timeout() <= now() {
                         self.machine.handle_timeout(now());
+                        self.publish(false, true);
                     }
                 }
                 () = sleep(due) => {
                     self.machine.handle_timeout(now());
-                    self.publish(false);
+                    self.publish(false, true);
                 }
                 Some(durable) = stored.recv() => self.machine.stored(now(), durable),
                 Some(verdict) = verdicts.recv() => self.raced(verdict),
@@ -210,14 +211,14 @@ impl Task {
             }
             false
         });
-        self.publish(!news.is_empty());
+        self.publish(!news.is_empty(), false);
         for event in news {
             drop(self.events.send(event));
         }
     }
 
     /// Brings the snapshot up to date; with a notice when there are news.
-    fn publish(&self, news: bool) {
+    fn publish(&self, news: bool, peers: bool) {
         self.snapshot.send_if_modified(|snapshot| {
             let until = self.machine.view_until().unwrap_or(Duration::ZERO);
             let view = self.machine.view(now());
@@ -229,7 +230,10 @@ impl Task {
             if snapshot.unique.is_none() && self.machine.is_unique() {
                 (snapshot.unique, changed) = (Some(Ok(())), true);
             }
-            (snapshot.until, snapshot.left, snapshot.peers) = (until, left, self.machine.peers());
+            (snapshot.until, snapshot.left) = (until, left);
+            if news || peers {
+                snapshot.peers = self.machine.peers();
+            }
             changed
         });
     }

@@ -14,7 +14,7 @@
 //! Therefore all nodes that hold a view at a time hold the same one, if their clocks run, and run alike to within 2 %.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::coordinator::Verdict;
@@ -74,13 +74,13 @@ impl Machine {
     }
 
     fn suffices(&self, votes: u32, grounds: Grounds) -> bool {
-        let half = 2 * votes == self.config.votes();
-        2 * votes > self.config.votes() || (half && matches!(grounds, Grounds::Coordinators { .. }))
+        let half = 2 * votes == self.total_votes;
+        2 * votes > self.total_votes || (half && matches!(grounds, Grounds::Coordinators { .. }))
     }
 
     /// Whether this many votes may ever make a view.
     fn may_suffice(&self, votes: u32) -> bool {
-        2 * votes > self.config.votes() || (2 * votes == self.config.votes() && self.config.coordinators > 0)
+        2 * votes > self.total_votes || (2 * votes == self.total_votes && self.config.coordinators > 0)
     }
 
     /// The life in which a node is known here.
@@ -148,7 +148,9 @@ impl Machine {
     fn accept(&mut self) {
         let reports = self.peers.values().filter(|peer| peer.linked).filter_map(|peer| peer.report.as_ref());
         let newer = reports.map(|report| &report.ballot).filter(|ballot| ballot.epoch > self.ballot.epoch);
-        let named = newer.filter(|ballot| {
+        // Most peers report the same ballot.
+        let distinct: BTreeMap<u64, &Ballot> = newer.map(|ballot| (ballot.epoch, ballot)).collect();
+        let named = distinct.into_values().filter(|ballot| {
             ballot.members.contains_key(&self.config.node)
                 && ballot.members.iter().all(|(&node, &life)| self.life(node) == Some(life))
         });
@@ -305,6 +307,11 @@ impl Machine {
 
     /// Proposes another view when one is wished for, and it is this node's turn.
     fn propose(&mut self) {
+        let linked = self.peers.iter().filter(|(_, peer)| peer.linked).map(|(&node, _)| node);
+        if !self.may_suffice(linked.chain([self.config.node]).map(|node| self.votes_of(node)).sum()) {
+            self.wish = None;
+            return;
+        }
         let view = self.reference();
         let wish = self.wished(&view);
         let agreed = matches!(self.ballot.standing, Standing::Agreed(_)) && self.ballot.members == wish;

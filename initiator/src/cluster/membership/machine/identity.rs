@@ -137,7 +137,7 @@ impl Machine {
     pub(super) fn recover_epochs(&mut self) -> bool {
         let Some(survey_at) = self.survey_at else { return true };
         let linked = self.peers.iter().filter(|(_, peer)| peer.linked);
-        if 2 * linked.map(|(&node, _)| self.votes_of(node)).sum::<u32>() >= self.config.votes() {
+        if 2 * linked.map(|(&node, _)| self.votes_of(node)).sum::<u32>() >= self.total_votes {
             self.finish_recovery();
             return true;
         }

@@ -73,6 +73,7 @@ pub struct PeerStatus {
 pub struct Machine {
     pub(super) config: Config,
     checksum: u32,
+    pub(super) total_votes: u32,
     secret: Secret,
     pub(super) incarnation: Incarnation,
     /// When this incarnation began.
@@ -116,6 +117,8 @@ pub struct Machine {
     pub(super) lost_race: Option<Duration>,
     /// When the coordinators are to be told of the view, while some do not know it.
     pub(super) record_at: Option<Duration>,
+    /// The result of [`Machine::lease`], which is needed far more often than it changes.
+    lease_until: Option<Duration>,
     announced: Option<u64>,
     lapsed_at: Option<Duration>,
     leaving: bool,
@@ -161,6 +164,7 @@ impl Machine {
             reply_due: false,
             peers: others.map(|&node| (node, Peer::default())).collect(),
             checksum: config.checksum(),
+            total_votes: config.votes(),
             secret,
             incarnation: Incarnation(incarnation),
             now,
@@ -184,6 +188,7 @@ impl Machine {
             racing: None,
             lost_race: None,
             record_at: None,
+            lease_until: None,
             announced: None,
             lapsed_at: None,
             leaving: false,
@@ -228,7 +233,7 @@ impl Machine {
     /// Until when [`Machine::view`] gives the view that it gives now, if nothing else is heard.
     #[must_use]
     pub fn view_until(&self) -> Option<Duration> {
-        if self.leaving || self.usurped { None } else { self.lease() }
+        if self.leaving || self.usurped { None } else { self.lease_until }
     }
 
     /// The proof that the owner of a key takes part no more; `None` while it does, or while that is not known.
@@ -387,10 +392,13 @@ impl Machine {
                 self.highest = self.highest.max(heartbeat.ballot.epoch);
                 let news = peer.report(stamp, confirmed.and_then(|heard| sent(own, heard.echo)), heartbeat);
                 // Most heartbeats say nothing new, and are many in a large cluster.
-                let waits = self.announced.is_none() || self.lapsed_at.is_some() || self.withdrawn.is_some();
+                let lapsed = self.announced.is_none() || self.lapsed_at.is_some();
+                let agreed = matches!(self.ballot.standing, Standing::Agreed(_));
+                let waits = (lapsed && agreed) || self.withdrawn.is_some();
                 self.news |= self.look_at_links() || news || waits;
             }
         }
+        self.lease_until = self.lease();
         false
     }
 
@@ -484,6 +492,7 @@ impl Machine {
 
     /// Tells the user when the view is another one, or has none of the support that it needs.
     fn announce(&mut self) {
+        self.lease_until = self.lease();
         let held = self.view(self.now).cloned();
         match (held, self.announced) {
             (Some(view), announced) => {

@@ -1,7 +1,7 @@
 //! Whom a node would have in the cluster: nodes that all hear each other.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::keys::NodeId;
 
@@ -24,16 +24,25 @@ pub(super) fn clique(
     votes: impl Fn(NodeId) -> u16,
 ) -> BTreeSet<NodeId> {
     nodes.insert(me);
+    // Query each pair only once: in a large cluster this is the costliest step of agreement.
+    let mut missing: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+    for &a in &nodes {
+        for &b in nodes.range(..a).filter(|&&b| !linked(a, b)) {
+            missing.entry(a).or_default().insert(b);
+            missing.entry(b).or_default().insert(a);
+        }
+    }
     loop {
-        let missing = |&node: &NodeId| nodes.iter().filter(|&&to| to != node && !linked(node, to)).count();
-        let lonely =
-            nodes.iter().map(|node| (*node, missing(node))).filter(|&(node, gaps)| node != me && gaps > 0);
-        let Some((worst, _)) =
-            lonely.min_by_key(|&(node, gaps)| (merit(node), Reverse(gaps), votes(node), Reverse(node)))
+        let candidates = missing.iter().filter(|&(&node, gaps)| node != me && !gaps.is_empty());
+        let Some((&worst, _)) = candidates
+            .min_by_key(|&(&node, gaps)| (merit(node), Reverse(gaps.len()), votes(node), Reverse(node)))
         else {
             return nodes;
         };
         nodes.remove(&worst);
+        for other in missing.remove(&worst).unwrap_or_default() {
+            missing.entry(other).or_default().remove(&worst);
+        }
     }
 }
 
