@@ -1,4 +1,4 @@
-//! Membership: the machine of the initiator in a simulation of whole clusters, with an oracle that sees every node at once.
+//! Simulates whole clusters of membership machines, with an oracle that sees all nodes at once.
 
 #[path = "membership/sockets.rs"]
 mod sockets;
@@ -20,12 +20,12 @@ const NONE: Sabotage = Sabotage {
     skips_recovery: false,
 };
 
-/// How long things go wrong.
+/// The duration of the fault phase.
 const UNTIL: u64 = 20_000 * MS;
 
 const TWO_NODES: Plan = Plan {
     nodes: 2,
-    idle: 0,
+    nonvoters: 0,
     coordinators: 1,
     timing: Timing::AGGRESSIVE,
     faults: ALL_FAULTS,
@@ -34,8 +34,8 @@ const TWO_NODES: Plan = Plan {
 };
 
 #[test]
-fn all_that_hold_a_view_hold_the_same_one_and_those_that_can_find_together() {
-    for (nodes, idle, coordinators, runs) in [
+fn views_are_exclusive_and_converge() {
+    for (nodes, nonvoters, coordinators, runs) in [
         (2, 0, 1, [5, 6_000]),
         (2, 0, 3, [5, 6_000]),
         (3, 0, 0, [5, 6_000]),
@@ -45,25 +45,28 @@ fn all_that_hold_a_view_hold_the_same_one_and_those_that_can_find_together() {
         (16, 0, 3, [1, 400]),
     ] {
         let until = if nodes > 8 && !full() { UNTIL / 4 } else { UNTIL };
-        let row = format!("{nodes} nodes, {idle} of them without a vote, {coordinators} coordinators");
+        let row = format!("{nodes} nodes, {nonvoters} of them without a vote, {coordinators} coordinators");
         let total = hold("membership under faults", &row, runs, |seed| {
             let timing = if seed.is_multiple_of(2) { Timing::DEFAULT } else { Timing::AGGRESSIVE };
-            run(Plan { nodes, idle, coordinators, timing, until, ..TWO_NODES }, seed)
+            run(Plan { nodes, nonvoters, coordinators, timing, until, ..TWO_NODES }, seed)
         });
-        // Larger clusters seldom fall into halves.
+        // Larger clusters rarely split into exact halves.
         let splits = coordinators > 0 && matches!(nodes, 2 | 4);
         assert!(total["views"] >= runs[0] && (total["views of halves"] > 0 || !splits), "{row}: {total}");
     }
 }
 
-/// Runs that consist of what is rare in the others.
+/// Scenarios that random faults rarely produce.
 #[test]
-fn a_half_goes_on_alone_whenever_the_other_one_dies_and_a_node_that_starts_again_breaks_no_promise() {
+fn ties_and_fast_restarts_keep_one_view() {
     for (name, plan) in [
         ("half of the nodes die as soon as all have a view", Plan { until: 0, ..TWO_NODES }),
         ("so they do, of four", Plan { until: 0, nodes: 4, coordinators: 3, ..TWO_NODES }),
         ("nodes start again at once, and not all hear them", Plan { faults: RESTARTS, ..TWO_NODES }),
-        ("so they do, beside one without a vote", Plan { faults: RESTARTS, nodes: 3, idle: 1, ..TWO_NODES }),
+        (
+            "so they do, beside one without a vote",
+            Plan { faults: RESTARTS, nodes: 3, nonvoters: 1, ..TWO_NODES },
+        ),
     ] {
         hold("membership of halves", name, [12, 2_000], |seed| run(plan, seed));
     }
@@ -104,7 +107,7 @@ const SABOTAGES: [(&str, Sabotage, u16, u8); 4] = [
 ];
 
 #[test]
-fn every_safeguard_that_is_taken_away_is_missed() {
+fn oracle_detects_each_disabled_safeguard() {
     for (name, sabotage, nodes, coordinators) in SABOTAGES {
         let plan = Plan { nodes, coordinators, timing: Timing::DEFAULT, sabotage, ..TWO_NODES };
         missed("membership: runs until the oracle misses a safeguard", name, "V", |seed| run(plan, seed));

@@ -1,6 +1,6 @@
 //! A cluster of 32 node daemons on loopback.
 //!
-//! A release build uses the default timers. Unoptimised daemons would saturate a small machine with their 5000
+//! A release build uses the default timers. Debug daemons would saturate a small machine with their 5000
 //! heartbeats per second, so a debug build uses slower ones. `LUNKEEP_HEARTBEAT_MS` overrides both.
 
 use std::collections::BTreeMap;

@@ -1,13 +1,13 @@
-//! What goes wrong: partitions of every shape, loss, delay, pauses, crashes, a power cut for all, coordinators out of reach.
+//! Fault injection: partitions, loss, delay, pauses, crashes, lost state and unreachable coordinators.
 
 use lunkeep_initiator::cluster::membership::Durable;
 use lunkeep_tests::simulation::MS;
 
 use super::{Event, World};
 
-/// Every fault there is.
+/// All faults except lost state.
 pub(crate) const ALL_FAULTS: (u64, u64) = (0, 16);
-/// A node starts again at once, and not everybody hears it.
+/// A node restarts at once, into a partition.
 pub(crate) const RESTARTS: (u64, u64) = (0, 0);
 /// Every fault, and often a node that loses its state.
 pub(crate) const REINSTALLS: (u64, u64) = (0, 22);
@@ -24,7 +24,7 @@ impl World {
         }
     }
 
-    /// Restarts a node with an empty or older state file, unless another node has not recovered from that yet.
+    /// Restarts a node with an empty or older state file, unless another is still recovering from that.
     fn reinstall(&mut self, node: usize) {
         let has_state = |durable: &Option<Durable>| durable.is_some_and(|durable| durable.rounds > 1);
         if !(0..self.nodes.len()).all(|other| other == node || has_state(self.members.durable(other))) {
@@ -56,7 +56,7 @@ impl World {
         let (a, b) = (self.sim.random.index(count), self.sim.random.index(count));
         let (first, last) = self.plan.faults;
         match first + self.sim.random.below(last - first + 1) {
-            // It is started again at once, and some do not hear it any more.
+            // An immediate restart, into a partition.
             0 => {
                 self.stop(a);
                 let side: Vec<bool> = (0..count).map(|_| self.sim.random.one_in(2)).collect();
@@ -103,12 +103,13 @@ impl World {
             _ if self.sim.random.one_in(2) => self.members.network.lossy_until = until,
             _ => self.members.network.slow_until = until,
         }
-        self.speak(b);
+        self.publish_state(b);
         self.pump(b);
         self.sim.at(50 * MS..1_550 * MS, Event::Fault);
     }
 
-    /// No more faults. All nodes are there; they hear each other, or fall into two parts of which one has what it needs.
+    /// Ends the faults and starts all nodes. They are either all connected, or split so that one side has a
+    /// majority.
     pub(super) fn settle(&mut self) {
         let count = self.nodes.len();
         self.members.network.heal();
@@ -118,16 +119,18 @@ impl World {
             self.sim.at(0..300 * MS, Event::Start { node });
         }
         let last = self.sim.random.index(count);
-        let side = if self.plan.idle > 0 { (0..count).collect() } else { self.sim.most(count, last) };
+        let side = if self.plan.nonvoters > 0 { (0..count).collect() } else { self.sim.most(count, last) };
         self.members.network.cut(u64::MAX, |from, to| side.contains(&from) != side.contains(&to));
-        self.begin_peace(side);
+        self.begin_calm(side);
     }
 
-    /// They have found together. If all of them have, half of the votes die for good at that moment, whatever the coordinators know by then, and the
-    /// others go on alone; after that the dead come back. False when nothing of this is left.
-    pub(super) fn goes_on(&mut self) -> bool {
+    /// Starts the next phase after convergence, and returns false if there is none.
+    ///
+    /// If all nodes have converged, half of the voters die at once, whether or not the coordinators are up to
+    /// date. They return once the other half has formed a view.
+    pub(super) fn next_phase(&mut self) -> bool {
         let count = self.nodes.len();
-        let voters = count - usize::from(self.plan.idle);
+        let voters = count - usize::from(self.plan.nonvoters);
         let side = if !self.dead.is_empty() {
             for node in std::mem::take(&mut self.dead) {
                 self.sim.at(0, Event::Start { node });
@@ -145,7 +148,7 @@ impl World {
         } else {
             return false;
         };
-        self.begin_peace(side);
+        self.begin_calm(side);
         true
     }
 }

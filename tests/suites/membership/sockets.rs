@@ -1,4 +1,4 @@
-//! Membership over real sockets, with coordinators that a real target serves.
+//! Membership over real sockets, with coordinators on a real target.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -82,7 +82,7 @@ fn has(snapshot: &Snapshot, nodes: &[u16]) -> bool {
 }
 
 #[tokio::test]
-async fn nodes_find_together_tell_their_states_and_go_on_without_one_that_is_gone() {
+async fn nodes_join_exchange_states_and_leave() {
     let folder = tempfile::tempdir().unwrap();
     let addresses = addresses(3);
     let mut members: Vec<Member> =
@@ -104,21 +104,21 @@ async fn nodes_find_together_tell_their_states_and_go_on_without_one_that_is_gon
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_nodes_the_one_that_is_left_wins_the_coordinator() {
-    one_that_is_left_wins(|portal| portal).await;
+async fn survivor_wins_the_coordinator() {
+    survivor_wins(|portal| portal).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_without_fua_is_won_too() {
-    one_that_is_left_wins(|portal| Liar::without_fua(portal).0.portal()).await;
+async fn survivor_wins_a_coordinator_without_fua() {
+    survivor_wins(|portal| Liar::without_fua(portal).0.portal()).await;
 }
 
-/// A disk that restarts after each record that is new to it, before that is flushed.
-fn forgetful(portal: SocketAddr) -> SocketAddr {
+/// Simulates a disk that restarts, and loses its cache, after the first write of each record.
+fn losing_first_write(portal: SocketAddr) -> SocketAddr {
     let mut lost = Vec::new();
     let requests = move |pdu: &mut Lie| {
         if pdu.opcode() == 1 && pdu.cdb.is_some_and(|cdb| cdb[0] == 0x89) {
-            // COMPARE AND WRITE has what is there, and behind it what is to be there.
+            // The data of COMPARE AND WRITE is the expected block followed by the new one.
             let (expected, new) = pdu.data.split_at_mut(512);
             if *new != lost[..] {
                 lost = new.to_vec();
@@ -130,11 +130,11 @@ fn forgetful(portal: SocketAddr) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_that_has_lost_its_record_before_the_flush_is_not_won_by_it() {
-    one_that_is_left_wins(forgetful).await;
+async fn record_lost_before_the_flush_is_rewritten() {
+    survivor_wins(losing_first_write).await;
 }
 
-async fn one_that_is_left_wins(through: fn(SocketAddr) -> SocketAddr) {
+async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     let folder = Folder::new();
     let disk = folder.file("coordinator.raw");
     std::fs::File::create(&disk).unwrap().set_len(1 << 20).unwrap();
@@ -146,7 +146,7 @@ async fn one_that_is_left_wins(through: fn(SocketAddr) -> SocketAddr) {
     let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
     let two = start(2, &addresses, memories.path(), vec![coordinator(2)]);
     wait(&two, |snapshot| has(snapshot, &[1, 2])).await;
-    // Whatever the coordinator knows by now: who began first may have had it for itself.
+    // The coordinator may still name only the node that started first.
     drop(one);
     wait(&two, |snapshot| has(snapshot, &[2])).await;
     assert_eq!(two.view().unwrap().grounds, Grounds::Coordinators { won: 1, of: 1 });

@@ -1,4 +1,4 @@
-//! The simulation: nodes, the networks between them and the coordinators, and the oracle.
+//! The simulated nodes, networks and coordinators, and the oracle that checks them.
 
 #[path = "faults.rs"]
 mod faults;
@@ -11,7 +11,7 @@ use std::num::NonZeroU16;
 use bytes::Bytes;
 use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::cluster::membership::{
-    Ask, Config, Durable, Event as Told, Grounds, Incarnation, Machine, Race, Reply, Timing, View,
+    Ask, Config, Durable, Event as MemberEvent, Grounds, Incarnation, Machine, Race, Reply, Timing, View,
 };
 use lunkeep_tests::simulation::members::{Members, Word};
 use lunkeep_tests::simulation::runs::Findings;
@@ -19,14 +19,14 @@ use lunkeep_tests::simulation::{MS, Simulation};
 
 const CLUSTER: NonZeroU16 = NonZeroU16::MIN;
 
-/// Safeguards that can be taken away.
+/// Safeguards to disable, for the controls.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sabotage {
-    /// What a node should remember of its ballots is gone when it starts again.
+    /// A restarting node loses its stored rounds but keeps its incarnation.
     pub(super) forgets_rounds: bool,
     /// Coordinators write without comparing.
     pub(super) blind_writes: bool,
-    /// A node's clock stands still while the node does.
+    /// A paused node's clock stops.
     pub(super) clock_stops: bool,
     /// Coordinators have lost their records after a restart.
     pub(super) forgets_records: bool,
@@ -34,17 +34,17 @@ pub(super) struct Sabotage {
     pub(super) skips_recovery: bool,
 }
 
-/// What a run is like.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
     pub(super) nodes: u16,
-    /// How many of them, the last ones, have no vote.
-    pub(super) idle: u16,
+    /// How many of the last nodes have no vote.
+    pub(super) nonvoters: u16,
     pub(super) coordinators: u8,
     pub(super) timing: Timing,
-    /// Which faults happen: their numbers, from the first to the last.
+    /// The inclusive range of fault numbers to draw from.
     pub(super) faults: (u64, u64),
-    /// Faults happen until then.
+    /// When the faults end.
     pub(super) until: u64,
     pub(super) sabotage: Sabotage,
 }
@@ -71,11 +71,11 @@ enum Event {
         reply: Reply,
     },
     Fault,
-    /// There are no more faults.
+    /// Ends the faults.
     Settle,
-    /// The nodes of this peace should have found together.
-    Late {
-        peace: u64,
+    /// The deadline for convergence in the calm period that began at `since`.
+    Deadline {
+        since: u64,
     },
 }
 
@@ -89,9 +89,9 @@ impl From<Word> for Event {
 struct Node {
     race: Option<(u64, Race)>,
     held: Option<u64>,
-    said: u32,
-    /// The last state of each other one.
-    told: BTreeMap<NodeId, Bytes>,
+    states_published: u32,
+    /// The last state received from each peer.
+    peer_states: BTreeMap<NodeId, Bytes>,
 }
 
 pub(super) struct World {
@@ -104,10 +104,10 @@ pub(super) struct World {
     /// Until when a node cannot reach a coordinator.
     unreachable: BTreeMap<(usize, u8), u64>,
     views: BTreeMap<u64, View>,
-    /// The nodes that hear each other at the end, and since when.
+    /// The nodes that are connected during the calm period.
     side: Option<BTreeSet<usize>>,
     settled: u64,
-    /// Nodes that died when all was well, and that this has happened.
+    /// Nodes that must stay down.
     dead: BTreeSet<usize>,
     halved: bool,
     /// Nodes that have lost state, and so may reuse epochs.
@@ -148,19 +148,19 @@ fn id(node: usize) -> NodeId {
 
 impl World {
     fn go(&mut self) {
-        while self.sim.found.wrong.is_none() && (!self.has_recovered() || self.goes_on()) {
+        while self.sim.found.wrong.is_none() && (!self.has_recovered() || self.next_phase()) {
             let Some(event) = self.sim.next() else { return };
             self.handle(event);
         }
     }
 
-    /// From now on these nodes hear each other. Then they are in one view before long: every node is heard, the wish of the first has settled, and as
-    /// many ballots fail as there may be that are under way or at the coordinators.
-    fn begin_peace(&mut self, side: BTreeSet<usize>) {
+    /// Starts a calm period in which `side` is connected. Its deadline allows for links to come up, and for
+    /// ballots and races in progress to fail.
+    fn begin_calm(&mut self, side: BTreeSet<usize>) {
         self.side = Some(side);
         self.settled = self.sim.now;
         let limit = u64::try_from(self.plan.timing.limit().as_micros()).unwrap();
-        self.sim.at(12 * limit + 2_000 * MS, Event::Late { peace: self.settled });
+        self.sim.at(12 * limit + 2_000 * MS, Event::Deadline { since: self.settled });
     }
 
     fn handle(&mut self, event: Event) {
@@ -187,13 +187,13 @@ impl World {
             }
             Event::Fault => self.fault(),
             Event::Settle => self.settle(),
-            Event::Late { peace } if peace == self.settled => {
+            Event::Deadline { since } if since == self.settled => {
                 let heard = |machine: &Machine| machine.peers().values().filter(|peer| peer.linked).count();
                 let of = |node: usize| (self.nodes[node].held, self.members.machine(node).map(heard));
                 let held: Vec<_> = (0..self.nodes.len()).map(of).collect();
                 self.sim.wrong(format!("L: {:?} should be in one view, and hold {held:?}", self.side));
             }
-            Event::Late { .. } => {}
+            Event::Deadline { .. } => {}
         }
     }
 
@@ -201,8 +201,8 @@ impl World {
         if self.members.machine(node).is_some() || self.dead.contains(&node) {
             return;
         }
-        let Plan { nodes: count, idle, coordinators, timing, sabotage, .. } = self.plan;
-        let votes = |node: u16| (id(node.into()), u16::from(node < count - idle));
+        let Plan { nodes: count, nonvoters, coordinators, timing, sabotage, .. } = self.plan;
+        let votes = |node: u16| (id(node.into()), u16::from(node < count - nonvoters));
         let nodes = (0..count).map(votes).collect();
         let config = Config { cluster: CLUSTER, node: id(node), nodes, networks: 2, coordinators, timing };
         self.sim.start(node);
@@ -211,9 +211,9 @@ impl World {
                 before.rounds = 0;
             }
         });
-        let said = self.nodes[node].said;
-        self.nodes[node] = Node { said, ..Node::default() };
-        self.speak(node);
+        let states_published = self.nodes[node].states_published;
+        self.nodes[node] = Node { states_published, ..Node::default() };
+        self.publish_state(node);
         self.pump(node);
     }
 
@@ -223,13 +223,13 @@ impl World {
         self.nodes[node].held = None;
     }
 
-    /// The node says something new of itself, of any length.
-    fn speak(&mut self, node: usize) {
+    /// Publishes a new state of random length.
+    fn publish_state(&mut self, node: usize) {
         let now = self.sim.clock(node);
         let of = &mut self.nodes[node];
-        of.said += 1;
+        of.states_published += 1;
         let len = self.sim.random.index(5_000);
-        let text = Bytes::from(of.said.to_be_bytes().repeat(len / 4 + 1));
+        let text = Bytes::from(of.states_published.to_be_bytes().repeat(len / 4 + 1));
         if let Some(machine) = self.members.machine_mut(node) {
             assert!(machine.set_state(now, text));
         }
@@ -237,8 +237,8 @@ impl World {
 
     fn pump(&mut self, node: usize) {
         loop {
-            for told in self.members.converse(&mut self.sim, node) {
-                self.told(node, told);
+            for peer_states in self.members.converse(&mut self.sim, node) {
+                self.handle_event(node, peer_states);
             }
             let Some(machine) = self.members.machine_mut(node) else { return };
             let Some(proposal) = machine.poll_race() else { break };
@@ -247,15 +247,15 @@ impl World {
             self.nodes[node].race = Some((self.races, race));
             self.race(node);
         }
-        self.holds(node);
+        self.check_single_view(node);
     }
 
     fn view(&self, node: usize) -> Option<&View> {
         self.members.machine(node)?.view(self.sim.clock(node))
     }
 
-    /// The promise: all that hold a view hold the same one.
-    fn holds(&mut self, node: usize) {
+    /// Checks that all nodes that hold a view hold the same one.
+    fn check_single_view(&mut self, node: usize) {
         let held = self.view(node).map(|view| view.epoch);
         if std::mem::replace(&mut self.nodes[node].held, held) == held {
             return;
@@ -270,9 +270,9 @@ impl World {
         }
     }
 
-    fn told(&mut self, node: usize, event: Told) {
+    fn handle_event(&mut self, node: usize, event: MemberEvent) {
         match event {
-            Told::View(view) => {
+            MemberEvent::View(view) => {
                 let life = self.members.machine(node).map(Machine::incarnation);
                 if view.members.get(&id(node)) != life.as_ref() {
                     self.sim.wrong(format!("V2: node {node} is told of a view without it: {view:?}"));
@@ -295,13 +295,13 @@ impl World {
                     }
                 }
             }
-            Told::State(state) => {
-                self.nodes[node].told.insert(state.node, state.payload);
+            MemberEvent::State(state) => {
+                self.nodes[node].peer_states.insert(state.node, state.payload);
             }
-            Told::Usurped { known: Incarnation(known) } => {
+            MemberEvent::Usurped { known: Incarnation(known) } => {
                 self.sim.wrong(format!("node {node} was usurped by {known}"));
             }
-            Told::NoView(_) | Told::Suspected(_) | Told::Heard { .. } => {}
+            MemberEvent::NoView(_) | MemberEvent::Suspected(_) | MemberEvent::Heard { .. } => {}
         }
     }
 
@@ -321,7 +321,7 @@ impl World {
                 self.sim.own(node, after, Event::Replied { node, race, reply: Reply::Good });
             }
             ask => {
-                // A command that is on its way arrives, whatever becomes of its sender.
+                // A command in flight arrives even if its sender dies.
                 let slow = self.sim.random.one_in(10);
                 self.sim.at(50..if slow { 2_000 * MS } else { 550 }, Event::Asked { node, race, ask });
                 self.sim.own(node, 500 * MS, Event::Replied { node, race, reply: Reply::Unreachable });
@@ -343,11 +343,11 @@ impl World {
             Ask::Swap { .. } => Reply::Miscompare,
             _ => Reply::Block(block.clone()),
         };
-        // Who has started again since has a race with another number.
+        // A restarted node ignores this, because its race has another number.
         self.sim.reach(node, 50..550, Event::Replied { node, race, reply });
     }
 
-    /// Those that hear each other and have enough votes are in one view, and know what each other said last.
+    /// Whether the connected nodes hold one view and have each other's latest states.
     fn has_recovered(&mut self) -> bool {
         let Some(side) = &self.side else { return false };
         let mut held = side.iter().map(|&node| self.nodes[node].held);
@@ -357,8 +357,11 @@ impl World {
             && view.members.keys().copied().eq(side.iter().map(|&node| id(node)));
         let knows = |&node: &usize| {
             side.iter().filter(|&&other| other != node).all(|other| {
-                let said = self.nodes[*other].said.to_be_bytes();
-                self.nodes[node].told.get(&id(*other)).is_some_and(|text| text.starts_with(&said))
+                let states_published = self.nodes[*other].states_published.to_be_bytes();
+                self.nodes[node]
+                    .peer_states
+                    .get(&id(*other))
+                    .is_some_and(|text| text.starts_with(&states_published))
             })
         };
         let recovered = together && side.iter().all(knows);

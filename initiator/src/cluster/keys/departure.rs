@@ -1,38 +1,39 @@
-//! Why an owner may be taken over: the proof that its node takes part no more.
+//! The proof that an owner has left the cluster, which permits a takeover.
 //!
-//! This is the seam to membership. What is safe does not rest on it: a takeover without cause costs the owner its claim and nothing
-//! else. It keeps nodes that lost sight of each other from taking units in turn.
+//! This is the interface between claims and membership. Data safety does not depend on it, since a needless
+//! takeover only costs the owner its claim. It keeps partitioned nodes from taking LUNs from each other in
+//! turn.
 
 use lunkeep_common::scsi::persistent::Key;
 
-/// How it is known.
+/// The grounds for a [`Departure`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Evidence {
-    /// A majority agreed on a view without the node.
+    /// A majority has agreed on a view without the node.
     View {
-        /// Epoch of the view.
+        /// The view's epoch.
         epoch: u64,
     },
-    /// The node has lost the race at more than half of the coordinator units.
+    /// The other half of the cluster has won a majority of the coordinators.
     Coordinators {
-        /// Coordinators that were won.
+        /// The number of coordinators won.
         won: u16,
-        /// Coordinators in all.
+        /// The total number of coordinators.
         of: u16,
     },
-    /// The nodes have settled it among themselves: its own node says that the key is not in use, or the unit belongs to one that was won.
+    /// The key's node has disowned it, or the taker already holds the group's first LUN.
     Cluster {
         /// The reason, for the log.
         reason: String,
     },
-    /// A person says so.
+    /// An operator has ordered the takeover.
     Operator {
         /// The reason, for the log.
         reason: String,
     },
 }
 
-/// The proof that the holder of a key takes part no more. It is for this key: not for one that the node comes back with.
+/// The proof that a key's holder has left. It does not apply to keys that the node registers later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Departure {
     victim: Key,
@@ -41,39 +42,40 @@ pub struct Departure {
 }
 
 impl Departure {
-    /// The proof for `victim`, by whoever decides on membership.
+    /// Creates the proof for the key `victim`.
     #[must_use]
     pub const fn new(victim: Key, evidence: Evidence) -> Self {
         Self { victim, evidence, directly: false }
     }
 
-    /// The claim is to follow the victim's directly: a unit that another node has had since stays as it is, though that has parked it.
+    /// Requires the new claim to follow the victim's directly. The takeover fails if another node has held
+    /// the LUN since, even if that node has parked it.
     #[must_use]
     pub fn directly(self) -> Self {
         Self { directly: true, ..self }
     }
 
-    /// Whose key.
+    /// The key of the departed holder.
     #[must_use]
     pub const fn victim(&self) -> Key {
         self.victim
     }
 
-    /// Whether only the unit of the victim itself is taken. See [`Departure::directly`].
+    /// Whether [`Departure::directly`] was applied.
     #[must_use]
     pub const fn is_direct(&self) -> bool {
         self.directly
     }
 
-    /// How it is known.
+    /// The grounds for the proof.
     #[must_use]
     pub const fn evidence(&self) -> &Evidence {
         &self.evidence
     }
 }
 
-/// Who decides on membership.
+/// A source of [`Departure`] proofs.
 pub trait Membership {
-    /// The proof that the node with this key takes part no more; `None` while it does, or while that is not known.
+    /// Returns the proof that the key's owner has left, or `None` if it has not or that is unknown.
     fn departure(&self, victim: Key) -> Option<Departure>;
 }

@@ -1,6 +1,6 @@
-//! From which initiator ports the nodes of a cluster claim units.
+//! Recognises the initiator ports of a cluster's nodes.
 //!
-//! A copy of a cluster's configuration has its tag and its numbers, and so its reservation keys. Its ports are others.
+//! A copy of a cluster has the same tag, node IDs and reservation keys. Only its ports differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClaimKey, KeyKind, NodeId};
 
-/// What the initiator ports of a node have in common. It travels with heartbeats, so it is short.
+/// A compact fingerprint of a node's initiator ports, sent with its reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Origin {
-    /// How the ISIDs begin: the node's state folder has made that up.
+    /// The ISID prefix, which is generated with the node's state directory.
     #[serde(rename = "i")]
     isid: u32,
-    /// Checksum of the initiator name, for targets that tell no ISID.
+    /// The checksum of the initiator name, for targets that report no ISID.
     #[serde(rename = "n")]
     name: u32,
 }
 
 impl Origin {
-    /// Of the node that has this port.
+    /// The origin of the node that owns `port`.
     #[must_use]
     pub fn of(port: &InitiatorPort) -> Self {
         let [a, b, c, d, ..] = port.isid.0;
@@ -42,14 +42,15 @@ fn checksum(name: &IscsiName) -> u32 {
     crc32c::crc32c(name.as_str().as_bytes())
 }
 
-/// Whether a unit was left by `lunkeep-initiator claim`, with which operators hand it over: it makes its number of its name.
+/// Whether an operator parked the LUN with `lunkeep-initiator claim`, which derives its node ID from its
+/// name.
 pub(crate) fn is_handed_over(claim: ClaimKey, port: &AnyTransportId) -> bool {
     let AnyTransportId::Iscsi(port) = port else { return false };
     let (TransportId::Port(InitiatorPort { name, .. }) | TransportId::Device(name)) = port;
     claim.kind == KeyKind::Parked && claim.node == NodeId::of_name(name)
 }
 
-/// The nodes of a cluster, as far as one of them has heard of them. Clones are the same.
+/// The known origins of a cluster's nodes. Clones share their content.
 #[derive(Clone, Debug, Default)]
 pub struct Peers(Arc<Mutex<Origins>>);
 
@@ -60,7 +61,7 @@ struct Origins {
 }
 
 impl Peers {
-    /// Takes in all that is known. A node without an origin is one that does not tell it, since its version is older.
+    /// Replaces the current origins. `None` is for a node too old to report one, and matches any port.
     pub fn learn(&self, known: BTreeMap<NodeId, Option<Origin>>) {
         self.lock().current = known;
     }
@@ -70,7 +71,7 @@ impl Peers {
         self.lock().former = former.into_iter().collect();
     }
 
-    /// Whether `port` is one of this node, and not of one with the same number in another cluster.
+    /// Whether `port` belongs to `node` of this cluster, rather than to a copy's node with the same ID.
     pub(crate) fn have(&self, node: NodeId, port: &AnyTransportId) -> bool {
         let AnyTransportId::Iscsi(port) = port else { return false };
         let Origins { current, former } = &*self.lock();

@@ -1,8 +1,10 @@
-//! How an owner asks another node to hold a unit in its stead, and how its requests get there: a TCP connection for each unit, between the
-//! addresses that the nodes have for heartbeats, sealed with the cluster's secret. First a question and an answer, then NBD.
+//! The connection over which an owner redirects a LUN's I/O through a helper node.
 //!
-//! A connection is about one claim: the helper's, which continues the one that the owner names. So no request needs to say whose it is, and none of
-//! another claim is taken: when the helper has lost it, the connection ends.
+//! Each LUN gets one TCP connection to the helper's heartbeat address, protected by the cluster secret. The
+//! owner sends a [`Plea`], the helper a [`Reply`], and NBD follows.
+//!
+//! A connection is bound to the helper's claim, and ends when that claim does. Requests therefore need not
+//! identify a claim.
 
 mod channel;
 mod legacy;
@@ -28,25 +30,25 @@ use crate::limits::{CLAIM_LIMIT, HELP_SILENCE, HELPED_MAX, PLEA_LEN_MAX};
 use crate::nbd::Remote;
 use channel::{Side, secure};
 
-/// What an owner asks for.
+/// An owner's request that the helper claim a LUN on its behalf.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plea {
-    /// Its number.
+    /// The owner's node ID.
     pub node: u16,
-    /// The group.
+    /// The group's name.
     pub group: String,
-    /// The place of the unit in it.
+    /// The LUN's index in the group.
     pub lun: usize,
-    /// The key of the claim that is to be continued.
+    /// The key of the claim to continue.
     pub over: u64,
 }
 
-/// The answer.
+/// The helper's response to a [`Plea`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The helper holds the unit; NBD follows.
+    /// The helper holds the LUN, and NBD follows.
     Granted {
-        /// Its key.
+        /// The key of the helper's claim.
         key: u64,
         /// [`Continued::quiet`] in milliseconds.
         quiet: u64,
@@ -57,26 +59,26 @@ pub enum Reply {
     Refused(String),
 }
 
-/// An owner that waits for its answer.
+/// A received request that awaits its [`Reply`].
 #[derive(Debug)]
 pub struct Asked {
-    /// What it wants.
+    /// The request.
     pub plea: Plea,
-    /// Where it waits.
+    /// The connection to the owner.
     pub stream: DuplexStream,
 }
 
-/// Says something short.
+/// Sends a message as JSON, preceded by its length in 2 bytes.
 ///
 /// # Errors
-/// The connection is gone.
+/// Fails if the connection is closed or the message is too long.
 pub async fn say(stream: &mut DuplexStream, what: &impl Serialize) -> io::Result<()> {
     let bytes = serde_json::to_vec(what)?;
     stream.write_u16(u16::try_from(bytes.len()).map_err(io::Error::other)?).await?;
     stream.write_all(&bytes).await
 }
 
-async fn hear<T: DeserializeOwned>(stream: &mut DuplexStream) -> io::Result<T> {
+async fn read_message<T: DeserializeOwned>(stream: &mut DuplexStream) -> io::Result<T> {
     let len = stream.read_u16().await?;
     if len > PLEA_LEN_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "too long"));
@@ -86,10 +88,12 @@ async fn hear<T: DeserializeOwned>(stream: &mut DuplexStream) -> io::Result<T> {
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-/// Asks the node at `addresses`, one for each network, and gives the way over it.
+/// Sends `plea` to the first of the helper's `addresses` that responds. Returns the helper's claim and a
+/// device that forwards I/O to it.
 ///
 /// # Errors
-/// [`Refusal`]
+/// Fails if the helper is unreachable or refuses. After [`Refusal::Unheard`] it may hold the LUN all the
+/// same.
 pub async fn ask(
     addresses: &[SocketAddr],
     secret: &Secret,
@@ -114,9 +118,9 @@ pub async fn ask(
     let Some(mut stream) = reached else { return Err(last) };
     let answer = async {
         say(&mut stream, plea).await?;
-        hear(&mut stream).await
+        read_message(&mut stream).await
     };
-    // It may have to end an earlier claim of its own first.
+    // The helper may have to release an earlier claim first.
     match timeout(CLAIM_LIMIT * 2, answer).await {
         Ok(Ok(Reply::Granted { key, quiet })) => {
             let remote = timeout(HELP_SILENCE, Remote::connect(stream, geometry)).await;
@@ -130,28 +134,28 @@ pub async fn ask(
     }
 }
 
-/// Hears owners at `listener`, and hands each on to its group.
+/// Accepts connections from owners, and passes each request to its group's task.
 pub async fn listen(
     listener: TcpListener,
     secret: Secret,
     groups: Arc<HashMap<String, mpsc::UnboundedSender<Asked>>>,
 ) {
-    let places = Arc::new(Semaphore::new(HELPED_MAX));
+    let permits = Arc::new(Semaphore::new(HELPED_MAX));
     loop {
-        let Ok(place) = places.clone().acquire_owned().await else { return };
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let Ok((stream, from)) = listener.accept().await else {
-            // Out of descriptors, or a node that was quicker to leave: it passes.
+            // A transient error: no descriptors are left, or the client has already disconnected.
             sleep(Duration::from_millis(50)).await;
             continue;
         };
         let (secret, groups) = (secret.clone(), Arc::clone(&groups));
         tokio::spawn(async move {
-            let question = async {
+            let request = async {
                 let mut stream = secure(stream, &secret, Side::Helper).await?;
-                let plea: Plea = hear(&mut stream).await?;
+                let plea: Plea = read_message(&mut stream).await?;
                 io::Result::Ok(Asked { plea, stream })
             };
-            match timeout(HELP_SILENCE, question).await {
+            match timeout(HELP_SILENCE, request).await {
                 Ok(Ok(mut asked)) => match groups.get(&asked.plea.group) {
                     Some(group) => drop(group.send(asked)),
                     None => {
@@ -162,8 +166,8 @@ pub async fn listen(
                 Ok(Err(error)) => tracing::info!(%from, %error, "rejected a redirect request"),
                 Err(_) => tracing::info!(%from, "a relay client connected but sent no request"),
             }
-            // Those that are helped are as many as the group has units.
-            drop(place);
+            // The permit only covers the handshake. Accepted requests are bounded by the number of LUNs.
+            drop(permit);
         });
     }
 }

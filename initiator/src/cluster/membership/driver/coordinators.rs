@@ -1,4 +1,4 @@
-//! Coordinator units over sessions that are kept up, so that a race takes no longer than its commands.
+//! Access to the coordinator LUNs. Sessions stay logged in, so that a tie-break does not wait for a login.
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use crate::iscsi::engine::Initiator;
 use crate::iscsi::engine::Session;
 use crate::limits::UNIT_ATTENTIONS_MAX;
 
-/// A coordinator unit, and from where it is reached.
+/// The address of a coordinator LUN.
 #[derive(Clone, Debug)]
 pub struct CoordinatorUnit {
-    /// Who logs in. Its ISID is this unit's alone.
+    /// The initiator port. Its ISID must not be used for anything else.
     pub initiator: Initiator,
     /// The portal.
     pub portal: TargetAddress,
     /// The target.
     pub target: IscsiName,
-    /// The logical unit. Its first block is used.
+    /// The LUN. Only its first block is used.
     pub lun: Lun,
 }
 
@@ -44,11 +44,11 @@ struct Coordinator {
     link: Mutex<Option<Link>>,
 }
 
-/// All of them.
+/// The cluster's coordinators, in configuration order.
 #[derive(Clone, Debug)]
 pub(super) struct Coordinators {
     cluster: NonZeroU16,
-    /// How long one may take to answer.
+    /// The timeout of one command.
     limit: Duration,
     units: Arc<[Coordinator]>,
 }
@@ -59,8 +59,8 @@ impl Coordinators {
         Self { cluster, limit, units }
     }
 
-    /// Keeps sessions to all of them, for ever.
-    pub(super) async fn keep(self) {
+    /// Keeps a session to each coordinator. Never returns.
+    pub(super) async fn keep_sessions(self) {
         loop {
             for coordinator in self.units.iter() {
                 let look = coordinator.run(&Command::TestUnitReady);
@@ -73,7 +73,7 @@ impl Coordinators {
         }
     }
 
-    /// What they say.
+    /// Runs a [`Race`] for the proposal.
     pub(super) async fn ask(self, proposal: Proposal) -> Verdict {
         let count = u8::try_from(self.units.len()).unwrap_or(u8::MAX);
         let mut race = Race::new(self.cluster, proposal, count);
@@ -112,7 +112,7 @@ impl Coordinators {
 }
 
 impl Coordinator {
-    /// A race is decided by what was written, and by what was read: either counts only when it is on stable storage.
+    /// Runs a command. Both reads and writes decide a race, so each returns only data that is durable.
     async fn run(&self, command: &Command) -> Result<Answer, Error> {
         let link = self.link().await?;
         let answer = self.run_one(&link, command).await?;
@@ -120,9 +120,9 @@ impl Coordinator {
             return Ok(answer);
         }
         match (command, answer) {
-            (Command::ReadRecord, Answer::Block(block)) => self.settle(&link, block).await,
+            (Command::ReadRecord, Answer::Block(block)) => self.flush_until_stable(&link, block).await,
             (Command::WriteRecord { new, .. }, Answer::Good) => {
-                Ok(match self.settle(&link, new.clone()).await? {
+                Ok(match self.flush_until_stable(&link, new.clone()).await? {
                     Answer::Block(block) if block == *new => Answer::Good,
                     Answer::Block(_) => Answer::Miscompare,
                     refusal => refusal,
@@ -132,9 +132,9 @@ impl Coordinator {
         }
     }
 
-    /// Where there is no FUA, flushes until the block is what it was before the flush: a disk that has restarted in between has lost what was
-    /// in its cache, and its flush does not tell.
-    async fn settle(&self, link: &Link, mut seen: Vec<u8>) -> Result<Answer, Error> {
+    /// Emulates FUA: flushes until the block is the same before and after the flush. A disk that restarts in
+    /// between loses its cache without failing the flush.
+    async fn flush_until_stable(&self, link: &Link, mut seen: Vec<u8>) -> Result<Answer, Error> {
         loop {
             let flushed = self.run_one(link, &Command::Flush).await?;
             if flushed != Answer::Good {
@@ -172,7 +172,7 @@ impl Coordinator {
         let block_len = unit.read_capacity().await?.block_len;
         let force_unit_access = match unit.run(&ModeSenseCaching).await {
             Ok(header) => header.dpo_fua,
-            // It has no such page.
+            // The caching mode page is not supported.
             Err(Error::Command { .. }) => false,
             Err(error) => return Err(error),
         };

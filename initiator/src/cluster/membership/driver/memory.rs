@@ -1,4 +1,4 @@
-//! What a node must remember of membership, in a file of its own: `{"version": 1, "node": 2, "incarnation": 7, "rounds": 448}`.
+//! The node's state file: `{"version": 1, "node": 2, "incarnation": 7, "rounds": 448}`.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -12,26 +12,26 @@ use crate::iscsi::engine::stable_file;
 
 const VERSION: u32 = 1;
 
-/// Why the file cannot be used.
+/// A failure to use the state file.
 #[derive(Debug, thiserror::Error)]
 pub enum MemoryError {
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// It is not as this program wrote it.
+    /// The content is invalid.
     #[error("{}: {reason}; remove the file, and the node rejoins as after a reinstallation", path.display())]
     Corrupt {
-        /// Which.
+        /// The file.
         path: PathBuf,
         /// What is wrong.
         reason: String,
     },
-    /// It is the memory of another number.
+    /// The file belongs to another node ID.
     #[error(
         "this node was number {kept} in its cluster, but the configuration makes it number {number}: write `id = {kept}` \
          in its [[node]], and likewise for the others. To make it a new node, give it an `id` that was never used, and \
@@ -40,15 +40,15 @@ pub enum MemoryError {
     Renumbered {
         /// The file.
         path: PathBuf,
-        /// The number that it is for.
+        /// The ID in the file.
         kept: NodeId,
-        /// The number that the node has now.
+        /// The ID in the configuration.
         number: NodeId,
     },
-    /// Another process takes part as this node.
+    /// Another process is running as this node.
     #[error("{}: another process is running as this node", path.display())]
     Taken {
-        /// Its lock.
+        /// The lock file.
         path: PathBuf,
     },
 }
@@ -57,29 +57,30 @@ pub enum MemoryError {
 #[serde(deny_unknown_fields)]
 struct Content {
     version: u32,
-    /// Missing in files from before it was kept.
+    /// Missing in older files.
     #[serde(default)]
     node: Option<u16>,
     incarnation: u32,
     rounds: u64,
 }
 
-/// The file, while this process has it. There is one such process at a time.
+/// The state file, locked for this process.
 #[derive(Debug)]
 pub struct Memory {
     path: PathBuf,
     node: NodeId,
-    /// What was there when it was taken.
+    /// The content when the file was opened.
     pub(super) before: Option<Durable>,
-    /// Closing it lets another process have the file.
+    /// Closing it releases the lock.
     _lock: File,
 }
 
 impl Memory {
-    /// Takes the file for this node, and reads what is there.
+    /// Locks and reads the file, which need not exist yet.
     ///
     /// # Errors
-    /// [`MemoryError`]; with [`MemoryError::Taken`] another process has it.
+    /// Fails if another process holds the lock, or the file is unreadable, corrupt or belongs to another
+    /// node.
     pub fn open(path: &Path, node: NodeId) -> Result<Self, MemoryError> {
         let error = |path: &Path, source| MemoryError::Io { path: path.to_owned(), source };
         fs::create_dir_all(stable_file::folder(path)).map_err(|source| error(path, source))?;
@@ -95,7 +96,7 @@ impl Memory {
         Ok(Self { path: path.to_owned(), node, before, _lock: file })
     }
 
-    /// Writes it to stable storage, whole or not at all.
+    /// Replaces the file atomically and durably.
     pub(super) fn store(&self, durable: Durable) -> Result<(), MemoryError> {
         let node = Some(self.node.number());
         let content =
@@ -109,7 +110,7 @@ impl Memory {
     }
 }
 
-/// What is in the file, which is the memory of this node or of none.
+/// Reads the file of node `number`. Returns `None` if it does not exist.
 pub(super) fn read(path: &Path, number: NodeId) -> Result<Option<Durable>, MemoryError> {
     let content = match stable_file::read(path) {
         Ok(content) => content,
@@ -135,7 +136,7 @@ mod tests {
     const NODE: NodeId = NodeId::new(2).unwrap();
 
     #[test]
-    fn what_was_stored_is_there_for_the_next_process_and_for_one_at_a_time() {
+    fn state_persists_and_is_locked() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("deep/membership.json");
         let memory = Memory::open(&path, NODE).unwrap();
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_got_another_number_is_told_its_old_one() {
+    fn renumbered_node_error_names_the_old_id() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("membership.json");
         let durable = Durable { incarnation: 7, rounds: 448 };
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spoiled_file_is_named_and_not_taken_for_an_empty_one() {
+    fn corrupt_file_is_an_error() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("membership.json");
         for content in ["", "{}", r#"{"version": 2, "incarnation": 1, "rounds": 1}"#] {

@@ -1,13 +1,12 @@
-//! Runs membership over real networks: one UDP socket for each, the coordinators over sessions of their own, the memory in a file.
+//! Runs membership over UDP, with one socket per network, a session per coordinator and a state file.
 //!
 //! ```text
 //! Member ──state, leaving──> thread: Machine <──> sockets, file, coordinators
 //!    ^──────snapshots, events────┘
 //! ```
 //!
-//! It has a thread of its own, so that a program that is busy does not look dead. One that hangs should: see [`Member::vouch`].
-//!
-//! Deliberately not here: what runs where (the node daemon).
+//! The machine has its own thread, so that a busy program does not look dead. A hung one should; see
+//! [`Member::vouch`].
 
 mod coordinators;
 mod memory;
@@ -32,54 +31,54 @@ use crate::cluster::membership::{
 };
 use crate::limits::{MEMBER_EVENTS_KEPT, PEER_STATE_LEN_MAX};
 
-/// A node and what it needs to take part.
+/// Everything that a [`Member`] is started with.
 #[derive(Debug)]
 pub struct MemberConfig {
-    /// The cluster.
+    /// The cluster's nodes, votes and timers.
     pub config: Config,
-    /// What its nodes share.
+    /// The cluster secret.
     pub secret: Secret,
-    /// Where each node is reached, this one too: one address for each network.
+    /// The addresses of all nodes, including this one: one per network.
     pub addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// The node's state file.
     pub memory: Memory,
-    /// The coordinator units, as many as the configuration says, in the same order at every node.
+    /// The coordinator LUNs. Their number must match `config`, and their order must be the same on all nodes.
     pub coordinators: Vec<CoordinatorUnit>,
 }
 
-/// Why a node cannot take part.
+/// A failure to start a [`Member`].
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
-    /// The configuration is none.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Another number of addresses than networks.
+    /// A node does not have one address per network.
     #[error("node {node} has {addresses} addresses for {networks} networks")]
     Addresses {
-        /// Whose.
+        /// The node.
         node: NodeId,
-        /// How many it has.
+        /// The number of its addresses.
         addresses: usize,
-        /// How many it needs.
+        /// The number of networks.
         networks: u8,
     },
-    /// Another number of coordinators.
+    /// The number of coordinator LUNs does not match the configuration.
     #[error("{units} coordinator units, and the configuration has {coordinators}")]
     Coordinators {
-        /// How many there are.
+        /// The number given.
         units: usize,
-        /// How many it needs.
+        /// The number configured.
         coordinators: u8,
     },
-    /// No socket.
+    /// A socket cannot be bound.
     #[error("{address}: {source}")]
     Bind {
-        /// For which address.
+        /// The local address.
         address: SocketAddr,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
-    /// There is no thread.
+    /// The thread cannot be started.
     #[error("cannot start the membership thread: {0}")]
     Thread(std::io::Error),
 }
@@ -89,69 +88,72 @@ pub enum MemberError {
 #[error("a state of {0} bytes, at most {PEER_STATE_LEN_MAX}")]
 pub struct StateTooLong(pub usize);
 
-/// Whether `memory` is the file of this node, and can be read. That there is none is no mistake. Nothing is made or locked.
+/// Checks the state file at `memory` without creating or locking it. A missing file is valid.
 ///
 /// # Errors
-/// [`MemoryError`].
+/// Fails if the file is unreadable, corrupt or belongs to another node.
 pub fn look(memory: &Path, node: NodeId) -> Result<(), MemoryError> {
     memory::read(memory, node).map(drop)
 }
 
-/// All that is known at a time.
+/// The membership state at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     view: Option<Arc<View>>,
-    /// On the clock of [`now`].
+    /// When the view's lease expires, on the clock of [`now`].
     until: Duration,
     /// See [`Member::check_unique`].
     unique: Option<Result<(), Incarnation>>,
-    /// What each other node has said last, since it was heard first.
+    /// The last state that each peer has published.
     pub states: BTreeMap<NodeId, PeerState>,
-    /// How each other node is heard. Brought up to date with each heartbeat, without a notice.
+    /// The link status of each peer. Updates to it do not wake watchers.
     pub peers: BTreeMap<NodeId, PeerStatus>,
-    /// The node has left, and nobody counts on it.
+    /// The node has left, and no peer relies on it any more.
     pub left: bool,
 }
 
 impl Snapshot {
-    /// The view that this node may act on now.
+    /// The current view, unless its lease has expired.
     #[must_use]
     pub fn view(&self) -> Option<&Arc<View>> {
         self.view.as_ref().filter(|_| now() < self.until)
     }
 }
 
-/// What the user of a member wants.
+/// Requests from the [`Member`] handles to their thread.
 #[derive(Clone, Debug, Default)]
-struct Wishes {
+struct Requests {
     state: Option<Bytes>,
     leaving: bool,
     /// See [`Member::vouch`].
-    vouched: Option<Duration>,
+    keepalive_until: Option<Duration>,
 }
 
-/// A node's part in the cluster. It ends when the last handle is dropped; [`Member::leave`] spares the others the wait for its silence.
+/// A handle to a running node. The node stops when the last handle is dropped; call [`Member::leave`] first
+/// so that peers need not wait for a timeout.
 #[derive(Clone, Debug)]
 pub struct Member {
     config: Config,
     incarnation: Incarnation,
-    wishes: Arc<watch::Sender<Wishes>>,
+    requests: Arc<watch::Sender<Requests>>,
     snapshots: watch::Receiver<Snapshot>,
 }
 
 impl Member {
-    /// Begins a new life of the node. Events come from the beginning, for a log: who lags loses the oldest. What counts is in
-    /// [`Member::snapshots`].
+    /// Starts a new incarnation of the node.
+    ///
+    /// The receiver gets all events from the start, but loses the oldest if it lags. Use it for logging, and
+    /// [`Member::snapshots`] for decisions.
     ///
     /// # Errors
-    /// [`MemberError`] says what is wrong with the configuration or an address.
+    /// Fails if the configuration is inconsistent, or a socket or the thread cannot be created.
     pub fn start(config: MemberConfig) -> Result<(Self, broadcast::Receiver<Event>), MemberError> {
-        let (wishes, wished) = watch::channel(Wishes::default());
+        let (requests, request_rx) = watch::channel(Requests::default());
         let (snapshot, snapshots) = watch::channel(Snapshot::default());
         let (events, first) = broadcast::channel(MEMBER_EVENTS_KEPT);
         let of = config.config.clone();
-        let incarnation = task::start(config, wished, snapshot, events)?;
-        Ok((Self { config: of, incarnation, wishes: Arc::new(wishes), snapshots }, first))
+        let incarnation = task::start(config, request_rx, snapshot, events)?;
+        Ok((Self { config: of, incarnation, requests: Arc::new(requests), snapshots }, first))
     }
 
     /// The incarnation with which the node started. A node that had lost state joins with a higher one, which
@@ -172,43 +174,45 @@ impl Member {
         checked.ok().and_then(|snapshot| snapshot.unique).unwrap_or(Ok(()))
     }
 
-    /// The view that this node may act on now; none while too few of its nodes are heard.
+    /// The current view, or `None` without quorum.
     #[must_use]
     pub fn view(&self) -> Option<Arc<View>> {
         self.snapshots.borrow().view().cloned()
     }
 
-    /// What is known, with a notice of each change. That a view has lapsed is also seen between notices: ask [`Snapshot::view`] each time.
+    /// Watches the membership state. A lease can expire between notifications, so call [`Snapshot::view`]
+    /// before each use.
     #[must_use]
     pub fn snapshots(&self) -> watch::Receiver<Snapshot> {
         self.snapshots.clone()
     }
 
-    /// Says something new of this node to all others.
+    /// Publishes this node's state to all peers.
     ///
     /// # Errors
-    /// It is too long, and nothing is said.
+    /// Fails, without publishing anything, if the state is longer than [`PEER_STATE_LEN_MAX`].
     pub fn set_state(&self, state: Bytes) -> Result<(), StateTooLong> {
         if state.len() > PEER_STATE_LEN_MAX {
             return Err(StateTooLong(state.len()));
         }
-        self.wishes.send_modify(|wishes| wishes.state = Some(state));
+        self.requests.send_modify(|requests| requests.state = Some(state));
         Ok(())
     }
 
-    /// Says that this node's user is well, and will say so again before `until`, on the clock of [`now`]. If it does not, it hangs: the node falls silent
-    /// until it does, and the others go on without it. Who never says it is not asked for it.
+    /// A keepalive from the application, valid until `until` on the clock of [`now`]. If it is not renewed in
+    /// time, the node stops sending heartbeats until it is. Keepalives are required only after the first
+    /// call.
     pub fn vouch(&self, until: Duration) {
-        self.wishes.send_if_modified(|wishes| {
-            let before = wishes.vouched.replace(until);
-            // The thread looks at it with each heartbeat. When it has fallen silent there is none.
+        self.requests.send_if_modified(|requests| {
+            let before = requests.keepalive_until.replace(until);
+            // The thread reads it before each heartbeat, so it needs waking only if it has stopped sending.
             before.is_some_and(|before| before <= now())
         });
     }
 
-    /// Leaves the cluster. Returns when the others go on without this node, or when they would have noticed its silence anyway.
+    /// Leaves the cluster. Returns when the peers have dropped this node, or would have timed it out.
     pub async fn leave(&self) {
-        self.wishes.send_modify(|wishes| (wishes.leaving, wishes.vouched) = (true, None));
+        self.requests.send_modify(|requests| (requests.leaving, requests.keepalive_until) = (true, None));
         let mut snapshots = self.snapshots.clone();
         let left = snapshots.wait_for(|snapshot| snapshot.left);
         drop(tokio::time::timeout(self.config.timing.limit() * 2, left).await);
@@ -221,7 +225,7 @@ impl Membership for Member {
     }
 }
 
-/// Time since the machine was started, the time that it slept included: what others agreed on meanwhile must not look recent.
+/// The time since boot. It includes suspension, so that leases expire while the machine sleeps.
 #[must_use]
 pub fn now() -> Duration {
     let now = clock_gettime(ClockId::Boottime);

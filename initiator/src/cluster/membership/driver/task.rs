@@ -1,4 +1,4 @@
-//! The loop that joins the machine with sockets, file, coordinators and clock.
+//! The event loop that connects the machine to sockets, state file, coordinators and clock.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket as StdSocket};
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::coordinators::Coordinators;
 use super::memory::Memory;
-use super::{MemberConfig, MemberError, Snapshot, Wishes, now};
+use super::{MemberConfig, MemberError, Requests, Snapshot, now};
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::{Durable, Event, Incarnation, Machine, Verdict};
 use crate::limits::{
@@ -31,15 +31,15 @@ struct Task {
     racing: Option<JoinHandle<()>>,
     snapshot: watch::Sender<Snapshot>,
     events: broadcast::Sender<Event>,
-    /// When the log was told last of a node with another secret.
-    noted: Option<Duration>,
+    /// When a failed authentication was last logged.
+    auth_warned_at: Option<Duration>,
     warned_of_recovery: bool,
 }
 
-/// Checks everything, and starts the thread. Gives the life that begins.
+/// Validates the configuration and starts the thread.
 pub(super) fn start(
     config: MemberConfig,
-    wishes: watch::Receiver<Wishes>,
+    requests: watch::Receiver<Requests>,
     snapshot: watch::Sender<Snapshot>,
     events: broadcast::Sender<Event>,
 ) -> Result<Incarnation, MemberError> {
@@ -78,10 +78,10 @@ pub(super) fn start(
                         racing: None,
                         snapshot,
                         events,
-                        noted: None,
+                        auth_warned_at: None,
                         warned_of_recovery: false,
                     };
-                    task.run(wishes, memory).await;
+                    task.run(requests, memory).await;
                 }
                 Err(error) => tracing::error!(%error, "sockets for membership"),
             }
@@ -92,31 +92,31 @@ pub(super) fn start(
 }
 
 impl Task {
-    async fn run(mut self, mut wishes: watch::Receiver<Wishes>, memory: Memory) {
+    async fn run(mut self, mut requests: watch::Receiver<Requests>, memory: Memory) {
         let (inbox, mut received) = mpsc::channel(DATAGRAMS_WAITING_MAX);
         for (network, socket) in (0..).zip(&self.sockets) {
             tokio::spawn(receive(network, Arc::clone(socket), inbox.clone()));
         }
-        let (remember, remembering) = mpsc::unbounded_channel();
-        let (remembered, mut stored) = mpsc::unbounded_channel();
-        tokio::spawn(keep_memory(Arc::new(memory), remembering, remembered));
-        let (judge, mut verdicts) = mpsc::unbounded_channel();
+        let (store_tx, store_rx) = mpsc::unbounded_channel();
+        let (stored_tx, mut stored) = mpsc::unbounded_channel();
+        tokio::spawn(write_state_file(Arc::new(memory), store_rx, stored_tx));
+        let (verdict_tx, mut verdicts) = mpsc::unbounded_channel();
         let (coordinators, mut snapshots) = (self.coordinators.clone(), self.snapshot.subscribe());
         tokio::spawn(async move {
             // A clone's login would close its original's session.
             if snapshots.wait_for(|snapshot| snapshot.unique == Some(Ok(()))).await.is_ok() {
-                coordinators.keep().await;
+                coordinators.keep_sessions().await;
             }
         });
         loop {
-            self.machine.vouch(wishes.borrow().vouched);
-            self.act(&remember, &judge);
+            self.machine.vouch(requests.borrow().keepalive_until);
+            self.run_outputs(&store_tx, &verdict_tx);
             let due = self.machine.poll_timeout().saturating_sub(now());
             tokio::select! {
                 Some(first) = received.recv() => {
-                    self.hear(&first);
+                    self.handle_datagram(&first);
                     while let Ok(next) = received.try_recv() {
-                        self.hear(&next);
+                        self.handle_datagram(&next);
                     }
                     if self.machine.poll_timeout() <= now() {
                         self.machine.handle_timeout(now());
@@ -129,26 +129,26 @@ impl Task {
                 }
                 Some(durable) = stored.recv() => self.machine.stored(now(), durable),
                 Some(verdict) = verdicts.recv() => self.raced(verdict),
-                changed = wishes.changed() => {
+                changed = requests.changed() => {
                     if changed.is_err() {
                         return;
                     }
-                    let wishes = wishes.borrow_and_update().clone();
-                    self.wished(wishes);
+                    let requests = requests.borrow_and_update().clone();
+                    self.apply(requests);
                 }
             }
         }
     }
 
-    fn hear(&mut self, (network, from, datagram): &Received) {
+    fn handle_datagram(&mut self, (network, from, datagram): &Received) {
         let foreign = self.machine.handle_datagram(now(), *network, datagram);
         if let (Some(reply), Some(socket)) =
             (self.machine.poll_reply(), self.sockets.get(usize::from(*network)))
         {
             drop(socket.try_send_to(&reply, *from));
         }
-        if foreign && self.noted.is_none_or(|at| at + FOREIGN_NOTE_PAUSE <= now()) {
-            self.noted = Some(now());
+        if foreign && self.auth_warned_at.is_none_or(|at| at + FOREIGN_NOTE_PAUSE <= now()) {
+            self.auth_warned_at = Some(now());
             tracing::warn!(
                 "ignoring the node at {from}: authentication failed; compare `cluster` and `secret_file` on both nodes"
             );
@@ -167,24 +167,28 @@ impl Task {
         }
     }
 
-    fn wished(&mut self, wishes: Wishes) {
-        // The length was checked.
-        let _ = wishes.state.is_none_or(|state| self.machine.set_state(now(), state));
-        if wishes.leaving {
+    fn apply(&mut self, requests: Requests) {
+        // `Member::set_state` has checked the length.
+        let _ = requests.state.is_none_or(|state| self.machine.set_state(now(), state));
+        if requests.leaving {
             self.machine.leave(now());
         }
     }
 
-    /// Does what the machine asks for.
-    fn act(&mut self, remember: &mpsc::UnboundedSender<Durable>, judge: &mpsc::UnboundedSender<Verdict>) {
+    /// Carries out the machine's outputs.
+    fn run_outputs(
+        &mut self,
+        store_tx: &mpsc::UnboundedSender<Durable>,
+        verdict_tx: &mpsc::UnboundedSender<Verdict>,
+    ) {
         while let Some(durable) = self.machine.poll_store() {
-            let _ = remember.send(durable);
+            let _ = store_tx.send(durable);
         }
         while let Some(transmit) = self.machine.poll_transmit() {
             let network = usize::from(transmit.network);
             let to = self.addresses.get(&transmit.to).and_then(|addresses| addresses.get(network));
             if let (Some(&to), Some(socket)) = (to, self.sockets.get(network)) {
-                // What is not sent is lost like other datagrams, and said again.
+                // A failed send is just packet loss, which the protocol tolerates.
                 drop(socket.try_send_to(&transmit.datagram, to));
             }
         }
@@ -192,9 +196,9 @@ impl Task {
             if let Some(older) = self.racing.take() {
                 older.abort();
             }
-            let (coordinators, judge) = (self.coordinators.clone(), judge.clone());
+            let (coordinators, verdict_tx) = (self.coordinators.clone(), verdict_tx.clone());
             self.racing = Some(tokio::spawn(async move {
-                let _ = judge.send(coordinators.ask(proposal).await);
+                let _ = verdict_tx.send(coordinators.ask(proposal).await);
             }));
         }
         let mut news = Vec::new();
@@ -217,7 +221,7 @@ impl Task {
         }
     }
 
-    /// Brings the snapshot up to date; with a notice when there are news.
+    /// Updates the snapshot. Watchers are woken only for events and changes that they may wait for.
     fn publish(&self, news: bool, peers: bool) {
         self.snapshot.send_if_modified(|snapshot| {
             let until = self.machine.view_until().unwrap_or(Duration::ZERO);
@@ -243,7 +247,7 @@ async fn receive(network: u8, socket: Arc<UdpSocket>, inbox: mpsc::Sender<Receiv
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
     loop {
         let Ok((len, from)) = socket.recv_from(&mut buffer).await else {
-            // The network's answer to what was sent before, or there is none at present.
+            // An ICMP error for an earlier datagram, or the interface is down.
             sleep(HEARTBEAT_MIN).await;
             continue;
         };
@@ -254,13 +258,13 @@ async fn receive(network: u8, socket: Arc<UdpSocket>, inbox: mpsc::Sender<Receiv
     }
 }
 
-/// Writes what the machine has to remember, one after the other.
-async fn keep_memory(
+/// Writes the state file, one record at a time, and retries until each write succeeds.
+async fn write_state_file(
     memory: Arc<Memory>,
-    mut asked: mpsc::UnboundedReceiver<Durable>,
+    mut records: mpsc::UnboundedReceiver<Durable>,
     done: mpsc::UnboundedSender<Durable>,
 ) {
-    while let Some(durable) = asked.recv().await {
+    while let Some(durable) = records.recv().await {
         loop {
             let writer = Arc::clone(&memory);
             let written = tokio::task::spawn_blocking(move || writer.store(durable)).await;

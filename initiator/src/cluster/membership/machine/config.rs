@@ -1,4 +1,4 @@
-//! The nodes of a cluster, their votes, and how fast silence is noticed.
+//! The cluster's nodes, votes and timers.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::cluster::keys::NodeId;
 use crate::limits::{COORDINATORS_MAX, HEARTBEAT_MAX, HEARTBEAT_MIN, MISSES_MAX, NETWORKS_MAX, NODES_MAX};
 
-/// How fast silence is noticed. A node is suspected when it has confirmed nothing that was sent within the last
-/// `interval` x `misses`.
+/// The failure detector's timers. A peer is suspected if it has acknowledged no heartbeat sent within the
+/// last `interval` × `misses`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Time between two heartbeats.
@@ -18,78 +18,79 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Silence is noticed within 1 s.
+    /// Detects a failure within 1 s.
     pub const DEFAULT: Self = Self { interval: Duration::from_millis(200), misses: 5 };
-    /// Within 200 ms: for networks and machines that never stall that long.
+    /// Detects a failure within 200 ms. For networks and machines that never stall that long.
     pub const AGGRESSIVE: Self = Self { interval: Duration::from_millis(50), misses: 4 };
 
-    /// The longest time after which silence is noticed.
+    /// The failure timeout.
     #[must_use]
     pub const fn limit(self) -> Duration {
         self.interval.saturating_mul(self.misses)
     }
 
-    /// How long a node counts on what another one has confirmed: one heartbeat less than it takes to suspect that, so that its view lapses
-    /// before others agree on one without it.
+    /// How long an acknowledgement counts as support. It is one interval less than the failure timeout, so
+    /// that an isolated node's view expires before the others form a new one.
     pub(super) fn lease(self) -> Duration {
         self.limit().saturating_sub(self.interval)
     }
 
-    /// After this time nobody counts any more on what was said before. Longer than the lease by a little more than 2 %, since clocks may differ by as much.
+    /// The time after which a peer's lease has certainly expired, allowing for 2 % of clock drift.
     pub(super) fn release(self) -> Duration {
         self.lease() + self.lease() / 45
     }
 }
 
-/// What all nodes of a cluster must have alike, but for `node`.
+/// The membership configuration. Except for `node`, it must be the same on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Tag of the cluster: tells its reservation keys from those of others on the same unit.
+    /// The cluster's tag, which distinguishes its reservation keys from those of other clusters.
     pub cluster: NonZeroU16,
     /// This node.
     pub node: NodeId,
-    /// Every node of the cluster, this one too, with its votes: one each, unless some shall weigh more. A node without votes can be a member, and
-    /// decides nothing.
+    /// The votes of all nodes, including this one. A node with zero votes can be a member, but does not count
+    /// towards quorum.
     pub nodes: BTreeMap<NodeId, u16>,
-    /// Networks over which each node reaches each other one.
+    /// The number of networks that connect all nodes.
     pub networks: u8,
-    /// Coordinator units: none, one, three or five. Half of the votes decides only with them, so a cluster of two nodes needs one at least.
+    /// The number of coordinator LUNs: 0, 1, 3 or 5. Half of the votes has quorum only with them, so a
+    /// two-node cluster needs at least one.
     pub coordinators: u8,
-    /// How fast silence is noticed.
+    /// The failure detector's timers.
     pub timing: Timing,
 }
 
-/// Why a configuration is none.
+/// An invalid [`Config`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// The node is not among the nodes.
+    /// `node` is not in `nodes`.
     #[error("node {0} is not among the nodes of the cluster")]
     Unlisted(NodeId),
     /// Too many nodes.
     #[error("{0} nodes, at most {NODES_MAX}")]
     Nodes(usize),
-    /// No vote at all.
+    /// No node has a vote.
     #[error("no node has a vote")]
     Votes,
     /// No network, or too many.
     #[error("{0} networks, expected 1 to {NETWORKS_MAX}")]
     Networks(u8),
-    /// Coordinators that cannot decide.
+    /// An even number of coordinators, or too many.
     #[error("{0} coordinators, expected none, or an odd number up to {COORDINATORS_MAX}")]
     Coordinators(u8),
-    /// Heartbeats too fast or too slow.
+    /// The heartbeat interval is out of range.
     #[error("{}-ms heartbeats, expected {} to {} ms", .0.as_millis(), HEARTBEAT_MIN.as_millis(), HEARTBEAT_MAX.as_millis())]
     Interval(Duration),
-    /// Too few or too many misses.
+    /// The number of misses is out of range.
     #[error("{0} missed heartbeats, expected 2 to {MISSES_MAX}")]
     Misses(u32),
 }
 
 impl Config {
-    /// Checks it.
+    /// Validates the configuration.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns the first field that is out of range.
     pub fn check(&self) -> Result<(), ConfigError> {
         let Self { cluster: _, node, nodes, networks, coordinators, timing } = self;
         if !nodes.contains_key(node) {
@@ -116,7 +117,7 @@ impl Config {
         Ok(())
     }
 
-    /// Of all that nodes must have alike to count each other's votes, and to know how long others count on theirs.
+    /// Covers the settings that must match for votes and leases to be valid.
     pub(super) fn checksum(&self) -> u32 {
         let Self { cluster, nodes, coordinators, timing, .. } = self;
         let nodes = nodes.iter().flat_map(|(node, votes)| [node.number(), *votes]);
@@ -130,7 +131,7 @@ impl Config {
         crc32c::crc32c(&bytes)
     }
 
-    /// All votes.
+    /// The total of all nodes' votes.
     #[must_use]
     pub fn votes(&self) -> u32 {
         self.nodes.values().copied().map(u32::from).sum()
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_is_refused_for_what_is_wrong_with_it() {
+    fn invalid_configurations_are_rejected() {
         assert_eq!(good().check(), Ok(()));
         type Change = fn(&mut Config);
         let cases: [(Change, &str); 9] = [
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_over_in_time_on_a_clock_that_is_slow_by_two_in_a_hundred() {
+    fn release_time_covers_clock_drift() {
         for interval in [HEARTBEAT_MIN, Timing::AGGRESSIVE.interval, Timing::DEFAULT.interval, HEARTBEAT_MAX]
         {
             for misses in 2..=MISSES_MAX {
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_noticed_within_the_time_that_the_presets_promise() {
+    fn presets_have_documented_timeouts() {
         assert_eq!(Timing::DEFAULT.limit(), Duration::from_secs(1));
         assert_eq!(Timing::AGGRESSIVE.limit(), Duration::from_millis(200));
     }

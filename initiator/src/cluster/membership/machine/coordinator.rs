@@ -1,17 +1,18 @@
-//! Coordinators: small units that decide between two halves of a cluster.
+//! Coordinators: small LUNs that break the tie between two halves of a cluster.
 //!
-//! The first block of each has a [`Record`]: the nodes that it was given to last, and their epoch. Who wants it for others reads it, and writes
-//! theirs with COMPARE AND WRITE. That is allowed only to nodes with a higher epoch that have one in common with the record. So of two halves
-//! that have lost sight of each other one wins, and the other one gets it only after a node of the first has gone over to it, which
-//! ends the first one's view. More than half of the coordinators make a winner.
+//! The first block of each holds a [`Record`] of the nodes that last won it, and their epoch. A proposer
+//! replaces it with COMPARE AND WRITE, which it may do only with a higher epoch and at least one node in
+//! common with the record. So only one half wins, and the other can win later only if a node of the first has
+//! joined it, which ends the first half's view. The winner needs a majority of the coordinators.
 //!
-//! A record may be older than the last view of the node that asks. All nodes of that view have accepted it, also those that the record names; so
-//! it counts in place of the record, as if the coordinator had been told of it in time.
+//! If the proposer's last view is newer than the record and overlaps it, that view counts instead: the
+//! overlapping nodes accepted it, and the coordinator merely missed the update.
 //!
-//! Why not registrations that are preempted, as others do it: a node that was shut out has to register again when it is back. A registration that is
-//! on its way when its node is shut out once more arrives afterwards, and then both halves win. A compare and swap that comes late does nothing.
+//! Preempting registrations, as other clusters do, would be unsafe. A fenced node must register again when it
+//! returns, and if that command is delayed past a second fence, both halves win. A delayed COMPARE AND WRITE
+//! just fails.
 //!
-//! If the nodes that a record names are gone for good, nobody else can win: a person has to write zeroes over it.
+//! If all nodes in a record are gone for good, an operator must zero the block.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -24,12 +25,12 @@ use crate::cluster::keys::NodeId;
 use crate::limits::{COORDINATOR_ROUNDS_MAX, NODES_MAX};
 
 const MAGIC: &[u8; 8] = b"LKCOORD1";
-/// Bytes that a record needs; blocks of units have 512 at least.
+/// The encoded length of a record. It fits the smallest block, of 512 bytes.
 const LEN: usize = 24 + 2 * NODES_MAX;
 
-/// Whom a coordinator was given to.
+/// The nodes that last won a coordinator.
 ///
-/// | bytes | what, most significant byte first |
+/// | Bytes | Field (big-endian) |
 /// |---|---|
 /// | 0 to 7 | `LKCOORD1` |
 /// | 8 to 15 | epoch |
@@ -38,19 +39,19 @@ const LEN: usize = 24 + 2 * NODES_MAX;
 /// | 20 to 147 | the nodes, two bytes each |
 /// | 148 to 151 | CRC-32C of all before |
 ///
-/// A block of zeroes was given to nobody.
+/// A block of zeroes means that the coordinator is unused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Tag of the cluster.
+    /// The cluster's tag.
     pub cluster: NonZeroU16,
-    /// Epoch of their view, or of the one that they wanted.
+    /// The epoch of their view or proposal.
     pub epoch: u64,
-    /// The nodes.
+    /// The voting nodes.
     pub nodes: BTreeSet<NodeId>,
 }
 
 impl Record {
-    /// The block.
+    /// Encodes the record, padded to one block.
     #[must_use]
     pub fn encode(&self, block_len: u32) -> Vec<u8> {
         let mut out = Vec::with_capacity(LEN);
@@ -65,10 +66,10 @@ impl Record {
         out
     }
 
-    /// Reads a block: the record, `None` for zeroes.
+    /// Decodes a block. Returns `None` if it is all zeroes.
     ///
     /// # Errors
-    /// The block has something else.
+    /// Fails if the block holds anything but zeroes or a valid record.
     pub fn decode(block: &[u8]) -> Result<Option<Self>, ForeignBlock> {
         if block.len() >= LEN && block.iter().all(|&byte| byte == 0) {
             return Ok(None);
@@ -93,67 +94,68 @@ impl Record {
     }
 }
 
-/// The first block of a coordinator has somebody's data.
+/// The first block of a coordinator holds foreign data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the LUN is not a coordinator of this cluster: its first block contains other data; overwrite it with zeros if it is not needed"
 )]
 pub struct ForeignBlock;
 
-/// How the coordinators have judged a [`Proposal`].
+/// The outcome of a [`Race`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// Its epoch.
+    /// The proposal's epoch.
     pub epoch: u64,
-    /// Coordinators that have it.
+    /// The number of coordinators that hold the proposal.
     pub won: u16,
-    /// The highest epoch that was seen there; zero when none was.
+    /// The highest epoch found in a record, or zero.
     pub newest: u64,
 }
 
-/// What a [`Race`] wants done.
+/// The next step of a [`Race`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// Read the first block of this coordinator, counted from zero.
+    /// Read the coordinator's first block.
     Read {
-        /// Which.
+        /// The coordinator's index.
         coordinator: u8,
     },
-    /// COMPARE AND WRITE of its first block, on stable storage when it is answered.
+    /// COMPARE AND WRITE the coordinator's first block. The result must be durable before the reply.
     Swap {
-        /// Which.
+        /// The coordinator's index.
         coordinator: u8,
-        /// What is there.
+        /// The block to compare with.
         expected: Vec<u8>,
-        /// What is to be there.
+        /// The block to write.
         new: Vec<u8>,
     },
-    /// Others are ahead. Wait as long as it takes to suspect a node, so that they win everywhere or nowhere; then ask again.
+    /// The other half is ahead. Wait for one failure timeout, so that it can win all coordinators.
     Yield,
-    /// It is over.
+    /// The race has ended.
     Done(Verdict),
 }
 
-/// How an [`Ask`] ended.
+/// The result of an [`Ask`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The block.
+    /// The block that was read.
     Block(Vec<u8>),
-    /// It was written, or the wait is over.
+    /// The write or the wait has completed.
     Good,
-    /// Something else was there.
+    /// The comparison failed.
     Miscompare,
-    /// No answer, or an error. If it was a write, it may still be done.
+    /// A timeout or an error. A write may still take effect.
     Unreachable,
 }
 
-/// Asks one coordinator after the other, always in the same order, so that of two halves the one that is ahead stays so.
+/// Submits a proposal to the coordinators. All nodes use the same order, so the half that is ahead stays
+/// ahead.
 #[derive(Debug)]
 pub struct Race {
     cluster: NonZeroU16,
     proposal: Proposal,
     coordinators: u8,
-    /// The one that is asked now.
+    /// The index of the current coordinator.
     at: u8,
     rounds: u32,
     swap: Option<(Vec<u8>, Vec<u8>)>,
@@ -163,7 +165,7 @@ pub struct Race {
 }
 
 impl Race {
-    /// Begins. A view that is agreed on already is told to all coordinators; else more than half of them are enough.
+    /// Starts a race. An agreed view is written to all coordinators; other proposals stop at a majority.
     #[must_use]
     pub const fn new(cluster: NonZeroU16, proposal: Proposal, coordinators: u8) -> Self {
         let verdict = Verdict { epoch: proposal.epoch, won: 0, newest: 0 };
@@ -180,10 +182,10 @@ impl Race {
         }
     }
 
-    /// What to do now. Asking twice does not change it.
+    /// Returns the next step, which stays the same until [`Race::answer`] is called.
     #[must_use]
     pub fn poll(&self) -> Ask {
-        // Who cannot win any more leaves the rest to the others.
+        // Stop once a majority is out of reach, to leave the remaining coordinators to the other half.
         let (of, lost) = (u16::from(self.coordinators), u16::from(self.at).saturating_sub(self.verdict.won));
         let decided = !self.proposal.agreed && (2 * self.verdict.won > of || 2 * lost > of);
         if decided || self.at >= self.coordinators {
@@ -199,7 +201,7 @@ impl Race {
         }
     }
 
-    /// How it ended.
+    /// Supplies the result of the current step.
     pub fn answer(&mut self, reply: &Reply) {
         if std::mem::take(&mut self.yielding) {
             return self.next(false);
@@ -233,7 +235,7 @@ impl Race {
                 last_view.as_ref().filter(|(view, of)| *view > record.epoch && !record.nodes.is_disjoint(of));
             let holders = later.map_or(&record.nodes, |(_, nodes)| nodes);
             if record.epoch >= *epoch || holders.is_disjoint(nodes) {
-                // The others may be on their way to the next one.
+                // The other half may be about to take the next coordinator.
                 self.yielding = !std::mem::replace(&mut self.yielded, true);
                 if !self.yielding {
                     self.next(false);
@@ -267,7 +269,7 @@ mod tests {
         Proposal { epoch, nodes: nodes(numbers), agreed, last_view: None }
     }
 
-    /// Runs a race at these blocks; an empty one cannot be reached.
+    /// Runs a race on these blocks. An empty one is an unreachable coordinator.
     fn run(blocks: &mut [Vec<u8>], proposal: Proposal) -> (Verdict, u32) {
         let mut race = Race::new(CLUSTER, proposal, u8::try_from(blocks.len()).unwrap());
         let mut waits = 0;
@@ -299,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_read_as_it_was_written_and_nothing_else_is() {
+    fn record_round_trips_and_detects_corruption() {
         let record = Record { cluster: CLUSTER, epoch: 77, nodes: nodes(&[1, 2, 4095]) };
         let block = record.encode(512);
         assert_eq!((block.len(), Record::decode(&block)), (512, Ok(Some(record))));
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn one_half_wins_and_the_other_one_only_after_a_node_has_come_over() {
+    fn other_half_wins_only_with_a_common_node() {
         let mut blocks = vec![vec![0; 512]; 3];
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2], false)).0.won, 2);
         let (lost, waits) = run(&mut blocks, proposal(6, &[3, 4], false));
@@ -324,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_had_a_later_view_with_the_holder_may_take_its_place() {
+    fn newer_view_supersedes_stale_record() {
         let after = |view: u64, of: &[u16], epoch: u64, numbers: &[u16]| Proposal {
             last_view: Some((view, nodes(of))),
             ..proposal(epoch, numbers, false)
@@ -343,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_is_told_to_all_and_an_older_one_to_none() {
+    fn agreed_view_updates_all_coordinators() {
         let mut blocks = vec![vec![0; 512]; 3];
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2, 3], true)).0.won, 3);
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2, 3], true)).0.won, 3, "it is there already");
@@ -352,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn other_peoples_data_and_lost_units_are_no_votes() {
+    fn foreign_or_unreachable_coordinators_are_not_won() {
         let foreign = Record { cluster: NonZeroU16::MAX, epoch: 1, nodes: nodes(&[1]) }.encode(512);
         let mut blocks = vec![vec![7; 512], Vec::new(), foreign.clone()];
         assert_eq!(run(&mut blocks, proposal(5, &[1], false)).0.won, 0);

@@ -1,53 +1,54 @@
-//! What membership tells its user.
+//! Events of the membership machine.
 
 use bytes::Bytes;
 
 use super::view::{Incarnation, View};
 use crate::cluster::keys::NodeId;
 
-/// What a node says of itself to all others: opaque here, and at most some KiB ([`crate::limits::PEER_STATE_LEN_MAX`]).
+/// The state that a node publishes to its peers: opaque, and at most [`crate::limits::PEER_STATE_LEN_MAX`]
+/// bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerState {
-    /// Whose.
+    /// The publishing node.
     pub node: NodeId,
-    /// Of which of its lives.
+    /// Its incarnation.
     pub incarnation: Incarnation,
-    /// What it set last. States may be passed over when they change quickly; the last one arrives.
+    /// The state. Rapid changes may be skipped, but the last one always arrives.
     pub payload: Bytes,
 }
 
-/// What happened.
+/// A change in membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// This node and the others of the view have agreed on it. It replaces the one before.
+    /// A new view replaces the previous one.
     View(View),
-    /// This node has no view any more, and may take nothing over. What it has claimed it may go on with, for as long as its policy allows.
+    /// The view is lost, so this node must not take over any LUN. It may keep the claims that it has.
     NoView(Why),
-    /// A node is not heard any more, or does not hear this one. A view without it may follow.
+    /// The link to a peer has failed in either direction. A view without it may follow.
     Suspected(NodeId),
-    /// Messages go back and forth with this node, which was not so before.
+    /// The link to a peer has come up in both directions.
     Heard {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// In which life.
+        /// Its incarnation.
         incarnation: Incarnation,
     },
-    /// A node has a new state, or is in a new life.
+    /// A peer has published a new state, or restarted.
     State(PeerState),
     /// Another machine is running as this node. This one takes no further part.
     Usurped {
-        /// The life that they know.
+        /// The other machine's incarnation.
         known: Incarnation,
     },
 }
 
-/// Why there is no view.
+/// The reason for losing a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// Too few of its nodes are heard.
+    /// Too few members are reachable.
     Lonely,
-    /// This node has accepted another view, or was left out of one.
+    /// This node has accepted another ballot, or was excluded from one.
     Changing,
-    /// This node leaves.
+    /// This node is leaving.
     Leaving,
 }

@@ -105,7 +105,7 @@ impl Machine {
             None => {
                 self.checks.insert(from, Check::Passed);
                 // Not at once: in a large cluster many checks pass together.
-                self.next_beat = self.next_beat.min(now + timing.interval / 4);
+                self.next_heartbeat = self.next_heartbeat.min(now + timing.interval / 4);
                 return true;
             }
         }

@@ -1,4 +1,4 @@
-//! What a node knows of another one.
+//! The record that a node keeps of each peer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,41 +6,41 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::view::Incarnation;
-use super::wire::{Heard, Heartbeat, Part, Standing};
+use super::wire::{BallotStatus, Fragment, Heard, Heartbeat};
 use crate::cluster::keys::NodeId;
 
-/// Another node, as far as it was heard.
+/// The record of a peer's latest incarnation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     pub(super) incarnation: Incarnation,
-    /// The newest of its stamps.
+    /// The stamp of its newest heartbeat.
     stamp: u64,
-    /// When the newest thing was sent that it is known to have heard.
+    /// The send time of our newest heartbeat that it has acknowledged.
     pub(super) confirmed: Option<Duration>,
     pub(super) linked: bool,
     pub(super) report: Option<Heartbeat>,
-    /// When it was heard last over each network.
+    /// The arrival time of its last datagram on each network.
     pub(super) networks: BTreeMap<u8, Duration>,
-    /// The newest state of it that came whole.
+    /// The number of its newest complete state.
     state: u32,
-    parts: Parts,
-    /// Its configuration is another one: it is heard, and takes no part.
+    fragments: Fragments,
+    /// Its configuration differs from ours, so it is never linked.
     pub(super) differs: bool,
-    /// When our own state was sent to it last.
-    pub(super) told: Option<Duration>,
+    /// When our state was last sent to it.
+    pub(super) state_sent_at: Option<Duration>,
     /// When a probe from it was last answered.
     pub(super) replied: Option<Duration>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Parts {
+struct Fragments {
     state: u32,
     count: u8,
     data: BTreeMap<u8, Bytes>,
 }
 
 impl Peer {
-    /// A datagram of its came. False when it is of an earlier life, and nothing may be made of it.
+    /// Records a datagram's arrival. Returns false if it is from an earlier incarnation and must be ignored.
     pub(super) fn heard(&mut self, incarnation: Incarnation, network: u8, now: Duration) -> bool {
         if incarnation < self.incarnation {
             return false;
@@ -52,8 +52,8 @@ impl Peer {
         true
     }
 
-    /// Takes a heartbeat unless a newer one was there already. `confirmed` is when that was sent which it has confirmed. True when it
-    /// says something new, apart from being alive.
+    /// Stores a heartbeat unless it is out of order. `confirmed` is the send time of the heartbeat that it
+    /// acknowledges. Returns whether its ballot, links or leaving flag have changed.
     pub(super) fn report(&mut self, stamp: u64, confirmed: Option<Duration>, report: Heartbeat) -> bool {
         if stamp <= self.stamp {
             return false;
@@ -71,30 +71,31 @@ impl Peer {
         });
         // A reinstalled peer of 0.1.1 may reuse its incarnation, and with it the numbers of its states.
         if self.report.as_ref().is_some_and(|before| before.heard.len() > report.heard.len()) {
-            (self.state, self.parts) = (0, Parts::default());
+            (self.state, self.fragments) = (0, Fragments::default());
         }
         self.report = Some(report);
         !same
     }
 
-    /// Takes a part of its state; gives the state when that is whole and new.
-    pub(super) fn part(&mut self, part: Part) -> Option<Bytes> {
-        if part.state <= self.state || part.state < self.parts.state {
+    /// Adds a fragment of the peer's state. Returns the state once it is complete, if it is new.
+    pub(super) fn fragment(&mut self, fragment: Fragment) -> Option<Bytes> {
+        if fragment.state <= self.state || fragment.state < self.fragments.state {
             return None;
         }
-        if part.state > self.parts.state {
-            self.parts = Parts { state: part.state, count: part.count, data: BTreeMap::new() };
+        if fragment.state > self.fragments.state {
+            self.fragments =
+                Fragments { state: fragment.state, count: fragment.count, data: BTreeMap::new() };
         }
-        self.parts.data.insert(part.index, part.data);
-        if self.parts.data.len() < usize::from(self.parts.count) {
+        self.fragments.data.insert(fragment.index, fragment.data);
+        if self.fragments.data.len() < usize::from(self.fragments.count) {
             return None;
         }
-        self.state = self.parts.state;
-        let whole: Vec<Bytes> = std::mem::take(&mut self.parts.data).into_values().collect();
+        self.state = self.fragments.state;
+        let whole: Vec<Bytes> = std::mem::take(&mut self.fragments.data).into_values().collect();
         Some(whole.concat().into())
     }
 
-    /// What it is told of itself.
+    /// The peer's entry in our heartbeats.
     #[expect(clippy::cast_possible_truncation, reason = "the low halves are meant")]
     pub(super) const fn echo(&self) -> Heard {
         Heard {
@@ -105,7 +106,7 @@ impl Peer {
         }
     }
 
-    /// Whether it was heard at all.
+    /// Whether a heartbeat of this incarnation has arrived.
     pub(super) const fn is_known(&self) -> bool {
         self.report.is_some()
     }
@@ -115,10 +116,10 @@ impl Peer {
     pub(super) fn supports(&self, node: NodeId, incarnation: Incarnation) -> Option<u64> {
         let ballot = &self.report.as_ref()?.ballot;
         let includes = ballot.members.get(&node) == Some(&incarnation);
-        (includes && ballot.standing != Standing::Withdrawn).then_some(ballot.epoch)
+        (includes && ballot.status != BallotStatus::Withdrawn).then_some(ballot.epoch)
     }
 
-    /// When it was heard last.
+    /// The arrival time of its last datagram on any network.
     pub(super) fn heard_at(&self) -> Duration {
         self.networks.values().copied().max().unwrap_or_default()
     }
@@ -128,25 +129,25 @@ impl Peer {
 mod tests {
     use super::*;
 
-    fn part(state: u32, index: u8, count: u8, data: &'static [u8]) -> Part {
-        Part { state, index, count, data: Bytes::from_static(data) }
+    fn fragment(state: u32, index: u8, count: u8, data: &'static [u8]) -> Fragment {
+        Fragment { state, index, count, data: Bytes::from_static(data) }
     }
 
     #[test]
-    fn a_state_is_put_together_once_whatever_the_order() {
+    fn fragments_reassemble_in_any_order() {
         let mut peer = Peer::default();
-        assert_eq!(peer.part(part(1, 1, 2, b"b")), None);
-        assert_eq!(peer.part(part(1, 1, 2, b"b")), None, "the other network");
-        assert_eq!(peer.part(part(1, 0, 2, b"a")).as_deref(), Some(&b"ab"[..]));
-        assert_eq!(peer.part(part(1, 0, 2, b"a")), None);
-        assert_eq!(peer.part(part(3, 0, 2, b"x")), None);
-        assert_eq!(peer.part(part(2, 0, 1, b"old")), None);
-        assert_eq!(peer.part(part(4, 0, 1, b"")).as_deref(), Some(&b""[..]));
-        assert_eq!(peer.part(part(3, 1, 2, b"y")), None);
+        assert_eq!(peer.fragment(fragment(1, 1, 2, b"b")), None);
+        assert_eq!(peer.fragment(fragment(1, 1, 2, b"b")), None, "the other network");
+        assert_eq!(peer.fragment(fragment(1, 0, 2, b"a")).as_deref(), Some(&b"ab"[..]));
+        assert_eq!(peer.fragment(fragment(1, 0, 2, b"a")), None);
+        assert_eq!(peer.fragment(fragment(3, 0, 2, b"x")), None);
+        assert_eq!(peer.fragment(fragment(2, 0, 1, b"old")), None);
+        assert_eq!(peer.fragment(fragment(4, 0, 1, b"")).as_deref(), Some(&b""[..]));
+        assert_eq!(peer.fragment(fragment(3, 1, 2, b"y")), None);
     }
 
     #[test]
-    fn an_earlier_life_is_not_listened_to_and_a_new_one_starts_afresh() {
+    fn only_a_newer_incarnation_resets_the_record() {
         let mut peer = Peer::default();
         assert!(peer.heard(Incarnation(5), 0, Duration::ZERO));
         peer.linked = true;

@@ -1,4 +1,4 @@
-//! The machine: heartbeats in and out, links, and what its user sees. How views come about is in [`super::agreement`].
+//! The state machine's interface, heartbeats and link tracking. [`super::agreement`] forms the views.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,17 +10,17 @@ use super::config::{Config, ConfigError};
 use super::coordinator::Verdict;
 use super::event::{Event, PeerState, Why};
 use super::identity::Check;
+use super::mac::Secret;
 use super::peer::Peer;
-use super::seal::Secret;
 use super::view::{Incarnation, View};
-use super::wire::{Ballot, Body, Datagram, Heartbeat, Members, Part, Standing};
+use super::wire::{Ballot, BallotStatus, Body, Datagram, Fragment, Heartbeat, Members};
 use crate::cluster::keys::{Departure, NodeId};
 use crate::limits::{EPOCHS_AHEAD, PEER_STATE_LEN_MAX, STATE_PART_LEN};
 
-/// What a node must not forget. It is written to stable storage before anything that rests on it is said to others.
+/// The state that survives a restart. It is stored before any message that depends on it is sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Durable {
-    /// The node's life.
+    /// The node's latest incarnation.
     pub incarnation: u32,
     /// The highest round (the upper part of an epoch) that may have been used. Zero means unknown.
     pub rounds: u64,
@@ -29,46 +29,48 @@ pub struct Durable {
 /// A datagram to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transmit {
-    /// To whom.
+    /// The destination.
     pub to: NodeId,
-    /// Over which network, counted from zero.
+    /// The network's index.
     pub network: u8,
-    /// What.
+    /// The payload.
     pub datagram: Bytes,
 }
 
-/// Nodes that the coordinators are asked for, or told of. Only those with votes: the others decide nothing.
+/// A set of nodes to submit to the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     /// The view's epoch. Zero makes a read-only survey, which wins each coordinator that is unused.
     pub epoch: u64,
-    /// Its nodes.
+    /// The voting members.
     pub nodes: BTreeSet<NodeId>,
-    /// They have agreed, and the coordinators are told; else they need them.
+    /// True if the view exists already and only needs recording; false if it needs the coordinators for
+    /// quorum.
     pub agreed: bool,
-    /// Epoch and nodes of the last view that the asking node had: not all coordinators may know it yet.
+    /// The epoch and voting members of the proposer's last view, which some coordinators may have missed.
     pub last_view: Option<(u64, BTreeSet<NodeId>)>,
 }
 
-/// What a node knows of another one, for people.
+/// A peer's link status, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// In which life it was heard; none when it never was.
+    /// Its incarnation, or `None` before its first heartbeat.
     pub incarnation: Option<Incarnation>,
-    /// Messages go back and forth.
+    /// Heartbeats pass in both directions.
     pub linked: bool,
-    /// Its list of nodes, votes or coordinators is another one: it is no member until that is mended.
+    /// Its nodes, votes, coordinators or timers differ from ours, so it cannot be a member.
     pub differs: bool,
-    /// It has said that it leaves.
+    /// It has announced that it is leaving.
     pub leaving: bool,
-    /// How long ago it was heard over each network.
+    /// The time since its last datagram on each network.
     pub heard: Vec<Option<Duration>>,
 }
 
-/// One node's part in the cluster. Times are on a clock of the caller's choice that never goes back; it should go on while the machine sleeps.
+/// The membership state machine of one node.
 ///
-/// After each call that takes the time: `poll_store`, `poll_transmit`, `poll_race` and `poll_event` until they have nothing, and the next
-/// [`Machine::handle_timeout`] no later than [`Machine::poll_timeout`] says.
+/// Times come from a monotonic clock of the caller's choice, which should keep running during suspension.
+/// After each call that takes a time, drain `poll_store`, `poll_transmit`, `poll_race` and `poll_event`, and
+/// call [`Machine::handle_timeout`] again by [`Machine::poll_timeout`].
 #[derive(Debug)]
 pub struct Machine {
     pub(super) config: Config,
@@ -85,37 +87,37 @@ pub struct Machine {
     reply_due: bool,
     pub(super) now: Duration,
     pub(super) stamp: u64,
-    pub(super) next_beat: Duration,
-    /// Something was heard that may change what this node does.
-    news: bool,
-    /// What is on stable storage.
+    pub(super) next_heartbeat: Duration,
+    /// A datagram has changed something that `evaluate` must look at.
+    dirty: bool,
+    /// The content of the state file, once this incarnation has written it.
     pub(super) stored: Option<Durable>,
-    /// What is to be there.
+    /// The desired content of the state file.
     to_store: Durable,
-    /// It is being written. One record at a time: an older one that arrives last would be what is remembered.
+    /// A write is in progress. Only one may be, or an older record could overwrite a newer one.
     storing: bool,
-    /// Since when a round is needed that is not there yet.
-    forgetful: Option<Duration>,
+    /// Since when agreement has been waiting for the state file.
+    store_needed_since: Option<Duration>,
     /// See [`Machine::vouch`].
-    vouched: Option<Duration>,
+    keepalive_until: Option<Duration>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) ballot: Ballot,
     pub(super) accepted_at: Duration,
-    /// Until when who does not know of this life may count on the one before.
-    pub(super) bound_until: Duration,
-    /// The last stamp before the ballot was withdrawn.
+    /// Until then, peers that have not heard this incarnation may rely on the previous one's support.
+    pub(super) predecessor_lease: Duration,
+    /// The last stamp sent before the ballot was withdrawn.
     pub(super) withdrawn: Option<Duration>,
-    /// The last view, also after it has lost its support.
+    /// The last view, kept after its lease has expired.
     pub(super) last_view: Option<View>,
-    /// Whom this node would have in the cluster instead, and since when.
-    pub(super) wish: Option<(Members, Duration)>,
+    /// The members that this node wants to propose, and since when.
+    pub(super) desired: Option<(Members, Duration)>,
     pub(super) propose_at: Option<Duration>,
-    /// The highest epoch that was seen anywhere.
+    /// The highest epoch seen from any peer or coordinator.
     pub(super) highest: u64,
     pub(super) races: VecDeque<Proposal>,
     pub(super) racing: Option<u64>,
     pub(super) lost_race: Option<Duration>,
-    /// When the coordinators are to be told of the view, while some do not know it.
+    /// When to write the view to the coordinators that lack it.
     pub(super) record_at: Option<Duration>,
     /// The result of [`Machine::lease`], which is needed far more often than it changes.
     lease_until: Option<Duration>,
@@ -146,15 +148,15 @@ impl Machine {
 
     fn start(config: Config, secret: Secret, before: Durable, now: Duration) -> Self {
         // Even a node without state may have had a predecessor.
-        let bound_until = now + config.timing.release();
-        let survey_at = (before.rounds == 0 && config.can_tie()).then_some(bound_until);
+        let predecessor_lease = now + config.timing.release();
+        let survey_at = (before.rounds == 0 && config.can_tie()).then_some(predecessor_lease);
         let rounds = if survey_at.is_some() { 0 } else { before.rounds + EPOCHS_AHEAD };
         let incarnation = before.incarnation.saturating_add(1);
-        // Of what was accepted in earlier lives no more is known than this: nothing up to there may be accepted again.
+        // Earlier incarnations may have accepted any epoch up to the stored round, so start above those.
         let ballot = Ballot {
             epoch: epoch(before.rounds, NodeId::MAX),
             members: Members::new(),
-            standing: Standing::Accepted,
+            status: BallotStatus::Accepted,
         };
         let others = config.nodes.keys().filter(|&&node| node != config.node);
         Self {
@@ -169,20 +171,20 @@ impl Machine {
             incarnation: Incarnation(incarnation),
             now,
             stamp: 0,
-            next_beat: now,
-            news: false,
+            next_heartbeat: now,
+            dirty: false,
             stored: None,
             to_store: Durable { incarnation, rounds },
             storing: false,
-            forgetful: None,
-            vouched: None,
+            store_needed_since: None,
+            keepalive_until: None,
             highest: ballot.epoch,
             ballot,
             accepted_at: now,
-            bound_until,
+            predecessor_lease,
             withdrawn: None,
             last_view: None,
-            wish: None,
+            desired: None,
             propose_at: None,
             races: VecDeque::new(),
             racing: None,
@@ -205,9 +207,10 @@ impl Machine {
         let rounds = if self.config.can_tie() { 0 } else { self.to_store.rounds };
         let before = Durable { incarnation: known.0, rounds };
         let next = Self::start(self.config.clone(), self.secret.clone(), before, self.now);
-        let Self { storing, vouched, announced, leaving, state, events, highest, .. } =
+        let Self { storing, keepalive_until, announced, leaving, state, events, highest, .. } =
             std::mem::replace(self, next);
-        (self.storing, self.vouched, self.announced, self.leaving) = (storing, vouched, announced, leaving);
+        (self.storing, self.keepalive_until, self.announced, self.leaving) =
+            (storing, keepalive_until, announced, leaving);
         (self.state, self.events, self.highest) = (state, events, highest.max(self.highest));
     }
 
@@ -223,26 +226,26 @@ impl Machine {
         &self.config
     }
 
-    /// The view that this node may act on at this time; none when too few of its nodes support it, as far as this node can know. Others agree
-    /// on a view without this node only when this one has lapsed, unless clocks run at different speeds.
+    /// The current view, or `None` if its lease has expired. Provided that clock rates agree, the lease
+    /// expires before other nodes can form a view without this one.
     #[must_use]
     pub fn view(&self, now: Duration) -> Option<&View> {
         self.view_until().filter(|&until| now < until).and(self.last_view.as_ref())
     }
 
-    /// Until when [`Machine::view`] gives the view that it gives now, if nothing else is heard.
+    /// When the view's lease expires, unless further heartbeats extend it.
     #[must_use]
     pub fn view_until(&self) -> Option<Duration> {
         if self.leaving || self.usurped { None } else { self.lease_until }
     }
 
-    /// The proof that the owner of a key takes part no more; `None` while it does, or while that is not known.
+    /// Returns the proof that the key's owner has left, or `None` if it has not or there is no view.
     #[must_use]
     pub fn departure(&self, now: Duration, victim: Key) -> Option<Departure> {
         self.view(now)?.departure(self.config.cluster, victim)
     }
 
-    /// What is known of each other node.
+    /// The link status of each peer.
     #[must_use]
     pub fn peers(&self) -> BTreeMap<NodeId, PeerStatus> {
         let status = |peer: &Peer| PeerStatus {
@@ -257,7 +260,7 @@ impl Machine {
         self.peers.iter().map(|(&node, peer)| (node, status(peer))).collect()
     }
 
-    /// Says something new of this node to all others. False when it is longer than [`PEER_STATE_LEN_MAX`]: nothing is said then.
+    /// Publishes this node's state. Returns false, without publishing, if it exceeds [`PEER_STATE_LEN_MAX`].
     #[must_use]
     pub fn set_state(&mut self, now: Duration, payload: Bytes) -> bool {
         if payload.len() > PEER_STATE_LEN_MAX {
@@ -265,20 +268,20 @@ impl Machine {
         }
         self.state = (self.state.0 + 1, payload);
         self.now = now;
-        self.peers.values_mut().for_each(|peer| peer.told = None);
-        self.tell_state();
+        self.peers.values_mut().for_each(|peer| peer.state_sent_at = None);
+        self.send_state();
         true
     }
 
-    /// The node leaves: the others go on without it at once. It has no view from now on, and goes on saying so until it ends.
+    /// Gives up the view and announces it, so that peers drop this node without waiting for a timeout.
     pub fn leave(&mut self, now: Duration) {
         self.now = now;
         self.leaving = true;
-        self.next_beat = now;
-        self.review();
+        self.next_heartbeat = now;
+        self.evaluate();
     }
 
-    /// No other node counts on this one any more, as far as is known.
+    /// Whether the node is leaving and no linked peer's ballot includes it any more.
     #[must_use]
     pub fn has_left(&self) -> bool {
         let counts = |peer: &Peer| {
@@ -287,7 +290,7 @@ impl Machine {
         self.leaving && !self.peers.values().any(|peer| peer.linked && counts(peer))
     }
 
-    /// What is to be written to stable storage now. There is nothing more until [`Machine::stored`] says that it is there.
+    /// The next record to store durably. No further one is returned until [`Machine::stored`] is called.
     pub fn poll_store(&mut self) -> Option<Durable> {
         if self.storing || self.stored == Some(self.to_store) {
             return None;
@@ -296,16 +299,16 @@ impl Machine {
         Some(self.to_store)
     }
 
-    /// `durable` is on stable storage.
+    /// Reports that `durable` has been stored.
     pub fn stored(&mut self, now: Duration, durable: Durable) {
         self.now = now;
         if self.is_silent() {
-            self.next_beat = now;
+            self.next_heartbeat = now;
         }
         // The write may have begun before a reincarnation.
         let current = (durable.incarnation == self.incarnation.0).then_some(durable);
-        (self.stored, self.storing, self.forgetful) = (current, false, None);
-        self.review();
+        (self.stored, self.storing, self.store_needed_since) = (current, false, None);
+        self.evaluate();
     }
 
     /// Keeps the stored rounds well ahead of `round`, so that agreement rarely waits for the disk.
@@ -320,30 +323,33 @@ impl Machine {
         self.reserve_rounds(round);
         let may = self.stored.is_some_and(|stored| round <= stored.rounds);
         if !may {
-            self.forgetful.get_or_insert(self.now);
+            self.store_needed_since.get_or_insert(self.now);
         }
         may
     }
 
-    /// Until when what the node is there for works, as far as is known; `None`: for as long as this does. After that the node is silent, and the others
-    /// go on without it.
+    /// Sets the deadline of the application's keepalive, or `None` for no deadline. After it the node stops
+    /// sending heartbeats, and its peers drop it.
     pub fn vouch(&mut self, until: Option<Duration>) {
-        self.vouched = until;
+        self.keepalive_until = until;
     }
 
-    /// Whether this node says nothing, since the others wait for those that they hear: it cannot remember what it would agree to, or is stuck.
+    /// Whether heartbeats are suspended because the state file or the application is stuck. Peers would
+    /// otherwise keep waiting for this node's vote.
     fn is_silent(&self) -> bool {
         let limit = self.config.timing.limit();
         self.stored.is_none()
-            || self.forgetful.is_some_and(|since| since + limit <= self.now)
-            || self.vouched.is_some_and(|until| until <= self.now)
+            || self.store_needed_since.is_some_and(|since| since + limit <= self.now)
+            || self.keepalive_until.is_some_and(|until| until <= self.now)
     }
 
-    /// A datagram came over a network. What no node of the cluster sent is ignored. What follows from it is left to [`Machine::handle_timeout`], which is
-    /// due at once then: hand in all that has come before that. A node that looked at everything anew for each datagram would fall the further
-    /// behind the more it was behind already.
+    /// Handles a received datagram, and ignores it unless it comes from a node of this cluster.
     ///
-    /// True when it looks like one of a node, and was not sealed with the secret of this cluster.
+    /// Decisions are deferred to [`Machine::handle_timeout`], which may become due at once. Pass in all
+    /// queued datagrams first: deciding after each one would make a slow node fall further and further
+    /// behind.
+    ///
+    /// Returns true if the datagram has the protocol's magic number but fails authentication.
     pub fn handle_datagram(&mut self, now: Duration, network: u8, datagram: &[u8]) -> bool {
         (self.now, self.reply_due) = (now, false);
         let Some(Datagram { from, incarnation, stamp, configuration, body }) =
@@ -361,7 +367,7 @@ impl Machine {
             Body::Heartbeat(heartbeat) | Body::Probe(heartbeat) => {
                 self.check_record(from, heartbeat.heard.get(&me).copied())
             }
-            Body::Part(_) => false,
+            Body::Fragment(_) => false,
         };
         let Some(peer) = self.peers.get_mut(&from) else { return false };
         if matches!(body, Body::Probe(_)) {
@@ -381,8 +387,8 @@ impl Machine {
         peer.differs = differs;
         match body {
             Body::Probe(_) => {}
-            Body::Part(part) => {
-                if let Some(payload) = peer.part(part) {
+            Body::Fragment(fragment) => {
+                if let Some(payload) = peer.fragment(fragment) {
                     self.events.push_back(Event::State(PeerState { node: from, incarnation, payload }));
                 }
             }
@@ -390,12 +396,12 @@ impl Machine {
                 let of_me = heartbeat.heard.get(&me).copied();
                 let confirmed = of_me.filter(|heard| passed && heard.incarnation == self.incarnation);
                 self.highest = self.highest.max(heartbeat.ballot.epoch);
-                let news = peer.report(stamp, confirmed.and_then(|heard| sent(own, heard.echo)), heartbeat);
-                // Most heartbeats say nothing new, and are many in a large cluster.
+                let dirty = peer.report(stamp, confirmed.and_then(|heard| sent(own, heard.echo)), heartbeat);
+                // Most heartbeats change nothing, and a large cluster has many.
                 let lapsed = self.announced.is_none() || self.lapsed_at.is_some();
-                let agreed = matches!(self.ballot.standing, Standing::Agreed(_));
+                let agreed = matches!(self.ballot.status, BallotStatus::Agreed(_));
                 let waits = (lapsed && agreed) || self.withdrawn.is_some();
-                self.news |= self.look_at_links() || news || waits;
+                self.dirty |= self.update_links() || dirty || waits;
             }
         }
         self.lease_until = self.lease();
@@ -409,28 +415,28 @@ impl Machine {
         due.then(|| self.datagram(Body::Heartbeat(self.heartbeat())))
     }
 
-    /// Time has passed.
+    /// Runs timers and pending decisions.
     pub fn handle_timeout(&mut self, now: Duration) {
         self.now = now;
-        self.review();
+        self.evaluate();
     }
 
-    /// When [`Machine::handle_timeout`] must be called at the latest.
+    /// The deadline for the next call of [`Machine::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> Duration {
         let limit = self.config.timing.limit();
         if self.is_silent() {
             return self.now + limit;
         }
-        if self.news {
+        if self.dirty {
             return self.now;
         }
         let silences = self.peers.values().filter(|peer| peer.linked).filter_map(|peer| peer.confirmed);
         let lapses = self.lapsed_at.map(|at| at + limit);
         let lease = self.announced.and(self.view_until()).filter(|&until| until > self.now);
-        let others = [Some(self.next_beat), self.propose_at, self.record_at, lapses, lease];
+        let others = [Some(self.next_heartbeat), self.propose_at, self.record_at, lapses, lease];
         let others = others.into_iter().flatten();
-        silences.map(|at| at + limit).chain(others).min().unwrap_or(self.next_beat)
+        silences.map(|at| at + limit).chain(others).min().unwrap_or(self.next_heartbeat)
     }
 
     /// The next datagram to send.
@@ -438,7 +444,8 @@ impl Machine {
         self.transmits.pop_front()
     }
 
-    /// What to ask the coordinators now; [`Machine::raced`] takes the answer. A newer question makes an older one void.
+    /// The next proposal for the coordinators. It cancels the previous one. Pass the result to
+    /// [`Machine::raced`].
     pub fn poll_race(&mut self) -> Option<Proposal> {
         self.races.pop_front()
     }
@@ -448,17 +455,17 @@ impl Machine {
         self.events.pop_front()
     }
 
-    /// What the coordinators say to a [`Proposal`].
+    /// Reports the outcome of a [`Proposal`].
     pub fn raced(&mut self, now: Duration, verdict: Verdict) {
         self.now = now;
-        self.judged(verdict);
-        self.review();
+        self.finish_race(verdict);
+        self.evaluate();
     }
 
-    /// Looks at everything anew.
-    fn review(&mut self) {
-        self.news = false;
-        self.look_at_links();
+    /// Re-evaluates links, agreement and the view, and sends heartbeats if they are due.
+    fn evaluate(&mut self) {
+        self.dirty = false;
+        self.update_links();
         if self.is_silent() {
             return self.announce();
         }
@@ -467,14 +474,14 @@ impl Machine {
             self.agree();
         }
         self.announce();
-        if self.now >= self.next_beat {
-            self.beat();
-            self.tell_state();
+        if self.now >= self.next_heartbeat {
+            self.send_heartbeats();
+            self.send_state();
         }
     }
 
-    /// True when one has come or gone.
-    fn look_at_links(&mut self) -> bool {
+    /// Returns whether any link came up or went down.
+    fn update_links(&mut self) -> bool {
         let limit = self.config.timing.limit();
         let mut changed = false;
         for (&node, peer) in &mut self.peers {
@@ -490,7 +497,7 @@ impl Machine {
         changed
     }
 
-    /// Tells the user when the view is another one, or has none of the support that it needs.
+    /// Emits an event if the view has changed or its lease has expired.
     fn announce(&mut self) {
         self.lease_until = self.lease();
         let held = self.view(self.now).cloned();
@@ -504,8 +511,8 @@ impl Machine {
             }
             (None, Some(epoch)) => {
                 let since = *self.lapsed_at.get_or_insert(self.now);
-                // Another view is on its way, as a rule.
-                let changing = (self.ballot.epoch != epoch || self.ballot.standing == Standing::Withdrawn)
+                // A new view usually follows, so delay the event.
+                let changing = (self.ballot.epoch != epoch || self.ballot.status == BallotStatus::Withdrawn)
                     && !self.leaving
                     && !self.usurped;
                 if !changing || self.now >= since + self.config.timing.limit() {
@@ -548,8 +555,8 @@ impl Machine {
     }
 
     /// Sends each peer a heartbeat, or a probe until its check has passed.
-    fn beat(&mut self) {
-        self.next_beat = self.now + self.config.timing.interval;
+    fn send_heartbeats(&mut self) {
+        self.next_heartbeat = self.now + self.config.timing.interval;
         for (passed, body) in [(true, Body::Heartbeat as fn(_) -> _), (false, Body::Probe)] {
             let peers = self.checks.iter().filter(|(_, check)| check.has_passed() == passed);
             let peers: Vec<NodeId> = peers.map(|(&node, _)| node).collect();
@@ -569,8 +576,8 @@ impl Machine {
         }
     }
 
-    /// Sends this node's state to those that have not confirmed it, not more often than heartbeats.
-    fn tell_state(&mut self) {
+    /// Sends this node's state to the peers that have not acknowledged it, at most once per interval.
+    fn send_state(&mut self) {
         let (number, me) = (self.state.0, self.config.node);
         let interval = self.config.timing.interval;
         if number == 0 || self.stored.is_none() {
@@ -582,7 +589,7 @@ impl Machine {
                 heard.incarnation == self.incarnation && u32::from(heard.state) == number & 0xffff
             })
         };
-        let due = |peer: &Peer| peer.told.is_none_or(|at| self.now >= at + interval);
+        let due = |peer: &Peer| peer.state_sent_at.is_none_or(|at| self.now >= at + interval);
         let behind = self.peers.iter().filter(|(_, peer)| peer.linked && !has(peer) && due(peer));
         let behind: Vec<NodeId> = behind.map(|(&node, _)| node).collect();
         if behind.is_empty() {
@@ -593,34 +600,34 @@ impl Machine {
         for index in 0..count {
             let (from, to) = (index * STATE_PART_LEN, payload.len().min((index + 1) * STATE_PART_LEN));
             let number = |n: usize| u8::try_from(n).unwrap_or(u8::MAX);
-            let part = Part {
+            let fragment = Fragment {
                 state: self.state.0,
                 index: number(index),
                 count: number(count),
                 data: payload.slice(from..to),
             };
-            self.send(&behind, Body::Part(part));
+            self.send(&behind, Body::Fragment(fragment));
         }
         for node in behind {
             if let Some(peer) = self.peers.get_mut(&node) {
-                peer.told = Some(self.now);
+                peer.state_sent_at = Some(self.now);
             }
         }
     }
 }
 
-/// An epoch: a round, and the node that proposed the view in it. So no two nodes ever propose different views under one epoch.
+/// Combines a round with its proposer, so that no two nodes propose the same epoch.
 pub(super) const fn epoch(round: u64, proposer: u16) -> u64 {
     round << 12 | proposer as u64
 }
 
-/// The round of an epoch: it grows from view to view.
+/// The round of an epoch, which rises from view to view.
 #[must_use]
 pub const fn round(epoch: u64) -> u64 {
     epoch >> 12
 }
 
-/// When that datagram was sent whose stamp ends in `echo`, if `last` is the newest stamp.
+/// The send time of the datagram whose stamp has the low half `echo`. `last` is the newest stamp.
 #[expect(clippy::cast_possible_truncation, reason = "stamps are compared by their low halves")]
 fn sent(last: u64, echo: u32) -> Option<Duration> {
     let age = (last as u32).wrapping_sub(echo);

@@ -1,4 +1,4 @@
-//! Nodes whose processor or disk is slower than what they hear.
+//! Nodes with a slow CPU or disk.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -11,28 +11,28 @@ use crate::cluster::keys::NodeId;
 
 const NODES: u16 = 8;
 const MS: Duration = Duration::from_millis(1);
-/// For a datagram to arrive.
-const FLIGHT: Duration = Duration::from_micros(100);
-/// How long a node is busy when it looks at everything. Heartbeats come to each of them every 28 ms.
-const LOOK: Duration = Duration::from_millis(100);
+/// The network's latency.
+const LATENCY: Duration = Duration::from_micros(100);
+/// The duration of one `handle_timeout`. A heartbeat arrives every 28 ms.
+const EVALUATION: Duration = Duration::from_millis(100);
 
 struct Node {
     machine: Machine,
     busy_until: Duration,
-    /// It has heard something, and is to look at everything as soon as it can.
+    /// A received datagram has made `handle_timeout` due.
     looks: bool,
-    /// Nodes of its view.
+    /// The size of its view.
     view: usize,
 }
 
 struct Cluster {
     now: Duration,
     nodes: Vec<Node>,
-    /// By when they arrive.
-    flying: BTreeMap<(Duration, u64), (usize, Bytes)>,
+    /// Datagrams in flight, by arrival time.
+    in_flight: BTreeMap<(Duration, u64), (usize, Bytes)>,
     sent: u64,
-    /// Nodes hear all that has come before they look again.
-    hears_all: bool,
+    /// Nodes handle all queued datagrams before the next timeout.
+    batches: bool,
 }
 
 fn ids() -> impl Iterator<Item = NodeId> {
@@ -52,15 +52,15 @@ fn machine(node: NodeId) -> Machine {
 }
 
 impl Cluster {
-    fn start(hears_all: bool) -> Self {
+    fn start(batches: bool) -> Self {
         let node = |node| Node { machine: machine(node), busy_until: Duration::ZERO, looks: false, view: 0 };
         let nodes = ids().map(node).collect();
-        let mut cluster = Self { now: Duration::ZERO, nodes, flying: BTreeMap::new(), sent: 0, hears_all };
+        let mut cluster = Self { now: Duration::ZERO, nodes, in_flight: BTreeMap::new(), sent: 0, batches };
         (0..cluster.nodes.len()).for_each(|node| cluster.pump(node));
         cluster
     }
 
-    /// Does what a node asks for.
+    /// Carries out a node's outputs.
     fn pump(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         while let Some(durable) = node.machine.poll_store() {
@@ -69,7 +69,7 @@ impl Cluster {
         while let Some(transmit) = node.machine.poll_transmit() {
             let to = usize::from(transmit.to.number()) - 1;
             self.sent += 1;
-            self.flying.insert((self.now + FLIGHT, self.sent), (to, transmit.datagram));
+            self.in_flight.insert((self.now + LATENCY, self.sent), (to, transmit.datagram));
         }
         while let Some(event) = node.machine.poll_event() {
             if let Event::View(view) = event {
@@ -85,14 +85,14 @@ impl Cluster {
                 (due.max(node.busy_until), number)
             });
             let (looks, number) = looks.min().unwrap();
-            let arrives = self.flying.first_key_value().map(|(&key, _)| key);
-            match arrives.filter(|(at, _)| *at < looks || (*at == looks && self.hears_all)) {
+            let arrives = self.in_flight.first_key_value().map(|(&key, _)| key);
+            match arrives.filter(|(at, _)| *at < looks || (*at == looks && self.batches)) {
                 Some(key) => self.arrive(key),
                 None => {
                     self.now = self.now.max(looks);
                     let node = &mut self.nodes[number];
                     node.machine.handle_timeout(self.now);
-                    (node.busy_until, node.looks) = (self.now + LOOK, false);
+                    (node.busy_until, node.looks) = (self.now + EVALUATION, false);
                     self.pump(number);
                 }
             }
@@ -101,35 +101,35 @@ impl Cluster {
 
     fn arrive(&mut self, key: (Duration, u64)) {
         self.now = self.now.max(key.0);
-        let (to, datagram) = self.flying.remove(&key).unwrap();
+        let (to, datagram) = self.in_flight.remove(&key).unwrap();
         let node = &mut self.nodes[to];
         if node.busy_until > self.now {
-            self.flying.insert((node.busy_until, key.1), (to, datagram));
+            self.in_flight.insert((node.busy_until, key.1), (to, datagram));
             return;
         }
         node.machine.handle_datagram(self.now, 0, &datagram);
-        assert_eq!(node.machine.poll_transmit(), None, "it decides when it has heard everything");
+        assert_eq!(node.machine.poll_transmit(), None, "decisions wait for the timeout");
         node.looks |= node.machine.poll_timeout() <= self.now;
         self.pump(to);
     }
 }
 
 #[test]
-fn slow_nodes_find_together_because_they_hear_everything_before_they_look_again() {
-    for hears_all in [true, false] {
-        let mut cluster = Cluster::start(hears_all);
+fn slow_nodes_converge_only_with_batching() {
+    for batches in [true, false] {
+        let mut cluster = Cluster::start(batches);
         cluster.run(4000 * MS);
         let views: Vec<usize> = cluster.nodes.iter().map(|node| node.view).collect();
-        assert_eq!(views.iter().all(|&nodes| nodes == usize::from(NODES)), hears_all, "{views:?}");
+        assert_eq!(views.iter().all(|&nodes| nodes == usize::from(NODES)), batches, "{views:?}");
     }
 }
 
 #[test]
-fn what_is_remembered_is_written_one_record_after_the_other() {
+fn state_writes_do_not_overlap() {
     let mut machine = machine(ids().next().unwrap());
     let first = machine.poll_store().unwrap();
     assert!(!machine.may_use(first.rounds + 1));
-    assert_eq!(machine.poll_store(), None, "a slow disk could keep the older one");
+    assert_eq!(machine.poll_store(), None, "writes could be reordered");
     machine.stored(MS, first);
     let second = machine.poll_store().unwrap();
     assert!(second.rounds > first.rounds);
@@ -139,34 +139,34 @@ fn what_is_remembered_is_written_one_record_after_the_other() {
     assert_eq!(machine.poll_store(), None, "that is on the disk already");
 }
 
-fn speaks(machine: &mut Machine, at: Duration) -> bool {
+fn transmits(machine: &mut Machine, at: Duration) -> bool {
     machine.handle_timeout(at);
     std::iter::from_fn(|| machine.poll_transmit()).count() > 0
 }
 
 #[test]
-fn a_node_that_nobody_vouches_for_any_more_is_silent_until_somebody_does() {
+fn expired_keepalive_stops_heartbeats() {
     let mut machine = machine(ids().next().unwrap());
     let first = machine.poll_store().unwrap();
     machine.stored(MS, first);
     let limit = Timing::DEFAULT.limit();
-    assert!(speaks(&mut machine, limit), "nobody has begun to");
+    assert!(transmits(&mut machine, limit), "no keepalive is required yet");
     machine.vouch(Some(3 * limit));
-    assert!(speaks(&mut machine, 2 * limit) && !speaks(&mut machine, 3 * limit));
+    assert!(transmits(&mut machine, 2 * limit) && !transmits(&mut machine, 3 * limit));
     machine.vouch(Some(5 * limit));
-    assert!(machine.poll_timeout() <= 3 * limit && speaks(&mut machine, 4 * limit));
+    assert!(machine.poll_timeout() <= 3 * limit && transmits(&mut machine, 4 * limit));
 }
 
 #[test]
-fn a_node_that_cannot_remember_is_silent_until_it_can() {
+fn stalled_state_write_stops_heartbeats() {
     let mut machine = machine(ids().next().unwrap());
     let first = machine.poll_store().unwrap();
     machine.stored(MS, first);
-    assert!(speaks(&mut machine, 2 * MS) && !machine.may_use(first.rounds + 1));
+    assert!(transmits(&mut machine, 2 * MS) && !machine.may_use(first.rounds + 1));
     let limit = Timing::DEFAULT.limit();
-    assert!(speaks(&mut machine, limit), "a disk may take a moment");
-    assert!(!speaks(&mut machine, 3 * limit) && machine.poll_timeout() > 3 * limit);
+    assert!(transmits(&mut machine, limit), "a disk may take a moment");
+    assert!(!transmits(&mut machine, 3 * limit) && machine.poll_timeout() > 3 * limit);
     let second = machine.poll_store().unwrap();
     machine.stored(4 * limit, second);
-    assert!(speaks(&mut machine, 4 * limit + Timing::DEFAULT.interval));
+    assert!(transmits(&mut machine, 4 * limit + Timing::DEFAULT.interval));
 }

@@ -1,4 +1,4 @@
-//! What nodes agree on.
+//! Views, and the evidence that they give for a takeover.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +8,7 @@ use lunkeep_common::scsi::persistent::Key;
 
 use crate::cluster::keys::{ClaimKey, Departure, Evidence, KeyKind, NodeId};
 
-/// A life of a node: higher after each start.
+/// Identifies one run of a node. It rises with each start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Incarnation(pub u32);
 
@@ -18,39 +18,40 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// What makes a set of nodes the cluster.
+/// The basis of a view's quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Grounds {
-    /// Its nodes have more than half of all votes.
+    /// The members have more than half of all votes.
     Majority,
-    /// They have half of them, and won more than half of the coordinators.
+    /// The members have exactly half of the votes, and won a majority of the coordinators.
     Coordinators {
-        /// Coordinators that were won.
+        /// The number of coordinators won.
         won: u16,
-        /// Coordinators in all.
+        /// The total number of coordinators.
         of: u16,
     },
 }
 
-/// The nodes that are the cluster, as all of them have accepted it. Who has a view may act on it; who is in none has none.
+/// A set of nodes that has quorum and was accepted by all of them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct View {
-    /// Its number. Two different views never have the same one, and a later view has a higher one. Not consecutive.
+    /// The view's number. Later views have higher epochs, with gaps. An epoch can repeat only after a node
+    /// has lost its state file.
     pub epoch: u64,
-    /// Its nodes, each with the life that is meant.
+    /// The members and their incarnations.
     pub members: BTreeMap<NodeId, Incarnation>,
-    /// Why they may decide.
+    /// The basis of the quorum.
     pub grounds: Grounds,
 }
 
 impl View {
-    /// Whether the node is in it, in whichever life.
+    /// Whether any incarnation of the node is a member.
     #[must_use]
     pub fn has(&self, node: NodeId) -> bool {
         self.members.contains_key(&node)
     }
 
-    /// What the view proves of one life of a node: that it takes part no more. `None` while it does.
+    /// Returns evidence that this incarnation has left, if its node is no member or has restarted since.
     #[must_use]
     pub fn gone(&self, node: NodeId, incarnation: Incarnation) -> Option<Evidence> {
         let there = self.members.get(&node).is_some_and(|&there| there <= incarnation);
@@ -60,13 +61,15 @@ impl View {
         })
     }
 
-    /// What the view proves of the owner of a reservation key of this cluster. Keys of shared claims say from which life they are; others prove nothing
-    /// while their node is in the view, in whichever life: it has to be asked.
+    /// Returns the proof that the owner of one of this cluster's reservation keys has left.
+    ///
+    /// Only keys of shared claims name an incarnation. For other keys there is no proof while any incarnation
+    /// of the node is a member; that node must release the key itself.
     #[must_use]
     pub fn departure(&self, cluster: NonZeroU16, victim: Key) -> Option<Departure> {
         let known = ClaimKey::of(victim).filter(|known| known.cluster == cluster)?;
-        let life = if known.kind == KeyKind::Shared { known.epoch } else { u32::MAX };
-        Some(Departure::new(victim, self.gone(known.node, Incarnation(life))?))
+        let incarnation = if known.kind == KeyKind::Shared { known.epoch } else { u32::MAX };
+        Some(Departure::new(victim, self.gone(known.node, Incarnation(incarnation))?))
     }
 }
 
@@ -85,18 +88,14 @@ mod tests {
     }
 
     #[test]
-    fn a_view_proves_the_departure_of_nodes_and_lives_that_are_not_in_it() {
+    fn view_proves_departure_of_non_members() {
         let members = [(node(1), Incarnation(5)), (node(2), Incarnation(7))].into();
         let view = View { epoch: 9, members, grounds: Grounds::Majority };
         let evidence = Some(Evidence::View { epoch: 9 });
         assert_eq!(view.gone(node(3), Incarnation(1)), evidence);
         assert_eq!(view.gone(node(2), Incarnation(6)), evidence);
         assert_eq!(view.gone(node(2), Incarnation(7)), None);
-        assert_eq!(
-            view.gone(node(2), Incarnation(8)),
-            None,
-            "it has started again, and the view will follow"
-        );
+        assert_eq!(view.gone(node(2), Incarnation(8)), None, "it has restarted since the view was formed");
         let victim = key(3, KeyKind::Exclusive, 2);
         assert_eq!(
             view.departure(NonZeroU16::MIN, victim),
@@ -105,7 +104,7 @@ mod tests {
         assert_eq!(
             view.departure(NonZeroU16::MIN, key(2, KeyKind::Exclusive, 2)),
             None,
-            "epochs of claims are no lives"
+            "a claim epoch is not an incarnation"
         );
         assert!(view.departure(NonZeroU16::MIN, key(2, KeyKind::Shared, 6)).is_some());
         assert_eq!(view.departure(NonZeroU16::MIN, key(2, KeyKind::Shared, 7)), None);

@@ -1,26 +1,26 @@
-//! Datagrams between nodes.
+//! The format of datagrams between nodes.
 //!
-//! | bytes | what, most significant byte first |
+//! | Bytes | Field (big-endian) |
 //! |---|---|
 //! | 0 to 5 | `LKNODE` |
 //! | 6 | version, 1 |
-//! | 7 | 1: heartbeat, 2: part of a state, 3: probe (laid out as a heartbeat; since 0.1.2) |
+//! | 7 | 1: heartbeat, 2: state fragment, 3: probe (laid out as a heartbeat; since 0.1.2) |
 //! | 8 to 21 | sender: node (2), incarnation (4), stamp (8) |
-//! | 22 to 25 | checksum of what all nodes must have alike in their configuration |
-//! | then | the heartbeat or the part |
-//! | last 16 | code of all before ([`Secret`]) |
+//! | 22 to 25 | checksum of the configuration that all nodes must share |
+//! | then | body |
+//! | last 16 | HMAC of the preceding bytes ([`Secret`]) |
 //!
-//! A heartbeat has everything that a node has to say about membership, so that none of them matters: the next one says it again. It is one
-//! datagram of an Ethernet frame, also with [`NODES_MAX`] nodes.
+//! Each heartbeat carries the sender's complete membership state, so losing one is harmless. It fits an
+//! Ethernet frame even with [`NODES_MAX`] nodes.
 //!
-//! The stamp is the sender's time in microseconds, and higher in each datagram of one life. Others return its low half: so a node knows how old
-//! the newest thing is that the other has heard of it, whatever was delayed, held back or sent again meanwhile.
+//! The stamp is the sender's time in microseconds, and rises strictly within an incarnation. Peers echo its
+//! low half, which gives the sender the age of their knowledge despite delay or replay.
 
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 
-use super::seal::Secret;
+use super::mac::Secret;
 use super::view::{Grounds, Incarnation};
 use crate::cluster::keys::NodeId;
 use crate::limits::{NODES_MAX, STATE_PART_LEN};
@@ -28,44 +28,44 @@ use crate::limits::{NODES_MAX, STATE_PART_LEN};
 const MAGIC: &[u8; 6] = b"LKNODE";
 const VERSION: u8 = 1;
 const HEARTBEAT: u8 = 1;
-const PART: u8 = 2;
+const FRAGMENT: u8 = 2;
 const PROBE: u8 = 3;
-/// In the number of a node that was heard: messages go back and forth with it.
+/// A flag in the node number of a `Heard` entry: heartbeats pass in both directions.
 const LINKED: u16 = 1 << 15;
 const LEAVING: u8 = 1;
 const AGREED: u8 = 2;
 const WITHDRAWN: u8 = 4;
 
-/// Nodes with the lives that are meant.
+/// Nodes and their incarnations.
 pub(super) type Members = BTreeMap<NodeId, Incarnation>;
 
-/// How far a ballot has come.
+/// The state of a ballot at its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Standing {
-    /// The sender has accepted it.
+pub(super) enum BallotStatus {
+    /// Accepted, but not yet known to be accepted by all members.
     Accepted,
-    /// It is a view.
+    /// It has become a view.
     Agreed(Grounds),
-    /// The sender supports it no more, and will go on to another one.
+    /// No longer supported; the sender is about to accept another ballot.
     Withdrawn,
 }
 
-/// The newest set of nodes that a node has accepted. It supports no other one.
+/// The latest proposed view that a node has accepted. A node supports only one at a time.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Ballot {
     pub(super) epoch: u64,
     pub(super) members: Members,
-    pub(super) standing: Standing,
+    pub(super) status: BallotStatus,
 }
 
-/// What a node says of another one.
+/// A heartbeat's entry for one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Heard {
     pub(super) incarnation: Incarnation,
-    /// Low half of the newest stamp that came from it.
+    /// The low half of the peer's newest stamp.
     pub(super) echo: u32,
     pub(super) linked: bool,
-    /// Low half of the number of the newest state that came from it whole.
+    /// The low half of the number of the peer's newest complete state.
     pub(super) state: u16,
 }
 
@@ -76,10 +76,10 @@ pub(super) struct Heartbeat {
     pub(super) heard: BTreeMap<NodeId, Heard>,
 }
 
-/// A piece of a node's state.
+/// A fragment of a node's published state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Part {
-    /// Number of the state; a later one has a higher one.
+pub(super) struct Fragment {
+    /// The state's sequence number.
     pub(super) state: u32,
     pub(super) index: u8,
     pub(super) count: u8,
@@ -89,7 +89,7 @@ pub(super) struct Part {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Body {
     Heartbeat(Heartbeat),
-    Part(Part),
+    Fragment(Fragment),
     /// A heartbeat that must not change the receiver's record of the sender; see [`super::identity`].
     Probe(Heartbeat),
 }
@@ -99,7 +99,7 @@ pub(super) struct Datagram {
     pub(super) from: NodeId,
     pub(super) incarnation: Incarnation,
     pub(super) stamp: u64,
-    /// Checksum of what all nodes must have alike.
+    /// The checksum of the configuration that all nodes must share.
     pub(super) configuration: u32,
     pub(super) body: Body,
 }
@@ -111,7 +111,7 @@ impl Datagram {
         out.put_u8(VERSION);
         out.put_u8(match self.body {
             Body::Heartbeat(_) => HEARTBEAT,
-            Body::Part(_) => PART,
+            Body::Fragment(_) => FRAGMENT,
             Body::Probe(_) => PROBE,
         });
         out.put_u16(self.from.number());
@@ -120,7 +120,7 @@ impl Datagram {
         out.put_u32(self.configuration);
         match &self.body {
             Body::Heartbeat(heartbeat) | Body::Probe(heartbeat) => heartbeat.encode(&mut out),
-            Body::Part(Part { state, index, count, data }) => {
+            Body::Fragment(Fragment { state, index, count, data }) => {
                 out.put_u32(*state);
                 out.put_slice(&[*index, *count]);
                 out.put_slice(data);
@@ -130,13 +130,13 @@ impl Datagram {
         out.into()
     }
 
-    /// Reads a datagram; `None` for anything that no node of this cluster and version sent.
+    /// Returns `None` if the datagram is malformed, fails authentication or has an unknown version or type.
     pub(super) fn decode(datagram: &[u8], secret: &Secret) -> Option<Self> {
         let mut body = secret.open(datagram)?.strip_prefix(MAGIC)?.strip_prefix(&[VERSION])?;
         Self::fields(&mut body).ok().flatten().filter(|_| body.is_empty())
     }
 
-    /// Whether a node has sent this, as it seems, that has another secret.
+    /// Whether the datagram has the magic number but fails authentication, as with another secret.
     pub(super) fn is_foreign(datagram: &[u8], secret: &Secret) -> bool {
         datagram.starts_with(MAGIC) && secret.open(datagram).is_none()
     }
@@ -148,7 +148,7 @@ impl Datagram {
         let (stamp, configuration) = (body.try_get_u64()?, body.try_get_u32()?);
         let body = match kind {
             HEARTBEAT => Heartbeat::decode(body)?.map(Body::Heartbeat),
-            PART => Part::decode(body)?.map(Body::Part),
+            FRAGMENT => Fragment::decode(body)?.map(Body::Fragment),
             PROBE => Heartbeat::decode(body)?.map(Body::Probe),
             _ => None,
         };
@@ -158,14 +158,14 @@ impl Datagram {
 
 impl Heartbeat {
     fn encode(&self, out: &mut Vec<u8>) {
-        let Self { leaving, ballot: Ballot { epoch, members, standing }, heard } = self;
-        let (standing, won, of) = match standing {
-            Standing::Accepted => (0, 0, 0),
-            Standing::Withdrawn => (WITHDRAWN, 0, 0),
-            Standing::Agreed(Grounds::Majority) => (AGREED, 0, 0),
-            Standing::Agreed(Grounds::Coordinators { won, of }) => (AGREED, *won, *of),
+        let Self { leaving, ballot: Ballot { epoch, members, status }, heard } = self;
+        let (status, won, of) = match status {
+            BallotStatus::Accepted => (0, 0, 0),
+            BallotStatus::Withdrawn => (WITHDRAWN, 0, 0),
+            BallotStatus::Agreed(Grounds::Majority) => (AGREED, 0, 0),
+            BallotStatus::Agreed(Grounds::Coordinators { won, of }) => (AGREED, *won, *of),
         };
-        out.put_u8(if *leaving { LEAVING } else { 0 } | standing);
+        out.put_u8(if *leaving { LEAVING } else { 0 } | status);
         out.put_u16(won);
         out.put_u16(of);
         out.put_u64(*epoch);
@@ -187,10 +187,10 @@ impl Heartbeat {
         let flags = body.try_get_u8()?;
         let (won, of) = (body.try_get_u16()?, body.try_get_u16()?);
         let grounds = if of == 0 { Grounds::Majority } else { Grounds::Coordinators { won, of } };
-        let standing = match flags & (AGREED | WITHDRAWN) {
-            0 => Standing::Accepted,
-            AGREED => Standing::Agreed(grounds),
-            _ => Standing::Withdrawn,
+        let status = match flags & (AGREED | WITHDRAWN) {
+            0 => BallotStatus::Accepted,
+            AGREED => BallotStatus::Agreed(grounds),
+            _ => BallotStatus::Withdrawn,
         };
         let epoch = body.try_get_u64()?;
         let mut members = Members::new();
@@ -206,12 +206,12 @@ impl Heartbeat {
             let (echo, state) = (body.try_get_u32()?, body.try_get_u16()?);
             heard.insert(node, Heard { incarnation, echo, linked: word & LINKED != 0, state });
         }
-        let ballot = Ballot { epoch, members, standing };
+        let ballot = Ballot { epoch, members, status };
         Ok(Some(Self { leaving: flags & LEAVING != 0, ballot, heard }))
     }
 }
 
-impl Part {
+impl Fragment {
     fn decode(body: &mut &[u8]) -> Result<Option<Self>, TryGetError> {
         let state = body.try_get_u32()?;
         let (index, count) = (body.try_get_u8()?, body.try_get_u8()?);
@@ -220,7 +220,7 @@ impl Part {
     }
 }
 
-/// No list has more than [`NODES_MAX`] entries, which the configuration sees to.
+/// `Config::check` limits all lists to [`NODES_MAX`] entries.
 fn count(len: usize) -> u8 {
     const { assert!(NODES_MAX <= 255) };
     u8::try_from(len).unwrap_or(u8::MAX)
@@ -247,35 +247,35 @@ mod tests {
         }
     }
 
-    fn heartbeat(nodes: u16, standing: Standing) -> Datagram {
+    fn heartbeat(nodes: u16, status: BallotStatus) -> Datagram {
         let node = |number| NodeId::new(number).unwrap();
         let members = (0..nodes).map(|number| (node(number), Incarnation(u32::from(number) + 9))).collect();
         let heard = (0..nodes).map(|number| {
             let linked = number % 2 == 0;
             (node(number), Heard { incarnation: Incarnation(3), echo: 0xdead_beef, linked, state: number })
         });
-        let ballot = Ballot { epoch: 77, members, standing };
+        let ballot = Ballot { epoch: 77, members, status };
         datagram(Body::Heartbeat(Heartbeat { leaving: nodes == 1, ballot, heard: heard.collect() }))
     }
 
     #[test]
-    fn a_datagram_is_read_as_it_was_written() {
-        let part = Part { state: 5, index: 1, count: 3, data: Bytes::from_static(b"abc") };
+    fn datagrams_round_trip() {
+        let fragment = Fragment { state: 5, index: 1, count: 3, data: Bytes::from_static(b"abc") };
         let coordinators = Grounds::Coordinators { won: 2, of: 3 };
         for datagram in [
-            heartbeat(0, Standing::Accepted),
-            heartbeat(2, Standing::Withdrawn),
-            heartbeat(1, Standing::Agreed(Grounds::Majority)),
-            heartbeat(16, Standing::Agreed(coordinators)),
-            datagram(Body::Part(part)),
+            heartbeat(0, BallotStatus::Accepted),
+            heartbeat(2, BallotStatus::Withdrawn),
+            heartbeat(1, BallotStatus::Agreed(Grounds::Majority)),
+            heartbeat(16, BallotStatus::Agreed(coordinators)),
+            datagram(Body::Fragment(fragment)),
         ] {
             assert_eq!(Datagram::decode(&datagram.encode(&secret()), &secret()), Some(datagram));
         }
     }
 
     #[test]
-    fn the_layout_is_the_one_that_is_documented() {
-        let bytes = heartbeat(1, Standing::Accepted).encode(&secret());
+    fn layout_matches_documentation() {
+        let bytes = heartbeat(1, BallotStatus::Accepted).encode(&secret());
         let expected = [
             &b"LKNODE\x01\x01\x01\x23\0\0\0\x07\x01\x02\x03\x04\x05\x06\x07\x08\x11\x22\x33\x44"[..],
             &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 77, 1, 0, 0, 0, 0, 0, 9],
@@ -286,15 +286,15 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_of_the_largest_cluster_fits_an_ethernet_frame() {
+    fn largest_heartbeat_fits_an_ethernet_frame() {
         let nodes = u16::try_from(NODES_MAX).unwrap();
-        let len = heartbeat(nodes, Standing::Accepted).encode(&secret()).len();
+        let len = heartbeat(nodes, BallotStatus::Accepted).encode(&secret()).len();
         assert!(len <= 1500 - 40 - 8, "{len} bytes");
     }
 
     proptest! {
         #[test]
-        fn no_sealed_nonsense_does_harm(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0_u8..4) {
+        fn decoding_authenticated_garbage_is_safe(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0_u8..4) {
             let mut whole = [&b"LKNODE\x01"[..], &[kind]].concat();
             whole.append(&mut bytes);
             secret().seal(&mut whole);

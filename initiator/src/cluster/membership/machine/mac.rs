@@ -1,28 +1,28 @@
-//! Who may speak: datagrams end with an HMAC-SHA-256 (RFC 2104) under a secret of the cluster.
+//! Authenticates datagrams with HMAC-SHA-256 (RFC 2104) under the cluster secret.
 
 use std::fmt;
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-/// Bytes of the code at the end of a datagram: half of the hash, which RFC 2104 §5 allows.
+/// The length of the MAC at the end of a datagram. RFC 2104 §5 allows truncation to half of the hash.
 pub const SEAL_LEN: usize = 16;
 
-/// What the nodes of a cluster share. Another cluster's name makes another one, whatever the secret.
+/// The cluster's key. It depends on the cluster's name too, so clusters may share a secret file.
 #[derive(Clone)]
 pub struct Secret {
     mac: Hmac<Sha256>,
 }
 
 impl Secret {
-    /// The secret of the cluster `name`.
+    /// Derives the key from the cluster's name and shared secret.
     #[must_use]
     pub fn new(name: &str, secret: &[u8]) -> Self {
-        Self::keyed(&Self::keyed(secret).code(&[name.as_bytes()]))
+        Self::from_key(&Self::from_key(secret).code(&[name.as_bytes()]))
     }
 
     #[expect(clippy::expect_used, reason = "HMAC accepts keys of any length")]
-    fn keyed(key: &[u8]) -> Self {
+    fn from_key(key: &[u8]) -> Self {
         Self { mac: Hmac::new_from_slice(key).expect("any key length") }
     }
 
@@ -30,10 +30,10 @@ impl Secret {
         parts.iter().fold(self.mac.clone(), Mac::chain_update).finalize().into_bytes().into()
     }
 
-    /// Another secret, which follows from this one and `parts` alone.
+    /// Derives a subkey from this key and `parts`.
     #[must_use]
     pub fn derive(&self, parts: &[&[u8]]) -> Self {
-        Self::keyed(&self.code(parts))
+        Self::from_key(&self.code(parts))
     }
 
     /// Derives a key for another protocol. `label` must not be a message that is signed elsewhere.
@@ -42,13 +42,13 @@ impl Secret {
         self.code(&[label.as_bytes()]).into()
     }
 
-    /// Appends the code.
+    /// Appends the MAC.
     pub fn seal(&self, datagram: &mut Vec<u8>) {
         let code = self.code(&[datagram]);
         datagram.extend(code.iter().take(SEAL_LEN));
     }
 
-    /// What was sealed; `None` when it was not sealed with this secret, or was changed.
+    /// Verifies and strips the MAC. Returns `None` if it does not match.
     #[must_use]
     pub fn open<'a>(&self, datagram: &'a [u8]) -> Option<&'a [u8]> {
         let (body, seal) = datagram.split_at_checked(datagram.len().checked_sub(SEAL_LEN)?)?;
@@ -70,14 +70,14 @@ mod tests {
 
     /// Nodes of different releases must agree. The value is from Python's `hmac` module.
     #[test]
-    fn the_code_of_a_datagram_is_stable() {
+    fn datagram_mac_is_stable() {
         let mut datagram = b"hello".to_vec();
         Secret::new("blue", b"0123456789abcdef").seal(&mut datagram);
         assert_eq!(HEXLOWER.encode(&datagram[5..]), "69c96e2e25e718c0227972c78d70fc50");
     }
 
     #[test]
-    fn codes_are_those_of_rfc_4231() {
+    fn mac_matches_rfc_4231() {
         let cases: [(&[u8], &[u8], &str); 3] = [
             (&[0x0b; 20], b"Hi There", "b0344c61d8db38535ca8afceaf0bf12b881dc200c9833da726e9376c2e32cff7"),
             (
@@ -92,12 +92,12 @@ mod tests {
             ),
         ];
         for (key, data, expected) in cases {
-            assert_eq!(HEXLOWER.encode(&Secret::keyed(key).code(&[data])), expected);
+            assert_eq!(HEXLOWER.encode(&Secret::from_key(key).code(&[data])), expected);
         }
     }
 
     #[test]
-    fn what_was_changed_or_sealed_elsewhere_does_not_open() {
+    fn altered_or_foreign_datagrams_are_rejected() {
         let secret = Secret::new("blue", b"0123456789abcdef");
         let mut datagram = b"hello".to_vec();
         secret.seal(&mut datagram);
