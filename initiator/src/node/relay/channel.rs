@@ -5,7 +5,7 @@
 //! bytes instead, and the connection uses the [`legacy`] frames.
 //!
 //! Both protocols derive their keys from both greetings, so an attacker who removes a mark makes the first
-//! frame fail authentication (compare RFC 8446 §4.1.3). That frame is the owner's request, and has no LUN data.
+//! frame fail authentication (compare RFC 8446 §4.1.3). That frame is a request without LUN data.
 //!
 //! Each handshake message and frame is preceded by its length, in 4 bytes.
 

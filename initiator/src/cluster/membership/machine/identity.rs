@@ -95,7 +95,7 @@ impl Machine {
             if changed >= started + timing.limit() * 2 {
                 self.give_up(heard.incarnation);
             }
-            if now < changed + (timing.limit() / 2).max(timing.interval * 3 / 2) {
+            if heard.linked || now < changed + (timing.limit() / 2).max(timing.interval * 3 / 2) {
                 return false;
             }
         }
@@ -124,7 +124,9 @@ impl Machine {
 
     /// Whether peers have had time to respond, and none has reported a duplicate of this node.
     pub(crate) fn is_unique(&self) -> bool {
-        let waited = self.now >= self.started + self.config.timing.interval * 2;
+        let timing = self.config.timing;
+        let answered = self.checks.values().any(|check| check.has_passed());
+        let waited = self.now >= self.started + if answered { timing.interval * 2 } else { timing.limit() };
         (waited || self.checks.values().all(|check| check.has_passed())) && !self.suspects_duplicate()
     }
 
