@@ -196,19 +196,20 @@ fn host_crash_is_a_pause() {
 #[test]
 fn without_replay_the_claim_ends() {
     let Some(mut cluster) = Cluster::new(&["--replay-buffer", "0"]) else { return };
-    let rounds = if report::full() { 20 } else { 1 };
-    for round in 0..rounds {
+    let (mut round, mut ended) = (0, 0);
+    // On a slow machine ext4's periodic commit can flush before the crash, which then loses nothing.
+    while ended < if report::full() { 20 } else { 1 } {
+        assert!(round < ended + 10, "no crash ends the claim");
         let mut owner = cluster.take_over(round);
         let root = Path::new(owner.mount.path()).to_owned();
         assert!(cluster.write(&root, &format!("a{round}"), |_| {}).is_empty());
         cluster.crash_after_checkpoint(&owner);
-        assert!(
-            !cluster.write(&root, &format!("b{round}"), |_| {}).is_empty(),
-            "round {round}: no write failed"
-        );
-        assert!(owner.claim.wait(PATIENCE).is_some(), "{}", owner.claim);
+        let failed = !cluster.write(&root, &format!("b{round}"), |_| {}).is_empty();
+        assert!(!failed || owner.claim.wait(PATIENCE).is_some(), "{}", owner.claim);
         let (code, events) = owner.leave();
-        assert!(code == Some(10) && events.contains("\"writes_lost\""), "round {round}: {code:?}\n{events}");
+        let expected = Some(if failed { 10 } else { 0 });
+        assert_eq!((code, events.contains("\"writes_lost\"")), (expected, failed), "round {round}: {events}");
+        (round, ended) = (round + 1, ended + usize::from(failed));
     }
-    assert_eq!(cluster.take_over(rounds).leave().0, Some(0));
+    assert_eq!(cluster.take_over(round).leave().0, Some(0));
 }
