@@ -1,10 +1,12 @@
 //! The module paths of releases 0.1.0 and 0.1.1.
 
 #[cfg(feature = "node")]
-pub(crate) mod node;
+pub mod node;
 
 /// Re-exported at the crate root.
 pub(crate) mod root {
+    #[cfg(feature = "node")]
+    pub use super::node;
     pub use crate::block::{delivery, io};
     pub use crate::cluster::{claim, keys, lock, membership, redirect};
     pub use crate::iscsi::{commands, session};

@@ -51,28 +51,29 @@
 //! | [`cluster`] | Claims, locks and membership | |
 //! | [`iscsi`] | Discovery, sessions and typed SCSI commands | |
 //! | `nbd` | An NBD server for any block device | `nbd` |
-//! | `node` | The node daemon | `node` |
 //! | `conformance` | Reservation tests for any target | `conformance` |
-//! | `cli` | The `lunkeep-initiator` program | `cli` |
 //!
-//! All features are on by default. The types at the crate root need none of them.
+//! The features `cli` and `node` add the `lunkeep-initiator` program and its node daemon. All features are on by
+//! default. The types at the crate root need none of them.
 
 #![forbid(unsafe_code)]
 
 mod api;
 pub mod block;
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod cli;
 pub mod cluster;
 mod compat;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 pub mod iscsi;
+#[doc(hidden)]
 pub mod limits;
 #[cfg(feature = "nbd")]
 pub mod nbd;
 #[cfg(feature = "node")]
-pub mod node;
+mod node_daemon;
 #[cfg(any(feature = "cli", test))]
 mod random;
 #[cfg(feature = "node")]

@@ -15,9 +15,9 @@ use super::failure::{Exit, Failure};
 use super::node::default_folder;
 use super::output;
 use crate::limits::CONTROL_LIMIT;
-use crate::node::control::{AdminCommand, Reply, Request};
-use crate::node::journal::Entry;
-use crate::node::status::{BLOCKED, GroupStatus, Status, UNKNOWN};
+use crate::node_daemon::control::{AdminCommand, Reply, Request};
+use crate::node_daemon::journal::Entry;
+use crate::node_daemon::status::{BLOCKED, GroupStatus, Status, UNKNOWN};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -401,7 +401,7 @@ fn find_socket() -> Result<PathBuf, Failure> {
     let nodes = below(&folder).iter().flat_map(|cluster| below(cluster)).collect::<Vec<_>>();
     let mut sockets: Vec<_> = nodes
         .iter()
-        .map(|node| crate::node::daemon::control_socket(node))
+        .map(|node| crate::node_daemon::daemon::control_socket(node))
         .filter(|socket| socket.exists())
         .collect();
     sockets.sort();

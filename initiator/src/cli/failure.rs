@@ -7,8 +7,8 @@ use crate::block::{Cause, IoError};
 use crate::iscsi::engine::Error;
 use crate::iscsi::engine::state::StateError;
 use crate::iscsi::session::SubmitError;
-use crate::node::daemon::EndError;
-use crate::node::settings::LoadError;
+use crate::node_daemon::daemon::EndError;
+use crate::node_daemon::settings::LoadError;
 
 /// The exit code of a command. `--help` lists the same codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -164,7 +164,7 @@ pub fn main() -> ExitCode {
 }
 
 fn start_log() {
-    let default = || EnvFilter::new(format!("warn,{}=info", crate::node::journal::LOG_TARGET));
+    let default = || EnvFilter::new(format!("warn,{}=info", crate::node_daemon::journal::LOG_TARGET));
     let filter = EnvFilter::try_from_env("LUNKEEP_LOG").unwrap_or_else(|_| default());
     // Fails only when a program around us logs already.
     drop(lunkeep_console::log::start(filter, true));

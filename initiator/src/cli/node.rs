@@ -13,9 +13,9 @@ use super::failure::{Exit, Failure};
 use super::output;
 use super::signals::Signals;
 use crate::cluster::keys::NodeId;
-use crate::node::daemon::{self, control_socket};
-use crate::node::settings::{ClusterSettings, PathLost};
-use crate::node::{guard, needs, settings};
+use crate::node_daemon::daemon::{self, control_socket};
+use crate::node_daemon::settings::{ClusterSettings, PathLost};
+use crate::node_daemon::{guard, needs, settings};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {

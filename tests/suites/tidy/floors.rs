@@ -43,6 +43,7 @@ const UNLISTED: &[(&str, usize)] = &[
     ("lock_driver", 7),
     ("membership_driver", 7),
     ("nbd", 7),
+    ("node_daemon", 8),
     ("random", 0),
     ("redirect", 3),
     ("redirect_driver", 7),

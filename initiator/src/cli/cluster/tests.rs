@@ -4,7 +4,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixListener;
 
 use super::*;
-use crate::node::status::ShareStatus;
+use crate::node_daemon::status::ShareStatus;
 
 /// A cluster whose only group is in this state, on its only node.
 fn told(quorate: bool, state: &str) -> Status {

@@ -6,9 +6,9 @@ use roxmltree::{Document, Node};
 use rustix::fs::{Access, access};
 
 use crate::cluster::keys::NodeId;
-use crate::node::agent::{Agent, OCF_ERR_ARGS, OCF_ERR_CONFIGURED, OCF_ERR_UNIMPLEMENTED, Operation};
-use crate::node::ocf::{self, Output};
-use crate::node::settings::{ClusterSettings, ResourceSettings};
+use crate::node_daemon::agent::{Agent, OCF_ERR_ARGS, OCF_ERR_CONFIGURED, OCF_ERR_UNIMPLEMENTED, Operation};
+use crate::node_daemon::ocf::{self, Output};
+use crate::node_daemon::settings::{ClusterSettings, ResourceSettings};
 
 /// Parameters that the agents' shell library reads, and that no metadata lists.
 const IMPLICIT: [&str; 4] = ["trace_ra", "trace_file", "trace_dir", "OCF_CHECK_LEVEL"];

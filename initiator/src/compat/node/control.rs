@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::node::control::{AdminCommand, ControlServer, PendingCommand};
-use crate::node::journal::Journal;
-use crate::node::status::Status;
+use crate::node_daemon::control::{AdminCommand, ControlServer, PendingCommand};
+pub use crate::node_daemon::control::{Kept, Reply};
+use crate::node_daemon::journal::Journal;
+use crate::node_daemon::status::Status;
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,20 +1,41 @@
-//! Frozen copies of the node daemon's released types and signatures, with conversions to the working ones.
-//!
-//! Nothing outside `compat` uses them.
+//! The released paths of the node daemon. Unchanged items are re-exported; the others are frozen copies with
+//! conversions to the working types. Nothing outside `compat` uses this module.
 
 pub mod config;
-pub(crate) mod control;
-pub(crate) mod policy;
+pub mod control;
+pub mod policy;
 pub mod spec;
 
 use std::sync::Arc;
 
 use self::spec::{ClusterSpec, GroupSpec};
 use crate::cluster::keys::NodeId;
-use crate::node::crew::{Crew, Teller};
-use crate::node::guard::{Guards, Listener};
-use crate::node::policy::{Absent, Situation};
-use crate::node::status::Status;
+use crate::node_daemon::crew::{Crew, Teller};
+use crate::node_daemon::guard::{Guards, Listener};
+use crate::node_daemon::policy::{Absent, Situation};
+use crate::node_daemon::status::Status;
+
+/// The resources of a group.
+pub mod crew {
+    pub use crate::node_daemon::crew::{Crew, News, Teller};
+}
+
+/// The watchdog process of a group.
+pub mod guard {
+    pub use crate::node_daemon::guard::{Cgroups, Exit, Guard, Guards, Listener, Program, Run, main, warden};
+}
+
+/// The channel for redirected I/O.
+pub mod relay {
+    pub use crate::node_daemon::relay::{Asked, Plea, Reply, ask, listen, say};
+}
+
+/// The output of `cluster status`.
+pub mod status {
+    pub use crate::node_daemon::status::{
+        GroupStatus, NodeStatus, ResourceStatus, ShareStatus, Status, UNKNOWN,
+    };
+}
 
 impl Crew {
     /// Creates a runner without stop records. `group` tags its events.
@@ -44,7 +65,8 @@ impl Status {
     }
 }
 
-pub(crate) mod daemon {
+/// Runs a node.
+pub mod daemon {
     use std::path::PathBuf;
     use std::sync::Arc;
 
@@ -52,8 +74,9 @@ pub(crate) mod daemon {
 
     use super::spec::{ClusterSpec, Portals};
     use crate::cluster::keys::NodeId;
-    use crate::node::daemon::{EndError, serve};
-    use crate::node::settings::ClusterSettings;
+    use crate::node_daemon::daemon::serve;
+    pub use crate::node_daemon::daemon::{EndError, control_socket};
+    use crate::node_daemon::settings::ClusterSettings;
 
     /// The arguments of a daemon.
     #[derive(Clone, Debug)]
@@ -88,13 +111,14 @@ pub(crate) mod daemon {
     }
 }
 
-pub(crate) mod needs {
+/// Checks before a node starts.
+pub mod needs {
     use std::net::SocketAddr;
     use std::path::Path;
 
     use super::spec::ClusterSpec;
     use crate::cluster::keys::NodeId;
-    use crate::node::daemon::EndError;
+    use crate::node_daemon::daemon::EndError;
 
     /// Checks the node's state directory and addresses, and returns the addresses whose port is in use. With
     /// `elsewhere` they need not exist on this machine.
@@ -107,16 +131,18 @@ pub(crate) mod needs {
         folder: &Path,
         elsewhere: bool,
     ) -> Result<Vec<SocketAddr>, EndError> {
-        crate::node::needs::check(&cluster.settings(), node, folder, elsewhere)
+        crate::node_daemon::needs::check(&cluster.settings(), node, folder, elsewhere)
     }
 }
 
-pub(crate) mod journal {
+/// The event log.
+pub mod journal {
     use serde::{Deserialize, Serialize};
     use tokio::sync::broadcast;
 
     use super::policy::Kind;
-    use crate::node::journal::{Entry, Journal};
+    use crate::node_daemon::journal::Entry;
+    pub use crate::node_daemon::journal::Journal;
 
     /// An event.
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +190,8 @@ pub(crate) mod journal {
     }
 }
 
-pub(crate) mod storage {
+/// The LUNs of a group.
+pub mod storage {
     use std::path::PathBuf;
     use std::sync::Arc;
 
@@ -176,8 +203,9 @@ pub(crate) mod storage {
     use crate::cluster::membership::Secret;
     use crate::iscsi::engine::Config;
     use crate::iscsi::engine::state::{Slot, StateFolder};
-    use crate::node::policy::Refusal;
-    use crate::node::storage::{Storage, StorageContext, StorageEvent, login_config};
+    use crate::node_daemon::policy::Refusal;
+    pub use crate::node_daemon::storage::Storage;
+    use crate::node_daemon::storage::{StorageContext, StorageEvent, login_config};
 
     /// An event of a group's LUNs.
     #[derive(Clone, Debug, PartialEq, Eq)]

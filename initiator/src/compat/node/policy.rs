@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::{ClusterSpec, GroupSpec};
 use crate::cluster::keys::NodeId;
-use crate::node::policy::{
-    Absent, Action, Block, Cleaned, Consequence, EventKind, Failures, GroupEvent, Moment, Place, Placement,
-    Refusal, Report, Share, Situation, Verdict, Wishes, choose, group,
+pub use crate::node_daemon::policy::{
+    Absent, Action, Failures, Fitness, Held, Moment, Phase, Place, Placement, Refusal, Report, ResourceState,
+    Share, Situation, Standing, Verdict, Voice, Wishes,
 };
+use crate::node_daemon::policy::{Block, Cleaned, Consequence, EventKind, GroupEvent, choose, group};
 
 /// Defines [`Kind`] with the released events, and maps each later event to the closest of them.
 macro_rules! kinds {

@@ -10,9 +10,11 @@ use lunkeep_common::name::IscsiName;
 
 use crate::cluster::keys::NodeId;
 use crate::iscsi::engine::url::Url;
-use crate::node::agent::Operation;
-use crate::node::settings::{ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings};
-pub use crate::node::settings::{Failback, Isolated, PathLost, Portals, Start};
+use crate::node_daemon::agent::Operation;
+use crate::node_daemon::settings::{
+    ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings,
+};
+pub use crate::node_daemon::settings::{Failback, Isolated, PathLost, Portals, Start};
 
 /// A cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

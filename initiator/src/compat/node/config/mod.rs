@@ -13,8 +13,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::spec::{ClusterSpec, Portals};
 use crate::cluster::keys::NodeId;
-use crate::node::settings;
-pub use crate::node::settings::LoadError;
+use crate::node_daemon::settings;
+pub use crate::node_daemon::settings::LoadError;
 
 /// Reads the file at `path`, and finds the node called `name` (by default the host name).
 ///
@@ -94,7 +94,7 @@ pub mod resolve {
 /// Secret files.
 pub mod secrets {
     use super::{ClusterSpec, NodeId, settings};
-    pub use crate::node::settings::secrets::of_cluster;
+    pub use crate::node_daemon::settings::secrets::of_cluster;
 
     /// Returns a warning for each secret file of `node` that other users can read.
     #[must_use]

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use lunkeep_common::config::Dictionary;
 use serde::Deserialize;
 
-use crate::node::settings::tables as current;
-pub use crate::node::settings::tables::{At, Words};
+use crate::node_daemon::settings::tables as current;
+pub use crate::node_daemon::settings::tables::{At, Words};
 
 /// Every table with its keys, in the order of the documentation.
 pub const KEYS: [(&str, &[&str]); 6] = [

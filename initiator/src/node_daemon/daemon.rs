@@ -1,0 +1,746 @@
+//! The node daemon: one task that hears everything, decides anew after each event, and has the rest done.
+//!
+//! ```text
+//! membership ──views, reports──>┐                     ┌──> Storage (a task for each group): claims, sockets
+//! control socket ──orders──────>├ Daemon { Group... } ┼──> Crew: resources, through the group's guard
+//! crews, storage ──news────────>┘                     └──> reports, status, event log
+//! ```
+
+mod orders;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio::sync::mpsc::{self, UnboundedReceiver};
+use tokio::sync::{broadcast, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use zeroize::Zeroizing;
+
+use super::cleanup;
+use super::control::{ControlServer, PendingCommand};
+use super::crew::{self, Crew};
+use super::guard::{Cgroups, Guards, Listener};
+use super::journal::Journal;
+use super::metrics::Exporter;
+use super::policy::group::Group;
+use super::policy::{Absent, Action, Cleaned, EventKind, Moment, Place, Report, Situation, Standing, Wishes};
+use super::settings::{ClusterSettings, PathLost, secrets};
+use super::sockets::{Sockets, SocketsError};
+use super::status::Status;
+use super::storage::{self, Storage, StorageContext};
+use super::watchdog::Watchdog;
+use super::wishes::Keeper;
+use super::{ocf, relay};
+use crate::cluster::keys::{Departure, Evidence, NodeId, Origin, Peers};
+use crate::cluster::membership::driver::{
+    CoordinatorUnit, Member, MemberConfig, Memory, MemoryError, Snapshot, now,
+};
+use crate::cluster::membership::{Config, Event, Incarnation, PeerState, Secret, Timing, View};
+use crate::iscsi::engine::Initiator;
+use crate::iscsi::engine::state::{Slot as PathSlot, StateError, StateFolder};
+use crate::limits::{FENCE_SLACK, REPORT_WAIT, TICK};
+use crate::nbd::{Socket, SocketError};
+
+/// Why a daemon ended.
+#[derive(Debug, thiserror::Error)]
+pub enum EndError {
+    /// Something that it needs was not there.
+    #[error("{0}")]
+    Local(String),
+    /// Something that it was given is wrong, and would be at the next start.
+    #[error("{0}")]
+    Wrong(String),
+    /// Another machine is running as this node.
+    #[error(
+        "another machine is running as this node (incarnation {known}). To replace it, stop it and start this \
+         one again. To add this machine as a new node, give it its own [[node]] and an empty state directory"
+    )]
+    Usurped {
+        /// The life that they know.
+        known: Incarnation,
+    },
+    /// A second signal came before everything was down.
+    #[error(
+        "stopped by a second signal; groups were killed, and other nodes must take over their reserved LUNs"
+    )]
+    Hurried,
+}
+
+impl EndError {
+    /// `lasts`: the next start would meet it too.
+    pub(super) fn of(error: &impl std::fmt::Display, lasts: bool) -> Self {
+        if lasts { Self::Wrong(error.to_string()) } else { Self::Local(error.to_string()) }
+    }
+}
+
+impl From<MemoryError> for EndError {
+    fn from(error: MemoryError) -> Self {
+        Self::of(&error, matches!(error, MemoryError::Corrupt { .. } | MemoryError::Renumbered { .. }))
+    }
+}
+
+impl From<StateError> for EndError {
+    fn from(error: StateError) -> Self {
+        Self::of(&error, matches!(error, StateError::Corrupt { .. } | StateError::Name { .. }))
+    }
+}
+
+impl From<SocketError> for EndError {
+    fn from(error: SocketError) -> Self {
+        Self::of(&error, matches!(error, SocketError::Long(_) | SocketError::NotASocket(_)))
+    }
+}
+
+impl From<SocketsError> for EndError {
+    fn from(error: SocketsError) -> Self {
+        Self::of(&error, matches!(error, SocketsError::Foreign(_) | SocketsError::Name(_)))
+    }
+}
+
+struct Slot {
+    group: Group,
+    crew: Crew,
+    /// Only where the group may run.
+    storage: Option<Storage>,
+    /// What [`storage::StorageEvent::Disk`] has told.
+    disks: BTreeSet<u32>,
+}
+
+struct Daemon {
+    cluster: Arc<ClusterSettings>,
+    me: NodeId,
+    journal: Arc<Journal>,
+    slots: Vec<Slot>,
+    member: Member,
+    snapshots: watch::Receiver<Snapshot>,
+    view: Option<Arc<View>>,
+    /// The last report of each node, and what it was read from. None: this version cannot read it.
+    reports: BTreeMap<NodeId, (PeerState, Option<Report>)>,
+    /// Since when a member's report is missing.
+    silent: BTreeMap<NodeId, Moment>,
+    absent: Absent,
+    standing: Standing,
+    /// See [`Report::cgroups`].
+    cgroups: bool,
+    /// See [`Report::config`].
+    checksum: u32,
+    /// What was said last.
+    report: Report,
+    /// See [`Wishes::origins`].
+    origin: Origin,
+    peers: Peers,
+    wishes: Wishes,
+    keeper: Keeper,
+    watchdog: Option<Watchdog>,
+    status: watch::Sender<Status>,
+}
+
+/// Runs a node with the state directory `folder`. The first message on `ends` moves its groups away and
+/// stops it; the second stops it at once.
+pub(crate) async fn serve(
+    mut cluster: ClusterSettings,
+    node: NodeId,
+    folder: PathBuf,
+    mut ends: mpsc::Receiver<()>,
+) -> Result<(), EndError> {
+    let local = |error: &dyn std::fmt::Display| EndError::Local(error.to_string());
+    let at =
+        |path: &Path, error: &dyn std::fmt::Display| EndError::Local(format!("{}: {error}", path.display()));
+    std::fs::create_dir_all(&folder).map_err(|error| at(&folder, &error))?;
+    // First: another daemon of this node may run, though somebody has removed its socket, and all that follows would be done to what it has.
+    let memory = Memory::open(&membership_memory(&folder), node)?;
+    let loading = spawn_blocking(move || {
+        ocf::load_timeouts(&mut cluster, node);
+        Arc::new(cluster)
+    });
+    let cluster = loading.await.map_err(|error| local(&error))?;
+    let mut socket = Socket::bind(&control_socket(&folder))?;
+    let listener = socket.take_listener().map_err(|error| local(&error))?;
+    let (keeper, mut wishes) = Keeper::open(&folder)?;
+    wishes.prune(&cluster);
+    let state = StateFolder::open(&initiator_folder(&folder))?;
+    let log = folder.join("events.jsonl");
+    let journal = Arc::new(Journal::open(&log, &cluster.name_of(node)).map_err(|error| at(&log, &error))?);
+    let sockets = Sockets::make(&folder, &std::env::temp_dir())?;
+
+    let (crews_in, mut crews) = mpsc::unbounded_channel();
+    let (storage_in, mut storage) = mpsc::unbounded_channel();
+    let place = StorageContext {
+        cluster: Arc::clone(&cluster),
+        node,
+        state,
+        initiator: cluster.nodes.get(&node).and_then(|node| node.initiator.clone()),
+        sockets: sockets.path().to_owned(),
+        secret: secret(&cluster)?,
+        peers: Peers::default(),
+    };
+    let luns = cluster.groups.iter().map(|group| group.luns.len()).sum::<usize>();
+    let (_path_slots, coordinators) =
+        coordinators(&place, u16::try_from(luns).unwrap_or(u16::MAX)).map_err(EndError::Local)?;
+    let (member, mut events) =
+        Member::start(member_config(&cluster, node, place.secret.clone(), memory, coordinators))
+            .map_err(|error| local(&error))?;
+    // A clone would close its original's sessions, and on the same host kill the processes in its cgroups.
+    member.check_unique().await.map_err(|known| EndError::Usurped { known })?;
+    // Nothing else runs yet, and nothing may before what an earlier life has left is dead.
+    let cgroups = Cgroups::open(&folder);
+    let kept = match &cgroups {
+        Ok(_) => "a cgroup for each group".to_owned(),
+        Err(reason) => format!("no cgroups ({reason})"),
+    };
+    let guards = Guards::new(cgroups.ok()).map_err(|error| local(&error))?;
+    // Before any group starts: a renamed one has the same addresses and mounts.
+    let may_run = |name: &str| cluster.group(name).is_some_and(|group| group.nodes.contains(&node));
+    for (group, outcome) in
+        cleanup::former_groups(&folder, may_run, &guards, |group| output(&journal, group)).await
+    {
+        log_cleanup(&journal, &group, &outcome);
+    }
+    let origin = place.state.origin(place.initiator.as_ref());
+    wishes.set_origin(node, origin);
+    let mut slots = Vec::new();
+    let mut path_slot = 0;
+    for (number, spec) in cluster.groups.iter().enumerate() {
+        let group = Arc::new(spec.clone());
+        let there = spec.nodes.contains(&node);
+        let start = || Storage::spawn(place.clone(), number, spec, path_slot, storage_in.clone());
+        slots.push(Slot {
+            storage: there.then(start),
+            group: Group::new(&cluster, Arc::clone(&group), node),
+            crew: Crew::for_group(
+                number,
+                group,
+                Some(&folder),
+                guards.clone(),
+                output(&journal, &spec.name),
+                crews_in.clone(),
+            ),
+            disks: BTreeSet::new(),
+        });
+        path_slot = path_slot.saturating_add(u16::try_from(spec.luns.len()).unwrap_or(u16::MAX));
+    }
+    let exporter = Exporter::bind(cluster.metrics(node)).await.map_err(EndError::Local)?;
+    let _relay = listen(&place, &slots).await?;
+    slots.iter_mut().filter(|slot| slot.storage.is_some()).for_each(|slot| slot.group.clean());
+    // Last, so that a start that fails does not leave it armed.
+    let watchdog =
+        cluster.watchdog.as_ref().map(|path| Watchdog::arm(path).map_err(|error| at(path, &error)));
+    let watchdog = watchdog.transpose()?;
+    let (orders_in, mut orders) = mpsc::channel(16);
+    let mut daemon = Daemon {
+        me: node,
+        slots,
+        snapshots: member.snapshots(),
+        member,
+        view: None,
+        reports: BTreeMap::new(),
+        silent: BTreeMap::new(),
+        absent: Absent::default(),
+        standing: Standing::Ready,
+        cgroups: guards.have_cgroups(),
+        checksum: cluster.checksum(),
+        report: Report::default(),
+        origin,
+        peers: place.peers.clone(),
+        wishes,
+        keeper,
+        watchdog,
+        status: watch::channel(Status::default()).0,
+        cluster,
+        journal,
+    };
+    daemon.decide();
+    let control = ControlServer {
+        status: daemon.status.subscribe(),
+        journal: Arc::clone(&daemon.journal),
+        commands: orders_in,
+    };
+    let _exporting = exporter.start(&control);
+    let serving = tokio::spawn(control.serve(listener));
+    daemon.journal.record(
+        EventKind::NodeStarted,
+        None,
+        None,
+        format!("{kept}, process {}", std::process::id()),
+    );
+    let result = daemon.live(&mut ends, &mut events, &mut crews, &mut storage, &mut orders).await;
+    // Guards finish their work without the daemon.
+    let patience = if matches!(result, Err(EndError::Hurried)) { FENCE_SLACK } else { Duration::MAX };
+    drop(timeout(patience, daemon.kill()).await);
+    daemon.member.leave().await;
+    drop(timeout(FENCE_SLACK, daemon.keeper.finish()).await);
+    serving.abort();
+    result
+}
+
+impl Daemon {
+    /// Returns when the node is to end. Its guards are there still, with what they have started if it is an error.
+    async fn live(
+        &mut self,
+        ends: &mut mpsc::Receiver<()>,
+        events: &mut broadcast::Receiver<Event>,
+        crews: &mut UnboundedReceiver<(usize, u32, crew::News)>,
+        storage: &mut UnboundedReceiver<(usize, storage::StorageEvent)>,
+        orders: &mut mpsc::Receiver<PendingCommand>,
+    ) -> Result<(), EndError> {
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut idle_since = None;
+        loop {
+            tokio::select! {
+                event = events.recv() => {
+                    // One decision serves all that happened together.
+                    let mut next = event.ok();
+                    while let Some(event) = next {
+                        match event {
+                            Event::Usurped { known } => return Err(EndError::Usurped { known }),
+                            Event::Suspected(node) => {
+                                self.journal.record(EventKind::Silent, None, None, self.cluster.name_of(node));
+                            }
+                            _ => {}
+                        }
+                        next = events.try_recv().ok();
+                    }
+                }
+                changed = self.snapshots.changed() => if changed.is_err() {
+                    return Err(EndError::Local("the membership service has stopped".into()));
+                },
+                Some((group, life, news)) = crews.recv() => self.crew_says(group, life, news),
+                Some((group, news)) = storage.recv() => self.storage_says(group, news),
+                Some(asked) = orders.recv() => self.order(asked),
+                Some(()) = ends.recv() => {
+                    if self.standing == Standing::Leaving {
+                        return Err(EndError::Hurried);
+                    }
+                    self.standing = Standing::Leaving;
+                    self.journal.record(EventKind::NodeLeaves, None, None, "moving groups to other nodes first");
+                }
+                _ = tick.tick() => {}
+            }
+            self.decide();
+            if self.standing == Standing::Leaving && self.slots.iter().all(|slot| slot.group.is_away()) {
+                // Nodes of earlier releases never confirm a block.
+                let waited = now().saturating_sub(*idle_since.get_or_insert_with(now));
+                if self.are_blocks_known() || waited >= REPORT_WAIT {
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    /// Whether all members have this node's blocks, and know which of them are cleared.
+    fn are_blocks_known(&self) -> bool {
+        let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
+        let mut reports = others.filter_map(|node| self.reports.get(node)?.1.as_ref());
+        reports.all(|report| self.wishes.blocks_known_to(&report.wishes, self.me))
+    }
+
+    async fn kill(&mut self) {
+        self.slots.iter().filter_map(|slot| slot.storage.as_ref()).for_each(Storage::let_go);
+        // At the same time: one may wait long for a program that does not die.
+        let ends: Vec<_> = self.slots.iter_mut().map(|slot| tokio::spawn(slot.crew.end())).collect();
+        for end in ends {
+            drop(end.await);
+        }
+        self.collect_cleanups();
+        if self.is_clean(now()) {
+            self.watchdog.take().into_iter().for_each(Watchdog::disarm);
+        }
+    }
+
+    fn collect_cleanups(&mut self) {
+        for Slot { group, crew, .. } in &mut self.slots {
+            while let Some(outcome) = crew.poll_cleaned() {
+                log_cleanup(&self.journal, &group.spec().name, &outcome);
+                group.cleaned(now(), &outcome);
+            }
+        }
+    }
+
+    /// Whether every resource that should have stopped has.
+    fn is_clean(&self, now: Moment) -> bool {
+        !self.slots.iter().any(|slot| slot.group.needs_reset(now))
+    }
+
+    /// Takes in what membership knows now: also a view that has lapsed without a notice.
+    fn hear(&mut self) {
+        let snapshot = self.snapshots.borrow_and_update().clone();
+        let view = snapshot.view().cloned();
+        if view != self.view {
+            match &view {
+                Some(view) => {
+                    let names: Vec<_> = view.members.keys().map(|node| self.cluster.name_of(*node)).collect();
+                    self.journal.record(
+                        EventKind::View,
+                        None,
+                        None,
+                        format!("{} ({})", view.epoch, names.join(", ")),
+                    );
+                }
+                None => {
+                    self.journal.record(EventKind::NoView, None, None, "too few nodes can reach each other")
+                }
+            }
+            self.view = view;
+        }
+        for (node, state) in snapshot.states {
+            let known = self.reports.get(&node);
+            if known.is_some_and(|(known, _)| *known == state) {
+                continue;
+            }
+            let mut report = Report::of(&state.payload);
+            if let Some(report) = &mut report {
+                // A node with another configuration would bring back what is forgotten here.
+                report.wishes.prune(&self.cluster);
+            }
+            let name = self.cluster.name_of(node);
+            let before = known.map(|(_, report)| report.as_ref().map(|report| report.config));
+            let config = report.as_ref().map(|report| report.config);
+            if config != Some(self.checksum) && before != Some(config) {
+                let what = if config.is_some() {
+                    "has a different configuration"
+                } else {
+                    "sends messages that this version cannot read"
+                };
+                self.journal.record(EventKind::Differs, None, None, format!("{name} {what}"));
+            }
+            if report.as_ref().is_some_and(|report| self.wishes.merge(&report.wishes)) {
+                // Another machine may have had this node's number.
+                self.wishes.set_origin(self.me, self.origin);
+                self.keeper.keep(&self.wishes, None);
+            }
+            self.reports.insert(node, (state, report));
+        }
+        // Who says what this version can read, and not from where it claims LUNs, has an older one.
+        let older =
+            self.reports.iter().filter(|(_, (_, report))| report.is_some()).map(|(node, _)| (*node, None));
+        let known = self.wishes.origins().map(|(node, origin)| (node, Some(origin)));
+        self.peers.set_former(self.wishes.former_origins());
+        self.peers.learn(older.chain(known).collect());
+    }
+
+    fn crew_says(&mut self, group: usize, life: u32, news: crew::News) {
+        self.collect_cleanups();
+        let Some(Slot { group, crew, .. }) = self.slots.get_mut(group) else { return };
+        if life != crew.life() {
+            return;
+        }
+        let now = now();
+        match news {
+            crew::News::Started(resource, Err(reason)) | crew::News::Broke(resource, reason)
+                if crew.is_hopeless(resource) =>
+            {
+                group.failed(now, resource, &reason, true);
+            }
+            crew::News::Started(resource, result) => group.started(now, resource, result),
+            crew::News::Broke(resource, reason) => group.broke(now, resource, &reason),
+            crew::News::Stopped(resource, result) => group.stopped(now, resource, result),
+            crew::News::Killed if crew.has_records() => group.abandoned(now, "its watchdog has exited"),
+            crew::News::Killed => {
+                crew.bereaved();
+                group.killed(now);
+            }
+        }
+    }
+
+    fn storage_says(&mut self, group: usize, news: storage::StorageEvent) {
+        let Some(Slot { group, crew, disks, .. }) = self.slots.get_mut(group) else { return };
+        let now = now();
+        match news {
+            storage::StorageEvent::Path(path) => group.path(path),
+            storage::StorageEvent::Disk(disk) => drop(disks.insert(disk)),
+            storage::StorageEvent::Claimed { epoch, mut environment, took } => {
+                self.journal.record(EventKind::ClaimTook, Some(&group.spec().name), None, took);
+                environment.extend(names(&self.cluster, self.me, &group.spec().name));
+                environment.push(("LUNKEEP_EPOCH".to_owned(), epoch.to_string()));
+                crew.supply(environment);
+                group.claimed(now, epoch, self.member.view().is_some());
+            }
+            storage::StorageEvent::Refused(refusal) => group.refused(now, &refusal),
+            storage::StorageEvent::Suspended => group.suspended(),
+            storage::StorageEvent::Confirmed => group.confirmed(now),
+            storage::StorageEvent::Lost(reason) => group.lost(now, &reason),
+            storage::StorageEvent::WritesLost(reason) => group.writes_lost(now, &reason),
+            storage::StorageEvent::Released(detail) => group.released(now, &detail),
+            storage::StorageEvent::Redirected { through, epoch } => group.redirected(through, epoch),
+            storage::StorageEvent::NotRedirected(reason) => group.not_redirected(now, &reason),
+            storage::StorageEvent::Lent(to) => group.lent(to),
+            storage::StorageEvent::NotFenced(node) => group.not_fenced(node),
+        }
+    }
+
+    /// What the node knows now.
+    fn situation(&mut self, now: Moment) -> Situation {
+        let members = match &self.view {
+            Some(view) => view.members.clone(),
+            None => BTreeMap::new(),
+        };
+        let here = self.slots.iter().filter(|slot| !slot.group.is_away());
+        let mut situation = Situation {
+            in_use: here.flat_map(|slot| &slot.disks).copied().collect(),
+            quorate: self.view.is_some(),
+            complete: true,
+            members: [(self.me, self.report(now))].into(),
+            wishes: self.wishes.clone(),
+        };
+        self.silent.retain(|node, _| members.contains_key(node));
+        for (node, life) in members.into_iter().filter(|(node, _)| *node != self.me) {
+            match self.reports.get(&node).filter(|(state, _)| state.incarnation >= life) {
+                Some((_, Some(report))) => {
+                    self.silent.remove(&node);
+                    situation.members.insert(node, report.clone());
+                }
+                _ => {
+                    let since = *self.silent.entry(node).or_insert(now);
+                    situation.complete &= now.saturating_sub(since) >= REPORT_WAIT;
+                }
+            }
+        }
+        situation
+    }
+
+    fn report(&self, now: Moment) -> Report {
+        let shares = self.slots.iter().filter_map(|Slot { group, storage, .. }| {
+            let share = group.share(now);
+            let told = storage.is_some() || share.disowns.is_some();
+            told.then(|| (group.spec().name.clone(), share))
+        });
+        Report {
+            standing: self.standing,
+            config: self.checksum,
+            cgroups: self.cgroups,
+            groups: shares.collect(),
+            wishes: self.wishes.clone(),
+        }
+    }
+
+    /// Decides anew for every group, and has done what follows.
+    fn decide(&mut self) {
+        self.hear();
+        self.collect_cleanups();
+        let now = now();
+        let is_clean = self.is_clean(now);
+        self.watchdog.iter_mut().for_each(|watchdog| watchdog.keep_alive(now, is_clean));
+        // The guards wait as long for a sign of life, and kill what runs here: then others are to take it over.
+        self.member.vouch(now + self.cluster.self_fence);
+        let mut situation = self.situation(now);
+        let mut overtaken = Vec::new();
+        for slot in &mut self.slots {
+            let Slot { group, crew, storage, .. } = slot;
+            let Some(storage) = storage else {
+                group.answer(&situation);
+                continue;
+            };
+            group.plan(now, &situation);
+            if group.publish_block(&mut self.wishes) {
+                self.keeper.keep(&self.wishes, None);
+            }
+            if let Some(abandon) = group.poll_cleanup() {
+                crew.clean(&names(&self.cluster, self.me, &group.spec().name), abandon);
+            }
+            if crew.is_stuck(now) {
+                group.unguarded(now);
+            }
+            let spec = Arc::clone(group.spec());
+            if group.overtakes(self.wishes.place(&spec.name)) {
+                overtaken.push(spec.name.clone());
+            }
+            // Before anything is started: it runs under this lease.
+            if !group.is_away() {
+                crew.lease(group.lease());
+            }
+            while let Some(notice) = group.poll_event() {
+                let resource = notice.resource.and_then(|place| spec.resources.get(place));
+                let resource = resource.map(|resource| resource.name.as_str());
+                self.journal.record(notice.kind, Some(&spec.name), resource, notice.detail);
+            }
+            while let Some(action) = group.poll_action() {
+                match action {
+                    Action::Claim { over } => {
+                        storage.claim(over.map(|key| {
+                            let proof =
+                                self.view.as_ref().and_then(|view| view.departure(self.cluster.tag, key));
+                            let reason = "its node no longer uses it".to_owned();
+                            proof.unwrap_or_else(|| Departure::new(key, Evidence::Cluster { reason }))
+                        }));
+                        crew.prepare();
+                    }
+                    Action::Start { resource } => crew.start(resource),
+                    Action::Stop { resource } => crew.stop(resource),
+                    Action::Kill { again } => {
+                        crew.kill();
+                        if !again {
+                            storage.let_go();
+                        }
+                    }
+                    Action::Release => storage.release(crew.end()),
+                    Action::Redirect { helper } => storage.redirect(helper),
+                    Action::Recall => storage.recall(),
+                    Action::Fence { node } => {
+                        let epoch = self.view.as_ref().map_or(0, |view| view.epoch);
+                        storage.fence(node, Evidence::View { epoch });
+                    }
+                }
+            }
+            if crew.is_stuck(now) {
+                // It was kept ready, and has started nothing.
+                tokio::spawn(crew.end());
+            }
+        }
+        let voice = self.voice();
+        for group in &overtaken {
+            self.wishes.set_place(group, Place::Anywhere, voice);
+        }
+        if !overtaken.is_empty() {
+            self.keeper.keep(&self.wishes, None);
+        }
+        self.tell_others(now);
+        situation.members.insert(self.me, self.report.clone());
+        situation.wishes = self.wishes.clone();
+        let last = |node: NodeId| self.reports.get(&node).and_then(|(_, report)| report.as_ref());
+        self.absent.update(&self.cluster, &situation, last);
+        let view = self.view.as_ref().map(|view| view.epoch);
+        let status = Status::build(&self.cluster, self.me, view, &situation, &self.absent);
+        self.status.send_if_modified(|shown| {
+            let differs = *shown != status;
+            *shown = status;
+            differs
+        });
+        // When all that others wait for is under way.
+        let away = self.slots.iter_mut().filter(|slot| slot.storage.is_some() && slot.group.is_away());
+        away.filter(|_| self.standing == Standing::Ready).for_each(|slot| slot.crew.rest(now));
+    }
+
+    /// Says how this node is now, if that has changed.
+    fn tell_others(&mut self, now: Moment) {
+        let report = self.report(now);
+        if report == self.report {
+            return;
+        }
+        let told = self.member.set_state(report.bytes().into());
+        // What keeps a group from running can be long; that it does not run matters more, and always fits.
+        let shortened = || {
+            let mut short = report.in_short();
+            short.wishes.drop_cleared_blocks(self.me);
+            short.bytes()
+        };
+        if let Err(error) = told.or_else(|_| self.member.set_state(shortened().into())) {
+            tracing::error!(%error, "cannot publish this node's state");
+        }
+        self.report = report;
+    }
+}
+
+/// The environment variables that say where a resource runs.
+fn names(cluster: &ClusterSettings, me: NodeId, group: &str) -> [(String, String); 5] {
+    [
+        ("LUNKEEP_CLUSTER", cluster.name.clone()),
+        ("LUNKEEP_NODE", cluster.name_of(me)),
+        ("LUNKEEP_GROUP", group.to_owned()),
+        ("LUNKEEP_CLUSTER_TAG", format!("{:x}", cluster.tag)),
+        ("LUNKEEP_NODE_ID", me.to_string()),
+    ]
+    .map(|(name, value)| (name.to_owned(), value))
+}
+
+/// Logs what the programs of a group write.
+fn output(journal: &Arc<Journal>, group: &str) -> Listener {
+    let (journal, group) = (Arc::clone(journal), group.to_owned());
+    Arc::new(move |program, line| journal.output(&group, program, line))
+}
+
+fn log_cleanup(journal: &Journal, group: &str, outcome: &[Cleaned]) {
+    for cleaned in outcome {
+        let (kind, detail) = cleaned.event();
+        journal.record(kind, Some(group), cleaned.resource.as_deref(), detail);
+    }
+}
+
+/// What the node takes part with.
+fn member_config(
+    cluster: &ClusterSettings,
+    node: NodeId,
+    secret: Secret,
+    memory: Memory,
+    coordinators: Vec<CoordinatorUnit>,
+) -> MemberConfig {
+    let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
+    let networks = cluster.nodes.get(&node).map_or(0, |node| node.addresses.len());
+    MemberConfig {
+        config: Config {
+            cluster: cluster.tag,
+            node,
+            nodes: cluster.nodes.iter().map(|(id, node)| (*id, node.votes)).collect(),
+            networks: count(networks),
+            coordinators: count(coordinators.len()),
+            timing: Timing { interval: cluster.heartbeat, misses: cluster.misses },
+        },
+        secret,
+        addresses: cluster.nodes.iter().map(|(id, node)| (*id, node.addresses.clone())).collect(),
+        memory,
+        coordinators,
+    }
+}
+
+/// What the nodes share.
+fn secret(cluster: &ClusterSettings) -> Result<Secret, EndError> {
+    let secret = match &cluster.secret_file {
+        Some(file) => secrets::of_cluster(file).map_err(EndError::Local)?,
+        None => Zeroizing::default(),
+    };
+    Ok(Secret::new(&cluster.name, &secret))
+}
+
+/// Hears nodes that ask for help, at the addresses that this one has for heartbeats, where a group allows it.
+async fn listen(place: &StorageContext, slots: &[Slot]) -> Result<JoinSet<()>, EndError> {
+    let pleas = slots.iter().filter_map(|Slot { group, storage, .. }| {
+        let spec = group.spec();
+        let storage = storage.as_ref().filter(|_| spec.path_lost == PathLost::Redirect)?;
+        Some((spec.name.clone(), storage.pleas()))
+    });
+    let (pleas, mut listening) = (Arc::new(pleas.collect::<HashMap<_, _>>()), JoinSet::new());
+    let addresses = place.cluster.nodes.get(&place.node).map(|node| node.addresses.as_slice());
+    for address in addresses.filter(|_| !pleas.is_empty()).unwrap_or_default() {
+        let listener = TcpListener::bind(address).await.map_err(|error| {
+            EndError::Local(format!(
+                "cannot listen on TCP port {address} for redirected I/O (`path_lost`): {error}"
+            ))
+        })?;
+        listening.spawn(relay::listen(listener, place.secret.clone(), Arc::clone(&pleas)));
+    }
+    Ok(listening)
+}
+
+/// The coordinators, and the path slots that their sessions have.
+fn coordinators(place: &StorageContext, first: u16) -> Result<(Vec<PathSlot>, Vec<CoordinatorUnit>), String> {
+    let units = (first..).zip(&place.cluster.coordinators).map(|(number, spec)| {
+        let (slot, config) = storage::login_config(place, number, spec)?;
+        let url = spec.url.clone();
+        let initiator = Initiator::new(config);
+        Ok((slot, CoordinatorUnit { initiator, portal: url.portal, target: url.target, lun: url.lun }))
+    });
+    units.collect::<Result<Vec<_>, String>>().map(|units| units.into_iter().unzip())
+}
+
+/// What a node whose folder this is remembers of membership.
+pub(super) fn membership_memory(folder: &Path) -> PathBuf {
+    folder.join("membership.json")
+}
+
+/// With which name a node whose folder this is logs in.
+pub(super) fn initiator_folder(folder: &Path) -> PathBuf {
+    folder.join("initiator")
+}
+
+/// The control socket of a node whose folder this is.
+#[must_use]
+pub fn control_socket(folder: &Path) -> PathBuf {
+    folder.join("control.sock")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,21 @@
+//! Starts that must not happen.
+
+use super::*;
+use crate::node_daemon::settings;
+
+#[tokio::test]
+async fn a_second_daemon_of_a_node_touches_nothing_though_the_control_socket_was_removed() {
+    let folder = tempfile::tempdir().unwrap();
+    let state = folder.path();
+    let text = "cluster = \"lab\"\nnode = [{ name = \"a\", addresses = [\"127.0.0.1:1\"] }]\n";
+    let cluster = settings::parse("lab.toml", text, state).unwrap_or_else(|error| panic!("{error}"));
+    let node = cluster.node("a").unwrap();
+    let _first = Memory::open(&membership_memory(state), node).unwrap();
+    let socket = state.join("nbd/0-0.sock");
+    std::fs::create_dir(state.join("nbd")).unwrap();
+    std::fs::write(&socket, "").unwrap();
+    let (_end, ends) = mpsc::channel(1);
+    let error = serve(cluster, node, state.to_owned(), ends).await.unwrap_err().to_string();
+    assert!(error.contains("another process is running as this node"), "{error}");
+    assert!(socket.exists());
+}

@@ -1,0 +1,152 @@
+//! The last work of a guard: it stops the resources that still have a [`Record`], each before those that it needs.
+//!
+//! Nothing here waits for the daemon, which may be stopped or dead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
+
+use super::protocol::{Answer, Ask, Exit, Report};
+use super::record::{Record, Step};
+use super::{runs, warden};
+use crate::limits::GUARD_LINES_MAX;
+use crate::node_daemon::agent::{Agent, Operation};
+
+/// A report must fit one atomic write to a pipe (4096 bytes, pipe(7)), also if JSON escapes every character.
+const TEXT_MAX: usize = 500;
+/// For the last lines of a command that has exited.
+const OUTPUT_WAIT: Duration = Duration::from_millis(100);
+
+/// Stops the resources with these records, which are in one directory, and removes the records of those that are gone.
+pub(super) fn stop(paths: &BTreeSet<PathBuf>) {
+    if let Err(error) = try_stop(paths) {
+        tracing::error!(%error, "cannot stop resources");
+    }
+}
+
+fn try_stop(paths: &BTreeSet<PathBuf>) -> io::Result<()> {
+    let Some(directory) = paths.iter().find(|path| path.exists()).and_then(|path| path.parent()) else {
+        return Ok(());
+    };
+    // The guard of an earlier daemon may still be at it.
+    let lock = File::open(directory)?;
+    lock.lock()?;
+    let mut records = BTreeMap::new();
+    for path in paths {
+        records.extend(Record::read(path)?.map(|record| (path.clone(), record)));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(stop_in_order(records));
+    runtime.shutdown_background();
+    result
+}
+
+/// Independent resources stop at the same time, so that a slow unmount does not hold up an address. A failure holds up nothing.
+async fn stop_in_order(mut records: BTreeMap<PathBuf, Record>) -> io::Result<()> {
+    for record in records.values().filter(|record| record.is_current()) {
+        if let Some(abort) = &record.abort {
+            // Its output is logged, and the stops are tried in any case.
+            drop(execute(record, Operation::Stop, abort).await);
+        }
+    }
+    let (mut begun, mut running) = (BTreeSet::new(), JoinSet::new());
+    loop {
+        let waiting = || records.iter().filter(|(path, _)| !begun.contains(*path));
+        let is_free = |record: &Record| !records.values().any(|user| user.after.contains(&record.resource));
+        let free = waiting().find(|(_, record)| is_free(record));
+        // Records of two configurations can form a cycle.
+        if let Some((path, record)) = free.or_else(|| waiting().find(|_| running.is_empty())) {
+            running.spawn(settle(path.clone(), record.clone()));
+            begun.insert(path.clone());
+            continue;
+        }
+        let Some(done) = running.join_next().await else { return Ok(()) };
+        records.remove(&done?);
+    }
+}
+
+async fn settle(path: PathBuf, record: Record) -> PathBuf {
+    // `systemctl is-active` misses a unit that is still starting, and `systemctl stop` is cheap.
+    let probes = !record.is_current() && record.agent != Agent::Systemd;
+    let result = if probes && is_stopped(&record).await { None } else { stop_one(&record).await };
+    let removed = if matches!(result, Some(Err(_))) { Ok(()) } else { Record::remove(&path) };
+    if let Some(result) = removed.err().map(|error| Err(error.to_string())).or(result) {
+        report(&Report::Stopped { resource: record.resource, result: result.map_err(|text| cut(&text)) });
+    }
+    path
+}
+
+/// `None`: there was nothing to stop.
+async fn stop_one(record: &Record) -> Option<Result<(), String>> {
+    let result = match execute(record, Operation::Stop, &record.stop).await {
+        Ok(Exit::NotStarted(_)) if !record.is_current() => return None,
+        Ok(exit) => exit.judge(record.agent, Operation::Stop),
+        Err(reason) => Err(reason),
+    };
+    // Unlike an agent, a plain command may fail just because the kill has done its work.
+    if result.is_err() && record.agent == Agent::Commands && is_stopped(record).await {
+        return Some(Ok(()));
+    }
+    Some(result.map_err(|reason| format!("`stop`: {reason}")))
+}
+
+async fn is_stopped(record: &Record) -> bool {
+    let Some(probe) = &record.probe else { return false };
+    match execute(record, Operation::Probe, probe).await {
+        Ok(Exit::Code(code)) => record.agent.means_stopped(code),
+        Ok(Exit::NotStarted(_)) => true,
+        _ => false,
+    }
+}
+
+/// Runs a command under a warden, and kills it when its time is over.
+async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<Exit, String> {
+    let (asks, asked) = mpsc::unbounded_channel();
+    let (says, mut said) = mpsc::channel(4);
+    let (output, mut lines) = mpsc::channel(GUARD_LINES_MAX);
+    drop(asks.send(Ask::Run { run: 0, launch: step.launch.clone(), whole: true, record: None }));
+    tokio::spawn(runs::watch(0, spawn_blocking(warden::start), asked, says, output));
+    let program = operation.label(&record.resource);
+    let forwarded = tokio::spawn(async move {
+        while let Some(Answer::Output(_, line)) = lines.recv().await {
+            report(&Report::Output { program: program.clone(), line: cut(&line) });
+        }
+    });
+    let ended = async {
+        loop {
+            match said.recv().await {
+                Some(Answer::Ended(_, exit)) => return exit,
+                Some(_) => {}
+                None => return Exit::Guard,
+            }
+        }
+    };
+    let Ok(exit) = timeout(step.timeout, ended).await else {
+        drop(asks.send(Ask::Kill(0)));
+        return Err(format!("it took longer than {} s", step.timeout.as_secs_f32()));
+    };
+    drop(timeout(OUTPUT_WAIT, forwarded).await);
+    Ok(exit)
+}
+
+fn cut(text: &str) -> String {
+    text.chars().take(TEXT_MAX).collect()
+}
+
+/// To the daemon if it can take it at once, and to the log otherwise.
+fn report(report: &Report) {
+    let mut line = serde_json::to_vec(report).unwrap_or_default();
+    line.push(b'\n');
+    let stdout = io::stdout();
+    if rustix::io::ioctl_fionbio(&stdout, true).and_then(|()| rustix::io::write(&stdout, &line)).is_err()
+        && let Report::Stopped { resource, result: Err(reason) } = report
+    {
+        tracing::error!("cannot stop resource {resource}: {reason}");
+    }
+}

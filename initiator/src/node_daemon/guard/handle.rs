@@ -1,0 +1,357 @@
+//! A guard as its daemon sees it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, pipe};
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::launch::Launch;
+use super::protocol::{Answer, Ask, Exit, Report};
+use super::record::Record;
+use crate::limits::GUARD_GRACE;
+use crate::node_daemon::policy::Moment;
+use crate::supervisor::cgroup::{Cgroup, Cgroups};
+use crate::supervisor::tree::{kill_all, kill_below};
+use crate::supervisor::{children, forward, own_program};
+
+/// A program for a guard to run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Program {
+    /// What its output is told as.
+    pub name: String,
+    /// The program and its arguments.
+    pub words: Vec<String>,
+    /// Added to the daemon's own.
+    pub environment: Vec<(String, String)>,
+    /// What it leaves behind when it ends is killed.
+    pub whole: bool,
+}
+
+/// Where a program stands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum State {
+    Asked,
+    Running,
+    Ended(Exit),
+}
+
+struct Known {
+    name: String,
+    state: watch::Sender<State>,
+}
+
+/// Called with the name of a program and a line that it wrote.
+pub type Listener = Arc<dyn Fn(&str, String) + Send + Sync>;
+
+/// What became of the resources that a guard stopped at its exit, by name.
+pub(crate) type Stops = BTreeMap<String, Result<(), String>>;
+
+struct Shared {
+    pid: Pid,
+    cgroup: Option<Cgroup>,
+    runs: Mutex<HashMap<u32, Known>>,
+    next: AtomicU32,
+    /// The last lease that the guard has heard of.
+    leased: watch::Sender<Moment>,
+    /// The guard has begun its exit, or is dead.
+    exiting: CancellationToken,
+    stops: Mutex<Stops>,
+    /// Everything of the guard is dead.
+    gone: watch::Sender<bool>,
+}
+
+impl Shared {
+    fn runs(&self) -> MutexGuard<'_, HashMap<u32, Known>> {
+        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// All guards of this process, which starts no other children. Clones are the same.
+#[derive(Clone)]
+pub struct Guards {
+    cgroups: Option<Cgroups>,
+}
+
+impl Guards {
+    /// None yet. What guards leave behind when they are killed comes to this process from now on, and is killed. With `cgroups` each will have one.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn new(cgroups: Option<Cgroups>) -> io::Result<Self> {
+        children::adopt_orphans()?;
+        Ok(Self { cgroups })
+    }
+
+    /// Whether the kernel kills what a guard has started, as one.
+    #[must_use]
+    pub const fn have_cgroups(&self) -> bool {
+        self.cgroups.is_some()
+    }
+
+    /// A guard has ended: what is in its cgroup was its own, and everything below this process that is neither below another guard nor in the cgroup
+    /// of one. Blocks until that is dead.
+    fn ended(&self, guard: Pid, cgroup: Option<&Cgroup>) {
+        // All that is there is killed before anything is waited for.
+        if let Some(cgroup) = cgroup {
+            cgroup.kill();
+        }
+        children::forget(guard);
+        kill_all(|| self.orphans());
+        if let Some(cgroup) = cgroup {
+            cgroup.end();
+        }
+    }
+
+    /// What guards that are gone have left.
+    fn orphans(&self) -> io::Result<Vec<Pid>> {
+        let mut left = children::orphans()?;
+        left.retain(|pid| !self.cgroups.as_ref().is_some_and(|cgroups| cgroups.have(*pid)));
+        Ok(left)
+    }
+}
+
+/// A guard process. When the last handle is dropped, it kills everything that it started.
+#[derive(Clone)]
+pub struct Guard {
+    shared: Arc<Shared>,
+    asks: mpsc::UnboundedSender<Ask>,
+}
+
+impl Guard {
+    /// Starts one for `group`: this program with the argument `guard`. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn start(guards: &Guards, group: &str, lease: Moment, listener: Listener) -> io::Result<Self> {
+        let cgroup = guards.cgroups.as_ref().map(|cgroups| cgroups.create(group)).transpose()?;
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        let (reports, reporter) = io::pipe()?;
+        let reports = pipe::Receiver::from_owned_fd(reports.into())?;
+        let mut command = own_program("guard");
+        command.process_group(0).stdin(OwnedFd::from(theirs)).stdout(reporter);
+        command.args(cgroup.as_ref().map(Cgroup::path));
+        let started = children::spawn(&mut command).map(|child| Pid::from_child(&child));
+        // Closes this process's copies of the guard's socket and pipe.
+        drop(command);
+        if let (Err(_), Some(cgroup)) = (&started, &cgroup) {
+            cgroup.end();
+        }
+        let pid = started?;
+        let (reader, writer) = UnixStream::from_std(ours)?.into_split();
+        let (asks, asked) = mpsc::unbounded_channel();
+        let shared = Arc::new(Shared {
+            pid,
+            cgroup,
+            runs: Mutex::default(),
+            next: AtomicU32::new(0),
+            leased: watch::channel(lease).0,
+            exiting: CancellationToken::new(),
+            stops: Mutex::default(),
+            gone: watch::channel(false).0,
+        });
+        tokio::spawn(forward(writer, asked));
+        tokio::spawn(listen(reader, reports, Arc::clone(&shared), listener, guards.clone()));
+        let guard = Self { shared, asks };
+        guard.lease(lease);
+        Ok(guard)
+    }
+
+    /// Everything may run until then.
+    pub fn lease(&self, until: Moment) {
+        self.ask(Ask::Lease(until));
+    }
+
+    /// The last lease that it has heard of: one that is long over is that of a guard that is stuck itself.
+    #[must_use]
+    pub fn leased(&self) -> Moment {
+        *self.shared.leased.borrow()
+    }
+
+    /// Starts a program.
+    #[must_use]
+    pub fn run(&self, program: Program) -> Run {
+        let Program { name, words, environment, whole } = program;
+        self.launch(name, Launch { words, environment, ..Launch::default() }, whole, None)
+    }
+
+    /// As [`Guard::run`]. `record` is stored before the program starts.
+    pub(crate) fn launch(
+        &self,
+        name: String,
+        launch: Launch,
+        whole: bool,
+        record: Option<(PathBuf, Record)>,
+    ) -> Run {
+        let run = self.shared.next.fetch_add(1, Ordering::Relaxed);
+        let (state, follow) = watch::channel(State::Asked);
+        self.shared.runs().insert(run, Known { name, state });
+        self.ask(Ask::Run { run, launch, whole, record: record.map(Box::new) });
+        Run { guard: self.clone(), run, state: follow }
+    }
+
+    /// The process id of the guard.
+    pub(crate) fn id(&self) -> i32 {
+        self.shared.pid.as_raw_nonzero().get()
+    }
+
+    /// Has the guard kill everything and stop the resources. One that does not respond is killed instead, and stops nothing.
+    pub(crate) async fn end(self) -> Stops {
+        self.lease(Moment::ZERO);
+        if timeout(GUARD_GRACE, self.shared.exiting.cancelled()).await.is_err() {
+            self.clone().kill().await;
+        }
+        self.stops().await
+    }
+
+    /// Has a guard that has started nothing stop the resources with these records.
+    pub(crate) async fn adopt(self, records: Vec<PathBuf>) -> Stops {
+        self.ask(Ask::Adopt(records));
+        self.stops().await
+    }
+
+    async fn stops(&self) -> Stops {
+        self.watch().await;
+        self.shared.stops.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Kills everything, and returns when all of it is dead.
+    pub async fn kill(self) {
+        let shared = Arc::clone(&self.shared);
+        let gone = self.watch();
+        // What it started is found below it even if it is stopped itself. Once it is dead, that would be too late.
+        if !*shared.gone.borrow() {
+            let dead = tokio::task::spawn_blocking(move || {
+                if let Some(cgroup) = &shared.cgroup {
+                    cgroup.kill();
+                }
+                let pid = shared.pid;
+                // So that it starts nothing more; it may be gone already.
+                let _ = kill_process(pid, Signal::STOP);
+                kill_below(pid);
+                let _ = kill_process(pid, Signal::KILL);
+            });
+            drop(dead.await);
+        }
+        gone.await;
+    }
+
+    /// Done when everything that it started is dead, with itself. Does not keep it.
+    pub fn watch(&self) -> impl Future<Output = ()> + Send + 'static {
+        let mut gone = self.shared.gone.subscribe();
+        async move { drop(gone.wait_for(|gone| *gone).await) }
+    }
+
+    fn ask(&self, ask: Ask) {
+        // When nobody takes it, the guard is gone, and that is told elsewhere.
+        drop(self.asks.send(ask));
+    }
+}
+
+/// A program that a guard runs. It goes on when this is dropped.
+#[derive(Clone)]
+pub struct Run {
+    guard: Guard,
+    run: u32,
+    state: watch::Receiver<State>,
+}
+
+impl Run {
+    /// Returns when it runs.
+    ///
+    /// # Errors
+    /// How it ended instead.
+    pub async fn began(&mut self) -> Result<(), Exit> {
+        match self.state.wait_for(|state| *state != State::Asked).await.as_deref() {
+            Ok(State::Ended(exit)) => Err(exit.clone()),
+            Ok(_) => Ok(()),
+            Err(_) => Err(Exit::Guard),
+        }
+    }
+
+    /// Returns when it has ended.
+    pub async fn ended(&mut self) -> Exit {
+        match self.state.wait_for(|state| matches!(state, State::Ended(_))).await.as_deref() {
+            Ok(State::Ended(exit)) => exit.clone(),
+            _ => Exit::Guard,
+        }
+    }
+
+    /// Sends SIGTERM to it and its descendants. It has ended when all of them have.
+    pub fn terminate(&self) {
+        self.guard.ask(Ask::Terminate(self.run));
+    }
+
+    /// Kills it and its descendants.
+    pub fn kill(&self) {
+        self.guard.ask(Ask::Kill(self.run));
+    }
+}
+
+async fn listen(
+    reader: OwnedReadHalf,
+    reports: pipe::Receiver,
+    shared: Arc<Shared>,
+    listener: Listener,
+    guards: Guards,
+) {
+    let mut lines = BufReader::new(reader).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        let Ok(answer) = serde_json::from_str(&line) else { break };
+        let (run, state) = match answer {
+            Answer::Leased(until) => {
+                shared.leased.send_replace(until);
+                continue;
+            }
+            Answer::Output(run, line) => {
+                let name = shared.runs().get(&run).map(|known| known.name.clone());
+                if let Some(name) = name {
+                    listener(&name, line);
+                }
+                continue;
+            }
+            Answer::Began(run) => (run, State::Running),
+            Answer::Ended(run, exit) => (run, State::Ended(exit)),
+        };
+        let ended = matches!(state, State::Ended(_));
+        let mut runs = shared.runs();
+        if let Some(known) = runs.get(&run) {
+            known.state.send_replace(state);
+        }
+        // Its last lines may come after its end; they are few enough to keep the name for.
+        if ended && runs.len() > 64 {
+            runs.retain(|_, known| !matches!(*known.state.borrow(), State::Ended(_)));
+        }
+    }
+    shared.exiting.cancel();
+    let mut reports = BufReader::new(reports).lines();
+    while let Ok(Some(line)) = reports.next_line().await {
+        match serde_json::from_str(&line) {
+            Ok(Report::Output { program, line }) => listener(&program, line),
+            Ok(Report::Stopped { resource, result }) => {
+                shared.stops.lock().unwrap_or_else(PoisonError::into_inner).insert(resource, result);
+            }
+            Err(error) => tracing::warn!(%error, "invalid report from a watchdog"),
+        }
+    }
+    // The pipe ends with the guard, which ends when all that it started is dead. One that was killed leaves that to this process, whose
+    // children its orphans are now.
+    let ended = Arc::clone(&shared);
+    drop(tokio::task::spawn_blocking(move || guards.ended(ended.pid, ended.cgroup.as_ref())).await);
+    let runs = std::mem::take(&mut *shared.runs());
+    for known in runs.into_values() {
+        known.state.send_replace(State::Ended(Exit::Guard));
+    }
+    shared.gone.send_replace(true);
+}

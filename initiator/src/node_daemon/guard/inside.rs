@@ -1,0 +1,153 @@
+//! The guard process itself.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rustix::net::{Shutdown, shutdown};
+use rustix::thread::set_name;
+use tokio::io::{AsyncBufReadExt as _, AsyncWrite, BufReader};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+use tokio::task::{JoinSet, spawn_blocking};
+
+use super::protocol::{Answer, Ask};
+use super::runs::{tell, watch};
+use super::{cleanup, warden};
+use crate::cluster::membership::driver::now;
+use crate::limits::{GUARD_LINES_MAX, KILL_WAIT};
+use crate::node_daemon::policy::Moment;
+use crate::supervisor::cgroup::Cgroup;
+use crate::supervisor::tree::{become_subreaper, kill_children, kill_children_within, reap};
+use crate::supervisor::{ignore_signals, send, standard_input};
+
+/// At most that long nobody looks at the time.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The records of the resources that a guard stops at its exit.
+#[derive(Default)]
+struct Records {
+    all: BTreeSet<PathBuf>,
+    /// Those whose `start` command has not ended, by its number.
+    starting: BTreeMap<u32, PathBuf>,
+}
+
+/// Runs a guard whose daemon is at the other end of standard input, a socket, and has made `cgroup` for it. Returns when nothing that it started is
+/// left, and the resources are stopped.
+///
+/// # Errors
+/// What kept it from beginning, or from its work.
+pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
+    // Else it would be called `exe`.
+    set_name(c"lunkeep-guard")?;
+    let cgroup = cgroup.map(Cgroup::at);
+    // Before it starts anything.
+    cgroup.as_ref().map_or(Ok(()), Cgroup::enter)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    become_subreaper()?;
+    let mut records = Records::default();
+    let result = runtime.block_on(guard(&mut records));
+    // Tells the daemon not to interrupt what follows. Unlike a message, this cannot block.
+    let _ = shutdown(io::stdin(), Shutdown::Write);
+    // Its pipes are closed now: whoever looks for processes needs file descriptors. A warden that is still being loaded is told of no program any more.
+    runtime.shutdown_background();
+    if let Some(cgroup) = &cgroup {
+        // Whoever cannot leave it dies with the others, which is as good.
+        let _ = cgroup.leave();
+        cgroup.kill();
+    }
+    // Also what has a cgroup of its own: it does not wait for the death of all that is in this one, which a LUN may hold up.
+    if !kill_children_within(KILL_WAIT) {
+        // A `start` that is blocked in the kernel may still take effect, so it is undone only once it is dead. Failed stops are retried then.
+        cleanup::stop(&(&records.all - &records.starting.into_values().collect()));
+        kill_children();
+    }
+    if let Some(cgroup) = cgroup {
+        cgroup.end();
+    }
+    cleanup::stop(&records.all);
+    // A `stop` that has timed out must not run beside the next start.
+    kill_children();
+    result
+}
+
+/// Returns when everything is to die. Nothing here waits for a disk or for another process: the lease ends in time.
+async fn guard(records: &mut Records) -> io::Result<()> {
+    let (reader, writer) = tokio::io::split(standard_input()?);
+    let _handlers = ignore_signals()?;
+    let mut children = signal(SignalKind::child())?;
+    let (says, said) = mpsc::channel(GUARD_LINES_MAX);
+    let (output, lines) = mpsc::channel(GUARD_LINES_MAX);
+    tokio::spawn(answer(writer, said, lines));
+    let mut asks = BufReader::new(reader).lines();
+    let mut programs = HashMap::new();
+    let mut wardens = JoinSet::new();
+    // Always ready: to load it takes longer than to load most programs.
+    let mut next = spawn_blocking(warden::start);
+    let mut lease = Moment::MAX;
+    loop {
+        // First, whatever has come meanwhile: a lease that ended is not renewed.
+        let left = lease.saturating_sub(now());
+        if left.is_zero() {
+            return Ok(());
+        }
+        tokio::select! {
+            ask = asks.next_line() => {
+                let Some(line) = ask? else { return Ok(()) };
+                let ask = serde_json::from_str(&line)?;
+                match ask {
+                    Ask::Lease(until) => {
+                        lease = until;
+                        tell(&says, Answer::Leased(until))?;
+                    }
+                    Ask::Adopt(paths) => {
+                        records.all.extend(paths);
+                        return Ok(());
+                    }
+                    Ask::Run { run, whole, ref record, .. } => {
+                        if let Some((path, _)) = record.as_deref() {
+                            records.all.insert(path.clone());
+                            records.starting.extend((!whole).then(|| (run, path.clone())));
+                        }
+                        let (asks, asked) = mpsc::unbounded_channel();
+                        drop(asks.send(ask));
+                        programs.insert(run, asks);
+                        let warden = std::mem::replace(&mut next, spawn_blocking(warden::start));
+                        wardens.spawn(watch(run, warden, asked, says.clone(), output.clone()));
+                    }
+                    // One that has ended needs no answer.
+                    Ask::Terminate(run) | Ask::Kill(run) => drop(programs.get(&run).map(|asks| asks.send(ask))),
+                }
+            }
+            Some(ended) = wardens.join_next() => {
+                let run = ended??;
+                programs.remove(&run);
+                records.starting.remove(&run);
+            }
+            // What programs have left behind.
+            _ = children.recv() => drop(reap(|_, _| {})),
+            // The timer stands still while the machine sleeps, and the lease does not.
+            () = tokio::time::sleep(left.min(PAUSE_MAX)) => {}
+        }
+    }
+}
+
+/// Answers come before what programs write.
+async fn answer(
+    mut writer: impl AsyncWrite + Unpin,
+    mut said: mpsc::Receiver<Answer>,
+    mut lines: mpsc::Receiver<Answer>,
+) {
+    loop {
+        let answer = tokio::select! {
+            biased;
+            answer = said.recv() => answer,
+            line = lines.recv() => line,
+        };
+        let Some(answer) = answer else { return };
+        if send(&mut writer, &answer).await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Messages between the daemon and a guard, one JSON document per line.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::launch::Launch;
+use super::record::Record;
+use crate::node_daemon::agent::{Agent, Operation};
+use crate::node_daemon::policy::Moment;
+
+/// To the guard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Ask {
+    /// Everything may run until then.
+    Lease(Moment),
+    /// Start a program.
+    Run {
+        /// Its number from now on.
+        run: u32,
+        launch: Launch,
+        /// What it leaves behind when it ends is killed.
+        whole: bool,
+        /// Written before the program starts. The guard stops its resource at its own exit, unless the file is gone by then.
+        record: Option<Box<(PathBuf, Record)>>,
+    },
+    /// Stop the resources with these records, and exit.
+    Adopt(Vec<PathBuf>),
+    /// Send SIGTERM to a program and its descendants. It has ended when all of them have.
+    Terminate(u32),
+    /// Kill a program and its descendants.
+    Kill(u32),
+}
+
+/// From the guard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Answer {
+    /// It has heard of the lease until then.
+    Leased(Moment),
+    /// A program runs.
+    Began(u32),
+    /// A program has ended, or did not start.
+    Ended(u32, Exit),
+    /// A program wrote a line.
+    Output(u32, String),
+}
+
+/// From a guard that is exiting, on its standard output.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Report {
+    /// A command wrote a line.
+    Output { program: String, line: String },
+    /// A resource is gone, or could not be stopped.
+    Stopped { resource: String, result: Result<(), String> },
+}
+
+/// How a program ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Exit {
+    /// By itself, with this code.
+    Code(i32),
+    /// By a signal.
+    Signal(i32),
+    /// It was not started.
+    NotStarted(String),
+    /// Its guard is gone, and everything with it.
+    Guard,
+}
+
+impl Exit {
+    /// Nothing, or what was wrong.
+    ///
+    /// # Errors
+    /// For a person.
+    pub fn good(&self) -> Result<(), String> {
+        if *self == Self::Code(0) { Ok(()) } else { Err(self.to_string()) }
+    }
+
+    /// As [`Exit::good`], by the conventions of `agent`.
+    pub(crate) fn judge(&self, agent: Agent, operation: Operation) -> Result<(), String> {
+        let Self::Code(code) = *self else { return self.good() };
+        match agent.meaning(code) {
+            _ if agent.accepts(operation, code) => Ok(()),
+            Some(meaning) => Err(format!("{self} ({meaning})")),
+            None => self.good(),
+        }
+    }
+}
+
+impl fmt::Display for Exit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Code(code) => write!(f, "it exited with code {code}"),
+            Self::Signal(signal) => write!(f, "it was killed by signal {signal}"),
+            Self::NotStarted(reason) => write!(f, "it could not be started: {reason}"),
+            Self::Guard => f.write_str("its watchdog has exited"),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Stop records: one file for each resource that may be running, with all that is needed to stop it.
+//!
+//! A record is written before its resource starts and removed after it has stopped. It outlives guard and daemon, and a change of the
+//! configuration. It is not synced, because the probes at start-up cover a power loss.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::launch::Launch;
+use crate::node_daemon::agent::Agent;
+
+static BOOT: LazyLock<String> =
+    LazyLock::new(|| procfs::sys::kernel::random::boot_id().unwrap_or_default().trim().to_owned());
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) resource: String,
+    /// The resources that stop after it, also those that it needs indirectly.
+    pub(crate) after: Vec<String>,
+    pub(crate) agent: Agent,
+    /// It is a `run` resource, which is gone once its process is.
+    pub(crate) process: bool,
+    /// The boot in which it was started. `None`: it is only to be probed.
+    pub(crate) boot: Option<String>,
+    pub(crate) stop: Step,
+    pub(crate) probe: Option<Step>,
+    /// Runs before any `stop` of the group, and ends what those would otherwise wait for.
+    #[serde(default)]
+    pub(crate) abort: Option<Step>,
+}
+
+/// A command and its time limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Step {
+    pub(crate) launch: Launch,
+    pub(crate) timeout: Duration,
+}
+
+impl Record {
+    pub(crate) fn this_boot() -> String {
+        BOOT.clone()
+    }
+
+    /// Whether the resource was started since the machine booted.
+    pub(crate) fn is_current(&self) -> bool {
+        self.boot.as_ref() == Some(&BOOT)
+    }
+
+    /// Only the owner may read it: an environment can hold passwords.
+    pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
+        let write = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
+            let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+            file.write_all(&serde_json::to_vec(self)?)
+        };
+        write().map_err(|error| at(path, &error))
+    }
+
+    /// `None` if there is none. A torn one is removed: its resource was not started, or the machine has lost power.
+    pub(crate) fn read(path: &Path) -> io::Result<Option<Self>> {
+        match fs::read(path).map(|bytes| serde_json::from_slice(&bytes)) {
+            Ok(Ok(record)) => Ok(Some(record)),
+            Ok(Err(_)) => Self::remove(path).map(|()| None),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(at(path, &error)),
+        }
+    }
+
+    pub(crate) fn remove(path: &Path) -> io::Result<()> {
+        match fs::remove_file(path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(at(path, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// All records in a directory, which need not exist.
+    pub(crate) fn list(directory: &Path) -> io::Result<Vec<(PathBuf, Self)>> {
+        let entries = match fs::read_dir(directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.map_err(|error| at(directory, &error))?,
+        };
+        let mut records = Vec::new();
+        for entry in entries {
+            let path = entry?.path();
+            records.extend(Self::read(&path)?.map(|record| (path, record)));
+        }
+        Ok(records)
+    }
+}
+
+fn at(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A daemon reads the records of the release that ran before it.
+    const FIRST_FORMAT: &str = r#"{"resource":"address","after":["files"],"agent":"ocf","process":false,"boot":"b",
+        "stop":{"launch":{"words":["agent","stop"],"environment":[["A","1"]],"user":"u","directory":"/"},"timeout":{"secs":20,"nanos":0}},
+        "probe":null}"#;
+
+    #[test]
+    fn stored_records_are_read_and_torn_ones_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("whole"), FIRST_FORMAT).unwrap();
+        fs::write(directory.path().join("torn"), &FIRST_FORMAT[..40]).unwrap();
+        let records = Record::list(directory.path()).unwrap();
+        let [(_, record)] = &records[..] else { panic!("{records:?}") };
+        assert_eq!((record.agent, record.stop.timeout), (Agent::Ocf, Duration::from_secs(20)));
+        assert_eq!(record.stop.launch.words, ["agent", "stop"]);
+        assert!(!record.is_current() && !directory.path().join("torn").exists());
+    }
+}

@@ -1,0 +1,382 @@
+//! The event log: a file of JSON lines, recent events in memory, a feed for subscribers, and the daemon's log.
+//!
+//! The file is written from a queue, so a hung disk does not stop the daemon.
+
+use std::collections::{HashMap, VecDeque};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use lunkeep_console::{Queue, Sink};
+use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast;
+
+use super::policy::EventKind;
+use crate::limits::{JOURNAL_KEPT, JOURNAL_LEN_MAX, OUTPUT_LINES_MAX, OUTPUT_WINDOW};
+
+/// An event, as it is stored and sent to clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    /// Unix time in milliseconds.
+    pub(crate) time: u64,
+    pub(crate) node: String,
+    pub(crate) event: EventKind,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) group: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) resource: Option<String>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) detail: String,
+}
+
+/// Receives each new event, and returns whether it wants more.
+type Subscriber = Box<dyn Fn(Entry) -> bool + Send>;
+
+/// The `tracing` target of events.
+pub(crate) const LOG_TARGET: &str = "lunkeep_initiator::events";
+
+/// Approximate bytes of records that may wait for the file.
+const BACKLOG_MAX: usize = 4 << 20;
+
+/// Approximate size of a record without its detail.
+const RECORD_OVERHEAD: usize = 256;
+
+struct Writer {
+    path: PathBuf,
+    file: File,
+    len: u64,
+    /// The last record has no end: the disk was full, or the power was cut.
+    torn: bool,
+}
+
+#[derive(Default)]
+struct Inner {
+    recent: VecDeque<Entry>,
+    subscribers: Vec<Subscriber>,
+    /// By group: since when lines of its programs are counted, and how many there were.
+    output: HashMap<String, (Instant, u32)>,
+    /// Events so far, by kind, group and resource.
+    counts: HashMap<(EventKind, String, Option<String>), u64>,
+    /// By group: why its last claim was refused.
+    refusals: HashMap<String, String>,
+}
+
+impl Inner {
+    /// Counts `record`, and returns whether it only repeats the last refusal. Claims are retried several times a second.
+    fn note(&mut self, record: &Entry) -> bool {
+        let Some(group) = &record.group else { return false };
+        *self.counts.entry((record.event, group.clone(), record.resource.clone())).or_default() += 1;
+        match record.event {
+            EventKind::Refused => {
+                self.refusals.insert(group.clone(), record.detail.clone()).as_ref() == Some(&record.detail)
+            }
+            EventKind::Claimed => {
+                self.refusals.remove(group);
+                false
+            }
+            _ => false,
+        }
+    }
+}
+
+/// The log of one node.
+pub struct Journal {
+    node: String,
+    file: Queue<Writer>,
+    inner: Mutex<Inner>,
+}
+
+impl Journal {
+    /// Goes on with the log at `path`.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn open(path: &Path, node: &str) -> io::Result<Self> {
+        let file = append(path)?;
+        let len = file.metadata()?.len();
+        let torn = is_torn(path);
+        let writer = Writer { path: path.to_owned(), file, len, torn };
+        Ok(Self { node: node.to_owned(), file: Queue::new(writer, BACKLOG_MAX), inner: Mutex::default() })
+    }
+
+    /// Writes what a program of a group said. Of more than [`OUTPUT_LINES_MAX`] lines in [`OUTPUT_WINDOW`] the rest is only counted: it must not push out
+    /// what happened.
+    pub fn output(&self, group: &str, program: &str, line: String) {
+        let (count, dropped) = {
+            let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+            let (since, count) = inner.output.entry(group.to_owned()).or_insert_with(|| (Instant::now(), 0));
+            let mut dropped = 0;
+            if since.elapsed() >= OUTPUT_WINDOW {
+                dropped = count.saturating_sub(OUTPUT_LINES_MAX);
+                (*since, *count) = (Instant::now(), 0);
+            }
+            *count = count.saturating_add(1);
+            (*count, dropped)
+        };
+        if dropped > 0 {
+            self.record(EventKind::Output, Some(group), None, format!("{dropped} more lines were dropped"));
+        }
+        if count <= OUTPUT_LINES_MAX {
+            self.record(EventKind::Output, Some(group), Some(program), line);
+        }
+    }
+
+    /// Logs an event. A failure to write the file is not fatal.
+    pub(crate) fn record(
+        &self,
+        event: EventKind,
+        group: Option<&str>,
+        resource: Option<&str>,
+        detail: impl Into<String>,
+    ) {
+        let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let record = Entry {
+            time: u64::try_from(time).unwrap_or(u64::MAX),
+            node: self.node.clone(),
+            event,
+            group: group.map(str::to_owned),
+            resource: resource.map(str::to_owned),
+            detail: detail.into(),
+        };
+        let is_repeat = self.inner.lock().unwrap_or_else(PoisonError::into_inner).note(&record);
+        log(&record, is_repeat);
+        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        self.file.push(record.clone(), RECORD_OVERHEAD + record.detail.len());
+        if inner.recent.len() >= JOURNAL_KEPT {
+            make_room(&mut inner.recent);
+        }
+        inner.recent.push_back(record.clone());
+        // Under the lock, so that a new subscriber gets each event exactly once.
+        inner.subscribers.retain(|subscriber| subscriber(record.clone()));
+    }
+
+    /// Returns the recent events, and a feed of those that follow.
+    pub(crate) fn subscribe<T: From<Entry> + Clone + Send + 'static>(
+        &self,
+    ) -> (Vec<T>, broadcast::Receiver<T>) {
+        let (sender, feed) = broadcast::channel(JOURNAL_KEPT);
+        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        inner.subscribers.push(Box::new(move |entry| sender.send(entry.into()).is_ok()));
+        (inner.recent.iter().cloned().map(T::from).collect(), feed)
+    }
+
+    pub(super) fn recent(&self) -> Vec<Entry> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).recent.iter().cloned().collect()
+    }
+
+    /// The number of such events since the daemon started.
+    pub(super) fn count(&self, event: EventKind, group: &str, resource: Option<&str>) -> u64 {
+        let key = (event, group.to_owned(), resource.map(str::to_owned));
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).counts.get(&key).copied().unwrap_or(0)
+    }
+
+    /// Waits until the file has every record, unless it has stalled.
+    fn flush(&self) {
+        self.file.flush();
+    }
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+impl Sink for Writer {
+    type Item = Entry;
+
+    fn write(&mut self, record: Entry) -> bool {
+        if let Err(error) = self.append(&record) {
+            tracing::warn!(%error, "{}", self.path.display());
+        }
+        true
+    }
+
+    fn report_dropped(&mut self, count: u64) -> bool {
+        tracing::warn!("{count} events are missing from {}, which was blocked", self.path.display());
+        true
+    }
+}
+
+impl Writer {
+    fn append(&mut self, record: &Entry) -> io::Result<()> {
+        if self.len > JOURNAL_LEN_MAX {
+            let mut old = self.path.clone().into_os_string();
+            old.push(".old");
+            match fs::rename(&self.path, old) {
+                // Somebody has removed it, or the last try ended here.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                renamed => renamed?,
+            }
+            (self.file, self.len, self.torn) = (append(&self.path)?, 0, false);
+        }
+        let mut line = if self.torn { vec![b'\n'] } else { Vec::new() };
+        serde_json::to_writer(&mut line, record)?;
+        line.push(b'\n');
+        let written = self.file.write_all(&line);
+        self.torn = written.is_err() && is_torn(&self.path);
+        written?;
+        self.len += u64::try_from(line.len()).unwrap_or(0);
+        Ok(())
+    }
+}
+
+/// The name that an event has in JSON.
+pub(super) fn event_name(event: EventKind) -> String {
+    serde_json::to_value(event).unwrap_or_default().as_str().unwrap_or_default().to_owned()
+}
+
+/// Logs `database/server: failed: DETAIL`. Failures are warnings, and the steps before a result are debug output.
+fn log(record: &Entry, is_repeat: bool) {
+    let subject = [record.group.as_deref(), record.resource.as_deref()].into_iter().flatten();
+    let (subject, event) = (subject.collect::<Vec<_>>().join("/"), event_name(record.event));
+    let parts = [&subject, &event, &record.detail].map(String::as_str);
+    let line = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
+    match record.event {
+        _ if is_repeat => tracing::debug!(target: LOG_TARGET, "{line}"),
+        EventKind::Claiming | EventKind::ClaimTook | EventKind::Starting => {
+            tracing::debug!(target: LOG_TARGET, "{line}")
+        }
+        EventKind::Refused
+        | EventKind::Lost
+        | EventKind::WritesLost
+        | EventKind::Suspended
+        | EventKind::Failed
+        | EventKind::Killed
+        | EventKind::GivenUp
+        | EventKind::Blocked
+        | EventKind::Silent
+        | EventKind::NoView
+        | EventKind::Differs => tracing::warn!(target: LOG_TARGET, "{line}"),
+        _ => tracing::info!(target: LOG_TARGET, "{line}"),
+    }
+}
+
+/// Drops the oldest record. Lines of programs have half of the room, so that they do not push out what happened.
+fn make_room(recent: &mut VecDeque<Entry>) {
+    let is_output = |record: &Entry| record.event == EventKind::Output;
+    let lines = recent.iter().filter(|record| is_output(record)).count();
+    let oldest = if lines > JOURNAL_KEPT / 2 { recent.iter().position(is_output) } else { None };
+    recent.remove(oldest.unwrap_or(0));
+}
+
+/// Whether a file ends within a line.
+fn is_torn(path: &Path) -> bool {
+    let mut last = [b'\n'];
+    let read = File::open(path).and_then(|mut file| {
+        file.seek(SeekFrom::End(-1))?;
+        file.read_exact(&mut last)
+    });
+    // An empty one has no last byte.
+    read.is_ok() && last != [b'\n']
+}
+
+fn append(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(path: &Path) -> Vec<Entry> {
+        fs::read_to_string(path).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    #[test]
+    fn a_log_is_kept_read_back_and_bounded() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("events.jsonl");
+        let journal = Journal::open(&path, "a").unwrap();
+        journal.record(EventKind::Online, Some("db"), None, "");
+        let (before, mut feed) = journal.subscribe::<Entry>();
+        journal.record(EventKind::Output, Some("db"), Some("server"), "x".repeat(4000));
+        assert_eq!((before.len(), feed.try_recv().unwrap().event), (1, EventKind::Output));
+        journal.flush();
+        let lines = read(&path);
+        assert_eq!((&lines[0], lines.len()), (&before[0], 2));
+        for _ in 0..OUTPUT_LINES_MAX + 100 {
+            journal.output("db", "server", "again".into());
+        }
+        let kept = journal.recent();
+        assert_eq!(kept.len(), 2 + usize::try_from(OUTPUT_LINES_MAX).unwrap());
+        assert_eq!(kept[0].event, EventKind::Online);
+        for _ in 0..2 * JOURNAL_LEN_MAX / 4000 {
+            journal.record(EventKind::Output, None, None, "x".repeat(4000));
+            journal.flush();
+        }
+        let len = |path: &Path| path.metadata().unwrap().len();
+        assert!(len(&path) <= JOURNAL_LEN_MAX + 5000);
+        assert!(len(&folder.path().join("events.jsonl.old")) <= JOURNAL_LEN_MAX + 5000);
+        assert!(journal.recent().len() <= JOURNAL_KEPT);
+    }
+
+    #[test]
+    fn a_refusal_is_a_repeat_until_the_reason_changes_or_a_claim_succeeds() {
+        let mut inner = Inner::default();
+        let (refused, claimed) = (EventKind::Refused, EventKind::Claimed);
+        let events = [(refused, "x"), (refused, "x"), (refused, "y"), (claimed, ""), (refused, "y")];
+        let repeats = events.map(|(event, detail)| {
+            let (group, detail) = (Some("db".to_owned()), detail.to_owned());
+            inner.note(&Entry { time: 0, node: "a".into(), event, group, resource: None, detail })
+        });
+        assert_eq!(repeats, [false, true, false, false, false]);
+        assert_eq!(inner.counts[&(refused, "db".to_owned(), None)], 4);
+    }
+
+    #[test]
+    fn a_log_whose_file_was_removed_begins_anew_when_that_would_be_full() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("events.jsonl");
+        File::create(&path).unwrap().set_len(JOURNAL_LEN_MAX + 1).unwrap();
+        let journal = Journal::open(&path, "a").unwrap();
+        fs::remove_file(&path).unwrap();
+        journal.record(EventKind::Online, None, None, "");
+        journal.flush();
+        assert_eq!(read(&path).len(), 1);
+    }
+
+    #[test]
+    fn a_blocked_file_stops_neither_events_nor_the_end() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
+        let (_unread, pipe) = io::pipe().unwrap();
+        let file = File::from(std::os::fd::OwnedFd::from(pipe));
+        let writer = Writer { path: folder.path().join("pipe"), file, len: 0, torn: false };
+        journal.file = Queue::new(writer, 8192);
+        (0..100).for_each(|_| journal.record(EventKind::Output, None, None, "x".repeat(4000)));
+        journal.record(EventKind::Online, None, None, "");
+        assert_eq!(journal.recent().last().unwrap().event, EventKind::Online);
+        assert!(journal.file.dropped() > 0);
+    }
+
+    #[test]
+    fn a_record_that_was_cut_off_spoils_no_other() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("events.jsonl");
+        let cut = r#"{"time":1,"node":"a","eve"#;
+        fs::write(&path, cut).unwrap();
+        for _ in 0..2 {
+            Journal::open(&path, "a").unwrap().record(EventKind::Online, None, None, "");
+        }
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(&path, text.strip_prefix(&format!("{cut}\n")).unwrap()).unwrap();
+        assert_eq!(read(&path).len(), 2);
+    }
+
+    #[test]
+    fn programs_that_talk_all_day_leave_room_for_what_happened() {
+        let folder = tempfile::tempdir().unwrap();
+        let journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
+        journal.record(EventKind::Online, Some("db"), None, "");
+        for _ in 0..2 * JOURNAL_KEPT {
+            journal.record(EventKind::Output, Some("db"), Some("server"), "again");
+        }
+        let kept = journal.recent();
+        assert_eq!((kept[0].event, kept.len()), (EventKind::Online, JOURNAL_KEPT));
+        (0..JOURNAL_KEPT).for_each(|_| journal.record(EventKind::View, None, None, ""));
+        assert!(journal.recent().iter().all(|record| record.event == EventKind::View));
+    }
+}

@@ -1,0 +1,36 @@
+//! The node daemon: groups of LUNs and resources that run on one node of a cluster at a time, and move when it fails.
+//!
+//! ```text
+//! settings           the configuration
+//! agent, ocf         conventions of OCF agents and systemd
+//! policy  (pure)     who runs what, and what this node does next
+//! storage            the LUNs of a group: sessions, claims, sockets for its resources
+//! crew               its resources: started, watched and stopped through the group's guard
+//! guard              a process for each group, which kills and stops its resources when the daemon is silent
+//! cleanup, watchdog  stopping what a guard or an earlier daemon has left; resetting the node if that fails
+//! status, journal    what is known, and what happened
+//! metrics            both of them for Prometheus
+//! control            the socket that answers questions and takes orders
+//! wishes             what operators said, through restarts
+//! needs              what a start needs of its machine
+//! daemon             the task that joins them all
+//! ```
+
+pub(crate) mod agent;
+mod cleanup;
+pub(crate) mod control;
+pub(crate) mod crew;
+pub(crate) mod daemon;
+pub(crate) mod guard;
+pub(crate) mod journal;
+mod metrics;
+pub(crate) mod needs;
+pub(crate) mod ocf;
+pub(crate) mod policy;
+pub(crate) mod relay;
+pub(crate) mod settings;
+mod sockets;
+pub(crate) mod status;
+pub(crate) mod storage;
+mod watchdog;
+mod wishes;

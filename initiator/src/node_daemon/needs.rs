@@ -1,0 +1,102 @@
+//! Checks before a node starts: its state directory, the node number stored there, and its addresses.
+
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+
+use super::daemon::{EndError, control_socket, initiator_folder, membership_memory};
+use super::settings::{ClusterSettings, PathLost};
+use super::wishes;
+use crate::cluster::keys::NodeId;
+use crate::cluster::membership::driver;
+use crate::iscsi::engine::state::StateFolder;
+use crate::nbd::Socket;
+
+/// Runs the checks without changing anything, and returns the addresses whose port is in use. With
+/// `elsewhere` the node may belong to another machine, so its addresses need not exist here.
+///
+/// Fails with [`EndError::Local`] if a later start may succeed, and with [`EndError::Wrong`] otherwise.
+pub(crate) fn check(
+    cluster: &ClusterSettings,
+    node: NodeId,
+    folder: &Path,
+    elsewhere: bool,
+) -> Result<Vec<SocketAddr>, EndError> {
+    if let Some(file) = folder.ancestors().find(|above| above.exists()).filter(|above| !above.is_dir()) {
+        return Err(EndError::Wrong(format!(
+            "{}: cannot create the node's state directory: this is a file",
+            file.display()
+        )));
+    }
+    Socket::fits(&control_socket(folder))?;
+    driver::look(&membership_memory(folder), node)?;
+    StateFolder::find(&initiator_folder(folder))?;
+    wishes::read(folder)?;
+    if UnixStream::connect(control_socket(folder)).is_ok() {
+        // It runs, and has its addresses.
+        return Ok(Vec::new());
+    }
+    let mut in_use = Vec::new();
+    let helps = cluster
+        .groups
+        .iter()
+        .any(|group| group.path_lost == PathLost::Redirect && group.nodes.contains(&node));
+    for address in cluster.nodes.get(&node).into_iter().flat_map(|node| &node.addresses) {
+        let bound = UdpSocket::bind(address)
+            .and_then(|_| if helps { TcpListener::bind(address).map(drop) } else { Ok(()) });
+        match bound {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => in_use.push(*address),
+            // That of another machine, as is the folder.
+            Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => return Ok(in_use),
+            Err(error) => return Err(EndError::Local(explained(*address, &error))),
+            Ok(()) => {}
+        }
+    }
+    writable(folder)?;
+    Ok(in_use)
+}
+
+/// As [`check`], for the `metrics` address. Returns it if its port is in use.
+#[cfg(feature = "cli")]
+pub(crate) fn check_metrics(address: SocketAddr, elsewhere: bool) -> Result<Option<SocketAddr>, EndError> {
+    match TcpListener::bind(address) {
+        Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(Some(address)),
+        Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => Ok(None),
+        Err(error) => Err(EndError::Local(super::metrics::unavailable(address, &error))),
+        Ok(_) => Ok(None),
+    }
+}
+
+/// Whether the folder can be written, or made.
+fn writable(folder: &Path) -> Result<(), EndError> {
+    // Of a relative path the last one is empty.
+    let above = folder.ancestors().filter(|above| *above != Path::new("")).chain([Path::new(".")]);
+    let mut asked = above.map(|above| (above, access(above, Access::WRITE_OK | Access::EXEC_OK)));
+    match asked.find(|(_, answer)| *answer != Err(Errno::NOENT)) {
+        Some((above, Err(error))) => {
+            let here = above.display();
+            let told = format!("{here}: the node's state directory cannot be written: {error}");
+            // A file system may be mounted anew, and answer again.
+            Err(EndError::of(&told, error == Errno::ACCESS))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn explained(address: SocketAddr, error: &std::io::Error) -> String {
+    match error.kind() {
+        ErrorKind::AddrNotAvailable => {
+            format!(
+                "{address}: this node's configured address does not exist on this host; select the right node with `--name`"
+            )
+        }
+        _ => format!("{address}: {error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests;

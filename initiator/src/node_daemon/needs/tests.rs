@@ -1,0 +1,88 @@
+//! Machines on which a node could not start.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use rustix::process::Uid;
+use rustix::thread::set_thread_uid;
+
+use super::*;
+use crate::node_daemon::settings;
+
+/// The node `a` with this address, in a cluster of its own.
+fn cluster(address: &str) -> (ClusterSettings, NodeId) {
+    let text = format!("cluster = \"lab\"\n[[node]]\nname = \"a\"\nid = 2\naddresses = [\"{address}\"]\n");
+    let cluster =
+        settings::parse("lab.toml", &text, Path::new("/etc")).unwrap_or_else(|error| panic!("{error}"));
+    let node = cluster.node("a").unwrap();
+    (cluster, node)
+}
+
+#[test]
+fn what_is_missing_is_named_and_nothing_is_made() {
+    let folder = tempfile::tempdir().unwrap();
+    let state = folder.path().join("lab/a");
+    let told = |address: &str, elsewhere| {
+        let (cluster, node) = cluster(address);
+        check(&cluster, node, &state, elsewhere).err().map(|error| error.to_string()).unwrap_or_default()
+    };
+    let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let in_use = taken.local_addr().unwrap();
+    let address = in_use.to_string();
+    let (own, node) = cluster(&address);
+    assert_eq!(check(&own, node, &state, false).unwrap(), [in_use]);
+    drop(taken);
+    assert_eq!(check(&own, node, &state, false).unwrap(), []);
+    assert_eq!(told(&address, false), "");
+    // TEST-NET-1 (RFC 5737) is no host's.
+    assert!(told("192.0.2.1:7410", false).contains("does not exist on this host"));
+    assert_eq!(told("192.0.2.1:7410", true), "", "it may be that of another machine");
+    assert!(!folder.path().join("lab").exists());
+    std::fs::create_dir_all(&state).unwrap();
+    std::fs::write(membership_memory(&state), r#"{"version": 1, "node": 3, "incarnation": 7, "rounds": 1}"#)
+        .unwrap();
+    assert!(told(&address, false).contains("write `id = 3`"));
+    std::fs::remove_dir_all(&state).unwrap();
+    std::fs::write(&state, "").unwrap();
+    assert!(told(&address, false).contains("this is a file"));
+}
+
+#[test]
+fn orders_that_cannot_be_read_are_not_taken_for_none() {
+    let folder = tempfile::tempdir().unwrap();
+    let (cluster, node) = cluster("127.0.0.1:7410");
+    let told = || check(&cluster, node, folder.path(), false);
+    let wishes = folder.path().join("wishes.json");
+    std::fs::write(&wishes, r#"{"p":{"g":{"v":1,"b":1,"t":"n"}}}"#).unwrap();
+    assert!(told().is_ok());
+    std::fs::write(&wishes, r#"{"p":{"g":{"v":1,"b":1,"t":"n""#).unwrap();
+    let spoiled = told().unwrap_err();
+    assert!(matches!(&spoiled, EndError::Wrong(told) if told.contains("wishes.json: ")), "{spoiled}");
+    std::fs::remove_file(&wishes).unwrap();
+    std::fs::create_dir(&wishes).unwrap();
+    let unreadable = told().unwrap_err();
+    assert!(matches!(unreadable, EndError::Local(_)), "the next start may read it: {unreadable}");
+}
+
+#[test]
+fn a_state_folder_in_which_the_node_could_not_start_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let told = |address: &str, state: &Path| {
+        let (cluster, node) = cluster(address);
+        check(&cluster, node, state, true).err().map(|error| error.to_string()).unwrap_or_default()
+    };
+    let long = folder.path().join("x".repeat(100));
+    assert!(told("127.0.0.1:7410", &long).contains("control.sock: the path of a socket has at most"));
+    let spoiled = folder.path().join("spoiled");
+    std::fs::create_dir_all(spoiled.join("initiator")).unwrap();
+    std::fs::write(spoiled.join("initiator/identity.json"), "{").unwrap();
+    assert!(told("127.0.0.1:7410", &spoiled).contains("identity.json: "));
+    std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o555)).unwrap();
+    let as_nobody = || {
+        // This thread alone. Who is not root needs it not: root may write everywhere.
+        let _ = set_thread_uid(Uid::from_raw(65534));
+        let state = folder.path().join("lab/a");
+        assert!(told("127.0.0.1:7410", &state).contains("cannot be written: Permission denied"));
+        assert_eq!(told("192.0.2.1:7410", &state), "", "another machine has another folder");
+    };
+    std::thread::scope(|scope| scope.spawn(as_nobody).join()).unwrap();
+}

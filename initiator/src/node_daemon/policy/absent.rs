@@ -1,0 +1,84 @@
+//! What is known of nodes whose reports are missing or outdated. An isolated node keeps running a group while
+//! the target confirms its claim.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Phase, Place, Report, Situation, Standing};
+use crate::cluster::keys::NodeId;
+use crate::node_daemon::settings::{ClusterSettings, GroupSettings};
+
+/// Conclusions from earlier reports, by group name.
+#[derive(Clone, Debug, Default)]
+pub struct Absent {
+    /// The absent nodes that are known not to run the group.
+    without: BTreeMap<String, BTreeSet<NodeId>>,
+    /// The nodes whose last report claims the group with this epoch, although another node has had a later one.
+    superseded: BTreeMap<String, BTreeMap<NodeId, u32>>,
+}
+
+impl Absent {
+    /// Takes in what the members say, and what each node has said `last`.
+    ///
+    /// An absent node is without a group
+    ///
+    /// * if a member has had a later claim since, which the target gives only to one;
+    /// * if the node did not have it, and was not going to: it was ending, or had heard that the group is to be down.
+    pub(crate) fn update<'a>(
+        &mut self,
+        cluster: &ClusterSettings,
+        situation: &Situation,
+        last: impl Fn(NodeId) -> Option<&'a Report>,
+    ) {
+        let Situation { quorate, members, .. } = situation;
+        for GroupSettings { name, nodes, nodes_at_once, .. } in &cluster.groups {
+            let without = self.without.entry(name.clone()).or_default();
+            if !quorate {
+                // Who is missing may be in a majority meanwhile.
+                without.clear();
+                continue;
+            }
+            without.retain(|node| !members.contains_key(node));
+            let shares = members.values().filter_map(|report| report.groups.get(name));
+            let held = shares.filter(|share| share.phase.holds() && *nodes_at_once == 1);
+            let held = held.filter_map(|share| share.epoch).max();
+            let claimed = |node: &NodeId| {
+                let share = members.get(node).or_else(|| last(*node))?.groups.get(name)?;
+                share.epoch.filter(|_| share.phase.holds())
+            };
+            let superseded = self.superseded.entry(name.clone()).or_default();
+            superseded.retain(|node, epoch| claimed(node) == Some(*epoch));
+            let claims = nodes.iter().filter_map(|node| Some((*node, claimed(node)?)));
+            superseded.extend(claims.filter(|(_, epoch)| Some(*epoch) < held));
+            let is_without = |node: &&NodeId| {
+                let report = last(**node);
+                let share = report.and_then(|report| report.groups.get(name));
+                let stays_away = |report: &Report| {
+                    share.is_none_or(|share| share.phase == Phase::Away)
+                        && (report.standing == Standing::Leaving
+                            || report.wishes.place(name) == Place::Nowhere)
+                };
+                held > share.and_then(|share| share.epoch) || report.is_some_and(stays_away)
+            };
+            let absent = nodes.iter().filter(|node| !members.contains_key(node));
+            without.extend(absent.filter(is_without));
+        }
+    }
+
+    /// Whether the node's report of the group predates a takeover, as one from before a reinstallation does.
+    pub(crate) fn is_superseded(&self, group: &str, node: NodeId) -> bool {
+        self.superseded.get(group).is_some_and(|nodes| nodes.contains_key(&node))
+    }
+
+    /// Whether a node that does not say that it has a group may have it, or be about to.
+    #[must_use]
+    pub fn may_have(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
+        match situation.members.get(&node) {
+            // It acts on what it has heard.
+            Some(report) => {
+                // One that does not know the group yet, or any more, forgets what was ordered.
+                report.groups.contains_key(group) && !report.wishes.agrees(&situation.wishes, group, node)
+            }
+            None => !self.without.get(group).is_some_and(|without| without.contains(&node)),
+        }
+    }
+}

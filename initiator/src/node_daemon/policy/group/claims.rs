@@ -1,0 +1,95 @@
+//! Whether this node may claim the LUNs of a group, and from whom.
+
+use std::time::Duration;
+
+use lunkeep_common::scsi::persistent::Key;
+
+use super::Group;
+use crate::cluster::keys::NodeId;
+use crate::limits::FENCE_SLACK;
+use crate::node_daemon::policy::{Held, Moment, Placement, Situation, Standing};
+use crate::node_daemon::settings::Isolated;
+
+impl Group {
+    /// Whether to claim it now, and whose claim may be taken.
+    pub(super) fn claims(
+        &self,
+        now: Moment,
+        situation: &Situation,
+        placement: &Placement,
+    ) -> Option<Option<Key>> {
+        let due = situation.quorate
+            && situation.complete
+            && placement.owner == Some(self.me)
+            && placement.holder.is_none()
+            && self.detour.lent.is_none()
+            // Who had it may run on, whoever held the LUNs for it.
+            && self.last.is_none_or(|last| situation.members.contains_key(&last) || self.is_gone(now, last, situation))
+            && !self.expects_better(now, situation);
+        if !due {
+            return None;
+        }
+        match self.wants {
+            Some(held) if self.is_free(now, held, situation) => Some(Some(Key(held.key))),
+            _ if now < self.claim_at => None,
+            // Whoever had it last is gone: one question less.
+            _ => {
+                let gone = self.last.is_some_and(|last| !situation.members.contains_key(&last));
+                Some(self.seen.filter(|_| gone))
+            }
+        }
+    }
+
+    /// After the start of a whole cluster groups wait for the nodes that are preferred.
+    fn expects_better(&self, now: Moment, situation: &Situation) -> bool {
+        let young = self.born.is_none_or(|born| now.saturating_sub(born) < self.join_wait);
+        if self.spec.is_shared() {
+            return false;
+        }
+        let mut before_me = self.spec.nodes.iter().take_while(|node| **node != self.me);
+        young
+            && before_me.any(|node| match situation.members.get(node) {
+                // One that was there and is gone has failed, and is not waited for.
+                None => !self.met.contains(node),
+                // One that has just started has no session yet, and one that has lost it has failed.
+                Some(_) => !self.seen_able.contains(node),
+            })
+    }
+
+    /// Whether the holder takes part no more, or says that it does not use the claim.
+    fn is_free(&self, now: Moment, held: Held, situation: &Situation) -> bool {
+        let Some(known) = held.claim().filter(|known| known.cluster == self.cluster) else {
+            return false;
+        };
+        if known.node == self.me {
+            return true;
+        }
+        match situation.members.get(&known.node) {
+            Some(report) => {
+                report.groups.get(&self.spec.name).is_some_and(|share| share.disowns == Some(held))
+            }
+            None => self.is_gone(now, known.node, situation),
+        }
+    }
+
+    /// Whether a node that is no member runs nothing of the group any more, as far as that is asked for.
+    fn is_gone(&self, now: Moment, node: NodeId, situation: &Situation) -> bool {
+        let wait = match self.spec.isolated {
+            Isolated::Run => Duration::ZERO,
+            Isolated::Stop => self.self_fence + self.self_fence / 10 + FENCE_SLACK,
+        };
+        let since = self.absent.get(&node).copied().or(self.born);
+        situation.quorate && since.is_some_and(|since| now.saturating_sub(since) >= wait)
+    }
+
+    /// Whether this node still helps the owner of the group.
+    pub(super) fn is_needed(&self, now: Moment, situation: &Situation) -> bool {
+        let Some(owner) = self.detour.lent else { return false };
+        let leaving = situation.members.get(&self.me).is_some_and(|own| own.standing == Standing::Leaving);
+        let needed = match situation.members.get(&owner) {
+            Some(report) => report.groups.get(&self.spec.name).is_some_and(|share| share.phase.holds()),
+            None => !self.is_gone(now, owner, situation),
+        };
+        needed && !leaving
+    }
+}

@@ -1,0 +1,275 @@
+//! Probes at start-up, and failed stops.
+//!
+//! A node claims a group only when nothing of it is left there. A resource that cannot be stopped may still be
+//! active, so its node also blocks the group for all others. It publishes that in two ways:
+//!
+//! * as a [`Block`] in the [`Wishes`], which every node stores, so that it outlasts any daemon;
+//! * by reporting [`Phase::Stopping`](crate::node_daemon::policy::Phase), which nodes of earlier releases wait for.
+//!
+//! The stop records on the blocked node are the truth. That node corrects its entry after each clean-up.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Group, Stage};
+use crate::cluster::keys::NodeId;
+use crate::limits::AGENT_TIMEOUT_MIN;
+use crate::node_daemon::agent::{Agent, Operation};
+use crate::node_daemon::policy::{Block, EventKind, Moment, ResourceState, Wishes};
+use crate::node_daemon::settings::{ResourceSettings, Start, StopFailure};
+
+/// The result of a clean-up for one resource.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Cleaned {
+    /// Its name, which need not be in the configuration any more. `None` stands for all resources.
+    pub(crate) resource: Option<String>,
+    pub(crate) result: Result<(), String>,
+    pub(crate) consequence: Consequence,
+}
+
+/// The effect of a failed stop. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Consequence {
+    /// It is only logged.
+    None,
+    /// The group stays off this node.
+    Ban,
+    /// It stays off the other nodes too, unless the resource opts out.
+    Block,
+    /// A watchdog device resets the node.
+    Reset,
+}
+
+impl Cleaned {
+    /// For the event log.
+    pub(crate) fn event(&self) -> (EventKind, String) {
+        match &self.result {
+            Ok(()) => (EventKind::Leaving, "stopped by the watchdog".to_owned()),
+            Err(reason) => (EventKind::Failed, reason.clone()),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Leftovers {
+    /// A clean-up is requested or running while the group is away.
+    pub(super) cleaning: bool,
+    /// A `stop` has failed once, and the kill that follows is running it again.
+    pub(super) retrying: bool,
+    /// See [`Group::poll_cleanup`].
+    request: Option<BTreeSet<String>>,
+    failed: Option<FailedStop>,
+    /// The operator has cleared the group's failures since that stop.
+    pardoned: bool,
+    /// The operator has lifted this node's block.
+    waived: bool,
+    /// The running clean-up is the last attempt after that.
+    last_attempt: bool,
+    /// The nodes that blocked the group at the last look, for events.
+    blockers: BTreeSet<NodeId>,
+    killing_since: Option<Moment>,
+}
+
+#[derive(Clone, Debug)]
+struct FailedStop {
+    resources: BTreeSet<String>,
+    trouble: String,
+    blocks: bool,
+    needs_reset: bool,
+    retry_at: Moment,
+}
+
+impl Leftovers {
+    /// Why the group stays off this node.
+    pub(super) fn trouble(&self) -> Option<&String> {
+        self.failed.as_ref().map(|failed| &failed.trouble)
+    }
+
+    pub(super) fn pardon(&mut self) {
+        self.pardoned = self.failed.is_some();
+    }
+
+    /// Whether a failed stop keeps the group off the other nodes.
+    pub(super) fn is_blocking(&self) -> bool {
+        self.has_blocking_failure() && !self.waived
+    }
+
+    fn has_blocking_failure(&self) -> bool {
+        self.failed.as_ref().is_some_and(|failed| failed.blocks)
+    }
+}
+
+/// A `run` process never blocks: the kill ends it, and the group stays on the node until it has.
+pub(super) fn can_block(resource: &ResourceSettings) -> bool {
+    resource.on_stop_failure == StopFailure::Block && matches!(resource.start, Start::Command(_))
+}
+
+impl Group {
+    /// Requests a clean-up of a group that is away. It is not claimed before [`Group::killed`].
+    pub(crate) fn clean(&mut self) {
+        let pardoned = std::mem::take(&mut self.leftovers.pardoned);
+        let waived = self.leftovers.waived;
+        let gives_up = |name: &&String| {
+            let plain =
+                |resource: &ResourceSettings| resource.agent == Agent::Commands && !can_block(resource);
+            waived || (pardoned && self.resource_named(name).is_some_and(plain))
+        };
+        let failed = self.leftovers.failed.iter().flat_map(|failed| &failed.resources);
+        self.leftovers.request = Some(failed.filter(gives_up).cloned().collect());
+        self.leftovers.last_attempt = waived;
+        self.leftovers.cleaning = true;
+    }
+
+    /// Returns a clean-up to begin, as the resources whose `stop` is not retried if it fails once more.
+    pub(crate) fn poll_cleanup(&mut self) -> Option<BTreeSet<String>> {
+        self.leftovers.request.take()
+    }
+
+    /// Takes the outcome of a clean-up, which covers all resources of the group.
+    pub(crate) fn cleaned(&mut self, now: Moment, outcome: &[Cleaned]) {
+        let last_attempt = std::mem::take(&mut self.leftovers.last_attempt);
+        let blocks = |cleaned: &Cleaned| {
+            let resource = cleaned.resource.as_ref().and_then(|name| self.resource_named(name));
+            cleaned.consequence >= Consequence::Block
+                && resource.is_none_or(|resource| resource.on_stop_failure == StopFailure::Block)
+        };
+        let failures = || outcome.iter().filter(|cleaned| cleaned.consequence > Consequence::None);
+        let failed = failures().max_by_key(|cleaned| (blocks(cleaned), cleaned.consequence)).map(|worst| {
+            let reason = worst.event().1;
+            FailedStop {
+                resources: failures().filter_map(|cleaned| cleaned.resource.clone()).collect(),
+                trouble: match &worst.resource {
+                    Some(name) => format!("{name} could not be stopped: {reason}"),
+                    None => reason,
+                },
+                blocks: blocks(worst) && !last_attempt,
+                needs_reset: failures().any(|cleaned| cleaned.consequence == Consequence::Reset),
+                retry_at: now + self.spec.retry_after,
+            }
+        });
+        self.leftovers.failed = failed;
+        self.leftovers.pardoned &= self.leftovers.failed.is_some();
+        if self.leftovers.failed.is_some() && !self.leftovers.cleaning {
+            self.tell(EventKind::GivenUp, None, "it stays off this node until its resources have stopped");
+            if let Stage::Killing { again } = &mut self.stage {
+                *again = false;
+            }
+        }
+    }
+
+    /// Updates this node's entry in `wishes`, and returns whether it has changed. Call it after [`Group::plan`].
+    pub(crate) fn publish_block(&self, wishes: &mut Wishes) -> bool {
+        let leftovers = &self.leftovers;
+        let may_be_active = leftovers.retrying || leftovers.has_blocking_failure();
+        // A restarted daemon knows nothing before its first clean-up has finished.
+        if leftovers.cleaning || (may_be_active && leftovers.waived) {
+            return false;
+        }
+        let block = if may_be_active { Block::Active } else { Block::Cleared };
+        wishes.set_block(&self.spec.name, self.me, block, self.me)
+    }
+
+    /// Notices an operator's `unblock`, and logs the blocks of all nodes as they come and go.
+    pub(super) fn observe_blocks(&mut self, wishes: &Wishes) {
+        self.leftovers.waived = wishes.block(&self.spec.name, self.me) == Block::Waived;
+        let blockers: BTreeSet<_> = wishes.blockers(&self.spec.name).collect();
+        let before = std::mem::replace(&mut self.leftovers.blockers, blockers.clone());
+        for node in blockers.symmetric_difference(&before) {
+            let name = self.names.node(*node);
+            let (kind, detail) = match wishes.block(&self.spec.name, *node) {
+                Block::Active => (EventKind::Blocked, format!("a resource could not be stopped on {name}")),
+                Block::Cleared => (EventKind::Unblocked, format!("{name} no longer blocks it")),
+                Block::Waived => {
+                    (EventKind::Unblocked, format!("an operator has lifted the block of {name}"))
+                }
+            };
+            self.tell(kind, None, detail);
+        }
+    }
+
+    /// The states to report, in which a resource that could not be stopped is broken.
+    pub(super) fn reported_states(&self) -> Vec<ResourceState> {
+        let mut states = self.resources.states();
+        if let Some(failed) = self.leftovers.failed.as_ref().filter(|_| self.leftovers.is_blocking()) {
+            for (state, resource) in states.iter_mut().zip(&self.spec.resources) {
+                if failed.resources.contains(&resource.name) {
+                    *state = ResourceState::Broken;
+                }
+            }
+        }
+        states
+    }
+
+    /// Whether only a reset of the node can end a resource: its stop has failed, or a kill has outlasted all
+    /// timeouts.
+    pub(crate) fn needs_reset(&self, now: Moment) -> bool {
+        // Each `stop` can be tried twice, with a `monitor` after it.
+        let limits = self.spec.resources.iter().map(|resource| {
+            resource.timeout(Operation::Stop) + resource.timeout(Operation::Monitor).max(AGENT_TIMEOUT_MIN)
+        });
+        let limit = (limits.sum::<Duration>() * 2).max(AGENT_TIMEOUT_MIN);
+        self.leftovers.failed.as_ref().is_some_and(|failed| failed.needs_reset && !self.leftovers.waived)
+            || self.leftovers.killing_since.is_some_and(|since| now.saturating_sub(since) > limit)
+    }
+
+    /// Retries a failed stop when it is due. Returns whether the group must not be claimed.
+    pub(super) fn plan_cleanup(&mut self, now: Moment) -> bool {
+        let Leftovers { cleaning, failed, pardoned, waived, killing_since, .. } = &mut self.leftovers;
+        *killing_since = matches!(self.stage, Stage::Killing { .. }).then(|| killing_since.unwrap_or(now));
+        let is_due = |failed: &FailedStop| *pardoned || (*waived && failed.blocks) || now >= failed.retry_at;
+        if failed.as_ref().is_some_and(is_due) && !*cleaning && self.stage == Stage::Away {
+            self.clean();
+        }
+        self.leftovers.cleaning || self.leftovers.failed.is_some()
+    }
+
+    fn resource_named(&self, name: &str) -> Option<&ResourceSettings> {
+        self.spec.resources.iter().find(|resource| resource.name == name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::node_daemon::settings;
+
+    fn group() -> Group {
+        let text = r#"
+            cluster = "lab"
+            node = [{ name = "a", addresses = ["10.0.0.1:1"] }]
+            [[group]]
+            name = "g"
+            lun = [{ url = "iscsi://10.0.0.9/iqn.2026-11.org.example:lab/0" }]
+            resource = [{ name = "r", run = "x", stop_timeout = "10s" }]"#;
+        let cluster = settings::parse("x", text, Path::new("")).unwrap();
+        Group::new(&cluster, Arc::new(cluster.groups[0].clone()), cluster.node("a").unwrap())
+    }
+
+    #[test]
+    fn pardon_expires_with_its_failure() {
+        let (mut group, now) = (group(), Moment::ZERO);
+        let failure = [Cleaned { resource: None, result: Err("busy".into()), consequence: Consequence::Ban }];
+        group.cleaned(now, &failure);
+        group.leftovers.pardon();
+        // A retry that was under way succeeds.
+        group.cleaned(now, &[]);
+        group.cleaned(now, &failure);
+        assert!(group.plan_cleanup(now));
+        assert_eq!(group.poll_cleanup(), None);
+    }
+
+    #[test]
+    fn endless_kill_needs_a_reset() {
+        let mut group = group();
+        let at = Duration::from_secs;
+        group.kill("test", false);
+        group.plan_cleanup(at(100));
+        assert!(!group.needs_reset(at(160)) && group.needs_reset(at(161)));
+        group.killed(at(162));
+        group.plan_cleanup(at(162));
+        assert!(!group.needs_reset(at(162)));
+    }
+}

@@ -1,0 +1,179 @@
+//! What became of the LUNs of a group: claims, paths, help.
+
+use lunkeep_common::scsi::persistent::Key;
+
+use super::{Group, Refusal, Stage};
+use crate::cluster::keys::NodeId;
+use crate::limits::{CLAIM_PAUSE, STRANGER_PAUSE};
+use crate::node_daemon::policy::{EventKind, Moment, Verdict};
+
+impl Group {
+    /// There is a session to every LUN, or what keeps one from being there.
+    pub(crate) fn path(&mut self, path: Result<(), String>) {
+        let before = std::mem::replace(&mut self.path, path.is_ok());
+        if path.is_ok() && !before {
+            self.trouble = None;
+        }
+        self.no_path = path.err();
+    }
+
+    /// The LUNs are claimed; `epoch` is that of the first. `is_member` says whether this node was one of a majority after that.
+    ///
+    /// Nodes that share LUNs shut out one that is gone when they agree that it is, and look for its keys only then. One that was registered later would go on
+    /// beside them.
+    pub(crate) fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
+        if self.stage == Stage::Claiming {
+            self.stage = Stage::Up;
+            self.epoch = Some(epoch);
+            (self.confirmed, self.suspended, self.path) = (now, false, true);
+            self.proven = self.failures.clone();
+            self.seen = None;
+            self.trouble = None;
+            let from =
+                self.predecessor.take().map(|node| format!(", taken over from {}", self.names.node(node)));
+            self.tell(EventKind::Claimed, None, format!("epoch {epoch}{}", from.unwrap_or_default()));
+            if self.spec.is_shared() && !is_member {
+                self.leave("the other nodes may have continued without this one".into());
+            }
+            self.go_on(now);
+        }
+    }
+
+    /// They are not.
+    pub(crate) fn refused(&mut self, now: Moment, refusal: &Refusal) {
+        if self.stage != Stage::Claiming {
+            return;
+        }
+        self.stage = Stage::Away;
+        self.claim_at = now + CLAIM_PAUSE;
+        self.seen = None;
+        // An exclusive claim would shut out those who share it as well.
+        let mode = if self.spec.is_shared() { " --mode shared" } else { "" };
+        let detail = match refusal {
+            Refusal::Held(held) => match held.claim().filter(|known| known.cluster == self.cluster) {
+                Some(known) => {
+                    self.wants = Some(*held);
+                    format!("it is held: {}", self.names.claim(known))
+                }
+                None => {
+                    let who = format!(
+                        "the LUN is in use with key {}, which does not belong to this cluster",
+                        Key(held.key)
+                    );
+                    self.kept_out(now, &who, mode)
+                }
+            },
+            Refusal::Namesake(who) => {
+                let who = format!("{who} (a copy of a cluster needs its own `cluster` name and LUNs)");
+                self.kept_out(now, &who, "")
+            }
+            Refusal::Forgotten => self.kept_out(now, "the target has lost the LUN's reservations", mode),
+            Refusal::Raced => "another node claimed it first".to_owned(),
+            Refusal::Unreachable(reason) => {
+                self.path = false;
+                self.trouble = Some(reason.clone());
+                reason.clone()
+            }
+            Refusal::Failed(reason) => {
+                self.trouble = Some(reason.clone());
+                if let Verdict::Restart(at) = self.failures.record(now, &self.spec) {
+                    self.claim_at = self.claim_at.max(at);
+                }
+                reason.clone()
+            }
+            Refusal::Unfit(reason) => {
+                self.trouble = Some(reason.clone());
+                self.failures.ban(now, &self.spec);
+                reason.clone()
+            }
+        };
+        self.tell(EventKind::Refused, None, detail);
+    }
+
+    /// Somebody outside the cluster has a LUN.
+    fn kept_out(&mut self, now: Moment, who: &str, mode: &str) -> String {
+        self.claim_at = now + STRANGER_PAUSE;
+        let trouble = format!(
+            "{who}; if it is no longer in use, `lunkeep-initiator claim URL --cluster {:x}{mode} --force -- true` hands it over",
+            self.cluster
+        );
+        self.trouble = Some(trouble.clone());
+        trouble
+    }
+
+    /// The target says that the claim holds.
+    pub(crate) fn confirmed(&mut self, now: Moment) {
+        self.confirmed = now;
+        self.detour.confirmed();
+        self.proven = self.failures.clone();
+        if std::mem::take(&mut self.suspended) && self.stage == Stage::Up {
+            self.tell(EventKind::Resumed, None, "");
+        }
+    }
+
+    /// The LUNs are reached through another node, or directly again.
+    pub(crate) fn redirected(&mut self, through: Option<NodeId>, epoch: Option<u32>) {
+        self.epoch = epoch.or(self.epoch);
+        self.detour.redirected(through);
+        let how = through
+            .map_or_else(|| "directly again".to_owned(), |node| format!("through {}", self.names.node(node)));
+        self.tell(EventKind::Redirected, None, how);
+    }
+
+    /// The node that was asked could not help.
+    pub(crate) fn not_redirected(&mut self, now: Moment, reason: &str) {
+        self.detour.refused(now);
+        self.tell(EventKind::Redirected, None, format!("not possible: {}", self.names.substitute(reason)));
+    }
+
+    /// A node that is gone could not be shut out yet.
+    pub(crate) fn not_fenced(&mut self, node: NodeId) {
+        self.fenced.remove(&node);
+    }
+
+    /// This node holds the LUNs for another one, or does so no more.
+    pub(crate) fn lent(&mut self, to: Option<NodeId>) {
+        self.detour.lent(to);
+    }
+
+    /// The claim is in doubt.
+    pub(crate) fn suspended(&mut self) {
+        if !std::mem::replace(&mut self.suspended, true) && self.stage == Stage::Up {
+            self.tell(EventKind::Suspended, None, "the target does not respond, or its state changed");
+        }
+    }
+
+    /// The claim is gone.
+    pub(crate) fn lost(&mut self, now: Moment, reason: &str) {
+        self.lose_disk(now, EventKind::Lost, reason, "the claim was lost");
+    }
+
+    /// A LUN has lost unflushed writes. The resources must recover as from a power failure.
+    pub(crate) fn writes_lost(&mut self, now: Moment, reason: &str) {
+        self.lose_disk(now, EventKind::WritesLost, reason, "its disk has failed");
+    }
+
+    fn lose_disk(&mut self, now: Moment, event: EventKind, reason: &str, why: &str) {
+        let holds = matches!(self.stage, Stage::Up | Stage::Down | Stage::Killing { again: true });
+        if holds {
+            self.claim_at = now + CLAIM_PAUSE;
+            // Resources whose disk was taken away fail, and are not to blame for it.
+            self.failures = self.proven.clone();
+            (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, Moment::ZERO));
+            self.tell(event, None, self.names.substitute(reason));
+            self.kill(why, false);
+        }
+    }
+
+    /// The LUNs are left.
+    pub(crate) fn released(&mut self, now: Moment, detail: &str) {
+        if self.stage == Stage::Releasing {
+            self.stage = Stage::Away;
+            self.epoch = None;
+            self.detour.redirected(None);
+            (self.online, self.better, self.stuck, self.suspended) = (None, None, None, false);
+            self.claim_at = self.claim_at.max(now);
+            self.tell(EventKind::Released, None, self.names.substitute(detail));
+        }
+    }
+}

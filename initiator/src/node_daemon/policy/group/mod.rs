@@ -1,0 +1,342 @@
+//! One group on one node, from the claim to its release.
+//!
+//! ```text
+//! Away ──Claim──> Claiming ──claimed──> Up ──> Down ──Release──> Releasing ──> Away
+//!   ^───refused────┘                     └─Kill─> Killing ──────────^
+//! ```
+//!
+//! Whoever runs it carries out the [`Action`]s, tells what came of them, and calls `Group::plan` when anything changed, and a few times in a
+//! second.
+//!
+//! | file | |
+//! |---|---|
+//! | `plan` | what follows from the reports of the nodes |
+//! | `claims` | whether this node may claim the LUNs, and from whom |
+//! | `luns` | what became of the LUNs |
+//! | `processes` | what became of the resources |
+//! | `cleanup` | probes at start-up, failed stops and blocks |
+//! | `quorum` | resources that run only with quorum |
+
+mod claims;
+mod cleanup;
+mod luns;
+mod plan;
+mod processes;
+mod quorum;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunkeep_common::scsi::persistent::Key;
+
+use self::cleanup::Leftovers;
+pub(crate) use self::cleanup::{Cleaned, Consequence};
+use super::Moment;
+use super::detour::Detour;
+use super::failures::Failures;
+use super::names::Names;
+use super::notice::{EventKind, GroupEvent};
+use super::report::{Fitness, Held, Phase, Share};
+use super::resources::{ResourceState, Resources, Step};
+use super::wishes::Place;
+use crate::cluster::keys::NodeId;
+use crate::node_daemon::settings::{ClusterSettings, GroupSettings, Isolated};
+
+/// What is to be done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Claim the LUNs, also from the holder of the key `over`, which takes part no more. Answered by `Group::claimed` or `Group::refused`.
+    Claim {
+        /// Whose claim may be taken.
+        over: Option<Key>,
+    },
+    /// Start a resource: `Group::started`.
+    Start {
+        /// Its place.
+        resource: usize,
+    },
+    /// Stop a resource, also one whose start is under way: `Group::stopped`.
+    Stop {
+        /// Its place.
+        resource: usize,
+    },
+    /// Kill every process of the group, and stop its resources: `Group::killed`. What was begun before needs no answer any more.
+    Kill {
+        /// The claim holds, and the resources start again.
+        again: bool,
+    },
+    /// Park the LUNs that are still claimed: `Group::released`.
+    Release,
+    /// Go on through a node that reaches the LUNs: `Group::redirected` or `Group::not_redirected`.
+    Redirect {
+        /// The node.
+        helper: NodeId,
+    },
+    /// End the help for another node: `Group::lent`.
+    Recall,
+    /// Shut a node out of the LUNs that it shared, and free its locks.
+    Fence {
+        /// The node.
+        node: NodeId,
+    },
+}
+
+/// Why the LUNs were not claimed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// Somebody holds one.
+    Held(Held),
+    /// Another cluster with the same tag has one.
+    Namesake(String),
+    /// The target has lost who has one.
+    Forgotten,
+    /// Another node was faster.
+    Raced,
+    /// There is no session. `Group::path` tells when there is one again.
+    Unreachable(String),
+    /// The target answered, and not as it should have: its medium may have stalled.
+    Failed(String),
+    /// It cannot be claimed at all: the target lacks what claims need, or the LUN is somebody's data.
+    Unfit(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Away,
+    Claiming,
+    Up,
+    Down,
+    Killing {
+        /// The claim holds, and the resources start again.
+        again: bool,
+    },
+    Releasing,
+}
+
+/// A group on a node.
+#[derive(Clone, Debug)]
+pub(crate) struct Group {
+    spec: Arc<GroupSettings>,
+    me: NodeId,
+    cluster: NonZeroU16,
+    names: Names,
+    self_fence: Duration,
+    join_wait: Duration,
+    quorum_times: quorum::QuorumTimes,
+    born: Option<Moment>,
+    stage: Stage,
+    epoch: Option<u32>,
+    resources: Resources,
+    leftovers: Leftovers,
+    failures: Failures,
+    /// Those of before the target last said that the claim holds.
+    proven: Failures,
+    pardons: Option<u32>,
+    trouble: Option<String>,
+    /// There is a session to every LUN.
+    path: bool,
+    /// Why not.
+    no_path: Option<String>,
+    suspended: bool,
+    /// Since when the claim is in doubt while another node could do better.
+    stuck: Option<Moment>,
+    detour: Detour,
+    /// When the target last said that the claim holds.
+    confirmed: Moment,
+    /// When this node last was stopped for so long that much may have happened meanwhile.
+    doubted: Moment,
+    /// When it was looked at last.
+    planned: Moment,
+    /// When the node last was one of a majority.
+    quorate: Moment,
+    /// What keeps this node from claiming.
+    wants: Option<Held>,
+    /// What of this node kept another one from it.
+    disowns: Option<Held>,
+    /// The key with which the group was last held elsewhere.
+    seen: Option<Key>,
+    /// The node that had it then.
+    last: Option<NodeId>,
+    /// The same, until this node has claimed the group.
+    predecessor: Option<NodeId>,
+    /// Since when other nodes are missing.
+    absent: BTreeMap<NodeId, Moment>,
+    /// Nodes that were members since this one has started.
+    met: BTreeSet<NodeId>,
+    /// Those of them that had a path to the LUNs.
+    seen_able: BTreeSet<NodeId>,
+    /// Those that are gone and were shut out, where LUNs are shared.
+    fenced: BTreeSet<NodeId>,
+    claim_at: Moment,
+    online: Option<Moment>,
+    /// A node that is preferred to this one, and since when it is able.
+    better: Option<(NodeId, Moment)>,
+    actions: VecDeque<Action>,
+    notices: VecDeque<GroupEvent>,
+}
+
+impl Group {
+    /// A group of which nothing runs here.
+    pub(crate) fn new(cluster: &ClusterSettings, spec: Arc<GroupSettings>, me: NodeId) -> Self {
+        Self {
+            resources: Resources::new(&spec.resources),
+            leftovers: Leftovers::default(),
+            spec,
+            me,
+            cluster: cluster.tag,
+            names: Names::of(cluster),
+            self_fence: cluster.self_fence,
+            join_wait: cluster.join_wait,
+            quorum_times: quorum::QuorumTimes::of(cluster),
+            born: None,
+            stage: Stage::Away,
+            epoch: None,
+            failures: Failures::default(),
+            proven: Failures::default(),
+            pardons: None,
+            trouble: None,
+            path: false,
+            no_path: None,
+            suspended: false,
+            stuck: None,
+            detour: Detour::default(),
+            confirmed: Moment::ZERO,
+            doubted: Moment::ZERO,
+            planned: Moment::ZERO,
+            quorate: Moment::ZERO,
+            wants: None,
+            disowns: None,
+            seen: None,
+            last: None,
+            predecessor: None,
+            absent: BTreeMap::new(),
+            met: BTreeSet::new(),
+            seen_able: BTreeSet::new(),
+            fenced: BTreeSet::new(),
+            claim_at: Moment::ZERO,
+            online: None,
+            better: None,
+            actions: VecDeque::new(),
+            notices: VecDeque::new(),
+        }
+    }
+
+    /// What it is to be.
+    pub(crate) const fn spec(&self) -> &Arc<GroupSettings> {
+        &self.spec
+    }
+
+    /// What the node says of it to the others.
+    pub(crate) fn share(&self, now: Moment) -> Share {
+        let phase = match self.stage {
+            Stage::Away if self.leftovers.is_blocking() => Phase::Stopping,
+            Stage::Away => Phase::Away,
+            Stage::Claiming => Phase::Claiming,
+            Stage::Up if self.resources.all(ResourceState::Running) => Phase::Online,
+            Stage::Up | Stage::Killing { again: true } => Phase::Starting,
+            Stage::Down | Stage::Killing { again: false } | Stage::Releasing => Phase::Stopping,
+        };
+        let fitness = match () {
+            () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Fitness::Failed,
+            // Who holds the group and lost its path is judged by `stuck`.
+            () if !self.path && !phase.holds() => Fitness::NoPath,
+            () => Fitness::Able,
+        };
+        let no_path = self.no_path.as_ref().filter(|_| self.is_away());
+        Share {
+            phase,
+            fitness,
+            epoch: self.epoch,
+            wants: self.wants,
+            disowns: self.disowns,
+            resources: if phase.holds() { self.reported_states() } else { Vec::new() },
+            through: self.detour.through.filter(|_| phase.holds()).map(NodeId::number),
+            trouble: self.leftovers.trouble().or(no_path).or(self.trouble.as_ref()).cloned(),
+        }
+    }
+
+    /// Whether nothing of it is here, and nothing is under way.
+    pub(crate) fn is_away(&self) -> bool {
+        self.stage == Stage::Away && self.detour.lent.is_none() && !self.leftovers.cleaning
+    }
+
+    /// Until when the group may run without another word of this node.
+    pub(crate) fn lease(&self) -> Moment {
+        let proof = match self.spec.isolated {
+            Isolated::Run => self.quorate.max(self.confirmed),
+            Isolated::Stop => self.quorate,
+        };
+        (proof + self.self_fence).min(self.quorum_lease())
+    }
+
+    /// An operator's place for the group that it has outlived: the node that was meant could not keep it.
+    pub(crate) fn overtakes(&self, place: Place) -> bool {
+        self.stage == Stage::Up
+            && self.online.is_some()
+            && matches!(place, Place::On(node) if node != self.me.number())
+    }
+
+    /// The next thing to do.
+    pub(crate) fn poll_action(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    /// The next thing to tell.
+    pub(crate) fn poll_event(&mut self) -> Option<GroupEvent> {
+        self.notices.pop_front()
+    }
+
+    fn leave(&mut self, why: String) {
+        self.stage = Stage::Down;
+        self.tell(EventKind::Leaving, None, why);
+    }
+
+    fn kill(&mut self, why: impl Into<String>, again: bool) {
+        self.stage = Stage::Killing { again };
+        self.online = None;
+        self.tell(EventKind::Killed, None, why);
+        self.actions.retain(|action| matches!(action, Action::Claim { .. }));
+        self.actions.push_back(Action::Kill { again });
+    }
+
+    /// Does what the stage asks for.
+    fn go_on(&mut self, now: Moment) {
+        let up = match self.stage {
+            Stage::Up => true,
+            Stage::Down => false,
+            _ => return,
+        };
+        let spec = Arc::clone(&self.spec);
+        let sure = self.confirmed >= self.doubted;
+        while let Some(step) = self.resources.next(&spec.resources, up, sure, now) {
+            if let Step::Start(resource) = step {
+                self.tell(EventKind::Starting, Some(resource), "");
+            }
+            self.actions.push_back(match step {
+                Step::Start(resource) => Action::Start { resource },
+                Step::Stop(resource) => Action::Stop { resource },
+            });
+        }
+        if up && self.resources.all(ResourceState::Running) {
+            if self.online.is_none() {
+                self.online = Some(now);
+                self.tell(EventKind::Online, None, "");
+            }
+            if let Some(since) = self.online {
+                self.failures.online_since(since, now, &spec);
+            }
+        } else {
+            self.online = None;
+        }
+        if !up && self.resources.all(ResourceState::Stopped) {
+            self.stage = Stage::Releasing;
+            self.actions.push_back(Action::Release);
+        }
+    }
+
+    fn tell(&mut self, kind: EventKind, resource: Option<usize>, detail: impl Into<String>) {
+        self.notices.push_back(GroupEvent { kind, resource, detail: detail.into() });
+    }
+}

@@ -1,0 +1,168 @@
+//! What follows from the reports of the nodes: the group comes, stays, or goes elsewhere.
+
+use super::{Action, Group, Stage};
+use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
+use crate::node_daemon::policy::detour::Next;
+use crate::node_daemon::policy::failures::Failures;
+use crate::node_daemon::policy::{EventKind, Fitness, Held, Moment, Placement, Share, Situation, choose};
+use crate::node_daemon::settings::Failback;
+
+impl Group {
+    /// Decides anew.
+    pub(crate) fn plan(&mut self, now: Moment, situation: &Situation) {
+        self.observe(now, situation);
+        self.fence(situation);
+        let has_leftovers = self.plan_cleanup(now);
+        let placement = choose(&self.spec, situation, self.me, &self.share(now));
+        if self.detour.recall(self.is_needed(now, situation)) {
+            self.actions.push_back(Action::Recall);
+        }
+        match self.stage {
+            Stage::Away if has_leftovers => {}
+            Stage::Away => {
+                if let Some(over) = self.claims(now, situation, &placement) {
+                    self.wants = None;
+                    self.stage = Stage::Claiming;
+                    self.tell(EventKind::Claiming, None, "");
+                    self.actions.push_back(Action::Claim { over });
+                }
+            }
+            Stage::Up if now >= self.lease() => {
+                self.kill("it has neither quorum nor a confirmed claim", false);
+            }
+            Stage::Up if self.is_succeeded(situation) => self.lost(now, "another node has a later claim"),
+            Stage::Up => self.stay(now, situation, &placement),
+            Stage::Killing { again: true } if placement.owner != Some(self.me) => {
+                self.kill("it is no longer assigned to this node", false);
+            }
+            // What is being killed may wait for the LUNs, and then does not die.
+            Stage::Killing { again: true } => self.go_around(now, situation),
+            _ => {}
+        }
+        self.go_on_with_quorum(now, situation);
+    }
+
+    fn observe(&mut self, now: Moment, situation: &Situation) {
+        let Situation { quorate, members, wishes, .. } = situation;
+        self.born.get_or_insert(now);
+        let slept = now.saturating_sub(self.planned) > self.self_fence / 2;
+        if slept {
+            self.doubted = now;
+        }
+        if slept || !*quorate {
+            // Who was missing may have been in a majority meanwhile, and its guard counts from then.
+            self.absent.clear();
+        }
+        self.planned = now;
+        if *quorate {
+            self.quorate = now;
+            self.met.extend(members.keys());
+            let able = members.iter().filter(|(_, report)| {
+                report.groups.get(&self.spec.name).is_some_and(|share| share.fitness != Fitness::NoPath)
+            });
+            self.seen_able.extend(able.map(|(node, _)| node));
+            self.absent.retain(|node, _| !members.contains_key(node));
+            for node in self.spec.nodes.iter().filter(|node| !members.contains_key(node)) {
+                self.absent.entry(*node).or_insert(now);
+            }
+        }
+        let pardons = wishes.pardons(&self.spec.name);
+        if self.pardons.replace(pardons).is_some_and(|before| before != pardons) {
+            (self.failures, self.proven) = (Failures::default(), Failures::default());
+            self.leftovers.pardon();
+            self.trouble = None;
+            self.claim_at = now;
+        }
+        self.observe_blocks(wishes);
+        self.answer(situation);
+        let held = self.others(situation).into_iter().filter(|(_, share)| share.phase.holds());
+        let seen = held.filter_map(|(node, share)| Some((node, share.epoch?))).next_back();
+        if let Some((node, epoch)) = seen.filter(|_| !self.spec.is_shared()) {
+            // Whoever kept this node from claiming it does so no more.
+            self.wants = None;
+            (self.last, self.predecessor) = (Some(node), Some(node));
+            self.seen = Some(ClaimKey { cluster: self.cluster, node, kind: KeyKind::Exclusive, epoch }.key());
+        }
+    }
+
+    /// Answers who is kept from claiming the LUNs by a claim of this node: also where the group may not run any more.
+    ///
+    /// That it is not here is not enough. Another disk may be at the address of a LUN, and be that of a group that is.
+    pub(crate) fn answer(&mut self, situation: &Situation) {
+        let unused = |held: &Held| {
+            held.claim().is_some_and(|claim| claim.node == self.me) && !situation.in_use.contains(&held.disk)
+        };
+        let wanted = self.others(situation).into_iter().filter_map(|(_, share)| share.wants);
+        self.disowns = wanted.filter(|_| self.is_away()).find(unused);
+    }
+
+    /// What the other nodes say of the group.
+    pub(super) fn others<'a>(&self, situation: &'a Situation) -> Vec<(NodeId, &'a Share)> {
+        let others = situation.members.iter().filter(|(node, _)| **node != self.me);
+        others.filter_map(|(node, report)| Some((*node, report.groups.get(&self.spec.name)?))).collect()
+    }
+
+    /// Whether another node has claimed the group after this one, which does not hear that from the target: it has no path.
+    fn is_succeeded(&self, situation: &Situation) -> bool {
+        let later = |share: &Share| share.phase.holds() && share.epoch > self.epoch;
+        let others = self.others(situation);
+        self.suspended && !self.spec.is_shared() && others.into_iter().any(|(_, share)| later(share))
+    }
+
+    /// Shuts out nodes that take part no more, and shared the LUNs with this one.
+    fn fence(&mut self, situation: &Situation) {
+        self.fenced.retain(|node| !situation.members.contains_key(node));
+        if self.stage != Stage::Up || !self.spec.is_shared() {
+            return self.fenced.clear();
+        }
+        let gone = |node: &&NodeId| {
+            situation.quorate && !situation.members.contains_key(*node) && !self.fenced.contains(*node)
+        };
+        let gone: Vec<NodeId> = self.spec.nodes.iter().filter(gone).copied().collect();
+        for node in gone {
+            self.fenced.insert(node);
+            self.actions.push_back(Action::Fence { node });
+        }
+    }
+
+    /// Looks whether the group should be elsewhere.
+    fn stay(&mut self, now: Moment, situation: &Situation, placement: &Placement) {
+        let elsewhere = placement.owner.filter(|owner| *owner != self.me);
+        if placement.owner != Some(self.me) {
+            let why = elsewhere.map_or("it is not assigned to any node".to_owned(), |node| {
+                format!("it is assigned to {}", self.names.node(node))
+            });
+            return self.leave(why);
+        }
+        let can_move = situation.quorate && situation.wishes.blockers(&self.spec.name).next().is_none();
+        let best = placement.best.filter(|best| *best != self.me && can_move);
+        self.better = best.map(|best| match self.better {
+            Some((node, since)) if node == best => (node, since),
+            _ => (best, now),
+        });
+        if let (Some((node, since)), Failback::After(wait), Some(_)) =
+            (self.better, self.spec.failback, self.online)
+            && now.saturating_sub(since) >= wait
+        {
+            return self.leave(format!("{} is preferred", self.names.node(node)));
+        }
+        self.go_around(now, situation);
+    }
+
+    /// Looks for another way to LUNs that do not answer here, or for another node.
+    fn go_around(&mut self, now: Moment, situation: &Situation) {
+        let others = Share { fitness: Fitness::Failed, ..Share::default() };
+        let other = choose(&self.spec, situation, self.me, &others).best;
+        self.stuck = if self.suspended && other.is_some() { self.stuck.or(Some(now)) } else { None };
+        if let (Some(since), Some(helper)) = (self.stuck, other) {
+            match self.detour.next(now, since, &self.spec) {
+                Next::Wait => {}
+                Next::Redirect => self.actions.push_back(Action::Redirect { helper }),
+                Next::Move => {
+                    self.path = false;
+                    self.kill("the target does not respond, and another node has a path to it", false);
+                }
+            }
+        }
+    }
+}

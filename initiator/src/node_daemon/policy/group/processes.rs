@@ -1,0 +1,133 @@
+//! What became of the resources of a group, and what follows from a failure.
+
+use super::cleanup::can_block;
+use super::{Group, Stage};
+use crate::node_daemon::policy::{EventKind, Moment, ResourceState, Verdict};
+
+impl Group {
+    /// A resource runs, or could not be started.
+    pub(crate) fn started(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
+        if self.resources.state(resource) != ResourceState::Starting {
+            return;
+        }
+        match result {
+            Ok(()) => {
+                self.resources.set(resource, ResourceState::Running);
+                self.tell(EventKind::Started, Some(resource), "");
+                self.go_on(now);
+            }
+            Err(reason) => self.broke(now, resource, &reason),
+        }
+    }
+
+    /// A resource that was started is not there any more.
+    pub(crate) fn broke(&mut self, now: Moment, resource: usize, reason: &str) {
+        self.failed(now, resource, reason, false);
+    }
+
+    /// A resource could not be started, or is not there any more. After a `permanent` failure it is not restarted on this node.
+    pub(in crate::node_daemon) fn failed(
+        &mut self,
+        now: Moment,
+        resource: usize,
+        reason: &str,
+        permanent: bool,
+    ) {
+        if !matches!(self.resources.state(resource), ResourceState::Starting | ResourceState::Running) {
+            return;
+        }
+        self.resources.set(resource, ResourceState::Broken);
+        self.tell(EventKind::Failed, Some(resource), reason);
+        if self.stage == Stage::Up {
+            let verdict = if permanent {
+                Verdict::GiveUp(self.failures.ban(now, &self.spec))
+            } else {
+                self.failures.record(now, &self.spec)
+            };
+            match verdict {
+                Verdict::Restart(at) => self.resources.hold_back(resource, at),
+                Verdict::GiveUp(until) => {
+                    let name = self.spec.resources.get(resource).map_or("", |resource| &resource.name);
+                    let left_alone = until.saturating_sub(now).as_secs();
+                    self.trouble = Some(format!("{name}: {reason}"));
+                    self.tell(
+                        EventKind::GivenUp,
+                        None,
+                        format!("this node will not retry it for {left_alone} s"),
+                    );
+                    self.leave(
+                        if permanent { "it cannot run here" } else { "it failed too often here" }.into(),
+                    );
+                }
+            }
+        }
+        self.go_on(now);
+    }
+
+    /// A resource is gone, or could not be stopped: then all of the group is killed.
+    pub(crate) fn stopped(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
+        if self.resources.state(resource) != ResourceState::Stopping {
+            return;
+        }
+        match result {
+            Ok(()) => {
+                self.resources.set(resource, ResourceState::Stopped);
+                self.go_on(now);
+            }
+            Err(reason) => {
+                self.tell(EventKind::Failed, Some(resource), reason);
+                self.leftovers.retrying |= self.spec.resources.get(resource).is_some_and(can_block);
+                self.kill("a resource could not be stopped", self.stage == Stage::Up);
+            }
+        }
+    }
+
+    /// Nothing of the group runs any more, because it was to be so or without a word.
+    pub(crate) fn killed(&mut self, now: Moment) {
+        let count = self.spec.resources.len();
+        (self.leftovers.cleaning, self.leftovers.retrying) = (false, false);
+        match self.stage {
+            Stage::Killing { again: true } => {
+                (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
+                self.stage = Stage::Up;
+            }
+            Stage::Killing { again: false } | Stage::Down => {
+                (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
+                self.stage = Stage::Down;
+            }
+            Stage::Up => {
+                (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
+                self.tell(EventKind::Killed, None, "by its watchdog");
+                self.fell(now);
+            }
+            Stage::Away | Stage::Claiming | Stage::Releasing => {}
+        }
+        self.go_on(now);
+    }
+
+    /// Its guard should have killed everything by now. What it has started may run on until it is killed itself, and so nothing starts before.
+    pub(crate) fn unguarded(&mut self, now: Moment) {
+        self.abandoned(now, "its watchdog's lease expired");
+    }
+
+    /// Its guard does not do its work any more, and resources may be left.
+    pub(in crate::node_daemon) fn abandoned(&mut self, now: Moment, why: &str) {
+        if self.stage == Stage::Up {
+            self.fell(now);
+        } else if self.stage != Stage::Down {
+            return;
+        }
+        self.kill(why, self.stage == Stage::Up);
+    }
+
+    /// All of it is lost, and nobody wanted that. If the claim still holds, it counts as one failure.
+    fn fell(&mut self, now: Moment) {
+        (self.online, self.doubted) = (None, now);
+        match self.failures.record(now, &self.spec) {
+            Verdict::Restart(at) => {
+                (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, at));
+            }
+            Verdict::GiveUp(_) => self.leave("it was killed too often here".into()),
+        }
+    }
+}

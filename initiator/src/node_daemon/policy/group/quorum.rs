@@ -1,0 +1,83 @@
+//! Resources with `needs_quorum`, such as a floating address. The target cannot fence them, so time separates two nodes' instances:
+//!
+//! ```text
+//! old node    view expires ── GRACE ── stop ─┤        or: daemon freezes ── keepalive ── its watchdog stops them ─┤
+//! new node    view without the old node ── delay ──────── start
+//! ```
+//!
+//! The old node's view expires before the others form theirs (docs/membership.md). The rest of the group starts without this delay.
+
+use std::time::Duration;
+
+use super::{Group, Stage};
+use crate::limits::{FENCE_SLACK, TICK};
+use crate::node_daemon::policy::resources::Gate;
+use crate::node_daemon::policy::{EventKind, Moment, Phase, ResourceState, Share, Situation};
+use crate::node_daemon::settings::ClusterSettings;
+
+/// A node has no view for a moment whenever the membership changes.
+const GRACE: Duration = TICK.saturating_mul(2);
+
+/// A shorter keepalive would expire between two renewals on a busy node.
+const KEEPALIVE_MIN: Duration = TICK.saturating_mul(5);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct QuorumTimes {
+    /// How long the watchdog waits for a silent daemon while such a resource runs: about as long as the other nodes do.
+    keepalive: Duration,
+    /// How long a node must have been absent before such a resource starts elsewhere.
+    delay: Duration,
+}
+
+impl QuorumTimes {
+    pub(super) fn of(cluster: &ClusterSettings) -> Self {
+        let view_lease = cluster.heartbeat * cluster.misses.saturating_sub(1);
+        let keepalive = view_lease.max(KEEPALIVE_MIN);
+        // The others count from the last heartbeat, which may be one interval older than the last keepalive.
+        let lag = keepalive - view_lease + cluster.heartbeat;
+        Self { keepalive, delay: lag.max(GRACE) + FENCE_SLACK }
+    }
+}
+
+impl Group {
+    /// The limit that these resources put on the watchdog's lease.
+    pub(super) fn quorum_lease(&self) -> Moment {
+        let runs =
+            self.resources.gated.iter().any(|place| self.resources.state(*place) != ResourceState::Stopped);
+        if runs { self.planned + self.quorum_times.keepalive } else { Moment::MAX }
+    }
+
+    /// As [`Group::go_on`], and starts or stops these resources. They start only here, where the situation is current.
+    pub(super) fn go_on_with_quorum(&mut self, now: Moment, situation: &Situation) {
+        if !situation.quorate && now.saturating_sub(self.quorate) >= GRACE {
+            for place in self.resources.gated.clone() {
+                let runs =
+                    matches!(self.resources.state(place), ResourceState::Starting | ResourceState::Running);
+                if runs && self.stage == Stage::Up {
+                    self.tell(EventKind::Leaving, Some(place), "it needs quorum");
+                }
+            }
+            self.resources.gate = Gate::Stop;
+        } else if self.is_alone(now, situation) {
+            self.resources.gate = Gate::Start;
+        }
+        self.go_on(now);
+        self.resources.gate = Gate::Keep;
+    }
+
+    /// Whether no other node runs these resources or could start them.
+    fn is_alone(&self, now: Moment, situation: &Situation) -> bool {
+        let is_stopped = |share: &Share, place: &usize| {
+            share.resources.get(*place).is_none_or(|state| *state == ResourceState::Stopped)
+        };
+        let is_clear = |share: &Share| match share.phase {
+            Phase::Away | Phase::Claiming => true,
+            Phase::Starting | Phase::Online => false,
+            Phase::Stopping => self.resources.gated.iter().all(|place| is_stopped(share, place)),
+        };
+        situation.quorate
+            && situation.complete
+            && self.absent.values().all(|since| now.saturating_sub(*since) >= self.quorum_times.delay)
+            && self.others(situation).into_iter().all(|(_, share)| is_clear(share))
+    }
+}

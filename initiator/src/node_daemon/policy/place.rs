@@ -1,0 +1,89 @@
+//! Who runs a group: the same answer on every node that has the same reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::report::{Fitness, Report, Share, Standing};
+use super::wishes::{Place, Wishes};
+use crate::cluster::keys::NodeId;
+use crate::node_daemon::settings::GroupSettings;
+
+/// What a node knows of the cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Situation {
+    /// Whether the members may decide. Without that, `members` are those that were heard last.
+    pub quorate: bool,
+    /// Every member's report is there, or was waited for long enough.
+    pub complete: bool,
+    /// The members' reports.
+    pub members: BTreeMap<NodeId, Report>,
+    /// What operators want.
+    pub wishes: Wishes,
+    /// The disks of this node's groups that are not away, by the checksums of their identities.
+    pub in_use: BTreeSet<u32>,
+}
+
+/// Where a group belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// Who is to run it.
+    pub owner: Option<NodeId>,
+    /// Who would, if nobody did now.
+    pub best: Option<NodeId>,
+    /// Who has it now.
+    pub holder: Option<NodeId>,
+}
+
+/// Where `group` belongs. `share` is what `me` would report of it now.
+///
+/// | what is true | who |
+/// |---|---|
+/// | an operator wants it down | nobody |
+/// | a failed stop blocks it | the node that runs it already, if that is healthy |
+/// | an operator moved it to a node that is able | that node |
+/// | it is on a node that is able | that node |
+/// | some nodes are able | the one that comes first in the configuration |
+/// | it is on a node that is being drained, and no other is able | that node |
+///
+/// A group that several nodes run at a time belongs to each of the first that are able, those before the others that have it already.
+/// A node that blocks it still counts as one of them.
+pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
+    let Situation { members, wishes, .. } = situation;
+    let known = |node: NodeId| -> Option<(Standing, &Share)> {
+        let report = members.get(&node)?;
+        let share = if node == me { Some(share) } else { report.groups.get(&group.name) };
+        Some((report.standing, share?))
+    };
+    let fit = |node: NodeId| {
+        known(node)
+            .is_some_and(|(standing, share)| standing == Standing::Ready && share.fitness == Fitness::Able)
+    };
+    let able = |node: NodeId| fit(node) && !wishes.drained(node);
+    let holds = |node: NodeId| known(node).is_some_and(|(_, share)| share.phase.holds());
+    // Of two that say that they have it, one is behind: the target knows which. Nobody lets go because of the other's word.
+    let holder =
+        Some(me).filter(|me| holds(*me)).or_else(|| group.nodes.iter().copied().find(|node| holds(*node)));
+    let wanted = match wishes.place(&group.name) {
+        Place::Nowhere => return Placement { owner: None, best: None, holder },
+        Place::Anywhere => None,
+        Place::On(node) => group.nodes.iter().copied().find(|known| known.number() == node && able(*known)),
+    };
+    let blockers: Vec<NodeId> = wishes.blockers(&group.name).collect();
+    if group.is_shared() {
+        // Those that have it stay, so that nothing moves without need; nobody waits for another one to let go.
+        let mut chosen: Vec<NodeId> = group.nodes.iter().copied().filter(|node| able(*node)).collect();
+        chosen.retain(|node| holds(*node) || !blockers.contains(node));
+        chosen.sort_by_key(|node| !holds(*node));
+        let wanted = usize::try_from(group.nodes_at_once).unwrap_or(usize::MAX);
+        let running = chosen.iter().filter(|node| holds(**node)).count();
+        let blocked = blockers.iter().filter(|node| !chosen.contains(node)).count();
+        chosen.truncate(wanted.saturating_sub(blocked).max(running).min(wanted));
+        let last = chosen.is_empty() && holds(me) && fit(me);
+        let best = chosen.first().copied();
+        return Placement { owner: Some(me).filter(|me| last || chosen.contains(me)), best, holder: None };
+    }
+    let best = wanted.or_else(|| group.nodes.iter().copied().find(|node| able(*node)));
+    let stays = wanted.or_else(|| holder.filter(|node| able(*node)));
+    let last = holder.filter(|node| fit(*node));
+    let owner = if blockers.is_empty() { stays.or(best).or(last) } else { last };
+    Placement { owner, best, holder }
+}

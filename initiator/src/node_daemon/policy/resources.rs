@@ -1,0 +1,141 @@
+//! The resources of a group: each starts when those that it needs run, and stops when nothing needs it any more.
+
+use serde::{Deserialize, Serialize};
+
+use super::Moment;
+use crate::node_daemon::settings::ResourceSettings;
+
+/// Where a resource stands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ResourceState {
+    /// Not there.
+    #[default]
+    #[serde(rename = "-")]
+    Stopped,
+    /// On its way.
+    #[serde(rename = "s")]
+    Starting,
+    /// There.
+    #[serde(rename = "r")]
+    Running,
+    /// It failed, and what is left of it was not stopped yet.
+    #[serde(rename = "b")]
+    Broken,
+    /// Going.
+    #[serde(rename = "d")]
+    Stopping,
+}
+
+impl ResourceState {
+    /// For people and JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Stopped => "stopped",
+            Self::Starting => "starting",
+            Self::Running => "running",
+            Self::Broken => "broken",
+            Self::Stopping => "stopping",
+        }
+    }
+}
+
+/// What is to be done with one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Start(usize),
+    Stop(usize),
+}
+
+#[derive(Clone, Debug, Default)]
+struct Slot {
+    state: ResourceState,
+    not_before: Moment,
+}
+
+/// What resources with `needs_quorum` may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Gate {
+    Start,
+    Keep,
+    Stop,
+}
+
+/// All resources of a group.
+#[derive(Clone, Debug)]
+pub(super) struct Resources {
+    slots: Vec<Slot>,
+    /// The places of those with `needs_quorum`.
+    pub(super) gated: Vec<usize>,
+    pub(super) gate: Gate,
+}
+
+impl Resources {
+    pub(super) fn new(specs: &[ResourceSettings]) -> Self {
+        let gated = (0..specs.len()).filter(|index| specs[*index].needs_quorum).collect();
+        Self { slots: vec![Slot::default(); specs.len()], gated, gate: Gate::Keep }
+    }
+
+    pub(super) fn states(&self) -> Vec<ResourceState> {
+        self.slots.iter().map(|slot| slot.state).collect()
+    }
+
+    pub(super) fn state(&self, resource: usize) -> ResourceState {
+        self.slots.get(resource).map_or(ResourceState::Stopped, |slot| slot.state)
+    }
+
+    pub(super) fn set(&mut self, resource: usize, state: ResourceState) {
+        if let Some(slot) = self.slots.get_mut(resource) {
+            slot.state = state;
+        }
+    }
+
+    /// It is not started before this moment.
+    pub(super) fn hold_back(&mut self, resource: usize, until: Moment) {
+        if let Some(slot) = self.slots.get_mut(resource) {
+            slot.not_before = until;
+        }
+    }
+
+    pub(super) fn all(&self, state: ResourceState) -> bool {
+        self.slots.iter().all(|slot| slot.state == state)
+    }
+
+    /// The next thing to do so that all run (`up`), or none; it counts as begun. Nothing starts while it is not `sure` that the claim holds.
+    pub(super) fn next(
+        &mut self,
+        specs: &[ResourceSettings],
+        up: bool,
+        sure: bool,
+        now: Moment,
+    ) -> Option<Step> {
+        // What runs, and all that it needs, and all that that needs: each comes after those that it needs.
+        let mut sound: Vec<bool> = Vec::with_capacity(specs.len());
+        let step = specs.iter().enumerate().find_map(|(place, spec)| {
+            let slot = self.slots.get(place)?;
+            let supplied = spec.after.iter().all(|need| sound.get(*need) == Some(&true));
+            sound.push(supplied && slot.state == ResourceState::Running);
+            let needed = |(user, spec): (usize, &ResourceSettings)| {
+                spec.after.contains(&place) && self.state(user) != ResourceState::Stopped
+            };
+            let free = !specs.iter().enumerate().any(needed);
+            let gate = if self.gated.contains(&place) { self.gate } else { Gate::Start };
+            let wanted = up && supplied && gate != Gate::Stop;
+            match slot.state {
+                ResourceState::Stopped if wanted && sure && gate == Gate::Start && now >= slot.not_before => {
+                    Some(Step::Start(place))
+                }
+                ResourceState::Broken if free => Some(Step::Stop(place)),
+                ResourceState::Starting | ResourceState::Running if free && !wanted => {
+                    Some(Step::Stop(place))
+                }
+                _ => None,
+            }
+        })?;
+        match step {
+            Step::Start(place) => self.set(place, ResourceState::Starting),
+            Step::Stop(place) => self.set(place, ResourceState::Stopping),
+        }
+        Some(step)
+    }
+}

@@ -1,0 +1,600 @@
+//! The tables: who gets a group, what follows from failures, which word of an operator counts.
+
+mod blocks;
+mod quorum;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunkeep_common::name::{InitiatorPort, Isid};
+
+use super::group::Group;
+use super::*;
+use crate::cluster::keys::{NodeId, Origin};
+use crate::node_daemon::settings;
+use crate::node_daemon::settings::ClusterSettings;
+use crate::node_daemon::status::Status;
+
+fn node(number: u16) -> NodeId {
+    NodeId::new(number).unwrap()
+}
+
+fn cluster(more: &str) -> ClusterSettings {
+    let text = format!(
+        r#"
+        cluster = "lab"
+        join_wait = "0s"
+        node = [
+            {{ name = "a", addresses = ["127.0.0.1:1"] }},
+            {{ name = "b", addresses = ["127.0.0.1:2"] }},
+            {{ name = "c", addresses = ["127.0.0.1:3"] }},
+        ]
+        [[group]]
+        name = "g"
+        nodes = ["a", "b", "c"]
+        lun = [{{ url = "iscsi://127.0.0.1/iqn.2026-11.org.example:lab/0" }}]
+        {more}
+        "#
+    );
+    settings::parse("test", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// One node's word, as a letter: `.` able, `o` able and online, `p` no path, `f` failed, `F` failed and still there, `l` leaving, `L` leaving and
+/// online, `d` drained, `D` drained and online, `-` not a member.
+fn situation(nodes: &str) -> Situation {
+    let mut situation = Situation { quorate: true, complete: true, ..Situation::default() };
+    for (number, letter) in (1..).zip(nodes.chars()) {
+        let fitness = match letter {
+            'p' => Fitness::NoPath,
+            'f' | 'F' => Fitness::Failed,
+            _ => Fitness::Able,
+        };
+        let phase = if "oFLD".contains(letter) { Phase::Online } else { Phase::Away };
+        let standing = if "lL".contains(letter) { Standing::Leaving } else { Standing::Ready };
+        if "dD".contains(letter) {
+            situation.wishes.set_drained(node(number), true, node(1));
+        }
+        if letter != '-' {
+            let groups = [("g".to_owned(), Share { phase, fitness, ..Share::default() })].into();
+            situation.members.insert(node(number), Report { standing, groups, ..Report::default() });
+        }
+    }
+    situation
+}
+
+#[test]
+fn a_report_in_short_says_the_same_without_explanations() {
+    let failed = Share { fitness: Fitness::Failed, epoch: Some(7), trouble: None, ..Share::default() };
+    let explained = Share { trouble: Some("x".repeat(1 << 20)), ..failed.clone() };
+    let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };
+    assert_eq!(Report::of(&report(explained).in_short().bytes()), Some(report(failed)));
+}
+
+#[test]
+fn all_nodes_give_a_group_to_the_same_one() {
+    let cluster = cluster("");
+    // Nodes a, b, c; where an operator wants it; who is to run it.
+    let table = [
+        ("...", Place::Anywhere, Some(1)),
+        ("-..", Place::Anywhere, Some(2)),
+        (".o.", Place::Anywhere, Some(2)),
+        ("p..", Place::Anywhere, Some(2)),
+        ("fp.", Place::Anywhere, Some(3)),
+        ("fpf", Place::Anywhere, None),
+        ("-oF", Place::Anywhere, Some(2)),
+        ("..F", Place::Anywhere, Some(1)),
+        ("..L", Place::Anywhere, Some(1)),
+        ("--L", Place::Anywhere, None),
+        ("d..", Place::Anywhere, Some(2)),
+        ("D..", Place::Anywhere, Some(2)),
+        ("Dff", Place::Anywhere, Some(1)),
+        ("dff", Place::Anywhere, None),
+        ("o..", Place::On(3), Some(3)),
+        ("o.-", Place::On(3), Some(1)),
+        ("o.f", Place::On(3), Some(1)),
+        ("-.f", Place::On(3), Some(2)),
+        ("o..", Place::Nowhere, None),
+        ("...", Place::On(9), Some(1)),
+    ];
+    for (nodes, wish, expected) in table {
+        let mut situation = situation(nodes);
+        situation.wishes.set_place("g", wish, node(1));
+        for (me, report) in &situation.members {
+            let placement = choose(&cluster.groups[0], &situation, *me, &report.groups["g"]);
+            assert_eq!(placement.owner.map(NodeId::number), expected, "{nodes} {wish:?}, as {me} sees it");
+        }
+    }
+}
+
+#[test]
+fn a_group_that_several_nodes_share_belongs_to_the_first_that_are_able_and_to_those_that_have_it() {
+    let cluster = cluster("nodes_at_once = 2");
+    let table = [
+        ("...", "ab"),
+        ("..o", "ac"),
+        ("-..", "bc"),
+        ("opo", "ac"),
+        ("ooo", "ab"),
+        ("do.", "bc"),
+        ("Dff", "a"),
+        ("fp-", ""),
+    ];
+    for (nodes, expected) in table {
+        let situation = situation(nodes);
+        let mine = |(me, report): (&NodeId, &Report)| {
+            let placement = choose(&cluster.groups[0], &situation, *me, &report.groups["g"]);
+            assert_eq!(placement.holder, None, "nobody waits for another one");
+            (placement.owner == Some(*me)).then(|| ["", "a", "b", "c"][usize::from(me.number())])
+        };
+        let owners: String = situation.members.iter().filter_map(mine).collect();
+        assert_eq!(owners, expected, "{nodes}");
+    }
+}
+
+/// The first group on node 1, which reaches its LUNs and has seen two others.
+fn planned(cluster: &ClusterSettings, now: Moment) -> Group {
+    let mut group = Group::new(cluster, Arc::new(cluster.groups[0].clone()), node(1));
+    group.path(Ok(()));
+    group.plan(now, &situation("..."));
+    group
+}
+
+#[test]
+fn who_shares_a_group_shuts_out_each_node_that_is_gone_once() {
+    let cluster = cluster("nodes_at_once = 3");
+    let now = Duration::from_secs(5);
+    let mut group = planned(&cluster, now);
+    assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
+    group.claimed(now, 7, true);
+    for (nodes, expected) in [("o..", None), ("o-.", Some(2)), ("o-.", None), ("o..", None), ("o.-", Some(3))]
+    {
+        group.confirmed(now);
+        group.plan(now, &situation(nodes));
+        let fences = expected.map(|number| Action::Fence { node: node(number) });
+        assert_eq!(actions(&mut group), Vec::from_iter(fences), "{nodes}");
+    }
+}
+
+#[test]
+fn who_has_joined_others_without_a_majority_leaves_before_anything_starts() {
+    let cluster = cluster("nodes_at_once = 3\nresource = [{ name = \"server\", run = \"x\" }]");
+    let now = Duration::from_secs(5);
+    for (is_member, expected) in [(true, Action::Start { resource: 0 }), (false, Action::Release)] {
+        let mut group = planned(&cluster, now);
+        assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
+        group.claimed(now, 7, is_member);
+        assert_eq!(actions(&mut group), [expected]);
+    }
+}
+
+#[test]
+fn the_latest_word_of_an_operator_reaches_everybody_in_any_order() {
+    let (mut a, mut b) = (Wishes::default(), Wishes::default());
+    a.set_place("g", Place::On(1), node(1));
+    b.set_place("g", Place::On(2), node(2));
+    b.pardon("g");
+    b.set_drained(node(3), true, node(2));
+    let mut both = a.clone();
+    assert!(both.merge(&b) && !both.merge(&a) && !both.merge(&b));
+    assert!(a.merge(&b) && !b.merge(&a));
+    assert_eq!(a, both);
+    assert_eq!((a.place("g"), a.pardons("g"), a.drained(node(3))), (Place::On(2), 1, true));
+    // Said later, by the node that would lose a tie.
+    a.set_place("g", Place::Nowhere, node(1));
+    assert!(b.merge(&a));
+    assert_eq!(b.place("g"), Place::Nowhere);
+}
+
+#[test]
+fn what_the_majority_was_told_counts_more_than_what_a_node_heard_while_it_was_cut_off() {
+    let [before, after] = [7, 8].map(|round| (round << 12) | 1);
+    let mut others = Wishes::default();
+    others.set_place("g", Place::On(1), Voice { node: node(1), view: before });
+    let mut cut_off = others.clone();
+    for place in [Place::On(3), Place::On(2), Place::Anywhere] {
+        cut_off.set_place("g", place, Voice { node: node(3), view: before });
+    }
+    others.set_place("g", Place::Nowhere, Voice { node: node(1), view: after });
+    assert!(!others.merge(&cut_off) && cut_off.merge(&others));
+    assert_eq!(cut_off.place("g"), Place::Nowhere);
+    // Rounds begin again when all nodes have lost what they knew of them.
+    cut_off.set_place("g", Place::On(2), Voice { node: node(3), view: 1 });
+    assert!(others.merge(&cut_off));
+}
+
+#[test]
+fn orders_for_groups_and_nodes_that_are_no_more_are_forgotten() {
+    let (mut wishes, mut kept) = (Wishes::default(), Wishes::default());
+    for (group, number) in [("g", 3), ("removed", 9)] {
+        wishes.set_place(group, Place::Nowhere, node(1));
+        wishes.pardon(group);
+        wishes.set_drained(node(number), true, node(1));
+        if group == "g" {
+            kept = wishes.clone();
+        }
+    }
+    wishes.prune(&cluster(""));
+    assert_eq!(wishes, kept);
+}
+
+#[test]
+fn a_group_that_keeps_failing_is_left_alone_for_longer_each_time() {
+    let cluster = cluster("restarts = 2\nretry_after = \"10s\"");
+    let group = &cluster.groups[0];
+    let mut failures = Failures::default();
+    let mut now = Duration::from_secs(100);
+    for expected in [10, 20, 40] {
+        assert_eq!(failures.record(now, group), Verdict::Restart(now), "the first restart is immediate");
+        let Verdict::Restart(later) = failures.record(now, group) else { panic!("two restarts") };
+        assert!(later > now);
+        assert_eq!(failures.record(now, group), Verdict::GiveUp(now + Duration::from_secs(expected)));
+        assert!(failures.banned(now + Duration::from_secs(expected - 1)));
+        now += Duration::from_secs(expected);
+        assert!(!failures.banned(now));
+    }
+    // Failures that lie far apart are no reason to give up, and a good time makes up for the past.
+    for _ in 0..10 {
+        now += group.restart_window;
+        assert_eq!(failures.record(now, group), Verdict::Restart(now));
+    }
+    failures.online_since(now, now + group.restart_window, group);
+    now += group.restart_window * 2;
+    failures.record(now, group);
+    failures.record(now, group);
+    assert_eq!(failures.record(now, group), Verdict::GiveUp(now + Duration::from_secs(10)));
+}
+
+#[test]
+fn the_longest_report_that_a_configuration_allows_fits_what_membership_carries() {
+    let held = Some(Held { key: u64::MAX, disk: u32::MAX });
+    let share = Share {
+        phase: Phase::Starting,
+        fitness: Fitness::Failed,
+        epoch: Some(u32::MAX),
+        wants: held,
+        disowns: held,
+        resources: vec![ResourceState::Running; crate::limits::RESOURCES_MAX],
+        through: Some(4095),
+        trouble: None,
+    };
+    let mut report = Report { cgroups: true, config: u32::MAX, ..Report::default() };
+    for number in 0..crate::limits::GROUPS_MAX {
+        let name = format!("{number:064}");
+        report.wishes.set_place(&name, Place::On(4095), node(4095));
+        report.wishes.pardon(&name);
+        report.groups.insert(name, share.clone());
+    }
+    for number in (1..=4095).rev().take(crate::limits::NODES_MAX) {
+        report.wishes.set_drained(node(number), false, node(4095));
+        let isid = Isid([0xff; 6]);
+        let name = "iqn.2026-11.org.example:node".parse().unwrap();
+        report.wishes.set_origin(node(number), Origin::of(&InitiatorPort { name, isid }));
+    }
+    let bytes = report.bytes();
+    // The versions of orders, and how often they were forgiven, grow by a digit now and then.
+    let orders = 2 * (crate::limits::GROUPS_MAX + crate::limits::NODES_MAX);
+    let longest = bytes.len() + 9 * orders;
+    assert!(longest <= crate::limits::PEER_STATE_LEN_MAX, "{longest} bytes");
+    assert_eq!(Report::of(&bytes), Some(report));
+    assert_eq!(Report::of(b"{\"s\":\"q\"}"), None);
+}
+
+fn actions(group: &mut Group) -> Vec<Action> {
+    std::iter::from_fn(|| group.poll_action()).collect()
+}
+
+#[test]
+fn resources_come_after_what_they_need_and_go_before_it() {
+    let cluster = cluster(
+        r#"resource = [
+            { name = "server", run = "x", after = ["files", "address"] },
+            { name = "address", start = "x" },
+            { name = "files", start = "x" },
+        ]"#,
+    );
+    let names: Vec<_> = cluster.groups[0].resources.iter().map(|resource| resource.name.as_str()).collect();
+    assert_eq!(names, ["address", "files", "server"]);
+    let now = Duration::from_secs(5);
+    let mut group = planned(&cluster, now);
+    assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
+    group.claimed(now, 7, true);
+    assert_eq!(actions(&mut group), [Action::Start { resource: 0 }, Action::Start { resource: 1 }]);
+    group.started(now, 1, Ok(()));
+    assert_eq!(actions(&mut group), []);
+    group.started(now, 0, Ok(()));
+    assert_eq!(actions(&mut group), [Action::Start { resource: 2 }]);
+    group.started(now, 2, Ok(()));
+    assert_eq!(group.share(now).phase, Phase::Online);
+
+    // What one needs fails: it goes first, and both come again.
+    group.broke(now, 1, "gone");
+    assert_eq!(actions(&mut group), [Action::Stop { resource: 2 }]);
+    group.stopped(now, 2, Ok(()));
+    assert_eq!(actions(&mut group), [Action::Stop { resource: 1 }]);
+    group.stopped(now, 1, Ok(()));
+    assert_eq!(actions(&mut group), [Action::Start { resource: 1 }]);
+    group.started(now, 1, Ok(()));
+    assert_eq!(actions(&mut group), [Action::Start { resource: 2 }]);
+
+    // Down before the last has come: its start is stopped too.
+    let mut drained = situation("...");
+    drained.wishes.set_drained(node(1), true, node(1));
+    group.plan(now, &drained);
+    assert_eq!(actions(&mut group), [Action::Stop { resource: 2 }]);
+    group.started(now, 2, Ok(()));
+    group.stopped(now, 2, Ok(()));
+    assert_eq!(actions(&mut group), [Action::Stop { resource: 0 }, Action::Stop { resource: 1 }]);
+    group.stopped(now, 0, Ok(()));
+    group.stopped(now, 1, Err("it hangs".into()));
+    assert_eq!(actions(&mut group), [Action::Kill { again: false }]);
+    group.killed(now);
+    assert_eq!(actions(&mut group), [Action::Release]);
+    group.released(now, "");
+    assert!(group.is_away());
+}
+
+#[test]
+fn what_starts_is_stopped_when_what_it_needs_has_failed() {
+    let cluster = cluster(
+        r#"resource = [{ name = "files", start = "x" }, { name = "server", run = "x", after = ["files"] }]"#,
+    );
+    let now = Duration::from_secs(5);
+    let mut group = planned(&cluster, now);
+    group.claimed(now, 7, true);
+    group.started(now, 0, Ok(()));
+    actions(&mut group);
+    group.broke(now, 0, "gone");
+    assert_eq!(actions(&mut group), [Action::Stop { resource: 1 }]);
+    // It failed for want of the other one, which counts already.
+    group.started(now, 1, Err("there are no files".into()));
+    group.stopped(now, 1, Ok(()));
+    assert_eq!(actions(&mut group), [Action::Stop { resource: 0 }]);
+    group.stopped(now, 0, Ok(()));
+    assert_eq!(actions(&mut group), [Action::Start { resource: 0 }]);
+}
+
+/// A group whose resource could not be stopped: it is killed, and starts again then.
+fn killed_to_start_again(now: Duration) -> Group {
+    let cluster = cluster(r#"resource = [{ name = "r", start = "true", stop = "false" }]"#);
+    let mut group = planned(&cluster, now);
+    group.claimed(now, 1, true);
+    group.started(now, 0, Ok(()));
+    group.broke(now, 0, "it hangs");
+    group.stopped(now, 0, Err("it hangs".into()));
+    assert_eq!(actions(&mut group).last(), Some(&Action::Kill { again: true }));
+    group
+}
+
+#[test]
+fn a_group_whose_kill_waits_for_a_lun_out_of_reach_goes_to_another_node() {
+    let now = Duration::from_secs(5);
+    let mut group = killed_to_start_again(now);
+    group.suspended();
+    group.plan(now, &situation("o.."));
+    assert_eq!(actions(&mut group), []);
+    group.plan(now + group.spec().path_wait, &situation("o.."));
+    assert_eq!(actions(&mut group), [Action::Kill { again: false }]);
+}
+
+#[test]
+fn a_group_that_is_stopped_while_it_is_killed_does_not_start_again() {
+    let now = Duration::from_secs(5);
+    let mut group = killed_to_start_again(now);
+    let mut stopped = situation("o..");
+    stopped.wishes.set_place("g", Place::Nowhere, node(1));
+    group.plan(now, &stopped);
+    assert_eq!(actions(&mut group), [Action::Kill { again: false }]);
+}
+
+#[test]
+fn nothing_starts_before_what_a_guard_that_hangs_has_started_is_dead() {
+    let cluster = cluster(r#"resource = [{ name = "a", run = "x" }, { name = "b", run = "x" }]"#);
+    let now = Duration::from_secs(5);
+    let mut group = planned(&cluster, now);
+    group.claimed(now, 1, true);
+    group.started(now, 0, Ok(()));
+    actions(&mut group);
+    group.unguarded(now);
+    assert_eq!(actions(&mut group), [Action::Kill { again: true }]);
+    group.started(now, 1, Err("it was killed".into()));
+    group.confirmed(now + cluster.self_fence / 2);
+    group.plan(now + cluster.self_fence / 2, &situation("o.."));
+    assert_eq!(actions(&mut group), []);
+    group.killed(now + cluster.self_fence / 2);
+    assert_eq!(actions(&mut group), [Action::Start { resource: 0 }, Action::Start { resource: 1 }]);
+}
+
+#[test]
+fn a_claim_is_taken_from_nodes_that_are_gone_or_do_not_use_it_and_from_no_others() {
+    let cluster = cluster("");
+    let now = Duration::from_secs(5);
+    let key = |number, cluster| {
+        let key = crate::cluster::keys::ClaimKey {
+            cluster,
+            node: node(number),
+            kind: crate::cluster::keys::KeyKind::Exclusive,
+            epoch: 3,
+        };
+        key.key()
+    };
+    let theirs = key(2, cluster.tag);
+    let held = |key: lunkeep_common::scsi::persistent::Key| Held { key: key.0, disk: 7 };
+    let mut group = planned(&cluster, now);
+    group.refused(now, &Refusal::Held(held(theirs)));
+    assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
+    // Its node is a member and says nothing: another try later, without force.
+    group.plan(now, &situation("..."));
+    assert_eq!(actions(&mut group), []);
+    assert_eq!(group.share(now).wants, Some(held(theirs)));
+    // It says that it does not use that of another disk, and then that it does not use it.
+    for (disk, expected) in [(8, None), (7, Some(Action::Claim { over: Some(theirs) }))] {
+        let mut answered = situation("...");
+        let share = answered.members.get_mut(&node(2)).unwrap().groups.get_mut("g").unwrap();
+        share.disowns = Some(Held { disk, ..held(theirs) });
+        group.plan(now, &answered);
+        assert_eq!(actions(&mut group), Vec::from_iter(expected));
+    }
+    // It is gone.
+    group.refused(now, &Refusal::Held(held(theirs)));
+    group.plan(now, &situation(".-."));
+    assert_eq!(actions(&mut group), [Action::Claim { over: Some(theirs) }]);
+    // Somebody else's key is nobody's to take.
+    let strange = key(2, std::num::NonZeroU16::new(cluster.tag.get() ^ 1).unwrap());
+    group.refused(now, &Refusal::Held(held(strange)));
+    group.plan(now, &situation(".-."));
+    assert_eq!(actions(&mut group), []);
+    assert!(group.share(now).trouble.unwrap().contains("does not belong to this cluster"));
+}
+
+#[test]
+fn who_gets_a_lun_back_whose_target_has_lost_its_reservations_is_told_the_tag_of_the_cluster() {
+    let (cluster, now) = (cluster(""), Duration::from_secs(5));
+    let mut group = planned(&cluster, now);
+    group.refused(now, &Refusal::Forgotten);
+    let trouble = group.share(now).trouble.unwrap_or_default();
+    assert!(trouble.contains(&format!("--cluster {:x} --force", cluster.tag)), "{trouble}");
+}
+
+#[test]
+fn a_node_disowns_claims_that_it_does_not_use_unless_the_disk_may_be_that_of_another_group_of_its_own() {
+    let (cluster, now) = (cluster(""), Duration::from_secs(100));
+    let kind = crate::cluster::keys::KeyKind::Exclusive;
+    let key = crate::cluster::keys::ClaimKey { cluster: cluster.tag, node: node(2), kind, epoch: 1 }.key().0;
+    let held = Held { key, disk: 7 };
+    let mut wanted = situation("...");
+    wanted.members.get_mut(&node(1)).unwrap().groups.get_mut("g").unwrap().wants = Some(held);
+    for (in_use, disowns) in [(vec![], Some(held)), (vec![8], Some(held)), (vec![8, 7], None)] {
+        wanted.in_use = in_use.into_iter().collect();
+        let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(2));
+        group.answer(&wanted);
+        assert_eq!(group.share(now).disowns, disowns, "{:?}", wanted.in_use);
+    }
+}
+
+#[test]
+fn of_two_nodes_that_say_they_have_a_group_the_later_claim_counts() {
+    let cluster = cluster("");
+    let mut situation = situation("oo.");
+    for (number, epoch) in [(1, 3), (2, 4)] {
+        let share = situation.members.get_mut(&node(number)).unwrap().groups.get_mut("g").unwrap();
+        share.epoch = Some(epoch);
+    }
+    let status = Status::build(&cluster, node(1), Some(1), &situation, &Absent::default());
+    assert_eq!(status.groups[0].node.as_deref(), Some("b"));
+}
+
+#[test]
+fn a_resource_that_fails_because_its_claim_was_lost_is_not_to_blame() {
+    let cluster = cluster("restarts = 0\nresource = [{ name = \"server\", run = \"x\" }]");
+    let now = Duration::from_secs(5);
+    let mut group = planned(&cluster, now);
+    group.claimed(now, 7, true);
+    group.started(now, 0, Ok(()));
+    group.broke(now, 0, "a write failed");
+    assert_eq!(group.share(now).fitness, Fitness::Failed);
+    group.lost(now, "another node has taken it");
+    assert_eq!(group.share(now).fitness, Fitness::Able);
+    group.killed(now);
+    group.released(now, "");
+    actions(&mut group);
+
+    let now = now + crate::limits::CLAIM_PAUSE;
+    group.plan(now, &situation("..."));
+    group.claimed(now, 9, true);
+    assert_eq!(actions(&mut group), [Action::Claim { over: None }, Action::Start { resource: 0 }]);
+}
+
+#[test]
+fn a_claim_that_the_target_fails_is_tried_again_and_then_left_to_other_nodes() {
+    let cluster = cluster("restarts = 1");
+    let mut now = Duration::from_secs(5);
+    let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
+    group.path(Ok(()));
+    for fitness in [Fitness::Able, Fitness::Failed] {
+        group.plan(now, &situation("..."));
+        assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
+        group.refused(now, &Refusal::Failed("the medium stalls".into()));
+        assert_eq!(group.share(now).fitness, fitness);
+        now += crate::limits::CLAIM_PAUSE;
+    }
+    group.plan(now, &situation("f.."));
+    assert_eq!(actions(&mut group), []);
+}
+
+#[test]
+fn after_its_start_a_node_waits_for_those_that_are_preferred_until_they_have_been_able_once() {
+    let mut cluster = cluster("");
+    cluster.join_wait = Duration::from_secs(5);
+    let now = Duration::from_secs(5);
+    let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(2));
+    group.path(Ok(()));
+    for (nodes, expected) in
+        [("-..", None), ("p..", None), ("...", None), ("p..", Some(Action::Claim { over: None }))]
+    {
+        group.plan(now, &situation(nodes));
+        assert_eq!(actions(&mut group), Vec::from_iter(expected), "{nodes}");
+    }
+}
+
+#[test]
+fn a_group_counts_as_down_or_offline_only_if_it_is_known_to_be_on_no_node() {
+    let cluster = cluster("");
+    let share = |phase, epoch| Share { phase, epoch, ..Share::default() };
+    let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };
+    let had = report(share(Phase::Online, Some(3)));
+    let ended = Report { standing: Standing::Leaving, ..report(Share::default()) };
+    let mut told = report(Share::default());
+    told.wishes.set_place("g", Place::Nowhere, node(1));
+    let state = |absent: &mut Absent, last: &Report, situation: &Situation| {
+        absent.update(&cluster, situation, |_| Some(last));
+        Status::build(&cluster, node(1), Some(1), situation, absent).groups[0].state.clone()
+    };
+    // What node b has said before it was silent.
+    for (last, expected) in
+        [(&had, "unknown"), (&report(Share::default()), "unknown"), (&ended, "offline"), (&told, "offline")]
+    {
+        assert_eq!(state(&mut Absent::default(), last, &situation(".-.")), expected, "{last:?}");
+    }
+
+    let mut absent = Absent::default();
+    let mut succeeded = situation("o-.");
+    for (epoch, expected) in [(2, "unknown"), (4, "offline")] {
+        let group = succeeded.members.get_mut(&node(1)).unwrap().groups.get_mut("g").unwrap();
+        group.epoch = Some(epoch);
+        assert_eq!(state(&mut absent, &had, &succeeded), "online");
+        assert_eq!(state(&mut absent, &had, &situation(".-.")), expected, "after epoch {epoch}");
+    }
+    // Meanwhile it may have been in a majority.
+    state(&mut absent, &had, &Situation { quorate: false, ..situation(".--") });
+    assert_eq!(state(&mut absent, &had, &situation(".-.")), "unknown");
+
+    let mut ordered = situation("...");
+    ordered.wishes = told.wishes.clone();
+    assert_eq!(state(&mut absent, &had, &ordered), "unknown", "nobody has heard it yet");
+    ordered.members.values_mut().for_each(|report| report.wishes = told.wishes.clone());
+    assert_eq!(state(&mut absent, &had, &ordered), "down");
+}
+
+#[test]
+fn superseded_report_is_not_shown_as_online() {
+    let cluster = cluster("");
+    let with_epochs = |nodes, epochs: [Option<u32>; 3]| {
+        let mut situation = situation(nodes);
+        for (id, report) in &mut situation.members {
+            report.groups.get_mut("g").unwrap().epoch = epochs[usize::from(id.number()) - 1];
+        }
+        situation
+    };
+    let stale = with_epochs("o..", [Some(2), None, None]);
+    let mut absent = Absent::default();
+    let mut state = |situation: &Situation| {
+        absent.update(&cluster, situation, |id| stale.members.get(&id));
+        Status::build(&cluster, node(3), Some(1), situation, &absent).groups.remove(0).state
+    };
+    assert_eq!(state(&stale), "online");
+    assert_eq!(state(&with_epochs("-o.", [None, Some(3), None])), "online");
+    // Node a is a member again, but its report is still the one from before the takeover.
+    assert_eq!(state(&stale), "unknown");
+    assert_eq!(state(&with_epochs("o..", [Some(4), None, None])), "online");
+}

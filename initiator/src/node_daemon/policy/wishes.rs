@@ -1,0 +1,272 @@
+//! The state that every node stores and gossips: operators' commands, the nodes' initiator ports, and blocks
+//! after failed stops. Of two versions of an entry the later wins. Earlier releases ignore unknown fields.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::keys::{NodeId, Origin};
+use crate::cluster::membership::round;
+use crate::limits::{FORMER_ORIGINS_MAX, NODES_MAX};
+use crate::node_daemon::settings::ClusterSettings;
+
+/// Where a group is to be.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Place {
+    /// Where the configuration and the nodes' state put it.
+    #[default]
+    #[serde(rename = "a")]
+    Anywhere,
+    /// On this node for as long as that is able.
+    #[serde(rename = "o")]
+    On(u16),
+    /// Nowhere: it is to be down.
+    #[serde(rename = "n")]
+    Nowhere,
+}
+
+/// Whether a node's failed stop keeps a group off the other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Block {
+    #[serde(rename = "c")]
+    Cleared,
+    /// An operator has lifted it. The node gives up on the stop, and then clears the entry.
+    #[serde(rename = "w")]
+    Waived,
+    #[serde(rename = "a")]
+    Active,
+}
+
+/// Who says a word.
+#[derive(Clone, Copy, Debug)]
+pub struct Voice {
+    /// The node.
+    pub node: NodeId,
+    /// Epoch of the view that it has; 0 without one.
+    pub view: u64,
+}
+
+impl From<NodeId> for Voice {
+    fn from(node: NodeId) -> Self {
+        Self { node, view: 0 }
+    }
+}
+
+impl Voice {
+    /// The least version that its words get.
+    ///
+    /// A node that is being cut off does not know it for a moment, and takes orders that the others never hear. When it is back, what was said in the views
+    /// that they have had since is to count more, though they did not know how often it has spoken. So there is room for that between the views.
+    fn least_version(self) -> u32 {
+        u32::try_from(round(self.view))
+            .map_or(u32::MAX / 2, |round| round.saturating_mul(1024).min(u32::MAX / 2))
+    }
+}
+
+/// A word and when it was said: of two, the one with the higher version counts, then that of the higher node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Said<T> {
+    #[serde(rename = "v")]
+    version: u32,
+    #[serde(rename = "b")]
+    by: u16,
+    #[serde(rename = "t")]
+    what: T,
+}
+
+/// All wishes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Wishes {
+    #[serde(rename = "p", skip_serializing_if = "BTreeMap::is_empty")]
+    places: BTreeMap<String, Said<Place>>,
+    #[serde(rename = "d", skip_serializing_if = "BTreeMap::is_empty")]
+    drained: BTreeMap<u16, Said<bool>>,
+    /// How often the failures of a group were forgiven.
+    #[serde(rename = "r", skip_serializing_if = "BTreeMap::is_empty")]
+    pardons: BTreeMap<String, u32>,
+    /// From where each node claims LUNs.
+    #[serde(rename = "o", skip_serializing_if = "BTreeMap::is_empty")]
+    origins: BTreeMap<u16, Said<Origin>>,
+    /// By group and node.
+    #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
+    blocks: BTreeMap<String, BTreeMap<u16, Said<Block>>>,
+    /// The origins that nodes had before they were reinstalled, with their versions.
+    #[serde(rename = "f", skip_serializing_if = "BTreeMap::is_empty")]
+    former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
+}
+
+impl Wishes {
+    /// Where a group is to be.
+    #[must_use]
+    pub fn place(&self, group: &str) -> Place {
+        self.places.get(group).map_or(Place::Anywhere, |said| said.what)
+    }
+
+    /// Whether a node is to run nothing.
+    #[must_use]
+    pub fn drained(&self, node: NodeId) -> bool {
+        self.drained.get(&node.number()).is_some_and(|said| said.what)
+    }
+
+    /// How often the failures of a group were forgiven.
+    #[must_use]
+    pub fn pardons(&self, group: &str) -> u32 {
+        self.pardons.get(group).copied().unwrap_or(0)
+    }
+
+    /// From where the nodes claim LUNs, as far as they have told it.
+    pub fn origins(&self) -> impl Iterator<Item = (NodeId, Origin)> {
+        self.origins.iter().filter_map(|(node, said)| Some((NodeId::new(*node)?, said.what)))
+    }
+
+    /// The origins that nodes had before they were reinstalled. LUNs may still be claimed from them.
+    pub(crate) fn former_origins(&self) -> impl Iterator<Item = (NodeId, Origin)> {
+        let nodes = self.former_origins.iter().filter_map(|(node, all)| Some((NodeId::new(*node)?, all)));
+        nodes.flat_map(|(node, all)| all.iter().map(move |&(_, origin)| (node, origin)))
+    }
+
+    /// Drops the former origins, to shorten a report.
+    pub(super) fn clear_former_origins(&mut self) {
+        self.former_origins.clear();
+    }
+
+    /// Records this node's own origin.
+    pub fn set_origin(&mut self, node: NodeId, origin: Origin) {
+        let before = self.origins.get(&node.number()).copied();
+        if before.is_none_or(|said| said.what != origin) {
+            say(&mut self.origins, node.number(), origin, node.into());
+            self.add_former_origins(node.number(), before.map(|said| (said.version, said.what)));
+        }
+    }
+
+    /// Keeps the node's latest origins other than the current one. Returns whether they have changed.
+    fn add_former_origins(&mut self, node: u16, more: impl IntoIterator<Item = (u32, Origin)>) -> bool {
+        let before = self.former_origins.remove(&node).unwrap_or_default();
+        let all: BTreeSet<_> = before.iter().copied().chain(more).collect();
+        let mut seen: BTreeSet<_> = self.origins.get(&node).map(|said| said.what).into_iter().collect();
+        let distinct = all.into_iter().rev().filter(|(_, origin)| seen.insert(*origin));
+        let after: BTreeSet<_> = distinct.take(FORMER_ORIGINS_MAX).collect();
+        let changed = after != before;
+        self.former_origins.extend((!after.is_empty()).then_some((node, after)));
+        changed
+    }
+
+    fn merge_origins(&mut self, other: &Self) -> bool {
+        let mut changed = false;
+        for (&node, &theirs) in &other.origins {
+            let ours = self.origins.get(&node).copied();
+            changed |= ours < Some(theirs);
+            self.origins.insert(node, ours.map_or(theirs, |ours| ours.max(theirs)));
+            let both = ours.into_iter().chain([theirs]).map(|said| (said.version, said.what));
+            let former = other.former_origins.get(&node).into_iter().flatten().copied();
+            changed |= self.add_former_origins(node, both.chain(former));
+        }
+        changed
+    }
+
+    /// A word of an operator, or of the node `by`.
+    pub fn set_place(&mut self, group: &str, place: Place, by: impl Into<Voice>) {
+        say(&mut self.places, group.to_owned(), place, by.into());
+    }
+
+    /// See [`Wishes::set_place`].
+    pub fn set_drained(&mut self, node: NodeId, drained: bool, by: impl Into<Voice>) {
+        say(&mut self.drained, node.number(), drained, by.into());
+    }
+
+    /// Forgives the failures of a group on all nodes.
+    pub fn pardon(&mut self, group: &str) {
+        let count = self.pardons.entry(group.to_owned()).or_default();
+        *count = count.saturating_add(1);
+    }
+
+    pub(crate) fn block(&self, group: &str, node: NodeId) -> Block {
+        self.block_entry(group, node).map_or(Block::Cleared, |entry| entry.what)
+    }
+
+    fn block_entry(&self, group: &str, node: NodeId) -> Option<&Said<Block>> {
+        self.blocks.get(group)?.get(&node.number())
+    }
+
+    /// The nodes that block the group.
+    pub(crate) fn blockers(&self, group: &str) -> impl Iterator<Item = NodeId> {
+        let entries = self.blocks.get(group).into_iter().flatten();
+        entries.filter(|(_, entry)| entry.what == Block::Active).filter_map(|(node, _)| NodeId::new(*node))
+    }
+
+    /// Returns whether the entry has changed. The version rises by only one, so that an operator's waiver cannot
+    /// override a later block.
+    pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
+        let differs = self.block(group, node) != block;
+        if differs {
+            say(self.blocks.entry(group.to_owned()).or_default(), node.number(), block, by.into());
+        }
+        differs
+    }
+
+    /// Whether `other` has caught up with all block entries of `node`.
+    pub(crate) fn blocks_known_to(&self, other: &Self, node: NodeId) -> bool {
+        self.blocks.keys().all(|group| other.block_entry(group, node) >= self.block_entry(group, node))
+    }
+
+    /// Drops the cleared blocks of all nodes but `me`, to shorten a report. Each node still spreads its own.
+    pub(crate) fn drop_cleared_blocks(&mut self, me: NodeId) {
+        self.blocks.retain(|_, entries| {
+            entries.retain(|node, entry| *node == me.number() || entry.what != Block::Cleared);
+            !entries.is_empty()
+        });
+    }
+
+    /// Whether both have the same last word about a group on a node.
+    #[must_use]
+    pub fn agrees(&self, other: &Self, group: &str, node: NodeId) -> bool {
+        let drained = |wishes: &Self| wishes.drained.get(&node.number()).copied();
+        self.places.get(group) == other.places.get(group) && drained(self) == drained(other)
+    }
+
+    /// Takes over what `other` knows better, and says whether there was anything.
+    pub fn merge(&mut self, other: &Self) -> bool {
+        let mut changed = later(&mut self.places, &other.places);
+        changed |= later(&mut self.drained, &other.drained);
+        for (group, entries) in &other.blocks {
+            changed |= later(self.blocks.entry(group.clone()).or_default(), entries);
+        }
+        changed |= self.merge_origins(other);
+        changed | later(&mut self.pardons, &other.pardons)
+    }
+
+    /// Drops what is about groups and nodes that the configuration does not have (any more).
+    pub(crate) fn prune(&mut self, cluster: &ClusterSettings) {
+        self.places.retain(|group, _| cluster.group(group).is_some());
+        self.pardons.retain(|group, _| cluster.group(group).is_some());
+        self.blocks.retain(|group, entries| {
+            let allowed = cluster.group(group).map_or(&[][..], |group| &group.nodes);
+            entries.retain(|node, _| allowed.iter().any(|id| id.number() == *node));
+            !entries.is_empty()
+        });
+        let known = |node: &u16| NodeId::new(*node).is_some_and(|node| cluster.nodes.contains_key(&node));
+        self.drained.retain(|node, _| known(node));
+        // A node that was removed may still hold a LUN: it is dead, or its group would have moved.
+        if self.origins.len() > NODES_MAX {
+            self.origins.retain(|node, _| known(node));
+            self.former_origins.retain(|node, _| known(node));
+        }
+    }
+}
+
+fn say<K: Ord, T>(map: &mut BTreeMap<K, Said<T>>, key: K, what: T, by: Voice) {
+    let next = map.get(&key).map_or(0, |said| said.version).saturating_add(1);
+    map.insert(key, Said { version: next.max(by.least_version()), by: by.node.number(), what });
+}
+
+fn later<K: Ord + Clone, T: Ord + Clone>(ours: &mut BTreeMap<K, T>, theirs: &BTreeMap<K, T>) -> bool {
+    let mut changed = false;
+    for (key, value) in theirs {
+        if ours.get(key).is_none_or(|known| known < value) {
+            ours.insert(key.clone(), value.clone());
+            changed = true;
+        }
+    }
+    changed
+}

@@ -1,0 +1,253 @@
+//! The validated configuration of a cluster, with defaults filled in and paths resolved.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use lunkeep_common::name::IscsiName;
+use lunkeep_common::text::TargetAddress;
+
+use crate::cluster::keys::NodeId;
+use crate::iscsi::engine::url::Url;
+use crate::limits::AGENT_TIMEOUT_MIN;
+use crate::node_daemon::agent::{Agent, Operation, Timeouts};
+use crate::node_daemon::guard::Launch;
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Further portals of each target, besides those in the URLs of its LUNs.
+pub type Portals = HashMap<IscsiName, Vec<TargetAddress>>;
+
+#[derive(Clone, Debug)]
+pub(crate) struct ClusterSettings {
+    pub(crate) name: String,
+    /// Prefix of the cluster's reservation keys.
+    pub(crate) tag: NonZeroU16,
+    /// Parent of the nodes' state directories; `None` selects the user's default.
+    pub(crate) state: Option<PathBuf>,
+    pub(crate) heartbeat: Duration,
+    /// Heartbeats that may be missed.
+    pub(crate) misses: u32,
+    /// Time without a lease after which resources are killed.
+    pub(crate) self_fence: Duration,
+    /// How long a newly started node waits for preferred nodes.
+    pub(crate) join_wait: Duration,
+    pub(crate) secret_file: Option<PathBuf>,
+    pub(crate) portals: Portals,
+    /// The watchdog device.
+    pub(crate) watchdog: Option<PathBuf>,
+    /// Bytes of unflushed writes that each exclusive claim keeps.
+    pub(crate) replay_buffer: u64,
+    pub(crate) nodes: BTreeMap<NodeId, NodeSettings>,
+    /// LUNs that break ties.
+    pub(crate) coordinators: Vec<LunSettings>,
+    /// In the order of the file.
+    pub(crate) groups: Vec<GroupSettings>,
+}
+
+impl ClusterSettings {
+    pub(crate) fn node(&self, name: &str) -> Option<NodeId> {
+        self.nodes.iter().find(|(_, node)| node.name == name).map(|(id, _)| *id)
+    }
+
+    /// The node's name, or `node N` if it is not configured.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        self.nodes.get(&node).map_or_else(|| format!("node {node}"), |node| node.name.clone())
+    }
+
+    pub(crate) fn group(&self, name: &str) -> Option<&GroupSettings> {
+        self.groups.iter().find(|group| group.name == name)
+    }
+
+    /// The listen address of the node's metrics.
+    pub(crate) fn metrics(&self, node: NodeId) -> Option<SocketAddr> {
+        self.nodes.get(&node)?.metrics
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct NodeSettings {
+    pub(crate) name: String,
+    /// One for each network.
+    pub(crate) addresses: Vec<SocketAddr>,
+    pub(crate) votes: u16,
+    /// `None` selects the generated name in the state directory.
+    pub(crate) initiator: Option<IscsiName>,
+    pub(crate) metrics: Option<SocketAddr>,
+}
+
+/// LUNs and resources that move together.
+#[derive(Clone, Debug)]
+pub(crate) struct GroupSettings {
+    pub(crate) name: String,
+    /// The allowed nodes, in order of preference.
+    pub(crate) nodes: Vec<NodeId>,
+    /// With more than one, the nodes share the LUNs.
+    pub(crate) nodes_at_once: u32,
+    pub(crate) failback: Failback,
+    pub(crate) isolated: Isolated,
+    /// Failures within `restart_window` that are retried on the same node.
+    pub(crate) restarts: u32,
+    pub(crate) restart_window: Duration,
+    /// Initial delay before a retry on a node that has given the group up.
+    pub(crate) retry_after: Duration,
+    /// How long the owner may lack a path to a LUN while another node has one.
+    pub(crate) path_wait: Duration,
+    pub(crate) path_lost: PathLost,
+    /// Claimed in this order; the owner of the first takes the others.
+    pub(crate) luns: Vec<LunSettings>,
+    /// Each comes after its dependencies.
+    pub(crate) resources: Vec<ResourceSettings>,
+}
+
+impl GroupSettings {
+    pub(crate) const fn is_shared(&self) -> bool {
+        self.nodes_at_once > 1
+    }
+}
+
+/// When a group returns to a preferred node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failback {
+    /// The group stays where it is.
+    Never,
+    /// After that node has been eligible for this long.
+    After(Duration),
+}
+
+/// What a node without quorum does with a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Isolated {
+    /// Keeps it running while the target confirms the claim.
+    Run,
+    /// Stops it. The successor waits until that must have happened.
+    Stop,
+}
+
+/// What happens to a group whose owner has lost its path to a LUN while another node has one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathLost {
+    /// The group moves to that node.
+    Move,
+    /// I/O goes through that node; the group moves only if that fails.
+    Redirect,
+}
+
+/// A LUN of a group, or a coordinator.
+#[derive(Clone, Debug)]
+pub(crate) struct LunSettings {
+    pub(crate) name: String,
+    pub(crate) url: Url,
+    /// Holds the CHAP secret of the URL's user.
+    pub(crate) secret_file: Option<PathBuf>,
+}
+
+impl LunSettings {
+    /// The suffix of the LUN's environment variables.
+    pub(crate) fn variable(&self) -> String {
+        let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+        self.name.chars().map(plain).collect()
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct ResourceSettings {
+    pub(crate) name: String,
+    pub(crate) agent: Agent,
+    pub(crate) start: Start,
+    /// Without it, a process gets SIGTERM.
+    pub(crate) stop: Option<Vec<String>>,
+    pub(crate) monitor: Option<Vec<String>>,
+    /// Indices of its dependencies in [`GroupSettings::resources`], all lower than its own.
+    pub(crate) after: Vec<usize>,
+    pub(crate) needs_quorum: bool,
+    pub(crate) user: Option<String>,
+    pub(crate) directory: Option<PathBuf>,
+    /// `env`, and the variables of an OCF agent.
+    pub(crate) environment: Vec<(String, String)>,
+    /// As configured. [`ResourceSettings::timeout`] applies the defaults.
+    pub(crate) start_timeout: Option<Duration>,
+    pub(crate) stop_timeout: Option<Duration>,
+    /// From the metadata of an OCF agent. The daemon fills it in as it starts.
+    pub(crate) advertised: Timeouts,
+    /// Time between two calls of `monitor`.
+    pub(crate) interval: Duration,
+    pub(crate) on_stop_failure: StopFailure,
+}
+
+/// What happens to the group when a resource cannot be stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StopFailure {
+    /// No other node starts it.
+    Block,
+    /// Another node starts it, although the resource may still be active.
+    Move,
+}
+
+impl ResourceSettings {
+    /// A resource with plain commands and default settings.
+    pub(crate) const fn new(name: String, start: Start) -> Self {
+        Self {
+            name,
+            agent: Agent::Commands,
+            start,
+            stop: None,
+            monitor: None,
+            after: Vec::new(),
+            needs_quorum: false,
+            user: None,
+            directory: None,
+            environment: Vec::new(),
+            start_timeout: None,
+            stop_timeout: None,
+            advertised: Timeouts::NONE,
+            interval: Duration::from_secs(10),
+            on_stop_failure: StopFailure::Block,
+        }
+    }
+
+    /// An agent advertises the least time that it needs, so its figures only ever raise the defaults.
+    pub(crate) fn timeout(&self, operation: Operation) -> Duration {
+        match operation {
+            Operation::Run | Operation::Start => {
+                self.start_timeout.unwrap_or(START_TIMEOUT.max(self.advertised.start))
+            }
+            Operation::Stop => self.stop_timeout.unwrap_or(STOP_TIMEOUT.max(self.advertised.stop)),
+            _ if self.agent == Agent::Commands => self.interval,
+            // Agents are slow shell scripts, so a short interval must not make them fail.
+            _ => self.interval.max(AGENT_TIMEOUT_MIN).max(self.advertised.monitor),
+        }
+    }
+
+    /// Prepares `command` as an operation of the resource. `group` is the environment of the whole group.
+    pub(crate) fn launch(
+        &self,
+        operation: Operation,
+        command: &[String],
+        group: &[(String, String)],
+    ) -> Launch {
+        let interval = if operation == Operation::Monitor { self.interval } else { Duration::ZERO };
+        let mut environment = group.to_vec();
+        environment.push(("LUNKEEP_RESOURCE".into(), self.name.clone()));
+        environment.extend(self.agent.variables(self.timeout(operation), interval));
+        environment.extend(self.environment.iter().cloned());
+        Launch {
+            words: command.to_vec(),
+            environment,
+            user: self.user.clone(),
+            directory: self.directory.clone(),
+        }
+    }
+}
+
+/// How a resource is started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// A long-running process, whose exit is a failure.
+    Process(Vec<String>),
+    /// A command that exits with 0 once the resource is up.
+    Command(Vec<String>),
+}

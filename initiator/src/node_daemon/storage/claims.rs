@@ -1,0 +1,158 @@
+//! Claims on the LUNs of a group, and fences where they are shared.
+
+use std::time::Duration;
+
+use lunkeep_common::scsi::persistent::Key;
+use tokio::time::timeout;
+
+use super::{StorageEvent, Task};
+use crate::cluster::claim::Failure;
+use crate::cluster::claim::driver::{ClaimError, Claimed, Step};
+use crate::cluster::keys::{ClaimKey, Departure, Evidence, NodeId};
+use crate::cluster::redirect::Refusal as Interrupted;
+use crate::limits::{CLAIM_LIMIT, CONTINUE_TRIES, PARK_LIMIT};
+use crate::node_daemon::policy::{Held, Refusal};
+
+impl Task {
+    pub(super) async fn claim(&mut self, over: Option<Departure>) {
+        let mut first = None;
+        for number in 0..self.units.len() {
+            let own = match first {
+                None => over.clone(),
+                // Who won the first has the right to the others.
+                Some(_) => None,
+            };
+            match self.claim_one(number, own, first.is_some()).await {
+                Ok(epoch) => first = first.or(Some(epoch)),
+                Err(refusal) => {
+                    // What was won already is left to others.
+                    self.leave().await;
+                    return self.tell(StorageEvent::Refused(refusal));
+                }
+            }
+        }
+        match self.serve() {
+            Ok(environment) => {
+                self.holds = true;
+                self.tell(StorageEvent::Claimed {
+                    epoch: first.unwrap_or(0),
+                    environment,
+                    took: self.took(),
+                });
+            }
+            Err(reason) => {
+                self.leave().await;
+                self.tell(StorageEvent::Refused(Refusal::Unfit(reason)));
+            }
+        }
+    }
+
+    async fn claim_one(
+        &mut self,
+        number: usize,
+        over: Option<Departure>,
+        entitled: bool,
+    ) -> Result<u32, Refusal> {
+        let gone = || Refusal::Unreachable("there is no session".into());
+        let unit = self.units.get_mut(number).ok_or_else(gone)?;
+        let Some(claimed) = unit.claimed.clone().filter(|_| unit.up) else {
+            return Err(Refusal::Unreachable(unit.trouble.clone()));
+        };
+        unit.suspended = false;
+        let disk = unit.disk();
+        let ours = |key| ClaimKey::of(key).is_some_and(|key| key.cluster == self.place.cluster.tag);
+        let attempt = async {
+            let result = match over {
+                Some(departure) => claimed.take_over(departure).await,
+                None => claimed.acquire().await,
+            };
+            match result {
+                Err(ClaimError::Failed(Failure::Busy { holder: Some(key) })) if entitled && ours(key) => {
+                    let reason = "this node holds the group's first LUN".to_owned();
+                    claimed.take_over(Departure::new(key, Evidence::Cluster { reason })).await
+                }
+                result => result,
+            }
+        };
+        match timeout(CLAIM_LIMIT, attempt).await {
+            Ok(Ok(epoch)) => Ok(epoch),
+            // Others only began at the same time.
+            Ok(Err(ClaimError::Failed(Failure::Busy { holder: None }))) if self.shared => Err(Refusal::Raced),
+            Ok(Err(error)) => Err(refusal(error, disk)),
+            Err(_) => {
+                // An attempt cannot be taken back; what it won is found by the next one.
+                self.open(number, Duration::ZERO);
+                Err(Refusal::Unreachable(format!("no claim within {} s", CLAIM_LIMIT.as_secs())))
+            }
+        }
+    }
+
+    /// The steps of the claims, with the time that the target took for each: `fence 1200 us`.
+    fn took(&self) -> String {
+        let mut steps: Vec<Step> = Vec::new();
+        for step in self.units.iter().filter_map(|unit| unit.claimed.as_ref()).flat_map(Claimed::steps) {
+            match steps.iter_mut().find(|known| known.what == step.what) {
+                Some(known) => known.took += step.took,
+                None => steps.push(step),
+            }
+        }
+        let steps = steps.iter().map(|Step { what, took }| format!("{what} {} us", took.as_micros()));
+        steps.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Shuts a node out of what is shared with it. Who shares a unit registers with a key of its own, and may have several.
+    pub(super) async fn fence(&mut self, node: NodeId, evidence: &Evidence) {
+        for unit in &self.units {
+            let (Some(claimed), Some(locks)) = (&unit.claimed, &unit.locks) else { continue };
+            let Ok(Ok(keys)) = timeout(PARK_LIMIT, claimed.keys()).await else {
+                return self.tell(StorageEvent::NotFenced(node));
+            };
+            let of_node = |key: &Key| {
+                ClaimKey::of(*key)
+                    .is_some_and(|known| known.node == node && known.cluster == self.place.cluster.tag)
+            };
+            for key in keys.into_iter().filter(of_node) {
+                locks.departed(Departure::new(key, evidence.clone()));
+            }
+        }
+    }
+}
+
+/// Claims a unit from the holder of `over`, and says whether anybody else had it in between.
+pub(super) async fn go_on_with(claimed: &Claimed, over: Key, reason: &str) -> Result<u32, Interrupted> {
+    let mut last = Interrupted::Unreachable(String::new());
+    for _ in 0..CONTINUE_TRIES {
+        let departure = Departure::new(over, Evidence::Cluster { reason: reason.to_owned() }).directly();
+        let error = match claimed.take_over(departure).await {
+            Ok(epoch) => return Ok(epoch),
+            Err(error) => error,
+        };
+        let holder = match &error {
+            ClaimError::Failed(Failure::Busy { holder } | Failure::LostRace { now: holder }) => *holder,
+            ClaimError::Failed(Failure::Namesake(namesake)) => Some(namesake.key),
+            _ => return Err(Interrupted::Unreachable(error.to_string())),
+        };
+        last = Interrupted::of(over, holder, error.to_string());
+        if let Interrupted::Taken(_) = last {
+            break;
+        }
+        // Its holder was just leaving it.
+    }
+    Err(last)
+}
+
+fn refusal(error: ClaimError, disk: u32) -> Refusal {
+    match error {
+        ClaimError::Failed(Failure::Busy { holder: Some(key) }) => Refusal::Held(Held { key: key.0, disk }),
+        ClaimError::Failed(failure @ Failure::Namesake(_)) => Refusal::Namesake(failure.to_string()),
+        ClaimError::Failed(Failure::InformationLost) => Refusal::Forgotten,
+        // Of the last: it was just lent to its owner, who needs it no more.
+        ClaimError::Failed(Failure::LostRace { .. }) | ClaimError::Phase(_) => Refusal::Raced,
+        ClaimError::Failed(Failure::Command { reason }) => Refusal::Failed(reason),
+        error
+        @ (ClaimError::Failed(Failure::Sessions { .. }) | ClaimError::Gone | ClaimError::Command(_)) => {
+            Refusal::Unreachable(error.to_string())
+        }
+        error => Refusal::Unfit(error.to_string()),
+    }
+}

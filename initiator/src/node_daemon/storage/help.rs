@@ -1,0 +1,182 @@
+//! Holding a unit in the stead of a node that owns it and does not reach it: the claim is this node's, and the requests are the other's.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lunkeep_common::scsi::persistent::Key;
+use tokio::sync::broadcast;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::claims::go_on_with;
+use super::{Heard, StorageEvent, Task};
+use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError};
+use crate::cluster::claim::Phase;
+use crate::cluster::claim::driver::{Claimed, Status};
+use crate::cluster::keys::{ClaimKey, NodeId};
+use crate::cluster::redirect::Refusal;
+use crate::limits::CLAIM_LIMIT;
+use crate::nbd::{Export, serve_connection};
+use crate::node_daemon::relay::{Asked, Plea, Reply, say};
+
+/// A unit that is held for another node.
+pub(super) struct Loan {
+    /// The node.
+    to: NodeId,
+    /// The claim that it asked to continue, and the one that continues it.
+    over: Key,
+    key: Key,
+    /// Tells it from later ones.
+    number: u64,
+    pub(super) end: CancellationToken,
+    pub(super) server: JoinHandle<()>,
+}
+
+impl Task {
+    pub(super) async fn help(&mut self, Asked { plea, mut stream }: Asked) {
+        let (number, result) = (plea.lun, self.stand_in(&plea).await);
+        let reply = match &result {
+            Ok((_, key)) => {
+                let quiet = self.units.get_mut(number).map(|unit| unit.quiet()).unwrap_or_default();
+                Reply::Granted { key: key.0, quiet: u64::try_from(quiet.as_millis()).unwrap_or(u64::MAX) }
+            }
+            Err(Refusal::Taken(reason)) => Reply::Taken(reason.clone()),
+            Err(Refusal::Unreachable(reason) | Refusal::Unheard(reason)) => Reply::Refused(reason.clone()),
+        };
+        let said = say(&mut stream, &reply).await;
+        let (Ok((claimed, key)), Some(to)) = (result, NodeId::new(plea.node)) else { return };
+        self.loans += 1;
+        let (loan, heard, end) = (self.loans, self.heard.clone(), CancellationToken::new());
+        let geometry = claimed.geometry();
+        let export = Export {
+            name: String::new(),
+            description: geometry.identity,
+            read_only: geometry.read_only,
+            device: Arc::new(Stead(claimed)),
+        };
+        let ends = end.clone();
+        let server = tokio::spawn(async move {
+            let over = match said {
+                Ok(()) => serve_connection(stream, &export, &ends).await.is_ok(),
+                Err(_) => false,
+            };
+            // Without a goodbye the owner may come again, and nobody else gets the unit before that is out of the question.
+            if over {
+                drop(heard.send((number, Heard::Returned(loan))));
+            }
+        });
+        if let Some(unit) = self.units.get_mut(number) {
+            unit.loan = Some(Loan { to, over: Key(plea.over), key, number: loan, end, server });
+        }
+        self.tell_loans();
+    }
+
+    /// Claims a unit in the stead of its owner. What the owner has under way there has ended when this returns.
+    async fn stand_in(&mut self, plea: &Plea) -> Result<(Claimed, Key), Refusal> {
+        let refused = |reason: &str| Refusal::Unreachable(reason.to_owned());
+        if self.holds {
+            return Err(refused("it runs the group itself"));
+        }
+        let over = Key(plea.over);
+        let last = ClaimKey::of(over).filter(|last| last.cluster == self.place.cluster.tag);
+        let last = last.ok_or_else(|| refused("the claim does not belong to this cluster"))?;
+        if let Some(again) = self.say_again(plea) {
+            return Ok(again);
+        }
+        // An earlier connection of the owner may have requests under way.
+        self.leave_unit(plea.lun).await;
+        let unit = self.units.get(plea.lun).ok_or_else(|| refused("there is no such LUN"))?;
+        let claimed = unit.claimed.clone().filter(|_| unit.up).ok_or_else(|| refused(&unit.trouble))?;
+        let attempt = go_on_with(&claimed, over, "its node cannot reach the LUN and requests redirection");
+        let epoch = match timeout(CLAIM_LIMIT, attempt).await {
+            Ok(epoch) => epoch?,
+            Err(_) => {
+                self.open(plea.lun, std::time::Duration::ZERO);
+                return Err(refused("timed out claiming the LUN"));
+            }
+        };
+        if Some(epoch) != last.epoch.checked_add(1) {
+            self.leave_unit(plea.lun).await;
+            return Err(Refusal::Taken("another node has held the LUN since".into()));
+        }
+        // What the owner was answered is in the device's cache, if anywhere.
+        match claimed.submit(Io::Flush).await {
+            Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => {}
+            Err(error) => {
+                self.leave_unit(plea.lun).await;
+                return Err(refused(&error.to_string()));
+            }
+        }
+        let key = claimed.status().borrow().key;
+        Ok((claimed, key.ok_or_else(|| refused("it has lost the claim again"))?))
+    }
+
+    /// The claim that this node has made for the same plea already, and still has. Its owner has not heard of it, or would ask to continue that one:
+    /// so nothing was sent under it.
+    fn say_again(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
+        let unit = self.units.get_mut(plea.lun)?;
+        let claimed = unit.claimed.clone()?;
+        let Status { phase, key } = *claimed.status().borrow();
+        let still = |loan: &mut Loan| loan.over == Key(plea.over) && key == Some(loan.key);
+        let loan = unit.loan.take_if(|loan| phase == Phase::Owned && still(loan))?;
+        loan.end.cancel();
+        Some((claimed, loan.key))
+    }
+
+    /// The owner needs the unit here no more.
+    pub(super) async fn returned(&mut self, number: usize, loan: u64) {
+        let this = |unit: &super::Unit| unit.loan.as_ref().is_some_and(|known| known.number == loan);
+        if self.units.get(number).is_some_and(this) {
+            self.end_loan(number).await;
+        }
+    }
+
+    pub(super) async fn end_loan(&mut self, number: usize) {
+        self.leave_unit(number).await;
+        self.tell_loans();
+    }
+
+    /// Ends all help.
+    pub(super) async fn recall(&mut self) {
+        for number in 0..self.units.len() {
+            if self.units.get(number).is_some_and(|unit| unit.loan.is_some()) {
+                self.leave_unit(number).await;
+            }
+        }
+        self.tell_loans();
+    }
+
+    fn tell_loans(&self) {
+        self.tell(StorageEvent::Lent(
+            self.units.iter().find_map(|unit| unit.loan.as_ref().map(|loan| loan.to)),
+        ));
+    }
+}
+
+/// The unit for its owner: that a reservation stands against a request means the same to it as that the claim is lost.
+struct Stead(Claimed);
+
+impl BlockDevice for Stead {
+    fn geometry(&self) -> Geometry {
+        self.0.geometry()
+    }
+
+    fn submit(&self, io: Io) -> Answer {
+        let answer = self.0.submit(io);
+        Box::pin(async move {
+            let result: Result<Bytes, IoError> = answer.await;
+            result.map_err(|error| match error.cause {
+                Cause::ReservationConflict => {
+                    let cause = Cause::ClaimLost("another node holds the LUN".into());
+                    IoError { cause, ..error }
+                }
+                _ => error,
+            })
+        })
+    }
+
+    fn events(&self) -> broadcast::Receiver<Event> {
+        self.0.events()
+    }
+}

@@ -1,0 +1,94 @@
+//! Sessions: who logs in to a LUN, and what happens to it then.
+
+use std::time::Duration;
+
+use lunkeep_common::login::ChapCredentials;
+use lunkeep_common::text::TargetAddress;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::{Heard, StorageContext};
+use crate::block::{BlockDevice, Event, Limits, LunConfig, OpenError};
+use crate::cluster::claim::Mode;
+use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig};
+use crate::iscsi::engine::state::Slot;
+use crate::iscsi::engine::{Config, chap, secret};
+use crate::iscsi::session::Timing;
+use crate::node_daemon::settings::LunSettings;
+
+/// Who logs in to a LUN, and how, by a slot of the state folder.
+///
+/// # Errors
+/// A sentence that names the target or the file.
+pub(crate) fn login_config(
+    place: &StorageContext,
+    slot: u16,
+    spec: &LunSettings,
+) -> Result<(Slot, Config), String> {
+    let url = &spec.url;
+    let at = |error: &dyn std::fmt::Display| format!("{}: {error}", url.target);
+    let slot = place.state.take_slot(Some(slot)).map_err(|error| at(&error))?;
+    let mut identity = slot.identity().clone();
+    if let Some(name) = &place.initiator {
+        identity.name = name.clone();
+    }
+    let mut engine = Config::new(identity).map_err(|error| at(&error))?;
+    if let (Some(user), Some(file)) = (&url.user, &spec.secret_file) {
+        let secret = secret::chap(file)?;
+        engine.authentication = chap(ChapCredentials { name: user.clone(), secret }, None);
+    }
+    engine.timing = Timing { silence: Duration::from_secs(1), ping: Duration::from_secs(2), ..engine.timing };
+    Ok((slot, engine))
+}
+
+pub(super) async fn open(
+    place: &StorageContext,
+    slot: u16,
+    (spec, portals): (&LunSettings, Vec<TargetAddress>),
+    (shared, identity): (bool, Option<String>),
+) -> Result<Claimed, String> {
+    let url = &spec.url;
+    let (slot, engine) = login_config(place, slot, spec)?;
+    let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
+    // How long the group waits for the target is decided elsewhere; requests wait with it.
+    let forever = Duration::from_secs(24 * 3600);
+    let limits = Limits { request: forever, path: forever, ..Limits::default() };
+    let lun = LunConfig { slot: Some(slot), portals, limits, identity, ..config };
+    let mode = if shared {
+        let incarnation = getrandom::u32().map_err(|error| format!("cannot get random bytes: {error}"))?;
+        Mode::Shared { incarnation }
+    } else {
+        Mode::Exclusive { fence_reads: true }
+    };
+    let watch = (place.cluster.self_fence / 4).min(Duration::from_secs(1));
+    let peers = Some(place.peers.clone());
+    let config =
+        ClaimedConfig { watch, peers, ..ClaimedConfig::new(lun, place.cluster.tag, place.node, mode) };
+    let options = ClaimOptions { replay_buffer: place.cluster.replay_buffer, ..ClaimOptions::default() };
+    Claimed::open_with(config, options).await.map_err(|error| {
+        let replaced = matches!(&error, ClaimError::Open(OpenError::Identity { .. }));
+        let help =
+            if replaced { "; if the disk was replaced on purpose, restart the node daemons" } else { "" };
+        format!("{}: {error}{help}", url.target)
+    })
+}
+
+/// Passes on what happens to a unit until it is dead.
+pub(super) async fn listen(number: usize, claimed: &Claimed, heard: &UnboundedSender<(usize, Heard)>) {
+    let (mut claim, mut device) = (claimed.claim_events(), claimed.events());
+    loop {
+        let event = tokio::select! {
+            event = claim.recv() => event.map(Heard::Claim),
+            event = device.recv() => event.map(Heard::Device),
+        };
+        match event {
+            Ok(event) => drop(heard.send((number, event))),
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => {
+                let reason = "its session has failed permanently".to_owned();
+                drop(heard.send((number, Heard::Device(Event::Dead { reason }))));
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Going on through another node when a unit that this node owns is out of its reach, and coming back.
+
+use std::sync::Arc;
+
+use lunkeep_common::scsi::persistent::Key;
+use tokio::time::{sleep, timeout};
+
+use super::claims::go_on_with;
+use super::{Heard, StorageEvent, Task};
+use crate::block::{BlockDevice, Cause, Io, IoError};
+use crate::cluster::claim::Phase;
+use crate::cluster::claim::driver::Claimed;
+use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
+use crate::cluster::redirect::{Action, Continued, Refusal, Way};
+use crate::limits::{HELP_PAUSE, HELP_SILENCE, PATH_LOOKS};
+use crate::node_daemon::relay::{self, Plea};
+
+impl Task {
+    /// Has `helper` hold what this node does not reach.
+    pub(super) fn redirect(&mut self, helper: NodeId) {
+        for unit in &self.units {
+            if let Some(device) = unit.device.as_ref().filter(|_| unit.suspended || !unit.up) {
+                device.redirect(helper);
+            }
+        }
+    }
+
+    /// Does what the machine of a unit wants.
+    pub(super) fn carry_out(&mut self, number: usize, action: Action) {
+        let heard = self.heard.clone();
+        let Some(unit) = self.units.get_mut(number) else { return };
+        let Some(device) = unit.device.clone() else { return };
+        match action {
+            Action::Ask { helper, over } => {
+                let cluster = &self.place.cluster;
+                let addresses =
+                    cluster.nodes.get(&helper).map(|node| node.addresses.clone()).unwrap_or_default();
+                let group =
+                    cluster.groups.get(self.group).map(|group| group.name.clone()).unwrap_or_default();
+                let plea = Plea { node: self.place.node.number(), group, lun: number, over: over.0 };
+                let secret = self.place.secret.clone();
+                tokio::spawn(async move {
+                    let answer = relay::ask(&addresses, &secret, &plea, device.geometry()).await;
+                    drop(heard.send((number, Heard::Answered(over, answer))));
+                });
+            }
+            Action::Claim { over } => {
+                // Which lets go of the helper.
+                unit.look_after(None);
+                // Without a path no attempt is begun, since it would wait for one: a helper can go on instead.
+                let claimed = unit.claimed.clone().filter(is_back);
+                tokio::spawn(async move {
+                    let result = match claimed {
+                        Some(claimed) => reclaim(claimed, over).await,
+                        None => Err(Refusal::Unreachable("there is no session".into())),
+                    };
+                    drop(heard.send((number, Heard::Reclaimed(over, result))));
+                });
+            }
+            // The device has let go of the helper by itself.
+            Action::Leave => {}
+        }
+    }
+
+    /// A helper has answered.
+    pub(super) fn helped(
+        &mut self,
+        number: usize,
+        over: Key,
+        answer: Result<(Continued, Arc<dyn BlockDevice>), Refusal>,
+    ) {
+        let Some(unit) = self.units.get_mut(number) else { return };
+        // The group may have come and gone since it was asked.
+        let Some(device) = unit.device.clone().filter(|device| device.claim() == over) else { return };
+        let way = answer.as_ref().ok().map(|(_, way)| Arc::clone(way));
+        let reason = match &answer {
+            Err(Refusal::Taken(reason) | Refusal::Unreachable(reason) | Refusal::Unheard(reason)) => {
+                reason.clone()
+            }
+            Ok(_) => "another node has held the LUN since".to_owned(),
+        };
+        device.asked(answer);
+        match device.way() {
+            Way::Through(helper) => {
+                unit.suspended = false;
+                self.attend(number, way);
+                self.tell_way(Some(helper));
+                self.confirm();
+            }
+            Way::Lost => self.tell(StorageEvent::Lost(reason)),
+            // Another one, which may hold it already.
+            Way::Asking(_) => {}
+            way => {
+                if way == Way::None {
+                    self.attend(number, None);
+                }
+                self.tell(StorageEvent::NotRedirected(reason));
+            }
+        }
+    }
+
+    /// What became of the claim with which this node returns.
+    pub(super) fn reclaimed(&mut self, number: usize, over: Key, result: Result<u32, Refusal>) {
+        let node = self.place.node;
+        let Some(unit) = self.units.get_mut(number) else { return };
+        let quiet = unit.quiet();
+        let Some(device) = unit.device.clone() else { return };
+        // There is none if the session was replaced meanwhile: the device has to hear that, too.
+        let claimed = unit.claimed.clone().ok_or_else(|| Refusal::Unreachable("no session".into()));
+        let key =
+            |epoch| ClaimKey::of(over).map(|last| ClaimKey { node, kind: KeyKind::Exclusive, epoch, ..last });
+        let reason = result.as_ref().err().map(|refusal| format!("{refusal:?}")).unwrap_or_default();
+        device.claimed(result.and_then(|epoch| {
+            let key = key(epoch).ok_or_else(|| Refusal::Unreachable("no key".into()))?.key();
+            let way: Arc<dyn BlockDevice> = Arc::new(claimed?);
+            Ok((Continued { key, quiet }, way))
+        }));
+        match device.way() {
+            Way::Direct => {
+                // The path may be gone again, and nobody listened.
+                let phase = unit.claimed.as_ref().map(|claimed| claimed.status().borrow().phase);
+                unit.suspended = phase != Some(Phase::Owned);
+                if unit.suspended {
+                    self.tell(StorageEvent::Suspended);
+                }
+                if self
+                    .units
+                    .iter()
+                    .all(|unit| unit.device.as_ref().is_none_or(|device| device.way() == Way::Direct))
+                {
+                    self.tell_way(None);
+                }
+                self.confirm();
+            }
+            Way::Lost => self.tell(StorageEvent::Lost(reason)),
+            _ => self.stranded(number),
+        }
+    }
+
+    /// Nothing comes from the helper any more.
+    pub(super) fn abandoned(&mut self, number: usize) {
+        let device = self.units.get(number).and_then(|unit| unit.device.clone());
+        let Some(device) = device else { return };
+        device.abandoned();
+        if device.way() == Way::None {
+            self.stranded(number);
+        }
+    }
+
+    fn tell_way(&self, through: Option<NodeId>) {
+        let first = self.units.first().and_then(|unit| unit.device.as_ref());
+        let epoch = first.and_then(|device| ClaimKey::of(device.claim())).map(|claim| claim.epoch);
+        self.tell(StorageEvent::Redirected { through, epoch });
+    }
+
+    fn stranded(&mut self, number: usize) {
+        if let Some(unit) = self.units.get_mut(number) {
+            unit.suspended = true;
+        }
+        self.attend(number, None);
+        self.tell(StorageEvent::Suspended);
+    }
+
+    /// Returns to the unit when it is in reach again, and not to one that comes and goes.
+    pub(super) fn look(&mut self, number: usize) {
+        let Some(unit) = self.units.get_mut(number) else { return };
+        unit.looks = if unit.claimed.as_ref().is_some_and(is_back) { unit.looks + 1 } else { 0 };
+        if let (PATH_LOOKS.., Some(device)) = (unit.looks, &unit.device) {
+            device.path_is_back();
+        }
+        self.confirm();
+    }
+
+    /// Looks after a unit that is not reached directly: whether its helper answers, and when to look for the path.
+    fn attend(&mut self, number: usize, way: Option<Arc<dyn BlockDevice>>) {
+        let heard = self.heard.clone();
+        let Some(unit) = self.units.get_mut(number) else { return };
+        let task = tokio::spawn(async move {
+            loop {
+                sleep(HELP_PAUSE).await;
+                let alive = match &way {
+                    Some(way) => answers(&**way).await,
+                    None => true,
+                };
+                drop(heard.send((number, if alive { Heard::Look } else { Heard::Abandoned })));
+                if !alive {
+                    return;
+                }
+            }
+        });
+        unit.looks = 0;
+        unit.look_after(Some(task.abort_handle()));
+    }
+}
+
+/// Whether a helper does what it is asked for. The target lets it only while the claim holds.
+async fn answers(way: &dyn BlockDevice) -> bool {
+    let read = way.submit(Io::Read { offset: 0, len: way.geometry().block_len.into() });
+    let gone = |error: IoError| matches!(error.cause, Cause::Lost(_) | Cause::ClaimLost(_) | Cause::Closed);
+    timeout(HELP_SILENCE, read).await.is_ok_and(|result| !result.is_err_and(gone))
+}
+
+/// The target answers again, and has said that this node's own claim is gone.
+fn is_back(claimed: &Claimed) -> bool {
+    let phase = claimed.status().borrow().phase;
+    claimed.lun().session().is_some() && matches!(phase, Phase::Idle | Phase::Lost)
+}
+
+/// Claims a unit that was held in this node's stead. What was answered to it before is on stable storage then.
+///
+/// This takes as long as the target does: an attempt cannot be taken back, and once it has won nobody can continue the claim before it any more.
+async fn reclaim(claimed: Claimed, over: Key) -> Result<u32, Refusal> {
+    let epoch = go_on_with(&claimed, over, "it was held on behalf of this node").await?;
+    match claimed.submit(Io::Flush).await {
+        // Which changes a restart has cost is known by whoever has submitted them.
+        Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => Ok(epoch),
+        Err(error) => Err(Refusal::Taken(error.to_string())),
+    }
+}
