@@ -13,9 +13,11 @@
 //!
 //! Deliberately not here: SCSI, iSCSI, retries. A provider decides per request what may be sent again.
 
+#[doc(hidden)]
 pub mod delivery;
 mod file;
 pub(crate) mod flush_queue;
+#[doc(hidden)]
 pub mod io;
 mod lun;
 pub mod multipath;
@@ -36,7 +38,9 @@ pub use lun::{Lun, LunConfig, OpenError};
 
 #[doc(hidden)]
 pub use crate::compat::block::*;
+#[doc(inline)]
 pub use delivery::{Leave, Limits, Occasion, Policy, Reaction, ReconnectLimits};
+#[doc(inline)]
 pub use io::{Cause, Event, Geometry, Io, IoError, Outcome};
 
 /// The future of a request. Dropping it asks the provider to abort the request; its buffers stay alive until that is done.

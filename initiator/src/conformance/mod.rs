@@ -27,6 +27,7 @@ mod matrix;
 mod port;
 mod report;
 mod script;
+#[doc(hidden)]
 pub mod scripts;
 #[cfg(test)]
 mod tests;

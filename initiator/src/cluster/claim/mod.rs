@@ -1,9 +1,13 @@
 //! Ownership of a LUN through persistent reservations.
 //!
-//! The items here are the state machine, which does no I/O. [`driver`] runs it on a LUN.
+//! [`Machine`] is the state machine, which does no I/O. [`Claimed`] runs it on a LUN.
 
+#[doc(hidden)]
 pub mod driver;
+#[doc(hidden)]
 pub mod machine;
 
-#[doc(no_inline)]
+#[doc(inline)]
+pub use driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig, LockArea, StandbyEvent, Status, Step};
+#[doc(inline)]
 pub use machine::*;

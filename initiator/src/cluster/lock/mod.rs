@@ -1,9 +1,13 @@
 //! Named locks on a shared LUN.
 //!
-//! The items here are the state machine, which does no I/O. [`driver`] runs it on a claimed LUN.
+//! [`Machine`] is the state machine, which does no I/O. [`Locks`] runs it on a claimed LUN.
 
+#[doc(hidden)]
 pub mod driver;
+#[doc(hidden)]
 pub mod machine;
 
-#[doc(no_inline)]
+#[doc(inline)]
+pub use driver::{AcquireError, Judge, Lock, LockLun, LockSpace, Locks, LocksConfig, Recover};
+#[doc(inline)]
 pub use machine::*;

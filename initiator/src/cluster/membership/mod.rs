@@ -1,9 +1,15 @@
 //! Cluster membership and quorum.
 //!
-//! The items here are the state machine, which does no I/O. [`driver`] runs it over UDP.
+//! [`Machine`] is the state machine, which does no I/O. [`Member`] runs it over UDP.
 
+#[doc(hidden)]
 pub mod driver;
+#[doc(hidden)]
 pub mod machine;
 
-#[doc(no_inline)]
+#[doc(inline)]
+pub use driver::{
+    CoordinatorUnit, Member, MemberConfig, MemberError, Memory, MemoryError, Snapshot, StateTooLong,
+};
+#[doc(inline)]
 pub use machine::*;

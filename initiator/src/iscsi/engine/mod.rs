@@ -27,9 +27,12 @@ mod joiner;
 mod login;
 mod pending;
 pub(crate) mod retry;
+#[doc(hidden)]
 pub mod secret;
 pub(crate) mod stable_file;
+#[doc(hidden)]
 pub mod state;
+#[doc(hidden)]
 pub mod url;
 mod wire;
 
