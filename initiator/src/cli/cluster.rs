@@ -1,4 +1,4 @@
-//! `cluster`: asks a node daemon about the cluster, and tells it what to do.
+//! `cluster`: queries a node daemon, and sends it commands.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -135,7 +135,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.json { status(&path, true, false).await } else { Ok(()) }
 }
 
-/// Returns when an order is known to be carried out.
+/// Waits until a command is in effect.
 async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), Failure> {
     let mut last = Failure { exit: Exit::Lost, message: "the node daemon stopped responding".into() };
     let (failure, when) = match timeout(Duration::from_secs(seconds), reach(path, order, &mut last)).await {
@@ -175,7 +175,7 @@ async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<
     Err(silent(path))
 }
 
-/// What is still missing until an order is known to be carried out. [`Exit::Lost`]: it may be, and nobody knows.
+/// Why a command is not yet known to be in effect. [`Exit::Lost`] means that the outcome is unknown.
 fn open(order: &AdminCommand, status: &Status) -> Option<Failure> {
     if !status.quorate {
         let message = format!("{} has lost quorum and knows only its own state", status.node);
@@ -197,7 +197,7 @@ fn open(order: &AdminCommand, status: &Status) -> Option<Failure> {
     Some(Failure { exit: Exit::Lost, message })
 }
 
-/// The group that is not yet as it was ordered.
+/// A group that is not yet in the commanded state.
 fn unsettled<'a>(order: &AdminCommand, status: &'a Status) -> Option<&'a GroupStatus> {
     let is = |name: &str, state: &str, node: Option<&str>| {
         let there = |group: &GroupStatus| node.is_none_or(|node| group.node.as_deref() == Some(node));
@@ -331,7 +331,7 @@ fn show_event(record: Entry) {
 struct Client {
     path: PathBuf,
     lines: Lines<BufReader<OwnedReadHalf>>,
-    /// A node takes its end for the wish to be told no more.
+    /// Closing it would end a watch.
     _writer: OwnedWriteHalf,
 }
 
@@ -351,7 +351,7 @@ impl Client {
         }
     }
 
-    /// An answer that is there already: a node that does not give it is stuck.
+    /// Reads a response that a healthy daemon sends at once.
     async fn prompt<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Failure> {
         let answer = timeout(2 * CONTROL_LIMIT, self.answer()).await;
         answer.unwrap_or_else(|_| Err(stuck(&self.path)))

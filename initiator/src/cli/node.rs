@@ -73,7 +73,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     tokio::spawn(async move {
         loop {
             signals.next().await;
-            // Nobody hears it when the daemon has ended.
+            // The daemon has exited.
             if end.send(()).await.is_err() {
                 return;
             }
@@ -101,7 +101,7 @@ pub(super) fn run_warden() -> Result<ExitCode, Failure> {
     Ok(Exit::Success.into())
 }
 
-/// Below which nodes have their folders, unless the configuration says where.
+/// The default parent of the nodes' state directories.
 pub(super) fn default_folder() -> Option<PathBuf> {
     let from = |variable, tail: &str| {
         let folder = std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());

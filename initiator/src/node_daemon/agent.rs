@@ -1,6 +1,7 @@
 //! The conventions that a resource's commands follow: plain commands, an OCF resource agent, or `systemctl`.
 //!
-//! OCF exit codes and variables are those of the OCF Resource Agent API; `CRM_meta_*` parameters are Pacemaker's, which many agents read.
+//! OCF exit codes and variables are those of the OCF Resource Agent API; `CRM_meta_*` parameters are
+//! Pacemaker's, which many agents read.
 
 use std::time::Duration;
 
@@ -85,8 +86,8 @@ impl Agent {
         matches!((self, code), (Self::Ocf, OCF_ERR_ARGS..=OCF_ERR_CONFIGURED))
     }
 
-    /// Whether this exit code of a probe shows that there is nothing to stop. An agent that rejects its parameters or lacks its programs has
-    /// started nothing.
+    /// Whether this exit code of a probe shows that there is nothing to stop. An agent that rejects its
+    /// parameters or lacks its programs has started nothing.
     pub(crate) const fn means_stopped(self, code: i32) -> bool {
         match self {
             Self::Ocf => {

@@ -1,7 +1,8 @@
 //! The daemon's part in stopping what a killed group has left running.
 //!
-//! A guard stops its own resources as it exits. Records that are still there afterwards, or at start-up, go to a new guard that does nothing
-//! else. So `stop` runs in one way, whether the claim, the quorum, the daemon or the guard was lost.
+//! A guard stops its own resources as it exits. Records that are still there afterwards, or at start-up, go
+//! to a new guard that does nothing else. So `stop` runs in one way, whether the claim, the quorum, the
+//! daemon or the guard was lost.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -152,7 +153,8 @@ fn conclude(directory: &Path, mut stops: Stops, abandon: &BTreeSet<String>) -> i
 fn consequence(record: &Record, is_abandoned: bool) -> Consequence {
     match (record.agent, record.is_current()) {
         _ if record.process || is_abandoned => Consequence::None,
-        // A plain `monitor` may see the service of another node, and a plain `stop` may fail for what is not there.
+        // A plain `monitor` may see the service of another node, and a plain `stop` may fail for what is not
+        // there.
         (Agent::Commands, false) => Consequence::None,
         (_, true) => Consequence::Reset,
         // The node would be reset again after every boot.
@@ -160,7 +162,8 @@ fn consequence(record: &Record, is_abandoned: bool) -> Consequence {
     }
 }
 
-/// Stops what was started for groups that this node may no longer run. Returns each group with what became of its resources.
+/// Stops what was started for groups that this node may no longer run. Returns each group with what became of
+/// its resources.
 pub(super) async fn former_groups(
     folder: &Path,
     is_current: impl Fn(&str) -> bool,

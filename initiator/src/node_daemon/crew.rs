@@ -1,4 +1,5 @@
-//! The resources of one group as processes: each is started, watched and stopped by a task of its own, all through the group's guard.
+//! Runs the resources of one group. Each has a task that starts, monitors and stops it through the group's
+//! guard.
 //!
 //! | resource | started when | fails when | stopped by |
 //! |---|---|---|---|
@@ -26,20 +27,20 @@ use super::settings::{GroupSettings, ResourceSettings, Start};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST, READY_PAUSE};
 
-/// What became of a resource.
+/// An event of a resource, by its index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// It is there, or could not be started.
+    /// Its start has finished.
     Started(usize, Result<(), String>),
-    /// It is not there any more.
+    /// It has exited, or its monitor has failed.
     Broke(usize, String),
-    /// It is gone, or could not be stopped.
+    /// Its stop has finished.
     Stopped(usize, Result<(), String>),
-    /// Everything of the group is dead.
+    /// All processes of the group are dead.
     Killed,
 }
 
-/// Where news go, with the life of the crew that they are of: those of an earlier one mean nothing any more.
+/// Carries events with the group's number and the [`Crew::life`] in which they occurred.
 pub type Teller = UnboundedSender<(usize, u32, News)>;
 
 /// The processes of one group.
@@ -59,14 +60,14 @@ pub struct Crew {
     has_records: bool,
     cleaned: (UnboundedSender<Vec<Cleaned>>, UnboundedReceiver<Vec<Cleaned>>),
     lease: Moment,
-    /// When a guard may be started for the next time.
+    /// The earliest time at which another idle guard is started.
     rests_from: Moment,
     life: u32,
-    /// Of each resource that somebody looks after.
+    /// Asks each resource's task to stop it.
     stops: HashMap<usize, CancellationToken>,
     tasks: Vec<AbortHandle>,
-    /// See [`Crew::is_hopeless`].
-    hopeless: HashMap<usize, Arc<AtomicBool>>,
+    /// See [`Crew::has_failed_permanently`].
+    permanent_failure: HashMap<usize, Arc<AtomicBool>>,
 }
 
 impl Crew {
@@ -96,16 +97,17 @@ impl Crew {
             life: 0,
             stops: HashMap::new(),
             tasks: Vec::new(),
-            hopeless: HashMap::new(),
+            permanent_failure: HashMap::new(),
         }
     }
 
-    /// Stops what has a record or is found by a probe; [`News::Killed`] follows in the next life. `environment` is for the probes.
+    /// Stops what has a record or is found by a probe; [`News::Killed`] follows in the next life.
+    /// `environment` is for the probes.
     pub(super) fn clean(&mut self, environment: &[(String, String)], abandon: BTreeSet<String>) {
         let records = (0..self.spec.resources.len())
             .filter_map(|index| cleanup::record(&self.spec, index, environment));
         let ended = self.end_with(self.cleanup(records.collect(), abandon));
-        self.tell_killed(ended);
+        self.report_killed(ended);
     }
 
     /// The outcome of a clean-up. It is there before the [`News::Killed`] that follows.
@@ -129,23 +131,24 @@ impl Crew {
         })
     }
 
-    /// Whether the agent of a resource has said, since its last start, that a retry on this node cannot succeed.
-    pub(super) fn is_hopeless(&self, resource: usize) -> bool {
-        self.hopeless.get(&resource).is_some_and(|flag| flag.load(Ordering::Relaxed))
+    /// Whether the agent of a resource has said, since its last start, that a retry on this node cannot
+    /// succeed.
+    pub(super) fn has_failed_permanently(&self, resource: usize) -> bool {
+        self.permanent_failure.get(&resource).is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 
-    /// News of other lives are old.
+    /// A generation number that each kill increments. Events of earlier generations are obsolete.
     #[must_use]
     pub const fn life(&self) -> u32 {
         self.life
     }
 
-    /// What resources find in their environment from now on.
+    /// Sets the environment of commands that start from now on.
     pub fn supply(&mut self, environment: Vec<(String, String)>) {
         self.environment = environment;
     }
 
-    /// Everything may run until then.
+    /// Extends the guard's lease.
     pub fn lease(&mut self, until: Moment) {
         self.lease = until;
         if let Some(guard) = &self.guard {
@@ -153,8 +156,8 @@ impl Crew {
         }
     }
 
-    /// Nothing of the group is here, and nothing is to start now. A guard is kept ready for the next time: the kernel takes longer to start one and to
-    /// put it into its cgroup than a target for a claim.
+    /// Keeps an idle guard ready while the group is away, because starting one and moving it into its cgroup
+    /// takes longer than a claim.
     pub fn rest(&mut self, now: Moment) {
         let until = now + GUARD_REST;
         if self.guard.is_none() && now >= self.rests_from {
@@ -165,9 +168,9 @@ impl Crew {
         }
     }
 
-    /// Has a guard ready while the claim is under way, if there was none.
+    /// Starts a guard, if there is none, in parallel with the claim.
     pub fn prepare(&mut self) {
-        // What keeps it from being there is told when a resource needs it.
+        // An error is reported when a resource needs the guard.
         drop(self.guard());
     }
 
@@ -191,11 +194,11 @@ impl Crew {
             (path, Record { boot: Some(Record::this_boot()), ..record })
         });
         self.has_records |= record.is_some();
-        let hopeless = Arc::default();
-        self.hopeless.insert(resource, Arc::clone(&hopeless));
+        let permanent_failure = Arc::default();
+        self.permanent_failure.insert(resource, Arc::clone(&permanent_failure));
         let (group, life, teller) = (self.group, self.life, self.teller.clone());
         let tell = move |news| drop(teller.send((group, life, news)));
-        let attendant = Attendant {
+        let task = ResourceTask {
             record,
             has_started: false,
             spec,
@@ -204,10 +207,10 @@ impl Crew {
             process: None,
             helper: None,
             is_starting: false,
-            hopeless,
+            permanent_failure,
         };
         self.tasks.retain(|task| !task.is_finished());
-        self.tasks.push(tokio::spawn(attendant.attend(resource, stop, tell)).abort_handle());
+        self.tasks.push(tokio::spawn(task.run(resource, stop, tell)).abort_handle());
     }
 
     /// Stops a resource, also one that is being started.
@@ -221,10 +224,10 @@ impl Crew {
     /// Kills and stops everything; [`News::Killed`] follows in the next life.
     pub fn kill(&mut self) {
         let ended = self.end();
-        self.tell_killed(ended);
+        self.report_killed(ended);
     }
 
-    fn tell_killed(&self, ended: impl Future<Output = ()> + Send + 'static) {
+    fn report_killed(&self, ended: impl Future<Output = ()> + Send + 'static) {
         let (group, life, teller) = (self.group, self.life, self.teller.clone());
         tokio::spawn(async move {
             ended.await;
@@ -232,7 +235,7 @@ impl Crew {
         });
     }
 
-    /// Kills and stops what is left; done when it is gone, and what was killed before too.
+    /// Kills and stops everything. The future completes when this and all earlier kills have finished.
     pub fn end(&mut self) -> impl Future<Output = ()> + Send + 'static {
         self.end_with(self.cleanup(Vec::new(), BTreeSet::new()).filter(|_| self.has_records))
     }
@@ -279,41 +282,41 @@ impl Crew {
         Ok(guard)
     }
 
-    /// Whether the guard does not do its work: everything should be dead by now, and it has said nothing.
+    /// Whether the guard's lease has expired without the guard exiting.
     #[must_use]
     pub fn is_stuck(&self, now: Moment) -> bool {
         self.guard.as_ref().is_some_and(|guard| guard.leased() < now)
     }
 
-    /// The guard of this life is gone by itself.
+    /// Forgets a guard that has exited by itself.
     pub fn bereaved(&mut self) {
         drop(self.end());
     }
 
     fn tell(&self, news: News) {
-        // Nobody listens at the end.
+        // The receiver is gone during shutdown.
         drop(self.teller.send((self.group, self.life, news)));
     }
 }
 
-/// Who looks after one resource.
-struct Attendant {
+/// The task of one resource.
+struct ResourceTask {
     spec: ResourceSettings,
     guard: Guard,
     environment: Vec<(String, String)>,
     record: Option<(PathBuf, Record)>,
     has_started: bool,
-    /// Of a resource that is one.
+    /// The process of a `run` resource.
     process: Option<Run>,
-    /// The command under way.
+    /// The running `start`, `stop` or `monitor` command.
     helper: Option<Run>,
-    /// It is `start`.
+    /// That command is `start`.
     is_starting: bool,
-    hopeless: Arc<AtomicBool>,
+    permanent_failure: Arc<AtomicBool>,
 }
 
-impl Attendant {
-    async fn attend(mut self, place: usize, stop: CancellationToken, tell: impl Fn(News)) {
+impl ResourceTask {
+    async fn run(mut self, place: usize, stop: CancellationToken, tell: impl Fn(News)) {
         let started = tokio::select! {
             started = self.start() => Some(started),
             () = stop.cancelled() => None,
@@ -336,10 +339,10 @@ impl Attendant {
         tell(News::Stopped(place, stopped));
     }
 
-    /// Whether a failed `stop` says nothing: `start` has failed too, and either it could not run at all, or a plain `stop` has nothing to undo
-    /// and there is no `monitor` to ask.
+    /// Whether a failed `stop` can be ignored: `start` has failed too, and either it could not run at all, or
+    /// a plain `stop` has nothing to undo and there is no `monitor` to ask.
     fn has_left_nothing(&self) -> bool {
-        let unverifiable = self.spec.monitor.is_none() || self.hopeless.load(Ordering::Relaxed);
+        let unverifiable = self.spec.monitor.is_none() || self.permanent_failure.load(Ordering::Relaxed);
         !self.has_started && !self.is_starting && matches!(self.spec.start, Start::Command(_)) && unverifiable
     }
 
@@ -361,7 +364,7 @@ impl Attendant {
             }
             Start::Process(words) => {
                 let mut process = self.launch(Operation::Run, &words);
-                // Whoever stops it need not wait until it is loaded.
+                // Stored first, so that a stop need not wait for the exec.
                 self.process = Some(process.clone());
                 process.began().await.map_err(|exit| exit.to_string())?;
                 match timeout(limit, self.ready()).await {
@@ -372,7 +375,7 @@ impl Attendant {
         }
     }
 
-    /// A process is there when its monitor says so.
+    /// Waits for the first successful `monitor` of a process.
     async fn ready(&mut self) -> Result<(), String> {
         let Some(words) = self.spec.monitor.clone() else { return Ok(()) };
         let mut process = self.process.clone();
@@ -387,7 +390,7 @@ impl Attendant {
         }
     }
 
-    /// Returns when the resource is not there any more, and says why.
+    /// Waits until the resource fails, and returns the reason.
     async fn watch(&mut self) -> String {
         let mut process = self.process.clone();
         let failed = async {
@@ -409,7 +412,7 @@ impl Attendant {
         let limit = self.spec.timeout(Operation::Stop);
         if let Some(mut helper) = self.helper.take() {
             helper.kill();
-            // What undoes a start comes after it.
+            // `stop` must not overlap with `start`.
             if self.is_starting && timeout(limit, helper.ended()).await.is_err() {
                 return Err("`start` was killed but has not exited".into());
             }
@@ -426,7 +429,8 @@ impl Attendant {
         }
         if timeout(limit, process.ended()).await.is_err() {
             process.kill();
-            // One that waits in the kernel for a LUN out of reach dies only when that answers, which it does when the group is killed.
+            // A process blocked on an unreachable LUN dies only when its I/O fails, which killing the group
+            // ensures.
             if timeout(limit, process.ended()).await.is_err() {
                 return Err("it was killed but has not exited".into());
             }
@@ -451,7 +455,7 @@ impl Attendant {
             _ => false,
         };
         if is_permanent && operation != Operation::Stop {
-            self.hopeless.store(true, Ordering::Relaxed);
+            self.permanent_failure.store(true, Ordering::Relaxed);
         }
         exit.judge(agent, operation)
     }
@@ -459,7 +463,7 @@ impl Attendant {
     fn launch(&self, operation: Operation, words: &[String]) -> Run {
         let launch = self.spec.launch(operation, words, &self.environment);
         let record = self.record.clone().filter(|_| matches!(operation, Operation::Run | Operation::Start));
-        // What `start` leaves behind is the resource.
+        // Processes that `start` leaves behind are the resource, and must survive it.
         self.guard.launch(operation.label(&self.spec.name), launch, operation != Operation::Start, record)
     }
 }

@@ -1,9 +1,10 @@
-//! The node daemon: one task that hears everything, decides anew after each event, and has the rest done.
+//! The node daemon: one task that receives all events, replans after each, and delegates the resulting
+//! actions.
 //!
 //! ```text
 //! membership ──views, reports──>┐                     ┌──> Storage (a task for each group): claims, sockets
-//! control socket ──orders──────>├ Daemon { Group... } ┼──> Crew: resources, through the group's guard
-//! crews, storage ──news────────>┘                     └──> reports, status, event log
+//! control socket ──commands────>├ Daemon { Group... } ┼──> Crew: resources, through the group's guard
+//! crews, storage ──events──────>┘                     └──> reports, status, event log
 //! ```
 
 mod orders;
@@ -45,13 +46,13 @@ use crate::iscsi::engine::state::{Slot as PathSlot, StateError, StateFolder};
 use crate::limits::{FENCE_SLACK, REPORT_WAIT, TICK};
 use crate::nbd::{Socket, SocketError};
 
-/// Why a daemon ended.
+/// Why a daemon failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EndError {
-    /// Something that it needs was not there.
+    /// A local resource is unavailable; a later start may succeed.
     #[error("{0}")]
     Local(String),
-    /// Something that it was given is wrong, and would be at the next start.
+    /// The configuration or the state directory is invalid, so the next start would fail too.
     #[error("{0}")]
     Wrong(String),
     /// Another machine is running as this node.
@@ -60,10 +61,10 @@ pub enum EndError {
          one again. To add this machine as a new node, give it its own [[node]] and an empty state directory"
     )]
     Usurped {
-        /// The life that they know.
+        /// The incarnation that the other nodes know.
         known: Incarnation,
     },
-    /// A second signal came before everything was down.
+    /// A second signal arrived before all groups had stopped.
     #[error(
         "stopped by a second signal; groups were killed, and other nodes must take over their reserved LUNs"
     )]
@@ -71,7 +72,7 @@ pub enum EndError {
 }
 
 impl EndError {
-    /// `lasts`: the next start would meet it too.
+    /// With `lasts`, the next start would fail in the same way.
     pub(super) fn of(error: &impl std::fmt::Display, lasts: bool) -> Self {
         if lasts { Self::Wrong(error.to_string()) } else { Self::Local(error.to_string()) }
     }
@@ -104,7 +105,7 @@ impl From<SocketsError> for EndError {
 struct Slot {
     group: Group,
     crew: Crew,
-    /// Only where the group may run.
+    /// `None` if this node may not run the group.
     storage: Option<Storage>,
     /// What [`storage::StorageEvent::Disk`] has told.
     disks: BTreeSet<u32>,
@@ -118,9 +119,9 @@ struct Daemon {
     member: Member,
     snapshots: watch::Receiver<Snapshot>,
     view: Option<Arc<View>>,
-    /// The last report of each node, and what it was read from. None: this version cannot read it.
+    /// The last state of each node, and the report in it if this version can parse that.
     reports: BTreeMap<NodeId, (PeerState, Option<Report>)>,
-    /// Since when a member's report is missing.
+    /// When each member's report was first missed.
     silent: BTreeMap<NodeId, Moment>,
     absent: Absent,
     standing: Standing,
@@ -128,7 +129,7 @@ struct Daemon {
     cgroups: bool,
     /// See [`Report::config`].
     checksum: u32,
-    /// What was said last.
+    /// The report that was last published.
     report: Report,
     /// See [`Wishes::origins`].
     origin: Origin,
@@ -151,7 +152,7 @@ pub(crate) async fn serve(
     let at =
         |path: &Path, error: &dyn std::fmt::Display| EndError::Local(format!("{}: {error}", path.display()));
     std::fs::create_dir_all(&folder).map_err(|error| at(&folder, &error))?;
-    // First: another daemon of this node may run, though somebody has removed its socket, and all that follows would be done to what it has.
+    // Take the lock first: another daemon of this node may be running even if its socket was removed.
     let memory = Memory::open(&membership_memory(&folder), node)?;
     let loading = spawn_blocking(move || {
         ocf::load_timeouts(&mut cluster, node);
@@ -186,7 +187,7 @@ pub(crate) async fn serve(
             .map_err(|error| local(&error))?;
     // A clone would close its original's sessions, and on the same host kill the processes in its cgroups.
     member.check_unique().await.map_err(|known| EndError::Usurped { known })?;
-    // Nothing else runs yet, and nothing may before what an earlier life has left is dead.
+    // Kills the processes that an earlier daemon has left, before anything starts.
     let cgroups = Cgroups::open(&folder);
     let kept = match &cgroups {
         Ok(_) => "a cgroup for each group".to_owned(),
@@ -267,7 +268,7 @@ pub(crate) async fn serve(
         None,
         format!("{kept}, process {}", std::process::id()),
     );
-    let result = daemon.live(&mut ends, &mut events, &mut crews, &mut storage, &mut orders).await;
+    let result = daemon.event_loop(&mut ends, &mut events, &mut crews, &mut storage, &mut orders).await;
     // Guards finish their work without the daemon.
     let patience = if matches!(result, Err(EndError::Hurried)) { FENCE_SLACK } else { Duration::MAX };
     drop(timeout(patience, daemon.kill()).await);
@@ -278,8 +279,9 @@ pub(crate) async fn serve(
 }
 
 impl Daemon {
-    /// Returns when the node is to end. Its guards are there still, with what they have started if it is an error.
-    async fn live(
+    /// Runs until the node is to exit. The guards are still running then, and after an error so are their
+    /// resources.
+    async fn event_loop(
         &mut self,
         ends: &mut mpsc::Receiver<()>,
         events: &mut broadcast::Receiver<Event>,
@@ -309,8 +311,8 @@ impl Daemon {
                 changed = self.snapshots.changed() => if changed.is_err() {
                     return Err(EndError::Local("the membership service has stopped".into()));
                 },
-                Some((group, life, news)) = crews.recv() => self.crew_says(group, life, news),
-                Some((group, news)) = storage.recv() => self.storage_says(group, news),
+                Some((group, life, news)) = crews.recv() => self.on_resource_event(group, life, news),
+                Some((group, news)) = storage.recv() => self.on_storage_event(group, news),
                 Some(asked) = orders.recv() => self.order(asked),
                 Some(()) = ends.recv() => {
                     if self.standing == Standing::Leaving {
@@ -341,7 +343,7 @@ impl Daemon {
 
     async fn kill(&mut self) {
         self.slots.iter().filter_map(|slot| slot.storage.as_ref()).for_each(Storage::let_go);
-        // At the same time: one may wait long for a program that does not die.
+        // In parallel, because one group may wait long for a process that cannot be killed.
         let ends: Vec<_> = self.slots.iter_mut().map(|slot| tokio::spawn(slot.crew.end())).collect();
         for end in ends {
             drop(end.await);
@@ -366,8 +368,8 @@ impl Daemon {
         !self.slots.iter().any(|slot| slot.group.needs_reset(now))
     }
 
-    /// Takes in what membership knows now: also a view that has lapsed without a notice.
-    fn hear(&mut self) {
+    /// Reads the current view and reports. A view can expire without an event.
+    fn read_reports(&mut self) {
         let snapshot = self.snapshots.borrow_and_update().clone();
         let view = snapshot.view().cloned();
         if view != self.view {
@@ -394,7 +396,7 @@ impl Daemon {
             }
             let mut report = Report::of(&state.payload);
             if let Some(report) = &mut report {
-                // A node with another configuration would bring back what is forgotten here.
+                // A node with another configuration would restore the entries that were pruned here.
                 report.wishes.prune(&self.cluster);
             }
             let name = self.cluster.name_of(node);
@@ -415,7 +417,7 @@ impl Daemon {
             }
             self.reports.insert(node, (state, report));
         }
-        // Who says what this version can read, and not from where it claims LUNs, has an older one.
+        // A node with a valid report but no origin runs an older version.
         let older =
             self.reports.iter().filter(|(_, (_, report))| report.is_some()).map(|(node, _)| (*node, None));
         let known = self.wishes.origins().map(|(node, origin)| (node, Some(origin)));
@@ -423,7 +425,7 @@ impl Daemon {
         self.peers.learn(older.chain(known).collect());
     }
 
-    fn crew_says(&mut self, group: usize, life: u32, news: crew::News) {
+    fn on_resource_event(&mut self, group: usize, life: u32, news: crew::News) {
         self.collect_cleanups();
         let Some(Slot { group, crew, .. }) = self.slots.get_mut(group) else { return };
         if life != crew.life() {
@@ -432,7 +434,7 @@ impl Daemon {
         let now = now();
         match news {
             crew::News::Started(resource, Err(reason)) | crew::News::Broke(resource, reason)
-                if crew.is_hopeless(resource) =>
+                if crew.has_failed_permanently(resource) =>
             {
                 group.failed(now, resource, &reason, true);
             }
@@ -447,7 +449,7 @@ impl Daemon {
         }
     }
 
-    fn storage_says(&mut self, group: usize, news: storage::StorageEvent) {
+    fn on_storage_event(&mut self, group: usize, news: storage::StorageEvent) {
         let Some(Slot { group, crew, disks, .. }) = self.slots.get_mut(group) else { return };
         let now = now();
         match news {
@@ -473,7 +475,7 @@ impl Daemon {
         }
     }
 
-    /// What the node knows now.
+    /// Collects the input of the policy.
     fn situation(&mut self, now: Moment) -> Situation {
         let members = match &self.view {
             Some(view) => view.members.clone(),
@@ -518,14 +520,14 @@ impl Daemon {
         }
     }
 
-    /// Decides anew for every group, and has done what follows.
+    /// Replans every group, and starts the resulting actions.
     fn decide(&mut self) {
-        self.hear();
+        self.read_reports();
         self.collect_cleanups();
         let now = now();
         let is_clean = self.is_clean(now);
         self.watchdog.iter_mut().for_each(|watchdog| watchdog.keep_alive(now, is_clean));
-        // The guards wait as long for a sign of life, and kill what runs here: then others are to take it over.
+        // If this task hangs, the guards kill the groups after the same time, and other nodes must take over.
         self.member.vouch(now + self.cluster.self_fence);
         let mut situation = self.situation(now);
         let mut overtaken = Vec::new();
@@ -549,7 +551,7 @@ impl Daemon {
             if group.overtakes(self.wishes.place(&spec.name)) {
                 overtaken.push(spec.name.clone());
             }
-            // Before anything is started: it runs under this lease.
+            // Before any start, which needs this lease.
             if !group.is_away() {
                 crew.lease(group.lease());
             }
@@ -587,7 +589,7 @@ impl Daemon {
                 }
             }
             if crew.is_stuck(now) {
-                // It was kept ready, and has started nothing.
+                // An idle guard, which has started nothing.
                 tokio::spawn(crew.end());
             }
         }
@@ -598,7 +600,7 @@ impl Daemon {
         if !overtaken.is_empty() {
             self.keeper.keep(&self.wishes, None);
         }
-        self.tell_others(now);
+        self.publish_report(now);
         situation.members.insert(self.me, self.report.clone());
         situation.wishes = self.wishes.clone();
         let last = |node: NodeId| self.reports.get(&node).and_then(|(_, report)| report.as_ref());
@@ -610,19 +612,19 @@ impl Daemon {
             *shown = status;
             differs
         });
-        // When all that others wait for is under way.
+        // Idle guards start last, so that they delay nothing urgent.
         let away = self.slots.iter_mut().filter(|slot| slot.storage.is_some() && slot.group.is_away());
         away.filter(|_| self.standing == Standing::Ready).for_each(|slot| slot.crew.rest(now));
     }
 
-    /// Says how this node is now, if that has changed.
-    fn tell_others(&mut self, now: Moment) {
+    /// Publishes this node's report if it has changed.
+    fn publish_report(&mut self, now: Moment) {
         let report = self.report(now);
         if report == self.report {
             return;
         }
         let told = self.member.set_state(report.bytes().into());
-        // What keeps a group from running can be long; that it does not run matters more, and always fits.
+        // Error texts can make the report too long. The states matter more.
         let shortened = || {
             let mut short = report.in_short();
             short.wishes.drop_cleared_blocks(self.me);
@@ -660,7 +662,7 @@ fn log_cleanup(journal: &Journal, group: &str, outcome: &[Cleaned]) {
     }
 }
 
-/// What the node takes part with.
+/// The node's membership configuration.
 fn member_config(
     cluster: &ClusterSettings,
     node: NodeId,
@@ -686,7 +688,7 @@ fn member_config(
     }
 }
 
-/// What the nodes share.
+/// Reads the cluster secret.
 fn secret(cluster: &ClusterSettings) -> Result<Secret, EndError> {
     let secret = match &cluster.secret_file {
         Some(file) => secrets::of_cluster(file).map_err(EndError::Local)?,
@@ -695,7 +697,7 @@ fn secret(cluster: &ClusterSettings) -> Result<Secret, EndError> {
     Ok(Secret::new(&cluster.name, &secret))
 }
 
-/// Hears nodes that ask for help, at the addresses that this one has for heartbeats, where a group allows it.
+/// Listens for redirected I/O on the heartbeat addresses, if any group allows redirection.
 async fn listen(place: &StorageContext, slots: &[Slot]) -> Result<JoinSet<()>, EndError> {
     let pleas = slots.iter().filter_map(|Slot { group, storage, .. }| {
         let spec = group.spec();
@@ -726,17 +728,17 @@ fn coordinators(place: &StorageContext, first: u16) -> Result<(Vec<PathSlot>, Ve
     units.collect::<Result<Vec<_>, String>>().map(|units| units.into_iter().unzip())
 }
 
-/// What a node whose folder this is remembers of membership.
+/// The membership state file in a node's state directory.
 pub(super) fn membership_memory(folder: &Path) -> PathBuf {
     folder.join("membership.json")
 }
 
-/// With which name a node whose folder this is logs in.
+/// The directory with the node's initiator name and ISIDs.
 pub(super) fn initiator_folder(folder: &Path) -> PathBuf {
     folder.join("initiator")
 }
 
-/// The control socket of a node whose folder this is.
+/// The control socket in a node's state directory.
 #[must_use]
 pub fn control_socket(folder: &Path) -> PathBuf {
     folder.join("control.sock")

@@ -1,4 +1,5 @@
-//! The event log: a file of JSON lines, recent events in memory, a feed for subscribers, and the daemon's log.
+//! The event log: a file of JSON lines, recent events in memory, a feed for subscribers, and the daemon's
+//! log.
 //!
 //! The file is written from a queue, so a hung disk does not stop the daemon.
 
@@ -47,7 +48,7 @@ struct Writer {
     path: PathBuf,
     file: File,
     len: u64,
-    /// The last record has no end: the disk was full, or the power was cut.
+    /// The last line is incomplete, after a full disk or a power loss.
     torn: bool,
 }
 
@@ -64,7 +65,8 @@ struct Inner {
 }
 
 impl Inner {
-    /// Counts `record`, and returns whether it only repeats the last refusal. Claims are retried several times a second.
+    /// Counts `record`, and returns whether it only repeats the last refusal. Claims are retried several
+    /// times a second.
     fn note(&mut self, record: &Entry) -> bool {
         let Some(group) = &record.group else { return false };
         *self.counts.entry((record.event, group.clone(), record.resource.clone())).or_default() += 1;
@@ -89,7 +91,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Goes on with the log at `path`.
+    /// Opens the log at `path` for appending.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -101,8 +103,8 @@ impl Journal {
         Ok(Self { node: node.to_owned(), file: Queue::new(writer, BACKLOG_MAX), inner: Mutex::default() })
     }
 
-    /// Writes what a program of a group said. Of more than [`OUTPUT_LINES_MAX`] lines in [`OUTPUT_WINDOW`] the rest is only counted: it must not push out
-    /// what happened.
+    /// Logs a line of a program's output. Lines beyond [`OUTPUT_LINES_MAX`] in [`OUTPUT_WINDOW`] are only
+    /// counted, so that they do not displace other events.
     pub fn output(&self, group: &str, program: &str, line: String) {
         let (count, dropped) = {
             let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
@@ -206,7 +208,7 @@ impl Writer {
             let mut old = self.path.clone().into_os_string();
             old.push(".old");
             match fs::rename(&self.path, old) {
-                // Somebody has removed it, or the last try ended here.
+                // The file was removed, or an earlier rotation failed after the rename.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 renamed => renamed?,
             }
@@ -228,7 +230,8 @@ pub(super) fn event_name(event: EventKind) -> String {
     serde_json::to_value(event).unwrap_or_default().as_str().unwrap_or_default().to_owned()
 }
 
-/// Logs `database/server: failed: DETAIL`. Failures are warnings, and the steps before a result are debug output.
+/// Logs `database/server: failed: DETAIL`. Failures are warnings, and the steps before a result are debug
+/// output.
 fn log(record: &Entry, is_repeat: bool) {
     let subject = [record.group.as_deref(), record.resource.as_deref()].into_iter().flatten();
     let (subject, event) = (subject.collect::<Vec<_>>().join("/"), event_name(record.event));
@@ -254,7 +257,8 @@ fn log(record: &Entry, is_repeat: bool) {
     }
 }
 
-/// Drops the oldest record. Lines of programs have half of the room, so that they do not push out what happened.
+/// Drops the oldest record. Output may fill only half of the buffer, so that it does not displace other
+/// events.
 fn make_room(recent: &mut VecDeque<Entry>) {
     let is_output = |record: &Entry| record.event == EventKind::Output;
     let lines = recent.iter().filter(|record| is_output(record)).count();
@@ -286,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_kept_read_back_and_bounded() {
+    fn log_is_stored_and_rotated() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events.jsonl");
         let journal = Journal::open(&path, "a").unwrap();
@@ -314,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_a_repeat_until_the_reason_changes_or_a_claim_succeeds() {
+    fn repeated_refusals_are_detected() {
         let mut inner = Inner::default();
         let (refused, claimed) = (EventKind::Refused, EventKind::Claimed);
         let events = [(refused, "x"), (refused, "x"), (refused, "y"), (claimed, ""), (refused, "y")];
@@ -327,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_whose_file_was_removed_begins_anew_when_that_would_be_full() {
+    fn removed_file_is_recreated_at_rotation() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events.jsonl");
         File::create(&path).unwrap().set_len(JOURNAL_LEN_MAX + 1).unwrap();
@@ -339,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_file_stops_neither_events_nor_the_end() {
+    fn blocked_file_does_not_block_the_daemon() {
         let folder = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
         let (_unread, pipe) = io::pipe().unwrap();
@@ -353,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_was_cut_off_spoils_no_other() {
+    fn torn_line_does_not_corrupt_the_next() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events.jsonl");
         let cut = r#"{"time":1,"node":"a","eve"#;
@@ -367,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_that_talk_all_day_leave_room_for_what_happened() {
+    fn output_does_not_displace_events() {
         let folder = tempfile::tempdir().unwrap();
         let journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
         journal.record(EventKind::Online, Some("db"), None, "");

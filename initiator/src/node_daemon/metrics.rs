@@ -1,4 +1,5 @@
-//! The node's Prometheus metrics and their HTTP listener. The number of series depends only on the configuration.
+//! The node's Prometheus metrics and their HTTP listener. The number of series depends only on the
+//! configuration.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -74,7 +75,8 @@ pub(super) fn unavailable(address: SocketAddr, error: &io::Error) -> String {
 }
 
 impl Metrics {
-    /// Answers `GET /metrics`. At the connection limit the oldest connection is closed, so idle clients cannot keep a scraper out.
+    /// Answers `GET /metrics`. At the connection limit the oldest connection is closed, so idle clients
+    /// cannot keep a scraper out.
     async fn serve(self, listener: TcpListener) {
         let mut tasks = JoinSet::new();
         let mut open: VecDeque<AbortHandle> = VecDeque::new();

@@ -1,18 +1,19 @@
-//! The node daemon: groups of LUNs and resources that run on one node of a cluster at a time, and move when it fails.
+//! The node daemon: groups of LUNs and resources that run on one node of a cluster at a time, and move when
+//! it fails.
 //!
 //! ```text
 //! settings           the configuration
 //! agent, ocf         conventions of OCF agents and systemd
-//! policy  (pure)     who runs what, and what this node does next
+//! policy  (pure)     placement, and each group's state machine
 //! storage            the LUNs of a group: sessions, claims, sockets for its resources
 //! crew               its resources: started, watched and stopped through the group's guard
 //! guard              a process for each group, which kills and stops its resources when the daemon is silent
 //! cleanup, watchdog  stopping what a guard or an earlier daemon has left; resetting the node if that fails
-//! status, journal    what is known, and what happened
+//! status, journal    the cluster's state, and the event log
 //! metrics            both of them for Prometheus
-//! control            the socket that answers questions and takes orders
-//! wishes             what operators said, through restarts
-//! needs              what a start needs of its machine
+//! control            the control socket
+//! wishes             stored commands and blocks
+//! needs              checks before a start
 //! daemon             the task that joins them all
 //! ```
 

@@ -37,7 +37,7 @@ pub(crate) fn check(
     StateFolder::find(&initiator_folder(folder))?;
     wishes::read(folder)?;
     if UnixStream::connect(control_socket(folder)).is_ok() {
-        // It runs, and has its addresses.
+        // The node is running, so its addresses are in use.
         return Ok(Vec::new());
     }
     let mut in_use = Vec::new();
@@ -50,7 +50,7 @@ pub(crate) fn check(
             .and_then(|_| if helps { TcpListener::bind(address).map(drop) } else { Ok(()) });
         match bound {
             Err(error) if error.kind() == ErrorKind::AddrInUse => in_use.push(*address),
-            // That of another machine, as is the folder.
+            // The address and the state directory belong to another machine.
             Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => return Ok(in_use),
             Err(error) => return Err(EndError::Local(explained(*address, &error))),
             Ok(()) => {}
@@ -71,16 +71,16 @@ pub(crate) fn check_metrics(address: SocketAddr, elsewhere: bool) -> Result<Opti
     }
 }
 
-/// Whether the folder can be written, or made.
+/// Checks that the directory is writable or can be created.
 fn writable(folder: &Path) -> Result<(), EndError> {
-    // Of a relative path the last one is empty.
+    // The last ancestor of a relative path is empty.
     let above = folder.ancestors().filter(|above| *above != Path::new("")).chain([Path::new(".")]);
     let mut asked = above.map(|above| (above, access(above, Access::WRITE_OK | Access::EXEC_OK)));
     match asked.find(|(_, answer)| *answer != Err(Errno::NOENT)) {
         Some((above, Err(error))) => {
             let here = above.display();
             let told = format!("{here}: the node's state directory cannot be written: {error}");
-            // A file system may be mounted anew, and answer again.
+            // Other errors may pass, for example after a remount.
             Err(EndError::of(&told, error == Errno::ACCESS))
         }
         _ => Ok(()),

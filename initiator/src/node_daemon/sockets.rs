@@ -1,7 +1,9 @@
-//! The folder for the sockets of a node's LUNs. The node's next daemon finds it again, and clears what a killed one has left.
+//! The folder for the sockets of a node's LUNs. The node's next daemon finds it again, and clears what a
+//! killed one has left.
 //!
-//! It is `nbd` in the state folder. Where that name is too long for the path of a Unix socket, or holds what would have to be escaped in the URI of
-//! one, it is in the folder for temporary files, under a name that follows from that of the state folder.
+//! It is `nbd` in the state folder. Where that name is too long for the path of a Unix socket, or holds what
+//! would have to be escaped in the URI of one, it is in the folder for temporary files, under a name that
+//! follows from that of the state folder.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -35,7 +37,8 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Makes the folder of the node that keeps its state in `state`, empty. No other daemon of that node may run.
+    /// Makes the folder of the node that keeps its state in `state`, empty. No other daemon of that node may
+    /// run.
     pub(super) fn make(state: &Path, temporary: &Path) -> Result<Self, SocketsError> {
         let at = |path: &Path| {
             let path = path.to_owned();

@@ -1,4 +1,4 @@
-//! What a node knows of the cluster, as one document: the same from every node of the majority, but for who tells it.
+//! The output of `cluster status`. All nodes with quorum give the same, except for their own name.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,10 +6,11 @@ use super::policy::{Absent, Block, Phase, Place, Report, Share, Situation, Stand
 use super::settings::{ClusterSettings, GroupSettings};
 use crate::cluster::keys::NodeId;
 
-/// The state of a group that a node may have, and nobody knows: the node is not heard, or has not heard yet what an operator said.
+/// The state of a group that may be on a node that is unreachable, or has not yet received a command.
 pub const UNKNOWN: &str = "unknown";
 
-/// The state of a group that no node starts because a resource could not be stopped, and of the node concerned.
+/// The state of a group that no node starts because a resource could not be stopped, and of the node
+/// concerned.
 pub(crate) const BLOCKED: &str = "blocked";
 
 /// The cluster.
@@ -17,9 +18,9 @@ pub(crate) const BLOCKED: &str = "blocked";
 pub struct Status {
     /// Its name.
     pub cluster: String,
-    /// Who tells this.
+    /// The reporting node.
     pub node: String,
-    /// Whether that node is one of a majority. If not, it knows of itself only.
+    /// Whether that node has quorum. Without it, only its own state is known.
     pub quorate: bool,
     /// Number of the view that the majority has agreed on.
     pub view: Option<u64>,
@@ -38,9 +39,9 @@ pub struct NodeStatus {
     pub id: u16,
     /// `member`, `leaving` or `absent`.
     pub state: String,
-    /// It is to run nothing.
+    /// An operator has drained it.
     pub drained: bool,
-    /// Its configuration is that of the node that tells this.
+    /// Its configuration matches that of the reporting node.
     pub same_configuration: bool,
     /// It keeps the resources of each group in a cgroup.
     pub cgroups: bool,
@@ -51,9 +52,10 @@ pub struct NodeStatus {
 pub struct GroupStatus {
     /// Its name.
     pub name: String,
-    /// `online`, `starting`, `stopping`, `claiming`, `offline`, `blocked`, `down` when an operator wants it so, or [`UNKNOWN`].
+    /// `online`, `starting`, `stopping`, `claiming`, `offline`, `blocked`, `down` after `cluster stop`, or
+    /// [`UNKNOWN`].
     pub state: String,
-    /// The node that has it; of several, the one that is furthest. [`GroupStatus::holders`] has all.
+    /// The node that holds or blocks it; of several, the most advanced. [`GroupStatus::holders`] has all.
     pub node: Option<String>,
     /// The node through which that one reaches the LUNs, if it does not reach them directly.
     pub through: Option<String>,
@@ -67,7 +69,7 @@ pub struct GroupStatus {
     pub nodes: Vec<ShareStatus>,
 }
 
-/// A resource, where its group is.
+/// A resource on the group's node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceStatus {
     /// Its name.
@@ -76,7 +78,7 @@ pub struct ResourceStatus {
     pub state: String,
 }
 
-/// A group, as one node sees itself.
+/// A group's state on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShareStatus {
     /// The node.
@@ -85,7 +87,7 @@ pub struct ShareStatus {
     pub state: String,
     /// `able`, `no path`, `failed` or `absent`.
     pub fitness: String,
-    /// What is wrong there.
+    /// The last error on that node.
     pub trouble: Option<String>,
 }
 
@@ -134,13 +136,13 @@ impl Status {
 }
 
 impl GroupStatus {
-    /// The nodes that have it.
+    /// The nodes that hold the group.
     pub fn holders(&self) -> impl Iterator<Item = &str> {
         let there = |share: &&ShareStatus| ["starting", "online", "stopping"].contains(&share.state.as_str());
         self.nodes.iter().filter(there).map(|share| share.name.as_str())
     }
 
-    /// The nodes that may have it, and do not say so.
+    /// The nodes on which its state is unknown.
     pub fn doubtful(&self) -> impl Iterator<Item = &str> {
         self.nodes.iter().filter(|share| share.state == UNKNOWN).map(|share| share.name.as_str())
     }
@@ -176,12 +178,12 @@ impl GroupStatus {
                 && share(&node).is_some_and(|share| share.phase != Phase::Stopping)
         };
         let blocker = group.nodes.iter().copied().find(|node| is_blocked(*node));
-        // Of two that say that they have it, the one with the older claim is about to learn better.
+        // Of two nodes that report the group, the later claim counts.
         let shares = group.nodes.iter().filter_map(|node| Some((*node, share(node)?)));
         let shares = shares.filter(|(node, _)| !is_blocked(*node) && !is_stale(*node));
         let there = shares.filter(|(_, share)| share.phase != Phase::Away).max_by_key(|(node, share)| {
             let rank = [Phase::Claiming, Phase::Stopping, Phase::Starting, Phase::Online];
-            // Those that share it have no order.
+            // The epochs of a shared group are unordered.
             let epoch = share.epoch.filter(|_| !group.is_shared());
             (epoch, rank.iter().position(|phase| *phase == share.phase), std::cmp::Reverse(*node))
         });

@@ -1,4 +1,5 @@
-//! The watchdog device, which resets the machine unless the daemon keeps writing to it (Linux, Documentation/watchdog/watchdog-api.rst).
+//! The watchdog device, which resets the machine unless the daemon keeps writing to it (Linux,
+//! Documentation/watchdog/watchdog-api.rst).
 
 use std::fs::File;
 use std::io::{self, Write as _};

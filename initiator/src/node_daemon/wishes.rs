@@ -1,6 +1,7 @@
-//! What operators said, in a file: through restarts of the whole cluster.
+//! Stores operators' commands and blocks in `wishes.json`, so that they survive a restart of the whole
+//! cluster.
 //!
-//! It is written by a task of its own. A disk that hangs keeps those waiting who want to know that it is there, and not the daemon.
+//! A separate task writes the file, so a hung disk delays confirmations but not the daemon.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ type Asked = (Wishes, Option<Done>);
 pub(super) struct Keeper(UnboundedSender<Asked>, JoinHandle<()>);
 
 impl Keeper {
-    /// With what is there already.
+    /// Also returns the stored state.
     ///
     /// # Errors
     /// As for [`read`].
@@ -29,7 +30,7 @@ impl Keeper {
         Ok((Self(asks, tokio::spawn(write(file(folder), asked))), before))
     }
 
-    /// Writes them down; `done` is told when they are on stable storage.
+    /// Queues a write. `done` receives its result once it is on stable storage.
     pub(super) fn keep(&self, wishes: &Wishes, done: Option<Done>) {
         drop(self.0.send((wishes.clone(), done)));
     }
@@ -46,10 +47,10 @@ fn file(folder: &Path) -> PathBuf {
     folder.join("wishes.json")
 }
 
-/// What is in the file of a node whose folder this is. Without one that is nothing.
+/// Reads the file in a node's state directory. A missing file is empty.
 ///
 /// # Errors
-/// It cannot be read. Taken for nothing it would start what was ordered to be down.
+/// Fails if the file is unreadable: treating it as empty would start stopped groups.
 pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
     let path = file(folder);
     let wishes = match stable_file::read(&path) {
@@ -63,7 +64,7 @@ pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
              another node is running, which has a copy; otherwise those groups start again",
             path.display()
         );
-        // What is no JSON stays that; a disk may answer again.
+        // Invalid JSON is permanent; an I/O error may pass.
         EndError::of(&told, matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof))
     })
 }
@@ -71,7 +72,7 @@ pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
 async fn write(path: PathBuf, mut asked: UnboundedReceiver<Asked>) {
     while let Some((mut wishes, first)) = asked.recv().await {
         let mut waiting = vec![first];
-        // The last has all that those before it have.
+        // The latest state includes all earlier ones.
         while let Ok((later, done)) = asked.try_recv() {
             wishes = later;
             waiting.push(done);
@@ -84,7 +85,7 @@ async fn write(path: PathBuf, mut asked: UnboundedReceiver<Asked>) {
             tracing::warn!(%error, "cannot store operator commands; they will not survive a restart");
         }
         for done in waiting.into_iter().flatten() {
-            // Not everybody waits.
+            // The client may have disconnected.
             drop(done.send(result.clone()));
         }
     }

@@ -1,4 +1,4 @@
-//! How orders and questions end, at a node daemon that says what these tests want.
+//! Exit codes of `cluster` against a scripted node daemon.
 
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixListener;
@@ -54,7 +54,7 @@ async fn ask_node(command: Command, answers: Vec<String>, ends: bool) -> Result<
 }
 
 #[tokio::test]
-async fn an_order_succeeds_only_if_it_is_known_to_be_carried_out() {
+async fn command_succeeds_only_when_in_effect() {
     let table = [
         ("down", true, false, None),
         ("online", true, false, Some(Exit::Failure)),
@@ -74,7 +74,7 @@ async fn an_order_succeeds_only_if_it_is_known_to_be_carried_out() {
 }
 
 #[tokio::test]
-async fn an_order_may_have_been_heard_by_a_node_that_does_not_answer() {
+async fn unanswered_command_has_unknown_outcome() {
     for ends in [true, false] {
         let command = Command::Stop { group: "data".into(), wait: Wait { seconds: 0 } };
         let failure = ask_node(command, vec![String::new()], ends).await.unwrap_err();
@@ -83,7 +83,7 @@ async fn an_order_may_have_been_heard_by_a_node_that_does_not_answer() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_stopped_keeps_nobody_waiting() {
+async fn frozen_daemon_times_out() {
     let status = ask_node(Command::Status { watch: true }, vec![String::new()], false);
     let events = ask_node(Command::Events { watch: false }, vec![String::new()], false);
     let (status, events) = tokio::join!(status, events);

@@ -89,7 +89,8 @@ pub mod daemon {
         pub folder: PathBuf,
     }
 
-    /// Runs a node. The first message on `ends` moves its groups away and stops it; the second stops it at once.
+    /// Runs a node. The first message on `ends` moves its groups away and stops it; the second stops it at
+    /// once.
     ///
     /// # Errors
     /// Fails if the node cannot start, or does not stop cleanly.

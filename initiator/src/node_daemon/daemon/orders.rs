@@ -1,4 +1,4 @@
-//! Operators' commands: whether they are accepted, and how they change the wishes.
+//! Operators' commands: validates them, and applies them to the stored state.
 
 use lunkeep_common::config::nearest;
 
@@ -10,7 +10,7 @@ use crate::node_daemon::status::GroupStatus;
 
 impl Daemon {
     pub(super) fn order(&mut self, pending: PendingCommand) {
-        let wishes = match self.wishes_with(&pending.command) {
+        let wishes = match self.apply_command(&pending.command) {
             Ok(wishes) => wishes,
             Err(reason) => return pending.refuse(reason),
         };
@@ -18,7 +18,7 @@ impl Daemon {
         if let Some(done) = pending.accept() {
             self.wishes = wishes;
             self.keeper.keep(&self.wishes, Some(done));
-            self.tell_others(now());
+            self.publish_report(now());
             self.journal.record(
                 EventKind::Wish,
                 None,
@@ -32,10 +32,10 @@ impl Daemon {
         Voice { node: self.me, view: self.snapshots.borrow().view().map_or(0, |view| view.epoch) }
     }
 
-    /// What operators want once this is ordered too.
-    fn wishes_with(&self, order: &AdminCommand) -> Result<Wishes, String> {
+    /// Returns the stored state with the command applied, or the reason for rejecting it.
+    fn apply_command(&self, order: &AdminCommand) -> Result<Wishes, String> {
         if self.snapshots.borrow().view().is_none() {
-            // Said there, it could win later over what the majority was told after it.
+            // It could later override a newer command that the majority has accepted.
             return Err(format!(
                 "{} has no quorum, and the command was not accepted; use a node that has quorum, or stop this node to stop its groups",
                 self.cluster.name_of(self.me)

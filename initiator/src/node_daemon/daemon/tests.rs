@@ -4,7 +4,7 @@ use super::*;
 use crate::node_daemon::settings;
 
 #[tokio::test]
-async fn a_second_daemon_of_a_node_touches_nothing_though_the_control_socket_was_removed() {
+async fn second_daemon_is_refused_without_a_control_socket() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path();
     let text = "cluster = \"lab\"\nnode = [{ name = \"a\", addresses = [\"127.0.0.1:1\"] }]\n";

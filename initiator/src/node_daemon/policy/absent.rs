@@ -12,17 +12,18 @@ use crate::node_daemon::settings::{ClusterSettings, GroupSettings};
 pub struct Absent {
     /// The absent nodes that are known not to run the group.
     without: BTreeMap<String, BTreeSet<NodeId>>,
-    /// The nodes whose last report claims the group with this epoch, although another node has had a later one.
+    /// The nodes whose last report claims the group with this epoch, although another node has had a later
+    /// one.
     superseded: BTreeMap<String, BTreeMap<NodeId, u32>>,
 }
 
 impl Absent {
-    /// Takes in what the members say, and what each node has said `last`.
+    /// Takes in the members' reports, and the `last` report of each node.
     ///
     /// An absent node is without a group
     ///
     /// * if a member has had a later claim since, which the target gives only to one;
-    /// * if the node did not have it, and was not going to: it was ending, or had heard that the group is to be down.
+    /// * if the node did not have it, and was not going to: it was leaving, or knew that the group is stopped.
     pub(crate) fn update<'a>(
         &mut self,
         cluster: &ClusterSettings,
@@ -33,7 +34,7 @@ impl Absent {
         for GroupSettings { name, nodes, nodes_at_once, .. } in &cluster.groups {
             let without = self.without.entry(name.clone()).or_default();
             if !quorate {
-                // Who is missing may be in a majority meanwhile.
+                // The missing nodes may have quorum meanwhile.
                 without.clear();
                 continue;
             }
@@ -69,13 +70,13 @@ impl Absent {
         self.superseded.get(group).is_some_and(|nodes| nodes.contains_key(&node))
     }
 
-    /// Whether a node that does not say that it has a group may have it, or be about to.
+    /// Whether a node that does not report the group may nevertheless hold it, or be about to.
     #[must_use]
     pub fn may_have(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
         match situation.members.get(&node) {
-            // It acts on what it has heard.
+            // It may not have received the latest command yet.
             Some(report) => {
-                // One that does not know the group yet, or any more, forgets what was ordered.
+                // A node without this group in its configuration drops the commands for it.
                 report.groups.contains_key(group) && !report.wishes.agrees(&situation.wishes, group, node)
             }
             None => !self.without.get(group).is_some_and(|without| without.contains(&node)),

@@ -1,4 +1,5 @@
-//! The way of a group through another node: when its owner asks for it, and when the other one has helped for long enough.
+//! The way of a group through another node: when its owner asks for it, and when the other one has helped for
+//! long enough.
 
 use std::time::Duration;
 

@@ -1,19 +1,19 @@
-//! Decisions without sockets, processes and clock: who runs which group, and what this node does next for it.
+//! Decides which node runs each group, and this node's next actions. It does no I/O and reads no clock.
 //!
 //! ```text
 //! reports of the members, wishes of operators ──> place ──> Group ──> Action: claim, start, stop, kill, release
-//!                                                            ^ what came of it, failures, the claim's events
+//!                                                            ^ results, failures, the claim's events
 //! ```
 //!
-//! Nobody leads. All nodes compute the same owner from the same reports; when they differ for a moment, two try to claim the LUN, and the target
-//! gives it to one. So what is here is about availability: no mistake of it lets two nodes write.
+//! There is no leader. All nodes compute the same owner from the same reports. If they briefly disagree, the
+//! target grants the LUN to only one of them, so no error in this module lets two nodes write.
 //!
-//! * [`Report`] is what a node says of itself to all others, with each heartbeat.
-//! * [`Wishes`] are what operators want, spread with the reports: any node of the majority can be told.
-//! * [`Absent`] is what is known of nodes that are not heard.
-//! * `choose` is the table of who gets a group.
-//! * `group::Group` is one group on one node: resources after those that they need, down in reverse, restarts, back-off.
-//! * [`Failures`] keeps groups from going round in circles.
+//! * [`Report`] is the state that a node publishes.
+//! * [`Wishes`] holds operators' commands and blocks, and spreads with the reports.
+//! * [`Absent`] tracks nodes whose reports are missing or outdated.
+//! * `choose` is the placement rule.
+//! * `group::Group` is the state machine of one group on one node.
+//! * [`Failures`] limits restarts and moves.
 
 mod absent;
 mod detour;
@@ -42,5 +42,5 @@ pub use resources::ResourceState;
 pub(crate) use wishes::Block;
 pub use wishes::{Place, Voice, Wishes};
 
-/// A time, counted from any moment in the past that stays the same.
+/// A time on a monotonic clock.
 pub type Moment = Duration;

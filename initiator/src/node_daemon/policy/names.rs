@@ -31,8 +31,8 @@ impl Names {
         claim.to_string().replacen(&format!("node {}", claim.node), &self.node(claim.node), 1)
     }
 
-    /// Replaces what [`who`] wrote about this cluster's keys. Errors arrive as text, some of them from other nodes. Foreign keys stay, because
-    /// they are all that identifies their owner.
+    /// Replaces what [`who`] wrote about this cluster's keys. Errors arrive as text, some of them from other
+    /// nodes. Foreign keys stay, because they are all that identifies their owner.
     pub(super) fn substitute(&self, message: &str) -> String {
         let keys = message.split("0x").filter_map(|rest| u64::from_str_radix(rest.get(..16)?, 16).ok());
         keys.map(Key).fold(message.to_owned(), |message, key| match ClaimKey::of(key) {

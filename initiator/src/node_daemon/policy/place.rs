@@ -1,4 +1,4 @@
-//! Who runs a group: the same answer on every node that has the same reports.
+//! The placement rule. Nodes with the same reports get the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +10,13 @@ use crate::node_daemon::settings::GroupSettings;
 /// What a node knows of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Situation {
-    /// Whether the members may decide. Without that, `members` are those that were heard last.
+    /// Whether this node has quorum.
     pub quorate: bool,
-    /// Every member's report is there, or was waited for long enough.
+    /// Every member's report has arrived or timed out.
     pub complete: bool,
     /// The members' reports.
     pub members: BTreeMap<NodeId, Report>,
-    /// What operators want.
+    /// Operators' commands and blocks.
     pub wishes: Wishes,
     /// The disks of this node's groups that are not away, by the checksums of their identities.
     pub in_use: BTreeSet<u32>,
@@ -25,17 +25,17 @@ pub struct Situation {
 /// Where a group belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// Who is to run it.
+    /// The node that should run it.
     pub owner: Option<NodeId>,
-    /// Who would, if nobody did now.
+    /// The node that would get it if it ran nowhere.
     pub best: Option<NodeId>,
-    /// Who has it now.
+    /// The node that holds it now.
     pub holder: Option<NodeId>,
 }
 
 /// Where `group` belongs. `share` is what `me` would report of it now.
 ///
-/// | what is true | who |
+/// | Condition | Owner |
 /// |---|---|
 /// | an operator wants it down | nobody |
 /// | a failed stop blocks it | the node that runs it already, if that is healthy |
@@ -44,7 +44,7 @@ pub struct Placement {
 /// | some nodes are able | the one that comes first in the configuration |
 /// | it is on a node that is being drained, and no other is able | that node |
 ///
-/// A group that several nodes run at a time belongs to each of the first that are able, those before the others that have it already.
+/// A shared group belongs to the first eligible nodes, with those that already hold it first.
 /// A node that blocks it still counts as one of them.
 pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
     let Situation { members, wishes, .. } = situation;
@@ -59,7 +59,8 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
     };
     let able = |node: NodeId| fit(node) && !wishes.drained(node);
     let holds = |node: NodeId| known(node).is_some_and(|(_, share)| share.phase.holds());
-    // Of two that say that they have it, one is behind: the target knows which. Nobody lets go because of the other's word.
+    // If two nodes report the group, only the target knows which is right, so neither yields to the other's
+    // report.
     let holder =
         Some(me).filter(|me| holds(*me)).or_else(|| group.nodes.iter().copied().find(|node| holds(*node)));
     let wanted = match wishes.place(&group.name) {
@@ -69,7 +70,7 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
     };
     let blockers: Vec<NodeId> = wishes.blockers(&group.name).collect();
     if group.is_shared() {
-        // Those that have it stay, so that nothing moves without need; nobody waits for another one to let go.
+        // Holders keep it, to avoid needless moves. No node waits for another to release it.
         let mut chosen: Vec<NodeId> = group.nodes.iter().copied().filter(|node| able(*node)).collect();
         chosen.retain(|node| holds(*node) || !blockers.contains(node));
         chosen.sort_by_key(|node| !holds(*node));

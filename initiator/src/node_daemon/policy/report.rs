@@ -1,4 +1,4 @@
-//! What a node says of itself to the others.
+//! The state that a node publishes to the others.
 
 use std::collections::BTreeMap;
 
@@ -9,34 +9,34 @@ use super::resources::ResourceState;
 use super::wishes::Wishes;
 use crate::cluster::keys::ClaimKey;
 
-/// All that a node says. It travels with heartbeats, so its keys are short.
+/// A node's state. It is sent in UDP datagrams, so its keys are short.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Whether it takes part.
+    /// Whether it accepts groups.
     #[serde(rename = "s")]
     pub standing: Standing,
-    /// Checksum of what must be alike in the configurations of all nodes.
+    /// Checksum of the settings that must match on all nodes.
     #[serde(rename = "c")]
     pub config: u32,
     /// Whether it keeps the resources of each group in a cgroup.
     #[serde(rename = "k", default, skip_serializing_if = "std::ops::Not::not")]
     pub cgroups: bool,
-    /// The groups that it may run, by name, and others of which it has something to say.
+    /// The groups that it may run, by name, and others for which it disowns a claim.
     #[serde(rename = "g")]
     pub groups: BTreeMap<String, Share>,
-    /// What operators want, as far as it knows.
+    /// Its copy of the replicated state.
     #[serde(rename = "w")]
     pub wishes: Wishes,
 }
 
 impl Report {
-    /// The bytes that travel.
+    /// Encodes the report.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// The same without explanations.
+    /// The report without error texts.
     #[must_use]
     pub fn in_short(&self) -> Self {
         let mut short = self.clone();
@@ -45,29 +45,29 @@ impl Report {
         short
     }
 
-    /// Reads what travelled; `None` when it is no report of this version.
+    /// Decodes a report; `None` if this version cannot.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 }
 
-/// Whether a node takes part.
+/// Whether a node accepts groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
     /// It does.
     #[default]
     #[serde(rename = "r")]
     Ready,
-    /// It is ending: its groups go elsewhere, or down.
+    /// It is shutting down, and its groups move or stop.
     #[serde(rename = "l")]
     Leaving,
 }
 
-/// What a node says of one group.
+/// A node's state of one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
-    /// Where it stands there.
+    /// The group's phase on the node.
     #[serde(rename = "p")]
     pub phase: Phase,
     /// Whether the node could run it.
@@ -88,12 +88,13 @@ pub struct Share {
     /// The node through which it reaches the LUNs, if it does not reach them directly.
     #[serde(rename = "t", default, skip_serializing_if = "Option::is_none")]
     pub through: Option<u16>,
-    /// What failed last.
+    /// The last error.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
 }
 
-/// A claim on a disk. Those of one node on several disks can have the same key: each disk counts its own epochs.
+/// A claim on a disk. Those of one node on several disks can have the same key: each disk counts its own
+/// epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     /// The reservation key.
@@ -105,30 +106,30 @@ pub struct Held {
 }
 
 impl Held {
-    /// Whose it is; `None` when the key is none of a cluster.
+    /// Decodes the key; `None` if it is not a cluster's.
     #[must_use]
     pub fn claim(&self) -> Option<ClaimKey> {
         ClaimKey::of(Key(self.key))
     }
 }
 
-/// Where a group stands on a node.
+/// The phase of a group on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Not there.
+    /// Not on this node.
     #[default]
     #[serde(rename = "-")]
     Away,
     /// The node tries to claim it.
     #[serde(rename = "c")]
     Claiming,
-    /// Claimed, and its resources come.
+    /// Claimed; resources are starting.
     #[serde(rename = "s")]
     Starting,
-    /// All of its resources are there.
+    /// All resources are running.
     #[serde(rename = "o")]
     Online,
-    /// Its resources go, and then the claim.
+    /// Resources are stopping, or could not be stopped.
     #[serde(rename = "d")]
     Stopping,
 }
@@ -140,7 +141,7 @@ impl Phase {
         matches!(self, Self::Starting | Self::Online | Self::Stopping)
     }
 
-    /// For people and JSON.
+    /// The name in status output.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -163,13 +164,13 @@ pub enum Fitness {
     /// It does not reach the LUN.
     #[serde(rename = "p")]
     NoPath,
-    /// The group failed there, and is left alone for a time.
+    /// The group failed there, and is banned for a time.
     #[serde(rename = "f")]
     Failed,
 }
 
 impl Fitness {
-    /// For people and JSON.
+    /// The name in status output.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -1,33 +1,34 @@
-//! The resources of a group: each starts when those that it needs run, and stops when nothing needs it any more.
+//! The resources of a group: each starts when those that it needs run, and stops when nothing needs it any
+//! more.
 
 use serde::{Deserialize, Serialize};
 
 use super::Moment;
 use crate::node_daemon::settings::ResourceSettings;
 
-/// Where a resource stands.
+/// The state of a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ResourceState {
-    /// Not there.
+    /// Not running.
     #[default]
     #[serde(rename = "-")]
     Stopped,
-    /// On its way.
+    /// Its start is in progress.
     #[serde(rename = "s")]
     Starting,
-    /// There.
+    /// Running.
     #[serde(rename = "r")]
     Running,
     /// It failed, and what is left of it was not stopped yet.
     #[serde(rename = "b")]
     Broken,
-    /// Going.
+    /// Its stop is in progress.
     #[serde(rename = "d")]
     Stopping,
 }
 
 impl ResourceState {
-    /// For people and JSON.
+    /// The name in status output.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -40,7 +41,7 @@ impl ResourceState {
     }
 }
 
-/// What is to be done with one.
+/// The next action, with the resource's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Start(usize),
@@ -65,7 +66,7 @@ pub(super) enum Gate {
 #[derive(Clone, Debug)]
 pub(super) struct Resources {
     slots: Vec<Slot>,
-    /// The places of those with `needs_quorum`.
+    /// The indices of those with `needs_quorum`.
     pub(super) gated: Vec<usize>,
     pub(super) gate: Gate,
 }
@@ -101,7 +102,8 @@ impl Resources {
         self.slots.iter().all(|slot| slot.state == state)
     }
 
-    /// The next thing to do so that all run (`up`), or none; it counts as begun. Nothing starts while it is not `sure` that the claim holds.
+    /// Begins the next step towards all resources running (`up`) or stopped. Nothing starts unless the claim
+    /// is `sure`.
     pub(super) fn next(
         &mut self,
         specs: &[ResourceSettings],
@@ -109,7 +111,8 @@ impl Resources {
         sure: bool,
         now: Moment,
     ) -> Option<Step> {
-        // What runs, and all that it needs, and all that that needs: each comes after those that it needs.
+        // Whether each resource and all its dependencies run. One pass suffices, because dependencies come
+        // first.
         let mut sound: Vec<bool> = Vec::with_capacity(specs.len());
         let step = specs.iter().enumerate().find_map(|(place, spec)| {
             let slot = self.slots.get(place)?;

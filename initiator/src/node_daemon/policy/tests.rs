@@ -1,4 +1,4 @@
-//! The tables: who gets a group, what follows from failures, which word of an operator counts.
+//! Tests of placement, failure handling and the order of operators' commands.
 
 mod blocks;
 mod quorum;
@@ -40,8 +40,8 @@ fn cluster(more: &str) -> ClusterSettings {
     settings::parse("test", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// One node's word, as a letter: `.` able, `o` able and online, `p` no path, `f` failed, `F` failed and still there, `l` leaving, `L` leaving and
-/// online, `d` drained, `D` drained and online, `-` not a member.
+/// One letter for each node's report: `.` able, `o` able and online, `p` no path, `f` failed, `F` failed and
+/// still there, `l` leaving, `L` leaving and online, `d` drained, `D` drained and online, `-` not a member.
 fn situation(nodes: &str) -> Situation {
     let mut situation = Situation { quorate: true, complete: true, ..Situation::default() };
     for (number, letter) in (1..).zip(nodes.chars()) {
@@ -64,7 +64,7 @@ fn situation(nodes: &str) -> Situation {
 }
 
 #[test]
-fn a_report_in_short_says_the_same_without_explanations() {
+fn short_report_omits_error_texts() {
     let failed = Share { fitness: Fitness::Failed, epoch: Some(7), trouble: None, ..Share::default() };
     let explained = Share { trouble: Some("x".repeat(1 << 20)), ..failed.clone() };
     let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };
@@ -108,7 +108,7 @@ fn all_nodes_give_a_group_to_the_same_one() {
 }
 
 #[test]
-fn a_group_that_several_nodes_share_belongs_to_the_first_that_are_able_and_to_those_that_have_it() {
+fn shared_group_prefers_holders() {
     let cluster = cluster("nodes_at_once = 2");
     let table = [
         ("...", "ab"),
@@ -141,7 +141,7 @@ fn planned(cluster: &ClusterSettings, now: Moment) -> Group {
 }
 
 #[test]
-fn who_shares_a_group_shuts_out_each_node_that_is_gone_once() {
+fn shared_group_fences_absent_nodes_once() {
     let cluster = cluster("nodes_at_once = 3");
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -157,7 +157,7 @@ fn who_shares_a_group_shuts_out_each_node_that_is_gone_once() {
 }
 
 #[test]
-fn who_has_joined_others_without_a_majority_leaves_before_anything_starts() {
+fn shared_claim_without_quorum_is_released() {
     let cluster = cluster("nodes_at_once = 3\nresource = [{ name = \"server\", run = \"x\" }]");
     let now = Duration::from_secs(5);
     for (is_member, expected) in [(true, Action::Start { resource: 0 }), (false, Action::Release)] {
@@ -169,7 +169,7 @@ fn who_has_joined_others_without_a_majority_leaves_before_anything_starts() {
 }
 
 #[test]
-fn the_latest_word_of_an_operator_reaches_everybody_in_any_order() {
+fn latest_command_wins_in_any_merge_order() {
     let (mut a, mut b) = (Wishes::default(), Wishes::default());
     a.set_place("g", Place::On(1), node(1));
     b.set_place("g", Place::On(2), node(2));
@@ -187,7 +187,7 @@ fn the_latest_word_of_an_operator_reaches_everybody_in_any_order() {
 }
 
 #[test]
-fn what_the_majority_was_told_counts_more_than_what_a_node_heard_while_it_was_cut_off() {
+fn later_view_overrides_isolated_commands() {
     let [before, after] = [7, 8].map(|round| (round << 12) | 1);
     let mut others = Wishes::default();
     others.set_place("g", Place::On(1), Voice { node: node(1), view: before });
@@ -204,7 +204,7 @@ fn what_the_majority_was_told_counts_more_than_what_a_node_heard_while_it_was_cu
 }
 
 #[test]
-fn orders_for_groups_and_nodes_that_are_no_more_are_forgotten() {
+fn unconfigured_entries_are_pruned() {
     let (mut wishes, mut kept) = (Wishes::default(), Wishes::default());
     for (group, number) in [("g", 3), ("removed", 9)] {
         wishes.set_place(group, Place::Nowhere, node(1));
@@ -219,7 +219,7 @@ fn orders_for_groups_and_nodes_that_are_no_more_are_forgotten() {
 }
 
 #[test]
-fn a_group_that_keeps_failing_is_left_alone_for_longer_each_time() {
+fn bans_double() {
     let cluster = cluster("restarts = 2\nretry_after = \"10s\"");
     let group = &cluster.groups[0];
     let mut failures = Failures::default();
@@ -246,7 +246,7 @@ fn a_group_that_keeps_failing_is_left_alone_for_longer_each_time() {
 }
 
 #[test]
-fn the_longest_report_that_a_configuration_allows_fits_what_membership_carries() {
+fn largest_report_fits() {
     let held = Some(Held { key: u64::MAX, disk: u32::MAX });
     let share = Share {
         phase: Phase::Starting,
@@ -285,7 +285,7 @@ fn actions(group: &mut Group) -> Vec<Action> {
 }
 
 #[test]
-fn resources_come_after_what_they_need_and_go_before_it() {
+fn resources_follow_dependency_order() {
     let cluster = cluster(
         r#"resource = [
             { name = "server", run = "x", after = ["files", "address"] },
@@ -335,7 +335,7 @@ fn resources_come_after_what_they_need_and_go_before_it() {
 }
 
 #[test]
-fn what_starts_is_stopped_when_what_it_needs_has_failed() {
+fn failed_dependency_cancels_a_start() {
     let cluster = cluster(
         r#"resource = [{ name = "files", start = "x" }, { name = "server", run = "x", after = ["files"] }]"#,
     );
@@ -367,7 +367,7 @@ fn killed_to_start_again(now: Duration) -> Group {
 }
 
 #[test]
-fn a_group_whose_kill_waits_for_a_lun_out_of_reach_goes_to_another_node() {
+fn kill_blocked_on_a_lun_moves_the_group() {
     let now = Duration::from_secs(5);
     let mut group = killed_to_start_again(now);
     group.suspended();
@@ -378,7 +378,7 @@ fn a_group_whose_kill_waits_for_a_lun_out_of_reach_goes_to_another_node() {
 }
 
 #[test]
-fn a_group_that_is_stopped_while_it_is_killed_does_not_start_again() {
+fn stop_during_a_kill_cancels_the_restart() {
     let now = Duration::from_secs(5);
     let mut group = killed_to_start_again(now);
     let mut stopped = situation("o..");
@@ -388,7 +388,7 @@ fn a_group_that_is_stopped_while_it_is_killed_does_not_start_again() {
 }
 
 #[test]
-fn nothing_starts_before_what_a_guard_that_hangs_has_started_is_dead() {
+fn restart_waits_for_a_hung_guard() {
     let cluster = cluster(r#"resource = [{ name = "a", run = "x" }, { name = "b", run = "x" }]"#);
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -406,7 +406,7 @@ fn nothing_starts_before_what_a_guard_that_hangs_has_started_is_dead() {
 }
 
 #[test]
-fn a_claim_is_taken_from_nodes_that_are_gone_or_do_not_use_it_and_from_no_others() {
+fn only_absent_or_disowned_claims_are_preempted() {
     let cluster = cluster("");
     let now = Duration::from_secs(5);
     let key = |number, cluster| {
@@ -448,7 +448,7 @@ fn a_claim_is_taken_from_nodes_that_are_gone_or_do_not_use_it_and_from_no_others
 }
 
 #[test]
-fn who_gets_a_lun_back_whose_target_has_lost_its_reservations_is_told_the_tag_of_the_cluster() {
+fn lost_reservations_advice_names_the_tag() {
     let (cluster, now) = (cluster(""), Duration::from_secs(5));
     let mut group = planned(&cluster, now);
     group.refused(now, &Refusal::Forgotten);
@@ -457,7 +457,7 @@ fn who_gets_a_lun_back_whose_target_has_lost_its_reservations_is_told_the_tag_of
 }
 
 #[test]
-fn a_node_disowns_claims_that_it_does_not_use_unless_the_disk_may_be_that_of_another_group_of_its_own() {
+fn only_claims_on_unused_disks_are_disowned() {
     let (cluster, now) = (cluster(""), Duration::from_secs(100));
     let kind = crate::cluster::keys::KeyKind::Exclusive;
     let key = crate::cluster::keys::ClaimKey { cluster: cluster.tag, node: node(2), kind, epoch: 1 }.key().0;
@@ -473,7 +473,7 @@ fn a_node_disowns_claims_that_it_does_not_use_unless_the_disk_may_be_that_of_ano
 }
 
 #[test]
-fn of_two_nodes_that_say_they_have_a_group_the_later_claim_counts() {
+fn status_shows_the_later_claim() {
     let cluster = cluster("");
     let mut situation = situation("oo.");
     for (number, epoch) in [(1, 3), (2, 4)] {
@@ -485,7 +485,7 @@ fn of_two_nodes_that_say_they_have_a_group_the_later_claim_counts() {
 }
 
 #[test]
-fn a_resource_that_fails_because_its_claim_was_lost_is_not_to_blame() {
+fn claim_loss_is_not_a_resource_failure() {
     let cluster = cluster("restarts = 0\nresource = [{ name = \"server\", run = \"x\" }]");
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -506,7 +506,7 @@ fn a_resource_that_fails_because_its_claim_was_lost_is_not_to_blame() {
 }
 
 #[test]
-fn a_claim_that_the_target_fails_is_tried_again_and_then_left_to_other_nodes() {
+fn failed_claim_is_retried_then_banned() {
     let cluster = cluster("restarts = 1");
     let mut now = Duration::from_secs(5);
     let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
@@ -523,7 +523,7 @@ fn a_claim_that_the_target_fails_is_tried_again_and_then_left_to_other_nodes() {
 }
 
 #[test]
-fn after_its_start_a_node_waits_for_those_that_are_preferred_until_they_have_been_able_once() {
+fn new_node_waits_for_preferred_nodes() {
     let mut cluster = cluster("");
     cluster.join_wait = Duration::from_secs(5);
     let now = Duration::from_secs(5);
@@ -538,7 +538,7 @@ fn after_its_start_a_node_waits_for_those_that_are_preferred_until_they_have_bee
 }
 
 #[test]
-fn a_group_counts_as_down_or_offline_only_if_it_is_known_to_be_on_no_node() {
+fn group_is_unknown_while_a_node_may_hold_it() {
     let cluster = cluster("");
     let share = |phase, epoch| Share { phase, epoch, ..Share::default() };
     let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };

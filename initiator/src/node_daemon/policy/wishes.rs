@@ -13,14 +13,14 @@ use crate::node_daemon::settings::ClusterSettings;
 /// Where a group is to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Place {
-    /// Where the configuration and the nodes' state put it.
+    /// Where the placement rule puts it.
     #[default]
     #[serde(rename = "a")]
     Anywhere,
-    /// On this node for as long as that is able.
+    /// On this node while it is eligible.
     #[serde(rename = "o")]
     On(u16),
-    /// Nowhere: it is to be down.
+    /// Stopped.
     #[serde(rename = "n")]
     Nowhere,
 }
@@ -37,7 +37,7 @@ pub(crate) enum Block {
     Active,
 }
 
-/// Who says a word.
+/// The origin of an update.
 #[derive(Clone, Copy, Debug)]
 pub struct Voice {
     /// The node.
@@ -53,44 +53,45 @@ impl From<NodeId> for Voice {
 }
 
 impl Voice {
-    /// The least version that its words get.
+    /// The lowest version of its updates.
     ///
-    /// A node that is being cut off does not know it for a moment, and takes orders that the others never hear. When it is back, what was said in the views
-    /// that they have had since is to count more, though they did not know how often it has spoken. So there is room for that between the views.
+    /// A node that has just been isolated still accepts commands that the others never receive. Commands from
+    /// later views must override those, however many there were, so each view begins with a gap in the
+    /// versions.
     fn least_version(self) -> u32 {
         u32::try_from(round(self.view))
             .map_or(u32::MAX / 2, |round| round.saturating_mul(1024).min(u32::MAX / 2))
     }
 }
 
-/// A word and when it was said: of two, the one with the higher version counts, then that of the higher node.
+/// A versioned value. The higher version wins, then the higher node number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Said<T> {
+struct Versioned<T> {
     #[serde(rename = "v")]
     version: u32,
     #[serde(rename = "b")]
     by: u16,
     #[serde(rename = "t")]
-    what: T,
+    value: T,
 }
 
-/// All wishes.
+/// The replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Wishes {
     #[serde(rename = "p", skip_serializing_if = "BTreeMap::is_empty")]
-    places: BTreeMap<String, Said<Place>>,
+    places: BTreeMap<String, Versioned<Place>>,
     #[serde(rename = "d", skip_serializing_if = "BTreeMap::is_empty")]
-    drained: BTreeMap<u16, Said<bool>>,
-    /// How often the failures of a group were forgiven.
+    drained: BTreeMap<u16, Versioned<bool>>,
+    /// How often the group's failures were cleared.
     #[serde(rename = "r", skip_serializing_if = "BTreeMap::is_empty")]
     pardons: BTreeMap<String, u32>,
-    /// From where each node claims LUNs.
+    /// The initiator port from which each node claims LUNs.
     #[serde(rename = "o", skip_serializing_if = "BTreeMap::is_empty")]
-    origins: BTreeMap<u16, Said<Origin>>,
+    origins: BTreeMap<u16, Versioned<Origin>>,
     /// By group and node.
     #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
-    blocks: BTreeMap<String, BTreeMap<u16, Said<Block>>>,
+    blocks: BTreeMap<String, BTreeMap<u16, Versioned<Block>>>,
     /// The origins that nodes had before they were reinstalled, with their versions.
     #[serde(rename = "f", skip_serializing_if = "BTreeMap::is_empty")]
     former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
@@ -100,24 +101,24 @@ impl Wishes {
     /// Where a group is to be.
     #[must_use]
     pub fn place(&self, group: &str) -> Place {
-        self.places.get(group).map_or(Place::Anywhere, |said| said.what)
+        self.places.get(group).map_or(Place::Anywhere, |entry| entry.value)
     }
 
-    /// Whether a node is to run nothing.
+    /// Whether the node is drained.
     #[must_use]
     pub fn drained(&self, node: NodeId) -> bool {
-        self.drained.get(&node.number()).is_some_and(|said| said.what)
+        self.drained.get(&node.number()).is_some_and(|entry| entry.value)
     }
 
-    /// How often the failures of a group were forgiven.
+    /// How often the group's failures were cleared.
     #[must_use]
     pub fn pardons(&self, group: &str) -> u32 {
         self.pardons.get(group).copied().unwrap_or(0)
     }
 
-    /// From where the nodes claim LUNs, as far as they have told it.
+    /// The initiator ports that the nodes have published.
     pub fn origins(&self) -> impl Iterator<Item = (NodeId, Origin)> {
-        self.origins.iter().filter_map(|(node, said)| Some((NodeId::new(*node)?, said.what)))
+        self.origins.iter().filter_map(|(node, entry)| Some((NodeId::new(*node)?, entry.value)))
     }
 
     /// The origins that nodes had before they were reinstalled. LUNs may still be claimed from them.
@@ -134,9 +135,9 @@ impl Wishes {
     /// Records this node's own origin.
     pub fn set_origin(&mut self, node: NodeId, origin: Origin) {
         let before = self.origins.get(&node.number()).copied();
-        if before.is_none_or(|said| said.what != origin) {
-            say(&mut self.origins, node.number(), origin, node.into());
-            self.add_former_origins(node.number(), before.map(|said| (said.version, said.what)));
+        if before.is_none_or(|entry| entry.value != origin) {
+            update(&mut self.origins, node.number(), origin, node.into());
+            self.add_former_origins(node.number(), before.map(|entry| (entry.version, entry.value)));
         }
     }
 
@@ -144,7 +145,7 @@ impl Wishes {
     fn add_former_origins(&mut self, node: u16, more: impl IntoIterator<Item = (u32, Origin)>) -> bool {
         let before = self.former_origins.remove(&node).unwrap_or_default();
         let all: BTreeSet<_> = before.iter().copied().chain(more).collect();
-        let mut seen: BTreeSet<_> = self.origins.get(&node).map(|said| said.what).into_iter().collect();
+        let mut seen: BTreeSet<_> = self.origins.get(&node).map(|entry| entry.value).into_iter().collect();
         let distinct = all.into_iter().rev().filter(|(_, origin)| seen.insert(*origin));
         let after: BTreeSet<_> = distinct.take(FORMER_ORIGINS_MAX).collect();
         let changed = after != before;
@@ -158,49 +159,49 @@ impl Wishes {
             let ours = self.origins.get(&node).copied();
             changed |= ours < Some(theirs);
             self.origins.insert(node, ours.map_or(theirs, |ours| ours.max(theirs)));
-            let both = ours.into_iter().chain([theirs]).map(|said| (said.version, said.what));
+            let both = ours.into_iter().chain([theirs]).map(|entry| (entry.version, entry.value));
             let former = other.former_origins.get(&node).into_iter().flatten().copied();
             changed |= self.add_former_origins(node, both.chain(former));
         }
         changed
     }
 
-    /// A word of an operator, or of the node `by`.
+    /// Sets the group's placement.
     pub fn set_place(&mut self, group: &str, place: Place, by: impl Into<Voice>) {
-        say(&mut self.places, group.to_owned(), place, by.into());
+        update(&mut self.places, group.to_owned(), place, by.into());
     }
 
     /// See [`Wishes::set_place`].
     pub fn set_drained(&mut self, node: NodeId, drained: bool, by: impl Into<Voice>) {
-        say(&mut self.drained, node.number(), drained, by.into());
+        update(&mut self.drained, node.number(), drained, by.into());
     }
 
-    /// Forgives the failures of a group on all nodes.
+    /// Clears the failures of a group on all nodes.
     pub fn pardon(&mut self, group: &str) {
         let count = self.pardons.entry(group.to_owned()).or_default();
         *count = count.saturating_add(1);
     }
 
     pub(crate) fn block(&self, group: &str, node: NodeId) -> Block {
-        self.block_entry(group, node).map_or(Block::Cleared, |entry| entry.what)
+        self.block_entry(group, node).map_or(Block::Cleared, |entry| entry.value)
     }
 
-    fn block_entry(&self, group: &str, node: NodeId) -> Option<&Said<Block>> {
+    fn block_entry(&self, group: &str, node: NodeId) -> Option<&Versioned<Block>> {
         self.blocks.get(group)?.get(&node.number())
     }
 
     /// The nodes that block the group.
     pub(crate) fn blockers(&self, group: &str) -> impl Iterator<Item = NodeId> {
         let entries = self.blocks.get(group).into_iter().flatten();
-        entries.filter(|(_, entry)| entry.what == Block::Active).filter_map(|(node, _)| NodeId::new(*node))
+        entries.filter(|(_, entry)| entry.value == Block::Active).filter_map(|(node, _)| NodeId::new(*node))
     }
 
-    /// Returns whether the entry has changed. The version rises by only one, so that an operator's waiver cannot
-    /// override a later block.
+    /// Returns whether the entry has changed. The version rises by only one, so that an operator's waiver
+    /// cannot override a later block.
     pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
         let differs = self.block(group, node) != block;
         if differs {
-            say(self.blocks.entry(group.to_owned()).or_default(), node.number(), block, by.into());
+            update(self.blocks.entry(group.to_owned()).or_default(), node.number(), block, by.into());
         }
         differs
     }
@@ -213,30 +214,30 @@ impl Wishes {
     /// Drops the cleared blocks of all nodes but `me`, to shorten a report. Each node still spreads its own.
     pub(crate) fn drop_cleared_blocks(&mut self, me: NodeId) {
         self.blocks.retain(|_, entries| {
-            entries.retain(|node, entry| *node == me.number() || entry.what != Block::Cleared);
+            entries.retain(|node, entry| *node == me.number() || entry.value != Block::Cleared);
             !entries.is_empty()
         });
     }
 
-    /// Whether both have the same last word about a group on a node.
+    /// Whether both have the same latest commands for the group and the node.
     #[must_use]
     pub fn agrees(&self, other: &Self, group: &str, node: NodeId) -> bool {
         let drained = |wishes: &Self| wishes.drained.get(&node.number()).copied();
         self.places.get(group) == other.places.get(group) && drained(self) == drained(other)
     }
 
-    /// Takes over what `other` knows better, and says whether there was anything.
+    /// Takes the newer entries of `other`, and returns whether there were any.
     pub fn merge(&mut self, other: &Self) -> bool {
-        let mut changed = later(&mut self.places, &other.places);
-        changed |= later(&mut self.drained, &other.drained);
+        let mut changed = merge_newer(&mut self.places, &other.places);
+        changed |= merge_newer(&mut self.drained, &other.drained);
         for (group, entries) in &other.blocks {
-            changed |= later(self.blocks.entry(group.clone()).or_default(), entries);
+            changed |= merge_newer(self.blocks.entry(group.clone()).or_default(), entries);
         }
         changed |= self.merge_origins(other);
-        changed | later(&mut self.pardons, &other.pardons)
+        changed | merge_newer(&mut self.pardons, &other.pardons)
     }
 
-    /// Drops what is about groups and nodes that the configuration does not have (any more).
+    /// Drops the entries of groups and nodes that are not configured.
     pub(crate) fn prune(&mut self, cluster: &ClusterSettings) {
         self.places.retain(|group, _| cluster.group(group).is_some());
         self.pardons.retain(|group, _| cluster.group(group).is_some());
@@ -255,12 +256,12 @@ impl Wishes {
     }
 }
 
-fn say<K: Ord, T>(map: &mut BTreeMap<K, Said<T>>, key: K, what: T, by: Voice) {
-    let next = map.get(&key).map_or(0, |said| said.version).saturating_add(1);
-    map.insert(key, Said { version: next.max(by.least_version()), by: by.node.number(), what });
+fn update<K: Ord, T>(map: &mut BTreeMap<K, Versioned<T>>, key: K, value: T, by: Voice) {
+    let next = map.get(&key).map_or(0, |entry| entry.version).saturating_add(1);
+    map.insert(key, Versioned { version: next.max(by.least_version()), by: by.node.number(), value });
 }
 
-fn later<K: Ord + Clone, T: Ord + Clone>(ours: &mut BTreeMap<K, T>, theirs: &BTreeMap<K, T>) -> bool {
+fn merge_newer<K: Ord + Clone, T: Ord + Clone>(ours: &mut BTreeMap<K, T>, theirs: &BTreeMap<K, T>) -> bool {
     let mut changed = false;
     for (key, value) in theirs {
         if ours.get(key).is_none_or(|known| known < value) {

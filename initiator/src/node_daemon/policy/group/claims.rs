@@ -11,7 +11,7 @@ use crate::node_daemon::policy::{Held, Moment, Placement, Situation, Standing};
 use crate::node_daemon::settings::Isolated;
 
 impl Group {
-    /// Whether to claim it now, and whose claim may be taken.
+    /// Whether to claim the group now, and which key may be preempted.
     pub(super) fn claims(
         &self,
         now: Moment,
@@ -23,7 +23,7 @@ impl Group {
             && placement.owner == Some(self.me)
             && placement.holder.is_none()
             && self.detour.lent.is_none()
-            // Who had it may run on, whoever held the LUNs for it.
+            // The last owner may still be running, even if a forwarder held its claim.
             && self.last.is_none_or(|last| situation.members.contains_key(&last) || self.is_gone(now, last, situation))
             && !self.expects_better(now, situation);
         if !due {
@@ -32,7 +32,7 @@ impl Group {
         match self.wants {
             Some(held) if self.is_free(now, held, situation) => Some(Some(Key(held.key))),
             _ if now < self.claim_at => None,
-            // Whoever had it last is gone: one question less.
+            // The last owner is gone, so preempt its key without querying it first.
             _ => {
                 let gone = self.last.is_some_and(|last| !situation.members.contains_key(&last));
                 Some(self.seen.filter(|_| gone))
@@ -56,7 +56,7 @@ impl Group {
             })
     }
 
-    /// Whether the holder takes part no more, or says that it does not use the claim.
+    /// Whether the holder is gone, or has disowned the claim.
     fn is_free(&self, now: Moment, held: Held, situation: &Situation) -> bool {
         let Some(known) = held.claim().filter(|known| known.cluster == self.cluster) else {
             return false;
@@ -72,7 +72,7 @@ impl Group {
         }
     }
 
-    /// Whether a node that is no member runs nothing of the group any more, as far as that is asked for.
+    /// Whether an absent node has been gone for as long as `isolated` requires.
     fn is_gone(&self, now: Moment, node: NodeId, situation: &Situation) -> bool {
         let wait = match self.spec.isolated {
             Isolated::Run => Duration::ZERO,
@@ -82,7 +82,7 @@ impl Group {
         situation.quorate && since.is_some_and(|since| now.saturating_sub(since) >= wait)
     }
 
-    /// Whether this node still helps the owner of the group.
+    /// Whether this node must keep forwarding I/O for the group's owner.
     pub(super) fn is_needed(&self, now: Moment, situation: &Situation) -> bool {
         let Some(owner) = self.detour.lent else { return false };
         let leaving = situation.members.get(&self.me).is_some_and(|own| own.standing == Standing::Leaving);

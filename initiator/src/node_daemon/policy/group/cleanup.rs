@@ -1,7 +1,7 @@
 //! Probes at start-up, and failed stops.
 //!
-//! A node claims a group only when nothing of it is left there. A resource that cannot be stopped may still be
-//! active, so its node also blocks the group for all others. It publishes that in two ways:
+//! A node claims a group only when nothing of it is left there. A resource that cannot be stopped may still
+//! be active, so its node also blocks the group for all others. It publishes that in two ways:
 //!
 //! * as a [`Block`] in the [`Wishes`], which every node stores, so that it outlasts any daemon;
 //! * by reporting [`Phase::Stopping`](crate::node_daemon::policy::Phase), which nodes of earlier releases wait for.
@@ -150,14 +150,15 @@ impl Group {
         self.leftovers.failed = failed;
         self.leftovers.pardoned &= self.leftovers.failed.is_some();
         if self.leftovers.failed.is_some() && !self.leftovers.cleaning {
-            self.tell(EventKind::GivenUp, None, "it stays off this node until its resources have stopped");
+            self.emit(EventKind::GivenUp, None, "it stays off this node until its resources have stopped");
             if let Stage::Killing { again } = &mut self.stage {
                 *again = false;
             }
         }
     }
 
-    /// Updates this node's entry in `wishes`, and returns whether it has changed. Call it after [`Group::plan`].
+    /// Updates this node's entry in `wishes`, and returns whether it has changed. Call it after
+    /// [`Group::plan`].
     pub(crate) fn publish_block(&self, wishes: &mut Wishes) -> bool {
         let leftovers = &self.leftovers;
         let may_be_active = leftovers.retrying || leftovers.has_blocking_failure();
@@ -183,7 +184,7 @@ impl Group {
                     (EventKind::Unblocked, format!("an operator has lifted the block of {name}"))
                 }
             };
-            self.tell(kind, None, detail);
+            self.emit(kind, None, detail);
         }
     }
 

@@ -1,4 +1,4 @@
-//! What became of the LUNs of a group: claims, paths, help.
+//! Handles the events of a group's LUNs: claims, paths and redirection.
 
 use lunkeep_common::scsi::persistent::Key;
 
@@ -8,7 +8,7 @@ use crate::limits::{CLAIM_PAUSE, STRANGER_PAUSE};
 use crate::node_daemon::policy::{EventKind, Moment, Verdict};
 
 impl Group {
-    /// There is a session to every LUN, or what keeps one from being there.
+    /// Every LUN has a session, or one has failed for this reason.
     pub(crate) fn path(&mut self, path: Result<(), String>) {
         let before = std::mem::replace(&mut self.path, path.is_ok());
         if path.is_ok() && !before {
@@ -17,10 +17,11 @@ impl Group {
         self.no_path = path.err();
     }
 
-    /// The LUNs are claimed; `epoch` is that of the first. `is_member` says whether this node was one of a majority after that.
+    /// The LUNs are claimed; `epoch` is that of the first. `is_member` says whether this node had quorum
+    /// afterwards.
     ///
-    /// Nodes that share LUNs shut out one that is gone when they agree that it is, and look for its keys only then. One that was registered later would go on
-    /// beside them.
+    /// The nodes of a shared group list an absent node's keys only once, when they fence it. A key that it
+    /// registered later would escape the fence.
     pub(crate) fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
         if self.stage == Stage::Claiming {
             self.stage = Stage::Up;
@@ -31,15 +32,15 @@ impl Group {
             self.trouble = None;
             let from =
                 self.predecessor.take().map(|node| format!(", taken over from {}", self.names.node(node)));
-            self.tell(EventKind::Claimed, None, format!("epoch {epoch}{}", from.unwrap_or_default()));
+            self.emit(EventKind::Claimed, None, format!("epoch {epoch}{}", from.unwrap_or_default()));
             if self.spec.is_shared() && !is_member {
                 self.leave("the other nodes may have continued without this one".into());
             }
-            self.go_on(now);
+            self.advance(now);
         }
     }
 
-    /// They are not.
+    /// The claim has failed.
     pub(crate) fn refused(&mut self, now: Moment, refusal: &Refusal) {
         if self.stage != Stage::Claiming {
             return;
@@ -47,7 +48,7 @@ impl Group {
         self.stage = Stage::Away;
         self.claim_at = now + CLAIM_PAUSE;
         self.seen = None;
-        // An exclusive claim would shut out those who share it as well.
+        // An exclusive claim would also fence the nodes that share the LUN.
         let mode = if self.spec.is_shared() { " --mode shared" } else { "" };
         let detail = match refusal {
             Refusal::Held(held) => match held.claim().filter(|known| known.cluster == self.cluster) {
@@ -87,10 +88,10 @@ impl Group {
                 reason.clone()
             }
         };
-        self.tell(EventKind::Refused, None, detail);
+        self.emit(EventKind::Refused, None, detail);
     }
 
-    /// Somebody outside the cluster has a LUN.
+    /// An initiator outside the cluster holds a LUN.
     fn kept_out(&mut self, now: Moment, who: &str, mode: &str) -> String {
         self.claim_at = now + STRANGER_PAUSE;
         let trouble = format!(
@@ -101,13 +102,13 @@ impl Group {
         trouble
     }
 
-    /// The target says that the claim holds.
+    /// The target has confirmed the claim.
     pub(crate) fn confirmed(&mut self, now: Moment) {
         self.confirmed = now;
         self.detour.confirmed();
         self.proven = self.failures.clone();
         if std::mem::take(&mut self.suspended) && self.stage == Stage::Up {
-            self.tell(EventKind::Resumed, None, "");
+            self.emit(EventKind::Resumed, None, "");
         }
     }
 
@@ -117,29 +118,29 @@ impl Group {
         self.detour.redirected(through);
         let how = through
             .map_or_else(|| "directly again".to_owned(), |node| format!("through {}", self.names.node(node)));
-        self.tell(EventKind::Redirected, None, how);
+        self.emit(EventKind::Redirected, None, how);
     }
 
-    /// The node that was asked could not help.
+    /// The other node could not forward I/O.
     pub(crate) fn not_redirected(&mut self, now: Moment, reason: &str) {
         self.detour.refused(now);
-        self.tell(EventKind::Redirected, None, format!("not possible: {}", self.names.substitute(reason)));
+        self.emit(EventKind::Redirected, None, format!("not possible: {}", self.names.substitute(reason)));
     }
 
-    /// A node that is gone could not be shut out yet.
+    /// An absent node could not be fenced yet.
     pub(crate) fn not_fenced(&mut self, node: NodeId) {
         self.fenced.remove(&node);
     }
 
-    /// This node holds the LUNs for another one, or does so no more.
+    /// This node holds the LUNs for another one, or has stopped doing so.
     pub(crate) fn lent(&mut self, to: Option<NodeId>) {
         self.detour.lent(to);
     }
 
-    /// The claim is in doubt.
+    /// I/O is paused until the target confirms the claim.
     pub(crate) fn suspended(&mut self) {
         if !std::mem::replace(&mut self.suspended, true) && self.stage == Stage::Up {
-            self.tell(EventKind::Suspended, None, "the target does not respond, or its state changed");
+            self.emit(EventKind::Suspended, None, "the target does not respond, or its state changed");
         }
     }
 
@@ -160,12 +161,12 @@ impl Group {
             // Resources whose disk was taken away fail, and are not to blame for it.
             self.failures = self.proven.clone();
             (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, Moment::ZERO));
-            self.tell(event, None, self.names.substitute(reason));
+            self.emit(event, None, self.names.substitute(reason));
             self.kill(why, false);
         }
     }
 
-    /// The LUNs are left.
+    /// The LUNs are released.
     pub(crate) fn released(&mut self, now: Moment, detail: &str) {
         if self.stage == Stage::Releasing {
             self.stage = Stage::Away;
@@ -173,7 +174,7 @@ impl Group {
             self.detour.redirected(None);
             (self.online, self.better, self.stuck, self.suspended) = (None, None, None, false);
             self.claim_at = self.claim_at.max(now);
-            self.tell(EventKind::Released, None, self.names.substitute(detail));
+            self.emit(EventKind::Released, None, self.names.substitute(detail));
         }
     }
 }

@@ -5,15 +5,15 @@
 //!   ^───refused────┘                     └─Kill─> Killing ──────────^
 //! ```
 //!
-//! Whoever runs it carries out the [`Action`]s, tells what came of them, and calls `Group::plan` when anything changed, and a few times in a
-//! second.
+//! The caller executes the [`Action`]s and reports their results. It calls `Group::plan` after every change,
+//! and several times a second.
 //!
 //! | file | |
 //! |---|---|
-//! | `plan` | what follows from the reports of the nodes |
+//! | `plan` | reactions to the nodes' reports |
 //! | `claims` | whether this node may claim the LUNs, and from whom |
-//! | `luns` | what became of the LUNs |
-//! | `processes` | what became of the resources |
+//! | `luns` | events of the LUNs |
+//! | `processes` | events of the resources |
 //! | `cleanup` | probes at start-up, failed stops and blocks |
 //! | `quorum` | resources that run only with quorum |
 
@@ -44,39 +44,41 @@ use super::wishes::Place;
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, Isolated};
 
-/// What is to be done.
+/// An action for the caller to execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Claim the LUNs, also from the holder of the key `over`, which takes part no more. Answered by `Group::claimed` or `Group::refused`.
+    /// Claim the LUNs, preempting the key `over` if it holds them. Answered by `Group::claimed` or
+    /// `Group::refused`.
     Claim {
-        /// Whose claim may be taken.
+        /// The key of a node that no longer uses its claim.
         over: Option<Key>,
     },
     /// Start a resource: `Group::started`.
     Start {
-        /// Its place.
+        /// Its index.
         resource: usize,
     },
     /// Stop a resource, also one whose start is under way: `Group::stopped`.
     Stop {
-        /// Its place.
+        /// Its index.
         resource: usize,
     },
-    /// Kill every process of the group, and stop its resources: `Group::killed`. What was begun before needs no answer any more.
+    /// Kill every process of the group, and stop its resources: `Group::killed`. Earlier actions need no
+    /// result.
     Kill {
         /// The claim holds, and the resources start again.
         again: bool,
     },
     /// Park the LUNs that are still claimed: `Group::released`.
     Release,
-    /// Go on through a node that reaches the LUNs: `Group::redirected` or `Group::not_redirected`.
+    /// Redirect I/O through a node that reaches the LUNs: `Group::redirected` or `Group::not_redirected`.
     Redirect {
         /// The node.
         helper: NodeId,
     },
-    /// End the help for another node: `Group::lent`.
+    /// Stop forwarding I/O for another node: `Group::lent`.
     Recall,
-    /// Shut a node out of the LUNs that it shared, and free its locks.
+    /// Fence a node from the shared LUNs, and free its locks.
     Fence {
         /// The node.
         node: NodeId,
@@ -86,19 +88,19 @@ pub enum Action {
 /// Why the LUNs were not claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Somebody holds one.
+    /// Another key holds one.
     Held(Held),
     /// Another cluster with the same tag has one.
     Namesake(String),
-    /// The target has lost who has one.
+    /// The target has lost the reservations of one.
     Forgotten,
     /// Another node was faster.
     Raced,
-    /// There is no session. `Group::path` tells when there is one again.
+    /// There is no session. `Group::path` reports when there is one again.
     Unreachable(String),
-    /// The target answered, and not as it should have: its medium may have stalled.
+    /// The target returned an error; its storage may have stalled.
     Failed(String),
-    /// It cannot be claimed at all: the target lacks what claims need, or the LUN is somebody's data.
+    /// It cannot be claimed at all: the target lacks a required feature, or the LUN holds foreign data.
     Unfit(String),
 }
 
@@ -131,29 +133,29 @@ pub(crate) struct Group {
     resources: Resources,
     leftovers: Leftovers,
     failures: Failures,
-    /// Those of before the target last said that the claim holds.
+    /// `failures` as of the last confirmation of the claim.
     proven: Failures,
     pardons: Option<u32>,
     trouble: Option<String>,
     /// There is a session to every LUN.
     path: bool,
-    /// Why not.
+    /// Why there is no session.
     no_path: Option<String>,
     suspended: bool,
-    /// Since when the claim is in doubt while another node could do better.
+    /// Since when I/O has been suspended while another node has a path.
     stuck: Option<Moment>,
     detour: Detour,
-    /// When the target last said that the claim holds.
+    /// When the target last confirmed the claim.
     confirmed: Moment,
-    /// When this node last was stopped for so long that much may have happened meanwhile.
+    /// When this node last paused for so long that the claim may have been taken.
     doubted: Moment,
-    /// When it was looked at last.
+    /// The time of the last `plan`.
     planned: Moment,
-    /// When the node last was one of a majority.
+    /// When the node last had quorum.
     quorate: Moment,
-    /// What keeps this node from claiming.
+    /// The claim that keeps this node from claiming.
     wants: Option<Held>,
-    /// What of this node kept another one from it.
+    /// An unused claim of this node that keeps another node from claiming.
     disowns: Option<Held>,
     /// The key with which the group was last held elsewhere.
     seen: Option<Key>,
@@ -167,7 +169,7 @@ pub(crate) struct Group {
     met: BTreeSet<NodeId>,
     /// Those of them that had a path to the LUNs.
     seen_able: BTreeSet<NodeId>,
-    /// Those that are gone and were shut out, where LUNs are shared.
+    /// Absent nodes that were fenced from a shared group.
     fenced: BTreeSet<NodeId>,
     claim_at: Moment,
     online: Option<Moment>,
@@ -178,7 +180,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// A group of which nothing runs here.
+    /// Creates a group that is not running on this node.
     pub(crate) fn new(cluster: &ClusterSettings, spec: Arc<GroupSettings>, me: NodeId) -> Self {
         Self {
             resources: Resources::new(&spec.resources),
@@ -223,12 +225,12 @@ impl Group {
         }
     }
 
-    /// What it is to be.
+    /// Its settings.
     pub(crate) const fn spec(&self) -> &Arc<GroupSettings> {
         &self.spec
     }
 
-    /// What the node says of it to the others.
+    /// Its entry in the node's report.
     pub(crate) fn share(&self, now: Moment) -> Share {
         let phase = match self.stage {
             Stage::Away if self.leftovers.is_blocking() => Phase::Stopping,
@@ -240,7 +242,7 @@ impl Group {
         };
         let fitness = match () {
             () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Fitness::Failed,
-            // Who holds the group and lost its path is judged by `stuck`.
+            // For a holder without a path, `stuck` decides.
             () if !self.path && !phase.holds() => Fitness::NoPath,
             () => Fitness::Able,
         };
@@ -257,12 +259,12 @@ impl Group {
         }
     }
 
-    /// Whether nothing of it is here, and nothing is under way.
+    /// Whether the node neither holds the group nor has work in progress for it.
     pub(crate) fn is_away(&self) -> bool {
         self.stage == Stage::Away && self.detour.lent.is_none() && !self.leftovers.cleaning
     }
 
-    /// Until when the group may run without another word of this node.
+    /// The time at which the guard kills the group, unless the lease is renewed.
     pub(crate) fn lease(&self) -> Moment {
         let proof = match self.spec.isolated {
             Isolated::Run => self.quorate.max(self.confirmed),
@@ -271,38 +273,38 @@ impl Group {
         (proof + self.self_fence).min(self.quorum_lease())
     }
 
-    /// An operator's place for the group that it has outlived: the node that was meant could not keep it.
+    /// Whether a `move` to another node is obsolete, because the group has since come online here.
     pub(crate) fn overtakes(&self, place: Place) -> bool {
         self.stage == Stage::Up
             && self.online.is_some()
             && matches!(place, Place::On(node) if node != self.me.number())
     }
 
-    /// The next thing to do.
+    /// Returns the next action to execute.
     pub(crate) fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// The next thing to tell.
+    /// Returns the next event to log.
     pub(crate) fn poll_event(&mut self) -> Option<GroupEvent> {
         self.notices.pop_front()
     }
 
     fn leave(&mut self, why: String) {
         self.stage = Stage::Down;
-        self.tell(EventKind::Leaving, None, why);
+        self.emit(EventKind::Leaving, None, why);
     }
 
     fn kill(&mut self, why: impl Into<String>, again: bool) {
         self.stage = Stage::Killing { again };
         self.online = None;
-        self.tell(EventKind::Killed, None, why);
+        self.emit(EventKind::Killed, None, why);
         self.actions.retain(|action| matches!(action, Action::Claim { .. }));
         self.actions.push_back(Action::Kill { again });
     }
 
-    /// Does what the stage asks for.
-    fn go_on(&mut self, now: Moment) {
+    /// Starts or stops resources as the stage requires.
+    fn advance(&mut self, now: Moment) {
         let up = match self.stage {
             Stage::Up => true,
             Stage::Down => false,
@@ -312,7 +314,7 @@ impl Group {
         let sure = self.confirmed >= self.doubted;
         while let Some(step) = self.resources.next(&spec.resources, up, sure, now) {
             if let Step::Start(resource) = step {
-                self.tell(EventKind::Starting, Some(resource), "");
+                self.emit(EventKind::Starting, Some(resource), "");
             }
             self.actions.push_back(match step {
                 Step::Start(resource) => Action::Start { resource },
@@ -322,7 +324,7 @@ impl Group {
         if up && self.resources.all(ResourceState::Running) {
             if self.online.is_none() {
                 self.online = Some(now);
-                self.tell(EventKind::Online, None, "");
+                self.emit(EventKind::Online, None, "");
             }
             if let Some(since) = self.online {
                 self.failures.online_since(since, now, &spec);
@@ -336,7 +338,7 @@ impl Group {
         }
     }
 
-    fn tell(&mut self, kind: EventKind, resource: Option<usize>, detail: impl Into<String>) {
+    fn emit(&mut self, kind: EventKind, resource: Option<usize>, detail: impl Into<String>) {
         self.notices.push_back(GroupEvent { kind, resource, detail: detail.into() });
     }
 }

@@ -1,4 +1,4 @@
-//! What follows from the reports of the nodes: the group comes, stays, or goes elsewhere.
+//! Decides from the nodes' reports whether to claim, keep or release the group.
 
 use super::{Action, Group, Stage};
 use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
@@ -8,7 +8,7 @@ use crate::node_daemon::policy::{EventKind, Fitness, Held, Moment, Placement, Sh
 use crate::node_daemon::settings::Failback;
 
 impl Group {
-    /// Decides anew.
+    /// Replans the group.
     pub(crate) fn plan(&mut self, now: Moment, situation: &Situation) {
         self.observe(now, situation);
         self.fence(situation);
@@ -23,7 +23,7 @@ impl Group {
                 if let Some(over) = self.claims(now, situation, &placement) {
                     self.wants = None;
                     self.stage = Stage::Claiming;
-                    self.tell(EventKind::Claiming, None, "");
+                    self.emit(EventKind::Claiming, None, "");
                     self.actions.push_back(Action::Claim { over });
                 }
             }
@@ -35,11 +35,11 @@ impl Group {
             Stage::Killing { again: true } if placement.owner != Some(self.me) => {
                 self.kill("it is no longer assigned to this node", false);
             }
-            // What is being killed may wait for the LUNs, and then does not die.
-            Stage::Killing { again: true } => self.go_around(now, situation),
+            // A process that is blocked on an unreachable LUN cannot die.
+            Stage::Killing { again: true } => self.handle_lost_path(now, situation),
             _ => {}
         }
-        self.go_on_with_quorum(now, situation);
+        self.advance_with_quorum(now, situation);
     }
 
     fn observe(&mut self, now: Moment, situation: &Situation) {
@@ -50,7 +50,7 @@ impl Group {
             self.doubted = now;
         }
         if slept || !*quorate {
-            // Who was missing may have been in a majority meanwhile, and its guard counts from then.
+            // An absent node may have had quorum meanwhile, which renews its guard's lease.
             self.absent.clear();
         }
         self.planned = now;
@@ -78,16 +78,17 @@ impl Group {
         let held = self.others(situation).into_iter().filter(|(_, share)| share.phase.holds());
         let seen = held.filter_map(|(node, share)| Some((node, share.epoch?))).next_back();
         if let Some((node, epoch)) = seen.filter(|_| !self.spec.is_shared()) {
-            // Whoever kept this node from claiming it does so no more.
+            // The claim that was in the way has been replaced.
             self.wants = None;
             (self.last, self.predecessor) = (Some(node), Some(node));
             self.seen = Some(ClaimKey { cluster: self.cluster, node, kind: KeyKind::Exclusive, epoch }.key());
         }
     }
 
-    /// Answers who is kept from claiming the LUNs by a claim of this node: also where the group may not run any more.
+    /// Disowns an unused claim of this node that another node is waiting for, even if the group may no longer
+    /// run here.
     ///
-    /// That it is not here is not enough. Another disk may be at the address of a LUN, and be that of a group that is.
+    /// The disk must be unused too: the LUN's address may lead to the disk of another group that runs here.
     pub(crate) fn answer(&mut self, situation: &Situation) {
         let unused = |held: &Held| {
             held.claim().is_some_and(|claim| claim.node == self.me) && !situation.in_use.contains(&held.disk)
@@ -96,20 +97,21 @@ impl Group {
         self.disowns = wanted.filter(|_| self.is_away()).find(unused);
     }
 
-    /// What the other nodes say of the group.
+    /// The other members' reports of the group.
     pub(super) fn others<'a>(&self, situation: &'a Situation) -> Vec<(NodeId, &'a Share)> {
         let others = situation.members.iter().filter(|(node, _)| **node != self.me);
         others.filter_map(|(node, report)| Some((*node, report.groups.get(&self.spec.name)?))).collect()
     }
 
-    /// Whether another node has claimed the group after this one, which does not hear that from the target: it has no path.
+    /// Whether another node has claimed the group after this one, which has no path and so cannot learn that
+    /// from the target.
     fn is_succeeded(&self, situation: &Situation) -> bool {
         let later = |share: &Share| share.phase.holds() && share.epoch > self.epoch;
         let others = self.others(situation);
         self.suspended && !self.spec.is_shared() && others.into_iter().any(|(_, share)| later(share))
     }
 
-    /// Shuts out nodes that take part no more, and shared the LUNs with this one.
+    /// Fences absent nodes from a shared group's LUNs.
     fn fence(&mut self, situation: &Situation) {
         self.fenced.retain(|node| !situation.members.contains_key(node));
         if self.stage != Stage::Up || !self.spec.is_shared() {
@@ -125,7 +127,7 @@ impl Group {
         }
     }
 
-    /// Looks whether the group should be elsewhere.
+    /// Leaves the group if it belongs on another node.
     fn stay(&mut self, now: Moment, situation: &Situation, placement: &Placement) {
         let elsewhere = placement.owner.filter(|owner| *owner != self.me);
         if placement.owner != Some(self.me) {
@@ -146,11 +148,11 @@ impl Group {
         {
             return self.leave(format!("{} is preferred", self.names.node(node)));
         }
-        self.go_around(now, situation);
+        self.handle_lost_path(now, situation);
     }
 
-    /// Looks for another way to LUNs that do not answer here, or for another node.
-    fn go_around(&mut self, now: Moment, situation: &Situation) {
+    /// Redirects I/O or gives up the group when its LUNs are unreachable from here.
+    fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
         let others = Share { fitness: Fitness::Failed, ..Share::default() };
         let other = choose(&self.spec, situation, self.me, &others).best;
         self.stuck = if self.suspended && other.is_some() { self.stuck.or(Some(now)) } else { None };

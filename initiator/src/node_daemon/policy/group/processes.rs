@@ -1,4 +1,4 @@
-//! What became of the resources of a group, and what follows from a failure.
+//! Handles the events of a group's resources, and their failures.
 
 use super::cleanup::can_block;
 use super::{Group, Stage};
@@ -13,19 +13,20 @@ impl Group {
         match result {
             Ok(()) => {
                 self.resources.set(resource, ResourceState::Running);
-                self.tell(EventKind::Started, Some(resource), "");
-                self.go_on(now);
+                self.emit(EventKind::Started, Some(resource), "");
+                self.advance(now);
             }
             Err(reason) => self.broke(now, resource, &reason),
         }
     }
 
-    /// A resource that was started is not there any more.
+    /// A running resource has failed.
     pub(crate) fn broke(&mut self, now: Moment, resource: usize, reason: &str) {
         self.failed(now, resource, reason, false);
     }
 
-    /// A resource could not be started, or is not there any more. After a `permanent` failure it is not restarted on this node.
+    /// A resource could not be started, or has failed. After a `permanent` failure it is not restarted on
+    /// this node.
     pub(in crate::node_daemon) fn failed(
         &mut self,
         now: Moment,
@@ -37,7 +38,7 @@ impl Group {
             return;
         }
         self.resources.set(resource, ResourceState::Broken);
-        self.tell(EventKind::Failed, Some(resource), reason);
+        self.emit(EventKind::Failed, Some(resource), reason);
         if self.stage == Stage::Up {
             let verdict = if permanent {
                 Verdict::GiveUp(self.failures.ban(now, &self.spec))
@@ -50,7 +51,7 @@ impl Group {
                     let name = self.spec.resources.get(resource).map_or("", |resource| &resource.name);
                     let left_alone = until.saturating_sub(now).as_secs();
                     self.trouble = Some(format!("{name}: {reason}"));
-                    self.tell(
+                    self.emit(
                         EventKind::GivenUp,
                         None,
                         format!("this node will not retry it for {left_alone} s"),
@@ -61,7 +62,7 @@ impl Group {
                 }
             }
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// A resource is gone, or could not be stopped: then all of the group is killed.
@@ -72,17 +73,17 @@ impl Group {
         match result {
             Ok(()) => {
                 self.resources.set(resource, ResourceState::Stopped);
-                self.go_on(now);
+                self.advance(now);
             }
             Err(reason) => {
-                self.tell(EventKind::Failed, Some(resource), reason);
+                self.emit(EventKind::Failed, Some(resource), reason);
                 self.leftovers.retrying |= self.spec.resources.get(resource).is_some_and(can_block);
                 self.kill("a resource could not be stopped", self.stage == Stage::Up);
             }
         }
     }
 
-    /// Nothing of the group runs any more, because it was to be so or without a word.
+    /// All processes of the group are dead, whether or not a kill was requested.
     pub(crate) fn killed(&mut self, now: Moment) {
         let count = self.spec.resources.len();
         (self.leftovers.cleaning, self.leftovers.retrying) = (false, false);
@@ -97,31 +98,32 @@ impl Group {
             }
             Stage::Up => {
                 (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
-                self.tell(EventKind::Killed, None, "by its watchdog");
-                self.fell(now);
+                self.emit(EventKind::Killed, None, "by its watchdog");
+                self.count_kill(now);
             }
             Stage::Away | Stage::Claiming | Stage::Releasing => {}
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
-    /// Its guard should have killed everything by now. What it has started may run on until it is killed itself, and so nothing starts before.
+    /// The guard has missed the end of its lease. Its processes may still run, so nothing starts until they
+    /// are killed.
     pub(crate) fn unguarded(&mut self, now: Moment) {
         self.abandoned(now, "its watchdog's lease expired");
     }
 
-    /// Its guard does not do its work any more, and resources may be left.
+    /// The guard is dead or hung, and resources may be left.
     pub(in crate::node_daemon) fn abandoned(&mut self, now: Moment, why: &str) {
         if self.stage == Stage::Up {
-            self.fell(now);
+            self.count_kill(now);
         } else if self.stage != Stage::Down {
             return;
         }
         self.kill(why, self.stage == Stage::Up);
     }
 
-    /// All of it is lost, and nobody wanted that. If the claim still holds, it counts as one failure.
-    fn fell(&mut self, now: Moment) {
+    /// The whole group was killed unexpectedly. If the claim still holds, that counts as one failure.
+    fn count_kill(&mut self, now: Moment) {
         (self.online, self.doubted) = (None, now);
         match self.failures.record(now, &self.spec) {
             Verdict::Restart(at) => {

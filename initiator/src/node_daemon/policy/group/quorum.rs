@@ -1,11 +1,13 @@
-//! Resources with `needs_quorum`, such as a floating address. The target cannot fence them, so time separates two nodes' instances:
+//! Resources with `needs_quorum`, such as a floating address. The target cannot fence them, so time separates
+//! two nodes' instances:
 //!
 //! ```text
 //! old node    view expires ── GRACE ── stop ─┤        or: daemon freezes ── keepalive ── its watchdog stops them ─┤
 //! new node    view without the old node ── delay ──────── start
 //! ```
 //!
-//! The old node's view expires before the others form theirs (docs/membership.md). The rest of the group starts without this delay.
+//! The old node's view expires before the others form theirs (docs/membership.md). The rest of the group
+//! starts without this delay.
 
 use std::time::Duration;
 
@@ -23,7 +25,8 @@ const KEEPALIVE_MIN: Duration = TICK.saturating_mul(5);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QuorumTimes {
-    /// How long the watchdog waits for a silent daemon while such a resource runs: about as long as the other nodes do.
+    /// How long the watchdog waits for a silent daemon while such a resource runs: about as long as the other
+    /// nodes do.
     keepalive: Duration,
     /// How long a node must have been absent before such a resource starts elsewhere.
     delay: Duration,
@@ -47,21 +50,22 @@ impl Group {
         if runs { self.planned + self.quorum_times.keepalive } else { Moment::MAX }
     }
 
-    /// As [`Group::go_on`], and starts or stops these resources. They start only here, where the situation is current.
-    pub(super) fn go_on_with_quorum(&mut self, now: Moment, situation: &Situation) {
+    /// As [`Group::advance`], and starts or stops these resources. They start only here, where the situation
+    /// is current.
+    pub(super) fn advance_with_quorum(&mut self, now: Moment, situation: &Situation) {
         if !situation.quorate && now.saturating_sub(self.quorate) >= GRACE {
             for place in self.resources.gated.clone() {
                 let runs =
                     matches!(self.resources.state(place), ResourceState::Starting | ResourceState::Running);
                 if runs && self.stage == Stage::Up {
-                    self.tell(EventKind::Leaving, Some(place), "it needs quorum");
+                    self.emit(EventKind::Leaving, Some(place), "it needs quorum");
                 }
             }
             self.resources.gate = Gate::Stop;
         } else if self.is_alone(now, situation) {
             self.resources.gate = Gate::Start;
         }
-        self.go_on(now);
+        self.advance(now);
         self.resources.gate = Gate::Keep;
     }
 
