@@ -1,3 +1,5 @@
+//! Tests of the encrypted channel.
+
 use std::sync::{Arc, Mutex};
 
 use data_encoding::HEXLOWER;
