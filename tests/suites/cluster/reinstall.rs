@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use lunkeep_initiator::node::policy::Wishes;
 use lunkeep_tests::process::{self, Daemon, PATIENCE};
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
@@ -98,6 +99,14 @@ fn claim_of_an_earlier_installation_is_taken_over() {
     assert_eq!(lab.begun().len(), starts, "the group was stopped: {}", lab.story());
     lab.cluster("c", &["start", "data"]).expect_success();
     lab.next(starts);
+}
+
+#[test]
+fn stored_former_origins_survive_a_merge() {
+    let text = include_str!("../../../fixtures/wishes-former-origins.json");
+    let (stored, mut merged): (Wishes, _) = (serde_json::from_str(text).unwrap(), Wishes::default());
+    assert!(merged.merge(&stored) && !merged.merge(&stored));
+    assert_eq!(serde_json::to_string(&merged).unwrap(), text.trim_end());
 }
 
 #[test]
