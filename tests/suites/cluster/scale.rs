@@ -48,9 +48,11 @@ impl Cluster {
         folder.write("secret", "the secret of this test");
         let config = format!(
             "cluster = \"large\"\nstate = \"state\"\nsecret_file = \"secret\"\n\
-             heartbeat = \"{}ms\"\nself_fence = \"{}ms\"\n{}[[coordinator]]\nurl = \"{}\"\n{}",
+             heartbeat = \"{}ms\"\nself_fence = \"{}ms\"\njoin_wait = \"{}ms\"\n\
+             {}[[coordinator]]\nurl = \"{}\"\n{}",
             heartbeat_ms(),
             15 * heartbeat_ms(),
+            25 * heartbeat_ms(),
             nodes.collect::<String>(),
             target.url(GROUPS),
             groups.collect::<String>(),
@@ -60,7 +62,9 @@ impl Cluster {
     }
 
     fn boot(&mut self, node: usize) {
-        let mut command = Command::new(PROGRAMS.initiator);
+        // In a real cluster the target does not compete with 32 daemons for a CPU.
+        let mut command = Command::new("nice");
+        command.args(["-n", "10", PROGRAMS.initiator]);
         command.args(["node", &self.folder.name("cluster.toml"), "--name", &node.to_string()]);
         self.nodes.insert(node, Daemon::start(&mut command));
     }
@@ -68,7 +72,7 @@ impl Cluster {
     fn kill(&mut self, nodes: &[usize]) {
         let mut daemons: Vec<_> = nodes.iter().map(|node| self.nodes.remove(node).unwrap()).collect();
         daemons.iter_mut().for_each(|daemon| daemon.signal(rustix::process::Signal::KILL));
-        daemons.iter_mut().for_each(|daemon| drop(daemon.wait(PATIENCE)));
+        daemons.iter_mut().for_each(|daemon| assert!(daemon.wait(PATIENCE).is_some()));
     }
 
     fn read(&self, name: &str) -> String {
