@@ -17,6 +17,12 @@ const OCF_DEGRADED: i32 = 190;
 /// From `systemctl stop` for a unit that is not loaded (LSB "program is not installed").
 const SYSTEMD_NOT_LOADED: i32 = 5;
 
+/// A shell's exit codes for a command that it could not run (POSIX Shell Command Language §2.8.2).
+pub(crate) const NOT_EXECUTABLE: i32 = 126;
+pub(crate) const NOT_FOUND: i32 = 127;
+/// A shell reports a command that a signal has killed as 128 plus the signal's number.
+pub(crate) const LAST_SIGNAL: i32 = 128 + 64;
+
 /// What implements a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -59,7 +59,8 @@ pub(super) struct Cleanup {
     pub(super) directory: PathBuf,
     pub(super) guards: Guards,
     pub(super) listener: Listener,
-    /// The records of the configured resources, to look for those that have none on disk.
+    /// The records of the configured resources, to look for those that have none on disk. Those that name a
+    /// boot count as started if the group has no record at all.
     pub(super) configured: Vec<Record>,
     /// Resources whose `stop` is not retried if it fails once more.
     pub(super) abandon: BTreeSet<String>,
@@ -101,13 +102,15 @@ impl Cleanup {
 /// Lists the records, after bringing them up to date with the configured resources.
 fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf, Record)>> {
     let mut records = Record::list(directory)?;
-    for current in configured {
+    let has_records = !records.is_empty();
+    for mut current in configured {
+        current.boot.take_if(|_| has_records);
         match records.iter().find(|(_, record)| record.resource == current.resource) {
             Some((path, stored)) if stored.stop.timeout < current.stop.timeout => {
                 extend_timeout(directory, path, current.stop.timeout)?;
             }
             // A `run` process cannot outlive its guard and its warden.
-            None if current.probe.is_some() && !current.process => {
+            None if current.is_current() || (current.probe.is_some() && !current.process) => {
                 let path = directory.join(format!("{}.probe", current.resource));
                 current.write(&path)?;
                 records.push((path, current));

@@ -19,10 +19,10 @@ use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::agent::{Agent, Operation};
+use super::agent::{Agent, NOT_EXECUTABLE, NOT_FOUND, Operation};
 use super::cleanup::{self, Cleanup};
 use super::guard::{Exit, Guard, Guards, Listener, Record, Run, Stops};
-use super::policy::{Cleaned, Moment};
+use super::policy::{Cleaned, CleanupRequest, Moment, can_block};
 use super::settings::{GroupSettings, ResourceSettings, Start};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST, READY_PAUSE};
@@ -103,10 +103,13 @@ impl Crew {
 
     /// Stops what has a record or is found by a probe; [`News::Killed`] follows in the next life.
     /// `environment` is for the probes.
-    pub(super) fn clean(&mut self, environment: &[(String, String)], abandon: BTreeSet<String>) {
-        let records = (0..self.spec.resources.len())
-            .filter_map(|index| cleanup::record(&self.spec, index, environment));
-        let ended = self.end_with(self.cleanup(records.collect(), abandon));
+    pub(super) fn clean(&mut self, environment: &[(String, String)], request: CleanupRequest) {
+        let records = self.spec.resources.iter().enumerate().filter_map(|(index, resource)| {
+            let boot = (request.assume_started && can_block(resource)).then(Record::this_boot);
+            Some(Record { boot, ..cleanup::record(&self.spec, index, environment)? })
+        });
+        let records = records.collect();
+        let ended = self.end_with(self.cleanup(records, request.abandon));
         self.report_killed(ended);
     }
 
@@ -201,6 +204,7 @@ impl Crew {
         let task = ResourceTask {
             record,
             has_started: false,
+            start_not_run: false,
             spec,
             guard,
             environment: self.environment.clone(),
@@ -306,6 +310,8 @@ struct ResourceTask {
     environment: Vec<(String, String)>,
     record: Option<(PathBuf, Record)>,
     has_started: bool,
+    /// The `start` command could not be executed.
+    start_not_run: bool,
     /// The process of a `run` resource.
     process: Option<Run>,
     /// The running `start`, `stop` or `monitor` command.
@@ -342,7 +348,9 @@ impl ResourceTask {
     /// Whether a failed `stop` can be ignored: `start` has failed too, and either it could not run at all, or
     /// a plain `stop` has nothing to undo and there is no `monitor` to ask.
     fn has_left_nothing(&self) -> bool {
-        let unverifiable = self.spec.monitor.is_none() || self.permanent_failure.load(Ordering::Relaxed);
+        let unverifiable = self.start_not_run
+            || self.spec.monitor.is_none()
+            || self.permanent_failure.load(Ordering::Relaxed);
         !self.has_started && !self.is_starting && matches!(self.spec.start, Start::Command(_)) && unverifiable
     }
 
@@ -448,6 +456,9 @@ impl ResourceTask {
             return Err(format!("it took longer than {} s", limit.as_secs_f32()));
         };
         self.helper = None;
+        if operation == Operation::Start {
+            self.start_not_run = matches!(exit, Exit::NotStarted(_) | Exit::Code(NOT_EXECUTABLE | NOT_FOUND));
+        }
         let is_permanent = match exit {
             Exit::Code(code) => agent.is_permanent(code),
             // The agent is not installed.

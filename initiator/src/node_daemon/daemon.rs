@@ -24,7 +24,7 @@ use zeroize::Zeroizing;
 use super::cleanup;
 use super::control::{ControlServer, PendingCommand};
 use super::crew::{self, Crew};
-use super::guard::{Cgroups, Guards, Listener};
+use super::guard::{Cgroups, Guards, Listener, Record};
 use super::journal::Journal;
 use super::metrics::Exporter;
 use super::policy::group::Group;
@@ -211,7 +211,7 @@ pub(crate) async fn serve(
         let start = || Storage::spawn(place.clone(), number, spec, path_slot, storage_in.clone());
         slots.push(Slot {
             storage: there.then(start),
-            group: Group::new(&cluster, Arc::clone(&group), node),
+            group: Group::new(&cluster, Arc::clone(&group), node).with_boot(&Record::this_boot()),
             crew: Crew::for_group(
                 number,
                 group,
@@ -541,8 +541,8 @@ impl Daemon {
             if group.publish_block(&mut self.wishes) {
                 self.keeper.keep(&self.wishes, None);
             }
-            if let Some(abandon) = group.poll_cleanup() {
-                crew.clean(&names(&self.cluster, self.me, &group.spec().name), abandon);
+            if let Some(request) = group.poll_cleanup() {
+                crew.clean(&names(&self.cluster, self.me, &group.spec().name), request);
             }
             if crew.is_stuck(now) {
                 group.unguarded(now);

@@ -35,7 +35,14 @@ pub(crate) fn check(
     Socket::fits(&control_socket(folder))?;
     driver::look(&membership_memory(folder), node)?;
     StateFolder::find(&initiator_folder(folder))?;
-    wishes::read(folder)?;
+    // Under a new name, the group would start beside the resource that could not be stopped.
+    if let Some((group, blocker)) = wishes::read(folder)?.orphaned_block(cluster) {
+        return Err(EndError::Wrong(format!(
+            "group {group} is blocked on {} by a failed stop, but is not in the configuration; restore the group, \
+             and rename or remove it after the block has ended",
+            cluster.name_of(blocker)
+        )));
+    }
     if UnixStream::connect(control_socket(folder)).is_ok() {
         // The node is running, so its addresses are in use.
         return Ok(Vec::new());

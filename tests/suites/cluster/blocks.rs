@@ -104,6 +104,60 @@ fn reboot_lifts_the_block() {
 }
 
 #[test]
+fn block_outlasts_the_state_directory_of_its_node() {
+    let mut site = busy(PROGRAMS.initiator);
+    expect_refusal(&site, "b", &["move", "data", "b"]);
+    site.node("a").kill();
+    wait_blocked(&site, "b", "absent");
+    std::fs::remove_dir_all(site.folder.file("state/site/a")).unwrap();
+    site.boot("a");
+    wait_blocked(&site, "b", "failed");
+    std::fs::remove_file(site.folder.file("busy")).unwrap();
+    site.cluster("b", &["start", "data"]).expect_success();
+    assert_eq!(site.read("trace"), "start\nstop\nstart\n");
+}
+
+/// One node, whose resource has all its commands in the script `bin/control`.
+fn scripted(keys: &str) -> Site {
+    let command = |action| format!("{action} = \"FOLDER/bin/control {action}\"\n");
+    let commands = ["start", "stop", "monitor"].map(command).concat();
+    Site::new(&["a"], "", &format!("restarts = 0\n[[group.resource]]\nname = \"r\"\n{commands}{keys}"))
+}
+
+#[test]
+fn monitor_that_cannot_run_does_not_prove_a_stop() {
+    for keys in ["", "directory = \"FOLDER/bin\"\n"] {
+        let mut site = scripted(keys);
+        site.script("bin/control", "true");
+        site.boot("a");
+        site.wait_online("a");
+        std::fs::rename(site.folder.file("bin"), site.folder.file("moved")).unwrap();
+        expect_refusal(&site, "a", &["stop", "data"]);
+    }
+}
+
+#[test]
+fn start_that_cannot_run_blocks_nothing() {
+    let mut site = scripted("");
+    site.boot("a");
+    assert_eq!(site.wait_failed("a"), "r: it exited with code 127");
+}
+
+#[test]
+fn blocked_group_cannot_be_renamed() {
+    let mut site = Site::new(&["a"], "", r#"resource = [{ name = "r", start = "true", stop = "false" }]"#);
+    site.boot("a");
+    site.wait_online("a");
+    expect_refusal(&site, "a", &["stop", "data"]);
+    site.wait_for("the block is stored", |site| {
+        site.read("state/site/a/wishes.json").contains(r#""t":"a","i""#)
+    });
+    site.edit("name = \"data\"", "name = \"renamed\"");
+    let outcome = site.check();
+    assert!(outcome.code() == Some(2) && outcome.stderr.contains("group data is blocked on a"), "{outcome}");
+}
+
+#[test]
 fn longer_timeout_applies_to_a_stored_stop() {
     let resource =
         r#"resource = [{ name = "r", start = "true", stop = "sleep 0.5", stop_timeout = "100ms" }]"#;

@@ -178,12 +178,16 @@ impl Group {
     forward! {
         &mut Self;
         fn clean();
-        fn poll_cleanup() -> Option<BTreeSet<String>>;
     }
 
     forward! {
         &Self;
         fn publish_block(wishes: &mut Wishes) -> bool;
+    }
+
+    /// Returns a clean-up to begin, as the resources that it gives up on.
+    pub fn poll_cleanup(&mut self) -> Option<BTreeSet<String>> {
+        self.machine.poll_cleanup().map(|request| request.abandon)
     }
 
     /// Finishes a clean-up in which these resources could not be stopped.

@@ -16,7 +16,7 @@ use super::protocol::{Answer, Ask, Exit, Report};
 use super::record::{Record, Step};
 use super::{runs, warden};
 use crate::limits::GUARD_LINES_MAX;
-use crate::node_daemon::agent::{Agent, Operation};
+use crate::node_daemon::agent::{Agent, LAST_SIGNAL, NOT_EXECUTABLE, Operation};
 
 /// A report must fit one atomic write to a pipe (4096 bytes, pipe(7)), also if JSON escapes every character.
 const TEXT_MAX: usize = 500;
@@ -99,8 +99,11 @@ async fn stop_one(record: &Record) -> Option<Result<(), String>> {
 async fn is_stopped(record: &Record) -> bool {
     let Some(probe) = &record.probe else { return false };
     match execute(record, Operation::Probe, probe).await {
+        // The monitor gave no verdict. That is normal only where the resource was never started, because its
+        // programs may be on the group's storage.
+        Ok(Exit::NotStarted(_)) => !record.is_current(),
+        Ok(Exit::Code(NOT_EXECUTABLE..=LAST_SIGNAL)) if record.is_current() => false,
         Ok(Exit::Code(code)) => record.agent.means_stopped(code),
-        Ok(Exit::NotStarted(_)) => true,
         _ => false,
     }
 }

@@ -33,7 +33,7 @@ use std::time::Duration;
 pub use absent::Absent;
 pub use failures::{Failures, Verdict};
 pub use group::{Action, Refusal};
-pub(crate) use group::{Cleaned, Consequence};
+pub(crate) use group::{Cleaned, CleanupRequest, Consequence, can_block};
 pub(crate) use notice::{EventKind, GroupEvent};
 pub(crate) use place::choose;
 pub use place::{Placement, Situation};

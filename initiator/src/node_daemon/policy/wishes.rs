@@ -75,6 +75,20 @@ struct Versioned<T> {
     value: T,
 }
 
+/// Ordered as [`Versioned`] is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct BlockEntry {
+    #[serde(rename = "v")]
+    version: u32,
+    #[serde(rename = "b")]
+    by: u16,
+    #[serde(rename = "t")]
+    value: Block,
+    /// Checksum of the ID of the boot in which the node raised the block.
+    #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
+    boot: Option<u32>,
+}
+
 /// The replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -91,7 +105,7 @@ pub struct Wishes {
     origins: BTreeMap<u16, Versioned<Origin>>,
     /// By group and node.
     #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
-    blocks: BTreeMap<String, BTreeMap<u16, Versioned<Block>>>,
+    blocks: BTreeMap<String, BTreeMap<u16, BlockEntry>>,
     /// The origins that nodes had before they were reinstalled, with their versions.
     #[serde(rename = "f", skip_serializing_if = "BTreeMap::is_empty")]
     former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
@@ -186,7 +200,7 @@ impl Wishes {
         self.block_entry(group, node).map_or(Block::Cleared, |entry| entry.value)
     }
 
-    fn block_entry(&self, group: &str, node: NodeId) -> Option<&Versioned<Block>> {
+    fn block_entry(&self, group: &str, node: NodeId) -> Option<&BlockEntry> {
         self.blocks.get(group)?.get(&node.number())
     }
 
@@ -199,11 +213,40 @@ impl Wishes {
     /// Returns whether the entry has changed. The version rises by only one, so that an operator's waiver
     /// cannot override a later block.
     pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
-        let differs = self.block(group, node) != block;
+        self.write_block(group, node, block, by, None)
+    }
+
+    /// Sets the block of `me`, which is in this boot. Returns whether the entry has changed.
+    pub(crate) fn raise_block(&mut self, group: &str, me: NodeId, boot: u32) -> bool {
+        self.write_block(group, me, Block::Active, me, Some(boot))
+    }
+
+    fn write_block(
+        &mut self,
+        group: &str,
+        node: NodeId,
+        value: Block,
+        by: NodeId,
+        boot: Option<u32>,
+    ) -> bool {
+        let differs = (self.block(group, node), self.block_boot(group, node)) != (value, boot);
         if differs {
-            update(self.blocks.entry(group.to_owned()).or_default(), node.number(), block, by.into());
+            let version = self.block_entry(group, node).map_or(0, |entry| entry.version).saturating_add(1);
+            let entry = BlockEntry { version, by: by.number(), value, boot };
+            self.blocks.entry(group.to_owned()).or_default().insert(node.number(), entry);
         }
         differs
+    }
+
+    /// The boot in which the node raised its active block.
+    pub(crate) fn block_boot(&self, group: &str, node: NodeId) -> Option<u32> {
+        self.block_entry(group, node)?.boot
+    }
+
+    /// A blocked group that is not configured, and a node that blocks it.
+    pub(crate) fn orphaned_block(&self, cluster: &ClusterSettings) -> Option<(&str, NodeId)> {
+        let mut groups = self.blocks.keys().filter(|group| cluster.group(group).is_none());
+        groups.find_map(|group| Some((group.as_str(), self.blockers(group).next()?)))
     }
 
     /// Whether `other` has caught up with all block entries of `node`.

@@ -7,6 +7,8 @@
 //! * by reporting [`Phase::Stopping`](crate::node_daemon::policy::Phase), which nodes of earlier releases wait for.
 //!
 //! The stop records on the blocked node are the truth. That node corrects its entry after each clean-up.
+//! The records can be lost with the state directory, so the entry names the boot in which it was raised. A
+//! daemon that inherits a block from the present boot clears it only after it has stopped the resources.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,14 +52,27 @@ impl Cleaned {
     }
 }
 
+/// A clean-up for the daemon to run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CleanupRequest {
+    /// Resources whose `stop` is not retried if it fails once more.
+    pub(crate) abandon: BTreeSet<String>,
+    /// Without any stop record, assume that every resource that can block is active.
+    pub(crate) assume_started: bool,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leftovers {
+    /// Checksum of the ID of this boot.
+    boot: u32,
+    /// This daemon has raised the node's block, or has requested the clean-up that covers it.
+    owns_block: bool,
     /// A clean-up is requested or running while the group is away.
     pub(super) cleaning: bool,
     /// A `stop` has failed once, and the kill that follows is running it again.
     pub(super) retrying: bool,
     /// See [`Group::poll_cleanup`].
-    request: Option<BTreeSet<String>>,
+    request: Option<CleanupRequest>,
     failed: Option<FailedStop>,
     /// The operator has cleared the group's failures since that stop.
     pardoned: bool,
@@ -100,11 +115,17 @@ impl Leftovers {
 }
 
 /// A `run` process never blocks: the kill ends it, and the group stays on the node until it has.
-pub(super) fn can_block(resource: &ResourceSettings) -> bool {
+pub(crate) fn can_block(resource: &ResourceSettings) -> bool {
     resource.on_stop_failure == StopFailure::Block && matches!(resource.start, Start::Command(_))
 }
 
 impl Group {
+    /// Sets the ID of the present boot.
+    pub(crate) fn with_boot(mut self, id: &str) -> Self {
+        self.leftovers.boot = crc32c::crc32c(id.as_bytes());
+        self
+    }
+
     /// Requests a clean-up of a group that is away. It is not claimed before [`Group::killed`].
     pub(crate) fn clean(&mut self) {
         let pardoned = std::mem::take(&mut self.leftovers.pardoned);
@@ -115,13 +136,16 @@ impl Group {
             waived || (pardoned && self.resource_named(name).is_some_and(plain))
         };
         let failed = self.leftovers.failed.iter().flat_map(|failed| &failed.resources);
-        self.leftovers.request = Some(failed.filter(gives_up).cloned().collect());
+        self.leftovers.request = Some(CleanupRequest {
+            abandon: failed.filter(gives_up).cloned().collect(),
+            assume_started: false,
+        });
         self.leftovers.last_attempt = waived;
         self.leftovers.cleaning = true;
     }
 
-    /// Returns a clean-up to begin, as the resources whose `stop` is not retried if it fails once more.
-    pub(crate) fn poll_cleanup(&mut self) -> Option<BTreeSet<String>> {
+    /// Returns a clean-up to begin.
+    pub(crate) fn poll_cleanup(&mut self) -> Option<CleanupRequest> {
         self.leftovers.request.take()
     }
 
@@ -166,13 +190,40 @@ impl Group {
         if leftovers.cleaning || (may_be_active && leftovers.waived) {
             return false;
         }
-        let block = if may_be_active { Block::Active } else { Block::Cleared };
-        wishes.set_block(&self.spec.name, self.me, block, self.me)
+        if may_be_active {
+            return wishes.raise_block(&self.spec.name, self.me, leftovers.boot);
+        }
+        !self.has_inherited_block(wishes)
+            && wishes.set_block(&self.spec.name, self.me, Block::Cleared, self.me)
+    }
+
+    /// Whether an earlier daemon has raised this node's block since the machine booted.
+    fn has_inherited_block(&self, wishes: &Wishes) -> bool {
+        !self.leftovers.owns_block && wishes.block_boot(&self.spec.name, self.me) == Some(self.leftovers.boot)
+    }
+
+    /// Requests the clean-up that must precede the end of an inherited block.
+    fn plan_inherited_block(&mut self, wishes: &Wishes) {
+        if self.leftovers.retrying || self.leftovers.has_blocking_failure() {
+            self.leftovers.owns_block = true;
+        } else if wishes.block(&self.spec.name, self.me) != Block::Active {
+            self.leftovers.owns_block = false;
+        }
+        if !self.has_inherited_block(wishes) {
+            return;
+        }
+        if self.stage == Stage::Away && !self.leftovers.cleaning {
+            self.clean();
+        }
+        if let Some(request) = &mut self.leftovers.request {
+            (request.assume_started, self.leftovers.owns_block) = (true, true);
+        }
     }
 
     /// Notices an operator's `unblock`, and logs the blocks of all nodes as they come and go.
     pub(super) fn observe_blocks(&mut self, wishes: &Wishes) {
         self.leftovers.waived = wishes.block(&self.spec.name, self.me) == Block::Waived;
+        self.plan_inherited_block(wishes);
         let blockers: BTreeSet<_> = wishes.blockers(&self.spec.name).collect();
         let before = std::mem::replace(&mut self.leftovers.blockers, blockers.clone());
         for node in blockers.symmetric_difference(&before) {

@@ -32,7 +32,7 @@ use std::time::Duration;
 use lunkeep_common::scsi::persistent::Key;
 
 use self::cleanup::Leftovers;
-pub(crate) use self::cleanup::{Cleaned, Consequence};
+pub(crate) use self::cleanup::{Cleaned, CleanupRequest, Consequence, can_block};
 use super::Moment;
 use super::detour::Detour;
 use super::failures::Failures;

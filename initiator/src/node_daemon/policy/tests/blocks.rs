@@ -77,13 +77,13 @@ fn block_outlasts_its_node_unless_the_resource_opts_out() {
 
 #[test]
 fn stored_blocks_are_read() {
-    let stored =
-        r#"{"b":{"g":{"1":{"v":1,"b":1,"t":"a"},"2":{"v":2,"b":3,"t":"w"},"3":{"v":2,"b":3,"t":"c"}}}}"#;
+    let stored = r#"{"b":{"g":{"1":{"v":1,"b":1,"t":"a","i":7},"2":{"v":2,"b":3,"t":"w"},"3":{"v":2,"b":3,"t":"c"}}}}"#;
     let wishes: Wishes = serde_json::from_str(stored).unwrap();
     assert_eq!(
         [1, 2, 3].map(|id| wishes.block("g", node(id))),
         [Block::Active, Block::Waived, Block::Cleared]
     );
+    assert_eq!(wishes.block_boot("g", node(1)), Some(7));
     assert_eq!(serde_json::to_string(&wishes).unwrap(), stored);
 }
 
@@ -105,17 +105,31 @@ fn restarted_daemon_keeps_the_block_until_it_has_cleaned_up() {
 }
 
 #[test]
+fn inherited_block_needs_a_stop_unless_the_node_has_rebooted() {
+    let (cluster, mut raised) = (cluster(RESOURCE), Wishes::default());
+    raised.raise_block("g", node(1), crc32c::crc32c(b"first"));
+    for (boot, expected) in [("first", Block::Active), ("second", Block::Cleared)] {
+        let mut wishes = raised.clone();
+        let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1)).with_boot(boot);
+        assert_eq!(step(&mut group, &mut wishes), expected);
+        assert_eq!(group.poll_cleanup().is_some_and(|request| request.assume_started), boot == "first");
+        finish_cleanup(&mut group, &[]);
+        assert_eq!(step(&mut group, &mut wishes), Block::Cleared);
+    }
+}
+
+#[test]
 fn start_retries_and_only_unblock_gives_up() {
     let (mut group, mut wishes) = failed(RESOURCE);
     wishes.pardon("g");
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
-    assert_eq!(group.poll_cleanup(), Some([].into()));
+    assert_eq!(group.poll_cleanup(), Some(CleanupRequest::default()));
     finish_cleanup(&mut group, &failure());
 
     wishes.set_block("g", node(1), Block::Waived, node(3));
     assert_eq!(step(&mut group, &mut wishes), Block::Waived);
     assert!(b_claims(&with_report(&group, wishes.clone())), "the last attempt is not waited for");
-    assert_eq!(group.poll_cleanup(), Some(["r".to_owned()].into()));
+    assert_eq!(group.poll_cleanup().unwrap().abandon, ["r".to_owned()].into());
     finish_cleanup(&mut group, &[]);
     assert_eq!(step(&mut group, &mut wishes), Block::Cleared);
 }
