@@ -239,6 +239,11 @@ pub(crate) const AGENT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 #[cfg(feature = "node")]
 pub(crate) const ADVERTISED_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
+/// How long a failed `monitor` waits to learn whether I/O is paused: well above the 3 s in which a session
+/// notices a silent target.
+#[cfg(feature = "node")]
+pub(crate) const PAUSE_DETECTION_MAX: Duration = Duration::from_secs(10);
+
 /// How long a guard has to begin exiting before the daemon kills it. Less than [`FENCE_SLACK`].
 #[cfg(feature = "node")]
 pub(crate) const GUARD_GRACE: Duration = Duration::from_millis(300);

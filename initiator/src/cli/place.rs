@@ -8,6 +8,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_
 use super::failure::Failure;
 use super::temporary::Folder;
 use crate::nbd::Socket;
+pub(super) use crate::supervisor::quoted;
 
 /// The socket's path, and any temporary directory, which is removed on drop.
 pub(super) struct Place {
@@ -66,15 +67,6 @@ const PATH: &AsciiSet = &SEGMENT.remove(b'/');
 
 fn percent_path(path: &Path) -> String {
     percent_encode(path.as_os_str().as_encoded_bytes(), PATH).to_string()
-}
-
-/// Quotes text for a POSIX shell.
-pub(super) fn quoted(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,+%@".contains(c);
-    if !text.is_empty() && text.chars().all(plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

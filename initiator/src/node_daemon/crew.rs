@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -25,7 +26,7 @@ use super::guard::{Exit, Guard, Guards, Listener, Record, Run, Stops};
 use super::policy::{Cleaned, CleanupRequest, Moment, can_block};
 use super::settings::{GroupSettings, ResourceSettings, Start};
 use crate::cluster::membership::driver::now;
-use crate::limits::{GUARD_PAUSE, GUARD_REST, READY_PAUSE};
+use crate::limits::{GUARD_PAUSE, GUARD_REST, PAUSE_DETECTION_MAX, READY_PAUSE};
 
 /// An event of a resource, by its index.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +44,15 @@ pub enum News {
 /// Carries events with the group's number and the [`Crew::life`] in which they occurred.
 pub type Teller = UnboundedSender<(usize, u32, News)>;
 
+/// Tells the monitors whether the group's I/O is flowing.
+#[derive(Clone, Copy, Debug)]
+struct IoState {
+    /// When the target last confirmed the claim; `None` while I/O is paused.
+    confirmed: Option<Moment>,
+    /// When the last pause ended.
+    resumed: Moment,
+}
+
 /// The processes of one group.
 pub struct Crew {
     group: usize,
@@ -59,6 +69,7 @@ pub struct Crew {
     /// The present guard may have resources to stop.
     has_records: bool,
     cleaned: (UnboundedSender<Vec<Cleaned>>, UnboundedReceiver<Vec<Cleaned>>),
+    io: watch::Sender<IoState>,
     lease: Moment,
     /// The earliest time at which another idle guard is started.
     rests_from: Moment,
@@ -92,6 +103,7 @@ impl Crew {
             ended: None,
             has_records: false,
             cleaned: mpsc::unbounded_channel(),
+            io: watch::channel(IoState { confirmed: Some(Moment::MAX), resumed: Moment::ZERO }).0,
             lease: Moment::ZERO,
             rests_from: Moment::ZERO,
             life: 0,
@@ -151,6 +163,16 @@ impl Crew {
         self.environment = environment;
     }
 
+    /// `confirmed` is when the target last confirmed the claim, or `None` while I/O is paused.
+    pub(super) fn observe_claim(&self, now: Moment, confirmed: Option<Moment>) {
+        self.io.send_if_modified(|io| {
+            if io.confirmed.is_none() {
+                io.resumed = now;
+            }
+            std::mem::replace(&mut io.confirmed, confirmed) != confirmed
+        });
+    }
+
     /// Extends the guard's lease.
     pub fn lease(&mut self, until: Moment) {
         self.lease = until;
@@ -205,6 +227,7 @@ impl Crew {
             record,
             has_started: false,
             start_not_run: false,
+            io: self.io.subscribe(),
             spec,
             guard,
             environment: self.environment.clone(),
@@ -312,6 +335,7 @@ struct ResourceTask {
     has_started: bool,
     /// The `start` command could not be executed.
     start_not_run: bool,
+    io: watch::Receiver<IoState>,
     /// The process of a `run` resource.
     process: Option<Run>,
     /// The running `start`, `stop` or `monitor` command.
@@ -405,7 +429,11 @@ impl ResourceTask {
             let Some(words) = self.spec.monitor.clone() else { return std::future::pending().await };
             loop {
                 sleep(self.spec.interval).await;
-                if let Err(reason) = self.command(Operation::Monitor, &words).await {
+                drop(self.io.wait_for(|io| io.confirmed.is_some()).await);
+                let began = now();
+                if let Err(reason) = self.command(Operation::Monitor, &words).await
+                    && !self.was_paused_since(began).await
+                {
                     return format!("`monitor`: {reason}");
                 }
             }
@@ -414,6 +442,20 @@ impl ResourceTask {
             reason = failed => reason,
             reason = ended(&mut process) => reason,
         }
+    }
+
+    /// Whether I/O was paused at any time since `began`, which excuses a failed `monitor`. A pause is noticed late,
+    /// so this waits for the next confirmation of the claim.
+    async fn was_paused_since(&mut self, began: Moment) -> bool {
+        let failed = now();
+        let is_known = self.io.wait_for(|io| io.confirmed.is_none_or(|at| at > failed));
+        drop(timeout(PAUSE_DETECTION_MAX, is_known).await);
+        let io = *self.io.borrow();
+        let was_paused = io.confirmed.is_none() || io.resumed >= began;
+        if was_paused {
+            self.permanent_failure.store(false, Ordering::Relaxed);
+        }
+        was_paused
     }
 
     async fn stop(&mut self) -> Result<(), String> {

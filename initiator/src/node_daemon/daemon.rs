@@ -554,6 +554,7 @@ impl Daemon {
             // Before any start, which needs this lease.
             if !group.is_away() {
                 crew.lease(group.lease());
+                crew.observe_claim(now, group.confirmed_at());
             }
             while let Some(notice) = group.poll_event() {
                 let resource = notice.resource.and_then(|place| spec.resources.get(place));

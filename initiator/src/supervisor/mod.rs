@@ -29,3 +29,12 @@ pub(crate) use process::{ignore_signals, own_program, serve};
 #[cfg(feature = "cli")]
 pub(crate) use protocol::now;
 pub(crate) use protocol::{Lease, Reply, Request, Start, Status, forward, send, standard_input};
+
+/// Quotes text for a POSIX shell.
+pub(crate) fn quoted(text: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,+%@".contains(c);
+    if !text.is_empty() && text.chars().all(plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}

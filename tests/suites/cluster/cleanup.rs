@@ -173,6 +173,25 @@ fn a_stop_that_fails_because_the_resource_is_gone_is_no_failure() {
 }
 
 #[test]
+fn monitor_failure_during_a_pause_is_ignored() {
+    let resource =
+        r#"resource = [{ name = "r", start = "true", monitor = "test ! -e FOLDER/fails", interval = "1s" }]"#;
+    let mut site = Site::new(&["a"], "", resource);
+    site.boot("a");
+    site.wait_online("a");
+    let target = site.target.daemon().id();
+    signal(target, Signal::STOP);
+    site.folder.write("fails", "");
+    site.wait_share("a", |share| share.trouble.as_ref().is_some_and(|text| text.contains("I/O is paused")));
+    std::fs::remove_file(site.folder.file("fails")).unwrap();
+    signal(target, Signal::CONT);
+    site.wait_for("the end of the pause", |site| site.events("a").contains("\"resumed\""));
+    assert!(!site.events("a").contains("\"failed\""), "{}", site.events("a"));
+    site.folder.write("fails", "");
+    site.wait_for("a failure outside a pause", |site| site.events("a").contains("\"failed\""));
+}
+
+#[test]
 fn a_stop_that_hangs_is_killed_and_the_others_run() {
     let hanging = "[[group.resource]]\nname = \"hangs\"\nafter = [\"r\"]\nstart = \"true\"\nstop = \"sleep 1000\"\nstop_timeout = \"200ms\"\n";
     let mut site = Site::new(&["a"], "", &format!("{MARKER}{hanging}"));

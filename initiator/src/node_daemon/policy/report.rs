@@ -93,6 +93,15 @@ pub struct Share {
     pub trouble: Option<String>,
 }
 
+/// The `trouble` of a holder whose claim is suspended. Other nodes compare it, so it must not change.
+pub(super) const PAUSED: &str = "I/O is paused until the target responds";
+
+impl Share {
+    pub(super) fn is_paused(&self) -> bool {
+        self.trouble.as_deref() == Some(PAUSED)
+    }
+}
+
 /// A claim on a disk. Those of one node on several disks can have the same key: each disk counts its own
 /// epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

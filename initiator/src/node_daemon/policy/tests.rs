@@ -454,6 +454,7 @@ fn lost_reservations_advice_names_the_tag() {
     group.refused(now, &Refusal::Forgotten);
     let trouble = group.share(now).trouble.unwrap_or_default();
     assert!(trouble.contains(&format!("--cluster {:x} --force", cluster.tag)), "{trouble}");
+    assert!(trouble.contains("iscsi://127.0.0.1:3260/iqn.2026-11.org.example:lab/0"), "{trouble}");
 }
 
 #[test]
@@ -597,4 +598,22 @@ fn superseded_report_is_not_shown_as_online() {
     // Node a is a member again, but its report is still the one from before the takeover.
     assert_eq!(state(&stale), "unknown");
     assert_eq!(state(&with_epochs("o..", [Some(4), None, None])), "online");
+}
+
+#[test]
+fn shared_group_waits_while_no_node_has_a_path() {
+    let (cluster, now) = (cluster("nodes_at_once = 3"), Duration::from_secs(5));
+    for (others_paused, expected) in [(true, None), (false, Some(Action::Kill { again: false }))] {
+        let mut group = planned(&cluster, now);
+        group.claimed(now, 1, true);
+        group.suspended();
+        actions(&mut group);
+        let mut situation = situation("ooo");
+        for report in situation.members.values_mut().filter(|_| others_paused) {
+            report.groups.insert("g".into(), group.share(now));
+        }
+        group.plan(now, &situation);
+        group.plan(now + group.spec().path_wait, &situation);
+        assert_eq!(actions(&mut group), Vec::from_iter(expected));
+    }
 }

@@ -1,11 +1,14 @@
 //! Handles the events of a group's LUNs: claims, paths and redirection.
 
 use lunkeep_common::scsi::persistent::Key;
+use lunkeep_common::text::url;
 
 use super::{Group, Refusal, Stage};
 use crate::cluster::keys::NodeId;
 use crate::limits::{CLAIM_PAUSE, STRANGER_PAUSE};
 use crate::node_daemon::policy::{EventKind, Moment, Verdict};
+use crate::node_daemon::settings::LunSettings;
+use crate::supervisor::quoted;
 
 impl Group {
     /// Every LUN has a session, or one has failed for this reason.
@@ -94,10 +97,21 @@ impl Group {
     /// An initiator outside the cluster holds a LUN.
     fn kept_out(&mut self, now: Moment, who: &str, mode: &str) -> String {
         self.claim_at = now + STRANGER_PAUSE;
-        let trouble = format!(
-            "{who}; if it is no longer in use, `lunkeep-initiator claim URL --cluster {:x}{mode} --force -- true` hands it over",
-            self.cluster
-        );
+        let command = |lun: &LunSettings| {
+            let url = quoted(&url::format(&lun.url.portal, lun.url.target.as_given(), lun.url.lun));
+            let chap = lun.url.user.as_ref().zip(lun.secret_file.as_ref()).map(|(user, file)| {
+                format!(
+                    " --chap-user {} --chap-secret-file {}",
+                    quoted(user),
+                    quoted(&file.to_string_lossy())
+                )
+            });
+            let (chap, tag) = (chap.unwrap_or_default(), self.cluster);
+            format!("`lunkeep-initiator claim {url}{chap} --cluster {tag:x}{mode} --force -- true`")
+        };
+        let commands: Vec<_> = self.spec.luns.iter().map(command).collect();
+        let trouble =
+            format!("{who}; if it is no longer in use, hand it over with {}", commands.join(" and "));
         self.trouble = Some(trouble.clone());
         trouble
     }

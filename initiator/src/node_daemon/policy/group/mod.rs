@@ -38,7 +38,7 @@ use super::detour::Detour;
 use super::failures::Failures;
 use super::names::Names;
 use super::notice::{EventKind, GroupEvent};
-use super::report::{Fitness, Held, Phase, Share};
+use super::report::{Fitness, Held, PAUSED, Phase, Share};
 use super::resources::{ResourceState, Resources, Step};
 use super::wishes::Place;
 use crate::cluster::keys::NodeId;
@@ -246,6 +246,7 @@ impl Group {
             () if !self.path && !phase.holds() => Fitness::NoPath,
             () => Fitness::Able,
         };
+        let paused = (self.suspended && self.epoch.is_some()).then(|| PAUSED.to_owned());
         let no_path = self.no_path.as_ref().filter(|_| self.is_away());
         Share {
             phase,
@@ -255,7 +256,13 @@ impl Group {
             disowns: self.disowns,
             resources: if phase.holds() { self.reported_states() } else { Vec::new() },
             through: self.detour.through.filter(|_| phase.holds()).map(NodeId::number),
-            trouble: self.leftovers.trouble().or(no_path).or(self.trouble.as_ref()).cloned(),
+            trouble: self
+                .leftovers
+                .trouble()
+                .or(paused.as_ref())
+                .or(no_path)
+                .or(self.trouble.as_ref())
+                .cloned(),
         }
     }
 
@@ -278,6 +285,11 @@ impl Group {
         self.stage == Stage::Up
             && self.online.is_some()
             && matches!(place, Place::On(node) if node != self.me.number())
+    }
+
+    /// When the target last confirmed the claim, or `None` while I/O is paused.
+    pub(crate) fn confirmed_at(&self) -> Option<Moment> {
+        (!self.suspended).then_some(self.confirmed)
     }
 
     /// Returns the next action to execute.

@@ -154,8 +154,16 @@ impl Group {
     /// Redirects I/O or gives up the group when its LUNs are unreachable from here.
     fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
         let others = Share { fitness: Fitness::Failed, ..Share::default() };
-        let other = choose(&self.spec, situation, self.me, &others).best;
-        self.stuck = if self.suspended && other.is_some() { self.stuck.or(Some(now)) } else { None };
+        let other = self.suspended.then(|| {
+            // The other holders of a shared group stay eligible while they have no path either.
+            let mut situation = situation.clone();
+            situation
+                .members
+                .retain(|_, report| !report.groups.get(&self.spec.name).is_some_and(Share::is_paused));
+            choose(&self.spec, &situation, self.me, &others).best
+        });
+        let other = other.flatten();
+        self.stuck = if other.is_some() { self.stuck.or(Some(now)) } else { None };
         if let (Some(since), Some(helper)) = (self.stuck, other) {
             match self.detour.next(now, since, &self.spec) {
                 Next::Wait => {}
