@@ -14,7 +14,7 @@ pub(crate) fn shell(word: &str) -> String {
     }
 }
 
-/// A path as a value of `--disk`, where a comma is doubled.
+/// Escapes a path for use in `--disk`, by doubling commas.
 fn value(path: &Path) -> String {
     path.to_string_lossy().replace(',', ",,")
 }
@@ -23,17 +23,17 @@ fn serve(disk: &str) -> String {
     format!("`lunkeep-target serve --disk {}`", shell(disk))
 }
 
-/// The name for a copy of `path`, which is never `path` itself.
+/// A file name for a VHDX copy of `path`, always different from `path`.
 fn copy_of(path: &Path) -> PathBuf {
     path.with_extension(if Format::of_extension(path) == Some(Format::Vhdx) { "new.vhdx" } else { "vhdx" })
 }
 
-/// Serves a writable copy of `path`; `options` follow the source.
+/// The command that serves a writable copy of `path`, with `options` appended.
 fn serve_copy(path: &Path, options: &str) -> String {
     serve(&format!("{},from={}{options}", value(&copy_of(path)), value(path)))
 }
 
-/// For a qcow2 image, whatever its name.
+/// Advice on serving a qcow2 image, whatever its extension.
 pub(crate) fn serve_qcow2(path: &Path) -> String {
     let named = Format::of_extension(path) == Some(Format::Qcow2);
     let (from_format, format) = if named { ("", "") } else { (",from_format=qcow2", ",format=qcow2") };
@@ -44,12 +44,12 @@ pub(crate) fn serve_qcow2(path: &Path) -> String {
     )
 }
 
-/// For a VMDK descriptor.
+/// Advice on serving a flat VMDK image.
 pub(super) fn serve_vmdk(path: &Path) -> String {
     format!("serve a copy with {}, or use `image convert`", serve_copy(path, ""))
 }
 
-/// For a VMDK image that cannot be read here.
+/// Advice on converting an unsupported VMDK image.
 pub(super) fn convert_vmdk(path: &Path) -> String {
     let word = |path: &Path| shell(&path.to_string_lossy());
     format!("convert it with `qemu-img convert -f vmdk -O vhdx {} {}`", word(path), word(&copy_of(path)))

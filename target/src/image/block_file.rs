@@ -1,5 +1,5 @@
-//! The seam to the host's files. The engine implements it over a real file, tests over memory that can lose what was not
-//! synced.
+//! The interface between image formats and host files. The server implements it for real files and devices;
+//! tests implement it in memory, where unsynced writes can be dropped.
 
 use std::fmt;
 use std::fs::File;
@@ -9,33 +9,34 @@ use std::sync::Arc;
 
 use super::{Extent, Loan};
 
-/// How storage gives space back.
+/// How the storage frees space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Deallocation {
-    /// It punches holes, which read as zero.
+    /// Punches holes, which read as zero.
     Zeroing,
-    /// It discards aligned units, and promises nothing about what they read as.
+    /// Discards aligned units, whose content is undefined afterwards.
     Discarding {
         /// Bytes in a unit, a multiple of 4096.
         granularity: u32,
     },
-    /// It cannot.
+    /// Cannot free space.
     Unsupported,
 }
 
-/// A file of the host, addressed by offset. All methods take `&self` and may run at the same time.
+/// A host file or device with positioned I/O. All methods take `&self` and may run concurrently.
 ///
-/// Bytes that were never written, or lie in a hole, read as zero. Nothing is durable before [`BlockFile::sync_data`]
-/// returned: after a power cut each write since then may be there, absent or torn at sector boundaries, in any order.
+/// Holes and bytes that were never written read as zero. Nothing is durable until [`BlockFile::sync_data`]
+/// returns: after a power cut, each write since the last sync may be complete, missing or torn at sector
+/// boundaries, in any order.
 pub trait BlockFile: Send + Sync + fmt::Debug {
     /// Length in bytes.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the length cannot be queried.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file has no bytes at all.
+    /// Whether the length is zero.
     ///
     /// # Errors
     /// As [`BlockFile::len`].
@@ -46,11 +47,11 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     /// Fills `buf` from `offset`.
     ///
     /// # Errors
-    /// `UnexpectedEof` past the end of the file, otherwise what the host reports.
+    /// `UnexpectedEof` if the range ends past the end of the file, or the I/O error of the read.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Like [`BlockFile::read_exact_at`], but only when that cannot block (page cache). `Ok(false)` means "not without
-    /// blocking": `buf` is then unspecified.
+    /// Like [`BlockFile::read_exact_at`], but reads only from the page cache. Returns `Ok(false)`, leaving
+    /// `buf` unspecified, if the read would block.
     ///
     /// # Errors
     /// As [`BlockFile::read_exact_at`].
@@ -69,25 +70,26 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         false
     }
 
-    /// A range of the file for asynchronous I/O, if that is possible. Must not block.
+    /// Returns a range of the file for asynchronous I/O, if supported. Must not block.
     fn extent(&self, _offset: u64, _len: u64) -> Option<Extent> {
         None
     }
 
-    /// Switches to direct I/O for a disk with logical blocks of `block` bytes, or with `None` back to the page cache. No I/O may be running.
+    /// Switches to direct I/O for a disk with logical blocks of `block` bytes, or with `None` back to the
+    /// page cache. No I/O may be in progress.
     ///
     /// # Errors
-    /// `Unsupported` with the reason, or what the host reports.
+    /// `Unsupported` with the reason, or the I/O error from changing the mode.
     fn set_direct_io(&self, block: Option<u32>) -> io::Result<()> {
         block.map_or(Ok(()), |_| {
             Err(io::Error::new(io::ErrorKind::Unsupported, "this file does not support direct I/O"))
         })
     }
 
-    /// Writes all of `bufs`, one after another, at `offset`, growing the file where needed.
+    /// Writes all of `bufs` consecutively at `offset`, extending the file if necessary.
     ///
     /// # Errors
-    /// What the host reports; then any part may have been written.
+    /// Fails on an I/O error, after which any part of the data may have been written.
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()>;
 
     /// Writes all of `buf` at `offset`.
@@ -98,30 +100,32 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         self.write_all_vectored_at(&[IoSlice::new(buf)], offset)
     }
 
-    /// A handle of the host's file, for a library that reads it by itself. `Ok(None)`: it is no file of the host.
+    /// Returns a handle to the underlying host file, for a library that does its own I/O, or `None` if there
+    /// is no such file.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the handle cannot be created.
     fn host_file(&self) -> io::Result<Option<File>> {
         Ok(None)
     }
 
-    /// A second file that belongs to this one, for what outlives this process and need not outlive the host. `create`: it is made when it is not
-    /// there. `Ok(None)`: there is none, or can be none.
+    /// Opens this file's sidecar, which holds state that must survive a process crash but not a reboot. With
+    /// `create`, a missing sidecar is created. Returns `None` if there is no sidecar or sidecars are not
+    /// supported.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the sidecar cannot be opened or created.
     fn companion(&self, _create: bool) -> io::Result<Option<Arc<dyn BlockFile>>> {
         Ok(None)
     }
 
-    /// Removes the second file.
+    /// Removes the sidecar file.
     fn drop_companion(&self) {}
 
-    /// Makes the file `len` bytes long; new bytes read as zero.
+    /// Truncates or extends the file to `len` bytes. New bytes read as zero.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the length cannot be changed.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
     /// Whether this is a block device, whose length [`BlockFile::set_len`] cannot change.
@@ -129,63 +133,65 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         false
     }
 
-    /// Like [`BlockFile::set_len`], but a block device that was enlarged is used up to its new size, which `len` must be. This is only
-    /// for content that keeps nothing at its end.
+    /// Like [`BlockFile::set_len`], but also adopts the new size of an enlarged block device, which must
+    /// equal `len`. Only for formats that keep no metadata at the end of the file.
     ///
     /// # Errors
-    /// What the host reports; `Unsupported` for a length that a device cannot have.
+    /// `Unsupported` if `len` does not match the device, otherwise as [`BlockFile::set_len`].
     fn set_usable_len(&self, len: u64) -> io::Result<()> {
         self.set_len(len)
     }
 
-    /// Returns when everything written before the call is on stable storage, the file's length included.
+    /// Waits until all earlier writes, and the file's length, are on stable storage.
     ///
     /// # Errors
-    /// What the host reports. After an error nothing is known about what was written since the last success.
+    /// Fails on an I/O error, after which any write since the last successful sync may be lost.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Makes a range read as zero and keeps its space where the host can. The range lies within the file.
+    /// Zeroes a range within the file, keeping its space allocated where possible.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails on an I/O error or a full file system.
     fn zero_range(&self, range: Range<u64>) -> io::Result<()>;
 
-    /// Makes a range read as zero and gives its space back where the host can. The range lies within the file.
+    /// Zeroes a range within the file, freeing its space where possible.
     ///
-    /// It takes more space only with [`Deallocation::Discarding`], where zeros last only if they are written.
+    /// This consumes space only on [`Deallocation::Discarding`] storage, where the zeros must be written.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails on an I/O error.
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()>;
 
-    /// How the storage gives space back.
+    /// How the storage frees space.
     fn deallocation(&self) -> Deallocation {
         Deallocation::Zeroing
     }
 
-    /// Like [`BlockFile::punch_hole`], but with [`Deallocation::Discarding`] the range may read as anything afterwards.
+    /// Like [`BlockFile::punch_hole`], but on [`Deallocation::Discarding`] storage the range's content is
+    /// undefined afterwards.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails on an I/O error.
     fn discard(&self, range: Range<u64>) -> io::Result<()> {
         self.punch_hole(range)
     }
 
-    /// Reserves space for a range without changing what it reads as, where the host can.
+    /// Preallocates space for a range where possible, without changing its content.
     ///
     /// # Errors
-    /// What the host reports, such as a full disk.
+    /// Fails on an I/O error or a full file system.
     fn reserve(&self, range: Range<u64>) -> io::Result<()>;
 
-    /// The next range at or after `offset` that may hold data; `None` when only holes follow. A host that cannot tell
-    /// answers with everything up to the end.
+    /// Returns the next range at or after `offset` that may hold data, or `None` if only holes follow.
+    /// Storage that cannot report holes returns the rest of the file.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails on an I/O error.
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>>;
 }
 
-/// Whether `file` is on [`Deallocation::Discarding`] storage. Only devices are asked, because asking a file system costs a system call.
+/// Whether `file` is on [`Deallocation::Discarding`] storage. Only devices are checked, because probing a
+/// file system costs a system call.
 pub(crate) fn only_discards(file: &dyn BlockFile) -> bool {
     file.is_device() && matches!(file.deallocation(), Deallocation::Discarding { .. })
 }

@@ -1,13 +1,13 @@
-//! Chains: a differencing disk holds what differs from its parent, which may be one itself.
+//! Chains of differencing disks. Each holds only the differences from its parent.
 //!
-//! A format reads from the child how its parent is called and which identity it must have. [`Lineage`] does the rest, the same
-//! way for every format: of the files that the [`ParentSource`] finds under these names it takes the first one with the right identity, checks
-//! that its size and sectors are right, and opens it read-only. This room opens no files: which names mean which files, and
-//! which folders may be looked into at all, is the source's to say.
+//! Each format reads the parent's names and identity from the child, and [`Lineage`] does the rest: it takes
+//! the first file from the [`ParentSource`] that has the right identity, checks its size and sector size, and
+//! opens it read-only. This module opens no files itself. The source resolves names and decides which
+//! directories may be searched.
 //!
 //! A qcow2 backing file or a VMDK extent has no identity, so it is looked for only under its exact name.
 //!
-//! A parent never changes while it is open here, so several children may share one open parent.
+//! An open parent never changes, so several children may share it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,44 +20,45 @@ use super::{
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 
-/// What makes two names one file: device and inode.
+/// Identifies a file by device and inode, regardless of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileKey {
-    /// The device.
+    /// Device number.
     pub device: u64,
-    /// The inode.
+    /// Inode number.
     pub inode: u64,
 }
 
-/// A file that may be a parent.
+/// A candidate for a parent.
 #[derive(Clone, Debug)]
 pub struct ParentFile {
     /// The file, open for reading and locked against writers.
     pub file: Arc<dyn BlockFile>,
-    /// Which file it is.
+    /// The file's device and inode.
     pub key: FileKey,
-    /// What errors call it.
+    /// The file's name in error messages.
     pub label: String,
-    /// Where its own parents are.
+    /// Finds this file's own parents.
     pub parents: Arc<dyn ParentSource>,
 }
 
 /// Finds the parents of one file.
 pub trait ParentSource: Send + Sync + fmt::Debug {
-    /// The file whose parents these are; `None` when it has no identity, and so cannot be in a circle.
+    /// The child whose parents this source finds. `None` if it has no key, and so cannot be part of a cycle.
     fn child(&self) -> Option<FileKey>;
 
-    /// The files that `name`, as the child's metadata has it, may mean, the likeliest first. Each is opened when it is asked for. Those in `below`
-    /// read from the parent, and are [`refused`](own_ancestor).
+    /// Returns the candidates for the parent `name` recorded in the child, most likely first. Files are
+    /// opened lazily. The files in `below` are descendants of the parent, and are [refused](own_ancestor).
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a>;
 
-    /// The one file that `name` means as a path of this host, relative to the child's folder. It is for files without an identity, where a
-    /// similar name could lead to other data. `None`: there is no such file.
+    /// Resolves `name` strictly as a host path relative to the child's directory, or returns `None` if there
+    /// is no such file. Used for formats without an identity, where a similar name could match the wrong
+    /// data.
     fn find_exact(&self, name: &str, below: &[FileKey]) -> Option<Result<ParentFile, String>> {
         self.find(name, below).next()
     }
 
-    /// A parent that another child has open.
+    /// Returns the parent with this key if another child already has it open.
     fn shared(&self, _key: FileKey) -> Option<Arc<dyn Disk>> {
         None
     }
@@ -66,10 +67,10 @@ pub trait ParentSource: Send + Sync + fmt::Debug {
     fn share(&self, _key: FileKey, _parent: &Arc<dyn Disk>) {}
 }
 
-/// Files that may be a parent, or sentences why one cannot be.
+/// Candidates for a parent, each an open file or the reason why it was rejected.
 pub type ParentFiles<'a> = Box<dyn Iterator<Item = Result<ParentFile, String>> + 'a>;
 
-/// Why a file that reads from the parent is not the parent, though it has its name.
+/// The error message for a candidate parent that is itself a descendant in the chain.
 #[must_use]
 pub fn own_ancestor(label: impl fmt::Display) -> String {
     format!(
@@ -78,23 +79,23 @@ pub fn own_ancestor(label: impl fmt::Display) -> String {
     )
 }
 
-/// What a child says of its parent.
+/// A child's reference to its parent.
 #[derive(Clone, Debug)]
 pub struct Link {
     /// Format of the child, and of the parent.
     pub format: Format,
-    /// Names, the best first.
+    /// The parent's recorded names, most preferred first.
     pub names: Vec<String>,
-    /// Identities of which the parent must have one.
+    /// The identities that the child accepts for its parent.
     pub ids: Vec<Uuid>,
-    /// Bytes of the child's disk.
+    /// The child's virtual size in bytes.
     pub size: u64,
-    /// Bytes of the child's logical sector.
+    /// The child's logical sector size in bytes.
     pub logical_block: u32,
 }
 
 impl Link {
-    /// `parent` if it has the identity that the child asks for.
+    /// Returns `parent` if it has an identity that the child accepts.
     fn identified(&self, parent: ParentFile) -> Result<ParentFile, String> {
         match self.format.identity(&parent.file) {
             Ok(id) if self.ids.contains(&id) => Ok(parent),
@@ -108,11 +109,11 @@ impl Link {
     }
 }
 
-/// The files above a file, and where its parents are.
+/// A file's position in a chain: its descendants, and the source of its parents.
 #[derive(Clone, Debug, Default)]
 pub struct Lineage {
     source: Option<Arc<dyn ParentSource>>,
-    /// Files from the first child down to this one.
+    /// The files from the top child to this one, for cycle and depth checks.
     above: Vec<FileKey>,
 }
 
@@ -131,35 +132,36 @@ fn too_deep(format: Format) -> OpenError {
     .advise("merge some of them")
 }
 
-/// An error of `parent` as an error of its child.
+/// Wraps an error from `parent` as an error of its child.
 fn of_parent(child: Format, parent: &ParentFile, error: &OpenError) -> OpenError {
     OpenError::new(error.kind(), Some(child), "parent", format!("{}: {error}", parent.label))
 }
 
 impl Lineage {
-    /// Without parents: differencing disks are refused.
+    /// A lineage that finds no parents, so that differencing disks are refused.
     #[must_use]
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// For a file whose parents `source` finds.
+    /// The lineage of a top-level file whose parents `source` finds.
     #[must_use]
     pub fn new(source: Arc<dyn ParentSource>) -> Self {
         let above = source.child().into_iter().collect();
         Self { source: Some(source), above }
     }
 
-    /// Opens the parent that `link` tells of.
+    /// Opens the parent that `link` refers to.
     ///
     /// # Errors
-    /// [`OpenErrorKind::ParentNeeded`] when there is none that fits, and what the parent's own open says.
+    /// [`OpenErrorKind::ParentNeeded`] if no file matches, or the error from opening the parent.
     pub fn open_parent(&self, link: &Link, env: &Arc<dyn Environment>) -> Result<Backing, OpenError> {
         let disk = self.open(link, env)?;
         Ok(Backing { size: disk.geometry().size, disk })
     }
 
-    /// Opens `parent` of a `child` in another format with `open`. It is not shared, because two children may disagree on its format.
+    /// Opens `parent` with `open`, for a child of another format. The parent is not shared, because two
+    /// children may disagree on its format.
     pub(super) fn open_unshared(
         &self,
         child: Format,
@@ -167,7 +169,7 @@ impl Lineage {
         open: impl FnOnce() -> Result<Arc<dyn Disk>, OpenError>,
     ) -> Result<Backing, OpenError> {
         self.has_room(child, 1)?;
-        // The source learns from this call which file is the parent.
+        // This call lets the source record which file is the parent.
         drop(self.source.as_ref().and_then(|source| source.shared(parent.key)));
         let disk = open().map_err(|e| of_parent(child, parent, &e))?;
         Ok(Backing { size: disk.geometry().size, disk })
@@ -225,7 +227,7 @@ impl Lineage {
         Ok(self.found(found.ok_or_else(|| format!("{name:?} is needed and not found"))??))
     }
 
-    /// Finds the parent of `file`, if it has one, and tells its format.
+    /// Finds the parent of `file`, if it has one, and the parent's format.
     fn parent_of(
         &self,
         format: Format,
@@ -268,7 +270,7 @@ impl Lineage {
     }
 }
 
-/// A parent that is open, as its child reads it: what lies past its end is zero.
+/// An open parent as its child sees it: reads past its end return zeros.
 #[derive(Clone, Debug)]
 pub struct Backing {
     disk: Arc<dyn Disk>,
@@ -297,7 +299,7 @@ impl Backing {
         if there.is_empty() { Ok(()) } else { self.disk.read_at(there, offset) }
     }
 
-    /// As [`Backing::read`] when that does not wait.
+    /// Like [`Backing::read`], but returns `Ok(false)` if the read would block.
     ///
     /// # Errors
     /// As [`Disk::read_cached_at`].
@@ -316,7 +318,7 @@ impl Backing {
         }
     }
 
-    /// The status at `offset`, and for how many bytes it holds, at most `len`.
+    /// Returns the allocation status at `offset` and the length of that run, at most `len`.
     ///
     /// # Errors
     /// As [`Disk::block_status`].
@@ -327,7 +329,7 @@ impl Backing {
         }
     }
 
-    /// Whether all of a range takes no space, and so is zero.
+    /// Whether the whole range is deallocated, and so reads as zero.
     ///
     /// # Errors
     /// As [`Disk::block_status`].
@@ -344,18 +346,19 @@ impl Backing {
     }
 }
 
-/// A file of a chain.
+/// One file in a chain.
 #[derive(Debug)]
 pub struct Member {
-    /// What errors call it.
+    /// The file's name in error messages.
     pub label: String,
     /// The file.
     pub file: Arc<dyn BlockFile>,
-    /// What it says of itself.
+    /// The description read from the file.
     pub info: ImageInfo,
 }
 
-/// Describes the ancestors of `file`, the nearest first. The error at the end, if there is one, tells where the chain breaks.
+/// Describes the ancestors of `file`, nearest first. If the chain is broken, also returns the error at the
+/// break.
 #[must_use]
 pub fn ancestors(
     format: Format,
@@ -381,10 +384,10 @@ pub fn ancestors(
     }
 }
 
-/// Adds to `report` what is wrong with the ancestors of `file`: a chain that breaks, and damage in any of its files.
+/// Checks the ancestors of `file`, and adds a broken link or damage in any of them to `report`.
 ///
 /// # Errors
-/// [`OpenError`] when the host fails.
+/// Fails on an I/O error.
 pub fn check(
     format: Format,
     file: &Arc<dyn BlockFile>,

@@ -1,4 +1,4 @@
-//! Copies the content of one disk to another and leaves out what reads as zero.
+//! Copies one disk to another, skipping zeros.
 
 use std::io::IoSlice;
 use std::ops::{ControlFlow, Range};
@@ -7,10 +7,10 @@ use super::{BlockStatus, Disk, DiskError};
 
 /// Bytes read at a time.
 const STEP: u64 = 1 << 20;
-/// Zeros are left out in pieces of this size: what file systems allocate in.
+/// Granularity of zero detection: the usual file system block size.
 const PIECE: usize = 4096;
 
-/// How a copy ended without being done.
+/// Why a copy did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     /// The source could not be read.
@@ -19,16 +19,16 @@ pub enum CopyError {
     /// The destination could not be written.
     #[error("writing: {0}")]
     Write(#[source] DiskError),
-    /// `progress` said to stop.
+    /// The progress callback cancelled the copy.
     #[error("stopped")]
     Stopped,
 }
 
-/// Copies all of `from` to `to`, which is at least as large and reads as zero everywhere. After each step `progress` is told
-/// up to which byte all is done, and may stop the copy. Nothing is flushed.
+/// Copies all of `from` to `to`, which must be at least as large and all zeros. After each step, `progress`
+/// receives the offset reached and may cancel the copy. Does not flush.
 ///
 /// # Errors
-/// [`CopyError`]; `to` then holds a part.
+/// Fails if a read or write fails or the copy is cancelled, leaving a partial copy in `to`.
 pub fn copy(
     from: &dyn Disk,
     to: &dyn Disk,
@@ -37,10 +37,10 @@ pub fn copy(
     copy_with(from, &mut |offset, bytes| to.write_at(&[IoSlice::new(bytes)], offset), progress)
 }
 
-/// Takes the offset and the bytes of one piece of data.
+/// Receives each run of data, with its offset.
 pub(crate) type Sink<'a> = dyn FnMut(u64, &[u8]) -> Result<(), DiskError> + 'a;
 
-/// As [`copy`], for a destination that is no [`Disk`].
+/// Like [`copy`], for a destination that is not a [`Disk`].
 pub(crate) fn copy_with(
     from: &dyn Disk,
     write: &mut Sink<'_>,
@@ -76,7 +76,7 @@ pub(crate) fn copy_with(
     Ok(())
 }
 
-/// Runs of pieces that are not all zero.
+/// Returns the non-zero ranges of `bytes`, at a granularity of 4096 bytes.
 pub(crate) fn data_runs(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> + '_ {
     let zero =
         |at: usize| bytes.get(at..bytes.len().min(at + PIECE)).is_none_or(|p| p.iter().all(|b| *b == 0));

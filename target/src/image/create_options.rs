@@ -1,36 +1,36 @@
-//! What a new image shall be like.
+//! Options for creating an image.
 
-/// Whether a new image has all its space from the start.
+/// Whether a new image is fully allocated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Allocation {
-    /// Every block has its place in the file from the start (the host may still keep them as holes).
+    /// All blocks are allocated at creation, though the host file may still be sparse.
     Fixed,
     /// Blocks are added as they are written.
     #[default]
     Dynamic,
 }
 
-/// How a new differencing disk tells which file its parent is.
+/// The reference to its parent that a new differencing disk stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParentRecord {
     /// The parent's identity.
     pub id: uuid::Uuid,
-    /// Its path from the child's folder, with `/` between the parts.
+    /// The parent's path relative to the child's directory, separated by `/`.
     pub relative: String,
-    /// Its path from the root, with `/` between the parts.
+    /// The parent's absolute path, separated by `/`.
     pub absolute: String,
-    /// When it was changed last, in seconds since 1970-01-01T00:00:00Z.
+    /// The parent's modification time, in seconds since the Unix epoch.
     pub modified: u64,
 }
 
-/// What a new differencing disk shall be like.
+/// Options for a new differencing disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChildOptions {
     /// The parent.
     pub parent: ParentRecord,
-    /// Size of the virtual disk in bytes: the parent's.
+    /// Virtual size in bytes, normally the parent's.
     pub size: u64,
-    /// Bytes of payload in a block; `None`: 2 MiB.
+    /// Payload block size in bytes; 2 MiB by default.
     pub block_size: Option<u64>,
     /// The parent's logical sector size in bytes.
     pub logical_sector: u32,
@@ -38,14 +38,14 @@ pub struct ChildOptions {
     pub physical_sector: u32,
 }
 
-/// What a new image shall be like. What is `None` takes the default of the format.
+/// Options for a new image. `None` selects the format's default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CreateOptions {
     /// Size of the virtual disk in bytes, a multiple of the logical sector size.
     pub size: u64,
-    /// Fixed or dynamic. Raw images ignore it: the host decides.
+    /// Fixed or dynamic. For a raw image, fixed only preallocates the file.
     pub allocation: Allocation,
-    /// Bytes of payload in a block.
+    /// Payload block size in bytes.
     pub block_size: Option<u64>,
     /// Logical sector size in bytes: 512 or 4096.
     pub logical_sector: Option<u32>,

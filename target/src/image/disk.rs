@@ -1,4 +1,4 @@
-//! The seam to the medium: a virtual disk, addressed by byte.
+//! The interface of a virtual disk, addressed by byte offset.
 
 use std::any::Any;
 use std::fmt;
@@ -7,8 +7,8 @@ use std::num::NonZeroU128;
 
 use super::{Access, Extent, Loan};
 
-/// Shape of a virtual disk. It does not change while the disk is open, unless that says otherwise (`backend::SwappableDisk`, which gives way to
-/// another disk).
+/// Size, block sizes and capabilities of a virtual disk. They are constant while the disk is open, except in
+/// `backend::SwappableDisk`, whose underlying disk can be replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// Size in bytes, a multiple of `logical_block`.
@@ -17,7 +17,7 @@ pub struct Geometry {
     pub logical_block: u32,
     /// Physical block size in bytes: 512 or 4096, at least `logical_block`.
     pub physical_block: u32,
-    /// Bytes in one unit of allocation: the granularity that [`Disk::write_zeroes`] can give up.
+    /// Size in bytes of the unit that [`Disk::write_zeroes`] can deallocate.
     pub allocation_unit: u32,
     /// Whether blocks can be deallocated (thin provisioning).
     pub thin: bool,
@@ -52,13 +52,13 @@ pub enum DiskError {
     /// An earlier failure to write metadata makes further writes unsafe.
     #[error("an earlier write to the image failed; writes are rejected until it is reopened")]
     Poisoned,
-    /// The image's metadata contradicts itself.
+    /// The image's metadata is inconsistent.
     #[error("the image is damaged: {0}")]
     Corrupt(String),
 }
 
 impl DiskError {
-    /// What a failed write, sync, growth or punch of the host means for the disk's user.
+    /// Classifies a failed write, sync, resize or hole punch as out of space or a write error.
     #[must_use]
     pub fn of_write(error: io::Error) -> Self {
         match error.kind() {
@@ -70,20 +70,20 @@ impl DiskError {
 
 /// A virtual disk.
 ///
-/// The caller guarantees for every range that it lies within [`Geometry::size`], and that offsets and lengths are multiples of
-/// [`Geometry::logical_block`]. Every method may be called from many threads at the same time and may block; two
-/// writes that overlap in time and place leave, per logical block, the bytes of one of them.
+/// The caller guarantees that every range lies within [`Geometry::size`], and that offsets and lengths are
+/// multiples of [`Geometry::logical_block`]. Every method may block and may be called concurrently. After
+/// concurrent overlapping writes, each logical block holds the data of one of them.
 pub trait Disk: Send + Sync + fmt::Debug {
-    /// The disk's shape.
+    /// Returns the disk's size, block sizes and capabilities.
     fn geometry(&self) -> Geometry;
 
-    /// Fills `buf` from `offset`. Blocks that were never written, and deallocated blocks, read as zero.
+    /// Fills `buf` from `offset`. Unwritten and deallocated blocks read as zero.
     ///
     /// # Errors
-    /// [`DiskError::Read`], [`DiskError::Corrupt`].
+    /// [`DiskError::Read`] on an I/O error, [`DiskError::Corrupt`] if the metadata is invalid.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError>;
 
-    /// Like [`Disk::read_at`], but only when that cannot block. `Ok(false)`: `buf` is unspecified, use `read_at`.
+    /// Like [`Disk::read_at`], but returns `Ok(false)`, leaving `buf` unspecified, if the read would block.
     ///
     /// # Errors
     /// As [`Disk::read_at`].
@@ -102,16 +102,18 @@ pub trait Disk: Send + Sync + fmt::Debug {
         false
     }
 
-    /// Where a range lies in a host file, if it can be read there, or written with `Access::ReadWrite`, without a change of metadata. Must not block.
-    /// `None`: use [`Disk::read_at`] or [`Disk::write_at`].
+    /// Maps a range to its location in a host file, if it can be read there (or written, with
+    /// `Access::ReadWrite`) without changing metadata. On `None`, use [`Disk::read_at`] or
+    /// [`Disk::write_at`]. Must not block.
     fn map(&self, _offset: u64, _len: u64, _access: Access) -> Option<Extent> {
         None
     }
 
-    /// Switches the image's file to direct I/O, which bypasses the host's page cache, or back. No other operation may be running. Parents stay cached.
+    /// Enables or disables direct I/O, which bypasses the host's page cache. Parents stay cached. No other
+    /// operation may be in progress.
     ///
     /// # Errors
-    /// `Unsupported` with the reason, or what the host reports.
+    /// `Unsupported` with the reason, or the I/O error from changing the mode.
     fn set_direct_io(&self, direct: bool) -> io::Result<()> {
         if direct {
             Err(io::Error::new(io::ErrorKind::Unsupported, "this image format does not support direct I/O"))
@@ -137,21 +139,23 @@ pub trait Disk: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Writes all of `bufs`, one after another, at `offset`. Later reads see the bytes; they are durable after the next
-    /// [`Disk::flush`].
+    /// Writes all of `bufs` consecutively at `offset`. The data is visible to later reads, and durable after
+    /// the next [`Disk::flush`].
     ///
     /// # Errors
-    /// [`DiskError::Write`], [`DiskError::NoSpace`], [`DiskError::ReadOnly`], [`DiskError::Poisoned`].
+    /// [`DiskError::Write`] or [`DiskError::NoSpace`] if the host write fails; [`DiskError::ReadOnly`] or
+    /// [`DiskError::Poisoned`] if the disk rejects writes.
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError>;
 
-    /// Makes a range read as zero. With `may_deallocate` the space below it may be given back: whole allocation units to the
-    /// image, smaller parts to the host. Without it the range keeps its space where the host can do that.
+    /// Zeroes a range. With `may_deallocate`, whole allocation units may be freed in the image, and smaller
+    /// parts in the host file. Otherwise the range stays allocated where the host supports that.
     ///
     /// # Errors
     /// As [`Disk::write_at`].
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError>;
 
-    /// Gives the space of a range back where that is possible. The range then reads as zero if [`Disk::discard_zeroes`], and as anything otherwise.
+    /// Deallocates a range where possible. It then reads as zero if [`Disk::discard_zeroes`], and is
+    /// undefined otherwise.
     ///
     /// # Errors
     /// As [`Disk::write_at`].
@@ -164,20 +168,20 @@ pub trait Disk: Send + Sync + fmt::Debug {
         true
     }
 
-    /// Returns when every write, zeroing and unmapping that returned before the call is on stable storage.
+    /// Waits until every write, zeroing and discard that completed before the call is on stable storage.
     ///
     /// # Errors
     /// As [`Disk::write_at`].
     fn flush(&self) -> Result<(), DiskError>;
 
-    /// Whether the end of this process would undo writes that have returned, although the host goes on: they wait for a flush in its
-    /// memory.
+    /// Whether a process crash would lose completed writes, because they exist only in this process's memory
+    /// until the next flush.
     fn is_volatile(&self) -> bool {
         false
     }
 
-    /// Identifies the write cache. It may be the same in the next process that opens the disk only if no write that has returned can have been
-    /// lost, and if a flush there covers those writes. Must not block.
+    /// Identifies the write cache. The next process to open the disk may get the same ID only if no completed
+    /// write can have been lost and its own flushes cover those writes. Must not block.
     fn cache_id(&self) -> Option<NonZeroU128> {
         None
     }
@@ -185,14 +189,15 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Changes [`Disk::cache_id`], for a simulated power loss.
     fn reset_cache_id(&self) {}
 
-    /// The status at `offset`, and for how many bytes from there it holds, at most `len`; never zero.
+    /// Returns the allocation status at `offset` and the length of that run, which is non-zero and at most
+    /// `len`.
     ///
     /// # Errors
     /// As [`Disk::read_at`].
     fn block_status(&self, offset: u64, len: u64) -> Result<(BlockStatus, u64), DiskError>;
 
-    /// Whether what `offset` reads as is this file's own to say, and not a parent's, and for how many bytes that holds, at most
-    /// `len`; never zero.
+    /// Returns whether this file, rather than a parent, supplies the content at `offset`, and the length of
+    /// that run, which is non-zero and at most `len`.
     ///
     /// # Errors
     /// As [`Disk::read_at`].
@@ -200,12 +205,12 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok((true, len))
     }
 
-    /// How many files the disk consists of: one, and its parents.
+    /// The number of files in the chain, including this one.
     fn chain_depth(&self) -> usize {
         1
     }
 
-    /// Flushes and leaves the image in the state of a clean shutdown. Later operations fail.
+    /// Flushes and shuts the image down cleanly. Later operations fail.
     ///
     /// # Errors
     /// As [`Disk::flush`].

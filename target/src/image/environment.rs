@@ -1,5 +1,5 @@
-//! What a format needs from outside: how it may use a file, random identifiers and the time. This room has neither a clock
-//! nor randomness of its own, so that tests can repeat what they saw.
+//! The access mode, random identifiers and the time. Formats get randomness and time only through
+//! [`Environment`], so that tests are reproducible.
 
 use std::fmt;
 use std::io;
@@ -7,25 +7,25 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-/// What an image is opened for.
+/// The mode in which an image is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Nothing of the file is changed, not even to repair what a crash left behind.
+    /// The file is never modified, not even for crash recovery.
     ReadOnly,
-    /// The file may be changed, from the moment it is opened (log replay, cutting off a leaked tail).
+    /// The file may be modified, even while it is being opened (log replay, truncating a leaked tail).
     ReadWrite,
 }
 
-/// Randomness and time, given by the engine.
+/// The caller's source of randomness and time.
 pub trait Environment: Send + Sync + fmt::Debug {
     /// A random identifier (RFC 9562 version 4).
     ///
     /// # Errors
-    /// When the host has no randomness to give.
+    /// Fails if the system's random source is unavailable.
     fn random_guid(&self) -> io::Result<Uuid>;
 
-    /// The identity that a file gets when its content is about to change, where the format has one. Random, unless whoever
-    /// opened the file has told its children already.
+    /// The new identity for an image whose content is about to change, in formats that have one. Random,
+    /// unless it was chosen in advance and recorded in the image's children.
     ///
     /// # Errors
     /// As [`Environment::random_guid`].
@@ -33,7 +33,7 @@ pub trait Environment: Send + Sync + fmt::Debug {
         self.random_guid()
     }
 
-    /// What tells one start of the host from another; nil where nothing does.
+    /// The host's boot ID, or nil if it has none.
     fn boot_id(&self) -> Uuid {
         Uuid::nil()
     }
@@ -42,7 +42,7 @@ pub trait Environment: Send + Sync + fmt::Debug {
     fn unix_time(&self) -> u64;
 }
 
-/// As `inner`, but changed content gets the identity `content`, which its children know already.
+/// Wraps `inner` so that modified images get the identity `content`, which their children already accept.
 #[must_use]
 pub fn foretold(inner: &Arc<dyn Environment>, content: Uuid) -> Arc<dyn Environment> {
     Arc::new(Foretold { inner: Arc::clone(inner), content })

@@ -1,5 +1,5 @@
-//! Why an image cannot be opened or created. Each error names the format, the field of the file or the option that is at
-//! fault, what is wrong with it, and where it helps, what to do.
+//! Errors from opening and creating images. Each names the format, the offending field or option and the
+//! problem, and may suggest a remedy.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,14 +7,14 @@ use std::io;
 
 use super::Format;
 
-/// Whose fault it is that an image cannot be opened.
+/// The category of an [`OpenError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenErrorKind {
     /// The host could not read or write the file.
     Io,
     /// The content is of no known format.
     NotRecognised,
-    /// Valid, as far as was looked at, but of a kind that is not served.
+    /// The image appears valid, but uses an unsupported feature.
     Unsupported,
     /// The file breaks the rules of its format.
     Damaged,
@@ -36,7 +36,7 @@ pub struct OpenError {
 }
 
 impl OpenError {
-    /// An error of `kind` about `field` of the file: `detail` says which value it has and what is wrong with that.
+    /// Creates an error about the file's `field`. `detail` gives its value and what is wrong with it.
     #[must_use]
     pub fn new(
         kind: OpenErrorKind,
@@ -64,7 +64,7 @@ impl OpenError {
         Self::new(OpenErrorKind::Damaged, Some(format), field, detail)
     }
 
-    /// `field` asks for something of `format` that is not served.
+    /// `field` requires an unsupported feature of `format`.
     #[must_use]
     pub fn unsupported(
         format: Format,
@@ -74,7 +74,7 @@ impl OpenError {
         Self::new(OpenErrorKind::Unsupported, Some(format), field, detail)
     }
 
-    /// The host failed while `field` was read or written.
+    /// An I/O error occurred while reading or writing `field`.
     #[must_use]
     pub fn io(format: Format, field: impl Into<Cow<'static, str>>, source: io::Error) -> Self {
         let mut error = Self::new(OpenErrorKind::Io, Some(format), field, source.to_string());
@@ -82,20 +82,20 @@ impl OpenError {
         error
     }
 
-    /// Adds what the user can do about it.
+    /// Adds a suggested remedy.
     #[must_use]
     pub fn advise(mut self, advice: impl Into<Cow<'static, str>>) -> Self {
         self.advice = advice.into();
         self
     }
 
-    /// Whose fault it is.
+    /// The error's category.
     #[must_use]
     pub fn kind(&self) -> OpenErrorKind {
         self.kind
     }
 
-    /// The format that was found or asked for, when there is one.
+    /// The detected or requested format, if known.
     #[must_use]
     pub fn format(&self) -> Option<Format> {
         self.format
@@ -133,7 +133,7 @@ pub enum CreateError {
     /// The format does not allow this value of an option.
     #[error("{format} cannot be created with {option} {value}: {rule}")]
     Option {
-        /// The format that was asked for.
+        /// The requested format.
         format: Format,
         /// The option as a user writes it, such as `block size`.
         option: &'static str,
@@ -148,7 +148,8 @@ pub enum CreateError {
 }
 
 impl CreateError {
-    /// The option `option` has a value that `format` does not allow; `rule` says what it allows.
+    /// Creates the error for a `value` of `option` that `format` does not allow. `rule` describes the allowed
+    /// values.
     #[must_use]
     pub fn option(format: Format, option: &'static str, value: impl ToString, rule: &'static str) -> Self {
         Self::Option { format, option, value: value.to_string(), rule }

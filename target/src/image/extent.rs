@@ -6,16 +6,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::loan::{Held, Loans};
 
-/// The place of a contiguous range in a host file. The range keeps that place until this is dropped, which must not happen before the I/O has ended.
+/// The location of a contiguous range in a host file. The range is pinned there until the extent is dropped,
+/// which must not happen before the I/O has ended.
 ///
-/// Only this crate's files and formats create and use extents. A [`Disk`](super::Disk) that wraps another may pass them on if it does not need to see
-/// the reads and writes.
+/// Only this crate's files and formats create and use extents. A [`Disk`](super::Disk) that wraps another may
+/// pass them on if it does not need to see the reads and writes.
 #[derive(Debug)]
 pub struct Extent {
     file: Arc<File>,
     offset: u64,
     alignment: usize,
-    /// The block of the image, and the disk as a whole.
+    /// One pin for the image block, and one for the whole disk.
     pins: [Option<Held>; 2],
     unsynced: Option<Arc<AtomicBool>>,
 }
@@ -25,7 +26,8 @@ impl Extent {
         Self { file, offset, alignment, pins: [None, None], unsynced: None }
     }
 
-    /// Counts it in `place` of `loans`. `None` if it has no room for that, as with a disk that is wrapped twice.
+    /// Pins counter `place` of `loans` until the extent is dropped. Returns `None` if both pins are in use,
+    /// as with a disk that is wrapped twice.
     pub(crate) fn pinned(mut self, loans: &Loans, place: usize) -> Option<Self> {
         *self.pins.iter_mut().find(|pin| pin.is_none())? = Some(loans.hold(place));
         Some(self)
@@ -45,7 +47,7 @@ impl Extent {
         self.offset
     }
 
-    /// What the address of a buffer must be a multiple of; 1 unless the file uses direct I/O.
+    /// The required buffer alignment: 1 unless the file uses direct I/O.
     pub(crate) const fn alignment(&self) -> usize {
         self.alignment
     }

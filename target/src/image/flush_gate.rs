@@ -1,12 +1,12 @@
-//! Many flushes at the same time, few syncs: each caller needs a sync that *starts* after its call, so a running one helps
-//! nobody who came later, but all who wait while it runs share the next one.
+//! Coalesces concurrent flushes. Each caller needs a sync that *starts* after its call, so it cannot use one
+//! in progress, but all callers that arrive during a sync share the next one.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use super::DiskError;
 
-/// Joins flushes that wait at the same time. At most one sync runs at any time.
+/// Coalesces concurrent flushes, running at most one sync at a time.
 #[derive(Debug, Default)]
 pub struct FlushGate {
     state: Mutex<State>,
@@ -16,7 +16,7 @@ pub struct FlushGate {
 #[derive(Debug, Default)]
 struct State {
     running: bool,
-    /// The round that the next sync serves; made by the first caller that needs it.
+    /// The round for the next sync, created by the first caller that needs it.
     next: Option<Arc<Round>>,
 }
 
@@ -25,7 +25,7 @@ struct Round {
     outcome: OnceLock<Outcome>,
 }
 
-/// What those who waited for another caller's sync are told; `io::Error` cannot be cloned.
+/// The result of a sync for the callers that share it, since `io::Error` cannot be cloned.
 #[derive(Debug)]
 enum Outcome {
     Done,
@@ -57,7 +57,7 @@ impl Outcome {
     }
 }
 
-/// Ends a round even when `sync` panics, so that nobody waits for ever.
+/// Ends a round even if `sync` panics, so that waiters do not hang.
 struct Running<'a> {
     gate: &'a FlushGate,
     round: Arc<Round>,
@@ -72,10 +72,10 @@ impl Drop for Running<'_> {
 }
 
 impl FlushGate {
-    /// Returns when a `sync` that started after this call has ended: this caller's, or another's.
+    /// Waits for a `sync` that starts after this call, running it unless another caller does.
     ///
     /// # Errors
-    /// What that `sync` returned.
+    /// Returns the error of that `sync`.
     pub fn flush(&self, sync: impl FnOnce() -> Result<(), DiskError>) -> Result<(), DiskError> {
         let mut state = self.lock();
         let round = Arc::clone(state.next.get_or_insert_default());
@@ -136,7 +136,7 @@ mod tests {
                     .unwrap();
                 });
             }
-            // All eight hold the round of the next sync, beside the gate and this look.
+            // Wait until the next round is referenced by the gate and all eight threads.
             while gate.lock().next.as_ref().map_or(0, Arc::strong_count) < 9 {
                 thread::yield_now();
             }

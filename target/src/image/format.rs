@@ -1,8 +1,7 @@
-//! The formats by name, extension and content, and the one table through which an image is opened, created, described
-//! and checked.
+//! Format detection, and the dispatch table for opening, creating, describing and checking images.
 //!
-//! Raw has no magic and is never guessed: whoever can write a raw disk could otherwise write the header of another format
-//! into it and have the next start of the target interpret that.
+//! Raw has no signature and is never guessed. Otherwise an initiator could write another format's header to a
+//! raw disk, and the target would interpret it at its next start.
 
 use std::fmt;
 use std::io;
@@ -23,7 +22,7 @@ use super::{
     vhd, vhdx, vmdk,
 };
 
-/// A format that images are served in.
+/// An image format that can be served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Format {
     /// The disk's bytes and nothing else.
@@ -32,7 +31,7 @@ pub enum Format {
     Vhd,
     /// Hyper-V since Windows 8.
     Vhdx,
-    /// QEMU's own, read-only.
+    /// QEMU's format, supported read-only.
     Qcow2,
 }
 
@@ -61,14 +60,14 @@ struct Row {
     open: OpenFn,
     create: CreateFn,
     measure: MeasureFn,
-    /// What differencing disks need; `None` for a format without them.
+    /// Operations on differencing disks; `None` if the format has none.
     chain: Option<ChainRow>,
-    /// `None` for a format that keeps nothing for the case that its process is killed.
+    /// Recovery after a process kill; `None` if the format uses no sidecar.
     sidecar: Option<SidecarRow>,
     resize: ResizeFn,
-    /// `None` for a format in which an interrupted one leaves nothing in the disk.
+    /// `None` if an interrupted shrink leaves nothing behind in the disk.
     undo_shrink: Option<UndoShrinkFn>,
-    /// Moves blocks; `None` for a format without them.
+    /// Moves blocks to shorten the file; `None` if the format has no blocks.
     compact: Option<CompactFn>,
     inspect: InspectFn,
     check: CheckFn,
@@ -183,17 +182,17 @@ impl Format {
         self.row().name
     }
 
-    /// The format that a file name's extension stands for, whatever its case.
+    /// The format indicated by the extension of `path`, ignoring case.
     #[must_use]
     pub fn of_extension(path: &Path) -> Option<Self> {
         let extension = path.extension()?.to_str()?;
         Self::ALL.into_iter().find(|f| f.row().extensions.iter().any(|e| e.eq_ignore_ascii_case(extension)))
     }
 
-    /// Whether `file` has the mark of this format. Raw has none: any file may be raw.
+    /// Whether `file` has this format's signature. Always true for raw, which has none.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the file cannot be read.
     pub fn may_be_in(self, file: &dyn BlockFile) -> io::Result<bool> {
         Ok(self == Self::Raw || marks(file, &head_of(file)?)?.contains(&self))
     }
@@ -214,7 +213,8 @@ impl Format {
     /// Opens `file` as this format, with its parents from `lineage`.
     ///
     /// # Errors
-    /// [`OpenError`] when the file is not of this format, damaged, of a kind that is not served, or a parent cannot be opened.
+    /// Fails if the file has another format, is damaged or uses an unsupported feature, or if a parent cannot
+    /// be opened.
     pub fn open_in(
         self,
         file: Arc<dyn BlockFile>,
@@ -225,7 +225,8 @@ impl Format {
         (self.row().open)(file, access, env, lineage)
     }
 
-    /// Opens `file` for changes after which the disk reads as before. So it keeps its identity, and the children that it may have.
+    /// Opens `file` for maintenance that does not change the disk's content. The image keeps its identity, so
+    /// its children stay valid.
     ///
     /// # Errors
     /// As [`Format::open_in`].
@@ -242,11 +243,11 @@ impl Format {
         self.open_in(file, Access::ReadWrite, &env, lineage)
     }
 
-    /// Whether a killed process has left changes that `file` lacks. With [`Access::ReadWrite`] it gets them, as with every open for writing, but
-    /// without a look at its parent.
+    /// Returns whether the sidecar of a killed process holds changes that `file` lacks. With
+    /// [`Access::ReadWrite`] they are applied, as in any writable open, but without opening the parent.
     ///
     /// # Errors
-    /// [`OpenError`] when too little of the file makes sense, or the host fails.
+    /// Fails on an I/O error or if the metadata is too damaged.
     pub fn take_up(
         self,
         file: &Arc<dyn BlockFile>,
@@ -261,18 +262,18 @@ impl Format {
         self.row().sidecar.as_ref().is_none_or(|row| (row.is_recoverable)(file, env).unwrap_or(false))
     }
 
-    /// What `file` says of its parent, if it has one.
+    /// Reads the reference to the parent from `file`, if it has one.
     ///
     /// # Errors
-    /// [`OpenError`] when too little of the file makes sense to tell.
+    /// Fails if the metadata is unreadable or too damaged.
     pub fn link(self, file: &Arc<dyn BlockFile>) -> Result<Option<Link>, OpenError> {
         self.row().chain.as_ref().map_or(Ok(None), |chain| (chain.link)(file))
     }
 
-    /// The identity by which children know `file`. It changes with the content, where the format has that.
+    /// The identity that children record for `file`. In formats that support it, it changes with the content.
     ///
     /// # Errors
-    /// [`OpenError`] when the format has none, or too little of the file makes sense.
+    /// Fails if the format has no identity, or the metadata is unreadable or too damaged.
     pub fn identity(self, file: &Arc<dyn BlockFile>) -> Result<Uuid, OpenError> {
         match &self.row().chain {
             Some(chain) => (chain.identity)(file),
@@ -282,7 +283,7 @@ impl Format {
         }
     }
 
-    /// Lays a new differencing disk into the empty `file` and makes it durable.
+    /// Creates a differencing disk in the empty `file` and syncs it.
     ///
     /// # Errors
     /// As [`Format::create`].
@@ -303,10 +304,10 @@ impl Format {
         }
     }
 
-    /// Lays a new image into the empty `file` and makes it durable.
+    /// Creates an image in the empty `file` and syncs it.
     ///
     /// # Errors
-    /// [`CreateError`] when an option has a value that the format does not allow, or the host cannot write.
+    /// Fails if the format does not allow an option's value, or on an I/O error.
     pub fn create(
         self,
         file: &dyn BlockFile,
@@ -316,20 +317,20 @@ impl Format {
         (self.row().create)(file, options, env)
     }
 
-    /// How long the file of an image with these options will be.
+    /// Predicts the file size of an image with these options.
     ///
     /// # Errors
-    /// [`CreateError`] when an option has a value that the format does not allow.
+    /// Fails if the format does not allow an option's value.
     pub fn measure(self, options: &CreateOptions) -> Result<FileSize, CreateError> {
         (self.row().measure)(options)
     }
 
-    /// Lets the child in `file`, which is not open, name `parent` in place of the parent that it has. Nothing else changes: whoever
-    /// calls has made sure that the new parent reads the same, see [`super::rebase`]. A crash leaves the old parent or the new
-    /// one.
+    /// Points the closed child in `file` at `parent`. Only the reference changes, so the caller must ensure
+    /// that the content stays the same; see [`super::rebase`]. After a crash, the child refers to either the
+    /// old parent or the new one.
     ///
     /// # Errors
-    /// [`OpenError`] when the file is no differencing disk, the name does not fit, or the host fails.
+    /// Fails if the file is not a differencing disk or the name is too long, or on an I/O error.
     pub fn set_parent(
         self,
         file: &Arc<dyn BlockFile>,
@@ -344,10 +345,10 @@ impl Format {
         }
     }
 
-    /// Lets the child in `file` go on to accept its parent while that gets the identity `next` in place of `now`.
+    /// Prepares the child in `file` for its parent's identity to change from `now` to `next`.
     ///
     /// # Errors
-    /// [`OpenError`] when the file is no differencing disk, or the host fails.
+    /// Fails if the file is not a differencing disk, or on an I/O error.
     pub fn expect_parent(
         self,
         file: &Arc<dyn BlockFile>,
@@ -358,10 +359,11 @@ impl Format {
         self.row().chain.as_ref().map_or(Ok(()), |chain| (chain.expect_parent)(file, now, next, env))
     }
 
-    /// Gives `file`, which is not open, the identity `id`. Children that were told of another one refuse it from then on.
+    /// Sets the identity of the closed image in `file`. Children that recorded another identity no longer
+    /// accept it.
     ///
     /// # Errors
-    /// [`OpenError`] when the file is not sound, or the host fails.
+    /// Fails if the image is damaged, or on an I/O error.
     pub fn set_identity(
         self,
         file: &Arc<dyn BlockFile>,
@@ -371,11 +373,11 @@ impl Format {
         self.row().chain.as_ref().map_or(Ok(()), |chain| (chain.set_identity)(file, id, env))
     }
 
-    /// Gives the disk in `file`, which is not open, another size. A smaller one cuts bytes off: the caller has made sure that
-    /// they are zero and without space, see [`super::tools::shrinkable`]. A crash leaves the old or the new size.
+    /// Resizes the closed image in `file`. Before shrinking, the caller must ensure that the removed range is
+    /// zero and deallocated; see [`super::tools::shrinkable`]. A crash leaves the old or the new size.
     ///
     /// # Errors
-    /// [`OpenError`] when the format cannot have that size, or the host fails.
+    /// Fails if the format does not allow that size, or on an I/O error.
     pub fn resize(
         self,
         file: &Arc<dyn BlockFile>,
@@ -385,19 +387,19 @@ impl Format {
         (self.row().resize)(file, size, env)
     }
 
-    /// Removes from the disk in `file`, which is not open, what an attempt to make it `size` bytes long has left there that was interrupted.
+    /// Cleans up the closed image in `file` after an interrupted shrink to `size` bytes.
     ///
     /// # Errors
-    /// [`OpenError`] when the file is not sound, or the host fails.
+    /// Fails if the image is damaged, or on an I/O error.
     pub fn undo_shrink(self, file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenError> {
         self.row().undo_shrink.map_or(Ok(()), |undo| undo(file, size))
     }
 
-    /// Moves the last blocks of `file`, which is not open, into gaps before them, and cuts the file off. A stop at any point, and a
-    /// crash, leave an image with the same content.
+    /// Moves the last blocks of the closed image in `file` into earlier gaps, and truncates the file.
+    /// Cancellation or a crash at any point leaves the content unchanged.
     ///
     /// # Errors
-    /// [`PackError`].
+    /// Fails if the image is damaged, on an I/O error, or if `progress` cancels.
     pub fn compact(
         self,
         file: &Arc<dyn BlockFile>,
@@ -410,16 +412,16 @@ impl Format {
     /// Describes `file` without changing it.
     ///
     /// # Errors
-    /// [`OpenError`] when too little of the file makes sense to describe it.
+    /// Fails if the metadata is unreadable or too damaged.
     pub fn inspect(self, file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
         (self.row().inspect)(file)
     }
 
-    /// Checks `file`; with `repair`, puts right what can be put right without losing data. A file that is too damaged
-    /// to be opened gives a report with an error, not an `Err`.
+    /// Checks `file` and, with `repair`, fixes what can be fixed without losing data. A file too damaged to
+    /// open yields a report with an error, not an `Err`.
     ///
     /// # Errors
-    /// [`OpenError`] when the host fails, or the file is of a kind that cannot be checked.
+    /// Fails on an I/O error, or if this kind of image cannot be checked.
     pub fn check(
         self,
         file: &Arc<dyn BlockFile>,
@@ -438,7 +440,7 @@ impl Format {
 }
 
 impl Format {
-    /// As [`Format::check`], and the ancestors that `lineage` finds, none of which is changed.
+    /// Like [`Format::check`], but also checks the ancestors that `lineage` finds, without changing them.
     ///
     /// # Errors
     /// As [`Format::check`].
@@ -486,7 +488,7 @@ impl FromStr for Format {
     }
 }
 
-/// Magic bytes at the start of the file of what is recognised and not served.
+/// Offset, signature and name of formats that are recognised but not supported.
 const FOREIGN: &[(usize, &[u8], &str)] = &[
     (0, b"QED\0", "a QED image"),
     (0x40, b"\x7f\x10\xda\xbe", "a VDI image"),
@@ -499,7 +501,7 @@ const FOREIGN: &[(usize, &[u8], &str)] = &[
     (0, b"\x28\xb5\x2f\xfd", "a zstd file"),
 ];
 
-/// Why a file that starts with `head` is not served, if that marks it as a VMDK image.
+/// Returns the error for serving a file that starts with `head`, if that is a VMDK signature.
 fn refuse_vmdk(head: &[u8], path: &Path) -> Option<OpenError> {
     let (detail, advice) = if head.starts_with(b"KDMV") || head.starts_with(b"COWD") {
         ("this is a VMDK sparse extent, which is not supported", advice::convert_vmdk(path))
@@ -514,15 +516,15 @@ fn refuse_vmdk(head: &[u8], path: &Path) -> Option<OpenError> {
     Some(error.advise(format!("{advice}; if it is a raw disk, specify the format raw")))
 }
 
-/// The first bytes of `file`, where most formats have their mark.
+/// The first bytes of `file`, where most formats have their signature.
 fn head_of(file: &dyn BlockFile) -> io::Result<Vec<u8>> {
     let mut head = vec![0; usize::try_from(file.len()?.min(512)).unwrap_or(512)];
     file.read_exact_at(&mut head, 0)?;
     Ok(head)
 }
 
-/// The formats whose mark is in `file`, which begins with `head`. There can be two: an initiator writes the first bytes of a fixed VHD, and
-/// often the last ones of a VHDX, where a VHD has its footer.
+/// Returns the formats whose signatures are in `file`, which begins with `head`. There can be two: initiators
+/// control the first bytes of a fixed VHD, and often the last bytes of a VHDX, where a VHD has its footer.
 fn marks(file: &dyn BlockFile, head: &[u8]) -> io::Result<Vec<Format>> {
     let marks = [
         (Format::Vhdx, head.starts_with(vhdx::SIGNATURE)),
@@ -532,12 +534,15 @@ fn marks(file: &dyn BlockFile, head: &[u8]) -> io::Result<Vec<Format>> {
     Ok(marks.into_iter().filter_map(|(format, found)| found.then_some(format)).collect())
 }
 
-/// Decides which format `file` has. `wanted` is what the user said, or what is known of the file. Without it the content decides; a name that
-/// stands for a format must agree, and says which of two marks counts. A file without a mark needs a name that stands for raw.
+/// Determines the format of `file`.
+///
+/// `wanted`, the configured or recorded format, takes precedence. Otherwise the signature decides. A known
+/// extension must agree with it, and chooses between two signatures. A file without a signature needs a raw
+/// extension.
 ///
 /// # Errors
-/// [`OpenErrorKind::NotRecognised`] when name and content do not agree, or neither says enough;
-/// [`OpenErrorKind::Unsupported`] when the content is of a format that is not served.
+/// [`OpenErrorKind::NotRecognised`] if extension and content disagree or are inconclusive;
+/// [`OpenErrorKind::Unsupported`] if the content has an unsupported format.
 pub fn decide(file: &dyn BlockFile, path: &Path, wanted: Option<Format>) -> Result<Format, OpenError> {
     if let Some(format) = wanted {
         return Ok(format);
@@ -604,7 +609,7 @@ mod tests {
     use super::*;
     use crate::image::MemoryFile;
 
-    /// A file with these bytes at its start and at the start of its last 512 bytes.
+    /// Detects the format of a file that has `start` in its first sector and `end` in its last.
     fn decided(name: &str, start: &[u8], end: &[u8]) -> Result<Format, OpenErrorKind> {
         let file = MemoryFile::with_len(1 << 20);
         file.write_all_at(start, 0).unwrap();

@@ -1,11 +1,11 @@
-//! Whether a disk still takes reads and writes.
+//! Tracks whether a disk still accepts reads and writes.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{Access, DiskError};
 
-/// The few facts that end a disk's use: opened read-only, poisoned, closed.
+/// The states that restrict a disk's use: read-only, poisoned and closed.
 #[derive(Debug)]
 pub struct Health {
     access: Access,
@@ -14,24 +14,24 @@ pub struct Health {
 }
 
 impl Health {
-    /// A disk that was just opened.
+    /// The state of a newly opened disk.
     #[must_use]
     pub fn new(access: Access) -> Self {
         Self { access, poisoned: AtomicBool::new(false), closed: AtomicBool::new(false) }
     }
 
-    /// Whether the disk may be read.
+    /// Checks that the disk may be read.
     ///
     /// # Errors
-    /// [`DiskError::Read`] after it was closed.
+    /// [`DiskError::Read`] if it is closed.
     pub fn readable(&self) -> Result<(), DiskError> {
         if self.closed.load(Ordering::Acquire) { Err(DiskError::Read(closed())) } else { Ok(()) }
     }
 
-    /// Whether the disk may be changed or flushed.
+    /// Checks that the disk may be written or flushed.
     ///
     /// # Errors
-    /// [`DiskError::Write`] after it was closed, [`DiskError::ReadOnly`], [`DiskError::Poisoned`].
+    /// [`DiskError::Write`] if it is closed, otherwise [`DiskError::ReadOnly`] or [`DiskError::Poisoned`].
     pub fn writable(&self) -> Result<(), DiskError> {
         if self.closed.load(Ordering::Acquire) {
             Err(DiskError::Write(closed()))
@@ -49,24 +49,25 @@ impl Health {
         if access == Access::ReadWrite { self.writable().is_ok() } else { self.readable().is_ok() }
     }
 
-    /// What the disk was opened for.
+    /// The mode in which the disk was opened.
     #[must_use]
     pub fn access(&self) -> Access {
         self.access
     }
 
-    /// Whether the disk takes no more writes because one of metadata failed.
+    /// Whether writes are rejected because a metadata write or sync failed.
     #[must_use]
     pub fn is_poisoned(&self) -> bool {
         self.poisoned.load(Ordering::Acquire)
     }
 
-    /// From now on the disk takes no writes: metadata, or what a sync left of it, is in an unknown state.
+    /// Rejects all further writes, because the on-disk state is unknown after a failed metadata write or
+    /// sync.
     pub fn poison(&self) {
         self.poisoned.store(true, Ordering::Release);
     }
 
-    /// From now on the disk takes nothing. Answers whether it was open.
+    /// Rejects all further I/O. Returns whether the disk was open.
     pub fn close(&self) -> bool {
         !self.closed.swap(true, Ordering::AcqRel)
     }

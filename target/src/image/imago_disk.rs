@@ -13,12 +13,12 @@ use super::chain::Backing;
 use super::imago_file::ImagoFile;
 use super::{BlockStatus, Disk, DiskError, Geometry};
 
-/// Largest disk: what the formats that can be written hold.
+/// Largest supported disk, the same as for the writable formats.
 pub(super) const SIZE_MAX: u64 = 64 << 40;
 
 const SECTOR: u64 = 512;
 
-/// Runs `work` of the library and turns a panic into the outer error.
+/// Runs a call into imago, and turns a panic into the outer error.
 pub(super) fn guarded<T>(work: impl FnOnce() -> io::Result<T>) -> Result<io::Result<T>, &'static str> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|_| "the image reader failed; the image is probably damaged")
 }
@@ -48,7 +48,7 @@ impl fmt::Debug for ImagoDisk {
 }
 
 impl ImagoDisk {
-    /// An image that allocates clusters, and reads the others from `backing`.
+    /// An image with clusters, whose unallocated clusters are read from `backing`.
     pub(super) fn clustered(inner: FormatAccess<ImagoFile>, cluster: u32, backing: Option<Backing>) -> Self {
         let (size, panicked) = (inner.size(), AtomicBool::new(false));
         Self { inner, size, allocation_unit: cluster, backing, uses_holes: false, panicked }
@@ -71,7 +71,8 @@ impl ImagoDisk {
             .map_err(DiskError::Read)
     }
 
-    /// The source at `offset` and for how many bytes it holds: whole sectors, at least one, and at most `len`.
+    /// Returns the source at `offset` and the length of that run: at least one sector, in whole sectors, and
+    /// at most `len`.
     fn source(&self, offset: u64, len: u64) -> Result<(Source<'_>, u64), DiskError> {
         if offset >= self.size {
             return Ok((Source::Zero, len));

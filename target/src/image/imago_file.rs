@@ -19,7 +19,7 @@ pub(super) struct ImagoFile {
     pub(super) file: Arc<dyn BlockFile>,
     /// The length when it was opened.
     pub(super) len: u64,
-    /// What errors call it.
+    /// The file's name in error messages.
     label: String,
     helper: CommonStorageHelper,
 }

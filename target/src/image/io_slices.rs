@@ -1,17 +1,17 @@
-//! Takes a list of buffers apart at block boundaries, without copying.
+//! Splits a list of buffers at block boundaries, without copying.
 
 use std::io::IoSlice;
 
-/// Reads through a list of buffers.
+/// A cursor over a list of buffers.
 #[derive(Debug)]
 pub struct IoCursor<'a> {
     bufs: &'a [IoSlice<'a>],
-    /// Bytes of the first buffer that were taken already.
+    /// Bytes already consumed from the first buffer.
     taken: usize,
 }
 
 impl<'a> IoCursor<'a> {
-    /// At the start of `bufs`.
+    /// Creates a cursor at the start of `bufs`.
     #[must_use]
     pub fn new(bufs: &'a [IoSlice<'a>]) -> Self {
         Self { bufs, taken: 0 }
@@ -24,7 +24,7 @@ impl<'a> IoCursor<'a> {
         u64::try_from(all.saturating_sub(self.taken)).unwrap_or(u64::MAX)
     }
 
-    /// The next `len` bytes, or all that are left.
+    /// Consumes the next `len` bytes, or all remaining bytes if there are fewer.
     pub fn take(&mut self, len: u64) -> Vec<IoSlice<'a>> {
         let mut wanted = usize::try_from(len).unwrap_or(usize::MAX);
         let mut out = Vec::new();

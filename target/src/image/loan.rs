@@ -1,4 +1,4 @@
-//! Counts of ranges that are in use outside their disk, and must keep their place in the file ([`Loans`]).
+//! Pin counts ([`Loans`]) for ranges that must not move in the file while I/O accesses them directly.
 //!
 //! [`Loan`] remains for callers of `Disk::lend`, and holds a copy.
 
@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use lunkeep_common::pdu::Pages;
 
-/// A range of a file's pages. They are given back when it is dropped.
+/// A borrowed range of a file's pages, released on drop.
 #[derive(Debug)]
 pub struct Loan {
     pages: Arc<dyn Pages>,
     start: usize,
-    /// The places that it lies in: a block of the image, and the medium.
+    /// One pin for the image block, and one for the whole disk.
     held: [Option<Held>; 2],
 }
 
 impl Loan {
-    /// What begins `start` bytes into `pages`.
+    /// The range that begins `start` bytes into `pages`.
     #[must_use]
     pub fn new(pages: Arc<dyn Pages>, start: usize) -> Self {
         Self { pages, start, held: [None, None] }
@@ -32,7 +32,7 @@ impl Loan {
         read(&mut bytes).then(|| Self::new(Arc::new(Copied(bytes.into())), 0))
     }
 
-    /// Counts it as one of `place` too, until it is dropped.
+    /// Pins counter `place` of `loans` until the loan is dropped.
     #[must_use]
     pub fn within(mut self, loans: &Loans, place: usize) -> Self {
         let [inner, outer] = &mut self.held;
@@ -44,16 +44,16 @@ impl Loan {
         self.start + range.start..self.start + range.end
     }
 
-    /// As [`Pages::io_slice`], from the beginning of the loan.
+    /// Like [`Pages::io_slice`], with `range` relative to the start of the loan.
     #[must_use]
     pub fn io_slice(&self, range: Range<usize>) -> IoSlice<'_> {
         self.pages.io_slice(self.moved(range))
     }
 
-    /// As [`Pages::read`], from the beginning of the loan.
+    /// Like [`Pages::read`], with `range` relative to the start of the loan.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the pages cannot be read.
     pub fn read(&self, range: Range<usize>) -> io::Result<Bytes> {
         self.pages.read(self.moved(range))
     }
@@ -72,18 +72,19 @@ impl Pages for Copied {
     }
 }
 
-/// How many loans lie in each of several places.
+/// A shared array of pin counts.
 #[derive(Clone, Debug)]
 pub struct Loans(Arc<[AtomicUsize]>);
 
 impl Loans {
-    /// So many places without any.
+    /// Creates `places` counters, all zero.
     #[must_use]
     pub fn new(places: usize) -> Self {
         Self((0..places).map(|_| AtomicUsize::new(0)).collect())
     }
 
-    /// Whether there is one in `place`. Only an answer of "none" can be relied upon, and only while no new one can come.
+    /// Whether counter `place` is non-zero. Only `false` is reliable, and only while the caller prevents new
+    /// pins.
     #[must_use]
     pub fn any(&self, place: usize) -> bool {
         self.0.get(place).is_some_and(|count| count.load(Ordering::Acquire) > 0)
@@ -97,7 +98,7 @@ impl Loans {
     }
 }
 
-/// One loan's share in a count.
+/// A pin, which decrements its counter on drop.
 #[derive(Debug)]
 pub(super) struct Held {
     loans: Loans,

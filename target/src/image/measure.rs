@@ -1,4 +1,4 @@
-//! How large an image will be, before it is made.
+//! Predicts the size of an image before it is created.
 
 use super::copy::{CopyError, data_runs};
 use super::tools::Progress;
@@ -7,27 +7,27 @@ use super::{BlockStatus, Disk};
 /// Bytes read at a time.
 const STEP: u64 = 1 << 20;
 
-/// The length of a file of some format and kind, as a function of the blocks that have space.
+/// The length of an image file as a function of its number of allocated blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileSize {
-    /// Bytes of the disk in one block; not zero.
+    /// Block size in bytes; not zero.
     pub block_size: u64,
-    /// Bytes of a file without blocks. A kind that gives space to all from the start has it here.
+    /// File length with no blocks allocated. For a fixed image, this is the full length.
     pub empty: u64,
-    /// Bytes of a file with one block.
+    /// File length with one block allocated.
     pub first: u64,
     /// Bytes that each further block adds.
     pub each: u64,
 }
 
 impl FileSize {
-    /// Of a file that always has the same length, for a disk of which `block_size` bytes are looked at together.
+    /// A file whose length is always `len`. `block_size` is only the granularity for counting data.
     #[must_use]
     pub fn constant(block_size: u64, len: u64) -> Self {
         Self { block_size, empty: len, first: len, each: 0 }
     }
 
-    /// Bytes of a file with `blocks` blocks.
+    /// File length with `blocks` blocks allocated.
     #[must_use]
     pub fn len(&self, blocks: u64) -> u64 {
         match blocks.checked_sub(1) {
@@ -37,19 +37,19 @@ impl FileSize {
     }
 }
 
-/// What of a disk is not zero.
+/// The amount of non-zero data in a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Content {
-    /// Blocks with a byte that is not zero.
+    /// Number of blocks that contain a non-zero byte.
     pub blocks: u64,
-    /// Bytes in pieces of 4096 that are not all zero.
+    /// Bytes of non-zero data, at a granularity of 4096.
     pub data: u64,
 }
 
-/// Counts what a copy of `disk` would write to an image of blocks of `block_size` bytes.
+/// Counts the data that a copy of `disk` would write to an image with blocks of `block_size` bytes.
 ///
 /// # Errors
-/// [`CopyError::Read`], or [`CopyError::Stopped`].
+/// [`CopyError::Read`] if a read fails, [`CopyError::Stopped`] if `progress` cancels.
 pub fn content(disk: &dyn Disk, block_size: u64, progress: Progress<'_>) -> Result<Content, CopyError> {
     let size = disk.geometry().size;
     let mut buf = vec![0; usize::try_from(STEP).unwrap_or(0)];

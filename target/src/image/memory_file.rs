@@ -1,4 +1,4 @@
-//! A file in memory: a RAM disk, and what tests lay images into. It keeps only the pages that were written.
+//! A sparse file in memory, for RAM disks and tests.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -24,7 +24,7 @@ struct Content {
 }
 
 impl MemoryFile {
-    /// A file of `len` bytes that takes no space yet.
+    /// Creates a sparse file of `len` bytes.
     #[must_use]
     pub fn with_len(len: u64) -> Self {
         Self { content: RwLock::new(Content { len, pages: BTreeMap::new() }) }
@@ -46,13 +46,13 @@ impl MemoryFile {
 }
 
 impl Clone for MemoryFile {
-    /// A copy of the content as it is now.
+    /// Copies the current content.
     fn clone(&self) -> Self {
         Self { content: RwLock::new(self.read().clone()) }
     }
 }
 
-/// Cuts `range` at page boundaries: (page number, range within the page).
+/// Splits `range` at page boundaries, yielding the page number and the range within the page.
 fn pages_of(range: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
     let mut at = range.start;
     std::iter::from_fn(move || {
@@ -97,7 +97,8 @@ impl Content {
                 self.pages.remove(&page);
             }
         }
-        // The pages at the two ends, or the only one; what lies between was removed, and may be large.
+        // Zero the partial pages at both ends. The whole pages between them are gone, and may be too many to
+        // visit.
         let first = range.start..range.end.min(whole.start.saturating_mul(PAGE));
         let last = first.end.max(whole.end.saturating_mul(PAGE))..range.end;
         for (page, within) in pages_of(first).chain(pages_of(last)) {

@@ -1,8 +1,9 @@
-//! Merging a child into its parent.
+//! Merges a child into its parent.
 //!
-//! The parent is open for writing and the child reads through that very disk, so the child reads the same at every moment, and
-//! after a crash: only sectors that the child holds itself are written to the parent. The parent gets another identity first, since for
-//! its other children it is the wrong one from now on. The child is told before, so the two stay parent and child until all is merged.
+//! The child reads through the same open parent that is being written, and only sectors that the child holds
+//! are copied. The child's content therefore never changes, even after a crash. The parent first gets a new
+//! identity, which invalidates its other children. The merged child records that identity beforehand, so it
+//! stays linked throughout.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -16,27 +17,27 @@ use super::{
     ParentFiles, ParentSource,
 };
 
-/// Why a merge did not come to its end. It may be started again.
+/// Why a merge did not complete. It can be retried.
 #[derive(Debug, thiserror::Error)]
 pub enum MergeError {
     /// An image cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The host has no randomness.
+    /// The system's random source is unavailable.
     #[error("cannot generate a random identity: {0}")]
     Random(io::Error),
-    /// The parent is smaller than the child and cannot have its size.
+    /// The parent is smaller than the child and cannot be enlarged.
     #[error("it is larger than its parent, which cannot grow: {0}")]
     Grow(OpenError),
-    /// Reading, writing, or a stop.
+    /// A read or write failed, or the merge was cancelled.
     #[error(transparent)]
     Copy(#[from] CopyError),
-    /// The parent cannot be put on stable storage.
+    /// The parent could not be flushed and closed.
     #[error("closing the parent: {0}")]
     Close(DiskError),
 }
 
-/// The one parent that is open for writing.
+/// A parent source that returns one already open parent.
 struct Single {
     parent: ParentFile,
     disk: Arc<dyn Disk>,
@@ -62,12 +63,15 @@ impl ParentSource for Single {
     }
 }
 
-/// Merges the child in `file`, which is `child` and open for writing, into `parent`, which is open for writing, too. Then the
-/// parent is as large as the child, reads as it did, and is closed; the child is as good as empty, and still its child. With `heir` the
-/// parent gets the identity of the child, whose place it will take: the child's own children know that.
+/// Merges the child in `file` into `parent`. Both files must be writable.
+///
+/// Afterwards the parent is closed and has the child's size and content. The child is redundant, but still
+/// linked to it. With `heir`, the parent takes the child's identity, so that it can replace the child without
+/// invalidating the child's own children.
 ///
 /// # Errors
-/// [`MergeError`]; chain and content are as before then.
+/// Fails if an image cannot be opened, grown, read or written, or if `progress` cancels. The child then still
+/// opens and has the same content.
 pub fn merge(
     format: Format,
     (file, _): (&Arc<dyn BlockFile>, FileKey),
@@ -83,7 +87,7 @@ pub fn merge(
     disk.close().map_err(MergeError::Close)
 }
 
-/// The lineage of a child whose `parent` is open already, as `disk`.
+/// The lineage of a child whose `parent` is already open as `disk`.
 pub(crate) fn through(parent: ParentFile, disk: Arc<dyn Disk>) -> Lineage {
     Lineage::new(Arc::new(Single { parent, disk }))
 }
@@ -103,7 +107,7 @@ pub(crate) fn prepare(
     let open_parent = || format.open_in(Arc::clone(&parent.file), Access::ReadWrite, &told, &lineage);
     let through = |disk: &Arc<dyn Disk>| through(parent.clone(), Arc::clone(disk));
     let disk = open_parent()?;
-    // Opened before it is told anything: a stranger is refused here.
+    // Open the child before modifying it, so that an unrelated parent is refused first.
     let size = format.open_in(Arc::clone(file), Access::ReadOnly, env, &through(&disk))?.geometry().size;
     let grows = disk.geometry().size < size;
     if grows {
@@ -118,7 +122,8 @@ pub(crate) fn prepare(
     Ok(open_parent()?)
 }
 
-/// Lets `child` itself say that the sector behind the end of `parent` is zero: a fixed VHD that grows may show its old footer there.
+/// Stores the sector just past the end of `parent` in `child`, because a fixed VHD that grows may expose its
+/// old footer there.
 fn hold_end(child: &dyn Disk, parent: &dyn Disk) -> Result<(), CopyError> {
     let (end, sector) = (parent.geometry().size, child.geometry().logical_block);
     let mut bytes = vec![0; usize::try_from(sector).unwrap_or(0)];

@@ -1,7 +1,8 @@
-//! Virtual disks over files: formats, their metadata and its order of writes. Knows no SCSI and opens no file.
+//! Disk image formats: their metadata and write ordering. This module knows nothing of SCSI and opens no
+//! files.
 //!
-//! [`decide`] tells the format of a file, [`Format`] opens, creates, describes and checks. A format is a folder with the
-//! four functions of the table in `format`.
+//! [`decide`] detects a file's format. [`Format`] opens, creates, describes and checks images, through a
+//! table with one row of functions per format.
 
 pub(crate) mod advice;
 pub mod block_file;

@@ -1,8 +1,8 @@
-//! Moving blocks from the end of a file into gaps before them, so that the file can be cut off.
+//! Moves blocks from the end of a file into earlier gaps, so that the file can be truncated.
 //!
-//! A block is copied to its new place, the copy is made durable, and only then the table says where it is: a table entry is
-//! written whole or not at all, so after a crash each block is found in one of two places that hold the same. Blocks are moved
-//! in batches with two syncs each. Nothing is put where a block of the same batch has been.
+//! A block is copied and synced before its table entry is updated. Entries are written atomically, so after a
+//! crash each points to one of two identical copies. Blocks are moved in batches of two syncs each, and space
+//! vacated by a batch is not reused within it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,16 +17,16 @@ use crate::limits::PACK_BATCH_BYTES;
 /// Bytes copied at a time.
 const STEP: u64 = 1 << 20;
 
-/// Why the blocks of a file were not moved to the end. What was moved until then is moved.
+/// Why compaction did not complete. Blocks that were already moved stay in their new place.
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
-    /// The file is not sound, or cannot be changed.
+    /// The image is damaged or cannot be modified.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The host failed.
+    /// An I/O error occurred.
     #[error("moving blocks: {0}")]
     Host(#[from] io::Error),
-    /// Progress said to stop.
+    /// The progress callback cancelled the operation.
     #[error("stopped")]
     Stopped,
 }
@@ -34,25 +34,26 @@ pub enum PackError {
 /// A block in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Item {
-    /// Where it is.
+    /// File offset.
     pub(super) at: u64,
-    /// Its length.
+    /// Length in bytes.
     pub(super) len: u64,
-    /// What the format knows it by.
+    /// The format's identifier for the block.
     pub(super) id: u64,
 }
 
-/// Room between the parts of a file.
+/// The free ranges of a file.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
-    /// Start and end of each.
+    /// Maps the start of each gap to its end.
     free: BTreeMap<u64, u64>,
-    /// For a length: before this byte nothing of that length fits any more. Gaps only get smaller.
+    /// For each length, the offset before which no gap is large enough. This stays valid because gaps only
+    /// shrink.
     searched: BTreeMap<u64, u64>,
 }
 
 impl Gaps {
-    /// What is not in `taken`, from `start` to the end of the last of these.
+    /// The gaps between `start` and the end of the last range in `taken`.
     pub(super) fn between(start: u64, mut taken: Vec<Range<u64>>) -> Self {
         taken.sort_by_key(|range| range.start);
         let mut gaps = BTreeMap::new();
@@ -66,7 +67,7 @@ impl Gaps {
         Self { free: gaps, searched: BTreeMap::new() }
     }
 
-    /// Takes `len` bytes of the first gap before `limit` in which `align` finds a start for them.
+    /// Allocates `len` bytes from the first gap before `limit` that is large enough after alignment.
     fn take(&mut self, len: u64, limit: u64, align: impl Fn(u64) -> u64) -> Option<u64> {
         let from = self.searched.get(&len).copied().unwrap_or(0).min(limit);
         let (gap, place) = self.free.range(from..limit).find_map(|(start, end)| {
@@ -85,11 +86,11 @@ impl Gaps {
     }
 }
 
-/// Moves the last of `items` into `gaps` as long as there is a gap before them, and hands each batch that is durable in its new
-/// place to `publish`, which writes the table. `align` answers the first place at or after a byte where a block may start.
+/// Moves `items`, last first, into earlier `gaps` until one does not fit. Each batch is synced and then
+/// passed to `publish`, which updates the table. `align` rounds an offset up to a valid block start.
 ///
 /// # Errors
-/// [`PackError::Host`], [`PackError::Stopped`].
+/// [`PackError::Host`] on an I/O error, [`PackError::Stopped`] if `progress` cancels.
 pub(super) fn pack(
     file: &dyn BlockFile,
     mut items: Vec<Item>,
@@ -112,7 +113,7 @@ pub(super) fn pack(
             moved.push(Item { at: to, ..item });
             bytes += item.len;
             done += item.len;
-            // What is copied and not published is nothing yet.
+            // Stopping here is safe: the table does not refer to the copies yet.
             if let ControlFlow::Break(()) = progress(done) {
                 return Err(PackError::Stopped);
             }
@@ -126,7 +127,7 @@ pub(super) fn pack(
     }
 }
 
-/// Copies what of `range` lies in the file and is no hole; the rest of the new place reads as zero.
+/// Copies the data in `range` to `to`. Holes, and any part past the end of the file, become zeros.
 fn copy(file: &dyn BlockFile, range: Range<u64>, to: u64, buffer: &mut [u8]) -> io::Result<()> {
     file.punch_hole(to..to + (range.end - range.start))?;
     let mut at = range.start;
@@ -138,7 +139,7 @@ fn copy(file: &dyn BlockFile, range: Range<u64>, to: u64, buffer: &mut [u8]) -> 
             let len = usize::try_from(end - at).unwrap_or(usize::MAX).min(buffer.len());
             let part = buffer.get_mut(..len).unwrap_or_default();
             file.read_exact_at(part, at)?;
-            // Storage that cannot report holes calls them data.
+            // Storage that cannot report holes reports them as data, so skip zeros here too.
             for run in data_runs(part) {
                 let offset = to + (at - range.start) + run.start as u64;
                 file.write_all_at(part.get(run).unwrap_or_default(), offset)?;

@@ -8,7 +8,7 @@ use super::{BlockFile, Deallocation};
 
 const SECTOR: u64 = 512;
 
-/// `file` with a length of whole sectors. A block device always has one.
+/// Pads `file` to whole sectors if necessary. A block device never needs it.
 pub(crate) fn pad(file: Arc<dyn BlockFile>) -> Arc<dyn BlockFile> {
     if file.len().is_ok_and(|len| !len.is_multiple_of(SECTOR)) { Arc::new(PaddedFile(file)) } else { file }
 }

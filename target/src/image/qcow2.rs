@@ -1,16 +1,20 @@
 //! qcow2, read-only, through the library `imago`.
 //!
-//! The header is validated here first, because the library checks little: an image with encryption, an external data file or unknown features
-//! is refused with that reason. The backing file is opened through [`Lineage`], never by the library.
+//! The header is validated here first, because the library checks little: an image with encryption, an
+//! external data file or unknown features is refused with that reason. The backing file is opened through
+//! [`Lineage`], never by the library.
 //!
-//! Writing is not supported because imago 0.2.6 is not crash-safe. `ensure_l2` (`qcow2/mappings.rs`) writes the L1 entry of a new table while its
-//! reference count is only in memory, and `flush_all` (`qcow2/cache.rs`) has no sync between reference counts, data and tables. The tests in
-//! `qcow2_writes` of the `images` suite show a flushed write being lost as a result.
+//! Writing is not supported because imago 0.2.6 is not crash-safe. `ensure_l2` (`qcow2/mappings.rs`) writes
+//! the L1 entry of a new table while its reference count is only in memory, and `flush_all`
+//! (`qcow2/cache.rs`) has no sync between reference counts, data and tables. The tests in `qcow2_writes` of
+//! the `images` suite show a flushed write being lost as a result.
+//!
+//! Header fields by offset:
 //!
 //! ```text
-//!  0 "QFI\xfb"  4 version   8 backing file's name: offset, 16 length    20 cluster bits   24 size
-//! 32 encryption 36 entries of the first table, 40 where it is            48 where the reference counts are, 56 clusters of them
-//! version 3: 72 incompatible features   96 bits of a count   100 header length   104 compression
+//!  0 "QFI\xfb"    4 version       8 backing name offset  16 backing name length  20 cluster bits  24 size
+//! 32 encryption  36 L1 entries   40 L1 offset   48 refcount table offset   56 refcount table clusters
+//! version 3:     72 incompatible features   96 refcount order   100 header length   104 compression type
 //! ```
 
 use std::path::Path;
@@ -27,11 +31,11 @@ use super::{
     ImageInfo, Lineage, OpenError, OpenErrorKind, ParentInfo, decide, padded_file,
 };
 
-/// What a qcow2 file starts with. Version 1 has the same mark and is another format.
+/// The signature at the start of the file. Version 1, a different format, has the same one.
 pub(super) const SIGNATURE: &[u8; 4] = b"QFI\xfb";
 
 const HEADER_LEN: usize = 112;
-/// Bytes of the first table and of the table of reference counts; the bounds of QEMU.
+/// Size limits in bytes for the L1 table and the refcount table, as in QEMU.
 const L1_LEN_MAX: u64 = 32 << 20;
 const REFCOUNT_TABLE_LEN_MAX: u64 = 8 << 20;
 /// Longest name of a backing file (specification: 1023).
@@ -67,7 +71,7 @@ fn be64(bytes: &[u8], at: usize) -> u64 {
     u64::from_be_bytes(number(bytes, at))
 }
 
-/// A header of which every field makes sense.
+/// A validated header.
 struct Header {
     version: u32,
     cluster_size: u64,
@@ -85,7 +89,8 @@ struct BackingFile {
 }
 
 impl BackingFile {
-    /// `header` starts the file, and its extensions begin at `extensions`. They and the name lie in the first cluster.
+    /// Reads the backing file's name and format from the first cluster. The header extensions begin at offset
+    /// `extensions`.
     fn read(
         file: &dyn BlockFile,
         header: &[u8],
@@ -211,7 +216,7 @@ impl Header {
             Err(damaged(field, format!("{length} bytes at {at:#x}, in a file of {len} bytes")))
         };
         let l1_entries = u64::from(be32(&bytes, 36));
-        // One entry for each table of clusters, which takes one cluster of 8-byte entries.
+        // Each L1 entry points to an L2 table, which is one cluster of 8-byte entries.
         let needed = size.div_ceil(cluster_size * (cluster_size / 8));
         if l1_entries < needed {
             return Err(damaged("first table", format!("{l1_entries} entries; the size needs {needed}")));
@@ -259,7 +264,8 @@ impl Header {
 /// Opens a qcow2 image for reading, with the backing file that `lineage` finds.
 ///
 /// # Errors
-/// [`OpenError`] when it is to be written, has a feature that is not read, is damaged, or its backing file cannot be opened.
+/// Fails if `access` is writable, the image is damaged or uses an unsupported feature, or its backing file
+/// cannot be opened.
 pub fn open(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -296,10 +302,10 @@ fn not_made() -> CreateError {
     CreateError::option(Format::Qcow2, "format", "qcow2", "this format is read-only; use vhdx, vhd or raw")
 }
 
-/// Refuses: qcow2 is not written.
+/// Creating qcow2 images is not supported.
 ///
 /// # Errors
-/// Always.
+/// Always fails.
 pub fn create(
     _file: &dyn BlockFile,
     _options: &CreateOptions,
@@ -308,18 +314,18 @@ pub fn create(
     Err(not_made())
 }
 
-/// Refuses: qcow2 is not written.
+/// Measuring is not supported, because qcow2 images cannot be created.
 ///
 /// # Errors
-/// Always.
+/// Always fails.
 pub fn measure(_options: &CreateOptions) -> Result<FileSize, CreateError> {
     Err(not_made())
 }
 
-/// Refuses: qcow2 is not written.
+/// Resizing qcow2 images is not supported.
 ///
 /// # Errors
-/// Always.
+/// Always fails.
 pub fn resize(_file: &Arc<dyn BlockFile>, _size: u64, _env: &Arc<dyn Environment>) -> Result<(), OpenError> {
     Err(unsupported("size", "qcow2 images are read-only"))
 }
@@ -349,10 +355,10 @@ pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     Ok(info)
 }
 
-/// Refuses: the library checks nothing.
+/// Checking is not supported, because imago has no consistency check.
 ///
 /// # Errors
-/// Always.
+/// Always fails.
 pub fn check(
     file: &Arc<dyn BlockFile>,
     _repair: bool,

@@ -1,7 +1,8 @@
-//! Raw: the file's bytes are the disk's. Holes of the file are deallocated blocks.
+//! Raw images: the file's bytes are the disk's bytes, and holes are deallocated blocks.
 //!
-//! A length that is not a multiple of the logical block is rounded down, and the rest is never touched. The size must stay so: initiators keep
-//! data at the end of a LUN. The image commands read the rest through `padded_file`.
+//! A length that is not a multiple of the logical block size is rounded down, and the remainder is never
+//! touched. This must not change, because initiators keep data at the end of a LUN. The image commands read
+//! the remainder through `padded_file`.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -13,16 +14,16 @@ use super::{
     Severity,
 };
 
-/// What file systems and devices allocate in at best; smaller pieces are zeroed, not freed.
+/// The smallest allocation unit of file systems and devices. Smaller ranges are zeroed, not freed.
 const UNIT: u32 = 4096;
 
-/// Logical blocks of a raw disk in bytes, unless whoever serves it says otherwise.
+/// Default logical block size of a raw disk, in bytes.
 pub const USUAL_BLOCK: u32 = 512;
 
-/// Opens a raw disk with blocks of [`USUAL_BLOCK`].
+/// Opens a raw disk with blocks of [`USUAL_BLOCK`] bytes.
 ///
 /// # Errors
-/// [`OpenError`] when the file is smaller than one block, or the host fails.
+/// Fails if the file is smaller than one block, or on an I/O error.
 pub fn open(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -32,10 +33,10 @@ pub fn open(
     open_with_blocks(file, access, USUAL_BLOCK)
 }
 
-/// Opens a raw disk with logical blocks of `logical_block` bytes: 512 or 4096. The file does not know; whoever serves it has to.
+/// Opens a raw disk with logical blocks of `logical_block` bytes, which the file itself does not record.
 ///
 /// # Errors
-/// [`OpenError`] when the file is smaller than one block, the block size is neither, or the host fails.
+/// Fails if `logical_block` is not 512 or 4096, if the file is smaller than one block, or on an I/O error.
 pub fn open_with_blocks(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -65,11 +66,10 @@ pub fn open_with_blocks(
     Ok(Arc::new(RawDisk { keeps_space: false, discard_zeroes, ..RawDisk::fixed(file, geometry, access) }))
 }
 
-/// Makes the empty `file` a raw disk. A fixed one has its space reserved.
+/// Creates a raw disk in the empty `file`. A fixed one is preallocated.
 ///
 /// # Errors
-/// [`CreateError`] for an option that raw has no place for, a size that is not a multiple of 512, or when the host
-/// cannot write.
+/// Fails if an option does not apply to raw disks, if the size is not a multiple of 512, or on an I/O error.
 pub fn create(
     file: &dyn BlockFile,
     options: &CreateOptions,
@@ -84,10 +84,10 @@ pub fn create(
     Ok(())
 }
 
-/// How long the file of a new disk will be.
+/// Predicts the file size of a new raw disk.
 ///
 /// # Errors
-/// [`CreateError`] when an option has a value that a raw disk cannot have.
+/// Fails if an option's value is invalid for a raw disk.
 pub fn measure(options: &CreateOptions) -> Result<FileSize, CreateError> {
     let refuse = |option, value: u64, rule| Err(CreateError::option(Format::Raw, option, value, rule));
     if options.size == 0 || !options.size.is_multiple_of(512) {
@@ -116,10 +116,10 @@ pub fn measure(options: &CreateOptions) -> Result<FileSize, CreateError> {
     Ok(FileSize::constant(u64::from(UNIT), options.size))
 }
 
-/// Makes the disk `size` bytes long.
+/// Resizes the disk to `size` bytes.
 ///
 /// # Errors
-/// [`OpenError`] for a size that is no multiple of 512, beyond the end of a block device, or when the host fails.
+/// Fails if `size` is not a positive multiple of 512 or does not match a block device, or on an I/O error.
 pub fn resize(file: &Arc<dyn BlockFile>, size: u64, _env: &Arc<dyn Environment>) -> Result<(), OpenError> {
     if size == 0 || !size.is_multiple_of(512) {
         let detail = format!("{size} bytes; it must be a positive multiple of 512");
@@ -133,7 +133,7 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, _env: &Arc<dyn Environment>)
 /// Describes a raw disk.
 ///
 /// # Errors
-/// [`OpenError`] when the file is smaller than one block, or the host fails.
+/// Fails if the file is smaller than one block, or on an I/O error.
 pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     let (size, len) = size_and_len(&**file, 512)?;
     let mut info = ImageInfo::new(Format::Raw, size, len);
@@ -142,10 +142,10 @@ pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     Ok(info)
 }
 
-/// Checks a raw disk: only its length can be odd.
+/// Checks a raw disk. The only possible finding is a partial last sector.
 ///
 /// # Errors
-/// [`OpenError`] when the file is smaller than one block, or the host fails.
+/// Fails if the file is smaller than one block, or on an I/O error.
 pub fn check(
     file: &Arc<dyn BlockFile>,
     _repair: bool,
@@ -187,7 +187,7 @@ fn size_and_len(file: &dyn BlockFile, block: u32) -> Result<(u64, u64), OpenErro
     Ok((size, len))
 }
 
-/// A disk whose byte `n` is byte `n` of the file. Fixed disks of other formats are such disks too.
+/// A disk that maps one-to-one onto its file. Fixed VHDs use it too.
 #[derive(Debug)]
 pub(super) struct RawDisk {
     file: Arc<dyn BlockFile>,
@@ -276,8 +276,8 @@ impl Disk for RawDisk {
         self.gate.flush(|| {
             self.health.writable()?;
             self.file.sync_data().map_err(|e| {
-                // The host may have dropped the pages it could not write; a second sync would answer success.
-                // Not "no space": what was to be written is gone with the error.
+                // The kernel may have dropped the pages that it could not write, so a second sync would
+                // succeed. Even ENOSPC is reported as a write error, because the data is lost.
                 self.health.poison();
                 DiskError::Write(e)
             })
@@ -290,7 +290,7 @@ impl Disk for RawDisk {
         let data = self.file.next_data(offset).map_err(DiskError::Read)?;
         let (status, until) = match data {
             None => (BlockStatus::Deallocated, u64::MAX),
-            // A block that holds some data is mapped as a whole, from its start to its end.
+            // A block that holds any data counts as fully mapped.
             Some(data) if data.start / block * block > offset => {
                 (BlockStatus::Deallocated, data.start / block * block)
             }

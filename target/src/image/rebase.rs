@@ -1,7 +1,7 @@
-//! Giving a differencing disk another parent without changing what it reads as.
+//! Changes the parent of a differencing disk while preserving its content.
 //!
-//! First the child takes over whatever the new parent says differently: it reads the same through either parent from then on.
-//! Only then its locator is changed. So a stop at any point leaves the content as it was.
+//! Data that differs in the new parent is first copied into the child, which then reads the same through
+//! either parent. Only then is the parent locator changed, so an interruption never alters the content.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -12,14 +12,14 @@ use super::{BlockStatus, Disk, DiskError};
 
 /// Bytes read at a time.
 const STEP: u64 = 1 << 20;
-/// Bytes are taken over in pieces of this size.
+/// Granularity at which data is compared and copied.
 const PIECE: usize = 4096;
 
-/// Writes to `child`, which is open with its old parent, what it leaves to that parent and what `parent` says differently.
-/// Answers how many bytes that were. Nothing is flushed.
+/// Copies into `child`, which is open with its old parent, all inherited data that differs in the new
+/// `parent`. Returns the number of bytes copied. Does not flush.
 ///
 /// # Errors
-/// [`CopyError`]; the child reads as before then.
+/// Fails if a read or write fails or `progress` cancels. The child's content is unchanged.
 pub fn take_over(child: &dyn Disk, parent: &dyn Disk, progress: Progress<'_>) -> Result<u64, CopyError> {
     let size = child.geometry().size;
     let mut buffers = (buffer(), buffer());
@@ -51,7 +51,7 @@ fn buffer() -> Vec<u8> {
     vec![0; usize::try_from(STEP).unwrap_or(0)]
 }
 
-/// As [`Disk::block_status`]; what lies past the disk's end is zero.
+/// Like [`Disk::block_status`], but the range past the disk's end counts as deallocated.
 fn status(disk: &dyn Disk, at: u64, len: u64) -> Result<(BlockStatus, u64), DiskError> {
     match disk.geometry().size.checked_sub(at) {
         None | Some(0) => Ok((BlockStatus::Deallocated, len)),
@@ -79,7 +79,7 @@ fn take_range(
     for (ours, theirs) in ours.chunks(PIECE).zip(theirs.chunks(PIECE)) {
         let len = u64::try_from(ours.len()).unwrap_or(0);
         if ours != theirs {
-            // Written, also when they are zeros: zeroing may find that the old parent shows zeros here and do nothing.
+            // Write even zeros: `write_zeroes` may do nothing where the old parent reads as zero.
             child.write_at(&[IoSlice::new(ours)], at).map_err(CopyError::Write)?;
             taken += len;
         }

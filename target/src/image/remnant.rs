@@ -1,12 +1,14 @@
-//! Tables that a format has in memory until its next flush, kept for whoever opens the image after this process was killed.
+//! The metadata sidecar: a copy of the table pages that a format keeps in memory until its next flush, for
+//! recovery after the process is killed.
 //!
-//! They are written to a second file and never synced: that lives as long as the host goes on, as the payload does that the tables speak of. Who
-//! finds it knows by the image's session, by the host's start and by the number of the last flush that both belong together. After a power cut, or when
-//! a copy of the image was put in its place, they do not, and only what was flushed counts.
+//! The sidecar is never synced. Like the payload that its tables refer to, it lasts as long as the host stays
+//! up. Its header binds it to the image by session, boot ID and flush number. After a power cut, or if the
+//! image was replaced by a copy, these do not match and only flushed data is recovered.
 //!
-//! The host may also lose sight of the storage and find it again, without a start of its own. Then any part of the second file may be older than the
-//! others, and an old page in place of a new one would undo what was flushed. So each change brings its number and the sum over all pages with it: they
-//! count together, as they were after one of the changes, or not at all. The mark has the number of the last change that a flush may have taken.
+//! The storage may also be detached and reattached without a reboot. Any part of the sidecar may then be
+//! stale, and a stale page would undo flushed changes. Each update therefore carries a sequence number and a
+//! checksum over all pages, and the pages are accepted only if together they match the newest update. The
+//! header records the number of the last update that a flush may have included.
 
 use std::collections::HashSet;
 use std::io;
@@ -17,26 +19,28 @@ use uuid::Uuid;
 
 use super::BlockFile;
 
-/// Bytes of a page.
+/// Page size in bytes.
 pub const PAGE_LEN: usize = 4096;
 
-/// Words of a page.
+/// Page size in 64-bit words.
 pub const PAGE_WORDS: usize = PAGE_LEN / 8;
 
-/// Words that are written at a time: half a page, so that there is room for a [`Change`] in the same page of the host. A kill leaves all of that or nothing.
+/// Words per write: half a page, so that a [`Change`] fits in the same host page. A kill cannot tear such a
+/// write.
 const PART_WORDS: usize = PAGE_WORDS / 2;
 
-/// Parts of a page.
+/// Number of parts per page.
 const PARTS: u64 = 2;
 
-/// What tells a state of an image from another.
+/// Identifies the state of the image that a sidecar belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The session in which it is changed.
+    /// The session in which the image is being modified.
     pub session: Uuid,
-    /// The host's start. Where that is not known (nil) the sidecar counts as unwritable: after a power cut it would be taken for what belongs to the image.
+    /// The host's boot ID. If it is nil, no sidecar is written, because a stale one could not be detected
+    /// after a power cut.
     pub boot: Uuid,
-    /// Number of the newest flush that was begun.
+    /// Number of the latest flush that was started.
     pub flush: u64,
 }
 
@@ -48,7 +52,8 @@ impl Mark {
     }
 }
 
-/// What stands before each part: the number of the newest change to it, and the sum over all pages after that.
+/// The header of each part: the sequence number of its last update, and the checksum over all pages after
+/// that update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Change {
     number: u64,
@@ -59,21 +64,23 @@ impl Change {
     const WORDS: usize = 2;
 }
 
-/// What words of a page, from number `first` on, add to the sum. Each by its place, so that equal changes in two places do not make up for each other,
-/// and for itself, so that a change costs no look at the rest of the page.
+/// The contribution of `words`, starting at word `first` of `page`, to the checksum. Each word is hashed with
+/// its position, so that equal changes in two places do not cancel. The hashes are added, so that an update
+/// need not read the rest of the page.
 fn share_of(page: u64, first: usize, words: &[u64]) -> u64 {
     let place = page * PAGE_WORDS as u64 + u64::try_from(first).unwrap_or_default();
     (place..).zip(words).fold(0, |sum, (place, word)| sum.wrapping_add(mixed(word ^ mixed(place))))
 }
 
-/// A word of which each bit depends on all of `word` (the last step of the generator SplitMix64).
+/// The SplitMix64 finalizer: each output bit depends on every input bit.
 fn mixed(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     word ^ (word >> 31)
 }
 
-/// The second file of an image that is being changed: who it belongs to, a byte for each page that is there, and the pages in their parts.
+/// The sidecar of an image that is being modified. It holds a header, one presence byte per page, and the
+/// pages, each split into parts.
 #[derive(Debug)]
 pub struct Remnant {
     image: Arc<dyn BlockFile>,
@@ -86,7 +93,7 @@ pub struct Remnant {
 struct Open {
     file: Arc<dyn BlockFile>,
     mark: Mark,
-    /// The pages that are there.
+    /// The pages present in the sidecar.
     there: HashSet<u64>,
     newest: Change,
 }
@@ -96,7 +103,8 @@ impl Open {
         self.file.write_all_at(&[self.mark.encode(), self.newest.number.to_le_bytes().to_vec()].concat(), 0)
     }
 
-    /// Keeps `words` of a page at `place`, of which those from `first` on were `old` before.
+    /// Writes the changed parts of `page` at file offset `place`. `old` holds the previous values of the
+    /// words from `first` on.
     fn keep(
         &mut self,
         page: u64,
@@ -107,7 +115,7 @@ impl Open {
         let is_there = self.there.contains(&page);
         let starts = (0..PAGE_WORDS).step_by(PART_WORDS);
         for ((part, start), place) in words.chunks(PART_WORDS).zip(starts).zip((place..).step_by(PAGE_LEN)) {
-            // What of the old words lies in this part.
+            // The changed words that fall within this part.
             let from = first.clamp(start, start + PART_WORDS);
             let to = (first + old.len()).clamp(start, start + PART_WORDS);
             if !is_there {
@@ -125,7 +133,7 @@ impl Open {
         self.file.write_all_at(&[1], PAGE_LEN as u64 + page)
     }
 
-    /// Writes a part by which the sum gets larger by `more`.
+    /// Writes one part, adding `more` to the checksum.
     fn write(&mut self, part: &[u64], more: u64, place: u64) -> io::Result<()> {
         let Change { number, sum } = self.newest;
         self.newest = Change { number: number + 1, sum: sum.wrapping_add(more) };
@@ -140,13 +148,13 @@ impl Open {
 }
 
 impl Remnant {
-    /// For an image with so many pages of tables.
+    /// Creates the sidecar state for an image with `pages` table pages, without touching any file.
     #[must_use]
     pub fn new(image: Arc<dyn BlockFile>, pages: u64) -> Self {
         Self { image, pages, open: Mutex::new(None), failed: AtomicBool::new(false) }
     }
 
-    /// Whether the sidecar was wanted and could not be written.
+    /// Whether creating or writing the sidecar has failed.
     pub(super) fn has_failed(&self) -> bool {
         self.failed.load(Ordering::SeqCst)
     }
@@ -166,7 +174,7 @@ impl Remnant {
         map.next_multiple_of(PAGE_LEN as u64) + page * PARTS * PAGE_LEN as u64
     }
 
-    /// Begins anew. Where no second file can be, nothing is kept.
+    /// Starts an empty sidecar. If the image cannot have one, later updates are not recorded.
     pub fn begin(&self, mark: Mark) {
         let begun = || -> io::Result<Option<Open>> {
             if self.image.is_device() {
@@ -190,22 +198,25 @@ impl Remnant {
         *self.open.lock().unwrap_or_else(PoisonError::into_inner) = begun;
     }
 
-    /// Keeps a page as it is now: those of its words from `first` on were `old` before, and the others are as they were when it was kept last. The caller
-    /// sees to it that no older state of it comes later.
+    /// Records the current content of a page. `old` holds the previous values of the words from `first` on;
+    /// all other words must be unchanged since the page was last recorded. The caller must serialise updates
+    /// of a page.
     pub fn keep(&self, page: u64, words: &[u64; PAGE_WORDS], first: usize, old: &[u64]) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(kept_in) = &mut *open else { return };
-        // The file stays as a kill at this point would leave it. Its mark is not advanced any more, so the next flush invalidates it.
+        // On failure the file is left as a kill at this point would leave it. Its header is no longer
+        // updated, so the next flush invalidates it.
         if let Err(error) = kept_in.keep(page, words, (first, old), self.place_of(page)) {
             self.fail(&error);
             *open = None;
         }
     }
 
-    /// To be called before the flush of that number is written to the image.
+    /// Records the number of a flush. Must be called before that flush is written to the image.
     ///
     /// # Errors
-    /// What the host reports. The pages are still there, and count again with the next flush that is told.
+    /// Fails if the header cannot be written. The pages remain, and are valid again after the next successful
+    /// call.
     pub fn flushes(&self, flush: u64) -> io::Result<()> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(open) = &mut *open else { return Ok(()) };
@@ -213,17 +224,18 @@ impl Remnant {
         open.write_mark()
     }
 
-    /// The image needs it no more.
+    /// Removes the sidecar once the image no longer needs it.
     pub fn end(&self) {
         if self.open.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() || self.has_failed() {
             self.image.drop_companion();
         }
     }
 
-    /// Goes on with what is left beside an image that was found as `mark`: tells which pages are there, in order.
+    /// Resumes an existing sidecar if it is intact and matches `mark`. Returns the numbers of its pages in
+    /// order, or an empty list if it is missing or stale.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the sidecar cannot be read.
     pub fn go_on(&self, mark: Mark) -> io::Result<Vec<u64>> {
         let Some(file) = self.image.companion(false)? else { return Ok(Vec::new()) };
         let mut owner = [0; Mark::LEN];
@@ -231,7 +243,7 @@ impl Remnant {
             return Ok(Vec::new());
         }
         file.read_exact_at(&mut owner, 0)?;
-        // The last flush may have been begun only.
+        // The process may have been killed after recording a flush but before writing it.
         let begun = Mark { flush: mark.flush.wrapping_add(1), ..mark };
         if owner[..] != mark.encode() && owner[..] != begun.encode() {
             return Ok(Vec::new());
@@ -256,7 +268,7 @@ impl Remnant {
         Ok(found)
     }
 
-    /// Which pages `file` says are there, in order.
+    /// The numbers of the pages marked present in `file`, in order.
     fn pages_in(&self, file: &dyn BlockFile) -> io::Result<Vec<u64>> {
         let mut found = Vec::new();
         let mut part = [0; PAGE_LEN];
@@ -268,7 +280,7 @@ impl Remnant {
         Ok(found)
     }
 
-    /// A page, and the newest change to it.
+    /// Reads a page and its latest update header.
     fn read(&self, file: &dyn BlockFile, page: u64) -> io::Result<(Change, Box<[u8; PAGE_LEN]>)> {
         let (mut newest, mut bytes) = (Change::default(), Box::new([0; PAGE_LEN]));
         let places = (self.place_of(page)..).step_by(PAGE_LEN);
@@ -283,10 +295,10 @@ impl Remnant {
         Ok((newest, bytes))
     }
 
-    /// A page that is there.
+    /// Reads a page that is present in the sidecar.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the sidecar is not open or cannot be read.
     pub fn page(&self, page: u64) -> io::Result<Box<[u8; PAGE_LEN]>> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(Open { file, .. }) = &*open else { return Err(io::ErrorKind::NotFound.into()) };

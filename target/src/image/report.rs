@@ -1,4 +1,4 @@
-//! What is said about an image: its description and the result of a check.
+//! Image descriptions and check reports.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::Format;
 use crate::limits::MAX_CHECK_FINDINGS;
 
-/// A description of an image, for people and as JSON.
+/// A description of an image, printed as text or JSON.
 #[derive(Clone, Debug, Serialize)]
 pub struct ImageInfo {
     /// The format of the file.
@@ -18,25 +18,25 @@ pub struct ImageInfo {
     pub virtual_size: u64,
     /// Length of the file in bytes, holes included.
     pub file_size: u64,
-    /// Bytes of payload in a block.
+    /// Payload block size in bytes.
     pub block_size: Option<u64>,
     /// Logical sector size in bytes.
     pub logical_sector: u32,
     /// Physical sector size in bytes.
     pub physical_sector: u32,
-    /// The program that made the file, as the file tells it.
+    /// The creator application recorded in the file.
     pub creator: Option<String>,
     /// Identifiers in the file by name, such as `virtual disk`.
     pub ids: BTreeMap<String, String>,
-    /// Where a differencing disk says that its parent is.
+    /// The parent recorded in a differencing disk.
     pub parent: Option<ParentInfo>,
-    /// Blocks that take up space in the file.
+    /// Number of allocated blocks.
     pub allocated_blocks: Option<u64>,
-    /// Blocks of the virtual disk.
+    /// Number of blocks in the virtual disk.
     pub total_blocks: Option<u64>,
     /// `clean`, or why the log has to be replayed; `None` when the format has no log.
     pub log: Option<String>,
-    /// What is odd about the file, in sentences.
+    /// Anomalies found in the file, as messages for the user.
     pub warnings: Vec<String>,
 }
 
@@ -68,11 +68,11 @@ impl ImageInfo {
 pub struct ParentInfo {
     /// The identifier the parent must have.
     pub id: Option<String>,
-    /// The names it may have, the best first.
+    /// The parent's recorded names, most preferred first.
     pub names: Vec<String>,
 }
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -84,37 +84,37 @@ pub enum Severity {
     Note,
 }
 
-/// One thing that a check found.
+/// One finding of a check.
 #[derive(Clone, Debug, Serialize)]
 pub struct Finding {
-    /// How bad it is.
+    /// The finding's severity.
     pub severity: Severity,
-    /// What and where, in a sentence.
+    /// A description of the problem and its location.
     pub message: String,
-    /// Whether the check put it right.
+    /// Whether the check repaired it.
     pub repaired: bool,
 }
 
 /// The result of a check. Counts are exact; `findings` holds the first [`MAX_CHECK_FINDINGS`] only.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct CheckReport {
-    /// Errors that are still there.
+    /// Number of unrepaired errors.
     pub errors: u64,
-    /// Leaks that are still there.
+    /// Number of unrepaired leaks.
     pub leaks: u64,
-    /// Errors and leaks that were put right.
+    /// Number of repaired errors and leaks.
     pub repaired: u64,
     /// Each finding, in the order found.
     pub findings: Vec<Finding>,
 }
 
 impl CheckReport {
-    /// Adds something that is still as it was found.
+    /// Adds an unrepaired finding.
     pub fn found(&mut self, severity: Severity, message: impl Into<String>) {
         self.add(severity, message.into(), false);
     }
 
-    /// Adds something that was put right.
+    /// Adds a repaired finding.
     pub fn repaired(&mut self, severity: Severity, message: impl Into<String>) {
         self.add(severity, message.into(), true);
     }

@@ -1,6 +1,6 @@
-//! What is done with open disks, whatever their format: merging, compacting, comparing, mapping, digests.
+//! Format-independent operations on open disks: merge, compact, compare, map and digest.
 //!
-//! Each is built from reads, writes and zeroing of the disks, so a stop at any point leaves images that are sound.
+//! They use only ordinary reads, writes and zeroing, so an interruption leaves the images consistent.
 
 use std::io::{self, IoSlice};
 use std::ops::{ControlFlow, Range};
@@ -12,22 +12,22 @@ use super::{BlockStatus, Disk, DiskError};
 
 /// Bytes read at a time.
 const STEP: u64 = 1 << 20;
-/// Piece of a digest and of compaction.
+/// Granularity of zero detection for digests and compaction.
 const PIECE: usize = 4096;
 
-/// Told after each step up to which byte all is done; may end the work.
+/// A callback that receives the offset reached after each step, and may cancel the operation.
 pub type Progress<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
-/// A run of equal status.
+/// A range with uniform allocation status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// Where it starts, in bytes.
+    /// Start offset in bytes.
     pub offset: u64,
-    /// How long it is, in bytes.
+    /// Length in bytes.
     pub length: u64,
-    /// Whether it takes space.
+    /// Whether the range is allocated.
     pub mapped: bool,
-    /// Whether the file itself says so, and not a parent.
+    /// Whether the range comes from this file rather than a parent.
     pub own: bool,
 }
 
@@ -44,10 +44,10 @@ fn part(buf: &mut [u8], len: u64) -> &mut [u8] {
     buf.get_mut(..len).unwrap_or_default()
 }
 
-/// Calls `see` with every run of `disk`, in order; neighbours differ.
+/// Calls `see` with each extent of `disk` in order. Adjacent extents with equal status are merged.
 ///
 /// # Errors
-/// What the disk reports.
+/// Fails if the allocation status cannot be read.
 pub fn map(disk: &dyn Disk, mut see: impl FnMut(Extent)) -> Result<(), DiskError> {
     let size = disk.geometry().size;
     let mut run: Option<Extent> = None;
@@ -71,17 +71,17 @@ pub fn map(disk: &dyn Disk, mut see: impl FnMut(Extent)) -> Result<(), DiskError
     Ok(())
 }
 
-/// Writes to `parent` what `child` says differently, so that it reads as the child does. `child` reads through this very
-/// `parent`. A sector that the child leaves to the parent is not touched, so at every moment the child reads as before.
-/// Nothing is flushed.
+/// Copies the ranges that `child` holds into `parent`, so that both have the same content. `child` must read
+/// through this same `parent`. Inherited sectors are not touched, so the child's content never changes. Does
+/// not flush.
 ///
 /// # Errors
-/// [`CopyError`]; then it may be done again.
+/// Fails if a read or write fails or `progress` cancels. It is safe to retry.
 pub fn merge(child: &dyn Disk, parent: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError> {
     merge_range(child, parent, 0..child.geometry().size.min(parent.geometry().size), progress)
 }
 
-/// As [`merge`], for a range that both disks have.
+/// Like [`merge`], for a range within both disks.
 pub(crate) fn merge_range(
     child: &dyn Disk,
     parent: &dyn Disk,
@@ -118,10 +118,12 @@ pub(crate) fn merge_range(
     Ok(())
 }
 
-/// Gives back the space of what is zero in `disk`: whole units to the image, smaller pieces to the host. Nothing is flushed.
+/// Deallocates the zeros in `disk`: whole units in the image, smaller ranges in the host file. Does not
+/// flush.
 ///
 /// # Errors
-/// [`CopyError`]; then it may be done again.
+/// Fails if discarded blocks may not read as zero, a read or write fails, or `progress` cancels. It is safe
+/// to retry.
 pub fn compact(disk: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError> {
     if !disk.discard_zeroes() {
         let cause =
@@ -131,7 +133,8 @@ pub fn compact(disk: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError>
     let geometry = disk.geometry();
     let (size, unit) = (geometry.size, u64::from(geometry.allocation_unit).max(PIECE as u64));
     let mut buf = buffer();
-    // Zeros since the last unit ended, neighbours joined: only a unit that is given up as a whole leaves the image.
+    // Zero runs since the last unit boundary. They are coalesced, because the image frees a unit only if it
+    // is zeroed in one call.
     let mut zero: Vec<(u64, u64)> = Vec::new();
     let mut at = 0;
     while at < size {
@@ -139,7 +142,7 @@ pub fn compact(disk: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError>
         let end = at + len;
         while at < end {
             if status == BlockStatus::Deallocated {
-                // It may have space all the same: reserved by the host, or a block of which nothing is used.
+                // It may still occupy space: preallocated by the host, or in a block with no sector in use.
                 join(&mut zero, at, end - at);
                 at = end;
             } else {
@@ -175,10 +178,10 @@ fn join(runs: &mut Vec<(u64, u64)>, at: u64, len: u64) {
     }
 }
 
-/// Where the two disks differ first; what one has past the other's end counts when it is not zero.
+/// Returns the first offset at which the disks differ. The shorter disk is treated as padded with zeros.
 ///
 /// # Errors
-/// [`CopyError::Read`], or [`CopyError::Stopped`].
+/// [`CopyError::Read`] if a read fails, [`CopyError::Stopped`] if `progress` cancels.
 pub fn compare(a: &dyn Disk, b: &dyn Disk, progress: Progress<'_>) -> Result<Option<u64>, CopyError> {
     let size = a.geometry().size.max(b.geometry().size);
     let (mut left, mut right) = (buffer(), buffer());
@@ -214,11 +217,13 @@ pub fn compare(a: &dyn Disk, b: &dyn Disk, progress: Progress<'_>) -> Result<Opt
     Ok(None)
 }
 
-/// SHA-256 over, for every piece of 4096 bytes that is not all zero, its offset as eight bytes, the least significant first,
-/// and its bytes (the last one filled up with zeros); then the size of the disk in the same form. Holes cost nothing.
+/// Computes a SHA-256 digest of the disk's content, skipping holes.
+///
+/// For each 4096-byte chunk that is not all zero, the input is its offset (64-bit little-endian) and its
+/// bytes, with the last chunk padded with zeros. The disk's size follows, encoded like the offsets.
 ///
 /// # Errors
-/// [`CopyError::Read`], or [`CopyError::Stopped`].
+/// [`CopyError::Read`] if a read fails, [`CopyError::Stopped`] if `progress` cancels.
 pub fn digest(disk: &dyn Disk, progress: Progress<'_>) -> Result<[u8; 32], CopyError> {
     let size = disk.geometry().size;
     let mut hash = Sha256::new();
@@ -226,7 +231,7 @@ pub fn digest(disk: &dyn Disk, progress: Progress<'_>) -> Result<[u8; 32], CopyE
     let mut at = 0;
     while at < size {
         let (status, len) = disk.block_status(at, size - at).map_err(CopyError::Read)?;
-        // Pieces start at multiples of their size: a hole that ends within one is read with the rest.
+        // Chunks are aligned, so the partial chunk at the end of a hole is read as data.
         let hole = (at + len) / PIECE as u64 * PIECE as u64;
         if status == BlockStatus::Deallocated && (at + len == size || hole > at) {
             at = if at + len == size { size } else { hole };
@@ -251,11 +256,11 @@ pub fn digest(disk: &dyn Disk, progress: Progress<'_>) -> Result<[u8; 32], CopyE
     Ok(hash.finalize().into())
 }
 
-/// Gives up what lies behind `size`, so that the disk can be made that small. `Ok(Some(offset))`: there is data, at `offset`,
-/// and nothing was changed. The disk is flushed.
+/// Prepares the disk for shrinking by deallocating everything past `size`, and flushes. If that range holds
+/// data, returns the offset of its first non-zero byte and changes nothing.
 ///
 /// # Errors
-/// [`CopyError`].
+/// Fails if a read, write or flush fails, or `progress` cancels.
 pub fn shrinkable(disk: &dyn Disk, size: u64, progress: Progress<'_>) -> Result<Option<u64>, CopyError> {
     let end = disk.geometry().size;
     let mut buf = buffer();

@@ -15,7 +15,7 @@ use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};
 use super::imago_file::ImagoFile;
 use super::{BlockFile, Disk, Lineage, MemoryFile, OpenError, OpenErrorKind, advice};
 
-/// What a descriptor file starts with.
+/// The signature at the start of a descriptor file.
 pub(super) const SIGNATURE: &[u8] = b"# Disk DescriptorFile";
 
 const DESCRIPTOR_LEN_MAX: u64 = 1 << 20;
@@ -66,7 +66,8 @@ pub(crate) fn open(
     Ok(Some(Arc::new(ImagoDisk::flat(image))))
 }
 
-/// The version and the extents of a descriptor in the form that imago accepts, each on its original line. The error names what is not supported.
+/// Reduces a descriptor to its version and extents, in the form that imago accepts and with line numbers
+/// preserved. The error names the unsupported feature.
 fn reduce(descriptor: &str) -> Result<String, String> {
     let (mut reduced, mut extents) = (String::new(), 0);
     // Descriptors may be padded with zeros.

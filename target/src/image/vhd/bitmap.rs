@@ -1,9 +1,9 @@
-//! A block's sector bitmap: one bit per sector, the most significant bit first. In a dynamic disk a clear bit means that
-//! the sector was never written and reads as zero, whatever lies in its place.
+//! A block's sector bitmap: one bit per sector, most significant bit first. In a dynamic disk, a clear bit
+//! means that the sector was never written and reads as zero, whatever the file holds there.
 
 use std::ops::Range;
 
-/// Bytes of the bitmap of blocks of `block_size` bytes: a bit per sector, rounded up to whole sectors.
+/// The bitmap length in bytes for blocks of `block_size` bytes, rounded up to whole sectors.
 pub(super) fn bitmap_len(block_size: u32) -> u64 {
     u64::from(block_size).div_ceil(512 * 8).next_multiple_of(512)
 }
@@ -14,7 +14,7 @@ fn is_set(bitmap: &[u8], sector: u64) -> bool {
     byte & (0x80 >> (sector % 8)) != 0
 }
 
-/// Cuts `sectors` into runs of equal bits: the run and whether its bits are set.
+/// Splits `sectors` into runs of equal bits, yielding each run and whether its bits are set.
 pub(super) fn runs(bitmap: &[u8], sectors: Range<u64>) -> impl Iterator<Item = (Range<u64>, bool)> + '_ {
     let mut at = sectors.start;
     std::iter::from_fn(move || {
@@ -30,7 +30,7 @@ pub(super) fn runs(bitmap: &[u8], sectors: Range<u64>) -> impl Iterator<Item = (
     })
 }
 
-/// Sets the bits of `sectors`; what the bitmap does not have is left out.
+/// Sets the bits of `sectors`, ignoring any beyond the end of the bitmap.
 pub(super) fn set(bitmap: &mut [u8], sectors: Range<u64>) {
     for sector in sectors {
         if let Some(byte) = usize::try_from(sector / 8).ok().and_then(|i| bitmap.get_mut(i)) {

@@ -1,7 +1,9 @@
-//! Sector bitmaps in memory, of blocks that have sectors which are not theirs: those read as zero, or from the parent.
+//! A cache of the sector bitmaps of partially written blocks, whose other sectors read as zero or from the
+//! parent.
 //!
-//! A bitmap is loaded while its block is held and nobody else loads, so an old copy never replaces a newer one. One that
-//! differs from the file, or is being written there, stays; the others go when there are too many.
+//! A bitmap is loaded under both its block's lock and the cache's write lock, so a stale copy never replaces
+//! a newer one. Bitmaps that are dirty or being flushed stay cached; the others are evicted when the cache is
+//! full.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,7 +18,7 @@ use crate::limits::MAX_VHD_BITMAP_MEMORY;
 #[derive(Clone, Debug)]
 pub(super) struct DirtyBits {
     pub(super) block: u32,
-    /// Where the block starts, and with it the bitmap.
+    /// File offset of the block, which starts with its bitmap.
     pub(super) at: u64,
     pub(super) bits: Vec<u8>,
 }
@@ -25,9 +27,9 @@ pub(super) struct DirtyBits {
 struct Entry {
     at: u64,
     bits: Vec<u8>,
-    /// Differs from what was last taken for the file.
+    /// Modified since a flush last took it.
     dirty: bool,
-    /// Was taken and may not be in the file yet.
+    /// Taken by a flush, and possibly not yet written.
     taken: bool,
 }
 
@@ -35,13 +37,13 @@ struct Entry {
 #[derive(Debug)]
 pub(super) struct Bitmaps {
     len: usize,
-    /// How many are dirty.
+    /// Number of dirty bitmaps.
     dirty: AtomicUsize,
     entries: RwLock<HashMap<u32, Entry>>,
 }
 
 impl Bitmaps {
-    /// For bitmaps of `len` bytes.
+    /// Creates an empty cache for bitmaps of `len` bytes.
     pub(super) fn new(len: u64) -> Self {
         Self {
             len: usize::try_from(len).unwrap_or(0),
@@ -58,8 +60,8 @@ impl Bitmaps {
         self.entries.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What `look` sees in the bitmap of `block`, which starts at `at` and is held by the caller. `load` reads it when it is not
-    /// here.
+    /// Calls `look` with the bitmap of `block`, which is at file offset `at`, using `load` on a cache miss.
+    /// The caller holds the block's lock.
     pub(super) fn with<T>(
         &self,
         (block, at): (u32, u64),
@@ -73,8 +75,8 @@ impl Bitmaps {
         Ok(look(&self.entry(&mut entries, (block, at), load)?.bits))
     }
 
-    /// Sets the bits of `sectors`; their bytes are in the file's cache. Calls `changed` if one was clear. Answers whether all of the
-    /// first `of` are set now.
+    /// Sets the bits of `sectors`, whose data must already be written to the file. Calls `changed` if any was
+    /// clear. Returns whether the first `of` bits are now all set.
     pub(super) fn set(
         &self,
         (block, at): (u32, u64),
@@ -110,7 +112,7 @@ impl Bitmaps {
         entries.get_mut(&block).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// The bitmap of a new block at `at`, of which only `sectors` are written.
+    /// Adds the bitmap of a new block at `at`, in which only `sectors` are written.
     pub(super) fn insert(&self, block: u32, at: u64, sectors: Range<u64>) {
         let mut bits = vec![0; self.len];
         bitmap::set(&mut bits, sectors);
@@ -124,7 +126,7 @@ impl Bitmaps {
         self.read().get(&block).is_some_and(|entry| entry.taken)
     }
 
-    /// Forgets the bitmap of a block that lost its place.
+    /// Drops the bitmap of a block that was deallocated.
     pub(super) fn forget(&self, block: u32) {
         if let Some(mut entry) = self.write().remove(&block) {
             self.count(&mut entry.dirty, false);
@@ -148,7 +150,7 @@ impl Bitmaps {
         self.dirty.load(Ordering::Relaxed)
     }
 
-    /// Takes what the next flush has to write.
+    /// Returns copies of the dirty bitmaps, and marks them as being flushed.
     pub(super) fn take_dirty(&self) -> Vec<DirtyBits> {
         let mut entries = self.write();
         let dirty = entries.iter_mut().filter(|(_, entry)| entry.dirty);
@@ -160,12 +162,12 @@ impl Bitmaps {
         taken.collect()
     }
 
-    /// Tells that what was taken is in the file.
+    /// Records that the `taken` bitmaps were written.
     pub(super) fn written(&self, taken: &[DirtyBits]) {
         self.end(taken, false);
     }
 
-    /// Tells that what was taken did not reach the file.
+    /// Marks the `taken` bitmaps dirty again after a failed flush.
     pub(super) fn put_back(&self, taken: &[DirtyBits]) {
         self.end(taken, true);
     }

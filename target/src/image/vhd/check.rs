@@ -1,4 +1,4 @@
-//! What can be said about a VHD file without serving it.
+//! Describes and checks VHD files.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(super) fn inspect(file: &dyn BlockFile) -> Result<ImageInfo, OpenError> {
     Ok(info)
 }
 
-/// Checks the file, and with `repair` does what a writable open does: puts footers and end in order.
+/// Checks the file. With `repair`, restores the footers and truncates leaked space, as a writable open does.
 pub(super) fn check(file: &Arc<dyn BlockFile>, repair: bool) -> Result<CheckReport, OpenError> {
     let found = find_footer(&**file)?;
     let kind = found.footer.kind()?;
@@ -91,7 +91,7 @@ pub(super) fn check(file: &Arc<dyn BlockFile>, repair: bool) -> Result<CheckRepo
     Ok(report)
 }
 
-/// What a writable open does. Answers how many unused bytes are left, between blocks.
+/// Restores the footers and truncates leaked space. Returns the number of unused bytes left between blocks.
 fn put_in_order(
     file: &dyn BlockFile,
     found: &Found,
@@ -127,7 +127,7 @@ fn footer_oddities(found: &Found, kind: Kind) -> Vec<String> {
     notes
 }
 
-/// How many sectors of `range` hold a byte that is not zero. Holes cost nothing.
+/// Counts the sectors in `range` that are not all zero, skipping holes.
 fn not_zero(file: &dyn BlockFile, range: Range<u64>, buf: &mut [u8]) -> Result<u64, OpenError> {
     let failed = |e| OpenError::io(Format::Vhd, "block", e);
     let (mut at, mut count) = (range.start, 0);
@@ -152,7 +152,7 @@ fn not_zero(file: &dyn BlockFile, range: Range<u64>, buf: &mut [u8]) -> Result<u
     Ok(count)
 }
 
-/// Notes blocks with sectors that count as never written although there are bytes in their place.
+/// Adds a note if blocks have clear bitmap bits, with the number of such sectors that still hold data.
 fn partial_blocks(file: &dyn BlockFile, layout: &Layout, notes: &mut Vec<String>) -> Result<(), OpenError> {
     let read =
         |buf: &mut [u8], at| file.read_exact_at(buf, at).map_err(|e| OpenError::io(Format::Vhd, "block", e));

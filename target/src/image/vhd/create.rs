@@ -1,7 +1,8 @@
-//! New VHD files.
+//! Creates VHD files.
 //!
-//! dynamic: footer copy at 0, header at 512, table at 1536, then blocks, and the footer. fixed: the disk and the footer.
-//! differencing: as dynamic, with the parent's names between table and blocks.
+//! * Fixed: the disk's data, then the footer.
+//! * Dynamic: footer copy at 0, header at 512, table at 1536, then the blocks and the footer.
+//! * Differencing: like dynamic, with the parent's names between the table and the blocks.
 
 use super::footer::{FOOTER_LEN, Footer, Kind};
 use super::header::{Header, Locator, MAX_LOCATOR_TEXT, locator_texts};
@@ -11,14 +12,14 @@ use crate::image::{
 };
 use crate::limits::MAX_VHD_BLOCKS;
 
-/// 2040 GiB: what 32-bit sector numbers leave after the metadata.
+/// 2040 GiB: the limit of 32-bit sector numbers, after allowing for metadata.
 const MAX_SIZE: u64 = 2040 << 30;
 const DEFAULT_BLOCK_SIZE: u64 = 2 << 20;
 const BLOCK_SIZES: std::ops::RangeInclusive<u64> = 4096..=256 << 20;
 const HEADER_AT: u64 = 512;
 const TABLE_AT: u64 = 1536;
 
-/// Lays a new image into the empty `file` and makes it durable.
+/// Creates an image in the empty `file` and syncs it.
 pub(super) fn create(
     file: &dyn BlockFile,
     options: &CreateOptions,
@@ -30,10 +31,10 @@ pub(super) fn create(
     }
 }
 
-/// What is to be made.
+/// The validated layout of a new image.
 enum Plan {
     Fixed,
-    /// With this size of a block.
+    /// The layout, and the block size in bytes.
     Dynamic(Shape, u32),
 }
 
@@ -84,7 +85,7 @@ fn plan(options: &CreateOptions) -> Result<Plan, CreateError> {
     }
 }
 
-/// How long the file of a new image will be.
+/// Predicts the file size of a new image.
 pub(super) fn measure(options: &CreateOptions) -> Result<FileSize, CreateError> {
     Ok(match plan(options)? {
         Plan::Fixed => FileSize::constant(4096, options.size + FOOTER_LEN as u64),
@@ -105,7 +106,7 @@ fn table_len(shape: &Shape) -> u64 {
     (u64::from(shape.blocks) * 4).next_multiple_of(512)
 }
 
-/// Whether the last block starts where a 32-bit sector number reaches.
+/// Whether the offset of the last block fits in a 32-bit sector number.
 fn all_fits(shape: &Shape) -> bool {
     let first = shape.slot_after(TABLE_AT + table_len(shape));
     (first + u64::from(shape.blocks) * shape.stride()) / 512 < u64::from(u32::MAX)
@@ -132,7 +133,7 @@ fn create_dynamic(
     Ok(())
 }
 
-/// Lays a differencing disk into the empty `file` and makes it durable.
+/// Creates a differencing disk in the empty `file` and syncs it.
 pub(super) fn create_child(
     file: &dyn BlockFile,
     options: &ChildOptions,
@@ -177,7 +178,7 @@ pub(super) fn create_child(
     Ok(())
 }
 
-/// Writes everything but blocks; the copy of the footer at the start comes last.
+/// Writes all metadata, ending with the footer copy at the start.
 fn lay_out(
     file: &dyn BlockFile,
     shape: &Shape,

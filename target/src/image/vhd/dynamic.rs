@@ -1,23 +1,24 @@
-//! Dynamic and differencing disks: blocks get a place in the file when they are first written.
+//! Dynamic and differencing disks, whose blocks are allocated on first write.
 //!
-//! The format has no journal, so the order of writes is everything:
+//! VHD has no log, so crash safety depends on write ordering:
 //!
-//! * A new block gets a place that nothing durable refers to, its bitmap and its payload are written there, and only then
-//!   does the table in memory point at it. WRITE syncs nothing.
-//! * A flush syncs (growth, bitmaps, payload), writes the changed table entries, and syncs again. Without new blocks one
-//!   sync is enough, and none when nothing was changed since the last. An entry is 4 bytes inside one sector: it is there or
-//!   not, never half.
-//! * A block that is given up loses its entry. Only when that is durable may its place be used again.
-//! * A clear bit in a block's bitmap means that the sector is not here: it reads as zero, or from the parent. A write sets the
-//!   bit in memory after the payload; a flush syncs before it writes the bits, so none is durable before its sector.
-//!   A new block that is written as a whole, or has no parent below it, has all bits set from the start.
-//! * Zeroing in a differencing disk writes zeros where the parent has something: there is no other way to say "zero". The
-//!   host gets the space back all the same.
-//! * Entries and bits that wait for a flush are recorded in a sidecar (`journal`), so that they survive a kill of the process.
+//! * A new block gets a slot in the file that no durable entry refers to. Its bitmap and payload are written
+//!   before the in-memory table points at it. WRITE syncs nothing.
+//! * A flush syncs (file growth, bitmaps, payload), writes the changed table entries, and syncs again.
+//!   Without new blocks one sync is enough, and none if nothing has changed. An entry is 4 bytes within one
+//!   sector, so it is written atomically.
+//! * Freeing a block clears its entry. The slot is reused only after that change is durable.
+//! * A clear bitmap bit means that the sector is absent: it reads as zero, or from the parent. A write sets
+//!   the bit in memory after writing the payload, and a flush syncs before writing bitmaps, so no bit is
+//!   durable before its sector. A new block that is fully written, or has no parent, starts with all bits
+//!   set.
+//! * The format has no "zero" state, so zeroing a differencing disk stores zero sectors where the parent has
+//!   data. They can still be holes in the host file.
+//! * Unflushed entries and bits are recorded in a sidecar (`journal`), so that they survive a process kill.
 //!
-//! Locks: each block belongs to one of a few [`RwLock`]s. Reading and overwriting share it; giving a block a place,
-//! completing or freeing it exclude others, so that no reader still looks at a place which another block gets. `space` is
-//! taken inside of it and held only for bookkeeping.
+//! Locking: each block maps to one of a few striped [`RwLock`]s. Reads and overwrites take it shared.
+//! Allocating or freeing a block takes it exclusively, so that no reader is still using a slot when another
+//! block gets it. `space` is locked inside the stripe, and only for bookkeeping.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -35,14 +36,14 @@ use crate::image::{
     Access, BlockFile, BlockStatus, Disk, DiskError, Extent, FlushGate, Geometry, Health, Loans,
 };
 
-/// Locks for blocks. More than threads that are likely to write new blocks at the same time.
+/// Number of block locks: more than the threads likely to allocate blocks at the same time.
 const STRIPES: u32 = 64;
-/// Counters of extents. A block whose counter is in use keeps its space when it is unmapped.
+/// Number of pin counters. A block whose counter is non-zero keeps its slot when it is unmapped.
 const PIN_PLACES: usize = 1024;
-/// Blocks that one call to `block_status` looks at.
+/// Maximum number of blocks that one call to `block_status` examines.
 const STATUS_BLOCKS: usize = 4096;
 
-/// A dynamic disk.
+/// An open dynamic or differencing disk.
 #[derive(Debug)]
 pub(super) struct DynamicDisk {
     pub(super) file: Arc<dyn BlockFile>,
@@ -55,12 +56,12 @@ pub(super) struct DynamicDisk {
     pub(super) health: Health,
     /// Whether the file was changed since the last sync began.
     pub(super) unsynced: Arc<AtomicBool>,
-    /// Extents in use, by [`pin_place_of`] their block.
+    /// Pin counts of extents in use, indexed by [`pin_place_of`] their block.
     pins: Loans,
     pub(super) bits: Bitmaps,
     /// The parent of a differencing disk.
     pub(super) backing: Option<Backing>,
-    /// Where header, table and the like end.
+    /// End offset of the header, table and locators.
     metadata_end: u64,
 }
 
@@ -74,7 +75,7 @@ pub(super) struct Piece {
 }
 
 impl DynamicDisk {
-    /// A disk over a sound `layout`. For a writable one, `space` hands out places.
+    /// Creates the disk from a validated `layout`. `space` allocates blocks if it is writable.
     pub(super) fn new(
         file: Arc<dyn BlockFile>,
         layout: Layout,
@@ -137,7 +138,7 @@ impl DynamicDisk {
         self.stripe(block).map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether an extent of `block` may be in use. The caller holds the block alone.
+    /// Whether an extent of `block` may be in use. The caller holds the block's lock exclusively.
     pub(super) fn is_pinned(&self, block: u32) -> bool {
         self.pins.any(pin_place_of(block))
     }
@@ -154,7 +155,7 @@ impl DynamicDisk {
         piece.within == 0 && piece.len >= self.shape.sectors_in(piece.block) * 512
     }
 
-    /// Whether all sectors of the block at `at` are here. `Ok(None)`: `read` could not tell without waiting.
+    /// Whether all sectors of the block at `at` are present. Returns `None` if `read` would block.
     fn fullness(
         &self,
         block: u32,
@@ -184,7 +185,7 @@ impl DynamicDisk {
         vec![0; usize::try_from(self.shape.bitmap_len).unwrap_or(0)]
     }
 
-    /// Cuts the piece of a block at `at` that is partly here into runs of sectors that are, and that are not.
+    /// Splits `piece`, in the partially written block at `at`, into runs of present and absent sectors.
     fn runs(&self, piece: &Piece, at: u64) -> Result<Vec<(Range<u64>, bool)>, DiskError> {
         let sectors = piece.within / 512..(piece.within + piece.len) / 512;
         let load = |buf: &mut [u8]| self.file.read_exact_at(buf, at);
@@ -196,7 +197,7 @@ impl DynamicDisk {
         u64::from(block) * self.shape.block_size + within
     }
 
-    /// Fills `buf` with what is there without this file: the parent's bytes, or zeros.
+    /// Reads absent sectors: fills `buf` from the parent, or with zeros if there is none.
     fn read_below(&self, buf: &mut [u8], block: u32, within: u64) -> Result<(), DiskError> {
         match &self.backing {
             Some(backing) => backing.read(buf, self.disk_offset(block, within)),
@@ -207,7 +208,7 @@ impl DynamicDisk {
         }
     }
 
-    /// Whether a range of a block reads as zero and takes no space without this file.
+    /// Whether `piece` is deallocated in the parent, or there is no parent.
     pub(super) fn is_empty_below(&self, piece: &Piece) -> Result<bool, DiskError> {
         let offset = self.disk_offset(piece.block, piece.within);
         self.backing.as_ref().map_or(Ok(true), |backing| backing.is_empty(offset, piece.len))
@@ -228,7 +229,7 @@ impl DynamicDisk {
         Ok(())
     }
 
-    /// Whether the start of `piece` is here, and for how much of it that holds.
+    /// Whether this file supplies the start of `piece`, and the length of that run.
     fn is_here(&self, piece: &Piece) -> Result<(bool, u64), DiskError> {
         let _shared = self.share(piece.block);
         match self.table.get(piece.block) {
@@ -241,7 +242,7 @@ impl DynamicDisk {
         }
     }
 
-    /// The status of the start of `piece`, and for how much of it that holds.
+    /// The allocation status at the start of `piece`, and the length of that run.
     fn status(&self, piece: &Piece) -> Result<(BlockStatus, u64), DiskError> {
         let below = |within: u64, len: u64| match &self.backing {
             Some(backing) => backing.status(self.disk_offset(piece.block, within), len),
@@ -334,7 +335,7 @@ impl Disk for DynamicDisk {
         let writes = access == Access::ReadWrite;
         match self.table.get(piece.block) {
             Some(at) if self.table.fullness(piece.block) == Fullness::Full => {
-                // The write must wait for the flush that makes its block's place survive a kill.
+                // The journal has missed a change, so writes must go through `write_at`, which flushes.
                 if writes && self.space.try_lock().ok()?.journal.is_incomplete() {
                     return None;
                 }
@@ -412,7 +413,7 @@ impl Disk for DynamicDisk {
         if !self.health.close() {
             return state;
         }
-        // Whoever holds a lock finishes, whoever comes later finds the disk closed.
+        // Wait for operations in progress. Later ones find the disk closed.
         let _all: Vec<_> =
             self.stripes.iter().map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner)).collect();
         if self.health.access() == Access::ReadOnly || matches!(state, Err(DiskError::Poisoned)) {

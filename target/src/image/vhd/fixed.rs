@@ -1,4 +1,4 @@
-//! Fixed disks: the disk's bytes, then the footer. They keep all their space, so nothing is deallocated.
+//! Fixed disks: the disk's data followed by the footer. They never deallocate.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::layout::Found;
 use crate::image::raw::RawDisk;
 use crate::image::{Access, BlockFile, Disk, Format, Geometry, OpenError};
 
-/// The disk's size, when all of it is in the file.
+/// Returns the disk's size, after checking that the file is not truncated.
 pub(super) fn size(found: &Found) -> Result<u64, OpenError> {
     let size = found.disk_size()?;
     if size > found.body_end() {

@@ -1,4 +1,4 @@
-//! Making a dynamic disk's changes durable. The order is explained in `dynamic`.
+//! Flushes a dynamic disk. The write ordering is explained in `dynamic`.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +10,7 @@ use crate::image::{Disk, DiskError};
 use crate::limits::MAX_VHD_UNFLUSHED;
 
 impl DynamicDisk {
-    /// Flushes when many changes wait, or one is not in the journal.
+    /// Flushes if too many changes are pending, or if the journal has missed one.
     pub(super) fn flush_if_needed(&self) -> Result<(), DiskError> {
         let space = self.lock_space();
         let waiting = space.waiting().max(self.bits.waiting()).max(space.journal.changes());
@@ -24,9 +24,9 @@ impl DynamicDisk {
         Ok(())
     }
 
-    /// One flush, while no other runs.
+    /// Performs one flush. No other flush may be running.
     pub(super) fn flush_now(&self) -> Result<(), DiskError> {
-        // What is changed from here on asks for another sync.
+        // Changes from here on need another sync.
         let unsynced = self.unsynced.swap(false, Ordering::AcqRel);
         let batch = self.lock_space().take_batch(|block| self.table.raw(block), &self.bits);
         if !unsynced && batch.is_empty() {
@@ -41,7 +41,7 @@ impl DynamicDisk {
                 Ok(())
             }
             Err(DiskError::NoSpace) => {
-                // Nothing durable points at anything that is not there: the next flush may try again.
+                // The file is still consistent, so the next flush can retry.
                 self.lock_space().put_back(batch, &self.bits);
                 self.unsynced.store(true, Ordering::Release);
                 Err(DiskError::NoSpace)
@@ -63,7 +63,7 @@ impl DynamicDisk {
     fn write_batch(&self, batch: &Batch) -> Result<(), DiskError> {
         let places_something = batch.entries.iter().any(|(_, place)| *place != UNALLOCATED);
         if places_something || !batch.bitmaps.is_empty() {
-            // Payload, bitmaps and growth before the entries that bring them to light.
+            // Payload, bitmaps and file growth must be durable before the entries that expose them.
             self.file.sync_data().map_err(DiskError::Write)?;
         }
         for dirty in &batch.bitmaps {
@@ -78,7 +78,7 @@ impl DynamicDisk {
         self.file.sync_data().map_err(DiskError::Write)
     }
 
-    /// Gives places back that no durable entry points at any more.
+    /// Releases freed slots for reuse, now that no durable entry points at them.
     fn reuse(&self, freed: &[u64]) {
         for at in freed {
             let punched = self.file.discard(*at..*at + self.shape.slot_len());
@@ -90,7 +90,7 @@ impl DynamicDisk {
         }
     }
 
-    /// Where the last block ends.
+    /// End offset of the last block, or of the metadata if that is later.
     pub(super) fn end(&self) -> u64 {
         let last = self.table.places().max();
         last.map_or(0, |place| u64::from(place) * 512 + self.shape.slot_len()).max(self.metadata_end())

@@ -1,4 +1,5 @@
-//! The footer: 512 bytes at the end of every VHD file, with a copy at the start of dynamic and differencing ones.
+//! The footer: 512 bytes at the end of every VHD file, with a copy at the start of dynamic and differencing
+//! ones.
 //!
 //! ```text
 //!  0 cookie "conectix"    8 features        12 version 1.0      16 offset of the dynamic header, all ones: fixed
@@ -6,7 +7,7 @@
 //! 40 original size       48 current size    56 geometry         60 type
 //! 64 checksum            68 unique id       84 saved state      85 reserved, NOT zero in Windows 10's files
 //! ```
-//! The bytes are kept as they were read, so that writing a footer again changes nothing of what another program put there.
+//! The raw bytes are kept, so that rewriting a footer preserves whatever another program stored in it.
 
 use uuid::Uuid;
 
@@ -14,16 +15,16 @@ use super::bytes::{be16, be32, be64, checksum, field, put};
 use super::geometry::Chs;
 use crate::image::{Format, OpenError};
 
-/// Bytes of a footer.
+/// Length of a footer in bytes.
 pub(super) const FOOTER_LEN: usize = 512;
-/// What a footer starts with.
+/// The signature at the start of a footer.
 pub(super) const COOKIE: &[u8; 8] = b"conectix";
-/// The creator that we write, with its version and its host: Hyper-V, since that tells every reader that the current size counts.
-/// QEMU before version 10 (Debian 12 has 7.2) takes the geometry, which is up to a cylinder smaller, for every creator that is
-/// not on its list, and so would cut off the end of the disk.
+/// The creator application, version and host OS that we write. They are Hyper-V's, which makes every reader
+/// use the current size field. For unknown creators, QEMU before version 10 (Debian 12 has 7.2) uses the CHS
+/// geometry, which is up to a cylinder smaller, and would cut off the end of the disk.
 const CREATOR: [u8; 12] = *b"win \0\x01\0\0Wi2k";
 
-/// The last reserved bytes: this magic and a UUID, see [`Footer::tag`].
+/// Offset of the journal tag in the last reserved bytes: a magic and a UUID. See [`Footer::tag`].
 const TAG_AT: usize = 488;
 const TAG_MAGIC: &[u8; 8] = b"lunkvhdj";
 
@@ -32,12 +33,12 @@ const FIXED_OFFSET: u64 = u64::MAX;
 /// 2000-01-01T00:00:00Z in seconds since 1970.
 const EPOCH: u64 = 946_684_800;
 
-/// A time as VHD files have it, from seconds since 1970.
+/// Converts Unix time to a VHD timestamp.
 pub(super) fn seconds_since_2000(unix_time: u64) -> u32 {
     u32::try_from(unix_time.saturating_sub(EPOCH)).unwrap_or(u32::MAX)
 }
 
-/// What kind of disk a footer describes.
+/// The disk type recorded in a footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Fixed,
@@ -48,20 +49,20 @@ pub(super) enum Kind {
 /// Why 512 bytes are not a footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// They do not start with the cookie.
+    /// The cookie is missing.
     NoCookie,
     /// The checksum does not match.
     Checksum { stored: u32, computed: u32 },
 }
 
-/// A footer with a right checksum. Its fields may still be wrong.
+/// A footer with a valid checksum. Its fields may still be invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Footer {
     bytes: [u8; FOOTER_LEN],
 }
 
 impl Footer {
-    /// Takes `bytes` for a footer when cookie and checksum are right.
+    /// Parses `bytes`, checking the cookie and the checksum.
     pub(super) fn parse(bytes: [u8; FOOTER_LEN]) -> Result<Self, Fault> {
         if !bytes.starts_with(COOKIE) {
             return Err(Fault::NoCookie);
@@ -100,7 +101,7 @@ impl Footer {
         &self.bytes
     }
 
-    /// The same with the dynamic header at `offset`.
+    /// Returns a copy with the dynamic header at `offset`.
     pub(super) fn with_data_offset(&self, offset: u64) -> Self {
         let mut bytes = self.bytes;
         put(&mut bytes, 16, &offset.to_be_bytes());
@@ -109,12 +110,13 @@ impl Footer {
         Self { bytes }
     }
 
-    /// The tag of the sidecar journal that is valid for this image. Only the copy at the start is given one.
+    /// The tag of the sidecar journal that is valid for this image. Only the footer copy at the start carries
+    /// one.
     pub(super) fn tag(&self) -> Option<Uuid> {
         Uuid::from_slice(self.bytes.get(TAG_AT..)?.strip_prefix(TAG_MAGIC)?).ok()
     }
 
-    /// The same with another tag, or without one.
+    /// Returns a copy with the tag replaced or removed.
     pub(super) fn with_tag(&self, tag: Option<Uuid>) -> Self {
         let mut bytes = self.bytes;
         match tag {
@@ -127,7 +129,7 @@ impl Footer {
         Self { bytes }
     }
 
-    /// The same with another identity.
+    /// Returns a copy with the unique ID `id`.
     pub(super) fn with_unique_id(&self, id: Uuid) -> Self {
         let mut bytes = self.bytes;
         put(&mut bytes, 68, id.as_bytes());
@@ -136,19 +138,19 @@ impl Footer {
         Self { bytes }
     }
 
-    /// The same for a disk of `size` bytes. The original size stays; a geometry that spoke of the size gets the new one.
+    /// Returns a copy with the current size and geometry set for `size` bytes. The original size is kept.
     pub(super) fn with_size(&self, size: u64) -> Self {
         let mut bytes = self.bytes;
         put(&mut bytes, 48, &size.to_be_bytes());
         put(&mut bytes, 56, &Chs::for_size(size).to_bytes());
-        // Files of Virtual PC and of QEMU are as large as their geometry, which not every size is.
+        // With Virtual PC or QEMU as creator, readers use the geometry, which cannot express every size.
         put(&mut bytes, 28, &CREATOR);
         let sum = checksum(&bytes, CHECKSUM_AT);
         put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
         Self { bytes }
     }
 
-    /// The kind of disk, when version and type are ones that exist.
+    /// Returns the disk type, or an error if the version or type is unknown.
     pub(super) fn kind(&self) -> Result<Kind, OpenError> {
         let major = be16(&self.bytes, 12);
         if major != 1 {
@@ -170,12 +172,12 @@ impl Footer {
         }
     }
 
-    /// Where the dynamic header is.
+    /// File offset of the dynamic header.
     pub(super) fn data_offset(&self) -> u64 {
         be64(&self.bytes, 16)
     }
 
-    /// The program that made the file, for people.
+    /// The creator application and its version, for display.
     pub(super) fn creator(&self) -> String {
         let name: [u8; 4] = self.creator_id();
         let name: String = name
@@ -190,7 +192,7 @@ impl Footer {
         field(&self.bytes, 28)
     }
 
-    /// What the field for the size says.
+    /// The current size field.
     pub(super) fn current_size(&self) -> u64 {
         be64(&self.bytes, 48)
     }
@@ -200,9 +202,11 @@ impl Footer {
         Chs::from_bytes(field(&self.bytes, 56))
     }
 
-    /// The size of the disk in bytes. Virtual PC shows what its geometry can address, unless that is the largest geometry
-    /// there is; every other creator means the current size, even where a geometry of whole cylinders is smaller (the
-    /// tail holds the second partition table).
+    /// The size of the disk in bytes.
+    ///
+    /// Virtual PC uses the size that the geometry addresses, unless the geometry is the maximum. All other
+    /// creators use the current size field, even if the geometry is smaller: the remainder holds the backup
+    /// partition table.
     pub(super) fn disk_size(&self) -> u64 {
         let (current, chs) = (self.current_size(), self.chs());
         if &self.creator_id() == b"vpc " && !chs.is_maximum() && chs.bytes() != 0 {
@@ -217,7 +221,7 @@ impl Footer {
         Uuid::from_bytes(field(&self.bytes, 68))
     }
 
-    /// Whether the disk belongs to a virtual machine that sleeps: writing would pull the disk from under it.
+    /// Whether the disk belongs to a suspended virtual machine, which writes would corrupt.
     pub(super) fn has_saved_state(&self) -> bool {
         self.bytes.get(84).is_some_and(|b| *b == 1)
     }

@@ -1,4 +1,4 @@
-//! Cylinders, heads and sectors: what a footer records for BIOSes of the nineties.
+//! The legacy cylinder/head/sector geometry in the footer.
 
 /// A geometry as a footer records it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,10 +9,10 @@ pub(super) struct Chs {
 }
 
 impl Chs {
-    /// The largest that fits; disks that are larger record it too, so it says nothing about a size.
+    /// The largest geometry. Larger disks record it too, so it does not imply a size.
     pub(super) const MAXIMUM: Self = Self { cylinders: 65535, heads: 16, sectors: 255 };
 
-    /// The geometry that the specification's algorithm gives a disk. It may address a little less than the disk.
+    /// Computes the geometry with the specification's algorithm. It may address slightly less than `size`.
     pub(super) fn for_size(size: u64) -> Self {
         let total = (size / 512).min(65535 * 16 * 255);
         let (sectors, heads) = if total >= 65535 * 16 * 63 {
@@ -28,7 +28,7 @@ impl Chs {
             }
         };
         let cylinders = total / sectors / heads;
-        // The bound of `total` keeps each in its field.
+        // The limit on `total` makes each value fit its field.
         Self {
             cylinders: u16::try_from(cylinders).unwrap_or(u16::MAX),
             heads: u8::try_from(heads).unwrap_or(u8::MAX),
@@ -46,7 +46,7 @@ impl Chs {
         [c0, c1, self.heads, self.sectors]
     }
 
-    /// Bytes that it addresses.
+    /// The number of bytes that this geometry addresses.
     pub(super) fn bytes(self) -> u64 {
         u64::from(self.cylinders) * u64::from(self.heads) * u64::from(self.sectors) * 512
     }

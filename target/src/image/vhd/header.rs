@@ -1,4 +1,4 @@
-//! The dynamic header: 1024 bytes that tell where the block table is, and for a differencing disk who its parent is.
+//! The dynamic header: 1024 bytes that locate the block table and identify a differencing disk's parent.
 //!
 //! ```text
 //!  0 cookie "cxsparse"   8 all ones           16 offset of the block table   24 version 1.0
@@ -14,41 +14,42 @@ use super::bytes::{be16, be32, be64, checksum, field, put};
 use super::footer::seconds_since_2000;
 use crate::image::{BlockFile, Format, OpenError, ParentInfo, ParentRecord};
 
-/// Bytes of the header.
+/// Length of the header in bytes.
 pub(super) const HEADER_LEN: usize = 1024;
 
 const COOKIE: &[u8; 8] = b"cxsparse";
 const CHECKSUM_AT: usize = 36;
-/// Another unique id that the parent may have. Ours alone: behind the end of the parent's name, where nobody looks, and in the first sector
-/// like the other id, so that both change in one write.
+/// Offset of a second accepted parent ID, a Lunkeep extension. It follows the parent name's terminator, where
+/// other programs ignore it, and shares the first sector with the primary ID, so that both change in one
+/// write.
 const SECOND_ID_AT: usize = 496;
 const LOCATORS: std::ops::Range<usize> = 576..768;
 const LOCATOR_LEN: usize = 24;
-/// What locators are read, the best first. `Mac ` is a binary alias that says nothing here.
+/// The supported locator platforms, most preferred first. `Mac `, a binary alias record, is not supported.
 const PLATFORMS: [&[u8; 4]; 5] = [b"W2ru", b"Wi2r", b"W2ku", b"Wi2k", b"MacX"];
 /// Longest locator text that is read: Windows' longest path is 32767 characters.
 pub(super) const MAX_LOCATOR_TEXT: u32 = 65_536;
 /// Largest block size: four times what any program is known to write.
 const MAX_BLOCK_SIZE: u32 = 1 << 28;
 
-/// A dynamic header whose own fields are sound. What they point at is not checked yet.
+/// A dynamic header with valid fields. The structures that they point to are not checked yet.
 #[derive(Clone, Debug)]
 pub(super) struct Header {
     bytes: [u8; HEADER_LEN],
 }
 
-/// Where a differencing disk keeps one name of its parent.
+/// A parent locator entry: where one of the parent's names is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Locator {
     pub(super) platform: [u8; 4],
     pub(super) len: u32,
     pub(super) offset: u64,
-    /// Bytes that are kept for a longer name, this one included.
+    /// Bytes reserved for the name, at least `len`.
     pub(super) space: u32,
 }
 
 impl Header {
-    /// Takes `bytes` for a header when cookie, checksum, version and block size are right.
+    /// Parses `bytes`, checking the cookie, checksum, version and block size.
     pub(super) fn parse(bytes: [u8; HEADER_LEN]) -> Result<Self, OpenError> {
         let damaged =
             |field: &'static str, detail: String| Err(OpenError::damaged(Format::Vhd, field, detail));
@@ -86,7 +87,7 @@ impl Header {
         header
     }
 
-    /// A header for a new differencing disk. `locators` are written where they say.
+    /// A header for a new differencing disk. The caller writes the names that `locators` point to.
     pub(super) fn new_child(
         (table_offset, entries, block_size): (u64, u32, u32),
         parent: &ParentRecord,
@@ -95,7 +96,7 @@ impl Header {
         Self::new(table_offset, entries, block_size).with_parent(parent, locators)
     }
 
-    /// The same with another parent. `locators` are written where they say.
+    /// Returns a copy with another parent. The caller writes the names that `locators` point to.
     pub(super) fn with_parent(&self, parent: &ParentRecord, locators: &[Locator]) -> Self {
         let mut header = self.clone();
         let bytes = &mut header.bytes;
@@ -116,18 +117,18 @@ impl Header {
         header
     }
 
-    /// The same for a parent that has the identity `now` and will get `next`. Only the first sector differs.
+    /// Returns a copy that accepts both parent IDs, `now` and `next`. Only the first sector differs.
     pub(super) fn with_parent_ids(&self, now: Uuid, next: Uuid) -> Self {
         let mut header = self.clone();
         put(&mut header.bytes, 40, next.as_bytes());
-        // A name that is longer ends here; the locators have the whole.
+        // This truncates a longer name. The locators still hold the full path.
         put(&mut header.bytes, SECOND_ID_AT - 2, &[0, 0]);
         put(&mut header.bytes, SECOND_ID_AT, now.as_bytes());
         header.seal();
         header
     }
 
-    /// Takes the place of the header at `at` of which only the first sector differs: a crash leaves one of the two.
+    /// Atomically replaces the header at `at`, which may differ from this one only in its first sector.
     pub(super) fn replace(&self, file: &dyn BlockFile, at: u64) -> Result<(), OpenError> {
         if !at.is_multiple_of(512) {
             return Err(OpenError::unsupported(
@@ -162,22 +163,22 @@ impl Header {
         &self.bytes
     }
 
-    /// Where the block table is, in bytes from the start of the file.
+    /// File offset of the block table.
     pub(super) fn table_offset(&self) -> u64 {
         be64(&self.bytes, 16)
     }
 
-    /// Entries of the block table.
+    /// Number of entries in the block table.
     pub(super) fn table_entries(&self) -> u32 {
         be32(&self.bytes, 28)
     }
 
-    /// Bytes of payload in a block.
+    /// Payload block size in bytes.
     pub(super) fn block_size(&self) -> u32 {
         be32(&self.bytes, 32)
     }
 
-    /// The same with a table of `entries` at `table_offset`.
+    /// Returns a copy with a table of `entries` at `table_offset`.
     pub(super) fn with_table(&self, table_offset: u64, entries: u32) -> Self {
         let mut header = self.clone();
         put(&mut header.bytes, 16, &table_offset.to_be_bytes());
@@ -200,12 +201,12 @@ impl Header {
             .filter(|l| l.platform != [0; 4])
     }
 
-    /// The identity that the parent of a differencing disk has, or gets while it is merged.
+    /// The parent's unique ID, or during a merge the ID that it is about to get.
     pub(super) fn parent_id(&self) -> Uuid {
         Uuid::from_bytes(field(&self.bytes, 40))
     }
 
-    /// The identities of which the parent of a differencing disk must have one.
+    /// The parent IDs that a differencing disk accepts.
     pub(super) fn parent_ids(&self) -> Vec<Uuid> {
         let second = Uuid::from_bytes(field(&self.bytes, SECOND_ID_AT));
         let is_there = be16(&self.bytes, SECOND_ID_AT - 2) == 0 && !second.is_nil();
@@ -232,19 +233,20 @@ impl Header {
         names
     }
 
-    /// What a differencing disk tells about its parent.
+    /// The parent's recorded ID and names.
     pub(super) fn parent(&self, file: &dyn BlockFile) -> ParentInfo {
         ParentInfo { id: Some(self.parent_id().to_string()), names: self.parent_names(file) }
     }
 }
 
-/// Some programs write sectors, as the specification has it, and some bytes, as Windows does.
+/// Converts a locator's data space field to bytes. The specification counts sectors, but Windows writes
+/// bytes.
 fn space_of(told: u32) -> u32 {
     if told < 512 { told * 512 } else { told }
 }
 
 impl Locator {
-    /// For a name of `len` bytes at `offset`, with the rest of its last sector.
+    /// A locator for a name of `len` bytes at `offset`, with space rounded up to whole sectors.
     pub(super) fn new(platform: [u8; 4], len: u32, offset: u64) -> Self {
         Self { platform, len, offset, space: len.checked_next_multiple_of(512).unwrap_or(len) }
     }
@@ -262,8 +264,8 @@ impl Locator {
     }
 }
 
-/// The texts of the locators that name `parent`, by platform, the best first: Windows' relative and absolute path, and a
-/// URL as on the Macintosh, in which a path of this host has its own form.
+/// The locator texts for `parent` by platform, most preferred first: the relative and absolute Windows paths,
+/// and a Macintosh file URL, which can represent a Unix path exactly.
 pub(super) fn locator_texts(parent: &ParentRecord) -> [([u8; 4], Vec<u8>); 3] {
     let windows = |path: &str| path.replace('/', "\\").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let relative = if parent.relative.starts_with("..") {
@@ -284,7 +286,7 @@ fn url_of_path(path: &str) -> String {
     format!("file://{}", utf8_percent_encode(path, ESCAPED))
 }
 
-/// The path of a `file:` URL (RFC 8089); what is no such URL is taken as a path.
+/// The path of a `file:` URL (RFC 8089). Anything else is treated as a path.
 fn path_of_url(url: &[u8]) -> String {
     let rest = url.strip_prefix(b"file://").map(|rest| rest.strip_prefix(b"localhost").unwrap_or(rest));
     let path = rest.unwrap_or(url).split(|b| *b == 0).next().unwrap_or_default();

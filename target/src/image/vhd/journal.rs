@@ -1,21 +1,23 @@
 //! The sidecar journal of a dynamic disk: table and bitmap changes that no flush has written yet.
 //!
-//! These changes must not reach the image before their payload is durable, so they wait in memory. Each is also appended to a sidecar file
-//! before its write is acknowledged. The sidecar is not synced: like the payload it survives a kill of the process in the page cache, and the boot
-//! id invalidates it after a power cut. [`super::recover`] replays it.
+//! These changes must not reach the image before their payload is durable, so they wait in memory. Each is
+//! also appended to a sidecar file before its write is acknowledged. The sidecar is not synced: like the
+//! payload it survives a process kill in the page cache, and the boot ID invalidates it after a power cut.
+//! [`super::recover`] replays it.
 //!
-//! A flush starts a new generation of records, and retires the old one when it has succeeded. So at most two generations are live; they use
-//! the even and the odd slots.
+//! A flush starts a new generation of records, and retires the old one when it has succeeded. So at most two
+//! generations are live; they use the even and the odd slots.
 //!
-//! While records are live, a random tag is both in the header and in the image's footer copy. Every release of Lunkeep restores that copy when it
-//! opens the image for writing, and so does a backup that is copied over the image; either invalidates the journal.
+//! While records are live, a random tag is both in the header and in the image's footer copy. Every release
+//! of Lunkeep restores that copy when it opens the image for writing, and so does a backup that is copied
+//! over the image; either invalidates the journal.
 //!
 //! ```text
 //! version 1, big-endian
-//! header, 128 bytes: 0 magic, 8 u32 version, 12 u32 salt, 16 boot id, 32 image id, 48 u64 disk size, 56 u64 oldest generation,
-//!                    64 tag, 80 zeros, 124 u32 CRC-32C
-//! record, 32 bytes:  0 u64 generation, 8 u32 block, 12 u32 old entry, 16 u32 new entry, 20 u32 first sector, 24 u32 end sector,
-//!                    28 u32 CRC-32C, seeded with the salt
+//! header, 128 bytes: 0 magic, 8 u32 version, 12 u32 salt, 16 boot id, 32 image id, 48 u64 disk size,
+//!                    56 u64 oldest generation, 64 tag, 80 zeros, 124 u32 CRC-32C
+//! record, 32 bytes:  0 u64 generation, 8 u32 block, 12 u32 old entry, 16 u32 new entry, 20 u32 first sector,
+//!                    24 u32 end sector, 28 u32 CRC-32C, seeded with the salt
 //! ```
 
 use std::io;
@@ -65,7 +67,7 @@ fn record_offset(generation: u64, index: u64) -> u64 {
     HEADER_LEN as u64 + (index * 2 + generation % 2) * RECORD_LEN as u64
 }
 
-/// The image and the boot of the host that a journal is valid for.
+/// The image and host boot that a journal is valid for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Owner {
     boot: Uuid,
@@ -89,10 +91,11 @@ impl Owner {
         bytes
     }
 
-    /// The tag of `sidecar` and its live changes, in order. `None`: it is no journal of this image and boot.
+    /// Reads the tag of `sidecar` and its live changes, in order. Returns `None` if it is not a journal of
+    /// this image and boot.
     ///
     /// # Errors
-    /// What the host reports; `InvalidData` for a journal of a later version.
+    /// `InvalidData` for a journal of a later version, or the I/O error of the read.
     pub(super) fn read(&self, sidecar: &dyn BlockFile) -> io::Result<Option<(Uuid, Vec<Change>)>> {
         let (len, mut header) = (sidecar.len()?, [0; HEADER_LEN]);
         if self.boot.is_nil() || len < HEADER_LEN as u64 {
@@ -123,17 +126,18 @@ impl Owner {
     }
 }
 
-/// Invalidates and removes the sidecar of `image`. The sync keeps it from coming back if the storage is disconnected while the host stays up.
+/// Invalidates and removes the sidecar of `image`. The sync keeps it from reappearing if the storage is
+/// disconnected while the host stays up.
 ///
 /// # Errors
-/// What the host reports.
+/// Fails if the sidecar cannot be truncated or synced. It is removed regardless.
 pub(super) fn remove(image: &dyn BlockFile, sidecar: &dyn BlockFile) -> io::Result<()> {
     let emptied = sidecar.set_len(0).and_then(|()| sidecar.sync_data());
     image.drop_companion();
     emptied
 }
 
-/// The writing side. The caller locks it together with the list of what the next flush writes.
+/// Writes the journal. It is protected by the same lock as the list of unflushed changes.
 #[derive(Debug)]
 pub(super) struct Journal {
     image: Arc<dyn BlockFile>,
@@ -257,7 +261,7 @@ impl Journal {
         self.changes += 1;
     }
 
-    /// The sidecar cannot be written.
+    /// Handles a failed sidecar write: stops recording, and warns once.
     pub(super) fn fail(&mut self, error: &io::Error) {
         self.miss();
         if !std::mem::replace(&mut self.warned, true) {
@@ -265,7 +269,8 @@ impl Journal {
         }
     }
 
-    /// A flush takes all changes so far. After a failed flush the older generation is still live, and the current one continues.
+    /// Starts a new generation for a flush. After a failed flush the older generation is still live, and the
+    /// current one continues.
     pub(super) fn begin_flush(&mut self) {
         if self.oldest == self.current && self.changes > 0 {
             self.current += 1;
@@ -273,8 +278,8 @@ impl Journal {
         }
     }
 
-    /// The flush has succeeded. Returns the sidecar if it must be synced before a freed place is reused: a stale record could otherwise give that
-    /// place to its old block again.
+    /// Retires the flushed generation. Returns the sidecar if it must be synced before a freed slot is
+    /// reused: a stale record could otherwise give that slot to its old block again.
     pub(super) fn end_flush(&mut self) -> Option<Arc<dyn BlockFile>> {
         let (incomplete, freed) = (self.is_incomplete(), self.is_live(self.freed));
         let retired = std::mem::replace(&mut self.oldest, self.current) != self.current;

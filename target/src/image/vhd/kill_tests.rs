@@ -1,4 +1,4 @@
-//! A process is killed after each single change to the image or its sidecar, and so is the one that recovers.
+//! Kills a simulated process after each write to the image or its sidecar, including during recovery.
 
 use std::io::IoSlice;
 use std::sync::Mutex;
@@ -52,7 +52,7 @@ impl Process {
         }
     }
 
-    /// The next process, which finds both files as they are now.
+    /// Simulates a restart, with copies of both files in their current state.
     fn next(&self, changes: u64) -> Self {
         Self::new(&self.file, self.sidecar().as_deref(), changes)
     }
@@ -197,7 +197,7 @@ impl Step {
     }
 }
 
-/// New blocks, new sectors in old blocks, freed blocks and reused places, over several generations.
+/// Covers new blocks, new sectors in old blocks, freed blocks and reused slots, over several generations.
 const STEPS: [Step; 14] = [
     Step::Write(3..5, 1),
     Step::Write(1030..1031, 2),
@@ -215,7 +215,8 @@ const STEPS: [Step; 14] = [
     Step::Write(30..31, 8),
 ];
 
-/// Runs the steps until the process dies. Gives the content before and after the step that was cut short, and whether one was.
+/// Runs the steps until the process dies. Returns the content before and after the interrupted step, and
+/// whether any step was interrupted.
 fn run_steps(process: &Process, lineage: &Lineage) -> (Vec<u8>, Vec<u8>, bool) {
     let mut content = process.next(u64::MAX).content(lineage, 1);
     let Ok(disk) = process.open(lineage, 1) else { return (content.clone(), content, true) };
@@ -273,7 +274,7 @@ fn the_journal_is_ignored_when_the_image_was_changed_or_replaced() {
     let (file, lineage) = differencing();
     let first = Process::new(&file, None, u64::MAX);
     run_steps(&first, &lineage);
-    // A program that does not know the sidecar gives the unflushed places to other blocks.
+    // A program that ignores the sidecar allocates the unflushed slots to other blocks.
     let other = Process::new(&first.file, None, u64::MAX);
     let disk = other.open(&lineage, 0).unwrap();
     for sector in [2100, 3100] {
@@ -321,7 +322,7 @@ fn changes_during_a_flush_stay_in_the_journal() {
     journal.fail(&io::Error::other("full"));
     journal.end_flush();
     assert!(journal.is_incomplete() && live() == [change(3)]);
-    // One flush ends a failure, also one without changes.
+    // One flush clears the failure, even a flush without changes.
     for _ in 0..2 {
         journal.begin_flush();
         journal.end_flush();
@@ -370,7 +371,7 @@ fn a_stale_free_does_not_undo_an_overwrite_in_place() {
     let steps = [Step::Write(0..8, 1), Step::Flush, Step::Write(0..1024, 0), Step::Write(0..1, 2)];
     for (steps, byte) in [(&steps[..3], 9), (&steps, 9), (&steps, 0)] {
         let killed = killed_after(&file, &lineage, 1, steps);
-        // As QEMU writes: all bits and the payload, and nothing else.
+        // Write as QEMU does: only the payload and a full bitmap.
         let layout = Layout::load(&killed, &find_footer(&killed).unwrap()).unwrap();
         let bytes = [[0xff; 512], [byte; 512]].concat();
         killed.file.write_all_at(&bytes, u64::from(layout.table[0]) * 512).unwrap();

@@ -1,7 +1,8 @@
-//! Reads what a file says about itself, and checks all of it before anything is believed: both footers, the dynamic
-//! header, the place of the block table, and every block against the file's end, the metadata and all other blocks.
+//! Reads and validates the metadata: both footers, the dynamic header, the location of the block table, and
+//! each block against the end of the file, the metadata and all other blocks.
 //!
-//! Memory: 4 bytes per block of the disk, and 8 more while the blocks are sorted. [`MAX_VHD_BLOCKS`] bounds it.
+//! This needs 4 bytes of memory per block, and 8 more while the blocks are sorted, bounded by
+//! [`MAX_VHD_BLOCKS`].
 
 use std::ops::Range;
 
@@ -12,13 +13,13 @@ use super::header::{HEADER_LEN, Header, Locator};
 use crate::image::{BlockFile, Format, OpenError};
 use crate::limits::{MAX_VHD_BLOCKS, MAX_VHD_FREE_SLOTS};
 
-/// The table's entry of a block that has no place in the file.
+/// The table entry of an unallocated block.
 pub(super) const UNALLOCATED: u32 = u32::MAX;
 const SECTOR: u64 = 512;
-/// How many faults are told one by one.
+/// Maximum number of faults that are listed individually.
 const MAX_FAULTS: usize = 100;
 
-/// Where the footer was found that describes the disk.
+/// Where the valid footer was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// The last 512 bytes.
@@ -36,7 +37,7 @@ pub(super) struct Found {
     pub(super) place: Place,
     /// Length of the file.
     pub(super) len: u64,
-    /// The copy at the start, or what is wrong with it. Fixed disks have none.
+    /// The copy at the start, or why it is invalid. Fixed disks have none.
     pub(super) copy: Result<Footer, Fault>,
 }
 
@@ -89,7 +90,7 @@ pub(super) fn find_footer(file: &dyn BlockFile) -> Result<Found, OpenError> {
 }
 
 impl Found {
-    /// Where the bytes end that are not the footer at the end.
+    /// End offset of the file's content, excluding the trailing footer.
     pub(super) fn body_end(&self) -> u64 {
         match self.place {
             Place::End => self.len.saturating_sub(512),
@@ -98,7 +99,7 @@ impl Found {
         }
     }
 
-    /// The disk's size, when it is one that a disk can have.
+    /// Returns the disk's size, after checking that it is a positive multiple of 512.
     pub(super) fn disk_size(&self) -> Result<u64, OpenError> {
         let size = self.footer.disk_size();
         if size == 0 || !size.is_multiple_of(SECTOR) {
@@ -112,23 +113,23 @@ impl Found {
     }
 }
 
-/// The figures of a dynamic disk that do not change.
+/// The fixed layout parameters of a dynamic disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shape {
-    /// Bytes of the disk.
+    /// Virtual size in bytes.
     pub(super) size: u64,
-    /// Bytes of payload in a block.
+    /// Payload block size in bytes.
     pub(super) block_size: u64,
-    /// Bytes of the bitmap before the payload.
+    /// Length in bytes of the bitmap before each payload.
     pub(super) bitmap_len: u64,
-    /// Where the block table is.
+    /// File offset of the block table.
     pub(super) table_offset: u64,
-    /// Blocks that the disk needs.
+    /// Number of blocks in the virtual disk.
     pub(super) blocks: u32,
 }
 
 impl Shape {
-    /// The figures of a disk of `size` bytes. `None` when it needs more blocks than a table can have.
+    /// The parameters for a disk of `size` bytes, or `None` if it needs more blocks than a table can have.
     pub(super) fn new(size: u64, block_size: u32, table_offset: u64) -> Option<Self> {
         let blocks = u32::try_from(size.div_ceil(block_size.into())).ok()?;
         Some(Self {
@@ -140,59 +141,60 @@ impl Shape {
         })
     }
 
-    /// Bytes of a block in the file: bitmap and payload.
+    /// Length of a block in the file: bitmap plus payload.
     pub(super) fn slot_len(&self) -> u64 {
         self.bitmap_len + self.block_size
     }
 
-    /// What payload is aligned to: 4 KiB as Windows does since version 8, less only where blocks are smaller.
+    /// Payload alignment: 4 KiB, as in Windows 8 and later, unless blocks are smaller.
     fn unit(&self) -> u64 {
         if self.block_size < 4096 { SECTOR } else { 4096 }
     }
 
-    /// The first place at or after `end` where a block may start, so that its payload is aligned.
+    /// The first block offset at or after `end` at which the payload is aligned.
     pub(super) fn slot_after(&self, end: u64) -> u64 {
         (end + self.bitmap_len).next_multiple_of(self.unit()) - self.bitmap_len
     }
 
-    /// Bytes from one block to the next, where we lay them.
+    /// Distance in bytes between consecutive blocks that we allocate.
     pub(super) fn stride(&self) -> u64 {
         self.slot_after(self.slot_len() + self.slot_after(0)) - self.slot_after(0)
     }
 
-    /// Length of a file whose last block ends at `end`: the footer follows at once. QEMU's next block starts there and its bitmap
-    /// takes the footer's place; behind a gap the footer would come to light in that block's payload.
+    /// Length of a file whose last block ends at `end`. The footer follows without a gap: QEMU's next block
+    /// starts there, and its bitmap overwrites the footer. After a gap, the footer would show up in that
+    /// block's payload.
     pub(super) fn file_len(end: u64) -> u64 {
         end.next_multiple_of(SECTOR) + SECTOR
     }
 
-    /// Whether a file of `len` bytes whose last block ends at `end` holds nothing where the next block's payload will be.
-    /// Before it are a gap, where bytes do no harm, and the bitmap, which is written with the block.
+    /// Whether a file of `len` bytes, whose last block ends at `end`, ends before the next block's payload.
+    /// Stale bytes before that are harmless: they lie in padding, or in the bitmap, which is always written.
     pub(super) fn is_trimmed(&self, end: u64, len: u64) -> bool {
         (Self::file_len(end)..=self.slot_after(end) + self.bitmap_len).contains(&len)
     }
 
-    /// Sectors of the disk in `block`: less than a block's in the last one.
+    /// Number of sectors in `block`. The last block may be partial.
     pub(super) fn sectors_in(&self, block: u32) -> u64 {
         let start = u64::from(block) * self.block_size;
         self.block_size.min(self.size.saturating_sub(start)) / SECTOR
     }
 }
 
-/// What a look at all blocks gave.
+/// The result of scanning all table entries.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Survey {
-    /// What is wrong, the first [`MAX_FAULTS`].
+    /// The first [`MAX_FAULTS`] faults.
     pub(super) faults: Vec<String>,
-    /// How much is wrong.
+    /// Total number of faults.
     pub(super) fault_count: u64,
-    /// Room between blocks where another one would fit, at most [`MAX_VHD_FREE_SLOTS`].
+    /// Gaps large enough for a block, at most [`MAX_VHD_FREE_SLOTS`].
     pub(super) gaps: Vec<Range<u64>>,
-    /// Bytes in all such room, the tail included.
+    /// Total bytes in such gaps and in the unused tail.
     pub(super) unused: u64,
-    /// Where the last thing ends that the file refers to.
+    /// End offset of the last block or metadata structure.
     pub(super) end: u64,
-    /// Blocks that have a place.
+    /// Number of allocated blocks.
     pub(super) allocated: u64,
     /// Whether all payload is aligned to 4 KiB.
     pub(super) aligned: bool,
@@ -207,7 +209,7 @@ impl Survey {
     }
 }
 
-/// A dynamic or differencing disk, read but not yet judged sound.
+/// The metadata of a dynamic or differencing disk. Its blocks may still have faults.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub(super) shape: Shape,
@@ -215,14 +217,15 @@ pub(super) struct Layout {
     /// One entry per block of the disk; the file's table may be longer.
     pub(super) table: Vec<u32>,
     pub(super) survey: Survey,
-    /// Where header, table and locators end.
+    /// End offset of the header, table and locators.
     pub(super) metadata_end: u64,
     /// The parts of the file that are not blocks.
     areas: Vec<Area>,
 }
 
 impl Layout {
-    /// Reads header and table, and looks at all blocks. Faults of single blocks are in the survey.
+    /// Reads the header and table, and scans all blocks. Faults of individual blocks are recorded in
+    /// `survey`.
     pub(super) fn load(file: &dyn BlockFile, found: &Found) -> Result<Self, OpenError> {
         let damaged = |field: &'static str, detail: String| OpenError::damaged(Format::Vhd, field, detail);
         let at = found.footer.data_offset();
@@ -271,7 +274,7 @@ impl Layout {
         let mut areas =
             vec![(0..512, "footer copy"), (header_area, "dynamic header"), (table_area, "block table")];
         let mut spaces = Vec::new();
-        // Only differencing disks have locators; what they point at is theirs.
+        // Only differencing disks have locators. The areas that they point to count as metadata.
         for Locator { offset, len, space, .. } in header.locators() {
             let Some(name) = area(offset, len.into()).filter(|a| a.end <= body_end) else {
                 return Err(damaged(
@@ -296,12 +299,12 @@ impl Layout {
         Ok(Self { shape, header, table, survey, metadata_end, areas })
     }
 
-    /// Whether all blocks could be where `table` says.
+    /// Whether the image would be consistent with `table` as its block table.
     pub(super) fn is_sound_with(&self, table: &[u32], found: &Found) -> bool {
         survey(&self.shape, table, (&self.areas, &[]), found.body_end()).fault_count == 0
     }
 
-    /// Refuses a disk with blocks that cannot be where the table says.
+    /// Fails if any block is out of bounds or overlaps another structure.
     pub(super) fn require_sound(&self) -> Result<(), OpenError> {
         match self.survey.faults.first() {
             None => Ok(()),
@@ -318,7 +321,7 @@ impl Layout {
     }
 }
 
-/// A part of the file that is no block, and what it is called.
+/// The range and name of a metadata structure.
 type Area = (Range<u64>, &'static str);
 
 fn area(start: u64, len: u64) -> Option<Range<u64>> {
@@ -326,7 +329,7 @@ fn area(start: u64, len: u64) -> Option<Range<u64>> {
 }
 
 fn read_table(file: &dyn BlockFile, shape: &Shape) -> Result<Vec<u32>, OpenError> {
-    // Its place was checked against the file's length, so this is no larger than the file.
+    // The table was checked against the file's length, which bounds this allocation.
     let mut table = Vec::with_capacity(usize::try_from(shape.blocks).unwrap_or(0));
     let mut chunk = vec![0; 64 * 1024];
     let mut at = shape.table_offset;
@@ -341,7 +344,8 @@ fn read_table(file: &dyn BlockFile, shape: &Shape) -> Result<Vec<u32>, OpenError
     Ok(table)
 }
 
-/// Looks at all blocks. In `spaces` there are none yet, or of a program that did not heed them; new ones stay out.
+/// Scans all blocks for faults and gaps. `spaces` are reserved for locators: another program's blocks may
+/// overlap them, but they are never offered as gaps.
 fn survey(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]), body_end: u64) -> Survey {
     let mut survey = Survey { aligned: true, ..Survey::default() };
     let mut places: Vec<(u32, u32)> = table
@@ -389,7 +393,7 @@ fn survey(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]
     }
     survey.end = cursor;
     let tail = body_end.saturating_sub(survey.end);
-    // Windows aligns the footer to a page, so up to a bitmap and a page are no leak.
+    // Windows aligns the footer to a page, so a tail of up to a bitmap plus a page is not a leak.
     if tail > shape.bitmap_len + 4096 {
         survey.unused += tail;
     }

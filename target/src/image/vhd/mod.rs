@@ -1,15 +1,16 @@
-//! VHD, the format of Virtual PC and of Hyper-V's generation 1.
+//! VHD, the format of Virtual PC and of Hyper-V generation 1.
 //!
 //! ```text
 //! fixed    [data][footer]
 //! dynamic  [footer copy][header][block table] [bitmap][payload] [bitmap][payload] ... [footer]
 //! differencing: as dynamic, with the names of the parent between table and blocks
 //! ```
-//! Big-endian, 512-byte sectors, at most 2040 GiB. A file is opened by the footer at its end, or when that is missing or
-//! damaged by the copy at the start of a dynamic one; a writable open puts the footer back. Everything the metadata
-//! points at is checked before the first byte is served (`layout`); the order of writes is in `dynamic`.
+//! The format is big-endian, has 512-byte sectors and holds at most 2040 GiB. A file is opened through the
+//! footer at its end. If that is missing or damaged, a dynamic disk's copy at the start is used, and a
+//! writable open restores the footer. All metadata is validated before any data is served (`layout`). Write
+//! ordering is described in `dynamic`.
 //!
-//! Not here: the saved state of virtual machines.
+//! A disk that belongs to a virtual machine with saved state can only be read.
 
 mod bitmap;
 mod bits;
@@ -53,7 +54,8 @@ use space::Space;
 /// Opens a VHD file.
 ///
 /// # Errors
-/// [`OpenError`] when the file is damaged, has a parent that does not open, may not be written, or the host fails.
+/// Fails if the file is damaged, its parent cannot be opened, or a writable open finds saved state, or on an
+/// I/O error.
 pub fn open(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -61,7 +63,8 @@ pub fn open(
     lineage: &Lineage,
 ) -> Result<Arc<dyn Disk>, OpenError> {
     if access == Access::ReadWrite {
-        // What a killed process left in the host's cache must not reach the disk later than what we base on it.
+        // Writes that a killed process left in the page cache must be durable before anything that depends on
+        // them.
         file.sync_data().map_err(|e| OpenError::io(Format::Vhd, "file", e))?;
         recover::take_up(&file, access, env)?;
     }
@@ -103,7 +106,8 @@ fn open_dynamic(
     Ok(Arc::new(DynamicDisk::new(file, layout, space, access, backing)))
 }
 
-/// Whether a killed process has left changes that `file` lacks. With [`Access::ReadWrite`] they are applied.
+/// Returns whether the sidecar of a killed process holds changes that `file` lacks. With
+/// [`Access::ReadWrite`] they are applied.
 pub(super) fn take_up(
     file: &Arc<dyn BlockFile>,
     access: Access,
@@ -112,7 +116,8 @@ pub(super) fn take_up(
     recover::take_up(file, access, env)
 }
 
-/// Puts the ends of a sound file in order, see [`put_in_order`]. Answers its length.
+/// Restores the footers and truncates the unused tail of a valid file; see [`put_in_order`]. Returns the new
+/// length.
 fn tidy(file: &dyn BlockFile, found: &Found, layout: &Layout) -> Result<u64, OpenError> {
     let mut len = found.len;
     if found.place != Place::End || !layout.shape.is_trimmed(layout.survey.end, len) {
@@ -122,7 +127,7 @@ fn tidy(file: &dyn BlockFile, found: &Found, layout: &Layout) -> Result<u64, Ope
     Ok(len)
 }
 
-/// What a differencing disk says of its parent; `None` for any other disk.
+/// A differencing disk's reference to its parent, or `None` for other disks.
 fn link_of(file: &dyn BlockFile, found: &Found, layout: &Layout) -> Result<Option<Link>, OpenError> {
     if found.footer.kind()? != Kind::Differencing {
         return Ok(None);
@@ -136,10 +141,10 @@ fn link_of(file: &dyn BlockFile, found: &Found, layout: &Layout) -> Result<Optio
     }))
 }
 
-/// What the file says of its parent, if it has one.
+/// Reads the reference to the parent, if there is one.
 ///
 /// # Errors
-/// [`OpenError`] when footer or header make no sense.
+/// Fails if the footer or header is unreadable or invalid.
 pub fn link(file: &Arc<dyn BlockFile>) -> Result<Option<Link>, OpenError> {
     let found = find_footer(&**file)?;
     match found.footer.kind()? {
@@ -148,17 +153,17 @@ pub fn link(file: &Arc<dyn BlockFile>) -> Result<Option<Link>, OpenError> {
     }
 }
 
-/// The identity by which children know the file: the footer's unique id.
+/// The identity that children record for this file: the footer's unique ID.
 ///
 /// # Errors
-/// [`OpenError`] when there is no good footer.
+/// Fails if no valid footer can be read.
 pub fn identity(file: &Arc<dyn BlockFile>) -> Result<Uuid, OpenError> {
     Ok(find_footer(&**file)?.footer.unique_id())
 }
 
-/// Makes the file end with a footer close behind the last block, so that the payload of all new blocks is a hole. What lies
-/// there after a crash may be payload of blocks that never got an entry. The copy at the start is good at every moment in
-/// which the footer at the end is not.
+/// Makes the file end with a footer right after the last block, so that the payload of every new block starts
+/// as a hole. After a crash, the tail may hold payload of blocks that never got an entry. The copy at the
+/// start is valid whenever the footer at the end is not.
 fn put_in_order(file: &dyn BlockFile, found: &Found, len: u64) -> io::Result<()> {
     if found.copy.as_ref() != Ok(&found.footer) {
         file.write_all_at(found.footer.bytes(), 0)?;
@@ -172,10 +177,10 @@ fn put_in_order(file: &dyn BlockFile, found: &Found, len: u64) -> io::Result<()>
     Ok(())
 }
 
-/// Lays a new VHD image into an empty file and makes it durable.
+/// Creates a VHD in an empty file and syncs it.
 ///
 /// # Errors
-/// [`CreateError`] when an option has a value that VHD does not allow, or the host cannot write.
+/// Fails if VHD does not allow an option's value, or on an I/O error.
 pub fn create(
     file: &dyn BlockFile,
     options: &CreateOptions,
@@ -184,7 +189,7 @@ pub fn create(
     create::create(file, options, env)
 }
 
-/// Lays a new differencing disk into an empty file and makes it durable.
+/// Creates a differencing disk in an empty file and syncs it.
 ///
 /// # Errors
 /// As [`create`].
@@ -196,10 +201,10 @@ pub fn create_child(
     create::create_child(file, options, env)
 }
 
-/// Moves blocks into gaps before them and cuts the file off.
+/// Moves blocks into earlier gaps and truncates the file.
 ///
 /// # Errors
-/// [`PackError`]; a file that is not sound is not changed.
+/// Fails on an I/O error or if `progress` cancels. A damaged file is refused unchanged.
 pub fn compact(
     file: &Arc<dyn BlockFile>,
     _env: &Arc<dyn Environment>,
@@ -208,18 +213,18 @@ pub fn compact(
     pack::compact(&**file, progress)
 }
 
-/// How long the file of a new image will be.
+/// Predicts the file size of a new image.
 ///
 /// # Errors
-/// [`CreateError`] when an option has a value that VHD does not allow.
+/// Fails if VHD does not allow an option's value.
 pub fn measure(options: &CreateOptions) -> Result<FileSize, CreateError> {
     create::measure(options)
 }
 
-/// Lets the differencing disk in `file` name `parent` as its parent.
+/// Points the differencing disk in `file` at `parent`.
 ///
 /// # Errors
-/// [`OpenError`] when it is no sound differencing disk, the name is too long, or the host fails.
+/// Fails if the file is not a valid differencing disk or the name is too long, or on an I/O error.
 pub fn set_parent(
     file: &Arc<dyn BlockFile>,
     parent: &ParentRecord,
@@ -228,10 +233,10 @@ pub fn set_parent(
     rebase::set_parent(&**file, parent)
 }
 
-/// Lets the child in `file` accept its parent with the identity `now` that it has and with the identity `next` that it will get.
+/// Makes the child in `file` accept both its parent's current identity, `now`, and its future one, `next`.
 ///
 /// # Errors
-/// [`OpenError`] when header or table make no sense, or the host fails.
+/// Fails if the header or table is invalid, or on an I/O error.
 pub fn expect_parent(
     file: &Arc<dyn BlockFile>,
     now: Uuid,
@@ -241,10 +246,10 @@ pub fn expect_parent(
     rebase::expect_parent(&**file, now, next)
 }
 
-/// Gives the file another unique id.
+/// Sets the file's unique ID.
 ///
 /// # Errors
-/// [`OpenError`] when the file is not sound, or the host fails.
+/// Fails if the file is damaged, or on an I/O error.
 pub fn set_identity(
     file: &Arc<dyn BlockFile>,
     id: Uuid,
@@ -253,34 +258,34 @@ pub fn set_identity(
     rebase::set_identity(&**file, id)
 }
 
-/// Makes the disk `size` bytes long. What is cut off is zero already; what is new reads as zero.
+/// Resizes the disk to `size` bytes. A removed range must already be zero; an added range reads as zero.
 ///
 /// # Errors
-/// [`OpenError`] when the size is none that the file can have, or the host fails.
+/// Fails if the image cannot have that size, or on an I/O error.
 pub fn resize(file: &Arc<dyn BlockFile>, size: u64, _env: &Arc<dyn Environment>) -> Result<(), OpenError> {
     resize::resize(file, size)
 }
 
-/// Removes what an attempt to make the disk `size` bytes long has left in it that was interrupted.
+/// Cleans up after an interrupted shrink to `size` bytes.
 ///
 /// # Errors
-/// [`OpenError`] when the file is damaged, or the host fails.
+/// Fails if the file is damaged, or on an I/O error.
 pub fn undo_shrink(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenError> {
     resize::undo_shrink(file, size)
 }
 
-/// Describes a VHD file without changing it, a differencing one too.
+/// Describes a VHD file without changing it or opening its parent.
 ///
 /// # Errors
-/// [`OpenError`] when footer, header or table make no sense.
+/// Fails if the footer, header or table is unreadable or invalid.
 pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     check::inspect(&**file)
 }
 
-/// Checks a VHD file; with `repair`, puts the footers back and cuts off what nothing refers to at the end.
+/// Checks a VHD file. With `repair`, restores the footers and truncates the unused tail.
 ///
 /// # Errors
-/// [`OpenError`] when the host fails, or the file is too damaged to look at its blocks.
+/// Fails on an I/O error, or if the file is too damaged for its blocks to be examined.
 pub fn check(
     file: &Arc<dyn BlockFile>,
     repair: bool,
@@ -289,10 +294,10 @@ pub fn check(
     check::check(file, repair)
 }
 
-/// Whether the file has a footer's mark, at its end or as a copy at its start.
+/// Whether the file has a footer's cookie at its end or its start.
 ///
 /// # Errors
-/// What the host reports.
+/// Fails if the file cannot be read.
 pub(super) fn has_footer(file: &dyn BlockFile) -> io::Result<bool> {
     let len = file.len()?;
     for at in [len.checked_sub(512), len.checked_sub(511), (len >= 512).then_some(0)].into_iter().flatten() {

@@ -1,4 +1,4 @@
-//! Moving the last blocks of a file that is not open into gaps before them, and cutting the file off behind what is left.
+//! Compacts a closed VHD: moves its last blocks into earlier gaps and truncates the file.
 
 use std::ops::Range;
 
@@ -49,7 +49,7 @@ pub(super) fn compact(file: &dyn BlockFile, progress: Progress<'_>) -> Result<()
         Ok(())
     };
     let packed = pack(file, items, Gaps::between(512, taken), |at| shape.slot_after(at), publish, progress);
-    // Also of a part that was moved.
+    // Truncate even if only some blocks were moved.
     let found = find_footer(file)?;
     let layout = Layout::load(file, &found)?;
     tidy(file, &found, &layout)?;

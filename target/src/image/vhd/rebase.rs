@@ -1,9 +1,9 @@
-//! Giving a differencing disk another parent, or a parent another identity.
+//! Changes a differencing disk's parent, or a disk's identity.
 //!
-//! The header tells of the parent in two sectors with one checksum, so it cannot be changed in one write. A new header with
-//! the names of the new parent is written behind the last block; then the footers, one sector each, say that the header is
-//! there. After that the old place is free: the header goes back to it, and the footers with it. A stop in between leaves
-//! footers that name a whole header each, of the old parent or of the new one.
+//! The parent fields span two sectors under one checksum, so the header cannot be updated atomically. A new
+//! header and the new names are first written after the last block, and the footers, one sector each, are
+//! pointed at it. The header is then rewritten at its original offset, and the footers are pointed back.
+//! After an interruption, each footer refers to a complete header, for either the old or the new parent.
 
 use std::ops::Range;
 
@@ -25,7 +25,7 @@ fn to_u64(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX / 2)
 }
 
-/// Lets the disk name `parent` as its parent.
+/// Points the disk at `parent`.
 pub(super) fn set_parent(file: &dyn BlockFile, parent: &ParentRecord) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let refuse = |field, detail: String| Err(OpenError::unsupported(Format::Vhd, field, detail));
@@ -57,14 +57,14 @@ pub(super) fn set_parent(file: &dyn BlockFile, parent: &ParentRecord) -> Result<
     tidy(file, &found, &layout).map(|_| ())
 }
 
-/// Lets the disk accept its parent with the identity `now` that it has and with the identity `next` that it will get.
+/// Makes the disk accept both its parent's current identity, `now`, and its future one, `next`.
 pub(super) fn expect_parent(file: &dyn BlockFile, now: Uuid, next: Uuid) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let layout = Layout::load(file, &found)?;
     layout.header.with_parent_ids(now, next).replace(file, found.footer.data_offset())
 }
 
-/// Gives the disk another identity.
+/// Sets the disk's unique ID.
 pub(super) fn set_identity(file: &dyn BlockFile, id: Uuid) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let footer = found.footer.with_unique_id(id);
@@ -82,7 +82,7 @@ fn end_of(layout: &Layout) -> u64 {
     layout.survey.end.max(layout.metadata_end).next_multiple_of(512)
 }
 
-/// One name after the other from `at` on, and where the last one ends.
+/// Lays out the names consecutively from `at`. Returns their locators and the end offset.
 fn in_a_row(texts: &[Text], mut at: u64) -> (Vec<Locator>, u64) {
     let mut locators = Vec::new();
     for (platform, text) in texts {
@@ -92,7 +92,7 @@ fn in_a_row(texts: &[Text], mut at: u64) -> (Vec<Locator>, u64) {
     (locators, at)
 }
 
-/// Writes names and header behind the last block. Answers where the header is.
+/// Writes the names and a temporary header after the last block. Returns the header's offset.
 fn beyond(
     file: &dyn BlockFile,
     found: &Found,
@@ -102,15 +102,15 @@ fn beyond(
 ) -> Result<u64, OpenError> {
     let (locators, at) = in_a_row(texts, end_of(layout));
     let len = Shape::file_len(at + HEADER_LEN as u64);
-    // The copy at the start is good while the footer at the end moves.
+    // The copy at the start stays valid while the footer at the end moves.
     file.set_len(len).map_err(failed)?;
     file.write_all_at(found.footer.bytes(), len - FOOTER_LEN as u64).map_err(failed)?;
     write(file, &layout.header.with_parent(parent, &locators), at, &locators, texts)?;
     Ok(at)
 }
 
-/// Writes the header in its old place, and the names where there is room between the parts of the file, at best where the old
-/// ones are.
+/// Writes the header at its original offset, and the names in the first free space, usually that of the old
+/// names.
 fn back(
     file: &dyn BlockFile,
     found: &Found,
@@ -133,7 +133,7 @@ fn back(
         Some(locator(platform, text, at))
     };
     let locators: Option<Vec<Locator>> = texts.iter().map(&mut fit).collect();
-    // Without room they stay where they are already.
+    // If there is no free space, the names stay after the last block.
     let locators = locators.unwrap_or_else(|| in_a_row(texts, end).0);
     write(file, &layout.header.with_parent(parent, &locators), home, &locators, texts)
 }
@@ -168,7 +168,7 @@ fn write(
     file.sync_data().map_err(failed)
 }
 
-/// Writes both footers, the one at the end first: it is the one that counts.
+/// Writes both footers, starting with the authoritative one at the end.
 fn switch(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError> {
     let end = file.len().map_err(failed)? - FOOTER_LEN as u64;
     for at in [end, 0] {

@@ -21,7 +21,7 @@ use crate::image::{Access, BlockFile, Environment, Format, OpenError};
 struct Block {
     /// Its table entries from the oldest to the newest. An interrupted flush may have written any of them.
     entries: Vec<u32>,
-    /// Bits to set in its newest place.
+    /// Bits to set in the bitmap of its newest slot.
     sectors: Vec<Range<u64>>,
 }
 
@@ -31,7 +31,8 @@ fn failed(error: io::Error) -> OpenError {
     OpenError::io(Format::Vhd, "sidecar journal", error)
 }
 
-/// Whether a killed process has left changes that `file` lacks. With [`Access::ReadWrite`] they are applied.
+/// Returns whether the sidecar of a killed process holds changes that `file` lacks. With
+/// [`Access::ReadWrite`] they are applied.
 pub(super) fn take_up(
     file: &Arc<dyn BlockFile>,
     access: Access,
@@ -50,7 +51,7 @@ pub(super) fn take_up(
     Ok(pending.is_some())
 }
 
-/// Whether the journal that the image is tagged with is there and applies in whole.
+/// Whether the journal that the image is tagged with exists and can be applied in full.
 pub(in crate::image) fn is_recoverable(
     file: &Arc<dyn BlockFile>,
     env: &dyn Environment,
@@ -68,7 +69,7 @@ pub(in crate::image) fn is_recoverable(
     Ok(changes.iter().all(|change| blocks.contains_key(&change.block)))
 }
 
-/// The changes in `sidecar`, if it has any and they belong to `file` as it is now.
+/// The changes in `sidecar`, if there are any and they match the current state of `file`.
 fn pending(
     file: &dyn BlockFile,
     found: &Found,
@@ -82,7 +83,7 @@ fn pending(
     }
     let layout = Layout::load(file, found)?;
     layout.require_sound()?;
-    // QEMU takes the footer that it writes at the end from the copy.
+    // QEMU copies the footer from the start to the end, so a tag there means that it changed the image.
     let is_tagged =
         found.copy.as_ref().is_ok_and(|copy| copy.tag() == Some(tag)) && found.footer.tag() != Some(tag);
     let blocks = match combine(changes, &layout.shape).filter(|_| is_tagged) {
@@ -95,7 +96,7 @@ fn pending(
     Ok(blocks.map(|blocks| (layout.shape, blocks)))
 }
 
-/// `None`: the changes do not follow from each other, or lie outside the disk.
+/// Combines the changes per block. Returns `None` if they are inconsistent or out of range.
 fn combine(changes: Vec<Change>, shape: &Shape) -> Option<Blocks> {
     let mut blocks = Blocks::new();
     for Change { block, old, new, sectors } in changes {
@@ -113,7 +114,7 @@ fn combine(changes: Vec<Change>, shape: &Shape) -> Option<Blocks> {
     Some(blocks)
 }
 
-/// Those of `blocks` that have had no unrecorded change. `None`: the table would not be sound with them.
+/// Keeps the `blocks` that no other program has changed. Returns `None` if they would make the table invalid.
 fn applicable(
     file: &dyn BlockFile,
     blocks: Blocks,

@@ -1,7 +1,7 @@
-//! Changing the size of a disk that is not open.
+//! Resizes a closed VHD.
 //!
-//! The header's first sector and each footer are written as single sectors, which are there or not after a crash, each after
-//! all that it needs is durable. A longer table goes behind the last block: the header says where the table is.
+//! The header's first sector and each footer are written atomically, as single sectors, after everything that
+//! they refer to is durable. A larger table is placed after the last block, and the header is pointed at it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ fn failed(e: std::io::Error) -> OpenError {
     OpenError::io(Format::Vhd, "file", e)
 }
 
-/// Makes the disk `size` bytes long. What is cut off is zero already; what is new reads as zero.
+/// Resizes the disk to `size` bytes. A removed range must already be zero; an added range reads as zero.
 pub(super) fn resize(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenError> {
     let refuse = |detail: String| Err(OpenError::unsupported(Format::Vhd, "size", detail));
     if size == 0 || !size.is_multiple_of(512) || size > MAX_SIZE {
@@ -44,14 +44,14 @@ pub(super) fn resize(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenErr
 
 fn resize_fixed(file: &dyn BlockFile, found: &Found, footer: &Footer) -> Result<(), OpenError> {
     let (old, size) = (fixed::size(found)?, footer.disk_size());
-    // A full disk is found before anything is changed. What was reserved until then is given back.
+    // Detect a full file system before changing anything. On failure, release the partial reservation.
     if size > old
         && let Err(error) = file.reserve(found.len..size + FOOTER_LEN as u64)
     {
         let _ = file.set_len(found.len);
         return Err(failed(error));
     }
-    // There is no copy: the new footer is in its place, in one write, before the old one goes.
+    // A fixed disk has no footer copy, so write the new footer before removing the old one.
     file.write_all_at(footer.bytes(), size).map_err(failed)?;
     file.sync_data().map_err(failed)?;
     if size < old {
@@ -67,7 +67,8 @@ fn resize_fixed(file: &dyn BlockFile, found: &Found, footer: &Footer) -> Result<
     file.sync_data().map_err(failed)
 }
 
-/// Clears the footer that an attempt to make a fixed disk `size` bytes long has left within it: the new one is in its place before the file is cut off.
+/// Clears the footer that an interrupted shrink to `size` left inside a fixed disk. A shrink writes the new
+/// footer before it truncates the file.
 pub(super) fn undo_shrink(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenError> {
     let file = &**file;
     let found = find_footer(file)?;
@@ -102,7 +103,7 @@ fn resize_dynamic(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError
         move_table(file, &found, &layout, shape.blocks)?;
         layout = Layout::load(file, &find_footer(file)?)?;
     } else if shape.blocks > layout.shape.blocks {
-        // Entries behind the disk's end may be anything.
+        // Entries past the old end of the disk may hold garbage.
         let at = |blocks: u32| layout.shape.table_offset + u64::from(blocks) * 4;
         let fresh =
             vec![0xff; usize::try_from(u64::from(shape.blocks - layout.shape.blocks) * 4).unwrap_or(0)];
@@ -117,7 +118,7 @@ fn resize_dynamic(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError
     file.sync_data().map_err(failed)
 }
 
-/// Zeroes what lies behind the disk's end in its last block.
+/// Zeroes the part of the last block that lies past the end of the disk.
 fn clear_tail(file: &dyn BlockFile, layout: &Layout) -> Result<(), OpenError> {
     let shape = &layout.shape;
     let Some(place) = layout.table.last().filter(|place| **place != UNALLOCATED) else { return Ok(()) };
@@ -127,13 +128,13 @@ fn clear_tail(file: &dyn BlockFile, layout: &Layout) -> Result<(), OpenError> {
     if range.is_empty() { Ok(()) } else { file.zero_range(range).map_err(failed) }
 }
 
-/// Writes a table with room for `blocks`, and some more, behind the last block, and then lets the header say so.
+/// Writes a table for `blocks` blocks, plus spare entries, after the last block, and points the header at it.
 fn move_table(file: &dyn BlockFile, found: &Found, layout: &Layout, blocks: u32) -> Result<(), OpenError> {
     let entries = blocks.saturating_add(blocks / 4).min(MAX_VHD_BLOCKS).max(blocks).next_multiple_of(128);
     let at = layout.survey.end.max(layout.metadata_end).next_multiple_of(512);
     let end = at + u64::from(entries) * 4;
     let len = Shape::file_len(end);
-    // The copy at the start is good while the footer at the end moves.
+    // The copy at the start stays valid while the footer at the end moves.
     file.set_len(len).map_err(failed)?;
     file.write_all_at(found.footer.bytes(), len - FOOTER_LEN as u64).map_err(failed)?;
     let mut table: Vec<u8> = layout.table.iter().flat_map(|place| place.to_be_bytes()).collect();

@@ -1,11 +1,11 @@
-//! Where new blocks go, and what the next flush has to write.
+//! Allocates slots for blocks, and tracks the changes that the next flush must write.
 //!
-//! New blocks come from freed places first, else from the end of the file, which grows by one block at a time with a footer
-//! at the new end: also without a clean close the file is one that any program accepts. The old footer is overwritten by
-//! the new block's bitmap, or stays in the gap before it.
+//! Freed slots are used first. Otherwise the file grows by one block, with a footer at its new end, so that
+//! other programs accept it even without a clean close. The old footer is overwritten by the new block's
+//! bitmap, or stays in the padding before it.
 //!
-//! A freed place is handed out again only after the table without it is durable: otherwise a power cut could leave the
-//! old entry pointing at another block's data.
+//! A freed slot is reused only after the cleared table entry is durable. Otherwise a power cut could leave
+//! the old entry pointing at another block's data.
 
 use std::ops::Range;
 
@@ -16,23 +16,23 @@ use super::layout::Shape;
 use crate::image::{BlockFile, DiskError};
 use crate::limits::MAX_VHD_FREE_SLOTS;
 
-/// A place for one block.
+/// Space in the file for one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot {
-    /// Where it starts, in bytes.
+    /// File offset in bytes.
     pub(super) at: u64,
-    /// Whether it reads as zero. If not, it has to be zeroed before a block may start there.
+    /// Whether the slot reads as zero. If not, it must be zeroed before use.
     pub(super) zeroed: bool,
 }
 
-/// What one flush makes durable.
+/// The changes that one flush makes durable.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
-    /// Blocks whose table entry changed: ascending, each once, with the entry to write.
+    /// Changed table entries as (block, value), sorted and without duplicates.
     pub(super) entries: Vec<(u32, u32)>,
-    /// Bitmaps that changed: where the block starts, and the bits.
+    /// Changed sector bitmaps.
     pub(super) bitmaps: Vec<DirtyBits>,
-    /// Where blocks started that have no entry any more.
+    /// File offsets of the blocks that were freed.
     pub(super) freed: Vec<u64>,
 }
 
@@ -43,17 +43,17 @@ impl Batch {
     }
 }
 
-/// The allocator and the list of what is not durable yet.
+/// The slot allocator, and the list of unflushed changes.
 #[derive(Debug)]
 pub(super) struct Space {
     shape: Shape,
     footer: Footer,
-    /// Where the last block or the metadata ends.
+    /// End offset of the last block or the metadata.
     end: u64,
     /// Length of the file, see [`Shape::is_trimmed`].
     len: u64,
     free: Vec<Slot>,
-    /// Blocks whose entry changed since the last batch, in any order, some more than once.
+    /// Blocks whose entry changed since the last batch, unsorted and possibly repeated.
     pub(super) changed: Vec<u32>,
     /// See [`Batch::freed`].
     pub(super) freed: Vec<u64>,
@@ -62,7 +62,8 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// A file whose last block or metadata ends at `end` and which is `len` bytes long; `gaps` lie between its blocks.
+    /// Creates the allocator for a file of `len` bytes whose last block or metadata ends at `end`, with
+    /// `gaps` between its blocks.
     pub(super) fn new(
         shape: Shape,
         footer: Footer,
@@ -90,13 +91,13 @@ impl Space {
         space
     }
 
-    /// A place for a block; nobody else gets it.
+    /// Allocates a slot, growing the file if none is free.
     pub(super) fn take(&mut self, file: &dyn BlockFile) -> Result<Slot, DiskError> {
         if let Some(slot) = self.free.pop() {
             return Ok(slot);
         }
         let at = self.shape.slot_after(self.end);
-        // The table has 32 bits for a sector, and all ones mean "nowhere".
+        // Entries are 32-bit sector numbers, and all ones means unallocated.
         if at / 512 >= u64::from(u32::MAX) {
             return Err(DiskError::NoSpace);
         }
@@ -108,7 +109,7 @@ impl Space {
         let len = Shape::file_len(end);
         let grown = file.set_len(len).and_then(|()| file.write_all_at(self.footer.bytes(), len - 512));
         grown.map_err(|e| {
-            // Back to where the old footer is the last thing in the file. If that fails too, the copy at the start remains.
+            // Truncate back to the old footer. If that fails too, the copy at the start remains.
             let _ = file.set_len(self.len);
             DiskError::of_write(e)
         })?;
@@ -116,19 +117,20 @@ impl Space {
         Ok(())
     }
 
-    /// Takes a place back that no durable table entry points at. Beyond the bound it stays unused until the next check.
+    /// Frees a slot that no durable entry points at. If the free list is full, the slot stays unused until
+    /// the file is scanned again.
     pub(super) fn give_back(&mut self, slot: Slot) {
         if self.free.len() < MAX_VHD_FREE_SLOTS {
             self.free.push(slot);
         }
     }
 
-    /// How much the next flush has to write.
+    /// Number of unflushed table changes.
     pub(super) fn waiting(&self) -> usize {
         self.changed.len()
     }
 
-    /// Takes what the next flush has to write. `entry` tells the table's entry of a block.
+    /// Takes the changes for the next flush. `entry` returns a block's current table entry.
     pub(super) fn take_batch(&mut self, entry: impl Fn(u32) -> u32, bits: &Bitmaps) -> Batch {
         self.journal.begin_flush();
         let mut blocks = std::mem::take(&mut self.changed);
@@ -136,21 +138,21 @@ impl Space {
         blocks.dedup();
         Batch {
             entries: blocks.into_iter().map(|block| (block, entry(block))).collect(),
-            // After the blocks: a new block's bits are there before the block is.
+            // Taken after the entries: a new block's bitmap is inserted before its entry, so none is missed.
             bitmaps: bits.take_dirty(),
             freed: std::mem::take(&mut self.freed),
         }
     }
 
-    /// Puts a batch back that could not be written, for the next flush.
+    /// Requeues a batch that could not be written.
     pub(super) fn put_back(&mut self, batch: Batch, bits: &Bitmaps) {
         self.changed.extend(batch.entries.iter().map(|(block, _)| *block));
         bits.put_back(&batch.bitmaps);
         self.freed.extend(batch.freed);
     }
 
-    /// Cuts the file off behind `end`, where its last block ends. The footer is durable in its new place before the old one
-    /// goes.
+    /// Truncates the file after its last block, which ends at `end`. The new footer is durable before the old
+    /// one is cut off.
     pub(super) fn trim(&mut self, file: &dyn BlockFile, end: u64) -> Result<(), DiskError> {
         if !self.shape.is_trimmed(end, self.len) {
             let len = Shape::file_len(end);

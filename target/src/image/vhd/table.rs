@@ -1,17 +1,18 @@
-//! The block table in memory: where each block is, and whether its bitmap is known to be full. Read without a lock.
+//! The in-memory block table: each block's location, and whether its bitmap is known to be full. Reads take
+//! no lock.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
 use super::layout::UNALLOCATED;
 
-/// What is known about a block's bitmap.
+/// The cached state of a block's bitmap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fullness {
-    /// It was not looked at yet.
+    /// The bitmap has not been read yet.
     Unknown,
     /// Every sector counts as written.
     Full,
-    /// Some sectors were never written and read as zero.
+    /// Some sectors are absent, and read as zero or from the parent.
     Partial,
 }
 
@@ -28,13 +29,13 @@ impl Table {
         Self { places: places.into_iter().map(AtomicU32::new).collect(), fullness }
     }
 
-    /// Where in the file `block` starts, bitmap first.
+    /// File offset of `block`, which starts with its bitmap.
     pub(super) fn get(&self, block: u32) -> Option<u64> {
         let place = self.raw(block);
         (place != UNALLOCATED).then(|| u64::from(place) * 512)
     }
 
-    /// The entry as the file has it.
+    /// The entry in its on-disk form: a sector number, or `UNALLOCATED`.
     pub(super) fn raw(&self, block: u32) -> u32 {
         usize::try_from(block)
             .ok()
@@ -42,7 +43,8 @@ impl Table {
             .map_or(UNALLOCATED, |place| place.load(Ordering::Acquire))
     }
 
-    /// Lets `block` start at sector `place`, or nowhere. Its content must be in the file before.
+    /// Sets the entry of `block` to sector `place`, or to `UNALLOCATED`. The block's content must already be
+    /// written.
     pub(super) fn set(&self, block: u32, place: u32, fullness: Fullness) {
         self.set_fullness(block, fullness);
         if let Some(entry) = usize::try_from(block).ok().and_then(|i| self.places.get(i)) {
@@ -59,7 +61,7 @@ impl Table {
         }
     }
 
-    /// As [`Table::set_fullness`], unless something is known already: that is newer than what was read.
+    /// Like [`Table::set_fullness`], but keeps a known state, which is newer than the one read from the file.
     pub(super) fn learn_fullness(&self, block: u32, fullness: Fullness) {
         let code = if fullness == Fullness::Full { 1 } else { 2 };
         if let Some(entry) = usize::try_from(block).ok().and_then(|i| self.fullness.get(i)) {
@@ -78,7 +80,7 @@ impl Table {
         }
     }
 
-    /// Sectors where blocks start.
+    /// The start sectors of all allocated blocks.
     pub(super) fn places(&self) -> impl Iterator<Item = u32> + '_ {
         self.places.iter().map(|p| p.load(Ordering::Acquire)).filter(|p| *p != UNALLOCATED)
     }

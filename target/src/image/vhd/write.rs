@@ -1,4 +1,4 @@
-//! Writing and zeroing within a dynamic disk, block by block. Locks and order are explained in `dynamic`.
+//! Writes and zeroes a dynamic disk, block by block. Locking and ordering are explained in `dynamic`.
 
 use std::io::IoSlice;
 use std::sync::atomic::Ordering;
@@ -10,11 +10,11 @@ use super::space::Slot;
 use super::table::Fullness;
 use crate::image::DiskError;
 
-/// What a new block holds where the request reaches.
+/// The content for the requested range of a new block.
 #[derive(Clone, Copy, Debug)]
 enum Payload<'a> {
     Bytes(&'a [IoSlice<'a>]),
-    /// Zeros, which a new place holds already.
+    /// Zeros, which a new slot already holds.
     Zeros,
 }
 
@@ -43,7 +43,7 @@ impl DynamicDisk {
 
     fn write_payload(&self, piece: &Piece, at: u64, bufs: &[IoSlice<'_>]) -> Result<(), DiskError> {
         let written = self.file.write_all_vectored_at(bufs, self.payload(at, piece.within));
-        // After the write: a flush that comes in between has not been promised it.
+        // Set after the write, so that a concurrent flush cannot clear the flag without covering the write.
         self.unsynced.store(true, Ordering::Release);
         written.map_err(DiskError::of_write)
     }
@@ -103,7 +103,7 @@ impl DynamicDisk {
             }
             .map_err(DiskError::of_write)?;
         }
-        // Clear bits are written too: the old footer may lie there.
+        // Write the bitmap even if it is all clear, because the old footer may lie there.
         let mut bits = self.bitmap_buffer();
         bits.fill(if full { 0xff } else { 0 });
         match payload {
@@ -121,7 +121,7 @@ impl DynamicDisk {
         }
     }
 
-    /// Makes a piece read as zero. A whole block loses its place where the parent allows that.
+    /// Zeroes a piece. A whole block is freed if `may_deallocate` is set and the parent has no data there.
     pub(super) fn zero_piece(&self, piece: &Piece, may_deallocate: bool) -> Result<(), DiskError> {
         let empty_below = self.is_empty_below(piece)?;
         if may_deallocate && empty_below && self.covers_block(piece) {
@@ -155,7 +155,7 @@ impl DynamicDisk {
         if full || self.backing.is_none() { Ok(()) } else { self.mark_here(piece, at) }
     }
 
-    /// Takes the block's place away; it reads as what is below it from now on, which is zero.
+    /// Frees the block. The parent must have no data there, so that it then reads as zero.
     fn free(&self, piece: &Piece) -> Result<(), DiskError> {
         let block = piece.block;
         if self.table.get(block).is_none() {
@@ -164,7 +164,7 @@ impl DynamicDisk {
         let _alone = self.exclude(block);
         self.health.writable()?;
         if let Some(at) = self.table.get(block) {
-            // I/O through an extent may be in flight: the block keeps its place, without space in the host's file.
+            // I/O through an extent may be in flight, so keep the slot and only punch a hole.
             if self.is_pinned(block) {
                 return self.zero_here(piece, at, true);
             }

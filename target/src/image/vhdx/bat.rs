@@ -1,31 +1,31 @@
-//! The block allocation table: its arithmetic and its entries (MS-VHDX 2.5). It is read and kept by [`super::bat_pages`].
+//! Layout and entries of the block allocation table, or BAT (MS-VHDX 2.5). [`super::bat_pages`] caches it.
 //!
-//! After each *chunk* of payload entries comes one entry for the chunk's sector bitmap, also in disks that have no bitmaps.
-//! Forgetting that reads wrong blocks from 4 GiB on.
+//! Each *chunk* of payload entries is followed by one entry for the chunk's sector bitmap, even in disks
+//! without bitmaps. Ignoring these entries would map the wrong blocks from 4 GiB on.
 
 use super::MIB;
 
-/// Bytes of a page of the table: the unit in which it is kept, logged and written.
+/// Size of a BAT page in bytes: the unit of caching, logging and writing.
 pub(super) const PAGE_LEN: usize = 4096;
 /// Entries in a page.
 pub(super) const PAGE_ENTRIES: usize = PAGE_LEN / 8;
 
-/// How the table of a disk is laid out.
+/// The layout of a disk's BAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shape {
     block_size: u64,
-    /// Payload blocks of the disk.
+    /// Number of payload blocks.
     blocks: u64,
-    /// Payload blocks in a chunk: as many as one bitmap block can speak for.
+    /// The chunk ratio: the number of payload blocks that one bitmap block covers.
     ratio: u64,
-    /// Logical sectors of a payload block.
+    /// Logical sectors per payload block.
     sectors: u64,
-    /// Whether the disk has a parent, and with it bitmaps.
+    /// Whether the disk has a parent, and therefore sector bitmaps.
     differencing: bool,
 }
 
 impl Shape {
-    /// The shape for a valid block size, disk size and logical sector size.
+    /// The layout for a valid block size, disk size and logical sector size.
     pub(super) fn new(block_size: u32, size: u64, logical_sector: u32) -> Self {
         let block_size = u64::from(block_size);
         let ratio = ((1 << 23) * u64::from(logical_sector) / block_size).max(1);
@@ -33,7 +33,7 @@ impl Shape {
         Self { block_size, blocks: size.div_ceil(block_size), ratio, sectors, differencing: false }
     }
 
-    /// The same for a disk with a parent.
+    /// The same layout for a differencing disk.
     pub(super) fn with_bitmaps(self) -> Self {
         Self { differencing: true, ..self }
     }
@@ -53,7 +53,7 @@ impl Shape {
         block / self.ratio
     }
 
-    /// Chunks of the disk.
+    /// Number of chunks.
     pub(super) fn chunks(self) -> u64 {
         self.blocks.div_ceil(self.ratio)
     }
@@ -63,27 +63,27 @@ impl Shape {
         block % self.ratio * self.sectors
     }
 
-    /// Logical sectors of a block.
+    /// Logical sectors per block.
     pub(super) fn sectors(self) -> u64 {
         self.sectors
     }
 
-    /// Bytes of a logical sector.
+    /// Logical sector size in bytes.
     pub(super) fn sector_len(self) -> u64 {
         self.block_size / self.sectors.max(1)
     }
 
-    /// Bytes of a payload block.
+    /// Payload block size in bytes.
     pub(super) fn block_size(self) -> u64 {
         self.block_size
     }
 
-    /// Payload blocks of the disk; at least one.
+    /// Number of payload blocks; at least one.
     pub(super) fn blocks(self) -> u64 {
         self.blocks
     }
 
-    /// Entries that the disk needs.
+    /// Number of BAT entries that the disk needs.
     pub(super) fn entries(self) -> u64 {
         if self.differencing {
             return self.entries_with_bitmaps();
@@ -91,7 +91,8 @@ impl Shape {
         self.blocks + self.blocks.saturating_sub(1) / self.ratio
     }
 
-    /// Entries that a differencing disk of the same size needs: every chunk is whole.
+    /// Number of entries that a differencing disk of this size needs: its last chunk is padded to full
+    /// length.
     pub(super) fn entries_with_bitmaps(self) -> u64 {
         self.blocks.div_ceil(self.ratio) * (self.ratio + 1)
     }
@@ -101,7 +102,7 @@ impl Shape {
         block + block / self.ratio
     }
 
-    /// What the entry at `index` stands for: a payload block, or (`None`) the bitmap of a chunk.
+    /// The payload block that entry `index` maps, or `None` for a bitmap entry.
     pub(super) fn block_of(self, index: u64) -> Option<u64> {
         let (chunk, within) = (index / (self.ratio + 1), index % (self.ratio + 1));
         (within < self.ratio).then_some(chunk * self.ratio + within)
@@ -113,39 +114,38 @@ impl Shape {
 pub(super) enum State {
     /// Never written.
     NotPresent,
-    /// Content without meaning.
+    /// The content is undefined.
     Undefined,
     /// Reads as zero.
     Zero,
-    /// Deallocated; an offset, if there is one, is only kept for it.
+    /// Deallocated. A non-zero offset is space that stays reserved for the block.
     Unmapped,
-    /// In the file.
+    /// Stored in this file.
     FullyPresent,
-    /// In the file where the bitmap says so, else in the parent.
+    /// Sectors whose bitmap bit is set are in this file, and the others in the parent.
     PartiallyPresent,
-    /// A number without meaning.
+    /// A value that the specification does not define.
     Invalid(u8),
 }
 
-/// An entry of the table, as it is in the file.
+/// A BAT entry in its on-disk form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry(pub(super) u64);
 
 impl Entry {
-    /// A block that reads as zero and has no space. The offset is reserved in this state, so it is zero.
+    /// An unallocated block that reads as zero. The offset field is reserved in this state, and must be zero.
     pub(super) const ZERO: Self = Self(2);
 
-    /// A block at `offset`, a multiple of 1 MiB.
+    /// A fully present block at `offset`, a multiple of 1 MiB.
     pub(super) fn present(offset: u64) -> Self {
         Self(offset & !(MIB - 1) | 6)
     }
 
-    /// A block at `offset` of which only some sectors are here.
+    /// A partially present block at `offset`.
     pub(super) fn partial(offset: u64) -> Self {
         Self(offset & !(MIB - 1) | 7)
     }
 
-    /// The state.
     pub(super) fn state(self) -> State {
         match self.0 & 7 {
             0 => State::NotPresent,
@@ -158,7 +158,7 @@ impl Entry {
         }
     }
 
-    /// Where the block is, in bytes; it has a meaning in some states only.
+    /// The block's file offset in bytes. Meaningful only in some states.
     pub(super) fn offset(self) -> u64 {
         self.0 & !(MIB - 1)
     }
@@ -168,7 +168,7 @@ impl Entry {
         self.0 & (MIB - 1) & !7
     }
 
-    /// The space that the entry lays claim to, whether it holds data or is only kept.
+    /// The offset of the space that this entry occupies, whether it holds data or is only reserved.
     pub(super) fn claim(self) -> Option<u64> {
         match self.state() {
             State::FullyPresent | State::PartiallyPresent => Some(self.offset()),

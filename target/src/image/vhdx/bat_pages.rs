@@ -1,14 +1,15 @@
-//! The block allocation table, and the sector bitmaps, in memory: 4 KiB pages, loaded when they are needed, bounded in number.
+//! A bounded cache of 4 KiB pages of the BAT or the sector bitmaps, loaded on demand.
 //!
-//! A disk of 64 TiB with 1 MiB blocks has a table of half a GiB, so it is never read as a whole.
+//! A 64 TiB disk with 1 MiB blocks has a BAT of 512 MiB, so the BAT is never loaded whole.
 //!
 //! Invariants:
-//! * A page that differs from the file, in memory or in the log, is pinned: it is not evicted before it was written in place.
-//! * A page is loaded by one thread at a time and evicted only while another is loaded, so a page that is not in memory is
-//!   not changing in the file either.
-//! * A changed entry, the dirtiness of its page and the space that it freed become visible to the flush as one.
+//! * A page that is dirty, or logged but not yet written in place, is pinned and cannot be evicted.
+//! * Loading and eviction are serialised per shard, so a page that is not cached is not being changed in the
+//!   file either.
+//! * A flush sees a changed entry, its page's dirty state and the space that it freed atomically.
 //!
-//! Limits: [`MAX_VHDX_BAT_PAGES`] clean pages and about [`MAX_VHDX_DIRTY_PAGES`](crate::limits::MAX_VHDX_DIRTY_PAGES) pinned.
+//! Limits: [`MAX_VHDX_BAT_PAGES`] clean pages and about
+//! [`MAX_VHDX_DIRTY_PAGES`](crate::limits::MAX_VHDX_DIRTY_PAGES) pinned ones.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -25,7 +26,7 @@ use crate::limits::MAX_VHDX_BAT_PAGES;
 
 const SHARDS: usize = 16;
 
-/// The table, paged.
+/// The page cache for the BAT or for the sector bitmaps.
 #[derive(Debug)]
 pub(super) struct BatPages {
     file: Arc<dyn BlockFile>,
@@ -34,23 +35,23 @@ pub(super) struct BatPages {
     /// One bit per page: whether this session has changed it.
     changed: Vec<AtomicU64>,
     dirty: Mutex<Dirty>,
-    /// Where each change is kept too, and as which page the first one.
+    /// The sidecar that records each change, and the sidecar page number of this cache's first page.
     remnant: Option<(Arc<Remnant>, u64)>,
 }
 
 /// Where the pages are in the file.
 #[derive(Debug)]
 enum Place {
-    /// One behind the other from here on.
+    /// Contiguous from this file offset.
     Table(u64),
-    /// In blocks of 1 MiB, the sector bitmaps of chunks, as far as they are known.
+    /// In 1 MiB sector bitmap blocks. Maps each chunk whose bitmap has been located to its file offset.
     Bitmaps(RwLock<HashMap<u64, u64>>),
 }
 
 /// Pages of a sector bitmap block.
 pub(super) const BITMAP_PAGES: u64 = MIB / PAGE_LEN as u64;
 
-/// What the next log entry has to carry.
+/// The changes that the next log entry must include.
 #[derive(Debug, Default)]
 pub(super) struct Dirty {
     /// Pages that differ from their newest image in the log. Each holds one pin.
@@ -70,16 +71,16 @@ struct Shard {
 struct Page {
     entries: Box<[u64; PAGE_ENTRIES]>,
     used: AtomicBool,
-    /// Once for being dirty, once for each image that is in the log and not in place.
+    /// One pin for being dirty, and one for each logged image that is not yet written in place.
     pins: u32,
 }
 
-/// An entry as it is now.
+/// The result of looking up an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lookup {
     /// The entry.
     pub(super) entry: Entry,
-    /// Whether its page was changed in this session, and with that checked as a whole.
+    /// Whether its page was changed in this session, and so has been validated in full.
     pub(super) page_changed: bool,
 }
 
@@ -88,7 +89,7 @@ pub(super) struct Lookup {
 pub(super) enum ChangeError {
     /// The page could not be read.
     Read(io::Error),
-    /// The page, as the file has it, was found to be bad.
+    /// The page contains an invalid entry.
     Damaged(String),
 }
 
@@ -98,12 +99,12 @@ fn place(index: u64) -> (u32, usize) {
 }
 
 impl BatPages {
-    /// The table of `entries` entries at `offset` of `file`. The last page lies within the file as a whole.
+    /// A cache for the BAT of `entries` entries at `offset`. The last page must lie entirely within `file`.
     pub(super) fn new(file: Arc<dyn BlockFile>, offset: u64, entries: u64) -> Self {
         Self::with(file, Place::Table(offset), entries.div_ceil(PAGE_ENTRIES as u64))
     }
 
-    /// The sector bitmaps of `chunks` chunks, none of which has a known place yet.
+    /// A cache for the sector bitmaps of `chunks` chunks, none of which has been located yet.
     pub(super) fn bitmaps(file: Arc<dyn BlockFile>, chunks: u64) -> Self {
         Self::with(file, Place::Bitmaps(RwLock::default()), chunks * BITMAP_PAGES)
     }
@@ -120,13 +121,14 @@ impl BatPages {
         }
     }
 
-    /// Keeps each changed page in `remnant` too, the first one as `first`.
+    /// Also records each changed page in the sidecar, numbered from `first`.
     pub(super) fn kept_in(mut self, remnant: &Option<Arc<Remnant>>, first: u64) -> Self {
         self.remnant = remnant.clone().map(|remnant| (remnant, first));
         self
     }
 
-    /// To be called while the page is locked, whose entries from `changed` on were `old` before.
+    /// Records a change in the sidecar. `old` holds the previous entries from index `changed` on. The page
+    /// must be locked.
     fn keep(&self, page: u32, entries: &[u64; PAGE_ENTRIES], changed: usize, old: &[u64]) {
         if let Some((remnant, first)) = &self.remnant {
             remnant.keep(first + u64::from(page), entries, changed, old);
@@ -152,17 +154,17 @@ impl BatPages {
         }
     }
 
-    /// Tells where the bitmap of `chunk` is. That never changes.
+    /// Records the file offset of the bitmap of `chunk`, which never changes.
     pub(super) fn learn_bitmap(&self, chunk: u64, offset: u64) {
         if let Place::Bitmaps(known) = &self.place {
             write(known).insert(chunk, offset);
         }
     }
 
-    /// What `look` sees in page `page`, which is read when it is not in memory.
+    /// Calls `look` with page `page`, loading it if necessary.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the page cannot be read.
     pub(super) fn look<T>(&self, page: u32, look: impl Fn(&[u64; PAGE_ENTRIES]) -> T) -> io::Result<T> {
         loop {
             if let Some(slot) = read(&self.shard(page).pages).get(&page) {
@@ -173,10 +175,10 @@ impl BatPages {
         }
     }
 
-    /// Lets `change` change `words` of page `page`; it answers whether it did.
+    /// Calls `change` to modify `words` of page `page`. It returns whether it changed anything.
     ///
     /// # Errors
-    /// What the host reports; then nothing was changed.
+    /// Fails, changing nothing, if the page cannot be read.
     pub(super) fn update(
         &self,
         page: u32,
@@ -200,10 +202,10 @@ impl BatPages {
         }
     }
 
-    /// The entry at `index`, reading its page when it is not in memory.
+    /// Returns the entry at `index`, loading its page if necessary.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the page cannot be read.
     pub(super) fn get(&self, index: u64) -> io::Result<Lookup> {
         loop {
             if let Some(found) = self.find(&read(&self.shard(place(index).0).pages), index) {
@@ -213,7 +215,8 @@ impl BatPages {
         }
     }
 
-    /// The entry at `index`, if that needs no waiting. A change holds its shard while it writes the sidecar.
+    /// Returns the entry at `index` if that does not block. An update holds its shard's lock while it writes
+    /// the sidecar.
     pub(super) fn peek(&self, index: u64) -> Option<Lookup> {
         self.find(&*self.shard(place(index).0).pages.try_read().ok()?, index)
     }
@@ -228,11 +231,11 @@ impl BatPages {
         Some(Lookup { entry, page_changed: self.is_changed(page) })
     }
 
-    /// Sets the entry at `index`, and hands `freed` to the flush that makes this durable. Before the first change to a page
-    /// `check` sees its other entries, as the file has them, with their indices; what it finds wrong keeps the page as it is.
+    /// Sets the entry at `index`, and passes `freed` to the flush that makes the change durable. Before the
+    /// first change to a page, `check` validates each of its other entries.
     ///
     /// # Errors
-    /// [`ChangeError`]; then nothing was changed.
+    /// Fails, changing nothing, if the page cannot be read or `check` rejects an entry.
     pub(super) fn set(
         &self,
         index: u64,
@@ -266,18 +269,18 @@ impl BatPages {
         }
     }
 
-    /// How much the next flush has to carry: dirty pages, and blocks that wait to be free.
+    /// The backlog for the next flush: the number of dirty pages, and of freed blocks.
     pub(super) fn pressure(&self) -> (usize, usize) {
         let dirty = self.dirty();
         (dirty.pages.len(), dirty.freed.len())
     }
 
-    /// Takes what is dirty. The pins of the pages go over to the caller.
+    /// Takes the dirty set. The caller takes over the pins of its pages.
     pub(super) fn take_dirty(&self) -> Dirty {
         std::mem::take(&mut *self.dirty())
     }
 
-    /// Gives back what could not be logged.
+    /// Requeues changes that could not be logged.
     pub(super) fn restore(&self, taken: Dirty) {
         let mut twice = Vec::new();
         {
@@ -294,21 +297,21 @@ impl BatPages {
         }
     }
 
-    /// The bytes of a pinned page as it is now.
+    /// Copies the current content of a pinned page.
     pub(super) fn image(&self, page: u32) -> Option<Box<[u8; PAGE_LEN]>> {
         let pages = read(&self.shard(page).pages);
         let slot = pages.get(&page)?;
         Some(bytes_of(&slot.entries))
     }
 
-    /// Takes one pin off a page.
+    /// Releases one pin of a page.
     pub(super) fn unpin(&self, page: u32) {
         if let Some(slot) = write(&self.shard(page).pages).get_mut(&page) {
             slot.pins = slot.pins.saturating_sub(1);
         }
     }
 
-    /// Pages in memory.
+    /// Number of cached pages.
     #[cfg(test)]
     pub(super) fn resident(&self) -> usize {
         self.shards.iter().map(|shard| read(&shard.pages).len()).sum()
@@ -370,7 +373,7 @@ fn entries_of(bytes: &[u8; PAGE_LEN]) -> [u64; PAGE_ENTRIES] {
     entries
 }
 
-/// Puts out a page that was not used since its last turn and is not pinned; none when there is no such page.
+/// Evicts one unpinned page, if there is any, using the clock algorithm.
 fn evict(pages: &mut HashMap<u32, Page>, order: &mut VecDeque<u32>) {
     for _ in 0..2 * order.len() {
         let Some(page) = order.pop_front() else { return };
@@ -430,7 +433,7 @@ mod tests {
         let taken = table.take_dirty();
         assert_eq!(taken.pages.iter().copied().collect::<Vec<_>>(), [0]);
         assert_eq!(le::u64_at(&table.image(0).unwrap()[..], 40), 99 << 20 | 6);
-        // Dirty again while the first image is on its way, then both are done with.
+        // Dirty the page again while its first image is in flight, then release both pins.
         table.set(6, Entry::ZERO, Some(7), ok).unwrap();
         table.unpin(0);
         sweep();
@@ -459,7 +462,7 @@ mod tests {
         let bad = |index: u64, _| if index == 9 { Err("bad".to_owned()) } else { Ok(()) };
         assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(ChangeError::Damaged(_))));
         assert_eq!(table.get(5).unwrap(), Lookup { entry: Entry(0), page_changed: false });
-        // The entry that is about to be replaced is not looked at.
+        // The entry being replaced is not validated.
         table.set(9, Entry::ZERO, None, bad).unwrap();
         assert!(table.get(5).unwrap().page_changed);
         assert_eq!(table.pressure(), (1, 0));

@@ -1,5 +1,5 @@
-//! Reading the whole block allocation table once, in order and in little memory. Holes of the file are passed over: their
-//! entries are all "not present".
+//! Scans the whole BAT in order, in constant memory. Holes in the file are skipped, since their entries are
+//! all "not present".
 
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -10,11 +10,11 @@ use crate::image::BlockFile;
 
 const CHUNK: usize = 256 << 10;
 
-/// Calls `see` with index and value of the entries in `table`, a range of `file`, except for some that are zero. Stops
-/// where `see` breaks.
+/// Calls `see` with the index and value of each non-zero entry in `table`, a range of `file`, until it
+/// breaks.
 ///
 /// # Errors
-/// What the host reports.
+/// Fails if the file cannot be read.
 pub(super) fn scan(
     file: &dyn BlockFile,
     table: Range<u64>,

@@ -1,8 +1,9 @@
-//! Sector bitmaps (MS-VHDX 2.5.2): which sectors of a differencing disk's blocks are here and which are the parent's.
+//! Sector bitmaps (MS-VHDX 2.5.2), which record whether each sector of a differencing disk is in this file or
+//! in the parent.
 //!
-//! A chunk's bitmap is a block of 1 MiB with one bit per sector, the least significant bit of a byte first. It says something
-//! only of blocks that are "partially present". A writer sets bits after it wrote the sectors, so whoever sees a bit finds
-//! the sectors; the order in which all this becomes durable is in the module documentation of the format.
+//! A chunk's bitmap is a 1 MiB block with one bit per sector, least significant bit first. It applies only to
+//! blocks that are "partially present". A writer sets bits after writing the sectors, so a reader that sees a
+//! bit also sees the data. The parent module documents the durability order.
 
 use std::io;
 use std::ops::Range;
@@ -14,13 +15,13 @@ use super::disk::{Mapping, Vhdx};
 use super::transfer::Piece;
 use crate::image::{BlockStatus, DiskError};
 
-/// Sectors that a page speaks of.
+/// Number of sectors that one bitmap page covers.
 const PAGE_SECTORS: u64 = 64 * PAGE_ENTRIES as u64;
 
-/// A run of sectors of a block, and whether they are here.
+/// A run of sectors in a block, and whether they are present in this file.
 pub(super) type Run = (Range<u64>, bool);
 
-/// A run of sectors of a block that one page speaks of: the page, and the number of the first one's bit.
+/// A run of a block's sectors within one bitmap page. `bit` is the position of the first sector in that page.
 struct Segment {
     page: u32,
     bit: u64,
@@ -51,7 +52,7 @@ impl Vhdx {
         })
     }
 
-    /// Where the bitmap of `chunk` is, if it has one.
+    /// File offset of the bitmap of `chunk`, if it has one.
     pub(super) fn bitmap_place(&self, chunk: u64) -> Result<Option<u64>, DiskError> {
         if let Some(known) = self.bitmaps.bitmap_at(chunk) {
             return Ok(Some(known));
@@ -66,7 +67,7 @@ impl Vhdx {
         Ok(place)
     }
 
-    /// Gives the chunk of `block` a bitmap if it has none.
+    /// Allocates a bitmap for the chunk of `block`, if it has none.
     pub(super) fn ensure_bitmap(&self, block: u64) -> Result<(), DiskError> {
         let chunk = self.shape.chunk_of(block);
         let _one = self.new_bitmap.lock().unwrap_or_else(PoisonError::into_inner);
@@ -79,7 +80,7 @@ impl Vhdx {
         Ok(())
     }
 
-    /// Finds the bitmap that speaks of `block`: its pages are loaded by its place.
+    /// Locates the bitmap that covers `block`, so that its pages can be loaded.
     fn require_bitmap(&self, block: u64) -> Result<(), DiskError> {
         match self.bitmap_place(self.shape.chunk_of(block))? {
             Some(_) => Ok(()),
@@ -89,7 +90,7 @@ impl Vhdx {
         }
     }
 
-    /// Cuts `sectors` of a partially present block into runs.
+    /// Splits `sectors` of a partially present block into runs of present and absent sectors.
     pub(super) fn runs(&self, block: u64, sectors: Range<u64>) -> Result<Vec<Run>, DiskError> {
         self.require_bitmap(block)?;
         let mut runs: Vec<Run> = Vec::new();
@@ -107,7 +108,7 @@ impl Vhdx {
         Ok(runs)
     }
 
-    /// The first of the [`Vhdx::runs`]. What comes after it, which may be many, is not looked at.
+    /// The first of the [`Vhdx::runs`], without computing the rest.
     fn first_run(&self, block: u64, sectors: Range<u64>) -> Result<Run, DiskError> {
         self.require_bitmap(block)?;
         let (mut first, mut here) = (sectors.start..sectors.start, None);
@@ -125,12 +126,12 @@ impl Vhdx {
         Ok((first, here.unwrap_or(true)))
     }
 
-    /// Sets the bits of `sectors`, whose bytes were written.
+    /// Sets the bits of `sectors`, whose data must already be written.
     pub(super) fn set_bits(&self, block: u64, sectors: Range<u64>) -> Result<(), DiskError> {
         self.change_bits(block, sectors, true)
     }
 
-    /// Makes `sectors` the only ones of `block` that are here: what is left of an earlier life of the block goes.
+    /// Marks only `sectors` of `block` as present, clearing stale bits from an earlier allocation.
     pub(super) fn reset_bits(&self, block: u64, sectors: Range<u64>) -> Result<(), DiskError> {
         let all = self.shape.sectors();
         self.change_bits(block, 0..sectors.start, false)?;
@@ -150,7 +151,7 @@ impl Vhdx {
         Ok(())
     }
 
-    /// Fills `buf` from the parent; without one there is nothing to be read there.
+    /// Fills `buf` from the parent, or with zeros if there is none.
     pub(super) fn read_parent(&self, buf: &mut [u8], block: u64, within: u64) -> Result<(), DiskError> {
         match &self.backing {
             Some(backing) => backing.read(buf, block * self.shape.block_size() + within),
@@ -161,13 +162,13 @@ impl Vhdx {
         }
     }
 
-    /// Whether the parent has nothing but zeros that take no space where `piece` is.
+    /// Whether `piece` is deallocated in the parent, or there is no parent.
     pub(super) fn is_empty_below(&self, piece: Piece) -> Result<bool, DiskError> {
         let offset = piece.block * self.shape.block_size() + piece.within;
         self.backing.as_ref().map_or(Ok(true), |backing| backing.is_empty(offset, piece.len))
     }
 
-    /// Whether the start of `piece` is here, and for how much of it that holds.
+    /// Whether this file supplies the start of `piece`, and the length of that run.
     pub(super) fn is_here(&self, piece: Piece) -> Result<(bool, u64), DiskError> {
         let _held = self.share(piece.block);
         match self.mapping(piece.block)? {
@@ -180,7 +181,7 @@ impl Vhdx {
         }
     }
 
-    /// The status of the start of `piece`, and for how much of it that holds.
+    /// The allocation status at the start of `piece`, and the length of that run.
     pub(super) fn status(&self, piece: Piece) -> Result<(BlockStatus, u64), DiskError> {
         let below = |len: u64| match &self.backing {
             Some(backing) => backing.status(piece.block * self.shape.block_size() + piece.within, len),
@@ -200,7 +201,7 @@ fn word_of(bit: u64) -> (usize, u64) {
     (usize::try_from(bit / 64).unwrap_or(usize::MAX), 1 << (bit % 64))
 }
 
-/// The runs of equal bits for `sectors`, whose first one has the number `bit`.
+/// Splits `sectors` into runs of equal bits. `bit` is the position of the first sector in `words`.
 fn cut<'a>(
     words: &'a [u64; PAGE_ENTRIES],
     bit: u64,
@@ -220,7 +221,7 @@ fn cut<'a>(
     })
 }
 
-/// Gives the bits the value `to`. Answers whether that changed any.
+/// Sets `bits` to the value `to`. Returns whether any changed.
 fn fill(words: &mut [u64; PAGE_ENTRIES], bits: &Range<u64>, to: bool) -> bool {
     let mut changed = false;
     for bit in bits.clone() {

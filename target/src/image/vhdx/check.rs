@@ -1,7 +1,7 @@
-//! Checking an image: what an open looks at, and then every entry of the block allocation table against every other.
+//! Checks an image: first the structures that an open validates, then all BAT entries against each other.
 //!
-//! Blocks are laid over a map with one bit per MiB of the file, so memory follows the file's length (2 MiB for 16 TiB) and
-//! not the number of entries.
+//! Overlaps are found with a bitmap of one bit per MiB, so memory use depends on the file's length (2 MiB for
+//! 16 TiB), not on the number of entries.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -18,11 +18,11 @@ use super::trim::Extent;
 use crate::image::{BlockFile, CheckReport, Environment, Format, OpenError, Severity};
 use crate::limits::MAX_VHDX_FILE_LEN;
 
-/// Checks a VHDX file. With `repair`, replays its log in place and cuts off what nothing refers to; nothing else can be
-/// put right without a guess.
+/// Checks a VHDX file. With `repair`, replays its log and truncates unreferenced space at the end. Any other
+/// repair would be a guess.
 ///
 /// # Errors
-/// [`OpenError`] when the parts of the file cannot be read, or the host fails.
+/// Fails if the headers, log, region table or metadata are invalid, or on an I/O error.
 pub fn check(
     file: &Arc<dyn BlockFile>,
     repair: bool,
@@ -49,7 +49,7 @@ pub fn check(
     Ok(report)
 }
 
-/// Cuts off what lies behind the last thing in a file without errors. Tells how much that was.
+/// Truncates the unreferenced tail of a file that has no errors. Returns the number of bytes removed.
 fn cut(file: &dyn BlockFile, container: &Container) -> Result<Option<u64>, OpenError> {
     let mut found = CheckReport::default();
     inspect(container, &mut found)?;
@@ -60,7 +60,7 @@ fn cut(file: &dyn BlockFile, container: &Container) -> Result<Option<u64>, OpenE
         return Ok(None);
     }
     match file.set_len(end) {
-        // A block device keeps its length.
+        // A block device cannot be truncated.
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(None),
         cut => cut.and_then(|()| file.sync_data()).map(|()| Some(excess)).map_err(failed),
     }
@@ -94,7 +94,7 @@ fn inspect(container: &Container, report: &mut CheckReport) -> Result<(), OpenEr
     })
     .map_err(|e| OpenError::io(Format::Vhdx, "block allocation table", e))?;
     blocks.end_chunk(u64::MAX);
-    // As in VHD: where no block fits nothing is lost.
+    // As in VHD, an inner gap too small for a block is not a leak.
     let (end, least) = (blocks.map.end(), container.shape.block_size());
     let lost = blocks.map.free_runs().filter(|run| run.end - run.start >= least || run.end == end);
     let leaked = lost.map(|run| run.end - run.start).sum::<u64>() / MIB;
@@ -108,12 +108,12 @@ struct Blocks<'a> {
     container: &'a Container,
     map: Map,
     report: &'a mut CheckReport,
-    /// The chunk that has a partly present block and whose bitmap was not seen yet.
+    /// The chunk that has a partially present block, until its bitmap entry is seen.
     without_bitmap: Option<u64>,
 }
 
 impl Blocks<'_> {
-    /// Complains when a chunk before `chunk` has lacked its bitmap.
+    /// Reports an error if a chunk before `chunk` needed a bitmap and had none.
     fn end_chunk(&mut self, chunk: u64) {
         if let Some(without) = self.without_bitmap.take_if(|without| *without < chunk) {
             let text =

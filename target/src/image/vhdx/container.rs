@@ -1,6 +1,8 @@
-//! What a VHDX file is made of, read in the order in which each part can be trusted: identifier, headers, log, region table,
-//! metadata. Nothing is changed here, and nothing is allocated by a number from the file before that was checked against
-//! the length of the file.
+//! Reads the top-level structures of a VHDX file, each validated before the next relies on it: identifier,
+//! headers, log, region table, metadata.
+//!
+//! Nothing is written. Sizes from the file are checked against its length before they are used to allocate
+//! memory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,13 +16,13 @@ use super::replay::Replay;
 use super::{MIB, SIGNATURE, le};
 use crate::image::{BlockFile, Format, OpenError, Severity};
 
-/// Bytes of the identifier's creator text.
+/// Length in bytes of the creator field in the file identifier.
 const CREATOR_LEN: usize = 512;
 
-/// The parts of a valid file.
+/// The validated top-level structures of a file.
 #[derive(Debug)]
 pub(super) struct Container {
-    /// The file as it is, or as it will be after the replay of its log.
+    /// The file, with any pending log replay applied in memory.
     pub(super) view: Arc<dyn BlockFile>,
     /// Length of `view` in bytes.
     pub(super) len: u64,
@@ -28,37 +30,38 @@ pub(super) struct Container {
     pub(super) creator: String,
     /// Both headers.
     pub(super) headers: Headers,
-    /// Where the log is; a clean file may have none.
+    /// Location of the log. A clean file may have none.
     pub(super) ring: Option<Ring>,
-    /// What has to be replayed.
+    /// The log entries that must be replayed.
     pub(super) replay: Option<Replay>,
-    /// Where the other parts are.
+    /// Locations of the BAT and the metadata.
     pub(super) regions: RegionTable,
-    /// What the disk is.
+    /// The virtual disk's parameters.
     pub(super) metadata: Metadata,
-    /// How its block allocation table is laid out.
+    /// Layout of the BAT.
     pub(super) shape: Shape,
-    /// Where no block may be.
+    /// Ranges that no block may overlap.
     pub(super) reserved: Reserved,
-    /// What is wrong or odd without keeping the file from being used.
+    /// Findings that do not prevent the file from being used.
     pub(super) oddities: Vec<(Severity, String)>,
 }
 
-/// Ranges of the file that hold something else than blocks, in order and apart.
+/// The named ranges of the file that hold structures other than blocks, sorted and disjoint.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reserved(Vec<(Range<u64>, &'static str)>);
 
 impl Reserved {
-    /// Which part of the file `range` touches, if any.
+    /// The name of the structure that `range` overlaps, if any.
     pub(super) fn hit(&self, range: &Range<u64>) -> Option<&'static str> {
         let after = self.0.partition_point(|(there, _)| there.end <= range.start);
         self.0.get(after).filter(|(there, _)| there.start < range.end).map(|(_, name)| *name)
     }
 
-    /// Where the `entry` at `index` says that a sector bitmap is, in a file of which the first `limit` bytes may hold it.
+    /// The offset of the sector bitmap that `entry`, at `index`, points to. It must lie in the first `limit`
+    /// bytes of the file.
     ///
     /// # Errors
-    /// A sentence, when nothing can be there.
+    /// Returns a message if the entry's state or offset is invalid.
     pub(super) fn bitmap_at(&self, index: u64, entry: Entry, limit: u64) -> Result<Option<u64>, String> {
         match entry.state() {
             State::FullyPresent => {
@@ -74,22 +77,21 @@ impl Reserved {
         }
     }
 
-    /// Where the last of them ends.
+    /// End offset of the last range.
     pub(super) fn end(&self) -> u64 {
         self.0.last().map_or(MIB, |(range, _)| range.end)
     }
 
-    /// Each of them.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Range<u64>> {
         self.0.iter().map(|(range, _)| range)
     }
 }
 
 impl Container {
-    /// Reads the parts of `file`.
+    /// Reads and validates the structures of `file`.
     ///
     /// # Errors
-    /// [`OpenError`] that names the part that cannot be used.
+    /// Fails if a structure is unreadable, invalid or unsupported. The error names it.
     pub(super) fn read(file: &Arc<dyn BlockFile>) -> Result<Self, OpenError> {
         let len = file.len().map_err(|e| OpenError::io(Format::Vhdx, "length", e))?;
         let creator = identifier(file.as_ref(), len)?;
@@ -98,7 +100,7 @@ impl Container {
             .map_err(|detail| damaged("headers", detail))?;
         let mut oddities = Vec::new();
         if let Some((number, reason)) = headers.invalid() {
-            // A crash while a header is written leaves this behind; the next session writes both.
+            // A crash during a header write causes this. The next session rewrites both headers.
             oddities.push((
                 Severity::Note,
                 format!("header {number} is not valid ({reason}); the other one is used"),
@@ -136,7 +138,7 @@ impl Container {
         Ok(Self { view, len, creator, headers, ring, replay, regions, metadata, shape, reserved, oddities })
     }
 
-    /// The bytes of the table that are in use.
+    /// The file range of the BAT entries that are in use.
     pub(super) fn bat(&self) -> Range<u64> {
         self.regions.bat.start..self.regions.bat.start + self.shape.entries() * 8
     }
@@ -232,7 +234,7 @@ fn region_table(
     }
 }
 
-/// Puts the parts of the file in order and makes sure that they lie within it and apart.
+/// Sorts the file's structures, and checks that they lie within the file and do not overlap.
 fn reserve(regions: &RegionTable, ring: Option<Ring>, len: u64) -> Result<Reserved, OpenError> {
     let mut parts = vec![
         (0..MIB, "header section"),

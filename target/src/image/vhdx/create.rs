@@ -1,4 +1,4 @@
-//! Creating an image, laid out as Windows does it: log, metadata, block allocation table, blocks.
+//! Creates images with the layout that Windows uses: log, metadata, BAT, blocks.
 
 use std::io;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use crate::image::{
     Allocation, BlockFile, ChildOptions, CreateError, CreateOptions, Environment, FileSize, Format,
 };
 
-/// Block size when none is asked for: that of Windows.
+/// Default block size, as in Windows.
 const BLOCK_SIZE: u64 = 32 * MIB;
-/// The same for differencing disks.
+/// Default block size for differencing disks, as in Windows.
 const CHILD_BLOCK_SIZE: u64 = 2 * MIB;
 const LOGICAL_SECTOR: u32 = 512;
-/// Physical sector size when none is asked for: that of Windows.
+/// Default physical sector size, as in Windows.
 const PHYSICAL_SECTOR: u32 = 4096;
 
 const LOG: u64 = MIB;
@@ -29,11 +29,11 @@ const LOG_LENGTH: u32 = 1 << 20;
 const METADATA: u64 = 2 * MIB;
 const BAT: u64 = 3 * MIB;
 
-/// Lays a new VHDX image into an empty file and makes it durable. The identifier is written last, so that a file that was
-/// not finished is not taken for an image.
+/// Creates a VHDX image in an empty file and syncs it. The identifier is written last, so that an incomplete
+/// file is not mistaken for an image.
 ///
 /// # Errors
-/// [`CreateError`] when an option has a value that VHDX does not allow, the file is not empty, or the host cannot write.
+/// Fails if VHDX does not allow an option's value or the file is not empty, or on an I/O error.
 pub fn create(
     file: &dyn BlockFile,
     options: &CreateOptions,
@@ -42,8 +42,8 @@ pub fn create(
     lay_out(file, &metadata(options, env.random_guid()?)?, &[], env)
 }
 
-/// Lays a new differencing disk with a new Virtual Disk ID into an empty file and makes it durable. Prefer [`create_child_of`], which keeps the
-/// parent's ID.
+/// Creates a differencing disk with a new Virtual Disk ID in an empty file and syncs it. Prefer
+/// [`create_child_of`], which keeps the parent's ID.
 ///
 /// # Errors
 /// As [`create`].
@@ -100,8 +100,8 @@ fn lay_out(
     let blocks = first_block(shape);
     let end = if metadata.fixed { blocks + shape.blocks() * shape.block_size() } else { blocks };
     file.set_len(end)?;
-    // What the log, metadata and a small table need is there from the start: a full file system then stops a guest's
-    // writes, and not the flush of what it has written.
+    // Preallocate the log, the metadata and a small BAT, so that a full file system fails a guest's writes
+    // rather than the flush of earlier ones.
     file.reserve(0..blocks.min(BAT + MIB))?;
     if metadata.fixed {
         file.reserve(blocks..end)?;
@@ -134,16 +134,16 @@ fn lay_out(
     Ok(())
 }
 
-/// Where blocks begin: behind a table with room for bitmaps, so that the file can become the parent or the child of another
-/// without moving the table.
+/// Offset of the first block. The BAT before it has room for bitmap entries, so that the file can become part
+/// of a chain without moving the BAT.
 fn first_block(shape: Shape) -> u64 {
     BAT + (shape.entries_with_bitmaps() * 8).next_multiple_of(MIB)
 }
 
-/// How long the file of a new image will be.
+/// Predicts the file size of a new image.
 ///
 /// # Errors
-/// [`CreateError`] when an option has a value that VHDX does not allow.
+/// Fails if VHDX does not allow an option's value.
 pub fn measure(options: &CreateOptions) -> Result<FileSize, CreateError> {
     let metadata = metadata(options, Uuid::nil())?;
     let shape = Shape::new(metadata.block_size, metadata.size, metadata.logical_sector);
@@ -189,7 +189,7 @@ fn metadata(options: &CreateOptions, disk_id: Uuid) -> Result<Metadata, CreateEr
     })
 }
 
-/// Writes the table of a disk whose blocks lie one behind the other from `first` on.
+/// Writes the BAT of a fixed disk whose blocks are contiguous from offset `first`.
 fn write_bat(file: &dyn BlockFile, shape: Shape, first: u64) -> io::Result<()> {
     const CHUNK: u64 = 32 << 10;
     let mut index = 0;

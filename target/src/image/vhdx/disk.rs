@@ -1,10 +1,9 @@
-//! The open disk: what it is made of, how it is opened, and which of its blocks is where.
+//! An open VHDX disk: its state, opening, and block mapping.
 //!
-//! Each block belongs to one of [`STRIPES`] locks. Whoever reads or writes a block that has space holds its lock shared for
-//! as long as the bytes move; whoever gives a block space or takes it away holds it alone. So of two writers to a block
-//! without space the second finds the place of the first, and no place changes hands while bytes move to or from it. A block that is
-//! pinned by an extent keeps its place too.
-//! Nobody waits for a second such lock while holding one.
+//! Each block maps to one of [`STRIPES`] locks. I/O to an allocated block holds the lock shared for the whole
+//! transfer; allocating or freeing a block holds it exclusively. So if two writers race on an unallocated
+//! block, the second sees the first one's slot, and no slot is reassigned during I/O. A block that is pinned
+//! by an extent keeps its slot too. A thread never waits for a second stripe while holding one.
 
 use std::io::IoSlice;
 use std::sync::atomic::AtomicBool;
@@ -28,10 +27,11 @@ use crate::limits::MAX_VHDX_FREE_PLACES;
 
 const STRIPES: usize = 256;
 
-/// Counters of extents. There are more than locks, since a block whose counter is in use keeps its space when it is unmapped.
+/// Number of pin counters. There are more of them than locks, because a block whose counter is non-zero keeps
+/// its slot when it is unmapped.
 const PIN_PLACES: usize = 4096;
 
-/// Blocks that one call to `block_status` looks at.
+/// Maximum number of blocks that one call to `block_status` examines.
 const STATUS_BLOCKS: u64 = 4096;
 
 /// An open VHDX file.
@@ -42,27 +42,28 @@ pub(super) struct Vhdx {
     pub(super) health: Health,
     geometry: Geometry,
     pub(super) shape: Shape,
-    /// Whether blocks keep their space for ever.
+    /// Whether this is a fixed disk, whose blocks are never freed.
     pub(super) fixed: bool,
     reserved: Reserved,
     extent: Extent,
-    /// Length of the file when it was opened. The entries of a page that this session has not changed lie below it.
+    /// Length of the file when it was opened. Entries in pages that this session has not changed must point
+    /// below it.
     opened_len: u64,
     pub(super) remnant: Option<Arc<Remnant>>,
     pub(super) bat: BatPages,
     /// The sector bitmaps of a differencing disk.
     pub(super) bitmaps: BatPages,
-    /// Held by whoever gives a chunk its bitmap.
+    /// Serialises the allocation of sector bitmap blocks.
     pub(super) new_bitmap: Mutex<()>,
     /// The parent of a differencing disk.
     pub(super) backing: Option<Backing>,
     pub(super) space: Space,
     stripes: Vec<RwLock<()>>,
-    /// Extents in use, by block.
+    /// Pin counts of extents in use, by block.
     pins: Loans,
     pub(super) gate: FlushGate,
     pub(super) writer: Mutex<Writer>,
-    /// Whether the file's headers tell of this session.
+    /// Whether the headers have been updated for this write session.
     pub(super) started: AtomicBool,
     /// Whether payload was written since the last sync began.
     pub(super) unsynced: Arc<AtomicBool>,
@@ -70,11 +71,11 @@ pub(super) struct Vhdx {
     pub(super) committing: AtomicBool,
 }
 
-/// Opens a VHDX file. Opened read-write, a log that a crash left is replayed in place; read-only, in memory.
+/// Opens a VHDX file. A log left by a crash is replayed in place if `access` is writable, and otherwise in
+/// memory.
 ///
 /// # Errors
-/// [`OpenError`] when the file is not a VHDX file that can be served: damaged, with a parent that does not open, or with parts
-/// that are required and not known.
+/// Fails if the file is damaged or requires an unknown feature, or if its parent cannot be opened.
 pub fn open(
     file: Arc<dyn BlockFile>,
     access: Access,
@@ -87,16 +88,16 @@ pub fn open(
     Ok(Arc::new(Vhdx::open(file, access, env, lineage)?))
 }
 
-/// Where the bytes of a block are.
+/// Where a block's data is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mapping {
-    /// Nowhere: it reads as zero.
+    /// Unallocated; reads as zero.
     Zero,
     /// At this offset of the file.
     At(u64),
     /// In the parent.
     Parent,
-    /// At this offset where the bitmap says so, else in the parent.
+    /// At this file offset for sectors whose bitmap bit is set, otherwise in the parent.
     Partial(u64),
 }
 
@@ -108,7 +109,7 @@ impl Vhdx {
         lineage: &Lineage,
     ) -> Result<Self, OpenError> {
         let mut container = Container::read(&file)?;
-        // Before the first change: a child without its parent is left as it is.
+        // Open the parent first, so that a child whose parent is missing is left unchanged.
         let backing = match link_of(&container.metadata) {
             Some(link) => Some(lineage.open_parent(&link, env)?),
             None => None,
@@ -163,16 +164,16 @@ impl Vhdx {
         })
     }
 
-    /// Where `block` is now.
+    /// Looks up where `block` is stored.
     ///
     /// # Errors
-    /// [`DiskError::Read`]; [`DiskError::Corrupt`] when its entry makes no sense.
+    /// [`DiskError::Read`] if the BAT cannot be read, [`DiskError::Corrupt`] if the entry is invalid.
     pub(super) fn mapping(&self, block: u64) -> Result<Mapping, DiskError> {
         let found = self.bat.get(self.shape.index(block)).map_err(DiskError::Read)?;
         self.mapping_of(block, found)
     }
 
-    /// As [`Vhdx::mapping`] when the table's page is in memory, else `None`.
+    /// Like [`Vhdx::mapping`], but returns `None` if the BAT page is not cached.
     pub(super) fn cached_mapping(&self, block: u64) -> Option<Result<Mapping, DiskError>> {
         let found = self.bat.peek(self.shape.index(block))?;
         Some(self.mapping_of(block, found))
@@ -183,7 +184,7 @@ impl Vhdx {
         self.interpret(block, found.entry, limit).map_err(DiskError::Corrupt)
     }
 
-    /// What `entry` says of `block` in a file of which the first `limit` bytes may hold blocks.
+    /// Decodes and validates the `entry` of `block`, which must start in the first `limit` bytes of the file.
     fn interpret(&self, block: u64, entry: Entry, limit: u64) -> Result<Mapping, String> {
         match entry.state() {
             State::NotPresent if self.backing.is_some() => Ok(Mapping::Parent),
@@ -206,15 +207,15 @@ impl Vhdx {
         }
     }
 
-    /// Makes `block` what `entry` says. `freed` is the place it had before.
+    /// Sets the BAT entry of `block`. `freed` is its previous slot, if that is released.
     ///
     /// # Errors
-    /// As [`Vhdx::mapping`]; then nothing was changed. A page of the table with an entry that makes no sense is not changed.
+    /// As [`Vhdx::mapping`], and also if another entry in the page is invalid. Nothing is changed.
     pub(super) fn set_entry(&self, block: u64, entry: Entry, freed: Option<u64>) -> Result<(), DiskError> {
         self.set_index(self.shape.index(block), entry, freed)
     }
 
-    /// As [`Vhdx::set_entry`] for the entry at `index`, which may be that of a bitmap.
+    /// Like [`Vhdx::set_entry`], for the entry at `index`, which may be a bitmap entry.
     ///
     /// # Errors
     /// As [`Vhdx::set_entry`].
@@ -234,16 +235,18 @@ impl Vhdx {
         })
     }
 
-    /// Where `entry` says that the bitmap at `index` is, in a file of which the first `limit` bytes may hold it.
+    /// The offset of the bitmap that `entry`, at `index`, points to. It must lie in the first `limit` bytes
+    /// of the file.
     pub(super) fn bitmap_offset(&self, index: u64, entry: Entry, limit: u64) -> Result<Option<u64>, String> {
-        // Without a parent bitmaps mean nothing.
+        // Bitmap entries are ignored in a disk without a parent.
         if self.backing.is_none() { Ok(None) } else { self.reserved.bitmap_at(index, entry, limit) }
     }
 
-    /// Finds places that nothing uses, for new blocks. For the start of a session, when the file's table is the newest and durable.
+    /// Adds the file's unused slots to the allocator. Called at session start, when the on-disk BAT is
+    /// current and durable.
     ///
     /// # Errors
-    /// [`DiskError::Corrupt`] when blocks share a place.
+    /// [`DiskError::Corrupt`] if two blocks overlap.
     pub(super) fn find_free_places(&self) -> Result<(), DiskError> {
         let (file, len) = (self.file.as_ref(), self.opened_len);
         let most = if self.fixed { 0 } else { MAX_VHDX_FREE_PLACES };
@@ -260,7 +263,7 @@ impl Vhdx {
         self.opened_len
     }
 
-    /// A new place for a sector bitmap.
+    /// Allocates space for a sector bitmap, and returns its offset.
     ///
     /// # Errors
     /// As [`Disk::write_at`].
@@ -270,7 +273,7 @@ impl Vhdx {
         self.space.allocate_fresh(file, MIB, fresh).map_err(DiskError::of_write)
     }
 
-    /// A new place for a block.
+    /// Allocates a zeroed slot for a block, and returns its offset.
     ///
     /// # Errors
     /// As [`Disk::write_at`].
@@ -288,12 +291,12 @@ impl Vhdx {
         Ok(place)
     }
 
-    /// Holds `block` against changes of its place. Not for callers that already hold a block.
+    /// Locks `block` shared, so that its slot cannot change. The caller must not hold another block's lock.
     pub(super) fn share(&self, block: u64) -> RwLockReadGuard<'_, ()> {
         self.stripe(block).read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// As [`Vhdx::share`], unless that had to wait.
+    /// Like [`Vhdx::share`], but returns `None` instead of blocking.
     pub(super) fn try_share(&self, block: u64) -> Option<RwLockReadGuard<'_, ()>> {
         match self.stripe(block).try_read() {
             Ok(guard) => Some(guard),
@@ -302,24 +305,24 @@ impl Vhdx {
         }
     }
 
-    /// Holds `block` alone, to change its place. Not for callers that already hold a block.
+    /// Locks `block` exclusively, to change its slot. The caller must not hold another block's lock.
     pub(super) fn own(&self, block: u64) -> RwLockWriteGuard<'_, ()> {
         self.stripe(block).write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until nobody holds any block that was held when this was called.
+    /// Waits until every block lock held at the time of the call has been released.
     pub(super) fn drain(&self) {
         for block in 0..STRIPES as u64 {
             drop(self.own(block));
         }
     }
 
-    /// Keeps `block`, which the caller holds, in its place for as long as `extent` lives.
+    /// Pins `block` to its slot for the lifetime of `extent`. The caller holds the block's lock.
     pub(super) fn pin(&self, block: u64, extent: crate::image::Extent) -> Option<crate::image::Extent> {
         extent.pinned(&self.pins, pin_place_of(block))
     }
 
-    /// Whether an extent of `block` may be in use. The caller holds the block alone.
+    /// Whether an extent of `block` may be in use. The caller holds the block's lock exclusively.
     pub(super) fn is_pinned(&self, block: u64) -> bool {
         self.pins.any(pin_place_of(block))
     }

@@ -1,8 +1,9 @@
-//! Changing what an image says of itself, while it is not open: its size, and its parent.
+//! Changes the size or the parent of a closed image.
 //!
-//! Each change ends in one write within one sector of the metadata region, which is there or not after a crash. All that it
-//! needs is durable before. So the log must be empty, and one that a crash left is replayed first. Only the size goes through the log: the content
-//! gets another identity with it, and the block allocation table, which is named twice in the file, may move.
+//! A parent change is committed by one atomic write within a sector of the metadata region, after everything
+//! that it refers to is durable. This bypasses the log, so a log left by a crash is replayed first. A resize
+//! goes through the log, because it also changes the data write GUID and may move the BAT, whose location is
+//! stored twice.
 
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -29,8 +30,8 @@ pub(super) fn failed(field: &'static str) -> impl Fn(std::io::Error) -> OpenErro
     move |e| OpenError::io(Format::Vhdx, field, e)
 }
 
-/// Reads the file and replays its log. The identifiers in its headers are changed, since the file will be: that of the content to
-/// `content`, if it will be another one.
+/// Prepares the file for editing: replays its log and renews its file write GUID. `content`, if given,
+/// becomes the data write GUID.
 pub(super) fn begin(
     file: &Arc<dyn BlockFile>,
     env: &Arc<dyn Environment>,
@@ -55,7 +56,7 @@ fn place(container: &Container, file: &dyn BlockFile, id: Uuid) -> Result<Place,
         .ok_or_else(|| OpenError::damaged(Format::Vhdx, "metadata table", "an item is missing"))
 }
 
-/// Writes `bytes` where a crash leaves all or nothing of them.
+/// Writes and syncs `bytes` atomically. Fails if they cross a sector boundary.
 fn write_whole(file: &dyn BlockFile, bytes: &[u8], at: u64) -> Result<(), OpenError> {
     let end = at + u64::try_from(bytes.len()).unwrap_or(u64::MAX / 2);
     if at / SECTOR != (end - 1) / SECTOR {
@@ -71,13 +72,13 @@ fn write_whole(file: &dyn BlockFile, bytes: &[u8], at: u64) -> Result<(), OpenEr
     file.sync_data().map_err(failed("metadata"))
 }
 
-/// Makes the disk `size` bytes long. What is cut off is zero already; what is new reads as zero.
+/// Resizes the disk to `size` bytes. A removed range must already be zero; an added range reads as zero.
 ///
-/// What the new size needs is prepared first: entries for the new blocks, in a longer table at the end of the file when the old
-/// one has no room, and on a fixed disk the blocks. Nobody looks at these before the size changes.
+/// The new BAT entries, and a fixed disk's new blocks, are prepared first, and are ignored until the size
+/// changes. If the BAT has no room, a larger one is written at the end of the file.
 ///
 /// # Errors
-/// [`OpenError`] when the size is none that the file can have, or the host fails.
+/// Fails if the image cannot have that size, or on an I/O error.
 pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) -> Result<(), OpenError> {
     let found = Container::read(file)?;
     let (old, sector) = (found.metadata.size, u64::from(found.metadata.logical_sector));
@@ -86,7 +87,7 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
         return refuse(format!("{size} bytes; it must be a positive multiple of {sector} up to 64 TiB"));
     }
     if size == old {
-        // A shrinking may have been cut short. Its children know the disk's identity, which a change would take from it.
+        // Finish an interrupted shrink, but keep the identity, which the disk's children have recorded.
         begin(file, env, None)?;
         return cut(file);
     }
@@ -109,14 +110,14 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
     if size < old { cut(file) } else { Ok(()) }
 }
 
-/// Where in the file there is nothing, from here on.
+/// The first MiB-aligned offset past both the end of the file and everything that it references.
 fn end_of_content(container: &Container, file: &dyn BlockFile) -> Result<u64, OpenError> {
     let len = file.len().map_err(failed("length"))?;
     let end = Extent::of(container, len).end_of_content(file).map_err(failed("block allocation table"))?;
     Ok(end.max(len).next_multiple_of(MIB))
 }
 
-/// A copy of the table with room for `shape` at the end of the file, durable.
+/// Copies the BAT to the end of the file, with room for `shape`, and syncs it.
 fn longer_table(
     container: &Container,
     file: &dyn BlockFile,
@@ -141,7 +142,7 @@ fn longer_table(
         }
     })
     .map_err(&no_table)?;
-    // A write that failed above has left a difference, so the copy is compared and not trusted.
+    // The scan above does not report write errors, so verify the copy.
     let mut same = true;
     scan(file, container.bat(), |index, entry| {
         let mut copy = [0; 8];
@@ -161,7 +162,7 @@ fn longer_table(
     Ok(new)
 }
 
-/// Gives space at the end of the file to the blocks by which a fixed disk grows.
+/// Allocates the added blocks of a fixed disk at the end of the file.
 fn new_blocks(
     container: &Container,
     file: &dyn BlockFile,
@@ -175,7 +176,7 @@ fn new_blocks(
     let first = end_of_content(container, file)?;
     let end = first + (shape.blocks() - old) * shape.block_size();
     if let Err(error) = file.set_len(end).and_then(|()| file.reserve(first..end)) {
-        // What was reserved until then would be missing to all others on that file system.
+        // Release the partial reservation, so that the file system is not left full.
         let _ = file.set_len(first);
         return Err(failed("length")(error));
     }
@@ -187,8 +188,9 @@ fn new_blocks(
     Ok(())
 }
 
-/// Lets the file have its table at `table`, and in the same moment the size `size` at `size_at` and another identity: through the log, since that
-/// changes both region tables and the metadata (MS-VHDX 2.2.3), and a header, which names the log.
+/// Atomically moves the BAT to `table`, stores `size` at `size_at` and renews the data write GUID. The region
+/// tables and the metadata change through the log (MS-VHDX 2.2.3); the header update that activates the log
+/// commits them.
 fn switch(
     mut container: Container,
     file: &Arc<dyn BlockFile>,
@@ -213,7 +215,7 @@ fn switch(
     for at in TABLE_OFFSETS {
         change(at, &regions).map_err(&no_log)?;
     }
-    // Both pages that the size may lie in.
+    // The size field may straddle two pages.
     let first = size_at / PAGE_LEN as u64 * PAGE_LEN as u64;
     let mut metadata = vec![0; 2 * PAGE_LEN];
     let there = (container.regions.metadata.end - first).min(2 * PAGE_LEN as u64);
@@ -250,7 +252,7 @@ fn switch(
     container.headers.update(&**file, |header| header.log = Uuid::nil()).map_err(headers)
 }
 
-/// Cuts off what nothing refers to any more at the end.
+/// Truncates unreferenced space at the end of the file.
 pub(super) fn cut(file: &Arc<dyn BlockFile>) -> Result<(), OpenError> {
     let container = Container::read(file)?;
     let end = Extent::of(&container, container.len).end_of_content(&**file).map_err(failed("length"))?;
@@ -258,7 +260,7 @@ pub(super) fn cut(file: &Arc<dyn BlockFile>) -> Result<(), OpenError> {
         return Ok(());
     }
     match file.set_len(end) {
-        // A block device keeps its length.
+        // A block device cannot be truncated.
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
         cut => cut.and_then(|()| file.sync_data()).map_err(failed("length")),
     }
@@ -268,7 +270,7 @@ fn zero(file: &dyn BlockFile, range: Range<u64>) -> Result<(), OpenError> {
     if range.is_empty() { Ok(()) } else { file.zero_range(range).map_err(failed("block allocation table")) }
 }
 
-/// Zeroes what lies behind the disk's end in its last block.
+/// Zeroes the part of the last block that lies past the end of the disk.
 fn clear_tail(container: &Container, file: &dyn BlockFile, old: u64) -> Result<(), OpenError> {
     let shape = container.shape;
     let block = shape.blocks() - 1;
@@ -292,10 +294,10 @@ fn clear_tail(container: &Container, file: &dyn BlockFile, old: u64) -> Result<(
     zero(file, range)
 }
 
-/// Gives the content of the file another identity.
+/// Sets the data write GUID.
 ///
 /// # Errors
-/// [`OpenError`] when the parts of the file cannot be read, or the host fails.
+/// Fails if the file is damaged, or on an I/O error.
 pub fn set_identity(
     file: &Arc<dyn BlockFile>,
     id: Uuid,
@@ -304,11 +306,11 @@ pub fn set_identity(
     begin(file, env, Some(id)).map(|_| ())
 }
 
-/// Lets the child in `file` accept its parent with the identity `now` that it has and with the identity `next` that it will get
+/// Makes the child in `file` accept both its parent's current identity, `now`, and its future one, `next`
 /// (MS-VHDX 2.6.2.6.3).
 ///
 /// # Errors
-/// [`OpenError`] when the file is no differencing disk, its metadata has no room, or the host fails.
+/// Fails if the file is not a differencing disk or its metadata region is full, or on an I/O error.
 pub fn expect_parent(
     file: &Arc<dyn BlockFile>,
     now: Uuid,
@@ -318,7 +320,7 @@ pub fn expect_parent(
     replace_locator(file, env, |locator| locator.with_linkages(now, next))
 }
 
-/// Lets the child in `file` name `parent` as its parent.
+/// Points the child in `file` at `parent`.
 ///
 /// # Errors
 /// As [`expect_parent`].
@@ -355,7 +357,7 @@ fn replace_locator(
     write_whole(&**file, &entry, place.entry + 16)
 }
 
-/// The first place of `len` bytes in a region of `region_len` bytes that no item takes.
+/// The first offset with `len` free bytes in a metadata region of `region_len` bytes.
 fn free_place(mut taken: Vec<Range<u64>>, len: u64, region_len: u64) -> Option<u64> {
     taken.sort_by_key(|range| range.start);
     let mut at = TABLE_LEN as u64;

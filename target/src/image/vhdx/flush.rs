@@ -1,4 +1,4 @@
-//! Session start, flush and close: when what becomes durable. The module documentation of the format has the order.
+//! Session start, flush and close. The parent module documents the durability order.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,24 +16,25 @@ use crate::image::remnant::Mark;
 use crate::image::{Access, Disk, DiskError};
 use crate::limits::{MAX_VHDX_DIRTY_PAGES, MAX_VHDX_FREED};
 
-/// Places that a flush gives back to the host after it was answered; the rest waits for the next.
+/// Maximum number of freed slots that a flush punches after its sync. The rest wait for the next flush.
 const PUNCH_PER_FLUSH: usize = 16;
 
-/// Places that are given back to the host before the first change, which waits for it.
+/// Maximum number of free slots that are punched at session start, which delays the first write.
 const PUNCH_AT_START: usize = 64;
 
-/// What only the one flusher touches.
+/// Header and log state, used by one flush at a time.
 #[derive(Debug)]
 pub(super) struct Writer {
     headers: Headers,
     ring: Option<Ring>,
     /// The log of this session, once it has started.
     log: Option<LogWriter>,
-    /// Images that are in the log and not in place, in the order of the log. Each holds one pin of its page.
+    /// Page images that are logged but not yet written in place, in log order. Each holds one pin of its
+    /// page.
     images: Vec<Image>,
-    /// How many of these, from the front, are durable in the log.
+    /// Number of leading `images` that are durable in the log.
     durable: usize,
-    /// A length of the file that is durable.
+    /// The file length as of the last sync.
     durable_len: u64,
 }
 
@@ -43,7 +44,7 @@ struct Image {
     image: PageImage,
 }
 
-/// Which page an image is of.
+/// Identifies the page that an image belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Page {
     Bat(u32),
@@ -51,13 +52,13 @@ enum Page {
 }
 
 impl Writer {
-    /// For a file with these headers, whose log is in `ring` and empty, of `len` bytes.
+    /// Creates the state for a file of `len` bytes with an empty log in `ring`.
     pub(super) fn new(headers: Headers, ring: Option<Ring>, len: u64) -> Self {
         Self { headers, ring, log: None, images: Vec::new(), durable: 0, durable_len: len }
     }
 }
 
-/// Makes everything that was done before the call durable.
+/// Makes all changes that completed before the call durable.
 pub(super) fn flush(disk: &Vhdx) -> Result<(), DiskError> {
     if disk.health.access() == Access::ReadOnly {
         return disk.health.readable();
@@ -68,16 +69,16 @@ pub(super) fn flush(disk: &Vhdx) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Makes everything durable and leaves the file as one that needs no replay.
+/// Flushes and ends the session, so that the file needs no replay.
 pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
     if !disk.health.close() || disk.health.access() == Access::ReadOnly {
         return Ok(());
     }
-    // Whoever got past the check before it failed is done when every block was free once.
+    // Wait for the operations that passed the health check before the close.
     disk.drain();
-    // The first one to write holds this until the file says that it is being changed.
+    // The first writer holds this lock until the session has started.
     if disk.writer().log.is_none() {
-        // Nothing was written, also where that was refused.
+        // No session was started, so nothing was written.
         return Ok(());
     }
     disk.gate.flush(|| disk.flush_now())?;
@@ -85,7 +86,8 @@ pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
 }
 
 impl Vhdx {
-    /// Tells the file's headers that it is being changed, once, before the first change.
+    /// Starts the write session if necessary: initialises the log and updates the headers. Must precede any
+    /// change.
     ///
     /// # Errors
     /// As [`crate::image::Disk::write_at`].
@@ -104,11 +106,12 @@ impl Vhdx {
         let number = u64::try_from(guid()?.as_u128() & u128::from(u64::MAX >> 2)).unwrap_or(0).max(1);
         let mut log = LogWriter::new(ring, name, number);
         let file = self.file.as_ref();
-        // A header that names a log in which nothing is found makes the file unreadable, so the log comes first.
+        // Write the log entry first: a header that refers to an empty log makes the file unreadable.
         log.append(file, [].iter(), writer.durable_len, self.space.last_length())
             .map_err(DiskError::of_write)?;
         writer.log = Some(log);
-        // Before the sync, after which the first ones can be used again. It is not done twice: what fails from here on poisons the disk.
+        // Done before the sync, which makes the first punched slots reusable. This never runs twice, because
+        // any later failure poisons the disk.
         if let Err(shared) = self.find_free_places() {
             self.health.poison();
             writer.log = None;
@@ -137,7 +140,8 @@ impl Vhdx {
         Ok(())
     }
 
-    /// Flushes when so much waits for a flush that memory would grow. Not for callers that hold a block.
+    /// Flushes if too many pages or freed slots are pending, to bound memory use. The caller must not hold a
+    /// block's lock.
     ///
     /// # Errors
     /// As [`crate::image::Disk::write_at`].
@@ -152,7 +156,7 @@ impl Vhdx {
         Ok(())
     }
 
-    /// Without its sidecar, only a flush makes changed tables survive a kill of the process.
+    /// Flushes if the sidecar has failed, since only a flush then makes table changes survive a process kill.
     ///
     /// # Errors
     /// As [`crate::image::Disk::flush`].
@@ -165,9 +169,9 @@ impl Vhdx {
         Ok(())
     }
 
-    /// Whether a kill of the process would undo a change of the tables.
+    /// Whether a process kill would lose a change to the tables.
     pub(super) fn is_unprotected(&self) -> bool {
-        // In this order, because pages move to a flush and back again if it fails.
+        // Check the dirty state twice, because pages move to a flush and back again if it fails.
         let changed = || self.is_volatile() || self.committing.load(Ordering::SeqCst) || self.is_volatile();
         self.remnant.as_ref().is_some_and(|remnant| remnant.has_failed()) && changed()
     }
@@ -187,14 +191,14 @@ impl Vhdx {
         if writer.log.is_none() {
             return Ok(());
         }
-        // The table before the bitmaps: an entry that is taken here finds its bits taken after it.
+        // Take the BAT before the bitmaps, so that the bits of every entry taken here are included.
         let Dirty { pages, freed } = self.bat.take_dirty();
         let table = self.images(pages.iter().rev().map(|page| Page::Bat(*page)));
         let bitmaps = self.bitmaps.take_dirty().pages;
         let bitmaps_images = self.images(bitmaps.iter().map(|page| Page::Bitmap(*page)));
         self.committing.store(!pages.is_empty() || !bitmaps.is_empty(), Ordering::SeqCst);
         let unsynced = self.unsynced.swap(false, Ordering::AcqRel);
-        // Images that an earlier flush logged before it failed wait for a sync, too.
+        // Images logged by an earlier, failed flush also need a sync.
         if pages.is_empty() && bitmaps.is_empty() && !unsynced && writer.durable == writer.images.len() {
             return Ok(());
         }
@@ -222,12 +226,13 @@ impl Vhdx {
             return Err(e);
         }
         self.space.give_back(freed);
-        // The flush is fulfilled; that pages cannot be put in place now is no failure of it. They stay in the log.
+        // The log is durable, so the flush has succeeded. Pages that cannot be written in place stay in the
+        // log.
         let _ = self.put_in_place(&mut writer);
         Ok(())
     }
 
-    /// The bytes of these pages as they are now.
+    /// Copies the current content of `pages`.
     fn images(&self, pages: impl Iterator<Item = Page>) -> Result<Vec<Image>, DiskError> {
         let image = |page| {
             let (of, number) = match page {
@@ -237,12 +242,12 @@ impl Vhdx {
             let image = PageImage { offset: of.page_offset(number)?, bytes: of.image(number)? };
             Some(Image { page, image })
         };
-        // A pinned page is in memory: that it is not cannot be, and going on would lose a change.
+        // Pinned pages are never evicted. If one were missing, continuing would lose a change.
         let lost = || self.poison(io::Error::other("a modified table page is missing from the cache"));
         pages.map(|page| image(page).ok_or_else(lost)).collect()
     }
 
-    /// Writes entries with `images`, taking out each that is in the log.
+    /// Logs `images` in one or more entries, removing each image from the queue once it is logged.
     fn log_pages(&self, writer: &mut Writer, images: &mut VecDeque<Image>) -> Result<(), DiskError> {
         while let Some(most) = writer.log.as_ref().map(LogWriter::pages_max).filter(|_| !images.is_empty()) {
             let count = images.len().min(most);
@@ -256,7 +261,7 @@ impl Vhdx {
         Ok(())
     }
 
-    /// Appends an entry. It has to be called after the images were taken: their blocks lie within `last_length`.
+    /// Appends a log entry. The images must be copied first, so that their blocks lie within `last_length`.
     fn append<'a>(
         &self,
         writer: &mut Writer,
@@ -271,7 +276,7 @@ impl Vhdx {
         log.append(file, images, durable_len, last_length).map_err(|e| self.fail(e))
     }
 
-    /// Empties the log: everything in place and durable, and an entry that says so.
+    /// Empties the log: writes all pages in place, syncs, and appends an entry that advances the tail.
     fn make_room(&self, writer: &mut Writer) -> Result<(), DiskError> {
         self.sync(writer)?;
         if !writer.images.is_empty() {
@@ -282,7 +287,7 @@ impl Vhdx {
         self.sync(writer)
     }
 
-    /// Writes the pages of the durable part of the log where they belong.
+    /// Writes the pages that are durable in the log to their final offsets.
     fn put_in_place(&self, writer: &mut Writer) -> Result<(), DiskError> {
         let mut done = 0;
         let mut result = Ok(());
@@ -330,14 +335,14 @@ impl Vhdx {
                 remnant.end();
             }
         }
-        // Space at the end is no harm: the next block goes behind it.
+        // An unused tail is harmless: new blocks are allocated after it.
         if let Err(error) = self.space.cut(file) {
             tracing::warn!(%error, "cannot truncate the unused end of a VHDX file");
         }
         Ok(())
     }
 
-    /// A failed write of metadata: a full file system leaves all as it was, anything else does not.
+    /// Handles a failed metadata write. Any error other than a full file system poisons the disk.
     fn fail(&self, error: io::Error) -> DiskError {
         match DiskError::of_write(error) {
             DiskError::NoSpace => DiskError::NoSpace,

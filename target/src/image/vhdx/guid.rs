@@ -1,7 +1,7 @@
-//! The identifiers that MS-VHDX gives to regions and metadata items, and GUIDs as text.
+//! The GUIDs of regions and metadata items in MS-VHDX.
 //!
-//! In the file the first three fields of a GUID are little-endian; [`Uuid`] holds them in text order, so every
-//! comparison here is one of values, never of bytes from different sources.
+//! On disk, the first three fields of a GUID are little-endian, while [`Uuid`] stores them in text order.
+//! Compare decoded values, never raw bytes.
 
 use uuid::{Uuid, uuid};
 

@@ -1,7 +1,7 @@
-//! The two headers and how they are rewritten (MS-VHDX 2.2.2).
+//! The two file headers and their update protocol (MS-VHDX 2.2.2).
 //!
-//! A header is never written over while it is the only good one: the older copy is written with a larger sequence number
-//! and synced, then the other. So at any moment at least one copy is whole.
+//! An update writes and syncs the older copy with a larger sequence number, then does the same for the other.
+//! At least one copy is therefore always valid.
 
 use std::io;
 
@@ -10,9 +10,9 @@ use uuid::Uuid;
 use super::le;
 use crate::image::BlockFile;
 
-/// Bytes of a header.
+/// Length of a header in bytes.
 pub(super) const HEADER_LEN: usize = 4096;
-/// Where the two headers are.
+/// File offsets of the two headers.
 pub(super) const HEADER_OFFSETS: [u64; 2] = [64 << 10, 128 << 10];
 const VERSION: u16 = 1;
 
@@ -23,20 +23,20 @@ pub(super) struct Header {
     pub(super) sequence: u64,
     /// Changes when anything in the file changes.
     pub(super) file_write: Uuid,
-    /// Changes when what a user of the disk can see changes.
+    /// Changes when the disk's visible content changes.
     pub(super) data_write: Uuid,
-    /// Which log entries belong to the file; nil when nothing is to be replayed.
+    /// The GUID that valid log entries carry; nil if there is nothing to replay.
     pub(super) log: Uuid,
-    /// Version of the log's format; only 0 exists. Without meaning when `log` is nil.
+    /// Log format version; only 0 is defined. Ignored if `log` is nil.
     pub(super) log_version: u16,
-    /// Bytes of the log.
+    /// Length of the log in bytes.
     pub(super) log_length: u32,
-    /// Where the log is.
+    /// File offset of the log.
     pub(super) log_offset: u64,
 }
 
 impl Header {
-    /// Reads a header; `Err` says what is wrong with it.
+    /// Decodes a header, or returns why it is invalid.
     pub(super) fn decode(buf: &[u8; HEADER_LEN]) -> Result<Self, String> {
         if !buf.starts_with(b"head") {
             return Err("its signature is not \"head\"".to_owned());
@@ -60,7 +60,7 @@ impl Header {
         })
     }
 
-    /// The bytes of this header.
+    /// Encodes the header, with its checksum.
     pub(super) fn encode(&self) -> [u8; HEADER_LEN] {
         let mut buf = [0; HEADER_LEN];
         le::put(&mut buf, 0, b"head");
@@ -86,18 +86,18 @@ pub(super) fn checksum(buf: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&start), rest)
 }
 
-/// Both headers as they were found, and which one counts.
+/// The current header, and the state of the other copy.
 #[derive(Clone, Debug)]
 pub(super) struct Headers {
     current: Header,
     /// Index of the current one in [`HEADER_OFFSETS`].
     slot: usize,
-    /// What is wrong with the other copy, if anything.
+    /// Why the other copy is invalid, if it is.
     other: Option<String>,
 }
 
 impl Headers {
-    /// Reads both copies. The outer error is the host's, the inner one says why no header can be used.
+    /// Reads both copies. The outer error is an I/O error; the inner one explains why no header is usable.
     pub(super) fn read(file: &dyn BlockFile) -> io::Result<Result<Self, String>> {
         let mut found = Vec::with_capacity(2);
         for offset in HEADER_OFFSETS {
@@ -116,7 +116,7 @@ impl Headers {
                 "both have the sequence number {}, but they differ, so neither can be trusted",
                 a.sequence
             )),
-            // Several programs write two headers that are the same: either will do.
+            // Several programs write two identical headers; either can be used.
             (Ok(a), Ok(b)) if a.sequence >= b.sequence => Ok(Self { current: a, slot: 0, other: None }),
             (Ok(_), Ok(b)) => Ok(Self { current: b, slot: 1, other: None }),
             (Ok(a), Err(e)) => Ok(Self { current: a, slot: 0, other: Some(e) }),
@@ -125,7 +125,7 @@ impl Headers {
         }
     }
 
-    /// The header that counts.
+    /// The valid header with the larger sequence number.
     pub(super) fn current(&self) -> &Header {
         &self.current
     }
@@ -135,16 +135,17 @@ impl Headers {
         self.other.as_deref().map(|reason| (2 - self.slot, reason))
     }
 
-    /// How often [`Headers::update`] can be called before the sequence number is at its end.
+    /// Number of calls to [`Headers::update`] left before the sequence number overflows.
     pub(super) fn updates_left(&self) -> u64 {
         (u64::MAX - self.current.sequence) / 2
     }
 
-    /// Writes what `change` makes of the current header to both copies, one after the other, each durable before the next
-    /// step (MS-VHDX 2.2.2.1).
+    /// Applies `change` to the current header and writes it to both copies in turn, syncing after each
+    /// (MS-VHDX 2.2.2.1).
     ///
     /// # Errors
-    /// What the host reports; `InvalidData` when the sequence number cannot grow any more. Then one copy may be new.
+    /// Fails on an I/O error, or with `InvalidData` if the sequence number is exhausted. One copy may already
+    /// be updated.
     pub(super) fn update(&mut self, file: &dyn BlockFile, change: impl Fn(&mut Header)) -> io::Result<()> {
         for _ in 0..2 {
             let mut next = self.current.clone();

@@ -1,4 +1,4 @@
-//! Describing an image without changing it.
+//! Describes an image without changing it.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use super::container::Container;
 use super::metadata::Metadata;
 use crate::image::{BlockFile, Format, ImageInfo, Link, OpenError, ParentInfo};
 
-/// Describes a VHDX file without changing it, differencing disks included.
+/// Describes a VHDX file without changing it or opening its parent.
 ///
 /// # Errors
-/// [`OpenError`] when the parts of the file cannot be read.
+/// Fails if the file's structures are unreadable or invalid.
 pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     let container = Container::read(file)?;
     let file_size = file.len().map_err(|e| OpenError::io(Format::Vhdx, "length", e))?;
@@ -60,18 +60,18 @@ pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     Ok(info)
 }
 
-/// What the file says of its parent, if it has one.
+/// Reads the reference to the parent, if there is one.
 ///
 /// # Errors
-/// [`OpenError`] when the parts of the file cannot be read.
+/// Fails if the file's structures are unreadable or invalid.
 pub fn link(file: &Arc<dyn BlockFile>) -> Result<Option<Link>, OpenError> {
     Ok(link_of(&Container::read(file)?.metadata))
 }
 
-/// The identity by which children know the file: its data write GUID.
+/// The identity that children record for this file: its data write GUID.
 ///
 /// # Errors
-/// [`OpenError`] when the parts of the file cannot be read.
+/// Fails if the file's structures are unreadable or invalid.
 pub fn identity(file: &Arc<dyn BlockFile>) -> Result<uuid::Uuid, OpenError> {
     Ok(Container::read(file)?.headers.current().data_write)
 }

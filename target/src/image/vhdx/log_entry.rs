@@ -1,8 +1,8 @@
-//! Log entries: how they are laid out, written and read (MS-VHDX 2.3.1).
+//! Encodes and decodes log entries (MS-VHDX 2.3.1).
 //!
-//! An entry is a header, descriptors and one data sector per data descriptor, all in 4 KiB sectors of the ring. The first
-//! eight and the last four bytes of a page travel in its descriptor; their place in the data sector holds a mark and the
-//! sequence number, so that a sector that was not written is found out.
+//! An entry consists of a header, descriptors and one data sector per data descriptor, in 4 KiB sectors of
+//! the ring. The first eight and last four bytes of each page are stored in its descriptor. In the data
+//! sector they are replaced by a signature and the sequence number, which reveal a torn write.
 
 use std::io;
 use std::ops::Range;
@@ -13,30 +13,30 @@ use super::region::{TABLE_LEN, TABLE_OFFSETS};
 use super::{MIB, header, le};
 use crate::image::BlockFile;
 
-/// Bytes of a sector of the log, and of a page that an entry carries.
+/// Size in bytes of a log sector, and of a logged page.
 pub(super) const SECTOR: u32 = 4096;
-/// The same for buffers.
+/// `SECTOR` as a buffer length.
 pub(super) const SECTOR_LEN: usize = 4096;
 const HEADER_LEN: usize = 64;
 const DESCRIPTOR_LEN: usize = 32;
 
-/// The part of the file that the log goes round in.
+/// The region of the file that holds the circular log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ring {
-    /// Where it starts, a multiple of 1 MiB.
+    /// File offset, a multiple of 1 MiB.
     pub(super) offset: u64,
-    /// Its bytes, a multiple of 1 MiB and not zero.
+    /// Length in bytes, a non-zero multiple of 1 MiB.
     pub(super) len: u32,
 }
 
 impl Ring {
-    /// `pos + by`, round the end.
+    /// `pos + by`, wrapping at the end of the ring.
     pub(super) fn advance(self, pos: u32, by: u32) -> u32 {
         let at = (u64::from(pos) + u64::from(by)) % u64::from(self.len.max(1));
         u32::try_from(at).unwrap_or_default()
     }
 
-    /// The range of the file that it takes.
+    /// The ring's range in the file.
     pub(super) fn range(self) -> Range<u64> {
         self.offset..self.offset + u64::from(self.len)
     }
@@ -46,7 +46,7 @@ impl Ring {
         file.read_exact_at(buf, self.offset + u64::from(pos))
     }
 
-    /// Writes whole sectors at `pos`, going on at the start where they pass the end.
+    /// Writes whole sectors at `pos`, wrapping at the end of the ring.
     pub(super) fn write(self, file: &dyn BlockFile, pos: u32, bytes: &[u8]) -> io::Result<()> {
         let to_end = usize::try_from(self.len - pos).unwrap_or(usize::MAX).min(bytes.len());
         let (first, second) = bytes.split_at(to_end);
@@ -61,23 +61,23 @@ impl Ring {
 /// The header of an entry, without its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntryHeader {
-    /// Bytes of the whole entry.
+    /// Length of the whole entry in bytes.
     pub(super) length: u32,
-    /// Where in the ring the oldest entry is that is still needed.
+    /// Ring position of the oldest entry that is still needed.
     pub(super) tail: u32,
-    /// One more than that of the entry before; never zero.
+    /// One more than the previous entry's number; never zero.
     pub(super) sequence: u64,
     /// Number of descriptors.
     pub(super) descriptors: u32,
-    /// The log it belongs to.
+    /// The GUID of the log that this entry belongs to.
     pub(super) log: Uuid,
-    /// The file is at least this long, whatever happens.
+    /// A file length that is known to be durable (`FlushedFileOffset`).
     pub(super) flushed_length: u64,
-    /// A file this long has room for everything that is allocated.
+    /// A file length that covers all allocated space (`LastFileOffset`).
     pub(super) last_length: u64,
 }
 
-/// Bytes of an entry with `pages` data descriptors.
+/// Length in bytes of an entry with `pages` data descriptors.
 pub(super) fn length_for(pages: u32) -> u32 {
     descriptor_sectors(pages).saturating_add(pages).saturating_mul(SECTOR)
 }
@@ -87,16 +87,15 @@ fn descriptor_sectors(descriptors: u32) -> u32 {
     u32::try_from(bytes.div_ceil(SECTOR.into())).unwrap_or(u32::MAX)
 }
 
-/// A page of the file: where it is and what it shall hold.
+/// The new content of one page of the file.
 #[derive(Debug)]
 pub(super) struct PageImage {
-    /// A multiple of 4 KiB.
+    /// File offset, a multiple of 4 KiB.
     pub(super) offset: u64,
-    /// The bytes.
     pub(super) bytes: Box<[u8; SECTOR_LEN]>,
 }
 
-/// The bytes of an entry that carries `pages`; `length` and `descriptors` of `header` are set from them.
+/// Encodes an entry that contains `pages`. The header's `length` and `descriptors` are computed from them.
 pub(super) fn encode<'a>(
     mut header: EntryHeader,
     pages: impl ExactSizeIterator<Item = &'a PageImage>,
@@ -135,7 +134,7 @@ pub(super) fn encode<'a>(
 }
 
 impl EntryHeader {
-    /// Reads the header at the start of `sector`, if that can be one of an entry of `log` in `ring`.
+    /// Decodes the header at the start of `sector`, if it is plausible for an entry of `log` in `ring`.
     pub(super) fn decode(sector: &[u8; SECTOR_LEN], ring: Ring, log: Uuid) -> Option<Self> {
         let header = Self {
             length: le::u32_at(sector, 8),
@@ -158,7 +157,7 @@ impl EntryHeader {
         sound.then_some(header)
     }
 
-    /// Whether the entry at `pos` is whole: its checksum is right.
+    /// Whether the checksum of the entry at `pos` is valid.
     pub(super) fn is_whole(&self, file: &dyn BlockFile, ring: Ring, pos: u32) -> io::Result<bool> {
         let mut sector = [0; SECTOR_LEN];
         let (mut at, mut sum, mut stored) = (pos, 0, 0);
@@ -174,8 +173,9 @@ impl EntryHeader {
         Ok(sum == stored)
     }
 
-    /// Calls `change` for each change that the entry at `pos`, which is whole, carries, in order. The inner error says which
-    /// rule the entry breaks; changes before that were handed out.
+    /// Calls `change` for each change in the entry at `pos`, in order. The checksum must have been verified.
+    /// The inner error describes an invalid descriptor; earlier changes have then already been passed to
+    /// `change`.
     pub(super) fn visit(
         &self,
         file: &dyn BlockFile,
@@ -230,17 +230,17 @@ impl EntryHeader {
     }
 }
 
-/// A change to the file that an entry carries.
+/// One change recorded in a log entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change<'a> {
-    /// The page at an offset shall hold these bytes.
+    /// Write these bytes to the page at this offset.
     Page(u64, &'a [u8; SECTOR_LEN]),
-    /// A range shall be zero; both ends are multiples of 4 KiB.
+    /// Zero this range, which is aligned to 4 KiB.
     Zero(Range<u64>),
 }
 
 impl Change<'_> {
-    /// What it changes.
+    /// The file range that it modifies.
     pub(super) fn range(&self) -> Range<u64> {
         match self {
             Self::Page(offset, _) => *offset..offset.saturating_add(SECTOR.into()),
@@ -249,8 +249,8 @@ impl Change<'_> {
     }
 }
 
-/// Whether a change to `range` would touch what the log must never change: the header section but for the region tables, which
-/// are changed through the log only (MS-VHDX 2.2.3), and itself.
+/// Whether `range` overlaps an area that log entries may not modify: the log itself, or the header section.
+/// The region tables are exempt, since they are changed only through the log (MS-VHDX 2.2.3).
 pub(super) fn is_forbidden(range: &Range<u64>, ring: Ring) -> bool {
     let log = ring.range();
     let [first, second] = TABLE_OFFSETS;

@@ -1,11 +1,10 @@
-//! Writing the log: the ring's head and tail.
+//! Appends log entries, and tracks the ring's head and tail.
 //!
-//! An entry goes through four stages: written, durable (synced), in place (its pages were written where they belong) and
-//! settled (that was synced too). Its room may be used again once an entry that is *durable* names a later tail: replay
-//! starts from the tail of the newest entry that survives, so what that names must still be there. It is not enough that
-//! the pages have settled.
+//! An entry passes through four stages: written, durable (synced), in place (its pages are written to their
+//! final offsets) and retired (those writes are synced). Even then, its space is reusable only once a
+//! *durable* entry records a later tail, because replay starts at the tail of the newest surviving entry.
 //!
-//! One sector is always kept free, so that an entry without pages, which only moves the tail, can be written to a full ring.
+//! One sector is always kept free, so that an empty entry that only advances the tail fits into a full ring.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,23 +14,23 @@ use uuid::Uuid;
 use super::log_entry::{self, EntryHeader, PageImage, Ring, SECTOR, length_for};
 use crate::image::BlockFile;
 
-/// Entries carry at most this many pages, however long the log.
+/// Maximum number of pages per entry, whatever the size of the log.
 const PAGES_MAX: u32 = 1024;
 
-/// The writing end of a log.
+/// The append state of a log.
 #[derive(Debug)]
 pub(super) struct LogWriter {
     ring: Ring,
     log: Uuid,
-    /// Number of the next entry.
+    /// Sequence number of the next entry.
     sequence: u64,
-    /// Where the next entry goes.
+    /// Ring position of the next entry.
     head: u32,
-    /// Bytes from the tail that the newest durable entry names to the head.
+    /// Bytes in use, from the newest durable entry's tail to the head.
     used: u32,
-    /// Entries that have not settled, the oldest first.
+    /// Entries that are not yet retired, oldest first.
     live: VecDeque<Live>,
-    /// Entries whose tail is not durable yet: room that becomes free with it.
+    /// The tails recorded by unsynced entries. The space before them becomes free at the next sync.
     unsynced: VecDeque<u32>,
 }
 
@@ -49,13 +48,14 @@ enum Stage {
 }
 
 impl LogWriter {
-    /// An empty log named `log` in `ring`, whose first entry has the number `sequence`.
+    /// Starts an empty log with the GUID `log` in `ring`. Its first entry has the number `sequence`.
     pub(super) fn new(ring: Ring, log: Uuid, sequence: u64) -> Self {
         let (live, unsynced) = (VecDeque::new(), VecDeque::new());
         Self { ring, log, sequence, head: 0, used: 0, live, unsynced }
     }
 
-    /// The log `log` behind these entries with their places, from the tail to the newest, all of which are in place and durable.
+    /// Resumes `log` after `entries`, which are listed with their positions from the tail to the newest. All
+    /// of them must be applied and synced.
     pub(super) fn behind(ring: Ring, log: Uuid, entries: &[(u32, EntryHeader)]) -> Self {
         let used = entries.iter().map(|(_, entry)| entry.length).sum();
         match entries.last() {
@@ -68,12 +68,12 @@ impl LogWriter {
         }
     }
 
-    /// Number of the next entry.
+    /// Sequence number of the next entry.
     pub(super) fn next(&self) -> u64 {
         self.sequence
     }
 
-    /// The most pages an entry may carry: a quarter of the ring, so that several entries fit.
+    /// Maximum number of pages per entry: a quarter of the ring, so that several entries fit.
     pub(super) fn pages_max(&self) -> usize {
         let sectors = self.ring.len / SECTOR / 4;
         let pages = (1..=PAGES_MAX).rev().find(|pages| length_for(*pages) / SECTOR <= sectors);
@@ -86,11 +86,11 @@ impl LogWriter {
         u64::from(self.used) + u64::from(length) + u64::from(SECTOR) <= u64::from(self.ring.len)
     }
 
-    /// Writes an entry with `pages`; the caller has made sure of the room. `flushed_length` is a length of the file that is
-    /// durable, `last_length` one that has room for everything allocated.
+    /// Appends an entry with `pages`. The caller must have checked for room. `flushed_length` is a durable
+    /// file length, and `last_length` one that covers all allocated space.
     ///
     /// # Errors
-    /// What the host reports; then the log is as before and the entry may be tried again.
+    /// Fails on an I/O error. The writer's state is unchanged, so the call can be retried.
     pub(super) fn append<'a>(
         &mut self,
         file: &dyn BlockFile,
@@ -123,7 +123,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Tells that a sync of the file has returned that started after the last call of any method here.
+    /// Records a completed sync of the file, which must have started after the last call on this writer.
     pub(super) fn synced(&mut self) {
         while self.live.front().is_some_and(|entry| entry.stage == Stage::InPlace) {
             self.live.pop_front();
@@ -138,7 +138,7 @@ impl LogWriter {
         }
     }
 
-    /// Tells that the pages of every durable entry were written in place.
+    /// Records that the pages of all durable entries have been written in place.
     pub(super) fn in_place(&mut self) {
         for entry in &mut self.live {
             if entry.stage == Stage::Durable {

@@ -1,6 +1,6 @@
-//! The metadata region: what the virtual disk is (MS-VHDX 2.6).
+//! The metadata region, which describes the virtual disk (MS-VHDX 2.6).
 //!
-//! Items are found by their identifier, never by their place. They have no checksum, so every value is checked here.
+//! Items are found by GUID, never by position. They have no checksum, so every value is validated here.
 
 use std::io;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use super::parent_locator::ParentLocator;
 use super::{MIB, guid, le};
 use crate::image::{BlockFile, Format, OpenError};
 
-/// Bytes of the metadata table at the start of its region.
+/// Length in bytes of the metadata table at the start of its region.
 pub(super) const TABLE_LEN: usize = 64 << 10;
 /// Largest virtual disk.
 pub(super) const SIZE_MAX: u64 = 64 << 40;
@@ -19,7 +19,8 @@ pub(super) const SIZE_MAX: u64 = 64 << 40;
 pub(super) const BLOCK_SIZES: (u64, u64) = (MIB, 256 * MIB);
 const ENTRIES_MAX: u16 = 2047;
 const ITEM_LEN_MAX: u32 = 1 << 20;
-/// Bytes of inherited items in a region of 1 MiB; the rest is for the table and for two parent locators, the old and the new one of a rebase.
+/// Limit in bytes for inherited items in a 1 MiB region. The rest holds the table, and both the old and the
+/// new parent locator during a rebase.
 const INHERITED_LEN_MAX: usize = 768 << 10;
 
 const IS_USER: u32 = 1;
@@ -29,33 +30,33 @@ const IS_REQUIRED: u32 = 4;
 const LEAVE_BLOCKS_ALLOCATED: u32 = 1;
 const HAS_PARENT: u32 = 2;
 
-/// What the virtual disk is. All values are valid.
+/// The validated parameters of the virtual disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Metadata {
-    /// Bytes of a payload block.
+    /// Payload block size in bytes.
     pub(super) block_size: u32,
-    /// Whether blocks keep their space for ever: a fixed disk.
+    /// Whether this is a fixed disk, whose blocks are never freed.
     pub(super) fixed: bool,
-    /// Bytes of the virtual disk.
+    /// Virtual size in bytes.
     pub(super) size: u64,
     /// Identity of the virtual disk.
     pub(super) disk_id: Uuid,
-    /// Bytes of a logical sector: 512 or 4096.
+    /// Logical sector size in bytes: 512 or 4096.
     pub(super) logical_sector: u32,
-    /// Bytes of a physical sector: 512 or 4096.
+    /// Physical sector size in bytes: 512 or 4096.
     pub(super) physical_sector: u32,
-    /// Where the parent of a differencing disk is.
+    /// The parent locator of a differencing disk.
     pub(super) parent: Option<ParentLocator>,
 }
 
-/// Where an item is.
+/// The location of a metadata item.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    /// The item, in the file.
+    /// File range of the item's value.
     pub(super) item: Range<u64>,
-    /// Its entry in the table, in the file.
+    /// File offset of its table entry.
     pub(super) entry: u64,
-    /// What all items take, within the region.
+    /// The ranges that all items occupy, relative to the region.
     pub(super) taken: Vec<Range<u64>>,
 }
 
@@ -63,7 +64,7 @@ pub(super) struct Place {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Item {
     id: Uuid,
-    /// Within the region.
+    /// Range of the value, relative to the region.
     range: Range<u64>,
     flags: u32,
 }
@@ -77,7 +78,7 @@ pub(super) struct DiskItem {
 }
 
 impl DiskItem {
-    /// Reads those in `region` that [`Metadata`] has no field for.
+    /// Reads the virtual disk items in `region` that [`Metadata`] has no field for.
     pub(super) fn read_all(file: &dyn BlockFile, region: &Range<u64>) -> Result<Vec<Self>, OpenError> {
         let failed = |e| OpenError::io(Format::Vhdx, "metadata", e);
         let mut table = vec![0; TABLE_LEN];
@@ -93,7 +94,7 @@ impl DiskItem {
             }
             let length = usize::try_from(le::u32_at(entry, 20)).unwrap_or(usize::MAX);
             total = length.saturating_add(total);
-            // The table of a child also has the parent locator.
+            // A child's table also needs six system items, including the parent locator.
             if total > INHERITED_LEN_MAX || items.len() + 6 >= usize::from(ENTRIES_MAX) {
                 let detail = "its optional items do not fit into the metadata region of a child";
                 return Err(OpenError::unsupported(Format::Vhdx, "metadata", detail));
@@ -108,7 +109,7 @@ impl DiskItem {
 }
 
 impl Metadata {
-    /// Where in the file an item and its entry in the table are, when it is there.
+    /// Locates item `id` and its table entry, if the item exists.
     ///
     /// # Errors
     /// As [`Metadata::read`].
@@ -210,7 +211,8 @@ impl Metadata {
         Ok(Self { block_size, fixed, size, disk_id, logical_sector, physical_sector, parent })
     }
 
-    /// The table and items for the start of a metadata region; `None` when the parent's names are too long.
+    /// Encodes the table and items that start a metadata region. Returns `None` if the parent's names are too
+    /// long.
     pub(super) fn encode(&self, inherited: &[DiskItem]) -> Option<Vec<u8>> {
         let flags = if self.fixed { LEAVE_BLOCKS_ALLOCATED } else { 0 }
             | if self.parent.is_some() { HAS_PARENT } else { 0 };
@@ -280,7 +282,7 @@ fn decode_table(table: &[u8], region_len: u64) -> Result<Vec<Item>, OpenError> {
                 format!("the file requires the unknown metadata item {id}"),
             ));
         }
-        // An item without bytes has no place (MS-VHDX 2.6.1.2).
+        // An empty item has offset zero (MS-VHDX 2.6.1.2).
         let placed = length == 0 && offset == 0
             || (TABLE_LEN as u64) <= range.start && length <= ITEM_LEN_MAX && range.end <= region_len;
         if !placed {

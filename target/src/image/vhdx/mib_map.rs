@@ -1,4 +1,4 @@
-//! Which MiBs of a file are taken: everything in a VHDX file lies at whole ones.
+//! A map of the used space in a file, at the 1 MiB granularity to which all VHDX structures are aligned.
 
 use std::ops::Range;
 
@@ -11,18 +11,18 @@ pub(super) struct Map {
 }
 
 impl Map {
-    /// Of a file of `len` bytes, of which nothing is taken.
+    /// Creates an empty map for a file of `len` bytes.
     pub(super) fn new(len: u64) -> Self {
         let mibs = len.div_ceil(MIB);
         Self { words: vec![0; usize::try_from(mibs.div_ceil(64)).unwrap_or_default()], mibs }
     }
 
-    /// Where the file ends, in whole MiBs.
+    /// The file's length, rounded up to a whole MiB.
     pub(super) fn end(&self) -> u64 {
         self.mibs * MIB
     }
 
-    /// Takes what of `range` lies within the file. Answers whether all of that was free.
+    /// Marks the part of `range` within the file as used. Returns whether it was entirely free.
     pub(super) fn take(&mut self, range: &Range<u64>) -> bool {
         let mut free = true;
         for mib in range.start / MIB..range.end.div_ceil(MIB).min(self.mibs) {
@@ -35,7 +35,7 @@ impl Map {
         free
     }
 
-    /// Each range of which nothing is taken, in bytes; neighbours are one range.
+    /// The maximal free ranges, in bytes.
     pub(super) fn free_runs(&self) -> impl Iterator<Item = Range<u64>> + '_ {
         let mut at = 0;
         std::iter::from_fn(move || {
@@ -45,7 +45,7 @@ impl Map {
         })
     }
 
-    /// The first MiB from `from` on that is taken, or that is not.
+    /// The first MiB at or after `from` whose bit equals `taken`.
     fn next(&self, from: u64, taken: bool) -> Option<u64> {
         let mut mib = from;
         while mib < self.mibs {

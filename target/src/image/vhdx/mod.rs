@@ -1,38 +1,41 @@
-//! VHDX, fixed, dynamic and differencing, read and write (MS-VHDX 8.0).
+//! Fixed, dynamic and differencing VHDX images, for reading and writing (MS-VHDX 8.0).
 //!
-//! | file | idea |
+//! | Module | Purpose |
 //! |---|---|
-//! | `le`, `guid` | fields of structures, known identifiers |
-//! | `header`, `region`, `metadata`, `parent_locator`, `bat`, `log_entry` | structures: bytes from and to types |
-//! | `container` | the parts of a file, read and checked in order |
-//! | `replay`, `overlay` | what a crash left in the log, in place or in memory |
-//! | `recover` | a file that was not closed, and what a killed process left beside it |
-//! | `bat_pages`, `bat_scan`, `trim` | the block allocation table: paged, read as a whole, where content ends |
-//! | `bitmaps` | which sectors of a differencing disk are here |
-//! | `space`, `mib_map`, `log_writer` | places for blocks, the writing end of the log |
+//! | `le`, `guid` | field accessors, known GUIDs |
+//! | `header`, `region`, `metadata`, `parent_locator`, `bat`, `log_entry` | on-disk structures |
+//! | `container` | reads and validates the top-level structures |
+//! | `replay`, `overlay` | log replay, in place or in memory |
+//! | `recover` | recovery after a crash or a process kill |
+//! | `bat_pages`, `bat_scan`, `trim` | block allocation table (BAT): page cache, full scan, end of content |
+//! | `bitmaps` | sector bitmaps of differencing disks |
+//! | `space`, `mib_map`, `log_writer` | block allocation, appending to the log |
 //! | `disk`, `transfer`, `unmap`, `flush` | the open disk |
-//! | `create`, `inspect`, `check`, `edit`, `pack` | what is done to a file that is not open |
+//! | `create`, `inspect`, `check`, `edit`, `pack` | operations on closed files |
 //!
-//! # What is durable before what
+//! A *slot* is the space that one payload block occupies in the file. A *session* lasts from the first change
+//! until the file is closed.
 //!
-//! 1. *Session start*, before the first change: an empty log entry, then both headers with new identifiers and the log's
-//!    name, each synced. From here on a crash means a replay.
-//! 2. *Write to a block without space*: the payload goes to a place that reads as zero, also after a crash; then the table
-//!    in memory says where it is. No sync.
-//! 3. *Flush*: one log entry with the changed pages of the table, one sync, answered. Payload and entry may reach the disk
-//!    in any order: an entry without its payload shows zeros in a block that no flush has promised.
-//! 4. The pages are written in place after that; once a later sync has covered them the log's tail moves on.
-//! 5. *Unmap*: the entry becomes "zero" in memory. Its place is reused only after a flush, a punch and another sync
-//!    (see `space`).
-//! 6. *Differencing*: a table entry or a sector bit takes the parent's bytes out of sight, so the payload comes first: the pages
-//!    are copied, then a sync, then the log entries, bitmaps before the table and the table from its end (a chunk's bitmap
-//!    entry lies behind those of its blocks), then the sync of the flush.
-//! 7. *Kill of the process*: what the tables had in memory is found in a second file ([`super::remnant`]), and goes through the log of the killed
-//!    session before anything else is done. That file stays until all of it is in place.
-//! 8. *Close*: flush, pages in place, sync, both headers without the log's name.
+//! # Durability order
 //!
-//! The first failure to write metadata or to sync poisons the disk: it answers reads, and nothing else. A full file system
-//! does not poison it.
+//! 1. *Session start*: an empty log entry, then both headers with new GUIDs and the log's GUID, each synced.
+//!    From here on, a crash requires a replay.
+//! 2. *Write to an unallocated block*: the payload goes to a slot that reads as zero even after a crash; then
+//!    the in-memory BAT is updated. There is no sync.
+//! 3. *Flush*: one log entry with the changed BAT pages, and one sync. Payload and entry may reach the disk
+//!    in any order: an entry without its payload only exposes zeros in a block that was never flushed.
+//! 4. The pages are then written in place. The log's tail advances once a later sync has covered them.
+//! 5. *Unmap*: the entry becomes "zero" in memory. The slot is reused only after a flush, a hole punch and
+//!    another sync (see `space`).
+//! 6. *Differencing*: a BAT entry or sector bit hides the parent's data, so the payload must be durable
+//!    first. A flush copies the pages, syncs, logs them and syncs again. It logs the bitmaps before the BAT,
+//!    and the BAT from its end, because a chunk's bitmap entry follows the entries of its blocks.
+//! 7. *Process kill*: the unflushed pages are recovered from the sidecar ([`super::remnant`]) through the
+//!    killed session's log, before anything else is done. The sidecar is kept until all of them are in place.
+//! 8. *Close*: flush, write the pages in place, sync, and clear the log GUID in both headers.
+//!
+//! A failed metadata write or sync poisons the disk, which then serves only reads. A write that fails on a
+//! full file system does not poison it.
 
 mod bat;
 mod bat_pages;
@@ -75,7 +78,7 @@ pub use pack::compact;
 pub(super) use recover::is_recoverable;
 pub use recover::take_up;
 
-/// What a VHDX file starts with (MS-VHDX 2.2.1).
+/// The signature at the start of a VHDX file (MS-VHDX 2.2.1).
 pub const SIGNATURE: &[u8; 8] = b"vhdxfile";
 
 const MIB: u64 = 1 << 20;

@@ -1,4 +1,5 @@
-//! A file whose log has been replayed in memory only: what a read-only open of an image sees that was not closed cleanly.
+//! A view of a file with its log replayed in memory, for read-only opens of an image that was not closed
+//! cleanly.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,13 +17,13 @@ pub(super) struct Overlay {
     inner: Arc<dyn BlockFile>,
     /// Length of `inner`.
     inner_len: u64,
-    /// Length as the log asks for it; what lies past `inner` is zero.
+    /// The length that the log requires. Bytes past the end of `inner` read as zero.
     len: u64,
-    /// Ranges that the log made zero.
+    /// Ranges that the log zeroed.
     zeroed: Vec<Range<u64>>,
-    /// Pages by offset; they win over `zeroed`.
+    /// Replaced pages by offset. They take precedence over `zeroed`.
     pages: BTreeMap<u64, Box<[u8; SECTOR_LEN]>>,
-    /// Bound of `pages` and of `zeroed`.
+    /// Limit on the number of `pages`, and of `zeroed` ranges.
     changes_max: usize,
 }
 
@@ -37,17 +38,18 @@ impl fmt::Debug for Overlay {
 }
 
 impl Overlay {
-    /// `inner` seen as a file of at least `len` bytes, with room for `changes_max` changed pages.
+    /// Creates a view of `inner` that is at least `len` bytes long and holds up to `changes_max` changed
+    /// pages.
     pub(super) fn new(inner: Arc<dyn BlockFile>, len: u64, changes_max: usize) -> io::Result<Self> {
         let inner_len = inner.len()?;
         let (zeroed, pages) = (Vec::new(), BTreeMap::new());
         Ok(Self { inner, inner_len, len: len.max(inner_len), zeroed, pages, changes_max })
     }
 
-    /// Adds a change on top of those before.
+    /// Applies a change on top of the earlier ones.
     ///
     /// # Errors
-    /// `OutOfMemory` when there are more changes than the overlay has room for.
+    /// `OutOfMemory` if there are more than `changes_max` changes.
     pub(super) fn add(&mut self, change: &Change<'_>) -> io::Result<()> {
         match change {
             Change::Page(offset, bytes) => {
@@ -78,7 +80,7 @@ impl Overlay {
     }
 }
 
-/// The part of `buf`, which holds what is at `at`, that falls into `range`.
+/// The part of `buf`, which starts at file offset `at`, that falls within `range`.
 fn part<'a>(buf: &'a mut [u8], at: u64, range: &Range<u64>) -> Option<&'a mut [u8]> {
     let end = at.checked_add(u64::try_from(buf.len()).ok()?)?;
     let (start, end) = (range.start.max(at), range.end.min(end));
@@ -165,7 +167,7 @@ impl BlockFile for Overlay {
         let page = page.map(|(start, _)| (*start).max(offset)..start.saturating_add(PAGE).min(self.len));
         Ok(match (inner, page.filter(|range| !range.is_empty())) {
             (Some(inner), Some(page)) if page.start < inner.start => Some(page),
-            // Zeroed ranges are told as data: that is allowed, and they are rare.
+            // Zeroed ranges are reported as data, which is allowed, and they are rare.
             (Some(inner), _) => Some(inner),
             (None, page) => page,
         })

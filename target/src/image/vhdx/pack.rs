@@ -1,7 +1,7 @@
-//! Moving the last blocks of a file that is not open into gaps before them, and cutting the file off behind what is left.
+//! Compacts a closed VHDX: moves its last blocks into earlier gaps and truncates the file.
 //!
-//! An entry of the table is eight bytes within one sector, which are there or not after a crash, and what it says is durable
-//! before it is written. So the log is not used, as in `edit`.
+//! As in `edit`, the log is not needed: a BAT entry is eight bytes within one sector, so it is written
+//! atomically, and the block that it points to is synced first.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::limits::MAX_VHDX_PACKED_BLOCKS;
 /// Makes the file as short as its blocks allow.
 ///
 /// # Errors
-/// [`PackError`]; a file that is not sound is not changed.
+/// Fails on an I/O error or if `progress` cancels. A damaged file is refused unchanged.
 pub fn compact(
     file: &Arc<dyn BlockFile>,
     env: &Arc<dyn Environment>,
@@ -44,7 +44,7 @@ pub fn compact(
             State::FullyPresent | State::PartiallyPresent => {
                 items.push(Item { at: entry.offset(), len, id: index });
             }
-            // A place that is kept for a block without content.
+            // Space reserved for a block that has no content.
             _ if entry.claim().is_some() => kept.push((index, entry)),
             _ => {}
         }

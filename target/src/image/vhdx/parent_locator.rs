@@ -1,28 +1,28 @@
-//! The parent locator of a differencing disk (MS-VHDX 2.6.2.6): keys and values that tell which file the parent is, and
-//! what its data write GUID was.
+//! The parent locator of a differencing disk (MS-VHDX 2.6.2.6): key-value pairs with the parent's paths and
+//! its data write GUID.
 
 use uuid::Uuid;
 
 use super::{guid, le};
 use crate::image::ParentRecord;
 
-/// Where a differencing disk says that its parent is.
+/// A differencing disk's reference to its parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ParentLocator {
     entries: Vec<(String, String)>,
 }
 
-/// Keys with a path, in the order in which they are to be tried (MS-VHDX 2.6.2.6.3).
+/// The path keys, in lookup order (MS-VHDX 2.6.2.6.3).
 const PATHS: [&str; 3] = ["relative_path", "volume_path", "absolute_win32_path"];
-/// Keys with the parent's data write GUID; the second one is there while a parent is merged.
+/// The keys for the parent's data write GUID. The second is used during a merge.
 const LINKAGES: [&str; 2] = ["parent_linkage", "parent_linkage2"];
-/// Where entries start.
+/// Offset of the first entry.
 const ENTRIES: usize = 20;
 const ENTRY_LEN: usize = 12;
 
 impl ParentLocator {
-    /// The locator of a new child of `parent`. It has no `absolute_win32_path`: that must begin with `\\?\` and a drive or share
-    /// (MS-VHDX 2.6.2.6.3), which a path of this host does not have.
+    /// The locator for a new child of `parent`. It omits `absolute_win32_path`, which must begin with `\\?\`
+    /// and a drive or share (MS-VHDX 2.6.2.6.3) and so cannot hold a Unix path.
     pub(super) fn new(parent: &ParentRecord) -> Self {
         let windows = |path: &str| path.replace('/', "\\");
         let relative = if parent.relative.starts_with("..") {
@@ -34,7 +34,7 @@ impl ParentLocator {
         Self { entries: entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect() }
     }
 
-    /// Reads a locator; `Err` says what is wrong with it.
+    /// Decodes a locator, or returns why it is invalid.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let kind = le::guid_at(bytes, 0);
         if kind != guid::PARENT_LOCATOR_VHDX {
@@ -60,7 +60,7 @@ impl ParentLocator {
         Ok(Self { entries })
     }
 
-    /// The bytes of this locator; `None` when a value is longer than 16 bits can say.
+    /// Encodes the locator. Returns `None` if a value's length does not fit in 16 bits.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         let mut bytes = vec![0; ENTRIES + ENTRY_LEN * self.entries.len()];
         le::put(&mut bytes, 0, &guid::PARENT_LOCATOR_VHDX.to_bytes_le());
@@ -78,7 +78,7 @@ impl ParentLocator {
         Some(bytes)
     }
 
-    /// The same with these linkages in place of its own.
+    /// Returns a copy that accepts the parent GUIDs `now` and `next`.
     pub(super) fn with_linkages(&self, now: Uuid, next: Uuid) -> Self {
         let others = self.entries.iter().filter(|(key, _)| !LINKAGES.contains(&key.as_str())).cloned();
         let linkages =
@@ -90,12 +90,12 @@ impl ParentLocator {
         self.entries.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// The parent's data write GUID when the child was made: any of these.
+    /// The data write GUIDs that the child accepts for its parent.
     pub(super) fn linkages(&self) -> Vec<Uuid> {
         LINKAGES.into_iter().filter_map(|key| Uuid::parse_str(self.value(key)?.trim()).ok()).collect()
     }
 
-    /// The parent's names, in the order in which they are to be tried.
+    /// The parent's paths, in lookup order.
     pub(super) fn paths(&self) -> Vec<String> {
         PATHS.into_iter().filter_map(|key| self.value(key)).map(str::to_owned).collect()
     }

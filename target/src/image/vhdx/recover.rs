@@ -1,8 +1,9 @@
-//! What a file has to go through that was not closed: the replay of its log, and, where only the process was killed, what that had of the tables in
-//! its memory ([`crate::image::remnant`]).
+//! Recovers a file that was not closed: replays its log and, after a process kill, applies the unflushed
+//! table pages from the sidecar ([`crate::image::remnant`]).
 //!
-//! The killed session is brought to its end: the pages go through its log, in the order of any flush, and are kept beside the file until all of them
-//! are durable in place. So another kill, at any point, leaves the same to be done again. Payload is not looked at, and so no parent is needed.
+//! The killed session is completed: its pages go through its log in normal flush order, and stay in the
+//! sidecar until all are durable in place. Recovery can therefore be repeated after another kill at any
+//! point. It does not read payload, and so needs no parent.
 
 use std::io;
 use std::sync::Arc;
@@ -19,14 +20,15 @@ use super::{MIB, le};
 use crate::image::remnant::{Mark, Remnant};
 use crate::image::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind};
 
-/// Updates of the headers that a replay and a session make.
+/// Number of header updates needed for a replay plus one session.
 const UPDATES: u64 = 3;
 
 fn failed(error: io::Error) -> OpenError {
     OpenError::io(Format::Vhdx, "log", error)
 }
 
-/// Cuts off what no entry speaks of, and tells where that is. `None`: a block device keeps its length, and what lies there.
+/// Truncates unreferenced space and returns the end of the content. Returns `None` for a block device, whose
+/// stale tail remains.
 fn cut_off(file: &dyn BlockFile, container: &Container) -> io::Result<Option<u64>> {
     let len = file.len()?;
     let end = Extent::of(container, len).end_of_content(file)?;
@@ -39,8 +41,8 @@ fn cut_off(file: &dyn BlockFile, container: &Container) -> io::Result<Option<u64
     }
 }
 
-/// Brings in place what the log holds, and cuts off what no entry speaks of. Tells where nothing is from on, if it had to
-/// find out.
+/// Replays the log in place, if necessary, and truncates unreferenced space. After a replay, returns the
+/// offset from which the file is known to be empty.
 pub(super) fn recover(
     file: &Arc<dyn BlockFile>,
     container: &mut Container,
@@ -73,22 +75,23 @@ pub(super) fn recover(
     cut_off(file, container).map_err(failed)
 }
 
-/// Pages of the table. Those of the bitmaps are kept behind them.
+/// Number of BAT pages. In the sidecar, the bitmap pages follow them.
 pub(super) fn table_pages(shape: &Shape) -> u64 {
     shape.entries().div_ceil(PAGE_ENTRIES as u64)
 }
 
-/// What is kept beside `file`.
+/// Creates the sidecar state for `file`.
 pub(super) fn remnant_of(file: &Arc<dyn BlockFile>, container: &Container) -> Remnant {
     let shape = &container.shape;
     let bitmaps = if shape.is_differencing() { shape.chunks() * BITMAP_PAGES } else { 0 };
     Remnant::new(Arc::clone(file), table_pages(shape) + bitmaps)
 }
 
-/// Whether a killed process has left newer tables than those of `file`. Opened for writing, it gets them.
+/// Returns whether the sidecar of a killed process holds table changes that `file` lacks. With
+/// [`Access::ReadWrite`] they are applied.
 ///
 /// # Errors
-/// [`OpenError`] when the parts of the file cannot be read, or the host fails; then they are left for another try.
+/// Fails if the file's structures are invalid, or on an I/O error. The sidecar is kept for another attempt.
 pub fn take_up(
     file: &Arc<dyn BlockFile>,
     access: Access,
@@ -107,7 +110,7 @@ pub fn take_up(
         return Ok(!pages.is_empty());
     }
     if pages.is_empty() {
-        // What there may be belongs to another session.
+        // Any sidecar that exists is stale or empty.
         file.drop_companion();
         return Ok(false);
     }
@@ -153,30 +156,30 @@ fn end_session(
     Ok(())
 }
 
-/// The killed session, whose log is in place.
+/// A killed session whose log has been replayed.
 struct Left<'a> {
     file: &'a dyn BlockFile,
     container: &'a Container,
     /// Length of the file.
     len: u64,
     remnant: &'a Remnant,
-    /// The pages that are there, in order.
+    /// The numbers of the pages in the sidecar, in order.
     pages: &'a [u64],
     log: LogWriter,
 }
 
 impl Left<'_> {
-    /// Brings all pages in place: bitmaps before the table, and that from its end (see the module documentation of the format).
+    /// Logs and applies all pages: the bitmaps first, then the BAT from its end (see the parent module).
     fn flush(&mut self) -> io::Result<()> {
         let of_table = self.pages.partition_point(|page| *page < table_pages(&self.container.shape));
         let (table, bitmaps) = self.pages.split_at(of_table);
         let order: Vec<u64> = bitmaps.iter().chain(table.iter().rev()).copied().collect();
-        // Without pages it makes room in the log.
+        // An empty entry advances the tail, which makes room in the log.
         self.log_pages(&[])?;
         order.chunks(self.log.pages_max()).try_for_each(|pages| self.log_pages(pages))
     }
 
-    /// Writes an entry with `pages`, and these in place.
+    /// Logs `pages` as one entry, then writes them in place.
     fn log_pages(&mut self, pages: &[u64]) -> io::Result<()> {
         let image =
             |page: &u64| Ok(PageImage { offset: self.place_of(*page)?, bytes: self.remnant.page(*page)? });
@@ -194,7 +197,7 @@ impl Left<'_> {
         Ok(())
     }
 
-    /// Where a page belongs. Where the bitmaps are the newest table says.
+    /// File offset of a sidecar page. Bitmap pages are located through the newest version of the BAT.
     fn place_of(&self, page: u64) -> io::Result<u64> {
         let Container { shape, regions, reserved, .. } = self.container;
         let of_table = |page: u64| regions.bat.start + page * PAGE_LEN as u64;

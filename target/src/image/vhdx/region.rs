@@ -1,4 +1,4 @@
-//! The region table: where block allocation table and metadata are (MS-VHDX 2.2.3).
+//! The region table, which locates the BAT and the metadata (MS-VHDX 2.2.3).
 
 use std::ops::Range;
 
@@ -7,40 +7,40 @@ use uuid::Uuid;
 use super::header::checksum;
 use super::{MIB, guid, le};
 
-/// Bytes of a region table.
+/// Length of a region table in bytes.
 pub(super) const TABLE_LEN: usize = 64 << 10;
-/// Where its two copies are.
+/// File offsets of its two copies.
 pub(super) const TABLE_OFFSETS: [u64; 2] = [192 << 10, 256 << 10];
 const ENTRIES_MAX: u32 = 2047;
 
-/// A region of the file, whole MiBs from the second on.
+/// A region of the file: aligned to 1 MiB, and after the first MiB.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Region {
-    /// What it is.
+    /// The region's type.
     pub(super) id: Uuid,
-    /// Where it is.
+    /// Its range in the file.
     pub(super) range: Range<u64>,
-    /// Whether a reader must know it.
+    /// Whether a reader must understand it to open the file.
     pub(super) required: bool,
 }
 
-/// What a valid region table says. It is not known yet whether the regions lie within the file.
+/// A decoded region table. The regions have not been checked against the file's length yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RegionTable {
     /// The block allocation table.
     pub(super) bat: Range<u64>,
     /// The metadata.
     pub(super) metadata: Range<u64>,
-    /// Regions of unknown purpose that may be ignored; nothing is ever put there.
+    /// Unknown optional regions. They are ignored, but never overwritten.
     pub(super) optional: Vec<Region>,
 }
 
 /// Why a copy of the table cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum TableError {
-    /// The copy is damaged: the other one may help.
+    /// This copy is damaged; the other may be usable.
     Damaged(String),
-    /// The table is whole and asks for what is not known.
+    /// The table is intact, but requires an unknown region.
     Unknown(Uuid),
 }
 
@@ -92,7 +92,7 @@ impl RegionTable {
         }
     }
 
-    /// The bytes of this table.
+    /// Encodes the table, with its checksum.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut buf = vec![0; TABLE_LEN];
         le::put(&mut buf, 0, b"regi");

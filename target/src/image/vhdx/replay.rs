@@ -1,11 +1,11 @@
-//! Replay of the log: bringing in place what a crash left in the ring (MS-VHDX 2.3.2).
+//! Replays the log after a crash (MS-VHDX 2.3.2).
 //!
-//! The *active sequence* is the run of entries with consecutive numbers that ends highest and holds the entry that its last
-//! entry names as the tail. It is applied from the tail on: what is before is in place already, and the pages it speaks of
-//! may have become something else since.
+//! The *active sequence* is the run of consecutively numbered entries that has the highest last number and
+//! contains the tail recorded by its last entry. It is applied from that tail. Earlier entries are already in
+//! place, and their pages may have been reused since.
 //!
-//! Everything is checked before anything is changed, memory does not grow with the log, and work is bounded: a forged ring
-//! in which every sector claims to start a long entry is given up.
+//! Everything is validated before anything is written, and pages are not held in memory. Work is bounded, so
+//! a forged ring in which every sector claims to start a long entry is rejected.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::overlay::Overlay;
 use crate::image::{BlockFile, Format, OpenError};
 use crate::limits::{MAX_VHDX_FILE_LEN, MAX_VHDX_LOG_LEN, MAX_VHDX_OVERLAY_PAGES};
 
-/// Checksums are computed over at most this many times the bytes of the ring. Honest rings need little more than once.
+/// At most this multiple of the ring's length is checksummed. A valid ring needs little more than one pass.
 const WORK_FACTOR: u64 = 16;
 
 /// The part of the log that is to be applied.
@@ -26,14 +26,14 @@ const WORK_FACTOR: u64 = 16;
 pub(super) struct Replay {
     ring: Ring,
     log: Uuid,
-    /// From the tail to the newest, with their places in the ring.
+    /// The entries with their ring positions, from the tail to the newest.
     entries: Vec<(u32, EntryHeader)>,
     /// The file must have at least this length afterwards.
     last_length: u64,
 }
 
 impl Replay {
-    /// Finds and checks what is to be replayed of the log `log` in `ring`, which lies within `file`.
+    /// Finds and validates the active sequence of `log` in `ring`, which lies within `file`.
     pub(super) fn find(file: &dyn BlockFile, ring: Ring, log: Uuid) -> Result<Self, OpenError> {
         if u64::from(ring.len) > MAX_VHDX_LOG_LEN {
             return Err(OpenError::unsupported(
@@ -116,43 +116,45 @@ impl Replay {
         self.entries.len()
     }
 
-    /// Number of the newest entry.
+    /// Sequence number of the newest entry.
     pub(super) fn newest(&self) -> u64 {
         self.entries.last().map_or(0, |(_, entry)| entry.sequence)
     }
 
-    /// The writing end of the log, once it is applied.
+    /// A writer that continues the log after it has been applied.
     pub(super) fn log(&self) -> LogWriter {
         LogWriter::behind(self.ring, self.log, &self.entries)
     }
 
-    /// Applies the log in place and makes that durable. Stopping anywhere and starting anew gives the same file.
+    /// Applies the log in place and syncs. This is idempotent, so an interrupted replay can be repeated.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails on an I/O error.
     pub(super) fn apply(&self, file: &dyn BlockFile) -> io::Result<()> {
         if file.len()? < self.last_length {
             match file.set_len(self.last_length) {
-                // A block device keeps its length, which may be no whole number of MiBs. What lies past its end cannot be written below.
+                // A block device cannot grow, and its length need not be a multiple of 1 MiB. A write past
+                // its end fails below.
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
                 grown => grown?,
             }
         }
-        // What a killed process wrote need not be durable yet: the log and the payload come before the pages in place.
+        // A killed process's log and payload may not be durable yet, and must be before pages are written in
+        // place.
         file.sync_data()?;
         self.visit(file, |change| match change {
             Change::Page(offset, bytes) => file.write_all_at(bytes, offset),
             Change::Zero(range) if range.is_empty() => Ok(()),
-            // A few bytes of log may speak of any number of zeros, which must not take space.
+            // One descriptor can zero any amount of data, so this must not allocate space.
             Change::Zero(range) => file.punch_hole(range),
         })?;
         file.sync_data()
     }
 
-    /// The file as it will be after the replay, without changing it.
+    /// Returns a view of the file after the replay, without changing it.
     ///
     /// # Errors
-    /// What the host reports; `OutOfMemory` when the log changes more pages than are held in memory.
+    /// Fails on an I/O error, or with `OutOfMemory` if the log changes too many pages to hold in memory.
     pub(super) fn overlay(&self, file: &Arc<dyn BlockFile>) -> io::Result<Overlay> {
         let mut overlay = Overlay::new(Arc::clone(file), self.last_length, MAX_VHDX_OVERLAY_PAGES)?;
         self.visit(file.as_ref(), |change| overlay.add(&change))?;
@@ -164,7 +166,7 @@ struct Search<'a> {
     file: &'a dyn BlockFile,
     ring: Ring,
     log: Uuid,
-    /// Bytes that may still be summed.
+    /// Bytes that may still be checksummed.
     budget: u64,
 }
 
@@ -180,7 +182,7 @@ impl Search<'_> {
                 pos += SECTOR;
                 continue;
             };
-            // Every later start within this run leads to the same last entry, so the run is passed as a whole.
+            // Any later start within this run leads to the same last entry, so skip the whole run.
             let length: u64 = run.iter().map(|(_, entry)| u64::from(entry.length)).sum();
             let next = u32::try_from(u64::from(pos) + length).unwrap_or(u32::MAX);
             let holds_tail = run.iter().any(|(at, _)| *at == last.tail);
@@ -193,7 +195,7 @@ impl Search<'_> {
         Ok(best)
     }
 
-    /// The longest run of entries with consecutive numbers from `pos` on, round the ring at most once.
+    /// The longest run of consecutively numbered entries from `pos`, wrapping around the ring at most once.
     fn run_from(&mut self, pos: u32) -> Result<Run, OpenError> {
         let (mut run, mut at, mut length) = (Run::new(), pos, 0_u64);
         while let Some(entry) = self.entry_at(at)? {

@@ -1,18 +1,18 @@
-//! Space for payload blocks: at the end of the file, or where a block was that is gone.
+//! Allocates slots for payload blocks, by reusing freed ones or at the end of the file.
 //!
-//! A place that a block gave back goes through four stations before another block may have it:
+//! A slot passes through four states before it is reused:
 //!
-//! 1. *freed*: it waits in [`super::bat_pages::Dirty`] until the log entry that takes it from its block is durable. Before
-//!    that a crash would bring the old entry back, and two blocks would share the place.
-//! 2. *unpunched*: it still holds the old bytes.
-//! 3. *punched*: it reads as zero, but a crash may bring the old bytes back.
-//! 4. *clean*: a sync has returned since. It is now like fresh space at the end of the file: it reads as zero, also
-//!    after a crash. So a flush needs one sync for blocks in recycled places as for blocks in fresh ones.
+//! 1. *freed*: it waits in [`super::bat_pages::Dirty`] until the log entry that frees it is durable. Before
+//!    that, a crash would restore the old entry, and two blocks would share the slot.
+//! 2. *unpunched*: it still holds the old data.
+//! 3. *punched*: it reads as zero, but a crash may bring the old data back.
+//! 4. *clean*: a sync has completed since the punch. Like fresh space at the end of the file, it reads as
+//!    zero even after a crash, so a flush needs only one sync for either.
 //!
-//! A device that only discards promises no zeros, so there a place is zeroed when a block takes it.
+//! A device that only discards does not guarantee zeros, so there a slot is zeroed when it is allocated.
 //!
-//! Places that were free when the file was opened are looked for when it is first changed, unless the table is too long to read as a
-//! whole, and begin as *unpunched*.
+//! Slots that were already free when the file was opened are found at session start, unless the BAT is too
+//! large to scan. They begin as *unpunched*.
 
 use std::io;
 use std::ops::Range;
@@ -30,14 +30,14 @@ const GROW: u64 = 32 * MIB;
 #[derive(Debug)]
 pub(super) struct Space {
     block_size: u64,
-    /// Length of the file as it is now.
+    /// Current length of the file.
     len: AtomicU64,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Where the next fresh block goes; not known before the first one is asked for.
+    /// Offset of the next fresh slot. Determined at the first allocation.
     next: Option<u64>,
     unpunched: Vec<u64>,
     punched: Vec<u64>,
@@ -45,7 +45,7 @@ struct State {
 }
 
 impl Space {
-    /// The allocator of a file of `len` bytes. `next` is where nothing is from on, if that is known.
+    /// Creates the allocator for a file of `len` bytes. `next` is where fresh space starts, if known.
     pub(super) fn new(block_size: u64, len: u64, next: Option<u64>) -> Self {
         let state = Mutex::new(State { next, ..State::default() });
         Self { block_size, len: AtomicU64::new(len), state }
@@ -56,15 +56,16 @@ impl Space {
         self.len.load(Ordering::Acquire)
     }
 
-    /// The smallest number of whole MiBs that has room for everything allocated.
+    /// The end of all allocated space, rounded up to a whole MiB.
     pub(super) fn last_length(&self) -> u64 {
         self.state().next.unwrap_or_else(|| self.len()).next_multiple_of(MIB)
     }
 
-    /// A place for a block that reads as zero, within the file. `start` finds where fresh space starts; it is asked once.
+    /// Allocates a slot that reads as zero, growing the file if necessary. `start` finds where fresh space
+    /// begins, if that is not yet known.
     ///
     /// # Errors
-    /// What the host, or `start`, reports; then nothing was taken.
+    /// Fails, allocating nothing, if `start` fails or the file cannot grow.
     pub(super) fn allocate(
         &self,
         file: &dyn BlockFile,
@@ -72,7 +73,7 @@ impl Space {
     ) -> io::Result<u64> {
         let mut state = self.state();
         if let Some(place) = state.clean.pop() {
-            // A block that was cut short by the end of the file needs its whole length now.
+            // The slot may extend past the end of the file, if it held a truncated last block.
             if let Err(e) = self.grow(file, place.saturating_add(self.block_size)) {
                 state.clean.push(place);
                 return Err(e);
@@ -82,7 +83,8 @@ impl Space {
         self.extend(&mut state, file, self.block_size, start)
     }
 
-    /// A place of `len` bytes, a whole number of MiBs, at the end of the file. It reads as zero, also after a crash.
+    /// Allocates `len` bytes, a multiple of 1 MiB, at the end of the file. They read as zero even after a
+    /// crash.
     ///
     /// # Errors
     /// As [`Space::allocate`].
@@ -120,7 +122,7 @@ impl Space {
     /// Makes the file at least `len` bytes long.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the file cannot grow.
     pub(super) fn ensure_len(&self, file: &dyn BlockFile, len: u64) -> io::Result<()> {
         if len <= self.len() {
             return Ok(());
@@ -137,16 +139,16 @@ impl Space {
         Ok(())
     }
 
-    /// Takes places that no durable entry refers to any more, whatever they hold.
+    /// Returns slots that no durable entry refers to. They may hold stale data.
     pub(super) fn give_back(&self, places: impl IntoIterator<Item = u64>) {
         self.state().unpunched.extend(places);
     }
 
-    /// Gives the space of up to `most` places back to the host. Returns whether there are more.
+    /// Punches holes for up to `most` freed slots. Returns whether any remain.
     pub(super) fn punch(&self, file: &dyn BlockFile, most: usize) -> bool {
         for _ in 0..most {
             let Some(place) = self.state().unpunched.pop() else { return false };
-            // A place that cannot be punched is given up: it is a leak, and no harm.
+            // A slot that cannot be punched is leaked, which is harmless.
             if file.discard(self.within(place)).is_ok() {
                 self.state().punched.push(place);
             }
@@ -154,29 +156,29 @@ impl Space {
         !self.state().unpunched.is_empty()
     }
 
-    /// Writes zeros over a place that was just allocated. If that fails, the place is taken back.
+    /// Zeroes a newly allocated slot, and frees it again if that fails.
     pub(super) fn zero(&self, file: &dyn BlockFile, place: u64) -> io::Result<()> {
         file.zero_range(self.within(place)).inspect_err(|_| self.give_back([place]))
     }
 
-    /// What a sync that starts now makes clean: hand it to [`Space::settle`] when the sync has returned.
+    /// Takes the punched slots before a sync. Pass them to [`Space::settle`] once it has completed.
     pub(super) fn settling(&self) -> Vec<u64> {
         std::mem::take(&mut self.state().punched)
     }
 
-    /// Takes places that have read as zero since before a sync that has returned. Places beyond
-    /// [`MAX_VHDX_FREE_PLACES`] are forgotten: they are leaks without space.
+    /// Marks slots as clean after the sync that followed their punch. Slots beyond [`MAX_VHDX_FREE_PLACES`]
+    /// are leaked, but occupy no host space.
     pub(super) fn settle(&self, places: Vec<u64>) {
         let mut state = self.state();
         let room = MAX_VHDX_FREE_PLACES.saturating_sub(state.clean.len());
         state.clean.extend(places.into_iter().take(room));
     }
 
-    /// Cuts off what lies past the last block, clean places at the end included. To be called when nothing is going on and
-    /// the log is empty.
+    /// Truncates the file after the last block, dropping clean slots at the end. The disk must be idle and
+    /// the log empty.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the file cannot be truncated.
     pub(super) fn cut(&self, file: &dyn BlockFile) -> io::Result<()> {
         let mut state = self.state();
         let mut end = state.next.unwrap_or_else(|| self.len());

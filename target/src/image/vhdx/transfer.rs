@@ -1,4 +1,4 @@
-//! Reading and writing payload, block by block.
+//! Reads and writes payload, block by block.
 
 use std::io::{self, IoSlice};
 use std::sync::atomic::Ordering;
@@ -10,16 +10,16 @@ use crate::image::{Access, Disk, DiskError, Extent};
 /// The part of a range that falls into one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Piece {
-    /// The block.
+    /// Block number.
     pub(super) block: u64,
-    /// Where in the block it starts.
+    /// Byte offset within the block.
     pub(super) within: u64,
-    /// Its bytes.
+    /// Length in bytes.
     pub(super) len: u64,
 }
 
 impl Vhdx {
-    /// Cuts a range of the disk at block boundaries.
+    /// Splits a range of the disk at block boundaries.
     pub(super) fn pieces(&self, offset: u64, len: u64) -> impl Iterator<Item = Piece> + use<> {
         let size = self.shape.block_size();
         let end = offset.saturating_add(len);
@@ -32,7 +32,8 @@ impl Vhdx {
         })
     }
 
-    /// Whether a range lies within the disk: the last guard against a caller's mistake reaching another block's bytes.
+    /// Whether a range lies within the disk. This keeps a caller's mistake from reaching another block's
+    /// data.
     pub(super) fn in_range(&self, offset: u64, len: u64) -> bool {
         offset.checked_add(len).is_some_and(|end| end <= self.geometry().size)
     }
@@ -74,7 +75,7 @@ fn read_payload(disk: &Vhdx, buf: &mut [u8], at: u64) -> Result<(), DiskError> {
     if !there.is_empty() {
         disk.file.read_exact_at(there, at).map_err(DiskError::Read)?;
     }
-    // Old programs let the file end within its last block.
+    // Some older programs truncate the file within its last block.
     past.fill(0);
     Ok(())
 }
@@ -95,7 +96,7 @@ fn read_partial(disk: &Vhdx, buf: &mut [u8], piece: Piece, place: u64) -> Result
     Ok(())
 }
 
-/// As [`read`], when nothing has to be waited for.
+/// Like [`read`], but returns `Ok(false)` if the read would block.
 pub(super) fn read_cached(disk: &Vhdx, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
     disk.health.readable()?;
     if !disk.in_range(offset, bytes_of(buf.len())) {
@@ -129,7 +130,7 @@ pub(super) fn read_cached(disk: &Vhdx, buf: &mut [u8], offset: u64) -> Result<bo
     Ok(true)
 }
 
-/// The extent of a range within one block that is wholly in this file, or for a read wholly in the parent.
+/// Maps a range within one block that is fully present in this file or, for a read, entirely in the parent.
 pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<Extent> {
     let piece =
         disk.pieces(offset, len).next().filter(|piece| piece.len == len && disk.in_range(offset, len))?;
@@ -140,7 +141,7 @@ pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<
         return None;
     }
     match disk.cached_mapping(piece.block)?.ok()? {
-        // The write must wait for the flush that makes its block's place survive a kill.
+        // The sidecar has failed, so writes must go through `write_at`, which flushes.
         Mapping::At(_) if writes && disk.is_unprotected() => None,
         Mapping::At(place) if (place + piece.within).saturating_add(len) <= disk.space.len() => {
             let extent = disk.pin(piece.block, disk.file.extent(place + piece.within, len)?)?;
@@ -184,14 +185,14 @@ fn write_piece(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<(), Di
     }
     let _owned = disk.own(piece.block);
     disk.health.writable()?;
-    // Another writer may have been here between the two locks.
+    // Another writer may have allocated the block between the two locks.
     if write_here(disk, piece, bufs)? {
         return Ok(());
     }
     disk.give_place(piece, |place| write_payload(disk, place + piece.within, piece.len, bufs))
 }
 
-/// Writes to a block that has space. Answers whether it has.
+/// Writes to the block if it is allocated, and returns whether it is.
 fn write_here(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<bool, DiskError> {
     match disk.mapping(piece.block)? {
         Mapping::Zero | Mapping::Parent => return Ok(false),
@@ -205,8 +206,8 @@ fn write_here(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<bool, D
 }
 
 impl Vhdx {
-    /// Gives a block without space a place, in which `fill` writes what `piece` of it shall hold; the rest is zero, or the
-    /// parent's. The caller holds the block alone.
+    /// Allocates a slot for an unallocated block, and calls `fill` with its offset to write `piece`. The rest
+    /// of the block stays zero, or comes from the parent. The caller holds the block's lock exclusively.
     pub(super) fn give_place(
         &self,
         piece: Piece,
@@ -224,7 +225,7 @@ impl Vhdx {
         let entry = if partial { Entry::partial(place) } else { Entry::present(place) };
         let given = given.and_then(|()| self.set_entry(piece.block, entry, None));
         if given.is_err() {
-            // It may hold some bytes now, so it has to be punched before another block gets it.
+            // The slot may hold data now, so it must be punched before it is reused.
             self.space.give_back([place]);
         }
         given
@@ -239,10 +240,10 @@ fn write_payload(disk: &Vhdx, at: u64, len: u64, bufs: &[IoSlice<'_>]) -> Result
     written
 }
 
-/// Goes through buffers that are consumed in parts.
+/// A cursor over a list of buffers.
 struct Cursor<'a, 'b> {
     bufs: &'a [IoSlice<'b>],
-    /// Bytes of the first buffer that are consumed.
+    /// Bytes already consumed from the first buffer.
     skip: usize,
 }
 

@@ -1,8 +1,8 @@
-//! Where the content of a file ends.
+//! Finds the end of a file's content, and its free slots.
 //!
-//! After a crash the file may be longer than what its table speaks of: blocks whose entries were lost lie there, full of
-//! payload. An open that has replayed the log cuts that off. Every other open leaves it and puts new blocks behind it: what
-//! a file grows by is zero.
+//! After a crash, the file may extend past what its BAT references, with payload of blocks whose entries were
+//! lost. An open that replays the log truncates that tail. Any other open leaves it, and allocates new blocks
+//! after it, where the grown file is zero.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -14,31 +14,31 @@ use super::mib_map::Map;
 use crate::image::BlockFile;
 use crate::limits::{MAX_VHDX_BAT_SCAN, MAX_VHDX_FILE_LEN};
 
-/// What the search for fresh space needs to know of a [`Container`].
+/// The parts of a [`Container`] needed to search for free space.
 #[derive(Clone, Debug)]
 pub(super) struct Extent {
     bat: std::ops::Range<u64>,
     shape: super::bat::Shape,
-    /// End of the last part that is no block.
+    /// End offset of the last structure that is not a block.
     parts_end: u64,
     /// Length of the file.
     len: u64,
 }
 
 impl Extent {
-    /// The extent of `container`, whose file is `len` bytes long now.
+    /// Takes the layout from `container`, whose file is now `len` bytes long.
     pub(super) fn of(container: &Container, len: u64) -> Self {
         Self { bat: container.bat(), shape: container.shape, parts_end: container.reserved.end(), len }
     }
 
-    /// The end of the last thing in `file` that something refers to. A block may end past the end of the file.
+    /// End offset of the last referenced structure or block. A block may extend past the end of the file.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the BAT cannot be read.
     pub(super) fn end_of_content(&self, file: &dyn BlockFile) -> io::Result<u64> {
         let mut end = self.parts_end;
         scan(file, self.bat.clone(), |index, entry| {
-            // What points past the end of the file is damage, and no claim.
+            // An entry that points past the end of the file is corrupt, and reserves nothing.
             if let Some(offset) = entry.claim().filter(|offset| *offset < self.len) {
                 let length = if self.shape.block_of(index).is_some() { self.shape.block_size() } else { MIB };
                 end = end.max(offset.saturating_add(length));
@@ -48,12 +48,12 @@ impl Extent {
         Ok(end)
     }
 
-    /// Places of `block_size` bytes to which nothing in `file`, of `len` bytes, refers, the first `most` of them; none when the table
-    /// is too long to read as a whole. The table in `file` is the newest there is. A sentence, when two blocks have one place: a write to one of them
-    /// would change the other.
+    /// Finds up to `most` unreferenced slots in `file`, which is `len` bytes long, or none if the BAT is too
+    /// large to scan. The on-disk BAT must be current.
     ///
     /// # Errors
-    /// What the host reports.
+    /// The outer error is a failed read. The inner one reports overlapping blocks, where a write to one would
+    /// corrupt the other.
     pub(super) fn free_places(
         &self,
         file: &dyn BlockFile,
@@ -75,7 +75,7 @@ impl Extent {
                 let length = if number.is_some() { block } else { MIB };
                 let range = offset..offset.saturating_add(length);
                 let counts = number.map_or(self.shape.is_differencing(), |n| n < self.shape.blocks());
-                // A block over another part is refused by itself.
+                // A block that overlaps a metadata structure is rejected when it is accessed.
                 if !map.take(&range) && counts && reserved.hit(&range).is_none() {
                     shared =
                         Some(format!("entry {index} of its table is at {offset}, overlapping another block"));
@@ -93,16 +93,16 @@ impl Extent {
         Ok(Ok(map.free_runs().flat_map(places).take(most).collect()))
     }
 
-    /// An offset from which on nothing is, nor may be: no block reaches there, and the file ends before.
+    /// An offset from which space is safe to allocate: past the end of the file, and of every block.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the BAT cannot be read.
     pub(super) fn fresh_space(&self, file: &dyn BlockFile) -> io::Result<u64> {
         let file_end = self.len.next_multiple_of(MIB);
         if self.bat.end - self.bat.start <= MAX_VHDX_BAT_SCAN {
             return Ok(file_end.max(self.end_of_content(file)?));
         }
-        // A block that begins before the end of the file may end up to this much after it.
+        // A block that starts within the file can extend this far past its end.
         Ok(file_end + (self.shape.block_size() - MIB))
     }
 }

@@ -1,7 +1,8 @@
-//! Zeroing and deallocating.
+//! Zeroing and deallocation.
 //!
-//! A whole block that is given up becomes "zero", never "unmapped": readers by the standard may show anything for the latter.
-//! In a differencing disk "zero" also keeps the parent's bytes from showing through. A block of a fixed disk keeps its place whatever happens.
+//! A deallocated block gets the state "zero", never "unmapped", for which the specification lets readers
+//! return any data. In a differencing disk, "zero" also hides the parent's data. Blocks of a fixed disk are
+//! never freed.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -11,8 +12,7 @@ use super::disk::{Mapping, Vhdx};
 use super::transfer::Piece;
 use crate::image::{Disk, DiskError};
 
-/// Makes the range read as zero; with `may_deallocate` blocks that lie in it as a whole are given up, and the host gets the
-/// space of the rest back.
+/// Zeroes a range. With `may_deallocate`, whole blocks are freed, and holes are punched for the rest.
 pub(super) fn write_zeroes(
     disk: &Vhdx,
     offset: u64,
@@ -35,14 +35,14 @@ pub(super) fn write_zeroes(
 }
 
 impl Vhdx {
-    /// Whether `piece` is a whole block, or the whole of the last one.
+    /// Whether `piece` covers its whole block. The last block may be short.
     pub(super) fn is_whole(&self, piece: Piece) -> bool {
         let start = piece.block * self.shape.block_size();
         let end = (start + self.shape.block_size()).min(self.geometry().size);
         piece.within == 0 && start + piece.len == end
     }
 
-    /// Lets a whole block read as zero without space.
+    /// Deallocates a whole block, which then reads as zero.
     fn give_up(&self, piece: Piece) -> Result<(), DiskError> {
         if self.is_zero_already(piece)? {
             return Ok(());
@@ -54,7 +54,7 @@ impl Vhdx {
         match self.mapping(piece.block)? {
             Mapping::Zero => Ok(()),
             Mapping::Parent => self.set_entry(piece.block, Entry::ZERO, None),
-            // I/O through an extent may be in flight: it keeps its place, without space in the host's file.
+            // I/O through an extent may be in flight, so keep the slot and only punch a hole.
             Mapping::At(_) | Mapping::Partial(_) if self.is_pinned(piece.block) => {
                 self.zero_here(piece, true).map(|_| ())
             }
@@ -93,11 +93,11 @@ impl Vhdx {
         if self.is_whole(piece) {
             return self.set_entry(piece.block, Entry::ZERO, None);
         }
-        // A new place holds zeros already: only the bits have to say so.
+        // A new slot is already zero, so only the bitmap bits need to be set.
         self.give_place(piece, |_| Ok(()))
     }
 
-    /// Zeroes part of a block, unless that is the parent's and so cannot be zeroed here.
+    /// Zeroes `piece` in place. Returns `false` if the block is in the parent, and must be allocated first.
     fn zero_here(&self, piece: Piece, may_deallocate: bool) -> Result<bool, DiskError> {
         let (place, partial) = match self.mapping(piece.block)? {
             Mapping::Zero => return Ok(true),
@@ -105,7 +105,7 @@ impl Vhdx {
             Mapping::At(place) => (place, false),
             Mapping::Partial(place) => (place, true),
         };
-        // What lies past the end of the file reads as zero already.
+        // The part past the end of the file already reads as zero.
         let start = place + piece.within;
         let end = (start + piece.len).min(self.space.len());
         if start < end {

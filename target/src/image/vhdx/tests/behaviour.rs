@@ -1,4 +1,4 @@
-//! What a user of the disk sees, and what is in the file.
+//! Tests of the disk's visible behaviour and the resulting file.
 
 use std::io::IoSlice;
 
@@ -16,7 +16,7 @@ fn a_new_disk_reads_as_zero_and_what_is_written_reads_back_after_a_reopen() {
         assert_eq!((disk.geometry().logical_block, disk.geometry().physical_block), (sector, 4096));
         assert!(read(&*disk, block - 4096, 8192).iter().all(|b| *b == 0));
         let payload: Vec<u8> = (0..12_288_u32).map(|n| (n / 7 + 1).to_le_bytes()[0]).collect();
-        // Over a block boundary, cut into uneven buffers.
+        // Write across a block boundary, from uneven buffers.
         let (a, b) = payload.split_at(5000);
         disk.write_at(&[IoSlice::new(a), IoSlice::new(&[]), IoSlice::new(b)], block - 4096).unwrap();
         write(&*disk, 3 * block + 4096, &payload[..4096]);
@@ -90,7 +90,7 @@ fn zeroing_whole_blocks_frees_their_space_and_parts_give_theirs_to_the_host() {
         );
     }
     disk.flush().unwrap();
-    // Half of the first, all of the second, all of the short last one.
+    // Half of block 0, all of block 1, and all of the short last block.
     disk.write_zeroes(MIB / 2, MIB + MIB / 2, true).unwrap();
     disk.write_zeroes(4 * MIB, 4096, true).unwrap();
     assert_eq!(read(&*disk, 0, 1), [1]);
@@ -103,7 +103,7 @@ fn zeroing_whole_blocks_frees_their_space_and_parts_give_theirs_to_the_host() {
     disk.flush().unwrap();
     assert!(file.allocated() < taken, "the space went back to the host");
     disk.close().unwrap();
-    // The place of the last block was at the end of the file, that of the second in its midst.
+    // The last block's slot was truncated. Block 1 leaves a gap in the middle of the file.
     assert_eq!(complaints(&file), ["1 MiB of the file are unreferenced"]);
     let entry = |index: u64| bytes_at(&*file, 3 * MIB + index * 8, 8);
     assert_eq!(entry(1), 2_u64.to_le_bytes(), "zero, with an offset of zero");
@@ -149,7 +149,7 @@ fn space_given_up_is_used_again_after_two_flushes_and_reads_as_zero() {
     write(&*disk, 0, &vec![7; 1 << 20]);
     disk.flush().unwrap();
     disk.write_zeroes(0, MIB, true).unwrap();
-    // Freed but not flushed: the place must not be used.
+    // Freed but not flushed, so the slot must not be reused.
     write(&*disk, MIB, &[8; 512]);
     assert_eq!(bytes_at(&*file, 4 * MIB, 1), [7]);
     disk.flush().unwrap();
@@ -223,7 +223,7 @@ fn a_last_block_that_the_file_cuts_short_reads_as_zero_there_and_can_be_written(
     let content = read(&*disk, 4 * MIB, 4 << 20);
     assert!(content.iter().enumerate().all(|(at, b)| *b == if at < (1 << 20) + 512 { 7 } else { 0 }));
     disk.write_zeroes(5 * MIB, 1024, false).unwrap();
-    // A new block must not fall into the part that the file does not have yet.
+    // A new block must not overlap the truncated part of the last one.
     write(&*disk, 0, &[8; 512]);
     write(&*disk, 7 * MIB, &[9; 512]);
     assert_eq!(read(&*disk, 0, 1024), [[8; 512], [0; 512]].concat());
@@ -295,7 +295,7 @@ fn places_that_nothing_uses_are_found_at_the_first_change_and_used_again() {
         write(&*disk, block * MIB, &[7; 4096]);
     }
     disk.close().unwrap();
-    // Blocks 2 to 5 are forgotten, as a program that loses space does.
+    // Leak blocks 2 to 5 by clearing their entries.
     let bat = 3 * MIB;
     for block in 2..6 {
         file.write_all_at(&[0; 8], bat + block * 8).unwrap();

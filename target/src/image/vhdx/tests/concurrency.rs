@@ -1,4 +1,4 @@
-//! Several threads on the same blocks.
+//! Concurrent access to the same blocks.
 
 use std::sync::Barrier;
 use std::sync::atomic::AtomicBool;
@@ -7,7 +7,7 @@ use std::thread;
 use super::gate_file::{GateFile, Kind, let_it_try};
 use super::*;
 
-/// Bytes that tell whose they are.
+/// A 4 KiB pattern that identifies its block and round.
 fn stamp(block: u64, round: u64) -> Vec<u8> {
     [(block + 1).to_le_bytes(), round.to_le_bytes()].concat().repeat(256)
 }
@@ -98,7 +98,7 @@ fn flushes_of_many_threads_share_syncs_and_each_covers_its_own_writes() {
                     let block = n * 64 + round;
                     write(&**disk, block * MIB, &stamp(block, round));
                     disk.flush().unwrap();
-                    // What the log and the file hold now is enough to see the write.
+                    // A kill at this point must not lose the write.
                     let crashed = open(&killed(file));
                     assert_eq!(read(&*crashed, block * MIB, 4096), stamp(block, round));
                 }
@@ -143,7 +143,7 @@ fn a_close_waits_for_what_is_going_on_and_refuses_what_comes_later() {
     }
 }
 
-/// The place of the first block of a new file with 1 MiB blocks.
+/// Offset of the first block of a new file with 1 MiB blocks.
 const FIRST: u64 = 4 * MIB;
 
 #[test]
@@ -151,7 +151,7 @@ fn two_writers_that_both_saw_a_block_without_a_place_use_the_same_one() {
     let file = created(&options(64 * MIB, MIB));
     let gate = GateFile::new(&file);
     let disk = gate.open();
-    // Both wait for the page of the table, and both find no place in it.
+    // Both writers wait for the BAT page, and both find the block unallocated.
     gate.hold(Kind::Read, 3 * MIB..4 * MIB);
     thread::scope(|scope| {
         for n in 0..2 {
@@ -189,7 +189,7 @@ fn a_place_does_not_change_hands_while_it_is_read_or_written() {
                 disk.flush().unwrap();
                 write(&*disk, MIB, &stamp(1, 1));
                 disk.flush().unwrap();
-                // Were it too early, this would get the place of block 0.
+                // If block 0 were freed too early, this write would get its slot.
                 write(&*disk, 2 * MIB, &stamp(2, 1));
             });
             let_it_try();

@@ -1,4 +1,4 @@
-//! Full file systems, failing writes and syncs, and how many syncs there are.
+//! Full file systems, failed writes and syncs, and sync counts.
 
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
@@ -67,7 +67,7 @@ fn a_file_that_cannot_grow_fails_the_write_and_leaves_the_disk_usable() {
     let (file, probe, disk) = probe(64);
     try_write(&*disk, 0).unwrap();
     probe.set(Some(Fault::SetLen(ErrorKind::StorageFull)));
-    // The space that the file has grown by already is still there.
+    // Writes succeed until the space that the file has already grown by is used up.
     let full = (1..64).find(|block| try_write(&*disk, *block).is_err()).unwrap();
     assert!(matches!(try_write(&*disk, full), Err(DiskError::NoSpace)));
     assert_eq!(read(&*disk, full * MIB, 512), [0; 512]);
@@ -106,7 +106,7 @@ fn a_log_or_a_table_without_room_fails_flushes_until_there_is_room_again() {
         probe.set(Some(Fault::Write(from, to, ErrorKind::StorageFull)));
         for block in 1..20 {
             try_write(&*disk, block).unwrap();
-            // The log has room for what the table has not.
+            // Pages that cannot be written in place stay in the log.
             assert_eq!(disk.flush().is_err(), flush_fails);
         }
         probe.set(None);
@@ -131,7 +131,7 @@ fn a_failed_write_of_metadata_or_a_failed_sync_ends_writing_and_not_reading() {
         try_write(&*disk, 1).unwrap();
         probe.set(Some(fault));
         let flushed = disk.flush();
-        // Once the log has it, pages that cannot be put in place do not fail the flush.
+        // Once the pages are logged, a failure to write them in place does not fail the flush.
         assert_eq!(flushed.is_ok(), matches!(fault, Fault::Write(BAT, ..)), "{fault:?}");
         probe.set(None);
         assert!(matches!(try_write(&*disk, 0), Err(DiskError::Poisoned)));
@@ -139,7 +139,7 @@ fn a_failed_write_of_metadata_or_a_failed_sync_ends_writing_and_not_reading() {
         assert!(matches!(disk.write_zeroes(0, MIB, true), Err(DiskError::Poisoned)));
         assert_eq!(read(&*disk, 0, 1), [1]);
         assert!(disk.close().is_err());
-        // What was flushed is there at the next start.
+        // Flushed data survives a reopen.
         let disk = open(&file);
         assert_eq!(read(&*disk, 0, 1), [1]);
         if flushed.is_ok() {
@@ -179,7 +179,7 @@ fn an_entry_past_the_end_of_the_file_never_shows_the_bytes_of_a_block_that_comes
         assert!(matches!(disk.read_at(&mut [0; 512], block * MIB), Err(DiskError::Corrupt(_))));
         for n in 0..5 {
             let written = try_write(&*disk, n);
-            // In its own page nothing can be given a place: where the others are cannot be trusted.
+            // Blocks in the same BAT page cannot be allocated, because the page is corrupt.
             assert_eq!(matches!(written, Err(DiskError::Corrupt(_))), same_page, "{written:?}");
         }
         if !same_page {
@@ -207,7 +207,7 @@ fn blocks_over_other_parts_of_the_file_are_neither_read_nor_written() {
         assert!(matches!(try_write(&*disk, 0), Err(DiskError::Corrupt(_))));
         assert!(matches!(disk.write_zeroes(0, 512, false), Err(DiskError::Corrupt(_))));
         disk.close().unwrap();
-        // The headers tell of a session; what the entry points at is as it was.
+        // Only the headers and the log have changed, not the range that the entry points at.
         assert_eq!(bytes_at(&*file, 2 * MIB, 2 << 20), before[2 << 20..]);
         assert!(complaints(&file).iter().any(|c| c.contains("block 0 is at")), "{place}");
     }

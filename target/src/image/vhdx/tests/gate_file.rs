@@ -1,4 +1,4 @@
-//! A file in memory that holds up a read or a write until it is told to go on.
+//! An in-memory file that blocks selected reads or writes until they are released.
 
 use std::sync::Condvar;
 use std::time::Duration;
@@ -39,12 +39,12 @@ impl GateFile {
         .unwrap()
     }
 
-    /// From now on what touches `range` waits.
+    /// Blocks operations of this `kind` that overlap `range`.
     pub(super) fn hold(&self, kind: Kind, range: Range<u64>) {
         self.state.lock().unwrap().held = Some((kind, range));
     }
 
-    /// Returns when something waits.
+    /// Waits until an operation is blocked.
     pub(super) fn until_held(&self) {
         let state = self.state.lock().unwrap();
         drop(self.changed.wait_while(state, |state| state.waiting == 0).unwrap());
@@ -71,8 +71,8 @@ impl GateFile {
     }
 }
 
-/// Gives another thread time to do what it must not be able to do. When it is too slow to try, a mistake is missed; a right
-/// program never fails by it.
+/// Gives another thread time to attempt something that must block. If it is too slow, the test may miss a
+/// bug, but never fails correct code.
 pub(super) fn let_it_try() {
     std::thread::sleep(Duration::from_millis(40));
 }

@@ -1,4 +1,4 @@
-//! The largest disks: opened at once, in little memory.
+//! The largest disks must open quickly and in bounded memory.
 
 use super::super::bat::Entry;
 use super::super::disk::Vhdx;
@@ -36,14 +36,15 @@ fn a_disk_of_64_tib_is_created_opened_and_written_at_its_far_end() {
     }
 }
 
-/// Counted, not timed: a clean file is opened without its table, and one that was not closed reads that once, however full it is.
+/// Counts bytes read, not time. A clean open does not read the BAT, and an open after a crash reads it once,
+/// however full it is.
 #[test]
 fn opening_a_disk_of_64_tib_reads_its_table_once_at_most() {
     let file = created(&options(SIZE, 32 * MIB));
     let disk = opened(&file);
     let (table, entries) = (disk.bat.page_offset(0).unwrap(), disk.shape.entries());
     drop(disk);
-    // Every block is known to be zero: an entry for each, and nothing else.
+    // Fill the BAT with "zero" entries, so that it has no holes.
     for at in (0..entries * 8).step_by(1 << 16) {
         let len = (entries * 8 - at).min(1 << 16) / 8;
         let zero = Entry::ZERO.0.to_le_bytes().repeat(usize::try_from(len).unwrap());
@@ -65,7 +66,7 @@ fn opening_a_disk_of_64_tib_reads_its_table_once_at_most() {
 
 #[test]
 fn memory_stays_bounded_when_every_page_of_a_large_table_is_changed() {
-    // 64 TiB of 1 MiB blocks: 131072 pages of 512 entries. One block in each of 10000 of them.
+    // 64 TiB of 1 MiB blocks needs 131072 pages of 512 entries. Write one block in each of 10000 pages.
     const STEP: u64 = 512 * MIB;
     let pages = 10_000;
     assert!(pages > 2 * MAX_VHDX_BAT_PAGES as u64);

@@ -1,11 +1,11 @@
-//! What a killed process had of the tables in its memory, taken up by the next one, which may be killed in its turn.
+//! Recovery of unflushed table changes after a process kill, including a kill during recovery.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::image::{ChildOptions, FileKey, ParentFile, ParentFiles, ParentRecord, ParentSource};
 
-/// A file with room for a second one beside it, whose process is killed after so many changes to either.
+/// An image with a sidecar, in a simulated process that dies after a number of changes to either.
 #[derive(Clone, Debug)]
 struct Mortal {
     file: Arc<MemoryFile>,
@@ -20,7 +20,7 @@ impl Mortal {
         Arc::new(Self { file, beside, changes_left, sidecar_fails: Arc::default() })
     }
 
-    /// What the kernel has of both files, for a process that makes so many changes.
+    /// Simulates a restart: copies both files for a new process that dies after `changes` changes.
     fn left_to(&self, changes: u64) -> Arc<Self> {
         let beside = self.beside.lock().unwrap().as_deref().map(killed);
         Self::new(killed(&self.file), beside, changes)
@@ -90,7 +90,7 @@ impl BlockFile for Mortal {
     }
 }
 
-/// The one parent that there is.
+/// A parent source with a single file.
 #[derive(Clone, Debug)]
 struct Parent(Arc<MemoryFile>);
 
@@ -105,7 +105,7 @@ impl ParentSource for Parent {
     }
 }
 
-/// A child of a disk of that size which is full of nothing.
+/// Creates a child of an empty disk of `size` bytes.
 fn child(size: u64) -> (Arc<MemoryFile>, Lineage) {
     let parent = created(&options(size, MIB));
     let id = super::super::identity(&(Arc::clone(&parent) as Arc<dyn BlockFile>)).unwrap();
@@ -128,7 +128,7 @@ fn child(size: u64) -> (Arc<MemoryFile>, Lineage) {
 
 #[test]
 fn a_kill_while_the_next_process_takes_up_what_was_left_loses_nothing() {
-    // Blocks that lie so far apart are in pages of their own, and these are more than one entry of the log carries.
+    // Each block is in its own BAT page, and there are more pages than fit in one log entry.
     let (apart, count) = (512 * MIB, 80);
     for (file, lineage) in [(created(&options(count * apart, MIB)), Lineage::none()), child(count * apart)] {
         let first = Mortal::new(file, None, u64::MAX);
@@ -163,7 +163,7 @@ fn a_kill_while_the_next_process_takes_up_what_was_left_loses_nothing() {
                 break;
             }
             kills += 1;
-            // Long rows of writes are all alike.
+            // Sample the long series of similar writes.
             changes += if changes < 20 { 1 } else { 11 };
         }
         println!("{kills} kills");

@@ -1,11 +1,11 @@
-//! Replay of logs that this program did not write.
+//! Replay of logs that were not written by the code under test.
 
 use super::raw_log::{BLOCK, Change, LOG, RING_LEN, RawEntry, base, dirty, entry, lay, name_log, sum};
 use super::*;
 use crate::image::OpenErrorKind;
 
-/// The first byte of each page of block 0, as a read-only and as a writable open see it; which must be the same. The first must
-/// leave the file alone, the second must leave it clean.
+/// Returns the first byte of each page of block 0 after replay. Checks that read-only and writable opens
+/// agree, that the first leaves the file unchanged, and that the second leaves it clean.
 fn replayed(file: &Arc<MemoryFile>) -> Vec<u8> {
     let first_bytes =
         |disk: &dyn Disk| -> Vec<u8> { read(disk, 0, 1 << 20).chunks(4096).map(|page| page[0]).collect() };
@@ -76,7 +76,7 @@ fn entries_of_other_logs_and_older_runs_are_left_alone() {
         (0, other(5, 0).bytes()),
         (8192, entry(6, 8192, &[1], 60).bytes()),
         (16_384, other(7, 2).bytes()),
-        // A run of the same log that was left behind, and one that follows nothing.
+        // A stale run of the same log, and an isolated entry.
         (40_960, entry(3, 40_960, &[3], 99).bytes()),
         (49_152, entry(5, 49_152, &[4], 99).bytes()),
     ];
@@ -167,7 +167,7 @@ fn a_named_log_without_a_valid_sequence_is_refused() {
     lay(&file, &[(0, entry(1, 0, &[1], 99).bytes())]);
     name_log(&file, Uuid::from_u128(1234));
     assert!(refusal(&file).contains("no valid sequence"));
-    // A tail that is the start of nothing.
+    // A tail that points at no entry.
     assert!(refusal(&dirty(&[(0, entry(1, 4096, &[1], 9).bytes())])).contains("no valid sequence"));
     assert!(refusal(&dirty(&[(0, entry(0, 0, &[1], 9).bytes())])).contains("no valid sequence"));
 }
@@ -232,7 +232,7 @@ fn an_entry_whose_parts_are_of_another_is_refused() {
 
 #[test]
 fn a_replay_brings_back_blocks_whose_growth_of_the_file_was_lost() {
-    // The page of the table says that block 1 is at 5 MiB; the file ends there.
+    // The logged BAT page puts block 1 at 5 MiB, where the file ends.
     let mut table = bytes_at(&*base(), 3 * MIB, 4096);
     table[8..16].copy_from_slice(&((5 * MIB) | 6).to_le_bytes());
     let grown =
@@ -257,7 +257,7 @@ fn a_replay_cuts_off_what_no_entry_speaks_of() {
     file.write_all_at(&[7; 4096], 9 * MIB).unwrap();
     let disk = open(&file);
     assert_eq!(file.len().unwrap(), 5 * MIB);
-    // What grows there again is zero.
+    // The truncated range reads as zero when the file grows again.
     write(&*disk, 5 * MIB, &[8; 512]);
     assert!(read(&*disk, 5 * MIB + 512, 8192).iter().all(|b| *b == 0));
     disk.close().unwrap();
@@ -303,7 +303,7 @@ fn a_log_version_counts_only_when_there_is_something_to_replay() {
     let disk = open(&file);
     write(&*disk, 0, &[3; 512]);
     disk.flush().unwrap();
-    // The session's own log is of the known version.
+    // The new session writes log version 0.
     assert_eq!(read(&*open(&killed(&file)), 0, 512), [3; 512]);
 }
 
@@ -327,7 +327,7 @@ fn a_repair_replays_the_log() {
     assert!(report.is_sound() && report.repaired == 1, "{report:?}");
     assert_eq!(check(&file).findings.len(), 0);
     assert_eq!(replayed(&file), pages(&[(1, 9)]));
-    // A clean file has only its unused end to lose.
+    // In a clean file, a repair only truncates the unused tail.
     file.set_len(12 * MIB).unwrap();
     let report = super::super::check(&file_dyn, true, &env()).unwrap();
     assert!(report.is_sound() && report.repaired == 1 && report.leaks == 0, "{report:?}");
@@ -362,7 +362,7 @@ fn a_block_device_which_cannot_be_cut_off_is_replayed_too() {
     probe.set(Some(Fault::SetLen(io::ErrorKind::Unsupported)));
     let disk = probe.open();
     assert_eq!(read(&*disk, 4096, 1), [9]);
-    // What lay there is not seen.
+    // The stale data in the tail is not exposed.
     write(&*disk, 3 * MIB + 8192, &[5; 512]);
     assert_eq!(read(&*disk, 3 * MIB, 8192 + 512), [vec![0; 8192], vec![5; 512]].concat());
     disk.close().unwrap();

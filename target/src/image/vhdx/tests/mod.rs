@@ -1,4 +1,4 @@
-//! Tests of the format as a whole, over files in memory.
+//! End-to-end tests of the format, on in-memory files.
 
 mod behaviour;
 mod concurrency;
@@ -22,7 +22,7 @@ use crate::image::{
     Severity,
 };
 
-/// Identifiers that no other environment of this run gives, and a clock that stands still.
+/// Provides GUIDs that are unique within the test run, and a fixed clock.
 #[derive(Debug, Default)]
 struct TestEnvironment;
 
@@ -69,7 +69,7 @@ fn check(file: &Arc<MemoryFile>) -> CheckReport {
     super::check(&(Arc::clone(file) as Arc<dyn BlockFile>), false, &env()).unwrap()
 }
 
-/// The check's findings of errors and leaks.
+/// The errors and leaks that a check reports.
 fn complaints(file: &Arc<MemoryFile>) -> Vec<String> {
     let bad = |severity| severity != Severity::Note;
     check(file).findings.into_iter().filter(|f| bad(f.severity)).map(|f| f.message).collect()
@@ -91,25 +91,25 @@ fn bytes_at(file: &dyn BlockFile, offset: u64, len: usize) -> Vec<u8> {
     buf
 }
 
-/// A copy of the file as it is: what is left when the process ends here and the host goes on.
+/// Copies the file, as a process kill at this point would leave it.
 fn killed(file: &MemoryFile) -> Arc<MemoryFile> {
     Arc::new(file.clone())
 }
 
-/// What a [`ProbeFile`] does instead of the host.
+/// A failure that a [`ProbeFile`] injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     /// Writes that touch the range fail.
     Write(u64, u64, io::ErrorKind),
-    /// The file does not grow.
+    /// Changing the length fails.
     SetLen(io::ErrorKind),
-    /// From there on no space can be reserved, neither as it is nor zeroed.
+    /// Reserving or zeroing space at or after this offset fails.
     Reserve(u64, io::ErrorKind),
     /// Syncs fail.
     Sync,
 }
 
-/// A file in memory that counts syncs and bytes that are read, and fails when told to.
+/// An in-memory file that counts syncs and bytes read, and injects faults.
 #[derive(Debug)]
 struct ProbeFile {
     inner: Arc<MemoryFile>,

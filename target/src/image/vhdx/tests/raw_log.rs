@@ -1,14 +1,15 @@
-//! Log entries laid out byte by byte from MS-VHDX 2.3.1, without the codec under test, and files that have to replay them.
+//! Builds log entries byte by byte from MS-VHDX 2.3.1, independently of the codec under test, and files that
+//! need them replayed.
 
 use super::super::header::Headers;
 use super::*;
 
-/// Where the log of a created file is, and its length.
+/// Offset and length of the log in a new file.
 pub(super) const RING: u64 = MIB;
 pub(super) const RING_LEN: u64 = MIB;
-/// Where block 0 of [`base`] is: what the entries of the tests change.
+/// Offset of block 0 in [`base`], which the tests' log entries modify.
 pub(super) const BLOCK: u64 = 4 * MIB;
-/// The log that [`dirty`] files name.
+/// The log GUID in [`dirty`] files.
 pub(super) const LOG: Uuid = Uuid::from_u128(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);
 
 #[derive(Clone, Debug)]
@@ -87,19 +88,20 @@ pub(super) fn sum(bytes: &mut [u8]) {
     bytes[4..8].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// A closed file of 8 MiB with 1 MiB blocks, of which only block 0 has a place: full of ones, at [`BLOCK`], the end of the file.
+/// A closed 8 MiB image with 1 MiB blocks. Only block 0 is allocated: filled with ones, at [`BLOCK`], and
+/// last in the file.
 pub(super) fn base() -> Arc<MemoryFile> {
     let file = created(&options(8 * MIB, MIB));
     let disk = open(&file);
     write(&*disk, 0, &vec![1; 1 << 20]);
     disk.close().unwrap();
     assert_eq!(file.len().unwrap(), 5 * MIB);
-    // The session's own log would be in the way.
+    // Clear the entries that this session logged.
     file.punch_hole(RING..RING + RING_LEN).unwrap();
     file
 }
 
-/// Writes entries into the ring, each at its position, round the end.
+/// Writes each entry at its position in the ring, wrapping at the end.
 pub(super) fn lay(file: &MemoryFile, entries: &[(u64, Vec<u8>)]) {
     for (pos, bytes) in entries {
         let to_end = usize::try_from(RING_LEN - pos).unwrap().min(bytes.len());
@@ -116,7 +118,7 @@ pub(super) fn dirty(entries: &[(u64, Vec<u8>)]) -> Arc<MemoryFile> {
     file
 }
 
-/// Makes the headers name `log`.
+/// Sets the log GUID in the headers.
 pub(super) fn name_log(file: &MemoryFile, log: Uuid) {
     let mut headers = Headers::read(file).unwrap().unwrap();
     headers.update(file, |header| header.log = log).unwrap();
