@@ -1,11 +1,12 @@
-//! Who changed which reservations, and when: one JSON object on one line for each change, in the LUN's state folder.
+//! The audit log of reservation changes: one JSON line per change, in the LUN's state directory.
 //!
 //! ```text
 //! {"time":"2026-11-20T22:31:43.120Z","action":"PREEMPT AND ABORT","initiator":"iqn.2026-11.org:b","isid":"0x80...",...}
 //! ```
 //!
-//! A file that has grown to its bound is renamed to `reservations.1.jsonl`, in place of the one before. The trail is not needed to
-//! serve: what cannot be written down is told in the log, and the change stands.
+//! A file that reaches its size limit is renamed to `reservations.1.jsonl`, replacing the previous one. The
+//! audit log is best effort: if it cannot be written, the failure is logged and the reservation change still
+//! takes effect.
 
 use std::fs::OpenOptions;
 use std::io::{self, BufRead, Read, Write};
@@ -24,7 +25,7 @@ use crate::limits::AUDIT_FILE_LEN_MAX;
 #[derive(Debug)]
 pub struct AuditTrail {
     path: PathBuf,
-    /// Length at which a new file begins, in bytes.
+    /// File length in bytes at which the log is rotated.
     limit: u64,
     writing: Mutex<()>,
 }
@@ -67,10 +68,10 @@ impl AuditTrail {
         Self { path, limit, writing: Mutex::new(()) }
     }
 
-    /// Adds a line.
+    /// Appends one event, rotating the file if necessary.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the file cannot be rotated or written.
     pub fn append(
         &self,
         now: SystemTime,
@@ -86,7 +87,7 @@ impl AuditTrail {
         }
         let append = |mut file: std::fs::File| {
             let end = file.metadata()?.len();
-            // Half a line, as a full disk leaves it, would spoil the next one.
+            // Remove a partial line, as left by a full disk, so that it does not corrupt the next one.
             file.write_all(&line).inspect_err(|_| drop(file.set_len(end)))
         };
         with_file(|| OpenOptions::new().append(true).create(true).open(&self.path), append)
@@ -94,10 +95,10 @@ impl AuditTrail {
 }
 
 impl AuditTrail {
-    /// The last entries, at most so many, the oldest first. Lines that are no JSON are left out.
+    /// Returns up to `limit` of the latest entries, oldest first. Lines that are not valid JSON are skipped.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if a file exists but cannot be read.
     pub fn last(&self, limit: usize) -> io::Result<Vec<serde_json::Value>> {
         let mut lines = std::collections::VecDeque::new();
         let _one_at_a_time = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -107,7 +108,7 @@ impl AuditTrail {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
-            // A trail is bounded; who put more into it gets what its bound lets through.
+            // Read no more than the size limit, even if something else made the file longer.
             for line in io::BufReader::new(file.take(self.limit)).split(b'\n') {
                 lines.push_back(line?);
                 if lines.len() > limit {

@@ -1,4 +1,4 @@
-//! What a LUN stores for claims: its metadata area and its content identifier.
+//! A LUN's persistent state for claims: its metadata area and its content identifier.
 
 use std::fmt::Debug;
 use std::fs::Metadata;
@@ -22,24 +22,26 @@ pub(super) const CONTENT: &str = "content.json";
 
 /// Stores the state of one logical unit that whole-disk claims need.
 pub trait ClaimStore: Debug + Send + Sync {
-    /// Opens the metadata area: 1 MiB that is zero at first. A write must be atomic, even across a crash. The server only reads it and uses
-    /// COMPARE AND WRITE with FUA. For a [`Backend`](crate::backend::Backend), use [`into_disk`](crate::backend::into_disk).
+    /// Opens the metadata area: 1 MiB, initially zero. Writes must be atomic, even across a crash. The server
+    /// accesses it only with reads and with COMPARE AND WRITE with FUA. For a
+    /// [`Backend`](crate::backend::Backend), use [`into_disk`](crate::backend::into_disk).
     fn open_area(&self) -> Arc<dyn Disk>;
 
-    /// The content identifier; zero if none was stored. Blocks.
+    /// Returns the content identifier, or zero if none was stored. Blocks.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Fails if the stored identifier is unreadable or damaged.
     fn content_id(&self) -> Result<u64, StoreError>;
 
     /// Replaces the content identifier durably. Blocks.
     ///
     /// # Errors
-    /// [`StoreError`]; the old or the new one is stored then.
+    /// Fails if it cannot be written. Either the old or the new value is then stored.
     fn set_content_id(&self, id: u64) -> Result<(), StoreError>;
 }
 
-/// Draws a content identifier and stores it. It is random, so that none recurs when state is restored from a backup.
+/// Generates and stores a new content identifier. It is random, so that it cannot recur after the state is
+/// restored from a backup.
 pub(crate) fn renew_content_id(store: Option<&dyn ClaimStore>) -> Result<u64, StoreError> {
     let id = getrandom::u64().map_err(|error| StoreError::Host {
         action: "draw an identifier for",
@@ -49,7 +51,7 @@ pub(crate) fn renew_content_id(store: Option<&dyn ClaimStore>) -> Result<u64, St
     store.map_or(Ok(()), |store| store.set_content_id(id)).map(|()| id)
 }
 
-/// State that ends with the process.
+/// Claim state in memory only.
 #[derive(Debug, Default)]
 pub(super) struct MemoryClaims {
     area: Arc<MetadataArea>,
@@ -91,7 +93,7 @@ impl FileClaims {
         record::save(&HostFiles, &self.folder.join(CONTENT), content)
     }
 
-    /// Changes the content identifier unless it belongs to `image`, which is about to be served.
+    /// Renews the content identifier unless it belongs to `image`, which is about to be served.
     pub(super) fn start(&self, image: ImageId) {
         match self.content() {
             Ok(Some(content)) if content.image == Some(image) => return,
@@ -103,12 +105,13 @@ impl FileClaims {
             renew_content_id(None).and_then(|id| self.save(&Content { id, image: Some(image) }))
         {
             tracing::warn!(%error, "cannot store the content identifier");
-            // On a full file system this still changes it, to zero.
+            // Removal works on a full file system, and changes the identifier to zero.
             drop(HostFiles.remove(&self.folder.join(CONTENT)));
         }
     }
 
-    /// Keeps the content identifier for another file. With `None`, or after a failure, the next start changes it.
+    /// Binds the current content identifier to another file. With `None`, or after a failure, the next start
+    /// renews it.
     pub(super) fn bind(&self, image: Option<ImageId>) {
         let bound = self.content().and_then(|content| match content {
             Some(content) if content.image != image => self.save(&Content { image, ..content }),
@@ -138,16 +141,18 @@ impl ClaimStore for FileClaims {
 #[serde(deny_unknown_fields)]
 struct Content {
     id: u64,
-    /// The file that has this content.
+    /// The image file that the identifier belongs to.
     image: Option<ImageId>,
 }
 
-/// Tells an image file from one that took its name. Device nodes are all alike: they are recreated at each boot.
+/// Distinguishes an image file from a later one with the same name. All device nodes get the default value,
+/// because they are recreated at each boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ImageId {
     pub(super) inode: u64,
-    /// Nanoseconds since 1970, if the file system knows. Inode numbers are reused.
+    /// Creation time in nanoseconds since 1970, if the file system records it. Needed because inode numbers
+    /// are reused.
     pub(super) born: Option<u64>,
 }
 

@@ -1,22 +1,22 @@
-//! What can be wrong with durable state, said so that the reader knows which file and what to do.
+//! Errors of persistent state. Each message names the file and says what to do.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why state could not be loaded or kept.
+/// Why state could not be loaded or saved.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The host refused.
+    /// A file operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Host {
-        /// What was tried, as a verb.
+        /// The operation, as a verb.
         action: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// What the host said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The file's bytes are not what was written.
+    /// The file is corrupt.
     #[error(
         "state file {} is damaged: {reason}. Restore it from a backup. Only if there is none, delete it to create a \
          new one; its content is then lost, and initiators may see a different disk or target",
@@ -25,7 +25,7 @@ pub enum StoreError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What does not fit.
+        /// What is wrong with it.
         reason: String,
     },
     /// The file was written by a newer program.
@@ -38,7 +38,7 @@ pub enum StoreError {
         /// The newest version that this program knows.
         known: u32,
     },
-    /// Another process has the folder open.
+    /// Another process holds the state directory's lock.
     #[error("image {} is being served by another process (it holds {})", image.display(), lock.display())]
     InUse {
         /// The image.
@@ -46,7 +46,7 @@ pub enum StoreError {
         /// The lock file.
         lock: PathBuf,
     },
-    /// The identity came here by copying an image together with its state folder.
+    /// The image was copied together with its state directory, so two images have the same identity.
     #[error(
         "state directory {} was copied: it holds the identity of {}, which still exists, and two LUNs must not share \
          an identity. Rename the directory {} to {} to give {} its own identity. Only if that is the disk that was \
@@ -54,16 +54,17 @@ pub enum StoreError {
         folder.display(), original.display(), folder.display(), aside.display(), image.display(), original.display(), original.display()
     )]
     Copied {
-        /// The folder that holds the copied identity.
+        /// The directory that holds the copied identity.
         folder: PathBuf,
-        /// What that can be called, where the other image finds it if it needs it.
+        /// A suggested new name for that directory, under which the original image can still find it.
         aside: PathBuf,
         /// The image that the identity belongs to.
         original: PathBuf,
         /// The image that was to be served.
         image: PathBuf,
     },
-    /// Another file was at the image's path, or beside the state folder before that was moved, and may need its state.
+    /// The state belongs to another file that may still need it. That file was at the image's path, or at the
+    /// same relative path before the state directory was moved.
     #[error(
         "{} is not the file whose identity and reservations are in {}, and {}.lunkeep does not link it to them. If the \
          original file was moved, or this is a new disk, rename {} to {}, where the original will find it. If this is \
@@ -73,12 +74,12 @@ pub enum StoreError {
     Replaced {
         /// The image.
         image: PathBuf,
-        /// The state folder of the other file.
+        /// The state directory of the other file.
         folder: PathBuf,
-        /// What that can be called to be found by the other file only.
+        /// A suggested new name for that directory, under which only the other file finds it.
         aside: PathBuf,
     },
-    /// The image has been served since with other state.
+    /// The state is stale: the image has since been served with another copy of it.
     #[error(
         "the state of {} in {} is out of date: the image has since been served with another copy of the state, \
          possibly on an unmounted file system or another host. Use that copy, or copy it here while the image is not \
@@ -89,24 +90,25 @@ pub enum StoreError {
     Outdated {
         /// The image.
         image: PathBuf,
-        /// The older state.
+        /// The directory with the stale state.
         folder: PathBuf,
-        /// What tells so.
+        /// The directory next to the image, which records the later start.
         beside: PathBuf,
     },
-    /// An older copy of the state could count elsewhere.
+    /// The start number could not be recorded next to the image, so a stale copy of the state would go
+    /// undetected.
     #[error(
         "{source}. Each start records a number there to detect outdated copies of the image's state: make {} writable, \
          or delete it if there is no other copy",
         folder.display()
     )]
     Unnumbered {
-        /// The folder beside the image.
+        /// The directory next to the image.
         folder: PathBuf,
-        /// Why it could not be left.
+        /// Why the write failed.
         source: Box<StoreError>,
     },
-    /// There is state somewhere, but not where it was left.
+    /// The image has state, but it is missing from its recorded location.
     #[error(
         "the state of {} (identity and reservations) should be in {}, according to {}, but is missing. If its file \
          system is not mounted, mount it; if the directory was moved, give the new path with --state DIR, or `state` \
@@ -119,16 +121,16 @@ pub enum StoreError {
         image: PathBuf,
         /// Where the state should be.
         folder: PathBuf,
-        /// The file that says so.
+        /// The `moved.json` file that points there.
         word: PathBuf,
     },
-    /// There is no place beside the image that outlives a restart.
+    /// The image is not a regular file, so its state cannot be stored next to it.
     #[error("{} is not a regular file, so its state cannot be kept next to it: give a state directory (--state DIR, or `state` in the configuration)", image.display())]
     NeedsStateFolder {
         /// The image.
         image: PathBuf,
     },
-    /// The path cannot be written into a state file.
+    /// The path is not valid UTF-8, and so cannot be stored in a state file.
     #[error("the path {} is not valid UTF-8: rename the image", path.display())]
     NotUtf8 {
         /// The path.
@@ -137,18 +139,19 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the image's state is out of reach or in doubt, and not damaged: who only reads the image does without it.
+    /// Whether the state is unavailable or ambiguous, rather than damaged. A read-only LUN can then be served
+    /// with separate state.
     pub(super) const fn is_absence(&self) -> bool {
         matches!(self, Self::Away { .. } | Self::Outdated { .. } | Self::Replaced { .. } | Self::Host { .. })
     }
 
-    /// Whether there was no room for it.
+    /// Whether the file system is full or over quota.
     pub(super) fn is_full(&self) -> bool {
         let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
         matches!(self, Self::Host { source, .. } if full.contains(&source.kind()))
     }
 
-    /// Wraps an error of the host; to be used with `map_err`.
+    /// Returns a closure for `map_err` that wraps an I/O error.
     pub(super) fn host(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Host { action, path, source }

@@ -1,5 +1,5 @@
-//! The few operations on the host's files that durable state needs, as a seam: tests put a file system behind it that
-//! forgets what was not synced.
+//! The file operations that persistent state needs, as a trait, so that tests can substitute a file system
+//! that loses unsynced changes.
 
 pub(crate) mod descriptors;
 
@@ -14,82 +14,84 @@ use rustix::fs::{
 use self::descriptors::with_file;
 use crate::limits::STATE_FILE_LEN_MAX;
 
-/// Operations on files and folders. Nothing is durable before the sync of the file (its bytes) and of its folder (its name).
+/// File and directory operations. A file's content is durable only after the file is synced, and its name
+/// only after its directory is.
 pub trait Files {
-    /// The whole file, or `None` when there is none.
+    /// Reads the whole file, or returns `None` if it does not exist.
     ///
     /// # Errors
-    /// What the host reports; `FileTooLarge` above [`STATE_FILE_LEN_MAX`].
+    /// Fails on an I/O error, or with `FileTooLarge` above [`STATE_FILE_LEN_MAX`].
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>>;
 
-    /// Makes `path` a file of these bytes, replacing what was there.
+    /// Creates or truncates `path` and writes `bytes` to it.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the file cannot be created or written.
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
 
-    /// As [`Files::write`], for a file that [`Files::overwrite`] must be able to change on a full file system.
+    /// Like [`Files::write`], for a file that [`Files::overwrite`] must be able to change on a full file
+    /// system.
     ///
     /// # Errors
-    /// What the host reports.
+    /// As [`Files::write`].
     fn write_reusable(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.write(path, bytes)
     }
 
-    /// Writes these bytes at the beginning of the existing file `path`, in place. The file grows if it is shorter.
+    /// Overwrites the start of the existing file `path` in place, extending it if necessary.
     ///
     /// # Errors
-    /// What the host reports; the file may hold part of them then.
+    /// Fails if the file cannot be opened or written. It may then be partly overwritten.
     fn overwrite(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
 
-    /// Returns when the bytes of the file are on stable storage.
+    /// Waits until the file's content is on stable storage.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the file cannot be opened or synced.
     fn sync_file(&self, path: &Path) -> io::Result<()>;
 
-    /// Gives the file `from` the name `to` in the same folder, replacing what was there in one step.
+    /// Renames `from` to `to` in the same directory, atomically replacing any existing file.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the rename fails.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Gives each of two files of a folder the name of the other, in one step.
+    /// Atomically swaps the names of two files in one directory.
     ///
     /// # Errors
-    /// What the host reports; then both have their names. Not every file system can do it.
+    /// Fails, changing nothing, if a file is missing or the file system does not support the operation.
     fn exchange(&self, one: &Path, other: &Path) -> io::Result<()>;
 
-    /// Takes the file's name away, if it has one.
+    /// Removes the file, if it exists.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the file exists and cannot be removed.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Returns when the names in the folder are on stable storage.
+    /// Waits until the directory's entries are on stable storage.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the directory cannot be opened or synced.
     fn sync_folder(&self, path: &Path) -> io::Result<()>;
 }
 
-/// Whether this process can make files in `folder`.
+/// Checks that this process can create files in `folder`.
 ///
 /// # Errors
-/// What the host says.
+/// Fails if the directory is missing or not writable.
 pub fn can_make_files_in(folder: &Path) -> io::Result<()> {
     Ok(accessat(CWD, folder, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)?)
 }
 
-/// Whether this process can write to a file.
+/// Checks that this process can write to `file`.
 ///
 /// # Errors
-/// What the host says.
+/// Fails if the file is missing or not writable.
 pub fn can_write(file: &Path) -> io::Result<()> {
     Ok(accessat(CWD, file, Access::WRITE_OK, AtFlags::EACCESS)?)
 }
 
-/// The host's own files.
+/// The real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostFiles;
 
@@ -121,7 +123,8 @@ impl Files for HostFiles {
         with_file(
             || File::create(path),
             |mut file| {
-                // Btrfs needs new space for every overwrite unless the file gets this flag while it is empty. Others refuse it.
+                // Btrfs needs new space for every overwrite, unless NOCOW is set while the file is empty.
+                // Other file systems reject the flag.
                 let _ = ioctl_getflags(&file).and_then(|flags| ioctl_setflags(&file, flags | IFlags::NOCOW));
                 file.write_all(bytes)
             },
@@ -133,7 +136,7 @@ impl Files for HostFiles {
     }
 
     fn sync_file(&self, path: &Path) -> io::Result<()> {
-        // It works on the file, whichever descriptor it is called through, and includes its length.
+        // `fdatasync` covers writes through any descriptor of the file, and its length.
         with_file(|| File::open(path), |file| file.sync_data())
     }
 

@@ -1,4 +1,4 @@
-//! What an initiator knows a LUN by.
+//! The identity of a LUN, and the other small records in its state directory.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,29 +8,30 @@ use serde::{Deserialize, Serialize};
 use super::record::Record;
 use crate::image::Format;
 
-/// An NAA designator of eight bytes (SPC-4 §7.8.6.6): NAA 5h for new LUNs, NAA 3h for those of release 0.1.0.
+/// An eight-byte NAA designator (SPC-4 §7.8.6.6): NAA 5h for new LUNs, NAA 3h for those of release 0.1.0.
 ///
-/// `scsi_id` prefers any NAA designator to a LUN's other names, while multipath and the udev rules of sg3-utils rank NAA 3h below them, so only
-/// NAA 5h gives one WWID everywhere. It begins with an IEEE company identifier. Lunkeep has none and takes nobody else's: it uses the locally
-/// administered range that the IEEE never assigns (first octet x2h, IEEE 802c). With the remaining 56 random bits the chance of a collision among ten
-/// thousand LUNs is below one in 10^9.
+/// `scsi_id` prefers any NAA designator to a LUN's other names, while multipath and the udev rules of
+/// sg3-utils rank NAA 3h below them, so only NAA 5h gives one WWID everywhere. NAA 5h begins with an IEEE
+/// company identifier. Lunkeep has none, so it uses the locally administered range, which the IEEE never
+/// assigns (first octet x2h, IEEE 802c). With the remaining 56 random bits, the chance of a collision among
+/// ten thousand LUNs is below one in 10^9.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Naa(u64);
 
 impl Naa {
-    /// The designator of a new LUN (NAA 5h), out of random bytes.
+    /// Generates the designator for a new LUN (NAA 5h) from random bytes.
     #[must_use]
     pub const fn generate(random: [u8; 8]) -> Self {
         Self(u64::from_be_bytes(random) & 0x0f0f_ffff_ffff_ffff | 0x5020 << 48)
     }
 
-    /// A locally assigned designator (NAA 3h) out of random bytes.
+    /// Generates a locally assigned designator (NAA 3h) from random bytes.
     #[must_use]
     pub const fn from_random(random: [u8; 8]) -> Self {
         Self(u64::from_be_bytes(random) >> 4 | 0x3 << 60)
     }
 
-    /// The eight bytes as they stand in the designator.
+    /// The designator's eight bytes, in wire order.
     #[must_use]
     pub const fn to_bytes(self) -> [u8; 8] {
         self.0.to_be_bytes()
@@ -73,22 +74,23 @@ impl<'de> Deserialize<'de> for Naa {
     }
 }
 
-/// The identity of one LUN, as kept in `identity.json` of its state folder.
+/// The identity of one LUN, stored in `identity.json` in its state directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LunIdentity {
     /// NAA designator (VPD page 83h).
     pub naa: Naa,
-    /// Unit serial number (VPD page 80h): the digits of `naa` when it was made.
+    /// Unit serial number (VPD page 80h): the hexadecimal digits of `naa` at creation.
     pub serial: String,
-    /// The image that it belongs to: absolute, without symbolic links.
+    /// Canonical path of the image that it belongs to.
     pub image: String,
-    /// The image's inode number when it was last opened, to tell whether another file is at its path now.
+    /// The image's inode number when it was last opened, to detect that another file has taken its path.
     pub inode: u64,
-    /// When that inode was made, in nanoseconds since 1970, where the file system knows: numbers are used again. Version 1 did not say it.
+    /// Creation time of that inode in nanoseconds since 1970, if the file system records it. Needed because
+    /// inode numbers are reused. Absent in version 1.
     pub born: Option<u64>,
-    /// The number of the start that served the image last, and before it that of the one whose word lay beside the image then. Numbers grow, by steps that
-    /// nobody can guess: two copies of the state go on with different ones.
+    /// The start number that `moved.json` next to the image held before the last start, and the number of the
+    /// last start. Numbers increase by random steps, so two copies of the state diverge once either is used.
     #[serde(default)]
     pub starts: [u64; 2],
 }
@@ -98,17 +100,17 @@ impl Record for LunIdentity {
     const VERSION: u32 = 2;
 }
 
-/// What the image of a LUN was when it was last served, as kept in `image.json`. The next start believes this, and not what initiators have
-/// written to the image since. Of any other file it says nothing.
+/// The format of the image when it was last served, stored in `image.json`. The next start trusts this over
+/// signatures that initiators may have written since. It applies only to the same file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServedImage {
-    /// Its format.
+    /// The image's format.
     pub format: Format,
-    /// Its inode number, which a later file of the same name may get.
+    /// The image's inode number. A later file with the same name may reuse it.
     pub inode: u64,
-    /// Length in bytes of a raw image, which has no mark to know it by. Initiators cannot change it; another image that is written over it has
-    /// another one.
+    /// Length in bytes of a raw image, which has no signature. Initiators cannot change it, so a different
+    /// length means that another image was copied over the file.
     pub raw_length: Option<u64>,
 }
 
@@ -117,7 +119,8 @@ impl Record for ServedImage {
     const VERSION: u32 = 1;
 }
 
-/// The sector size of a raw LUN on a block device, as kept in `sector-size.json`. Without that file a LUN that was served before has 512.
+/// The sector size of a raw LUN on a block device, stored in `sector-size.json`. Without that file, a
+/// previously served LUN has 512.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SectorSize {
@@ -129,8 +132,8 @@ impl Record for SectorSize {
     const VERSION: u32 = 1;
 }
 
-/// The name that was made up for a target when none was configured, as kept in `target.json` beside the identity of its first
-/// LUN: it stays when the host is renamed.
+/// The name generated for a target that has none configured. It is stored in `target.json` with the target's
+/// first LUN, so that it survives a change of host name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TargetName {
@@ -143,15 +146,16 @@ impl Record for TargetName {
     const VERSION: u32 = 1;
 }
 
-/// In which other folder the state of a LUN is, as kept in `moved.json`: whatever else lies beside that does not count.
+/// A pointer to the directory that holds a LUN's state, stored in `moved.json`. It overrides any other state
+/// in its own directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Moved {
-    /// That folder, absolute.
+    /// Absolute path of that directory.
     pub to: String,
-    /// The LUN. What another one has in that folder is not meant. Version 1 did not say it.
+    /// The LUN, so that another LUN's state in that directory is not mistaken for it. Absent in version 1.
     pub naa: Option<Naa>,
-    /// The number of the start that served it last: an older copy of the state, in a folder of this name, does not know it. Version 2 did not say it.
+    /// The number of the LUN's last start, which a stale copy of the state lacks. Absent before version 3.
     #[serde(default)]
     pub start: u64,
 }

@@ -1,4 +1,4 @@
-//! The state folder of one LUN: where it is, who may open it, what it holds.
+//! The state directory of one LUN: its location, its lock and its records.
 
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io::ErrorKind;
@@ -33,25 +33,26 @@ const SECTOR_SIZE: &str = "sector-size.json";
 const PARAMETERS: &str = "parameters.json";
 const PORTS: &str = "ports.json";
 const LOCK: &str = "lock";
-/// Leads to the folder that the state is in.
+/// Pointer to the directory that holds the state.
 const MOVED: &str = "moved.json";
-/// Beside state that somebody made who only read the image.
+/// Marker for state that was created for read-only serving.
 const READER: &str = "reader";
-/// In the folder that [`StateLocation::Folder`] names.
+/// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
 
-/// Where state folders are.
+/// Where the LUNs' state directories are placed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateLocation {
     /// `IMAGE.lunkeep` beside each image.
     BesideImage,
-    /// `luns/NAME-HASH.lunkeep` in this folder, where HASH stands for the image's path: from the folder around this one, if it is in there, so that all of
-    /// it can be moved.
+    /// `luns/NAME-HASH.lunkeep` in this directory, where HASH is a hash of the image's path. For an image
+    /// below this directory's parent the path is relative to that parent, so that the whole tree can be
+    /// moved.
     Folder(PathBuf),
 }
 
 impl StateLocation {
-    /// The state folder of `image`, which is absolute and without symbolic links.
+    /// The state directory of `image`, which must be a canonical path.
     #[must_use]
     pub fn folder_of(&self, image: &Path) -> PathBuf {
         match self {
@@ -64,10 +65,10 @@ impl StateLocation {
         }
     }
 
-    /// Whether the state of `image` can be kept: its folder is there or can be made, and can be written to.
+    /// Checks that the state directory of `image` is writable, or can be created.
     ///
     /// # Errors
-    /// [`StoreError::Host`].
+    /// [`StoreError::Host`] if its nearest existing ancestor is not a writable directory.
     pub fn check(&self, image: &Path) -> Result<(), StoreError> {
         let folder = self.folder_of(&image.canonicalize().unwrap_or_else(|_| image.into()));
         let there = folder.ancestors().find(|above| above.exists()).unwrap_or(Path::new("."));
@@ -76,7 +77,7 @@ impl StateLocation {
         checked.map_err(StoreError::host("create the state directory", &folder))
     }
 
-    /// Where that state may be from before, when the hash was always that of the whole path.
+    /// The legacy location of the state, from when the hash always covered the absolute path.
     fn earlier(&self, image: &Path) -> Option<PathBuf> {
         match self {
             Self::BesideImage => None,
@@ -84,15 +85,16 @@ impl StateLocation {
         }
     }
 
-    /// Where the state may be after the folder was moved: what is in it is named by where it was. Nothing beside an image is, and what begins with
-    /// the image's name there is somebody else's.
+    /// Candidates for the state after the server's state directory was moved, when the hash no longer
+    /// matches: all LUN directories with the image's name. Not used for state next to the image, where
+    /// similar names belong to other files.
     fn renamed(&self, image: &Path) -> Vec<PathBuf> {
         let Self::Folder(folder) = self else { return Vec::new() };
         let name = format!("{}-", image.file_name().unwrap_or_default().to_string_lossy());
         folders_in(&folder.join(LUNS), &name)
     }
 
-    /// All state that lies in this folder, or was in one with what was `left` somewhere.
+    /// All LUN directories in this location, and the siblings of `left`, where the state was last recorded.
     fn all(&self, left: &Path) -> Vec<PathBuf> {
         let mut luns: Vec<_> =
             left.parent().filter(|above| above.ends_with(LUNS)).map(Path::to_owned).into_iter().collect();
@@ -115,7 +117,7 @@ fn folder_for(folder: &Path, image: &Path) -> PathBuf {
     folder.join(LUNS).join(format!("{name}-{hash}.lunkeep"))
 }
 
-/// The open state folder of one LUN. While it lives nobody else can open it, unless it is [let go](LunFolder::let_go).
+/// The open state directory of one LUN. It stays locked until it is dropped or [released](LunFolder::let_go).
 #[derive(Debug)]
 pub struct LunFolder {
     path: PathBuf,
@@ -125,12 +127,14 @@ pub struct LunFolder {
 }
 
 impl LunFolder {
-    /// Opens the state folder of `image`, which must exist and is opened for `access`. Folder and identity are made when there are none; a new
-    /// identity and the number of this start are made out of `random`. State that was kept elsewhere before is moved here. Before the image is
-    /// served, the start must [begin](Settled::begin).
+    /// Finds and locks the state directory of the existing `image`, which will be served with `access`.
+    ///
+    /// The directory and the identity are created if there are none, and state found elsewhere is moved here.
+    /// `random` seeds a new identity and the start number. Call [`Settled::begin`] before serving the image.
     ///
     /// # Errors
-    /// Each [`StoreError`].
+    /// Fails if the state is in use, damaged, missing, stale or belongs to another image, or on an I/O error;
+    /// see [`StoreError`].
     pub fn settle<'a>(
         location: &'a StateLocation,
         image: &Path,
@@ -148,7 +152,7 @@ impl LunFolder {
         random: [u8; 8],
     ) -> Result<Settled<'a>, StoreError> {
         if let StateLocation::Folder(folder) = location {
-            // What is in it is named by where it is.
+            // Create it first: the names inside depend on its canonical path.
             make_folder(files, folder)?;
         }
         let mut place = Place::find(location, image)?;
@@ -167,19 +171,21 @@ impl LunFolder {
         Ok(Self { path, identity, access: Access::ReadWrite, lock })
     }
 
-    /// Others can open it from now on: nothing is to be kept in it any more.
+    /// Releases the lock. Nothing may be saved to the directory afterwards.
     pub fn let_go(&self) {
-        // There is nobody to tell, and it is closed at last.
+        // If this fails, closing the file releases the lock.
         let _ = self.lock.unlock();
     }
 
-    /// Whether the image may be written to with this state. What somebody keeps who only reads it does not count for the image.
+    /// Whether this is the authoritative state, with which the image may be written. The state of a read-only
+    /// LUN is not.
     #[must_use]
     pub fn counts(&self) -> bool {
         self.access == Access::ReadWrite
     }
 
-    /// The identity that [`LunFolder::settle`] would find, without making or locking anything. `None`: it would make a new one.
+    /// The identity that [`LunFolder::settle`] would find, or `None` if it would create one. Creates and
+    /// locks nothing.
     ///
     /// # Errors
     /// As [`LunFolder::settle`], but never [`StoreError::InUse`].
@@ -191,8 +197,9 @@ impl LunFolder {
         Ok(Place::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
     }
 
-    /// The folder with the state of the LUN that was served from `image`, where there is no file now. `None` also where state is beside the image: it
-    /// comes and goes with the image's file system, and so tells nothing of that.
+    /// Finds the state directory of a LUN that was served from `image`, which no longer exists. State next to
+    /// the image is not reported: it is mounted and unmounted with the image, so it does not show that a file
+    /// system is missing.
     ///
     /// # Errors
     /// As [`LunFolder::peek`].
@@ -209,7 +216,7 @@ impl LunFolder {
         for (place, is_own) in places {
             let Some(trail) = follow(&HostFiles, &place)? else { continue };
             let served = trail.image();
-            // Where an image has been served that was moved away, it has taken its state along.
+            // If the recorded image exists at another path, the state belongs to that image.
             let is_left = served == image || is_own && !served.exists();
             if is_left && trail.folder != beside {
                 return Ok(Some(trail.folder));
@@ -218,7 +225,7 @@ impl LunFolder {
         Ok(None)
     }
 
-    /// What `image` was when it was last served, without making or locking anything.
+    /// The recorded format of `image` when it was last served. Creates and locks nothing.
     ///
     /// # Errors
     /// As [`LunFolder::peek`].
@@ -233,10 +240,10 @@ impl LunFolder {
         }
     }
 
-    /// What `image` is known by and who has it reserved where it is a LUN that can be written, without making or locking anything.
+    /// The identity and reservations that `image` has as a writable LUN. Creates and locks nothing.
     ///
     /// # Errors
-    /// As [`LunFolder::peek`], and [`LunStateError::Damaged`].
+    /// As [`LunFolder::peek`], and [`LunStateError::Damaged`] if the reservation record is corrupt.
     pub fn peek_reservations(
         location: &StateLocation,
         image: &Path,
@@ -249,7 +256,7 @@ impl LunFolder {
         Ok(Some((naa, record)))
     }
 
-    /// The sector size that was kept for `image`, without making or locking anything.
+    /// The recorded sector size of `image`. Creates and locks nothing.
     pub(crate) fn peek_sector_size(
         location: &StateLocation,
         image: &Path,
@@ -259,7 +266,7 @@ impl LunFolder {
         Ok(record::load(&HostFiles, &found.folder.join(SECTOR_SIZE))?.map(|SectorSize { bytes }| bytes))
     }
 
-    /// Keeps the sector size.
+    /// Records the sector size.
     pub(crate) fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
         let path = self.path.join(SECTOR_SIZE);
         if record::load(&HostFiles, &path)?.map_or(raw::USUAL_BLOCK, |kept: SectorSize| kept.bytes) == bytes {
@@ -268,10 +275,10 @@ impl LunFolder {
         record::save(&HostFiles, &path, &SectorSize { bytes })
     }
 
-    /// Keeps what the image is.
+    /// Records the image's format.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`], [`StoreError::NewerVersion`], [`StoreError::Host`].
+    /// Fails if the existing record is damaged or from a newer version, or on an I/O error.
     pub fn keep_image(&self, image: &ServedImage) -> Result<(), StoreError> {
         let path = self.path.join(IMAGE);
         if record::load(&HostFiles, &path)?.as_ref() == Some(image) {
@@ -280,7 +287,7 @@ impl LunFolder {
         record::save(&HostFiles, &path, image)
     }
 
-    /// Records that the LUN's content identifier belongs to `image` now. `None`: to no file that the next start will serve.
+    /// Binds the LUN's content identifier to `image`. With `None`, the next start renews it.
     pub(crate) fn bind_content(&self, image: Option<ImageId>) {
         FileClaims::new(&self.path, self.identity.naa).bind(image);
     }
@@ -291,52 +298,52 @@ impl LunFolder {
         &self.identity
     }
 
-    /// The folder.
+    /// The directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where the LUN's reservations are kept.
+    /// The store for the LUN's reservations.
     #[must_use]
     pub fn reservations(&self) -> FileState {
         FileState::in_folder(&self.path, self.identity.naa)
     }
 
-    /// Where its mode parameters and what else it keeps are.
+    /// The store for the LUN's saved mode pages and other parameters.
     #[must_use]
     pub fn parameters(&self) -> FileParameters {
         FileParameters::new(self.path.join(PARAMETERS))
     }
 
-    /// Where changes of its reservations are written down.
+    /// The audit log of the LUN's reservation changes.
     #[must_use]
     pub fn audit_trail(&self) -> AuditTrail {
         AuditTrail::in_folder(&self.path)
     }
 
-    /// The relative target port identifiers of the ports that lead, or once led, to this LUN.
+    /// The relative target port identifiers of the ports that export, or once exported, this LUN.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`], [`StoreError::NewerVersion`], [`StoreError::Host`].
+    /// Fails if the record is damaged or from a newer version, or on an I/O error.
     pub fn port_numbers(&self) -> Result<PortNumbers, StoreError> {
         let path = self.path.join(PORTS);
         let kept = record::load::<KeptPorts>(&HostFiles, &path)?.unwrap_or_default();
         kept.numbers().map_err(|reason| StoreError::Damaged { path, reason })
     }
 
-    /// Keeps these identifiers, and forgets those of all other ports.
+    /// Replaces the stored identifiers with `numbers`.
     ///
     /// # Errors
-    /// [`StoreError::Host`].
+    /// [`StoreError::Host`] if the record cannot be written.
     pub fn keep_port_numbers(&self, numbers: &PortNumbers) -> Result<(), StoreError> {
         record::save(&HostFiles, &self.path.join(PORTS), &KeptPorts::new(numbers))
     }
 
-    /// The name that was kept for the target of this LUN; `proposal` is kept and returned when there is none yet.
+    /// Returns the stored name of this LUN's target. If there is none, stores and returns `proposal`.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`], [`StoreError::NewerVersion`], [`StoreError::Host`].
+    /// Fails if the record is damaged or from a newer version, or on an I/O error.
     pub fn target_name(&self, proposal: &str) -> Result<String, StoreError> {
         let file = self.path.join(TARGET);
         if let Some(kept) = record::load::<TargetName>(&HostFiles, &file)? {
@@ -347,26 +354,27 @@ impl LunFolder {
     }
 }
 
-/// A state folder whose LUN is not served yet. Other LUNs can be settled meanwhile.
+/// A locked state directory whose start is not committed yet. Other LUNs can be opened in the meantime.
 #[must_use]
 pub struct Settled<'a> {
     place: Place<'a>,
     folder: LunFolder,
-    /// For the number of this start. `None`: it has begun.
+    /// Seed for the start number; `None` if the start is already committed.
     random: Option<[u8; 8]>,
 }
 
 impl Settled<'_> {
-    /// What the LUN is known by.
+    /// The LUN's identity.
     #[must_use]
     pub const fn identity(&self) -> &LunIdentity {
         self.folder.identity()
     }
 
-    /// From here on no older copy of the state counts. It waits for the host's files several times, which many can do at once.
+    /// Commits the start, which makes all older copies of the state stale. This needs several syncs, and can
+    /// run in parallel for many LUNs.
     ///
     /// # Errors
-    /// Each [`StoreError`].
+    /// Fails if the state or the start number cannot be written, or an existing record is damaged.
     pub fn begin(self) -> Result<LunFolder, StoreError> {
         let Place { inode, born, is_file, .. } = self.place;
         let image = if is_file { ImageId { inode, born } } else { ImageId::default() };
@@ -397,7 +405,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     text.into()
 }
 
-/// Makes a folder and what is missing above it, durably.
+/// Creates a directory and its missing ancestors, durably.
 fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     if path.is_dir() {
         return Ok(());
@@ -423,7 +431,7 @@ fn lock(folder: &Path, image: &Path) -> Result<File, StoreError> {
     let key = |found: Metadata| (found.dev(), found.ino());
     let is_there = || file.metadata().ok().map(key) == path.metadata().ok().map(key);
     match file.try_lock() {
-        // Who had it meanwhile may have put the folder aside.
+        // The previous holder may have renamed the directory, so check that the lock file is still in place.
         Ok(()) if is_there() => Ok(file),
         Ok(()) | Err(TryLockError::WouldBlock) => Err(StoreError::InUse { image: image.into(), lock: path }),
         Err(TryLockError::Error(error)) => Err(StoreError::host("lock", &path)(error)),

@@ -1,7 +1,8 @@
-//! The seams for more than one gateway: where a logical unit's reservations are kept, and who may serve it.
+//! The interfaces for serving a logical unit from several gateways: where its reservations are stored, and
+//! which gateway may serve it.
 //!
-//! One process with one state folder needs little of this. Several gateways in front of one medium keep the record where all of
-//! them see it, and then a record may be replaced only by one who has seen the last.
+//! A single process with its own state directory needs little of this. Gateways that share a medium also
+//! share the record, and replace it only by compare-and-swap.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,32 +14,34 @@ use super::error::StoreError;
 use crate::device::reservation::Record;
 use crate::device::{AccessState, Followed, PortGroup};
 
-/// Which record was seen last.
+/// The version of a reservation record, for compare-and-swap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SwapTicket(pub u64);
 
-/// A gateway, from when it joined until it leaves or is fenced: one that comes back is another.
+/// Identifies a gateway from when it joins until it leaves or is fenced. A gateway that rejoins gets a new
+/// ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(pub u64);
 
-/// What the other gateways are told of a record.
+/// Notifies other gateways of a new record.
 #[derive(Clone, Debug)]
 pub struct Notice {
-    /// To replace it with.
+    /// The new record's version.
     pub ticket: SwapTicket,
-    /// The record, and what follows from it.
+    /// The record and its side effects.
     pub change: Followed,
 }
 
-/// To be called when the record of a [`Notice`] is in force and nothing that it shuts out is on the medium, and dropped when that cannot be
-/// reached.
+/// Acknowledges a [`Notice`]. Call it once the record is in effect and no I/O that it forbids is in flight.
+/// Drop it if that cannot be achieved.
 pub type Confirm = Box<dyn FnOnce() + Send>;
 
-/// A gateway that is told what others made of the record.
+/// Receives the record changes that other gateways make.
 pub trait Follower: Debug + Send + Sync {
-    /// Puts a record in force. Returns at once.
+    /// Applies a record, without blocking.
     ///
-    /// Tickets must increase. A notice that is not newer than the last record is only confirmed, when that one is in force.
+    /// Versions must increase. A notice that is not newer than the latest record is not applied, only
+    /// confirmed once that record is in effect.
     fn follow(&self, notice: Notice, confirm: Confirm);
 }
 
@@ -52,27 +55,29 @@ pub enum Abort {
     Reset,
 }
 
-/// Keeps the reservation record of one logical unit.
+/// Stores the reservation record of one logical unit.
 ///
-/// A change is made in this order: [`compare_and_swap`](Self::compare_and_swap), [`publish`](Self::publish), [`fence`](Self::fence) for each
-/// member that was silent; only then is the command answered. A store that one process alone uses has nobody to tell, which is what
-/// the methods do that are given here.
+/// A change calls [`compare_and_swap`](Self::compare_and_swap), then [`publish`](Self::publish), then
+/// [`fence`](Self::fence) for each member that did not respond. Only then does the command complete. The
+/// default methods suit a store that only one process uses.
 pub trait LunStateStore: Debug + Send + Sync {
-    /// The record, and the ticket to replace it with. An empty one when none was ever kept.
+    /// Loads the record and its version. The record is empty if none was ever saved.
     ///
     /// # Errors
-    /// [`LunStateError::Damaged`] when there is a record that cannot be understood. That must never be taken for an empty one.
+    /// [`LunStateError::Damaged`] if a record exists but is invalid. It must never be treated as empty.
     fn load(&self) -> Result<(Record, SwapTicket), LunStateError>;
 
-    /// Replaces the record that `expected` stands for, and returns when the new one survives a loss of power. Blocks.
+    /// Durably replaces the record if its version is `expected`, and returns the new version. Blocks.
     ///
     /// # Errors
-    /// [`LunStateError::Replaced`] when someone else was faster, [`LunStateError::NotOwner`] when this process was fenced: then nothing was
-    /// written. After any other error it is unknown which of the two records [`LunStateStore::load`] will find at the next start.
+    /// [`LunStateError::Replaced`] if the version differs, or [`LunStateError::NotOwner`] if this process was
+    /// fenced; nothing was written. After any other error, [`LunStateStore::load`] may find either record at
+    /// the next start.
     fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError>;
 
-    /// As [`compare_and_swap`](Self::compare_and_swap), for a caller that may give up while the store is blocked. The store calls `wanted`
-    /// just before the step that replaces the record, and returns `None` without taking that step if the answer is false.
+    /// Like [`compare_and_swap`](Self::compare_and_swap), for a caller that may cancel while the store is
+    /// blocked. The store calls `wanted` just before it replaces the record. If that returns false, it leaves
+    /// the record unchanged and returns `None`.
     ///
     /// # Errors
     /// As [`compare_and_swap`](Self::compare_and_swap).
@@ -106,24 +111,25 @@ pub trait LunStateStore: Debug + Send + Sync {
         self.compare_and_swap_if(expected, record, wanted)
     }
 
-    /// From now on `follower` is told what others make of the record. A process joins before it serves, but after [`load`](Self::load):
-    /// the store must tell it here of a record that was written in between.
+    /// Subscribes `follower` to changes by other gateways. A process joins after [`load`](Self::load) and
+    /// before it serves, so the store must deliver any record that was written in between.
     fn join(&self, _follower: Arc<dyn Follower>) {}
 
-    /// Tells every other member of the record that `compare_and_swap` just wrote, and returns when each has confirmed it, or was silent for
-    /// too long: those are given. They are the members by the record of who joined, not those who can be reached. Blocks.
+    /// Sends the record just written to all other members, and waits for each to confirm or time out. Returns
+    /// those that timed out. Members are all gateways that have joined, reachable or not. Blocks.
     ///
     /// # Errors
-    /// When it cannot be known who is a member, or this process is none.
+    /// Fails if the membership cannot be determined, or this process is not a member.
     fn publish(&self, _notice: &Notice) -> Result<Vec<MemberId>, LunStateError> {
         Ok(Vec::new())
     }
 
-    /// Returns when nothing of that member can reach the medium any more, whatever it does, and none of the other members can see the
-    /// medium as it was before. Blocks.
+    /// Fences `member`: returns once none of its I/O can reach the medium, and no other member can still see
+    /// the medium's earlier content. Blocks.
     ///
     /// # Errors
-    /// When that cannot be had. Then the command that needed it is not answered with GOOD.
+    /// Fails if that cannot be guaranteed. The command that needed the fence then does not complete with
+    /// GOOD.
     fn fence(&self, _member: MemberId) -> Result<(), LunStateError> {
         Ok(())
     }
@@ -137,7 +143,8 @@ pub trait LunStateStore: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Where the state for whole-disk claims is kept. With `None` the LUN has no metadata area, and its content identifier ends with the process.
+    /// The store for whole-disk claims. With `None`, the LUN has no metadata area and its content identifier
+    /// is not persistent.
     fn claims(&self) -> Option<&dyn ClaimStore> {
         None
     }
@@ -145,17 +152,17 @@ pub trait LunStateStore: Debug + Send + Sync {
 
 /// Whether this process may serve a logical unit.
 pub trait Ownership: Debug + Send + Sync {
-    /// What it is now. Asked before each step of each command and again before each operation on the medium, so it must cost no
-    /// more than the load of an atomic: who learns of a loss stores it there at once.
+    /// The current access state. It is checked before each step of a command and before each I/O, so it must
+    /// cost no more than an atomic load. Implementations must update it as soon as ownership is lost.
     fn access(&self) -> AccessState;
 
-    /// Itself, for a caller that knows the implementation.
+    /// Allows downcasting to the implementation.
     #[doc(hidden)]
     fn as_any(&self) -> Option<&dyn std::any::Any> {
         None
     }
 
-    /// Hands over the unit, once, after [`LunStateStore::join`].
+    /// Attaches the unit. Called once, after [`LunStateStore::join`].
     #[doc(hidden)]
     fn attach(&self, _unit: Arc<dyn GatewayUnit>) {}
 
@@ -166,20 +173,21 @@ pub trait Ownership: Debug + Send + Sync {
     }
 }
 
-/// A logical unit as the coordinator of its gateways sees it. Calls do nothing once the unit is gone.
+/// A logical unit as seen by the coordinator of its gateways. Calls do nothing once the unit is gone.
 #[doc(hidden)]
 pub trait GatewayUnit: Debug + Send + Sync {
     /// Sets the target port groups of all gateways; `own` is this one's. A change raises ASYMMETRIC ACCESS STATE CHANGED.
     fn set_port_groups(&self, own: u16, groups: Vec<PortGroup>);
 
-    /// Reads what the previous owner may have changed: saved parameters, claim record, content identifier and size. To be called before
-    /// [`Ownership::access`] becomes active. Blocks.
+    /// Reloads what the previous owner may have changed: saved parameters, claim record, content identifier
+    /// and size. Must be called before [`Ownership::access`] becomes active. Blocks.
     ///
     /// # Errors
-    /// What could not be read. The gateway must not become active then.
+    /// Returns a message if any of them cannot be read. The gateway must then not become active.
     fn reload(&self) -> Result<(), String>;
 
-    /// Carries out a function that another gateway received, and confirms it when the aborted tasks have left the medium.
+    /// Executes a task management function that another gateway received, and confirms it once the aborted
+    /// tasks have no I/O in flight.
     fn abort(&self, abort: Abort, confirm: Confirm);
 
     /// Takes the size from the backend's geometry. A change raises CAPACITY DATA HAS CHANGED.
@@ -189,36 +197,36 @@ pub trait GatewayUnit: Debug + Send + Sync {
     fn initiators(&self) -> Vec<IscsiName>;
 }
 
-/// Why state of a logical unit cannot be loaded or kept.
+/// Why the state of a logical unit could not be loaded or saved.
 #[derive(Debug, thiserror::Error)]
 pub enum LunStateError {
-    /// What was kept cannot be understood.
+    /// The stored record is invalid.
     #[error("{error}")]
     Damaged {
         /// What is wrong with it.
         error: StoreError,
-        /// To replace it with.
+        /// The version to pass when replacing it.
         ticket: SwapTicket,
     },
-    /// The host refused, or the file is not for this program.
+    /// An I/O error, or a record from a newer version.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The record is not the one that was expected any more.
+    /// The record's version is not the expected one.
     #[error(
         "the reservation record was replaced by someone else (expected number {expected}, found {found})"
     )]
     Replaced {
-        /// The ticket.
+        /// The expected version.
         expected: u64,
-        /// What stands there.
+        /// The stored version.
         found: u64,
     },
-    /// Other processes serve the unit, and this one has no part in it.
+    /// This process is not a member of the gateways that serve the unit.
     #[error("this process has no part in the LUN: {0}")]
     NotOwner(String),
 }
 
-/// The only process that there is.
+/// The ownership of a LUN that only this process serves.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AlwaysOwner;
 
@@ -228,7 +236,7 @@ impl Ownership for AlwaysOwner {
     }
 }
 
-/// A record that ends with the process.
+/// A reservation store in memory only.
 #[derive(Debug, Default)]
 pub struct MemoryState(Mutex<(Record, SwapTicket)>, MemoryClaims);
 

@@ -1,4 +1,5 @@
-//! The metadata area of a LUN as a [`Disk`] with atomic, durable writes. It is held in memory and written through to a file.
+//! The metadata area of a LUN as a [`Disk`] with atomic, durable writes. It is held in memory and written
+//! through to a file.
 //!
 //! The file has two copies of the area, each after a header of 4096 bytes:
 //!
@@ -11,8 +12,9 @@
 //! | 28 to 31 | CRC-32C of the CRC-32Cs of the copy's 4096-byte pages |
 //! | 32 to 35 | CRC-32C of bytes 0 to 31 |
 //!
-//! A write goes to the spare copy and is synced. It is then mirrored without a sync to the other copy, which becomes the spare. So one copy is always
-//! durable and untouched, a write costs one sync and no new space, and damage to one copy loses nothing. The valid copy with the higher number counts.
+//! A write goes to the spare copy and is synced. It is then mirrored without a sync to the other copy, which
+//! becomes the spare. So one copy is always durable and untouched, a write costs one sync and no new space,
+//! and damage to one copy loses nothing. The valid copy with the higher sequence number is current.
 
 mod file;
 #[cfg(test)]
@@ -37,13 +39,13 @@ const LEN: usize = 1 << 20;
 const COPY_LEN: usize = PAGE + LEN;
 const _: () = assert!(LEN as u64 == Layout::RESERVED_LEN);
 
-/// The default has no file.
+/// A LUN's metadata area. The default value is in memory only.
 #[derive(Default)]
 pub(super) struct MetadataArea(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Empty while nothing was ever written.
+    /// Empty until the first write.
     content: Vec<u8>,
     stored: Option<Stored>,
 }
@@ -53,7 +55,7 @@ struct Stored {
     naa: Naa,
     status: Status,
     sequence: u64,
-    /// Of the pages of the content.
+    /// Checksum of each page of the content.
     checksums: Vec<u32>,
     /// The copy that the next write goes to first.
     spare: usize,
@@ -66,7 +68,8 @@ enum Status {
     Mirrored,
     /// The spare copy is outdated or invalid.
     Degraded,
-    /// The file may hold a write that failed. It must be undone before anybody sees the content, or a restart could bring it back.
+    /// The file may hold a failed write. It must be undone before the content is read, or a restart could
+    /// bring it back.
     InDoubt,
 }
 
@@ -88,7 +91,7 @@ impl MetadataArea {
         Self(Mutex::new(State { content: Vec::new(), stored: Some(stored) }))
     }
 
-    /// Locks the state and makes it agree with the file.
+    /// Locks the state, after loading the file or undoing a failed write if necessary.
     fn settled(&self) -> Result<MutexGuard<'_, State>, DiskError> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let State { content, stored } = &mut *state;
@@ -154,7 +157,7 @@ impl Stored {
         Ok(content)
     }
 
-    /// Stores `content`, which differs from the last one in `changed`.
+    /// Stores `content`, which differs from the previous content only in `changed`.
     fn write(&mut self, content: &[u8], changed: Range<usize>) -> Result<(), DiskError> {
         let pages = match self.status {
             Status::Mirrored => changed.start / PAGE..changed.end.div_ceil(PAGE),
@@ -182,7 +185,7 @@ impl Stored {
         };
         self.status = match &result {
             Ok(status) => *status,
-            // A full file system must not keep anybody from reading an area that was never written.
+            // An area that was never written must stay readable on a full file system.
             Err(_) if self.status == Status::Missing && self.file.is_missing() => Status::Missing,
             Err(_) => Status::InDoubt,
         };
@@ -223,7 +226,7 @@ enum Invalid {
     Damaged(String),
 }
 
-/// The sequence number of a valid copy.
+/// Validates one copy, and returns its sequence number.
 fn check(copy: &[u8], naa: Naa) -> Result<u64, Invalid> {
     let damaged = |reason: &str| Err(Invalid::Damaged(reason.into()));
     let number = |range: Range<usize>| copy[range].iter().fold(0, |sum, &byte| sum << 8 | u64::from(byte));

@@ -1,25 +1,24 @@
-//! What must survive a restart: the identity of each LUN, its reservations, and the name that a target was first given.
+//! State that must survive a restart: each LUN's identity and reservations, and generated target names.
 //!
-//! Initiators know a LUN by its NAA designator and serial number, never by its number or by its image. Were these to change,
-//! a cluster would see its shared disk vanish and a stranger appear. So they are drawn once at random, kept in the *state
-//! folder* of the image, and never derived again:
+//! Initiators identify a LUN by its NAA designator and serial number, not by its number or its image. If
+//! these changed, a cluster would see its shared disk replaced by an unknown one. They are therefore
+//! generated once, at random, and stored in the image's *state directory*:
 //!
-//! * by default the state folder is `IMAGE.lunkeep` beside the image, and moves and is deleted together with it;
-//! * with a state folder given for the whole server it is `DIR/luns/NAME-HASH.lunkeep`, bound to the path of the image, and what lies beside
-//!   the image leads there.
+//! * By default this is `IMAGE.lunkeep` next to the image, and is moved or deleted together with it.
+//! * If the server has a state directory `DIR`, it is `DIR/luns/NAME-HASH.lunkeep`, derived from the image's
+//!   path, and `IMAGE.lunkeep` points to it.
 //!
 //! Invariants:
-//! * a file is either the old or the new one, whole, whenever the power is cut ([`record`]), and the new one once
-//!   [`record::save`] has returned;
-//! * a damaged file is an error that names the file; a new identity is made only where there was none, and state that is missing where it was
-//!   left is an error too;
-//! * a folder is open in at most one process at a time ([`LunFolder`] holds a lock on it), and an identity that was copied
-//!   together with an image is refused as long as the original is there with its own.
+//! * After a power cut, each file holds either its complete old or its complete new content ([`record`]). It
+//!   holds the new content once [`record::save`] has returned.
+//! * A damaged file is an error that names the file, and so is state that is missing from its recorded
+//!   location. A new identity is created only if there was none.
+//! * Only one process at a time opens a directory ([`LunFolder`] locks it). An identity that was copied with
+//!   an image is refused while the original still uses it.
 //!
-//! The reservations of a LUN are kept behind two seams, [`LunStateStore`] and [`Ownership`], so that several gateways can share
-//! them; here they are [a record of the same folder](reservations), with an [audit trail](audit) beside it.
-//!
-//! Beside it are the [relative identifiers of the target ports](ports) that lead to the LUN: registrations refer to them.
+//! Reservations are accessed through two interfaces, [`LunStateStore`] and [`Ownership`], so that several
+//! gateways can share them. This module stores them as [a record in the state directory](reservations), along
+//! with an [audit log](audit) and the [relative target port identifiers](ports) that registrations refer to.
 
 pub mod audit;
 pub(crate) mod claims;

@@ -1,5 +1,5 @@
-//! What a LUN keeps besides its medium and its reservations: saved mode parameters, identifying information, and that it was being
-//! erased.
+//! A LUN's other persistent state: saved mode parameters, identifying information, and whether an erase was
+//! in progress.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -12,22 +12,22 @@ use super::files::HostFiles;
 use super::record::{self, Record};
 use crate::device::{EraseKind, ModeParameters, SavedParameters};
 
-/// Keeps the parameters of one logical unit.
+/// Stores the parameters of one logical unit.
 pub trait ParameterStore: Debug + Send + Sync {
-    /// What was saved last; `None` when nothing ever was.
+    /// Loads the saved parameters, or returns `None` if there are none.
     ///
     /// # Errors
-    /// [`StoreError`] when there is something that cannot be understood.
+    /// Fails if they are unreadable, damaged or from a newer version.
     fn load(&self) -> Result<Option<SavedParameters>, StoreError>;
 
-    /// Replaces what was saved, and returns when the new survives a loss of power. Blocks.
+    /// Replaces the saved parameters durably. Blocks.
     ///
     /// # Errors
-    /// [`StoreError`]; then the old or the new is there.
+    /// Fails if they cannot be written. Either the old or the new ones are then stored.
     fn save(&self, parameters: &SavedParameters) -> Result<(), StoreError>;
 }
 
-/// Parameters that end with the process.
+/// A parameter store in memory only.
 #[derive(Debug, Default)]
 pub struct MemoryParameters(Mutex<Option<SavedParameters>>);
 
@@ -42,12 +42,12 @@ impl ParameterStore for MemoryParameters {
     }
 }
 
-/// Parameters in a file of the LUN's state folder.
+/// A parameter store in a file in the LUN's state directory.
 #[derive(Debug)]
 pub struct FileParameters(PathBuf);
 
 impl FileParameters {
-    /// The file at `path`. Nothing is read or made yet.
+    /// Creates the store for `path`, without accessing the file.
     #[must_use]
     pub const fn new(path: PathBuf) -> Self {
         Self(path)

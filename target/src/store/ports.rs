@@ -1,11 +1,12 @@
-//! Relative target port identifiers: one number for each target port of the server, kept with every LUN that the port leads to.
+//! Relative target port identifiers: one number per target port of the server, stored with every LUN that the
+//! port exports.
 //!
-//! READ FULL STATUS and REGISTER AND MOVE name a target port by this number alone (SPC-4 §6.15.5, §6.16.4), so where one LUN is
-//! exported by several targets or portal groups their ports need different numbers, and a number must not come to mean another
-//! port while registrations refer to it.
+//! READ FULL STATUS and REGISTER AND MOVE name a target port by this number alone (SPC-4 §6.15.5, §6.16.4).
+//! If several targets or portal groups export one LUN, their ports therefore need different numbers, and a
+//! number must not be reassigned while registrations refer to it.
 //!
-//! A port that is new gets its portal group tag, when that is free: with a single target the two are the same. Numbers of ports that
-//! are not served any more stay taken as long as a LUN remembers them.
+//! A new port gets its portal group tag if that number is free, so with a single target the two are equal.
+//! The number of a port that is no longer served stays reserved while any LUN has it stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use super::record;
 /// A target port and its number.
 type Numbered = (TargetPort, u16);
 
-/// Relative target port identifiers by target port. No two ports have the same.
+/// A unique relative target port identifier for each target port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortNumbers(BTreeMap<TargetPort, u16>);
 
@@ -36,13 +37,13 @@ impl PortNumbers {
         self.0.get(port).copied()
     }
 
-    /// All ports with their numbers, in the order of the ports.
+    /// All ports with their numbers, sorted by port.
     pub fn iter(&self) -> impl Iterator<Item = (&TargetPort, u16)> {
         self.0.iter().map(|(port, number)| (port, *number))
     }
 
-    /// Takes over numbers that are known from before. A port that has a number keeps it, and a number that is taken goes to nobody
-    /// else: ports that came together from different servers may get another one.
+    /// Adds previously assigned numbers, skipping ports that already have one and numbers that are taken.
+    /// Ports whose LUNs came from different servers may therefore be renumbered.
     pub fn adopt(&mut self, known: impl IntoIterator<Item = Numbered>) {
         let mut taken: BTreeSet<u16> = self.0.values().copied().collect();
         for (port, number) in known {
@@ -52,10 +53,11 @@ impl PortNumbers {
         }
     }
 
-    /// Gives every port that has no number one: its portal group tag when that is free, otherwise the lowest that is.
+    /// Assigns a number to each port that has none: its portal group tag if free, otherwise the lowest free
+    /// number.
     ///
     /// # Errors
-    /// [`TooManyPorts`]; then some ports have none.
+    /// [`TooManyPorts`] if the numbers run out. Some ports then have none.
     pub fn assign(&mut self, ports: impl IntoIterator<Item = TargetPort>) -> Result<(), TooManyPorts> {
         let mut taken: BTreeSet<u16> = self.0.values().copied().collect();
         let mut lowest = 1..=u16::MAX;
@@ -71,7 +73,7 @@ impl PortNumbers {
         Ok(())
     }
 
-    /// Those of these ports only.
+    /// Returns only the entries for `ports`.
     #[must_use]
     pub fn only(&self, ports: &BTreeSet<TargetPort>) -> Self {
         let kept = self.0.iter().filter(|(port, _)| ports.contains(port));
@@ -79,7 +81,7 @@ impl PortNumbers {
     }
 }
 
-/// The ports of one LUN, as kept in `ports.json` of its state folder.
+/// The ports of one LUN, stored in `ports.json` in its state directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct KeptPorts {
@@ -109,7 +111,7 @@ impl KeptPorts {
         Self { ports: kept.collect() }
     }
 
-    /// What contradicts itself is damaged, however good its checksum.
+    /// Converts the record, rejecting invalid names and duplicates even though its checksum was valid.
     pub(super) fn numbers(&self) -> Result<PortNumbers, String> {
         let mut numbers = PortNumbers::default();
         for kept in &self.ports {

@@ -1,14 +1,14 @@
-//! One small record in one file: a header line with a checksum, then JSON.
+//! One small record per file: a header line with a checksum, then JSON.
 //!
 //! ```text
 //! {"kind":"lun identity","version":1,"sha256":"<of all bytes after this line>"}
 //! { ...the record... }
 //! ```
 //!
-//! A record is replaced by writing `NAME.new`, syncing it, renaming it over `NAME` and syncing the folder: a power cut at any
-//! moment leaves the old record or the new one. Both syncs wait for the file system's journal. [`Replacer`] spares the first one that, for a record
-//! that is replaced while somebody waits: the two files exchange their names, and the next record is written over the one before the last.
-//! That also needs no free space.
+//! A record is replaced by writing `NAME.new`, syncing it, renaming it over `NAME` and syncing the directory,
+//! so a power cut leaves either the old record or the new one. Both syncs wait for the file system's journal.
+//! For records that a command waits for, [`Replacer`] avoids the first journal commit: it swaps the two
+//! names, and writes the next record over the older file. That also needs no free space.
 
 use std::path::{Path, PathBuf};
 
@@ -19,9 +19,9 @@ use sha2::{Digest, Sha256};
 use super::error::StoreError;
 use super::files::Files;
 
-/// A type that is kept in a file.
+/// A type that is stored in a record file.
 pub trait Record: Serialize + DeserializeOwned {
-    /// What it is, in the header line: a file of another kind is refused.
+    /// The record's kind, stored in the header line. A file of another kind is refused.
     const KIND: &'static str;
     /// The version of its JSON.
     const VERSION: u32;
@@ -35,10 +35,10 @@ struct Header {
     sha256: String,
 }
 
-/// Makes `record` the content of `path`, durably: it is there after a power cut once this has returned.
+/// Atomically and durably replaces the content of `path` with `record`.
 ///
 /// # Errors
-/// [`StoreError::Host`]. The file at `path` then holds the old record or the new one.
+/// [`StoreError::Host`] on an I/O error. The file then holds the old record or the new one.
 pub fn save<R: Record>(files: &impl Files, path: &Path, record: &R) -> Result<(), StoreError> {
     let (new, bytes) = (beside(path), encoded(path, record, 0)?);
     files.write(&new, &bytes).map_err(StoreError::host("write", &new))?;
@@ -66,23 +66,23 @@ fn sync_folder_of(files: &impl Files, path: &Path) -> Result<(), StoreError> {
 /// Files that [`Replacer`] writes are padded to a multiple of this many bytes: room for about 30 registrations.
 const ALLOCATION: usize = 8192;
 
-/// Room that is kept for a record to grow in place, as it does when a reservation is taken.
+/// Spare bytes that let a record grow in place, as it does when a reservation is taken.
 const SLACK: usize = 256;
 
-/// Replaces one record again and again. `NAME.new` is kept as space for the next version.
+/// Replaces one record repeatedly, keeping `NAME.new` as preallocated space for the next version.
 #[derive(Debug, Default)]
 pub struct Replacer {
     spare: Spare,
 }
 
-/// Whether a power cut could turn `NAME.new` back into `NAME`. It must not be overwritten then.
+/// Whether a power cut could turn `NAME.new` back into `NAME`, in which case it must not be overwritten.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Spare {
-    /// An earlier process may have died before it synced the folder.
+    /// An earlier process may have died before it synced the directory.
     #[default]
     Unsynced,
     Safe,
-    /// A rename or a sync of the folder failed. A later sync that succeeds proves nothing.
+    /// A rename or a directory sync failed. A later successful sync does not prove that it is durable.
     Unsafe,
 }
 
@@ -104,7 +104,7 @@ impl Replacer {
         fits(path) && fits(&beside(path))
     }
 
-    /// Makes `record` durable in `NAME.new`, where no reader looks.
+    /// Writes `record` to `NAME.new` and syncs it. Readers do not see it yet.
     pub(super) fn stage<R: Record>(
         &mut self,
         files: &impl Files,
@@ -142,7 +142,7 @@ impl Replacer {
         let (new, needed) = (beside(path), allocation(path, record)?);
         self.spare = Spare::Unsafe;
         if files.exchange(&new, path).is_err() {
-            // There is no `NAME` yet, or the file system cannot do it.
+            // `NAME` does not exist yet, or the file system cannot swap names.
             files.rename(&new, path).map_err(StoreError::host("replace", path))?;
         }
         sync_folder_of(files, path)?;
@@ -164,16 +164,16 @@ fn allocation<R: Record>(path: &Path, record: &R) -> Result<usize, StoreError> {
     Ok((encoded(path, record, 0)?.len() + SLACK).next_multiple_of(ALLOCATION))
 }
 
-/// `None` if the file is missing or unusable.
+/// The file's length, or `None` if it is missing or unreadable.
 fn len_of(files: &impl Files, path: &Path) -> Option<usize> {
     files.read(path).ok().flatten().map(|bytes| bytes.len())
 }
 
-/// The record at `path`; `None` when there is no such file.
+/// Loads the record at `path`, or returns `None` if the file does not exist.
 ///
 /// # Errors
-/// [`StoreError::Damaged`] when the bytes are not those that [`save`] wrote, [`StoreError::NewerVersion`], and
-/// [`StoreError::Host`].
+/// [`StoreError::Damaged`] if the file is corrupt, [`StoreError::NewerVersion`] if its version is unknown, or
+/// [`StoreError::Host`] on an I/O error.
 pub fn load<R: Record>(files: &impl Files, path: &Path) -> Result<Option<R>, StoreError> {
     let Some(bytes) = files.read(path).map_err(StoreError::host("read", path))? else { return Ok(None) };
     match decode(&bytes) {
@@ -185,10 +185,10 @@ pub fn load<R: Record>(files: &impl Files, path: &Path) -> Result<Option<R>, Sto
     }
 }
 
-/// Whether `path` holds what a [`save`] wrote, of whatever record, and not half of it.
+/// Whether `path` holds a complete record of any kind, with a valid checksum.
 ///
 /// # Errors
-/// [`StoreError::Host`].
+/// [`StoreError::Host`] if the file cannot be read.
 pub fn is_whole(files: &impl Files, path: &Path) -> Result<bool, StoreError> {
     let bytes = files.read(path).map_err(StoreError::host("read", path))?;
     Ok(bytes.is_some_and(|bytes| opened(&bytes).is_ok()))
@@ -199,14 +199,14 @@ pub(crate) enum Fault {
     Damaged(String),
 }
 
-/// The bytes of a record, padded to `min_len`: JSON may end in spaces.
+/// Encodes a record, padded with trailing spaces to `min_len` bytes.
 pub(crate) fn encode<R: Record>(record: &R, min_len: usize) -> std::io::Result<Vec<u8>> {
     let mut body = serde_json::to_vec_pretty(record)?;
     let header = |body: &[u8]| {
         let sha256 = hex(&Sha256::digest(body));
         serde_json::to_vec(&Header { kind: R::KIND.into(), version: R::VERSION, sha256 })
     };
-    // Two ends of lines.
+    // Plus two newlines.
     let len = header(&body)?.len() + body.len() + 2;
     body.resize(body.len() + min_len.saturating_sub(len), b' ');
     body.push(b'\n');
@@ -216,7 +216,7 @@ pub(crate) fn encode<R: Record>(record: &R, min_len: usize) -> std::io::Result<V
     Ok(bytes)
 }
 
-/// The header, and the rest that it is for.
+/// Splits a file into header and body, and verifies the checksum.
 fn opened(bytes: &[u8]) -> Result<(Header, &[u8]), String> {
     let end = bytes.iter().position(|&b| b == b'\n').ok_or("it has no header line")?;
     let (first, rest) = bytes.split_at(end);

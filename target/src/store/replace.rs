@@ -29,7 +29,8 @@ pub(crate) fn is_smb(file_system: rustix::io::Result<StatFs>) -> bool {
     file_system.is_ok_and(|found| SMB_TYPES.contains(&(i128::from(found.f_type) & 0xffff_ffff)))
 }
 
-/// Opens `path` to look at it without locks. Unlike `stat`, `open` asks the server of a network file system.
+/// Opens `path` without locks, to identify the file. Unlike `stat`, `open` queries the server of a network
+/// file system.
 pub(crate) fn probe(path: &Path) -> io::Result<File> {
     // A FIFO would block. O_SYNC keeps the SMB client from reusing the handle of an open image, whose locks our close would remove.
     let flags = OFlags::NONBLOCK | OFlags::SYNC;
@@ -68,14 +69,16 @@ pub(crate) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// One replacement of the file at `path`: [`back_up`](Self::back_up), [`install`](Self::install), then [`discard_backup`](Self::discard_backup)
-/// unless the backup is to stay. After any error: [`roll_back`](Self::roll_back). The caller syncs the folders.
+/// One replacement of the file at `path`. Call [`back_up`](Self::back_up), [`install`](Self::install), then
+/// [`discard_backup`](Self::discard_backup) unless the backup is to be kept. After any error, call
+/// [`roll_back`](Self::roll_back). The caller syncs the directories.
 #[derive(Debug)]
 pub(crate) struct Replacement {
     path: PathBuf,
     backup: PathBuf,
     old: FileKey,
-    /// The old file keeps `path` until another is renamed over it. Otherwise `path` is vacant meanwhile.
+    /// Whether the backup is a hard link, so that the old file keeps `path` until it is replaced. Otherwise
+    /// `path` is briefly missing.
     linked: bool,
     /// The new file and its former name, once it may have been renamed.
     new: Option<(PathBuf, FileKey)>,
@@ -91,7 +94,7 @@ impl Replacement {
         &self.backup
     }
 
-    /// Whether the name may have gone to another file, or to none.
+    /// Whether `path` may no longer refer to the old file.
     pub(crate) fn has_renamed(&self) -> bool {
         !self.linked || self.new.is_some()
     }
@@ -120,10 +123,11 @@ impl Replacement {
         Err(io::Error::other("another program has replaced the file"))
     }
 
-    /// Gives both files their former names. It looks at what is there, because a call that failed may have done any part of its work.
+    /// Restores both files' former names. It inspects the directory first, because a failed call may have
+    /// partly succeeded.
     ///
     /// # Errors
-    /// A sentence that says where the old file is.
+    /// Fails if the names cannot be restored. The message says where the old file is.
     pub(crate) fn roll_back(&self) -> io::Result<()> {
         let (path, backup) = (self.path.display(), self.backup.display());
         let told = |error: io::Error, text: String| io::Error::new(error.kind(), format!("{text} ({error})"));
@@ -151,7 +155,8 @@ impl Replacement {
     }
 }
 
-/// Gives the file at `path` the free name `second`. Answers whether it also still has the first.
+/// Links or renames the file at `path` to the unused name `second`. Returns whether it still has its first
+/// name.
 fn add_name(path: &Path, second: &Path) -> io::Result<bool> {
     if !is_smb(statfs(path)) {
         match fs::hard_link(path, second) {
@@ -178,13 +183,14 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Renames `from` over the record `to`. Whatever fails, [`open_record`] finds the old record or the new one.
+/// Renames `from` over the record `to`. After any failure, [`open_record`] finds either the old record or the
+/// new one.
 pub(super) fn rename_record(from: &Path, to: &Path) -> io::Result<()> {
     let backup = record_backup(to);
     let old = match file_at(to) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             fs::rename(from, to)?;
-            // From now on the record hides a backup that an earlier failure has left.
+            // Remove any backup from an earlier failure, which the record now supersedes.
             drop(fs::remove_file(backup));
             return Ok(());
         }
@@ -193,7 +199,7 @@ pub(super) fn rename_record(from: &Path, to: &Path) -> io::Result<()> {
     remove_if_present(&backup)?;
     let mut replacement = Replacement::new(to, old, backup);
     let replaced = replacement.back_up().and_then(|()| replacement.install(from));
-    // A backup that stays is either hidden by the record or read in its place.
+    // A leftover backup is harmless: it is read only if the record is missing.
     drop(if replaced.is_ok() { replacement.discard_backup() } else { replacement.roll_back() });
     replaced
 }

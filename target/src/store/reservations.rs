@@ -1,8 +1,8 @@
-//! The reservation record of a LUN as a file of its state folder.
+//! Stores a LUN's reservation record in a file in its state directory.
 //!
-//! The file names the LUN that it belongs to. One that cannot be understood, or belongs to another LUN, is *damaged*, never
-//! *empty*: an empty record would let everybody write whom the lost one kept out. A record without reservations is written like
-//! any other, so that a file is missing only where the LUN was never served.
+//! The file names its LUN. A file that is invalid or belongs to another LUN is *damaged*, never *empty*,
+//! because an empty record would let fenced initiators write. A record without reservations is written like
+//! any other, so the file is missing only if the LUN was never served.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -25,7 +25,7 @@ use crate::device::reservation::{Holder, Record, Registration, Reservation};
 pub struct FileState(Mutex<RecordFile<HostFiles>>, Option<FileClaims>);
 
 impl FileState {
-    /// The record at `path`, which belongs to the LUN `naa`. Nothing is read or made yet.
+    /// Creates the store at `path` for the LUN `naa`, without accessing the file.
     #[must_use]
     pub fn new(path: PathBuf, naa: Naa) -> Self {
         Self(Mutex::new(RecordFile::new(HostFiles, path, naa)), None)
@@ -71,7 +71,7 @@ impl LunStateStore for FileState {
     }
 }
 
-/// A record's file, and what it is known to hold.
+/// A record's file, and its last known content.
 #[derive(Debug)]
 pub(super) struct RecordFile<F> {
     files: F,
@@ -79,7 +79,7 @@ pub(super) struct RecordFile<F> {
     naa: Naa,
     kept: Option<Kept>,
     replacer: Replacer,
-    /// What is there is damaged, and stays there until it is replaced.
+    /// Whether the file is damaged. It is left untouched until a new record replaces it.
     damaged: bool,
 }
 
@@ -160,10 +160,11 @@ impl<F: Files> RecordFile<F> {
         Ok(Some(ticket))
     }
 
-    /// The command that failed has not happened: as far as the host allows, the file should say so too.
+    /// Restores the previous record after a failed commit, if possible, so that the failed command has no
+    /// effect.
     fn put_back(&mut self) {
         if self.damaged {
-            // An empty record would be worse than one that nobody can read.
+            // An empty record would be worse than a damaged one.
             return;
         }
         let old = self.kept.clone().unwrap_or_else(|| Kept::new(self.naa, 0, &Record::default()));
@@ -173,13 +174,13 @@ impl<F: Files> RecordFile<F> {
     }
 }
 
-/// The file of `folder`.
+/// Path of the reservation record in `folder`.
 #[must_use]
 pub fn file_in(folder: &Path) -> PathBuf {
     folder.join("reservations.json")
 }
 
-/// The JSON.
+/// The stored form of a reservation record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Kept {
@@ -196,7 +197,7 @@ pub(crate) struct Kept {
 struct KeptReservation {
     #[serde(rename = "type")]
     kind: u8,
-    /// Number of the registration that holds it; absent for an all-registrants type.
+    /// Index of the holder's registration; absent for an all-registrants type.
     holder: Option<usize>,
 }
 
@@ -238,7 +239,7 @@ impl Kept {
         }
     }
 
-    /// What contradicts itself is damaged, however good its checksum.
+    /// Converts the stored form, rejecting inconsistent content even though its checksum was valid.
     pub(crate) fn to_record(&self) -> Result<Record, String> {
         let mut record =
             Record { generation: self.generation, activate_persist: self.aptpl, ..Record::default() };
@@ -303,7 +304,7 @@ impl KeptRegistration {
     }
 }
 
-/// A number as keys and ISIDs are written.
+/// Parses a key or ISID, written in hexadecimal with `0x`.
 fn hex(text: &str) -> Result<u64, String> {
     let digits = text.strip_prefix("0x").filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
     let number = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());

@@ -1,7 +1,7 @@
 //! The snapshot catalog of one image: `IMAGE.lunkeep-snapshots`.
 //!
-//! It lies beside the image, not in the state directory, because the snapshot files do, and because it is needed when a crash has left no file
-//! under the image's name.
+//! It is stored next to the image, not in the state directory, because the snapshot files are too, and
+//! because it is needed when a crash has left no file under the image's name.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ pub(crate) struct Entry {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Pending {
     pub(crate) id: u64,
-    /// The image whose catalog has the outcome, relative to the directory of this one.
+    /// The image whose catalog records the outcome, relative to this image's directory.
     pub(crate) coordinator: PathBuf,
     pub(crate) format: Format,
     pub(crate) action: Action,
@@ -71,7 +71,7 @@ pub(crate) enum Action {
 }
 
 impl Pending {
-    /// Where the file that is replaced stays until the transaction is over.
+    /// The name under which the replaced file is kept until the transaction ends.
     pub(crate) fn backup(&self, image: &Path) -> PathBuf {
         match &self.action {
             Action::Create { name, .. } => file_of(image, name),
@@ -86,7 +86,7 @@ impl Catalog {
         with_suffix(image, SUFFIX)
     }
 
-    /// `None` if the image never had one.
+    /// Loads the catalog, or returns `None` if the image has none.
     pub(crate) fn load(image: &Path) -> Result<Option<Self>, StoreError> {
         match record::load(&HostFiles, &Self::path(image)) {
             Err(StoreError::Host { source, .. })
@@ -168,7 +168,7 @@ pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    /// The fixture has the other actions.
+    /// The other actions are covered by the compatibility fixture.
     #[test]
     fn a_pending_removal_of_version_1_is_read() {
         let text = r#"{"id": 81985529216486895, "coordinator": "a.vhd", "format": "vhd",

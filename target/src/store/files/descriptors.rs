@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
 
-/// Each writer needs one at a time, and a writer on a hung file system keeps it.
+/// Number of spare descriptors. Each writer needs one at a time, and keeps it while its file system hangs.
 const SPARES: usize = 8;
 
 /// When all spares are in use, wait for one in steps of [`RETRY_PAUSE`].
@@ -34,7 +34,7 @@ fn exhausted(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
-/// Runs `work` on the file that `open` returns, in the place of a spare descriptor if necessary.
+/// Runs `work` on the file that `open` returns, closing a spare descriptor first if none is free.
 pub(crate) fn with_file<T>(
     open: impl Fn() -> io::Result<File>,
     work: impl FnOnce(File) -> io::Result<T>,

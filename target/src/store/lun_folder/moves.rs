@@ -1,10 +1,12 @@
-//! How the state of an image gets into its folder.
+//! Moves the state of an image into its directory, or creates it there.
 //!
-//! A move is a row of steps, each durable before the next begins. A power cut between two of them leaves the old folder in force, or two that lead to each
-//! other: these hold the same, since nothing is served before the last step.
+//! Each step of a move is durable before the next begins. A power cut leaves either the old directory
+//! authoritative, or two directories that point to each other. Those hold the same state, since nothing is
+//! served before the last step.
 //!
-//! Who only reads an image can always serve it, from state of its own if need be: another server may read the image too and have its state, or the image lies
-//! on storage of several hosts. That state is marked, and does not count for the image where there is other state.
+//! An image can always be served read-only, with separate state if necessary: another server may be reading
+//! it and hold its state, or it may be on storage that several hosts share. Such *reader state* is marked,
+//! and any other state of the image takes precedence.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -23,12 +25,12 @@ use crate::store::identity::{LunIdentity, Moved, Naa};
 use crate::store::record;
 use crate::store::replace::RECORD_BACKUP;
 
-/// How often a record is copied that is another one before it is whole.
+/// Maximum attempts to copy a record that its owner keeps rewriting.
 const COPIES_MAX: usize = 5;
 
 impl Place<'_> {
-    /// Brings the state of the image into its folder, or makes new state there. Gives the folder's lock, the identity, and whether the start [has
-    /// begun](Self::begin).
+    /// Moves the image's state into its directory, or creates new state there. Returns the directory's lock,
+    /// the identity, and whether the start is already [committed](Self::begin).
     pub(super) fn settle(
         &mut self,
         files: &impl Files,
@@ -51,7 +53,7 @@ impl Place<'_> {
         let held = self.make_room(files, found.as_ref(), held)?;
         let is_new = found.is_none();
         let identity = match found {
-            // Who only reads takes nothing away, though the owner may not run just now.
+            // A read-only LUN copies the state instead of moving it, even if its owner is not running.
             Some(found) if !is_same(&found.folder, &self.folder) && reads => {
                 return Ok((held, self.copy(files, &found, random)?, true));
             }
@@ -59,7 +61,7 @@ impl Place<'_> {
                 return Ok((held, self.take(files, &found, random)?, true));
             }
             Some(Found { identity: kept, .. }) => match self.keep(files, Some(kept.clone()), random) {
-                // What is there still counts.
+                // The existing record is still valid.
                 Err(error) if error.is_full() => {
                     tracing::warn!("{error}. The image is served with the existing state");
                     kept
@@ -78,7 +80,8 @@ impl Place<'_> {
         }
         lead_nowhere(files, &self.folder)?;
         let beside = StateLocation::BesideImage.folder_of(&self.image);
-        // Whoever is settled next looks beside this image, and must not see less than there will be, nor a folder in which nothing is yet.
+        // LUNs opened later inspect this image's `IMAGE.lunkeep`. Commit now if they would otherwise find it
+        // outdated or empty.
         let is_plain = if is_new {
             !beside.exists()
         } else {
@@ -91,7 +94,7 @@ impl Place<'_> {
         Ok((held, identity, !can_wait))
     }
 
-    /// What was decided when it was settled is durable from here on, and no older copy of the state counts any more.
+    /// Commits the start: makes the state durable, and all older copies of it stale.
     pub(super) fn begin(
         &self,
         files: &impl Files,
@@ -107,8 +110,9 @@ impl Place<'_> {
         Ok(())
     }
 
-    /// Another LUN's state may lie in the folder: its image was at this path, and was moved away. That is put aside, where the word beside that image
-    /// leads to it. Gives the lock of the folder that is there then.
+    /// Renames the directory if it holds the state of another LUN, whose image was moved away from this path.
+    /// That image still finds it by its NAA designator. Returns the lock of the directory that is then in
+    /// place.
     fn make_room(&self, files: &impl Files, found: Option<&Found>, held: File) -> Result<File, StoreError> {
         let is_found = |own: LunIdentity| found.is_some_and(|found| found.identity.naa == own.naa);
         if self.lodger(files)?.is_none_or(is_found) {
@@ -125,7 +129,7 @@ impl Place<'_> {
         lock(&self.folder, &self.image)
     }
 
-    /// Makes `kept` the identity in the folder, as that of this image. `None`: a new one.
+    /// Saves the identity `kept` for this image, or a new identity if it is `None`.
     fn keep(
         &self,
         files: &impl Files,
@@ -150,12 +154,13 @@ impl Place<'_> {
         self.own_of(kept.unwrap_or_else(new))
     }
 
-    /// `identity` as that of this image.
+    /// `identity`, updated to refer to this image file.
     fn own_of(&self, identity: LunIdentity) -> Result<LunIdentity, StoreError> {
         Ok(LunIdentity { image: self.text()?.into(), inode: self.inode, born: self.born, ..identity })
     }
 
-    /// Goes on with a copy of what `found` has, which counts and stays where it is. One that was made before knows what happened here since.
+    /// Uses a copy of `found`, which stays in place and authoritative. An existing copy is kept, with the
+    /// changes made to it since.
     fn copy(&self, files: &impl Files, found: &Found, random: [u8; 8]) -> Result<LunIdentity, StoreError> {
         match self.own(files)?.filter(|own| own.naa == found.identity.naa) {
             None => Ok(self.fill(files, found, random)?.0),
@@ -166,16 +171,17 @@ impl Place<'_> {
         }
     }
 
-    /// Moves here what `found` has, which counts.
+    /// Moves the authoritative state `found` into this directory.
     fn take(&self, files: &impl Files, found: &Found, random: [u8; 8]) -> Result<LunIdentity, StoreError> {
         let _held = lock(&found.folder, &self.image)?;
         if self.load(files)?.as_ref() != Some(found) {
-            // Somebody has taken it away before it was held.
+            // Another process moved it before we locked it.
             return Err(StoreError::InUse { image: self.image.clone(), lock: found.folder.join(LOCK) });
         }
-        // It may lead here, where an earlier move was cut short.
+        // After an interrupted move, it may still point here.
         forget_move(files, &found.folder)?;
-        // The power may be cut, and a device has another number then, and another one its number. From here on an older copy does not count.
+        // Update the source first: after a power cut, devices may be renumbered, so it must already have the
+        // device's stable name. Older copies are stale from here on.
         let identity = self.own_of(found.identity.clone())?;
         let last = identity.starts[1];
         let identity = LunIdentity { starts: [last, next_start(last, random)], ..identity };
@@ -186,7 +192,8 @@ impl Place<'_> {
         save_move(files, &found.folder, &new)?;
         unmark(files, &self.folder)?;
         forget_move(files, &self.folder)?;
-        // Where the way goes by the image, the old folder may become another LUN's. Else it has to show the way.
+        // If the pointer next to the image leads here, the old directory is free for another LUN. Otherwise
+        // it must keep its own pointer.
         let beside = StateLocation::BesideImage.folder_of(&self.image);
         let is_passed = self.leave_word(files, &new.identity, random)? && !is_same(&beside, &found.folder);
         if let Err(error) = clear(files, &found.folder, &copied, is_passed) {
@@ -195,7 +202,8 @@ impl Place<'_> {
         Ok(new.identity)
     }
 
-    /// Copies here all that `found` has. Nothing here counts from the first step on. Gives the identity, and what was copied.
+    /// Copies all of `found` into this directory, which first gets a pointer to it so that a partial copy is
+    /// never used. Returns the identity and the paths that were copied.
     fn fill(
         &self,
         files: &impl Files,
@@ -227,8 +235,8 @@ impl Place<'_> {
         Ok((self.keep(files, Some(found.identity.clone()), random)?, copied))
     }
 
-    /// Has the folder beside the image lead here, and says whether one finds the way by it. The word and the state get a new number: who has a copy of the
-    /// state that was made before does not know it.
+    /// Writes a pointer to this directory into `IMAGE.lunkeep`, and returns whether the state can be found
+    /// from there. The pointer and the state get a new start number, which older copies of the state lack.
     fn leave_word(
         &self,
         files: &impl Files,
@@ -245,20 +253,20 @@ impl Place<'_> {
         let identity = LunIdentity { starts: [before, start], ..identity.clone() };
         let word = word_of(&self.folder, &identity);
         let leave = || {
-            // Where a word is, nobody is at work there but with state that does not count.
+            // If a pointer exists, only reader state can be in use there, so no lock is needed.
             let _lock = if old.is_none() {
                 make_folder(files, &beside)?;
                 Some(lock(&beside, &self.image)?)
             } else {
                 None
             };
-            // The power may be cut before the new word is there.
+            // Write the identity first: it accepts both the old and the new pointer, in case of a power cut.
             write(files, &self.folder, &identity)?;
             record::save(files, &beside.join(MOVED), &word)
         };
         match leave() {
             Ok(()) => Ok(true),
-            // An older copy that answers the old word would still count.
+            // A stale copy that matches the old pointer would still be accepted.
             Err(error) if before != 0 && !error.is_full() => {
                 Err(StoreError::Unnumbered { folder: beside, source: Box::new(error) })
             }
@@ -272,7 +280,8 @@ impl Place<'_> {
     }
 }
 
-/// Copies a file of a state folder whose owner may be at work: a record of his can get another name meanwhile, or be written over. `Ok(false)`: it is there no more.
+/// Copies a file whose owner may be renaming or overwriting it, retrying if a record is torn. Returns
+/// `Ok(false)` if the file no longer exists.
 fn copy_file(files: &impl Files, from: &Path, to: &Path) -> Result<bool, StoreError> {
     let is_record = from.extension().is_some_and(|extension| extension == "json");
     for _ in 0..COPIES_MAX {
@@ -290,7 +299,8 @@ fn copy_file(files: &impl Files, from: &Path, to: &Path) -> Result<bool, StoreEr
     Ok(true)
 }
 
-/// A number of a start that comes after `last`, and that another host which goes on from there hardly takes too.
+/// The next start number: a random step after `last`, so that another host starting from `last` is unlikely
+/// to pick the same.
 fn next_start(last: u64, random: [u8; 8]) -> u64 {
     last.saturating_add((u64::from_be_bytes(random) >> 32) + 1)
 }
@@ -307,12 +317,12 @@ fn word_of(folder: &Path, identity: &LunIdentity) -> Moved {
     Moved { to: folder.to_string_lossy().into(), naa: Some(identity.naa), start: identity.starts[1] }
 }
 
-/// Has `folder` lead to `state`: nothing that lies in it counts any more.
+/// Writes a pointer to `state` into `folder`, which overrides any state in `folder`.
 fn save_move(files: &impl Files, folder: &Path, state: &Found) -> Result<(), StoreError> {
     record::save(files, &folder.join(MOVED), &word_of(&state.folder, &state.identity))
 }
 
-/// Marks the state in `folder`, or that comes into it, as that of somebody who only reads.
+/// Marks the present or future state in `folder` as reader state.
 fn mark(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     let path = folder.join(READER);
     files.write(&path, b"").map_err(StoreError::host("write", &path))?;
@@ -328,19 +338,19 @@ fn unmark(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }
 
-/// Has `folder` lead nowhere: what lies in it counts.
+/// Durably removes the pointer from `folder`, so that its own state applies.
 fn forget_move(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     lead_nowhere(files, folder)?;
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }
 
-/// As [`forget_move`], until the power is cut.
+/// Like [`forget_move`], without the sync.
 fn lead_nowhere(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     let path = folder.join(MOVED);
     files.remove(&path).map_err(StoreError::host("remove", &path))
 }
 
-/// Removes what was `copied` from `folder`, and when it `is_passed` also where it leads.
+/// Removes the identity and the `copied` files from `folder`, and with `is_passed` also its pointer.
 fn clear(files: &impl Files, folder: &Path, copied: &[PathBuf], is_passed: bool) -> Result<(), StoreError> {
     for path in copied.iter().chain([&folder.join(IDENTITY)]) {
         files.remove(path).map_err(StoreError::host("remove", path))?;

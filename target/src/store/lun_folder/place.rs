@@ -1,12 +1,19 @@
-//! Where the state of an image is.
+//! Finds the state of an image.
 //!
-//! State may lie in several folders: beside the image, and in every folder that was ever given for it. What counts is in one of them:
-//! * nothing that lies beside a `moved.json` counts; what does is in the folder that it names;
-//! * where the state is not beside the image, a `moved.json` there leads to it, from whichever folder it is looked for;
-//! * what lies beside an image goes where the image goes. So it tells the LUN, and a path does only where nothing can lie there;
-//! * state that is known to be somewhere and is not found there is [`StoreError::Away`], never a reason to make new one: whoever was fenced could write.
+//! State may exist in `IMAGE.lunkeep` and in every state directory that was ever configured for the image.
+//! One copy is authoritative:
 //!
-//! This module gathers what is to be known, [`verdict`](super::verdict) decides by it, and [`moves`](super::moves) brings the state into its folder.
+//! * A `moved.json` file is a *pointer*. It overrides the state in its own directory, in favour of the
+//!   directory that it names.
+//! * If the state is not in `IMAGE.lunkeep`, a pointer there leads to it, whichever state directory is
+//!   configured.
+//! * `IMAGE.lunkeep` is expected to move with the image, so it identifies the LUN. The image's path does so
+//!   only where that directory cannot exist.
+//! * State that is missing from its recorded location is [`StoreError::Away`]. Creating new state instead
+//!   would let fenced initiators write.
+//!
+//! This module gathers the evidence, [`verdict`](super::verdict) decides, and [`moves`](super::moves) moves
+//! the state into its directory.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,41 +27,41 @@ use crate::store::files::{Files, can_make_files_in};
 use crate::store::identity::{LunIdentity, Moved, Naa};
 use crate::store::record;
 
-/// Folders that state is followed through.
+/// Maximum number of pointers to follow.
 const MOVES_MAX: usize = 64;
 
-/// Where an image and its state are.
+/// The locations of an image and its state.
 pub(super) struct Place<'a> {
     pub(super) location: &'a StateLocation,
-    /// The image, absolute and without symbolic links. A device has the name that it was given by: what that leads to (`/dev/dm-3`, `/dev/sdb`) may be
-    /// another disk after the next start of the host.
+    /// Canonical path of the image. A device keeps the name that the user gave, because the node that it
+    /// resolves to (`/dev/dm-3`, `/dev/sdb`) may be another disk after a reboot.
     pub(super) image: PathBuf,
-    /// The file system that it is on.
+    /// Device number of the image's file system.
     pub(super) device: u64,
     pub(super) inode: u64,
-    /// When the inode was made, if the file system knows.
+    /// Creation time of the inode, if the file system records it.
     pub(super) born: Option<u64>,
-    /// Whether there can be state beside it.
+    /// Whether the image is a regular file, and so can have `IMAGE.lunkeep`.
     pub(super) is_file: bool,
-    /// The state folder, absolute.
+    /// Absolute path of the state directory.
     pub(super) folder: PathBuf,
 }
 
-/// State, and the folder that it is in.
+/// An identity, and the directory in which it was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) folder: PathBuf,
     pub(super) identity: LunIdentity,
 }
 
-/// Where the way from a folder ends.
+/// The result of following the pointers from the directory `start`.
 pub(super) struct Trail {
     start: PathBuf,
     /// Where the state is, or should be.
     pub(super) folder: PathBuf,
-    /// The LUN, as far as the last word says it.
+    /// The LUN, if a pointer or the identity names it.
     naa: Option<Naa>,
-    /// `None`: the state is not there.
+    /// `None` if the state is missing.
     pub(super) identity: Option<LunIdentity>,
 }
 
@@ -81,7 +88,7 @@ impl<'a> Place<'a> {
         self.image.to_str().ok_or_else(|| StoreError::NotUtf8 { path: self.image.clone() })
     }
 
-    /// The state that [`Place::settle`] would begin with.
+    /// The state that [`Place::settle`] would start from.
     pub(super) fn look(&self, files: &impl Files, access: Access) -> Result<Option<Found>, StoreError> {
         match self.load(files) {
             Err(error) if access == Access::ReadOnly && error.is_absence() => {
@@ -93,25 +100,26 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// The identity that lies in the folder, whether it counts or not.
+    /// The identity stored in this directory, whether or not it is authoritative.
     pub(super) fn own(&self, files: &impl Files) -> Result<Option<LunIdentity>, StoreError> {
         record::load(files, &self.folder.join(IDENTITY))
     }
 
-    /// The identity that lies in the folder and counts for somebody.
+    /// The identity stored in this directory, unless it is reader state or overridden by a pointer.
     pub(super) fn lodger(&self, files: &impl Files) -> Result<Option<LunIdentity>, StoreError> {
         let is_led_away = record::load::<Moved>(files, &self.folder.join(MOVED))?.is_some();
         Ok(if is_led_away || is_marked(files, &self.folder)? { None } else { self.own(files)? })
     }
 
-    /// Where somebody who reads has state of his own while that of the image is out of reach. What lies in the image's folder may still be needed.
+    /// The directory for reader state while the image's own state is unavailable. It is a separate one if the
+    /// usual directory holds state that may still be needed.
     pub(super) fn reader_folder(&self, files: &impl Files) -> Result<PathBuf, StoreError> {
         let name = self.folder.file_name().unwrap_or_default().to_string_lossy();
         let apart = || self.folder.with_file_name(format!("reader-{name}"));
         Ok(if self.lodger(files)?.is_some() { apart() } else { self.folder.clone() })
     }
 
-    /// The state that counts.
+    /// Finds the authoritative state.
     pub(super) fn load(&self, files: &impl Files) -> Result<Option<Found>, StoreError> {
         let mut trails = Vec::new();
         for start in self.starts() {
@@ -150,27 +158,30 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// Where to look, first what counts most: whoever has written the image last has left state or word beside it, where that was possible.
+    /// The directories to check, in order of precedence. The last writer of the image left its state or a
+    /// pointer in `IMAGE.lunkeep`, if it could.
     fn starts(&self) -> Vec<PathBuf> {
         let mut starts = vec![StateLocation::BesideImage.folder_of(&self.image), self.folder.clone()];
         starts.extend(self.location.earlier(&self.image));
         starts
     }
 
-    /// Looks through state folders: for the LUN whose newest state is `away`, whatever image it was, or else for what the image had at this path.
+    /// Searches the LUN directories: by NAA designator if `away` names the LUN whose newest state is missing,
+    /// otherwise by the image's path.
     fn search(&self, files: &impl Files, away: Option<&Trail>) -> Result<Vec<Trail>, StoreError> {
         let naa = away.and_then(|away| away.naa);
         let folders = match away.filter(|_| naa.is_some()) {
             Some(away) => self.location.all(&away.folder),
             None if self.is_file => self.location.renamed(&self.image),
-            // It may have had another name.
+            // A device may have been served under another name.
             None => self.location.all(&self.folder),
         };
         let named = self.location.renamed(&self.image.canonicalize().unwrap_or_default());
         let mut found = Vec::new();
         for start in folders {
             let trail = match follow(files, &start) {
-                // It is another LUN's, by its name, or the one that is away stays so.
+                // Safe to skip: by its name it belongs to another LUN, or else the state is still reported as
+                // missing.
                 Err(error) if naa.is_some() || !named.contains(&start) => {
                     tracing::warn!(
                         "{error}. Skipping it in the search for the state of {}",
@@ -186,7 +197,7 @@ impl<'a> Place<'a> {
                 None => is_same(Path::new(&identity.image), &self.image),
             };
             let trail = trail.filter(|trail| trail.identity.as_ref().is_some_and(is_it));
-            // It began with the word that names the LUN.
+            // Attribute it to the pointer that named the LUN.
             let start = away.map_or(start, |away| away.start.clone());
             found.extend(trail.map(|trail| Trail { start, ..trail }));
         }
@@ -205,7 +216,7 @@ impl<'a> Place<'a> {
         Ok(judge(clues))
     }
 
-    /// Whose the state in `folder` is.
+    /// Determines which image the state in `folder` belongs to.
     fn owner(&self, files: &impl Files, folder: &Path, found: &LunIdentity) -> Result<Owner, StoreError> {
         let (served, is_readers) = (Path::new(&found.image), is_marked(files, folder)?);
         Ok(if !is_readers && !self.is_file_of(found) && is_bare(files, &self.image)? {
@@ -221,7 +232,8 @@ impl<'a> Place<'a> {
         })
     }
 
-    /// Whether the LUN has another image, `served`. What lies beside an image goes where it goes: where that is gone, the file is a new one.
+    /// Whether LUN `naa` still belongs to another file, at `served`. If that file has lost its
+    /// `IMAGE.lunkeep`, it is a new image, since the directory moves with the original.
     fn is_original(&self, files: &impl Files, served: &Path, naa: Naa) -> Result<bool, StoreError> {
         match served.metadata() {
             Ok(other) if (other.dev(), other.ino()) != (self.device, self.inode) => {}
@@ -233,19 +245,20 @@ impl<'a> Place<'a> {
         })
     }
 
-    /// Whether the LUN has been served since with other state. An older word is no sign of that: it came back with the image, out of a backup.
+    /// Whether the LUN has since been served with another copy of the state. An older pointer does not imply
+    /// that: it was restored from a backup with the image.
     fn is_past(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
         let [before, last] = found.starts;
         Ok(self.word(files, found.naa)?.is_some_and(|word| word.start > before && word.start != last))
     }
 
-    /// What beside the image leads to the state of that LUN.
+    /// The pointer in `IMAGE.lunkeep`, if it is for LUN `naa`.
     pub(super) fn word(&self, files: &impl Files, naa: Naa) -> Result<Option<Moved>, StoreError> {
         let word = StateLocation::BesideImage.folder_of(&self.image).join(MOVED);
         Ok(record::load::<Moved>(files, &word)?.filter(|word| word.naa == Some(naa)))
     }
 
-    /// Whether that was the identity of the same file.
+    /// Whether `found` was recorded for this same inode.
     fn is_file_of(&self, found: &LunIdentity) -> bool {
         found.inode == self.inode && found.born.zip(self.born).is_none_or(|(then, now)| then == now)
     }
@@ -257,19 +270,20 @@ impl Trail {
         Some(Found { folder: self.folder.clone(), identity })
     }
 
-    /// The image that was served with it.
+    /// The image path recorded in the identity.
     pub(super) fn image(&self) -> PathBuf {
         self.identity.as_ref().map(|identity| PathBuf::from(&identity.image)).unwrap_or_default()
     }
 }
 
-/// Follows state from the folder `start` to where it is. `None`: there is none, and no word of any.
+/// Follows the pointers from the directory `start` to the state. Returns `None` if `start` has neither state
+/// nor a pointer.
 pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Trail>, StoreError> {
     let (mut folder, mut before, mut naa) = (start.to_owned(), None, None);
     let is_meant = |naa: Option<Naa>, other: Naa| naa.is_none_or(|naa| naa == other);
     for _ in 0..MOVES_MAX {
         let moved: Option<Moved> = record::load(files, &folder.join(MOVED))?;
-        // Two that lead to each other hold the same.
+        // Two directories that point to each other hold the same state.
         let moved = moved.filter(|moved| before.as_deref() != Some(Path::new(&moved.to)));
         let Some(moved) = moved else {
             let identity: Option<LunIdentity> = record::load(files, &folder.join(IDENTITY))?;
@@ -279,7 +293,7 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Trail>, 
             return Ok(has_any.then(|| Trail { start: start.into(), folder, naa, identity }));
         };
         if moved.naa.is_some_and(|other| !is_meant(naa, other)) {
-            // Another LUN has had that folder since.
+            // Another LUN has since taken over that directory.
             break;
         }
         naa = naa.or(moved.naa);
@@ -288,7 +302,8 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Trail>, 
     Ok(Some(Trail { start: start.into(), folder, naa, identity: None }))
 }
 
-/// Where state is put aside that is not to be found by its image's path any more, but by its LUN still.
+/// A free name to which `folder` can be renamed, so that it is found by its LUN's designator but no longer by
+/// the image's path.
 #[must_use]
 pub fn aside_of(folder: &Path) -> PathBuf {
     let mut aside = folder.to_owned();
@@ -301,7 +316,8 @@ pub fn aside_of(folder: &Path) -> PathBuf {
     }
 }
 
-/// Whether what lay beside an image is gone, rather than never having been there. Somebody who reads the image may have come since.
+/// Whether the image's `IMAGE.lunkeep` was removed, as opposed to being impossible to create. Reader state
+/// created there since is ignored.
 fn is_bare(files: &impl Files, image: &Path) -> Result<bool, StoreError> {
     let beside = StateLocation::BesideImage.folder_of(image);
     if !image.is_file() || beside.join(MOVED).exists() {
@@ -316,7 +332,7 @@ pub(super) fn is_marked(files: &impl Files, folder: &Path) -> Result<bool, Store
     Ok(files.read(&path).map_err(StoreError::host("read", &path))?.is_some())
 }
 
-/// Whether two paths lead to one folder.
+/// Whether two paths refer to the same file or directory.
 pub(super) fn is_same(one: &Path, other: &Path) -> bool {
     let key = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     one == other || key(one).is_some_and(|found| key(other) == Some(found))

@@ -1,4 +1,4 @@
-//! The state folder of a LUN: kept, moved, copied, damaged, locked.
+//! Tests of persisting, moving, copying, damaging and locking a LUN's state directory.
 
 use super::*;
 use crate::store::Naa;
@@ -10,7 +10,7 @@ const ONE: [u8; 8] = [0x11; 8];
 const TWO: [u8; 8] = [0x22; 8];
 
 impl LunFolder {
-    /// Both steps of a start.
+    /// Runs both `settle` and `begin`.
     fn open(
         location: &StateLocation,
         image: &Path,
@@ -37,7 +37,7 @@ fn image(folder: &Path, name: &str) -> PathBuf {
     path
 }
 
-/// Copies a file of the folder beside one image into that of another, which is new.
+/// Copies `file` from the state directory of image `from` into a new one for image `to`.
 fn copy_beside(dir: &Path, file: &str, [from, to]: [&str; 2]) {
     let path = |image: &str| dir.join(format!("{image}.lunkeep")).join(file);
     std::fs::create_dir(path(to).parent().unwrap()).unwrap();
@@ -149,7 +149,7 @@ fn what_is_called_like_an_image_and_more_is_not_its_state() {
     let path = image(dir.path(), "disk.img");
     image(dir.path(), "disk.img-backup");
     naa(&StateLocation::BesideImage, &path, ONE);
-    // The state is put aside: what comes to the path now is to be a new disk.
+    // With the state renamed, the image at this path is a new disk.
     std::fs::rename(dir.path().join("disk.img.lunkeep"), dir.path().join("disk.img-old.lunkeep")).unwrap();
     assert_eq!(naa(&StateLocation::BesideImage, &path, TWO), Naa::generate(TWO));
     assert!(dir.path().join("disk.img-old.lunkeep/identity.json").exists());
@@ -173,7 +173,7 @@ fn all_state_follows_when_another_folder_is_given_and_when_that_is_taken_back() 
     };
     naa(&StateLocation::BesideImage, &image, ONE);
     name(&StateLocation::BesideImage, "one");
-    // The folder beside the image is a place like any other.
+    // `IMAGE.lunkeep` can itself be configured as the state directory.
     for location in
         [at("state"), StateLocation::BesideImage, at("other"), at("disk.raw.lunkeep"), at("state")]
     {
@@ -284,25 +284,25 @@ fn what_a_reader_has_made_for_itself_never_counts_for_the_image() {
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
     let reads = |location: &StateLocation| LunFolder::open(location, &image, Access::ReadOnly, TWO).unwrap();
-    // The owner is away, the reader makes state of its own, and then the owner goes back to the image.
+    // The owner's state is unmounted, so the reader creates its own. Then the owner returns.
     naa(&at("state"), &image, ONE);
     std::fs::rename(dir.path().join("state"), dir.path().join("unmounted")).unwrap();
     assert_eq!(reads(&at("reader")).identity().naa, Naa::generate(TWO));
     std::fs::rename(dir.path().join("unmounted"), dir.path().join("state")).unwrap();
     assert_eq!(naa(&StateLocation::BesideImage, &image, TWO), Naa::generate(ONE));
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate(ONE));
-    // The owner is stopped for a moment, and what a reader does meanwhile takes nothing away.
+    // A reader that starts while the owner is stopped does not take its state away.
     assert_eq!(reads(&at("other")).identity().naa, Naa::generate(ONE));
     std::fs::remove_dir_all(dir.path().join("other")).unwrap();
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate(ONE));
-    // What is beside the image is newer than what was left in a folder, though nothing there tells so.
+    // `IMAGE.lunkeep` takes precedence over older state in a state directory, even without a pointer there.
     std::fs::remove_dir_all(dir.path().join("disk.raw.lunkeep")).unwrap();
     assert_eq!(naa(&StateLocation::BesideImage, &image, [0x33; 8]), Naa::generate([0x33; 8]));
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate([0x33; 8]));
     std::fs::remove_dir_all(dir.path().join("reader")).unwrap();
     std::fs::remove_dir_all(dir.path().join("disk.raw.lunkeep")).unwrap();
     assert_eq!(naa(&at("reader"), &image, ONE), Naa::generate(ONE));
-    // Nothing beside the image tells of the owner, and the reader makes its state there.
+    // With no pointer to the owner's state, the reader creates its state in `IMAGE.lunkeep`.
     std::fs::remove_dir_all(dir.path().join("disk.raw.lunkeep")).unwrap();
     assert_eq!(reads(&StateLocation::BesideImage).identity().naa, Naa::generate(TWO));
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate(ONE));
@@ -314,7 +314,7 @@ fn state_that_is_not_where_it_was_left_is_never_taken_for_none() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
-    // An old record of the same place is no way out either.
+    // Older state for the same path must not be used instead.
     naa(&at("old"), &image, TWO);
     std::fs::remove_dir_all(dir.path().join("disk.raw.lunkeep")).unwrap();
     naa(&at("state"), &image, ONE);
@@ -353,7 +353,8 @@ fn a_new_image_gets_no_state_of_one_that_moved_away_with_its_own() {
     assert_eq!(naa(&state, &new, TWO), Naa::generate(ONE));
 }
 
-/// Moves an image and what lies beside it, by another name or, as between file systems, by a copy.
+/// Moves an image and its `IMAGE.lunkeep`. With `by_copy` the image is copied and removed, as between file
+/// systems.
 fn carry(from: &Path, to: &Path, by_copy: bool) {
     std::fs::rename(with_suffix(from, ".lunkeep"), with_suffix(to, ".lunkeep")).unwrap();
     if by_copy {
@@ -412,7 +413,7 @@ fn another_file_at_the_path_of_an_image_that_was_moved_does_not_get_its_state() 
         drop(reader);
         let error = open(&state, &old, TWO).unwrap_err();
         let StoreError::Replaced { folder, aside, .. } = error else { panic!("{error}") };
-        // What the message says.
+        // Follow the advice in the error message.
         if is_same {
             std::fs::create_dir(dir.path().join("old.raw.lunkeep")).unwrap();
         } else {
@@ -478,7 +479,7 @@ fn what_is_to_be_deleted_to_give_up_state_that_is_gone_has_no_older_state_left()
     naa(&StateLocation::BesideImage, &image, ONE);
     let older = std::fs::read(beside.join("identity.json")).unwrap();
     naa(&StateLocation::Folder(state.clone()), &image, TWO);
-    // The move was cut short before the old folder was emptied.
+    // Simulate a move that was interrupted before the old directory was emptied.
     std::fs::write(beside.join("identity.json"), older).unwrap();
     std::fs::remove_dir_all(state).unwrap();
     let error = open(&StateLocation::BesideImage, &image, TWO).unwrap_err();
@@ -520,7 +521,7 @@ fn an_image_that_is_only_read_keeps_its_identity_when_another_file_takes_its_pat
     assert_eq!(read(TWO), first);
 }
 
-/// Copies what lies in one state folder into another one, as with `cp -r`.
+/// Copies all LUN directories from one state directory to another, like `cp -r`.
 fn copy_state(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
     for lun in folders_in(&from.join("luns"), "") {
@@ -635,7 +636,7 @@ fn the_advice_for_a_copied_identity_leaves_it_to_its_image() {
     naa(&StateLocation::Folder(srv.join("state")), &old, ONE);
     std::fs::rename(srv.join("state"), mnt.join("state")).unwrap();
     let (state, new) = (StateLocation::Folder(mnt.join("state")), image(&mnt, "disk.raw"));
-    // Somebody says that it was restored, though the old one is there.
+    // The user declares the new file a restored copy, although the original still exists.
     std::fs::create_dir(mnt.join("disk.raw.lunkeep")).unwrap();
     let error = open(&state, &new, TWO).unwrap_err();
     let StoreError::Copied { folder, aside, .. } = error else { panic!("{error}") };
@@ -730,7 +731,7 @@ fn a_device_is_known_by_the_name_that_it_was_given_by_and_found_under_another_on
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));
     let [a, b, c] = ["a", "b", "c"].map(|name| dir.path().join(name));
-    // As volumes are after a start, and after the next one.
+    // Swap the device nodes, as a reboot can.
     for devices in [["/dev/null", "/dev/zero"], ["/dev/zero", "/dev/null"]] {
         for (name, device) in [&a, &b].into_iter().zip(devices) {
             let _ = std::fs::remove_file(name);

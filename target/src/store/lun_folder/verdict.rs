@@ -1,45 +1,45 @@
-//! Which state is that of an image: the decision alone, without any file. What counts is the first of these that some place tells of:
+//! Decides which state an image gets, without any I/O. The first row that matches any location applies:
 //!
-//! | What there is | What becomes of it |
+//! | Found | Result |
 //! |---|---|
-//! | state of the image | it goes on with that |
-//! | state of another image, which has it still | an error: two LUNs would have one identity |
-//! | older state of the image, which was served since with a copy elsewhere | an error: fences that were made there are missing in it |
-//! | word of state that is not where it was left | an error: whoever was fenced could write |
-//! | state of another file, under the name of this one | an error: that one may have moved, and may need it |
-//! | state of somebody who has only read the image | it goes on with that |
-//! | nothing | new state |
+//! | the image's own state | use it |
+//! | state of another image that still exists | error: two LUNs would share an identity |
+//! | stale state of the image | error: it lacks the fences made since |
+//! | a pointer to state that is missing | error: fenced initiators could write |
+//! | state of an earlier file with this name | error: that file may have moved and still need it |
+//! | state created for read-only serving | use it |
+//! | nothing | create new state |
 //!
-//! Of two that tell the same, the earlier place counts. Once a place has named a LUN whose newest state is elsewhere, no other LUN's state
-//! counts in a later one.
+//! Within a row, the earlier location wins. Once a location has named a LUN whose newest state is elsewhere,
+//! other LUNs' state in later locations is ignored.
 
 use crate::store::identity::Naa;
 
-/// What one place tells of the state of an image, if it tells anything.
+/// What was found at one location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Clue {
-    /// There should be state of this LUN, and it is not there. Old words do not name the LUN.
+    /// A pointer to this LUN's state, which is missing. Version 1 pointers do not name the LUN.
     Away(Option<Naa>),
-    /// There is state of this LUN.
+    /// State of this LUN.
     State(Naa, Owner),
 }
 
-/// Whose state it is.
+/// Which image some state belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// The image's, wherever it was when it was served.
+    /// This image, even if it was served from another path.
     Image,
-    /// The image's, as it was before it was served with a copy of this.
+    /// This image, but it has since been served with another copy of the state.
     Past,
-    /// That of another image, which is still there and has it too.
+    /// Another image that still exists and uses it.
     Original,
-    /// That of another file, which had the same name for the folder, while nothing beside the image tells whose that one is.
+    /// An earlier file that mapped to the same directory. No `IMAGE.lunkeep` links this image to it.
     Predecessor,
-    /// That of somebody who has only read the image.
+    /// A server that opened the image read-only.
     Reader,
 }
 
-/// Which state the image gets, and the place that decided it.
+/// The decision, with the location that determined it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict<T> {
     New,
@@ -50,7 +50,7 @@ pub(super) enum Verdict<T> {
     Replaced(T),
 }
 
-/// Decides by what the places tell, first the one that counts most.
+/// Decides from the findings, which are in order of precedence.
 pub(super) fn judge<T>(clues: impl IntoIterator<Item = (T, Clue)>) -> Verdict<T> {
     let (mut meant, mut otherwise) = (None, Verdict::New);
     for (place, clue) in clues {
@@ -76,7 +76,7 @@ pub(super) fn judge<T>(clues: impl IntoIterator<Item = (T, Clue)>) -> Verdict<T>
     otherwise
 }
 
-/// How much a verdict counts where nobody has found state of the image.
+/// The priority of a verdict when the image's own state was not found.
 const fn weight<T>(verdict: &Verdict<T>) -> u8 {
     match verdict {
         Verdict::New => 0,
@@ -95,7 +95,7 @@ mod tests {
     const ONE: Naa = Naa::from_random([0x11; 8]);
     const TWO: Naa = Naa::from_random([0x22; 8]);
 
-    /// What the folder beside the image tells, the one in the state folder, and what a search finds.
+    /// The findings in `IMAGE.lunkeep`, in the state directory, and from a search.
     type Clues = [Option<Clue>; 3];
 
     const fn away(naa: Naa) -> Option<Clue> {

@@ -21,11 +21,11 @@ pub(super) trait AreaFile: Send {
     /// Overwrites parts of the existing file, each at its offset.
     fn write(&mut self, parts: &[(usize, &[u8])], sync: bool) -> io::Result<()>;
 
-    /// Whether it is known that there is no file.
+    /// Whether the file is known not to exist.
     fn is_missing(&self) -> bool;
 }
 
-/// It is opened for each operation, so that it needs no descriptor of its own.
+/// The real file. It is opened for each operation, so that it holds no descriptor.
 pub(super) struct HostAreaFile(pub(super) PathBuf);
 
 impl HostAreaFile {
@@ -58,7 +58,7 @@ impl AreaFile for HostAreaFile {
             .write_reusable(&new, bytes)
             .and_then(|()| HostFiles.sync_file(&new))
             .and_then(|()| HostFiles.rename(&new, &self.0));
-        // It may have taken the last free space.
+        // Remove the partial file, which may have taken the last free space.
         created.inspect_err(|_| drop(HostFiles.remove(&new)))?;
         self.sync_folder()
     }

@@ -17,7 +17,7 @@ fn read(area: &MetadataArea, offset: u64, len: usize) -> Result<Vec<u8>, DiskErr
 struct Volatile {
     durable: Option<Vec<u8>>,
     pending: Vec<(usize, Vec<u8>)>,
-    /// What power cuts could have left, at each write.
+    /// The contents that a power cut during each write could have left.
     cuts: Vec<Vec<u8>>,
     fails_sync: bool,
 }
@@ -98,7 +98,7 @@ fn a_power_cut_leaves_the_old_or_the_new_content() {
         let durable = file.lock().unwrap().durable.clone();
         assert!(read(&over(durable).0, 512, SPAN).unwrap() == [value; SPAN], "write {value} is not durable");
         if value % 3 == 0 {
-            // Go on from a file whose mirror write was torn.
+            // Continue from a file whose mirror write was torn.
             (area, file) = over(Some(cuts[cuts.len() - 3].clone()));
         }
     }

@@ -1,4 +1,4 @@
-//! Records through power cuts, flipped bits and lost tails.
+//! Records under power cuts, bit flips and truncation.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,15 +22,15 @@ fn note(text: &str) -> Note {
     Note { text: text.into() }
 }
 
-/// A file system with one folder that forgets at a power cut what was not synced: names not synced go back to what they
-/// were, and a file not synced is torn to half of its bytes. The power fails just before operation number `cut`.
+/// A simulated directory that loses unsynced changes in a power cut: names revert, and files are truncated to
+/// half their length. The power fails just before operation number `cut`.
 #[derive(Debug, Default)]
 pub(in crate::store) struct ForgetfulFiles {
     state: RefCell<State>,
     cut: usize,
-    /// An operation that fails, while those after it do not.
+    /// The number of a single operation that fails.
     trouble: Option<usize>,
-    /// The safeguard that a control takes away.
+    /// The operation that a control test disables.
     without: Option<&'static str>,
 }
 
@@ -44,7 +44,8 @@ struct State {
 }
 
 impl ForgetfulFiles {
-    /// Files whose power fails just before operation number `cut`, in which number `trouble` fails, and in which an operation does nothing.
+    /// Creates a file system that loses power before operation `cut`, fails operation `trouble`, and ignores
+    /// the operation named `without`.
     pub(in crate::store) fn with_cut(
         cut: usize,
         trouble: Option<usize>,
@@ -68,7 +69,7 @@ impl ForgetfulFiles {
         Ok(())
     }
 
-    /// What is found after the power came back, when `names_survived` says whether names that were not synced made it.
+    /// The state after power returns. `names_survived` selects whether unsynced renames reached the disk.
     pub(in crate::store) fn after_power_cut(self, names_survived: bool) -> Self {
         let mut state = self.state.into_inner();
         if !names_survived {
@@ -139,7 +140,7 @@ impl Files for ForgetfulFiles {
     }
 }
 
-/// Replaces "old" by "new" with the power failing before each step in turn and after the last. Answers with what went wrong.
+/// Replaces "old" with "new", cutting the power before each step and after the last. Returns the violations.
 fn cut_everywhere(without: Option<&'static str>) -> Vec<String> {
     let path = Path::new("/s/note.json");
     let mut faults = Vec::new();
@@ -196,7 +197,7 @@ fn every_flipped_bit_and_every_lost_tail_is_found() {
         for bit in 0..8 {
             let mut bad = bytes.clone();
             bad[at] ^= 1 << bit;
-            // JSON allows a few other spellings of the header line; what counts is that the record stays the same.
+            // Some flips only respell the header's JSON. The record must then be unchanged.
             if let Ok(read) = decode::<Note>(&bad) {
                 assert_eq!(read, note("text"), "byte {at}, bit {bit}");
             }

@@ -1,4 +1,4 @@
-//! The reservation record on disk: what is kept, what damage is found, what a power cut leaves.
+//! The reservation record on disk: round trips, damage detection and power cuts.
 
 use super::*;
 use crate::store::record::tests::ForgetfulFiles;
@@ -94,7 +94,7 @@ fn every_flipped_byte_and_every_lost_tail_is_damage_and_stays_until_it_is_replac
             std::fs::write(&path, bytes).unwrap();
             match RecordFile::new(HostFiles, path.clone(), naa()).load() {
                 Err(LunStateError::Damaged { .. }) => {}
-                // Another spelling of the header's JSON: the record itself is what it was.
+                // The flip only respelled the header's JSON, so the record is unchanged.
                 Ok((found, _)) => assert_eq!(found, old, "byte {at}"),
                 Err(error) => assert!(matches!(error, LunStateError::Store(_)), "byte {at}: {error}"),
             }
@@ -129,8 +129,8 @@ fn a_record_that_contradicts_itself_is_damage_however_good_its_checksum() {
     }
 }
 
-/// Five records, one after the other, with the power failing before each operation on files in turn, and before that, if `trouble` says so, each one
-/// failing once. Answers with what the next start found that it must not find.
+/// Saves five records, cutting the power before each file operation in turn. With `trouble`, each earlier
+/// operation also fails once in turn. Returns the invalid states that a restart found.
 fn cut_everywhere(trouble: bool, without: Option<&'static str>) -> Vec<String> {
     let records = [1, 2, 3, 4, 5].map(|count| record(count, ReservationType::WriteExclusiveRegistrantsOnly));
     let mut faults = Vec::new();
@@ -140,7 +140,7 @@ fn cut_everywhere(trouble: bool, without: Option<&'static str>) -> Vec<String> {
                 let files = ForgetfulFiles::with_cut(cut, Some(trouble), without);
                 let mut file = RecordFile::new(files, path(), naa());
                 let mut ticket = SwapTicket::default();
-                // What was answered last, and what was tried since.
+                // The last acknowledged record, and those attempted since.
                 let (mut answered, mut tried) = (Record::default(), Vec::new());
                 for record in &records {
                     tried.push(record.clone());

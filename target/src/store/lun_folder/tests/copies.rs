@@ -1,4 +1,4 @@
-//! Older copies of the state of a LUN.
+//! Detection of stale and duplicated copies of a LUN's state.
 
 use std::io;
 
@@ -10,7 +10,7 @@ fn an_older_copy_of_the_state_does_not_count_whoever_has_served_the_image_since(
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
     let state = StateLocation::Folder(path.clone());
-    // As where a file system is mounted over the folder or not, or on two hosts that have one each.
+    // Swap the two copies, as when a file system is mounted over the directory, or two hosts have one each.
     let change = || {
         let between = dir.path().join("between");
         for (from, to) in [(&path, &between), (&other, &path), (&between, &other)] {
@@ -25,7 +25,7 @@ fn an_older_copy_of_the_state_does_not_count_whoever_has_served_the_image_since(
         let error = open(&state, &image, [0x33; 8]).unwrap_err();
         assert!(matches!(error, StoreError::Outdated { .. }), "{error}");
     }
-    // Either way out.
+    // Try both remedies from the error message.
     copy_state(&other, &path);
     assert_eq!(naa(&state, &image, [0x44; 8]), one);
     change();
@@ -57,7 +57,7 @@ fn who_reads_with_a_copy_beside_the_image_leaves_older_copies_of_its_state_out_o
     assert!(matches!(open(&state, &image, TWO), Err(StoreError::Outdated { .. })));
 }
 
-/// The host's files, with an owner of the state who goes on with his work whenever a file is read or synced.
+/// The real file system, with a hook on each read and sync that simulates the state's owner making changes.
 struct Beside<F>(F);
 
 impl<F: Fn(&Path)> Files for Beside<F> {
@@ -144,7 +144,7 @@ fn who_reads_an_image_whose_state_is_out_of_date_or_out_of_reach_leaves_that_whe
     assert!(matches!(open(&state, &image, TWO), Err(StoreError::Outdated { .. })));
     std::fs::remove_dir_all(&beside).unwrap();
     assert_eq!(naa(&state, &image, TWO), Naa::generate(ONE));
-    // The word cannot be read.
+    // Make the pointer unreadable.
     std::fs::remove_file(beside.join("moved.json")).unwrap();
     std::fs::create_dir(beside.join("moved.json")).unwrap();
     reads_alone();
@@ -175,7 +175,7 @@ fn a_copy_of_the_state_of_another_lun_is_known_before_that_one_begins() {
     let [one, other] = ["one.raw", "other.raw"].map(|name| image(dir.path(), name));
     let state = StateLocation::Folder(dir.path().join("state"));
     let [first, second] = [&one, &other].map(|image| open(&state, image, ONE).unwrap().path().to_owned());
-    // Nothing beside the images tells any more whose state it is, and somebody says that the copy is right.
+    // Remove both pointers, and leave an empty `IMAGE.lunkeep` that declares the copied state correct.
     std::fs::remove_dir_all(dir.path().join("one.raw.lunkeep")).unwrap();
     std::fs::remove_file(dir.path().join("other.raw.lunkeep").join(MOVED)).unwrap();
     std::fs::copy(first.join(IDENTITY), second.join(IDENTITY)).unwrap();
@@ -193,7 +193,7 @@ fn a_new_disk_is_known_as_one_to_the_disk_that_it_follows_in_the_same_start() {
     let old = dir.path().join("old.raw");
     carry(&path, &old, true);
     let new = image(dir.path(), "disk.raw");
-    // The first step of the start is done for both before the second.
+    // Open both LUNs before committing either start.
     let new = LunFolder::settle(&state, &new, Access::ReadWrite, TWO).unwrap();
     let old = LunFolder::settle(&state, &old, Access::ReadWrite, TWO).unwrap();
     assert_eq!((new.identity().naa, old.identity().naa), (Naa::generate(TWO), before));

@@ -1,14 +1,15 @@
-//! Starts and moves that a power cut ends.
+//! Power cuts during starts and moves.
 
 use std::cell::Cell;
 use std::io;
 
 use super::*;
 
-/// The host's files until the power is cut, after so many changes. The order of these is what counts, so nothing waits for the medium.
+/// The real file system, which fails after a number of changes. Only their order matters, so syncs are
+/// skipped.
 struct UntilCut {
     left: Cell<usize>,
-    /// There is no room for anything new.
+    /// Whether creating a file fails for lack of space.
     is_full: bool,
 }
 
@@ -80,7 +81,7 @@ fn a_power_cut_at_any_moment_of_a_move_leaves_the_newest_state_in_force_wherever
         loop {
             let dir = tempfile::tempdir().unwrap();
             let (image, places) = (image(dir.path(), "disk.raw"), locations(dir.path()));
-            // Both have had it before, so that there is something old to come back.
+            // Use both locations first, so that there is stale state that could reappear.
             for (place, text) in [(to, "older"), (from, "newest")] {
                 std::fs::write(record(&open(&places[place], &image, &steady).unwrap()), text).unwrap();
             }
@@ -144,7 +145,7 @@ fn an_image_that_was_served_before_is_served_on_a_full_disk() {
     let full = UntilCut { is_full: true, ..UntilCut::after(usize::MAX) };
     for state in [StateLocation::BesideImage, StateLocation::Folder(dir.path().join("state"))] {
         let first = naa(&state, &old, ONE);
-        // Its record would be written anew.
+        // Replace the image, so that the identity record needs an update.
         std::fs::remove_file(&old).unwrap();
         image(dir.path(), "old.raw");
         let folder = LunFolder::open_in(&full, &state, &old, Access::ReadWrite, TWO).unwrap();
@@ -162,7 +163,7 @@ fn a_device_whose_first_move_was_cut_short_is_known_by_its_name_when_its_number_
     loop {
         let dir = tempfile::tempdir().unwrap();
         let state = StateLocation::Folder(dir.path().join("state"));
-        // Earlier versions had it under this name.
+        // Earlier versions recorded the device under its resolved name.
         naa(&state, Path::new("/dev/null"), ONE);
         let [a, b] = ["a", "b"].map(|name| dir.path().join(name));
         symlink("/dev/null", &a).unwrap();
