@@ -1,4 +1,4 @@
-//! A [`Backend`] as a blocking [`Disk`].
+//! Adapts a [`Backend`] to the blocking [`Disk`] interface.
 
 use std::any::Any;
 use std::io::{self, IoSlice};

@@ -1,4 +1,5 @@
-//! Owned, aligned buffers. Large ones are reused, because fresh memory costs a page fault per page, which is more than the copy into it.
+//! Owned, aligned buffers. Large ones are reused, because fresh memory costs a page fault per page, which is
+//! slower than copying data into it.
 
 use std::ops::{Deref, DerefMut, Range, RangeInclusive};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -38,7 +39,7 @@ impl Buffer {
         Self::aligned(len, 1)
     }
 
-    /// As [`Buffer::new`], at an address that is a multiple of `alignment`, a power of two.
+    /// Like [`Buffer::new`], at an address that is a multiple of `alignment`, a power of two.
     #[must_use]
     pub fn aligned(len: usize, alignment: usize) -> Self {
         let reuse = REUSED.contains(&len) && alignment <= PAGE;
@@ -53,7 +54,7 @@ impl Buffer {
         Self { memory, used: start..start + len, reuse }
     }
 
-    /// An aligned copy of `parts`, one after another.
+    /// Concatenates `parts` into an aligned buffer.
     pub(crate) fn gather(parts: &[impl Deref<Target = [u8]>], alignment: usize) -> Self {
         let mut buffer = Self::aligned(parts.iter().map(|part| part.len()).sum(), alignment);
         let mut at = 0;

@@ -2,7 +2,7 @@
 //!
 //! | request | where it runs |
 //! |---|---|
-//! | short read that the page cache can answer | inline |
+//! | short read that hits the page cache | inline |
 //! | read or write of a range that the disk maps to its file | io_uring |
 //! | flush, and the second half of a FUA write | flush queue |
 //! | everything else | thread pool |
@@ -83,13 +83,13 @@ impl DiskBackend {
     }
 
     fn read_inline(&self, offset: u64, len: usize) -> Option<Buffer> {
-        // While reads wait for the device the next one probably misses too. A miss costs a system call and starts read-ahead, which is best
-        // kept off a runtime thread when the device is slow.
+        // While reads are waiting for the device, the next one probably misses too. A miss costs a system
+        // call and starts read-ahead, which is best kept off a runtime thread when the device is slow.
         if len > INLINE_READ_MAX || self.queued_reads.load(Ordering::Relaxed) > 0 {
             return None;
         }
         let mut data = Buffer::new(len);
-        // An error is met again, and reported, by the read that follows.
+        // Errors are ignored here: the queued read that follows reports them.
         matches!(self.disk.read_cached_at(&mut data, offset), Ok(true)).then_some(data)
     }
 }

@@ -35,7 +35,7 @@ pub trait Backend: Send + Sync + Debug {
         false
     }
 
-    /// Makes every change stable that completed before this call.
+    /// Makes all changes that completed before this call durable.
     fn flush(&self) -> Request<()>;
 
     /// Releases the space of a range where possible. It never allocates any.
@@ -69,7 +69,8 @@ pub trait Backend: Send + Sync + Debug {
         Request::ready(Ok(false))
     }
 
-    /// As [`Disk::cache_id`](crate::image::Disk::cache_id). Storage on which every completed write is stable can return a constant.
+    /// See [`Disk::cache_id`](crate::image::Disk::cache_id). Storage on which every completed write is
+    /// durable can return a constant.
     fn cache_id(&self) -> Option<NonZeroU128> {
         None
     }

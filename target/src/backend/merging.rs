@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use crate::image::copy::CopyError;
 use crate::image::{BlockStatus, Disk, DiskError, Geometry, tools};
 
-/// Bytes that one step copies, and that it scans at most. Writes wait meanwhile.
+/// Maximum bytes that one step copies, and that it scans. Writes wait during a step.
 const STEP: u64 = 1 << 20;
 const SCAN: u64 = 256 << 20;
 
@@ -23,7 +23,8 @@ pub(crate) struct MergingDisk {
     child: Arc<dyn Disk>,
     /// Open for writing. The child reads through it.
     parent: Arc<dyn Disk>,
-    /// Up to where the parent reads as the child does, or why the merge has failed. Held while either disk is changed.
+    /// The offset up to which the parent matches the child, or why the merge failed. Held while either disk
+    /// is changed.
     cursor: Mutex<Result<u64, String>>,
 }
 
@@ -63,7 +64,7 @@ impl MergingDisk {
     ) -> Result<(), DiskError> {
         let mut cursor = self.cursor.blocking_lock();
         let changed = change();
-        // Also after an error, which may have changed part of the range.
+        // Mirror even after an error, which may have changed part of the range.
         if let Ok(merged) = *cursor {
             let range = offset..merged.min(offset.saturating_add(len));
             let proceed = &mut |_| ControlFlow::Continue(());
@@ -83,7 +84,8 @@ impl Disk for MergingDisk {
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.change(offset, len, || {
-            // The child may leave a range to a parent that is empty there. It must still be empty after a crash.
+            // The child may skip a range that is deallocated in the parent, so that state must be durable
+            // first.
             self.parent.flush()?;
             self.child.write_zeroes(offset, len, may_deallocate)
         })

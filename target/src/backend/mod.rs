@@ -1,10 +1,11 @@
 //! Storage behind a logical unit: the asynchronous [`Backend`] interface and its implementations.
 //!
 //! * [`file`](mod@file) opens and locks files and block devices of the host.
-//! * `disk` is the backend for every [`Disk`]: reads and writes of mapped ranges go to the LUN's io_uring (`ring`), everything else to its thread `pool`.
+//! * `disk` is the backend for every [`Disk`]: reads and writes of mapped ranges go to the LUN's io_uring
+//!   (`ring`), everything else to its thread `pool`.
 //! * [`into_disk`] lets a server use any other backend.
 //!
-//! A backend knows no SCSI and no iSCSI.
+//! Backends know nothing of SCSI or iSCSI.
 
 pub(crate) mod batch;
 mod blocking;

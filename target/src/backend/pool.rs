@@ -23,10 +23,10 @@ use crate::limits::{SHARED_THREADS, UNIT_OPERATIONS_MAX, UNIT_THREADS};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Threads beyond each pool's own.
+/// Permits for threads beyond each pool's guaranteed number.
 static SHARED: Semaphore = Semaphore::const_new(SHARED_THREADS);
 
-/// Gets an error, and must not block, if the host has no thread for it.
+/// A queued job. If no thread can be started, it is called with the error and must not block.
 type Job = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A handle of a pool.
@@ -45,7 +45,7 @@ struct State {
     jobs: VecDeque<Job>,
     threads: usize,
     idle: usize,
-    /// A thread is about to look at the queue.
+    /// A thread is about to check the queue.
     waking: bool,
 }
 
@@ -83,7 +83,7 @@ impl Pool {
 }
 
 impl Wake for Inner {
-    /// Gets one more thread to look at the queue. The caller has set `waking`.
+    /// Wakes or starts one more thread to check the queue. The caller has set `waking`.
     fn wake(self: Arc<Self>) {
         let mut state = self.lock();
         if state.jobs.is_empty() {

@@ -49,7 +49,7 @@ impl<T> Request<T> {
     /// Blocks until the request completes.
     ///
     /// # Errors
-    /// [`BackendError`].
+    /// Fails if the storage reports an error or the backend drops the request.
     ///
     /// # Panics
     /// When called from an asynchronous task.
@@ -68,7 +68,7 @@ fn flatten<T>(result: Option<Result<T, DiskError>>) -> Result<T, BackendError> {
 impl<T> Completer<T> {
     /// Delivers the result.
     pub fn complete(self, result: Result<T, DiskError>) {
-        // The submitter may have lost interest.
+        // The submitter may have dropped the request.
         drop(self.0.send(result));
     }
 }

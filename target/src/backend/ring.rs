@@ -1,10 +1,11 @@
 //! A LUN's io_uring and the thread that drives it.
 //!
-//! Each LUN has its own thread because the kernel's workers belong to the submitting thread: with a shared one, writes that hang on one file would
-//! hold up others (io-wq runs buffered writes whose inodes hash alike one after another). The thread starts with the first request and exits when idle.
+//! Each LUN has its own thread because the kernel's workers belong to the submitting thread: with a shared
+//! one, writes that hang on one file would hold up others (io-wq serialises buffered writes whose inodes hash
+//! alike). The thread starts with the first request and exits when idle.
 //!
-//! A request that has no [`Extent`](crate::image::Extent), transfers less than it should or is turned away by io_uring itself goes to the thread
-//! pool, where the disk repeats it.
+//! A request that has no [`Extent`](crate::image::Extent), is transferred only in part or is rejected by
+//! io_uring itself is retried on the thread pool.
 
 use std::collections::VecDeque;
 use std::io;
@@ -27,17 +28,18 @@ use crate::image::{Access, DiskError};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Most requests and bytes in one submission. The kernel copies cached data and starts the device's reads during the call, so completions wait for its end.
+/// Maximum requests and bytes per submission. The kernel copies cached data and starts device reads during
+/// the call, which delays completions.
 const SUBMIT_REQUESTS: usize = 8;
 const SUBMIT_BYTES: usize = 512 << 10;
 
-/// How long the thread pool is used after the host had no thread, descriptor or memory for a ring.
+/// How long to use the thread pool after a ring failed to start for lack of threads, descriptors or memory.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
 /// Pause after the kernel refused a submission, usually for lack of memory.
 const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The thread calls nothing that goes deep.
+/// The thread makes no deep calls.
 const STACK_SIZE: usize = 256 << 10;
 
 /// Why this host offers no io_uring; `None` if it does.
@@ -56,9 +58,9 @@ pub(super) struct Ring {
 #[derive(Default)]
 struct State {
     queue: VecDeque<Job>,
-    /// The doorbell of the thread, while there is one.
+    /// The eventfd that wakes the thread, while it is running.
     doorbell: Option<Arc<OwnedFd>>,
-    /// The thread will look at the queue without another wake-up.
+    /// The thread will check the queue without another wake-up.
     notified: bool,
     failed_at: Option<Instant>,
 }
@@ -185,7 +187,7 @@ impl Ring {
         };
         match result {
             Ok(transferred) if transferred == len_of(&job) => self.threads.complete(job, Ok(read)),
-            // A repetition could succeed and hide it: some file systems report an earlier failure once.
+            // Do not retry: some file systems report an earlier failure only once, and a retry would hide it.
             Err(error) if !is_transient(&error) => {
                 let error = if read.is_some() { DiskError::Read(error) } else { DiskError::of_write(error) };
                 self.threads.complete(job, Err(error));
@@ -196,7 +198,7 @@ impl Ring {
 }
 
 impl Wake for Ring {
-    /// Gets the thread to look at the queue.
+    /// Wakes or starts the thread to check the queue.
     fn wake(self: Arc<Self>) {
         let mut state = self.lock();
         if let Some(doorbell) = state.doorbell.clone() {

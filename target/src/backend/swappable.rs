@@ -14,24 +14,25 @@ use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans
 /// How often a swap checks whether extents are still in use.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Why a disk was not exchanged. The old one is in and serves.
+/// Why an exchange failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError<E> {
-    /// Operations did not leave the old disk in time.
+    /// I/O on the old disk did not complete in time. That disk is still in use.
     #[error("I/O on the medium did not complete within {0:?}; nothing was changed")]
     Busy(Duration),
-    /// There is no disk any more.
+    /// The disk is closed.
     #[error("the medium is closed")]
     Closed,
-    /// The work itself failed.
+    /// The caller's function failed.
     #[error(transparent)]
     Work(E),
 }
 
-/// What the work on an old disk gives: the disk to serve from now on, which may be the old one opened again, and what came of it.
+/// The result of an exchange function: the disk to serve from now on, which may be the old one reopened, and
+/// the function's own result.
 pub type Exchanged<T, E> = (Option<Arc<dyn Disk>>, Result<T, E>);
 
-/// A place for a disk.
+/// A disk whose underlying disk can be replaced while it is served.
 #[derive(Debug)]
 pub struct SwappableDisk {
     state: Mutex<State>,
@@ -39,26 +40,26 @@ pub struct SwappableDisk {
     /// Extents of the current disk that are in use.
     pins: Loans,
     has_extents: AtomicBool,
-    /// Applies to later disks too.
+    /// Whether direct I/O is enabled. It applies to later disks too.
     direct_io: AtomicBool,
 }
 
 #[derive(Debug)]
 struct State {
     disk: Option<Arc<dyn Disk>>,
-    /// Shape of the disk that is or was in.
+    /// Geometry of the current or last disk.
     geometry: Geometry,
     depth: usize,
     discard_zeroes: bool,
-    /// Of the disk that is out for an exchange.
+    /// Cache identifier of the disk that is being exchanged.
     cache_id: Option<NonZeroU128>,
-    /// Operations on the disk.
+    /// Number of operations in progress.
     users: usize,
     /// An exchange is in progress or waiting.
     exchanging: bool,
 }
 
-/// An operation on the disk that is in.
+/// Guard for one operation on the current disk.
 struct Use<'a> {
     medium: &'a SwappableDisk,
     disk: Option<Arc<dyn Disk>>,
@@ -66,7 +67,7 @@ struct Use<'a> {
 
 impl Drop for Use<'_> {
     fn drop(&mut self) {
-        // Gone before the count says so: who exchanges the disk must be the last to have it.
+        // Drop the reference before decrementing the count, so that an exchange gets the only one.
         self.disk = None;
         let mut state = self.medium.lock();
         state.users -= 1;
@@ -87,7 +88,7 @@ fn closed() -> io::Error {
 }
 
 impl SwappableDisk {
-    /// With this disk in it.
+    /// Wraps `disk`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         let (geometry, depth, discard_zeroes) = (disk.geometry(), disk.chain_depth(), disk.discard_zeroes());
@@ -138,11 +139,13 @@ impl SwappableDisk {
         Some(Use { medium: self, disk: state.disk.clone() })
     }
 
-    /// Waits until no operation is on the disk, and hands it to `work`, which answers with the disk to serve from then on. Operations
-    /// that come meanwhile wait. Blocks.
+    /// Waits until the disk is idle and passes it to `work`, which returns the disk to serve from then on.
+    /// New operations wait meanwhile. Blocks.
     ///
     /// # Errors
-    /// [`ExchangeError`]. After [`ExchangeError::Work`] the disk that `work` answered with is in; without one the medium is closed.
+    /// Fails if the disk is closed or not idle within `timeout`, or if `work` fails. After
+    /// [`ExchangeError::Work`], the disk that `work` returned is served; if it returned none, the disk is
+    /// closed.
     pub fn exchange<T, E>(
         &self,
         timeout: Duration,
@@ -156,7 +159,7 @@ impl SwappableDisk {
         result.map_err(ExchangeError::Work)
     }
 
-    /// As [`Medium::exchange`], but a closed medium can get a disk again.
+    /// Like [`Self::exchange`], but also works on a closed disk.
     pub(crate) fn replace<T, E>(
         &self,
         timeout: Duration,
@@ -169,7 +172,7 @@ impl SwappableDisk {
         result.map_err(ExchangeError::Work)
     }
 
-    /// Takes the disk out when no operation is on it. From then on operations wait, until [`Reopens`] is dropped.
+    /// Removes the disk once it is idle. Operations then wait until [`Reopens`] is dropped.
     fn take(&self, timeout: Duration) -> Result<Option<Arc<dyn Disk>>, TooLong> {
         let until = Instant::now() + timeout;
         let mut state = self.lock();
@@ -187,7 +190,7 @@ impl SwappableDisk {
             };
         }
         drop(state);
-        // Dropping an extent wakes no one.
+        // Dropping an extent sends no notification, so poll.
         while self.pins.any(0) {
             if Instant::now() >= until {
                 self.resume();
@@ -200,7 +203,7 @@ impl SwappableDisk {
         Ok(state.disk.take())
     }
 
-    /// Lets operations go on.
+    /// Resumes the waiting operations.
     fn resume(&self) {
         self.lock().exchanging = false;
         self.changed.notify_all();
@@ -222,7 +225,7 @@ impl SwappableDisk {
 
 struct TooLong(Duration);
 
-/// Lets operations go on when it is dropped, also when the work panicked.
+/// Resumes operations on drop, even if the exchange function panicked.
 struct Reopens<'a>(&'a SwappableDisk);
 
 impl Reopens<'_> {
@@ -253,7 +256,7 @@ impl Drop for Reopens<'_> {
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Disk for SwappableDisk {
-    /// The shape of the disk that is in, or was in last. It changes only in an exchange.
+    /// The geometry of the current or last disk. It changes only in an exchange.
     fn geometry(&self) -> Geometry {
         self.lock().geometry
     }
@@ -341,11 +344,11 @@ impl Disk for SwappableDisk {
         self.lock().depth
     }
 
-    /// Closes the disk and lets go of it, and so of its file and the locks on that.
+    /// Closes and drops the disk, which releases its file and locks.
     fn close(&self) -> Result<(), DiskError> {
         let result = self.exchange(DRAIN_TIMEOUT, |disk| (None, disk.close()));
         match result {
-            // Closed before.
+            // Closing twice is not an error.
             Ok(()) | Err(ExchangeError::Closed) => Ok(()),
             Err(ExchangeError::Work(error)) => Err(error),
             Err(error @ ExchangeError::Busy(_)) => {

@@ -1,4 +1,4 @@
-//! Reads and writes of a [`Disk`] as jobs, and the way to run them that works with any disk on any host.
+//! Read and write jobs, and their execution on a thread pool, which works with any disk on any host.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::image::{Disk, DiskError};
 
 /// A submitted read or write.
 ///
-/// Jobs refer to the disk and threads do not, and a job drops its reference before it completes. So the disk, with its file lock, goes away as soon as
-/// its last user lets go.
+/// Only jobs refer to the disk, not threads, and a job drops its reference before it completes. The disk and
+/// its file lock are therefore released as soon as the last user drops it.
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) disk: Arc<dyn Disk>,
@@ -77,7 +77,8 @@ impl Threads {
         });
     }
 
-    /// Completes a job whose data has been transferred. A read brings its buffer; a FUA write goes on to the flush queue.
+    /// Completes a job whose data has been transferred. `result` holds the buffer of a read. A FUA write
+    /// moves on to the flush queue.
     pub(super) fn complete(&self, Job { disk, op, .. }: Job, result: Result<Option<Buffer>, DiskError>) {
         match op {
             Op::Read { done, queued, .. } => {

@@ -62,7 +62,7 @@ pub(super) struct Uring<T> {
 
 /// Creates a ring with the features that [`Uring`] needs.
 pub(super) fn setup() -> io::Result<IoUring> {
-    // From Linux 6.1 completions can be processed in batches, when the thread asks for them.
+    // From Linux 6.1, completions can be deferred and processed in batches.
     let deferred = IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(ENTRIES);
     let ring = deferred.or_else(|_| IoUring::new(ENTRIES))?;
     // Multishot poll has no feature flag; it came in the same release as this one.
@@ -99,7 +99,7 @@ impl<T> Uring<T> {
     /// Returns `context` if the queue is full.
     pub(super) fn push(&mut self, extent: Extent, mut transfer: Transfer, context: T) -> Result<(), T> {
         let (fd, offset) = (Fd(extent.file().as_raw_fd()), extent.offset());
-        // A length that is cut here gives a short transfer, which the caller notices.
+        // A clamped length gives a short transfer, which the caller detects.
         let count = |len: usize| u32::try_from(len).unwrap_or(u32::MAX);
         let mut vectors = Vec::new();
         let entry = match &mut transfer {
@@ -132,10 +132,11 @@ impl<T> Uring<T> {
         Ok(())
     }
 
-    /// Submits the queued requests with one system call, and waits for a completion or the doorbell. Returns false if `timeout` passed instead.
+    /// Submits the queued requests with one system call, and waits for a completion or the doorbell. Returns
+    /// false on timeout.
     ///
     /// # Errors
-    /// What the kernel reports. Queued requests stay queued.
+    /// Fails if `io_uring_enter` does. Queued requests stay queued.
     pub(super) fn wait(&mut self, timeout: Option<Duration>) -> io::Result<bool> {
         if !self.polls_doorbell {
             let events = libc::POLLIN.cast_unsigned().into();
@@ -164,7 +165,8 @@ impl<T> Uring<T> {
             if completion.user_data() == DOORBELL {
                 self.polls_doorbell = cqueue::more(completion.flags());
                 if !self.polls_doorbell {
-                    // The next poll must not fire for what has been seen. An empty counter is no error.
+                    // Reset the counter, so that the next poll does not fire for old events. It may already
+                    // be zero.
                     let _ = rustix::io::read(&*self.doorbell, &mut [0; 8]);
                 }
                 continue;

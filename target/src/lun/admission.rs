@@ -1,7 +1,8 @@
-//! The one point where requests wait before they reach the backend.
+//! Admission control: the only place where requests wait before they reach the backend.
 //!
-//! In order: the LUN's IOPS and bandwidth limits, memory for the data, a slot in the LUN's queue, the range lock. Each stage holds only what later ones
-//! do not wait for, so they cannot deadlock. A request that is aborted or fenced while it waits ends at once, so a fence never waits for a limit.
+//! The stages, in order, are the LUN's IOPS and bandwidth limits, memory for the data, a slot in the LUN's
+//! queue, and the range lock. The fixed order prevents deadlock. A request that is aborted or fenced while it
+//! waits ends at once, so a fence never waits for a limit.
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -19,12 +20,13 @@ use crate::budget::{Account, Kind, Lease};
 use crate::device::{AccessState, LogicalUnit, MediaOp, TaskId};
 use crate::telemetry::counters::Operation;
 
-/// Bytes that long operations handle at a time: enough to hide the cost of a request, few enough to stay in a processor cache.
+/// Chunk size for long operations: large enough to amortise the cost of a request, small enough to stay in a
+/// processor cache.
 pub(super) const CHUNK: usize = 1 << 20;
 
-/// What an admitted request holds until it ends.
+/// The resources that an admitted request holds until it ends.
 pub(super) struct Admitted<'a> {
-    /// Covers the data that the request reads.
+    /// The memory budget for the data that the request reads.
     pub(super) memory: Option<Lease>,
     _slots: [Option<SemaphorePermit<'a>>; 2],
     pub(super) range: Option<RangeGuard<'a>>,
@@ -54,7 +56,7 @@ pub(super) async fn admit<'a>(
         }
         _ => None,
     };
-    // Flushes share one request in the backend, and may wait for long.
+    // Flushes take no slot: the backend coalesces them, and they can wait a long time.
     let slot = match op {
         MediaOp::Flush | MediaOp::Save(_) => None,
         _ => Some(acquire(unit, task, &unit.queue).await?),
@@ -70,7 +72,7 @@ pub(super) async fn admit<'a>(
     Ok(Admitted { memory, _slots: [slot, long_write], range })
 }
 
-/// Whether this process still serves the unit.
+/// Fails unless this process still serves the unit.
 pub(super) fn check_served(unit: &Unit) -> Result<(), RequestError> {
     match unit.keeper.access() {
         AccessState::Active => Ok(()),
@@ -78,7 +80,8 @@ pub(super) fn check_served(unit: &Unit) -> Result<(), RequestError> {
     }
 }
 
-/// The error of a request, unless this process has lost the unit. Then the storage rejected it for that reason, and has not failed.
+/// Replaces `error` with `NotServed` if this process has lost the unit: the storage then rejected the request
+/// for that reason, and has not failed.
 #[cold]
 pub(super) fn unless_lost(unit: &Unit, error: RequestError) -> RequestError {
     match error {
@@ -92,12 +95,13 @@ async fn acquire<'a>(
     task: Option<TaskId>,
     slots: &'a Semaphore,
 ) -> Result<SemaphorePermit<'a>, RequestError> {
-    // It is never closed.
+    // The semaphore is never closed.
     unless_cancelled(unit, task, slots.acquire()).await?.map_err(|_| RequestError::Stopped)
 }
 
 async fn throttle(unit: &Unit, task: Option<TaskId>, bytes: u64) -> Result<(), RequestError> {
-    // The removal of a LUN, a change of its medium and an erasure wait for writes without cancelling them.
+    // Skip the limit if a LUN removal, medium change or erase is draining this write, since those do not
+    // cancel it.
     let is_awaited = async {
         loop {
             let interrupted = unit.interrupted.notified();
@@ -122,7 +126,7 @@ async fn wait_for_memory(
     task: Option<TaskId>,
     lease: &mut Lease,
 ) -> Result<(), RequestError> {
-    // An initiator that does not take its data must not hold up the ORDERED tasks of others.
+    // An initiator that is slow to read its data must not hold up other initiators' ORDERED tasks.
     let mark = |device: &mut LogicalUnit, waits| {
         task.into_iter().for_each(|task| device.awaits_initiator(task, waits))
     };
@@ -141,7 +145,7 @@ async fn unless_cancelled<T>(
     while_wanted(unit, task, LogicalUnit::may_begin, wait).await
 }
 
-/// Awaits `wait` for a command that has begun, which only an abort ends.
+/// Awaits `wait` for a command that has already begun, which only an abort cancels.
 pub(super) async fn unless_aborted<T>(
     unit: &Unit,
     task: Option<TaskId>,
@@ -184,7 +188,8 @@ fn charged_bytes(op: &MediaOp) -> Option<u64> {
     }
 }
 
-/// Memory for the data that `op` reads. Writes that read as well do without: their own data, which is no shorter, has been admitted already.
+/// The memory needed for the data that `op` reads. Writes that also read need none: their own data, which is
+/// at least as long, is already accounted for.
 fn read_memory(op: &MediaOp) -> Option<usize> {
     match op {
         MediaOp::Read { len, .. } => Some(allocated_len(*len as usize)),
@@ -206,7 +211,7 @@ fn locked_range(op: &MediaOp) -> Option<(Range<u64>, Mode)> {
         | MediaOp::WriteAndVerify { .. }
         | MediaOp::CompareAndWrite { .. }
         | MediaOp::OrWrite { .. } => Some((op.touches(), Mode::Write)),
-        // It locks one descriptor at a time; they may be far apart.
+        // UNMAP locks one descriptor at a time, since they may be far apart.
         MediaOp::Unmap { ranges } => ranges.first().map(|(offset, len)| (*offset..offset + len, Mode::Write)),
         MediaOp::BlockStatus { .. } | MediaOp::Save(_) | MediaOp::Flush => None,
     }

@@ -8,7 +8,7 @@ use lunkeep_console::{Queue, Sink};
 use crate::device::{FenceFailure, ReservationEvent};
 use crate::store::AuditTrail;
 
-/// Entries of one logical unit that may wait for the file.
+/// Maximum number of queued entries per logical unit.
 const BACKLOG_MAX: usize = 256;
 
 /// How long a successful command waits for its entry.
@@ -26,7 +26,7 @@ impl Audit {
         Self(Queue::new(Writer { trail, lun }, BACKLOG_MAX))
     }
 
-    /// Returns when the entry is in the file, unless the file is slow.
+    /// Queues an entry and waits briefly for it to be written.
     pub(crate) fn append(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
         self.0.push((SystemTime::now(), event.clone(), outcome), 1);
         self.0.settle(if outcome.is_ok() { WAIT } else { WAIT_AFTER_FAILURE });

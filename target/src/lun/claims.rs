@@ -14,7 +14,8 @@ use crate::image::Disk;
 use crate::store::claims::renew_content_id;
 use crate::store::{ClaimStore, StoreError};
 
-/// Opens the metadata area, if the store has one, and tells `device`. Damaged state fails claims, but not the LUN. Blocks.
+/// Opens the metadata area, if the store has one, and initialises the claim state of `device`. Damaged state
+/// fails claims, but not the LUN. Blocks.
 pub(crate) fn load(
     device: &mut LogicalUnit,
     store: Option<&dyn ClaimStore>,
@@ -34,7 +35,7 @@ pub(crate) fn load(
     Some(area)
 }
 
-/// Reads again what another gateway may have changed. Blocks.
+/// Reloads the claim state, which another gateway may have changed. Blocks.
 pub(super) fn reload(unit: &Unit) -> Result<(), StoreError> {
     let (Some(store), Some(area)) = (unit.config.reservations.store.claims(), &unit.metadata) else {
         return Ok(());
@@ -75,7 +76,8 @@ pub(super) fn area_for<'a>(unit: &'a Unit, op: &MediaOp) -> Option<&'a dyn Backe
     unit.metadata.as_deref().filter(|_| offset >= Layout::METADATA_OFFSET && unit.lock().is_metadata(offset))
 }
 
-/// Performs an operation on the area. The caller holds its range, so the device learns of records in the order in which they were written.
+/// Performs an operation on the area. The caller holds its range lock, so the device sees records in the
+/// order in which they were written.
 pub(super) async fn perform(
     unit: &Unit,
     area: &dyn Backend,

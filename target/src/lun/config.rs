@@ -1,4 +1,4 @@
-//! What a logical unit is made from.
+//! The configuration of a logical unit.
 
 use std::sync::Arc;
 
@@ -6,32 +6,32 @@ use crate::device::LogicalUnitConfig;
 use crate::image::Disk;
 use crate::store::{AlwaysOwner, AuditTrail, LunStateStore, MemoryState, Ownership, ParameterStore};
 
-/// One logical unit.
+/// The configuration of one logical unit.
 #[derive(Debug)]
 pub struct UnitConfig {
-    /// Identity and shape.
+    /// Identity and geometry.
     pub device: LogicalUnitConfig,
     /// The medium. For a [`Backend`](crate::backend::Backend) of your own, use [`into_disk`](crate::backend::into_disk).
     pub disk: Arc<dyn Disk>,
-    /// Where its reservations are kept.
+    /// The storage and ownership of its reservations.
     pub reservations: ReservationConfig,
-    /// Where its mode parameters and what else it keeps are. What is found there replaces `device.saved`.
+    /// The store for saved mode pages and other parameters. Its content overrides `device.saved`.
     pub parameters: Arc<dyn ParameterStore>,
 }
 
-/// Where the reservations of a logical unit are kept, and who may serve it.
+/// Where a logical unit's reservations are stored, and which process may serve it.
 #[derive(Clone, Debug)]
 pub struct ReservationConfig {
-    /// The record.
+    /// The store for the reservation record.
     pub store: Arc<dyn LunStateStore>,
     /// Whether this process may serve the unit.
     pub ownership: Arc<dyn Ownership>,
-    /// Where every change is written down for people.
+    /// The audit log of reservation changes.
     pub audit: Option<Arc<AuditTrail>>,
 }
 
 impl ReservationConfig {
-    /// Reservations that end with the process: for tests, and for media that are made for one run.
+    /// Reservations in memory only, for tests and temporary media.
     #[must_use]
     pub fn in_memory() -> Self {
         Self { store: Arc::new(MemoryState::default()), ownership: Arc::new(AlwaysOwner), audit: None }

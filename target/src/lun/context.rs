@@ -1,4 +1,4 @@
-//! What all logical units of a server share.
+//! State shared by all logical units of a server.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +39,7 @@ impl Context {
         }
     }
 
-    /// An identifier for a task that no initiator sent. The transport numbers its tasks from zero and never gets this far.
+    /// Allocates an ID for an internal task. These start at 2^63, which the transport's IDs never reach.
     pub(super) fn internal_task(&self) -> TaskId {
         TaskId(self.next_task.fetch_add(1, Ordering::Relaxed))
     }

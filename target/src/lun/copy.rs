@@ -1,10 +1,13 @@
-//! The copy manager: carries out third-party copies between the logical units that a session sees (SPC-4 §5.16).
+//! The copy manager: executes third-party copies between the logical units that a session can see (SPC-4
+//! §5.16).
 //!
-//! One chunk at a time is read from the source and written to the destination, each as a leg that passes its logical unit's own gate;
-//! [`crate::device::copy`] says why nothing of a nexus that was shut out, or whose commands were aborted, lands afterwards. Holes are
-//! copied as holes. The memory of a copy is one chunk, and the number of copies has a limit.
+//! Data is read from the source and written to the destination one chunk at a time. Each read or write is a
+//! *leg*: an internal task that its logical unit checks like a command. [`crate::device::copy`] explains why
+//! no write lands after its nexus is fenced or its commands are aborted. Holes are preserved. Each copy holds
+//! one chunk of memory, and the number of copies is limited.
 //!
-//! All logical units of a copy are entered before anything is copied: a list that names one that is not there copies nothing.
+//! All logical units are resolved before any data is copied, so a list that names a missing one copies
+//! nothing.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,7 +36,7 @@ use crate::device::{
 };
 use crate::limits::{COPY_CHUNK, WRITE_SAME_LEN_MAX};
 
-/// The session that asked for a copy.
+/// The session that requested a copy.
 pub(crate) struct Origin {
     pub(crate) nexus: NexusId,
     pub(crate) initiator: InitiatorPort,
@@ -43,7 +46,7 @@ pub(crate) struct Origin {
     pub(crate) copies: Arc<Semaphore>,
 }
 
-/// Starts a copy. Its command ends with it.
+/// Starts a copy, which completes `task` when it ends.
 pub(crate) fn start(origin: Origin, unit: &Arc<Unit>, task: TaskId, copy: Copy) {
     let mut manager = Manager { origin, unit: unit.clone(), task, totals: CopyTotals::default() };
     if let Copy::MakeToken(list) = &copy {
@@ -72,16 +75,16 @@ pub(crate) fn start(origin: Origin, unit: &Arc<Unit>, task: TaskId, copy: Copy) 
     });
 }
 
-/// One copy.
+/// The state of one copy.
 struct Manager {
     origin: Origin,
-    /// The logical unit that got the command.
+    /// The logical unit that received the command.
     unit: Arc<Unit>,
     task: TaskId,
     totals: CopyTotals,
 }
 
-/// A logical unit that a copy was let into.
+/// A source or destination logical unit, with the copy's permission to access it.
 #[derive(Clone)]
 struct Operand {
     unit: Arc<Unit>,
@@ -90,15 +93,15 @@ struct Operand {
 
 /// Why a copy stopped.
 enum Stop {
-    /// Its command was aborted or shut out.
+    /// The command was aborted or fenced.
     Ended,
-    /// The source refused, or failed.
+    /// The source rejected or failed a read.
     Source(Completion),
-    /// The destination refused, or failed.
+    /// The destination rejected or failed a write.
     Destination(Completion),
 }
 
-/// What was read.
+/// The result of reading from the source.
 enum Found {
     Data(Bytes),
     Hole(u64),
@@ -109,7 +112,8 @@ impl Manager {
         self.finish(|unit| unit.copy_done(self.task, self.totals, result));
     }
 
-    /// The command is over: its answer, when it has one, may go, and so may who waited for it to leave the medium.
+    /// Ends the command with the step `last`, wakes any drain that waits for it, and sends its response, if
+    /// it has one.
     fn finish(&self, last: impl FnOnce(&mut LogicalUnit) -> Step) {
         self.unit.with(last, |step| {
             self.unit.left_medium(self.task);
@@ -127,7 +131,7 @@ impl Manager {
         for (number, planned) in plan {
             if let Some((from, to, piece)) = planned {
                 let copied = self.copy(&from, &to, piece, None).await;
-                // Whatever one of them said, the standard has one code for it (SPC-4 §5.16.7.4).
+                // The standard has one code for any source or destination failure (SPC-4 §5.16.7.4).
                 copied.map_err(|stop| {
                     self.log(&stop);
                     copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, number)
@@ -138,7 +142,7 @@ impl Manager {
         Ok(())
     }
 
-    /// From where to where a segment copies; `None` when it copies nothing.
+    /// Resolves a segment's source, destination and range. Returns `None` if it copies nothing.
     fn plan(
         &self,
         list: &ExtendedCopyList,
@@ -146,7 +150,7 @@ impl Manager {
         number: u16,
         entered: &mut HashMap<u16, Operand>,
     ) -> Result<Option<(Operand, Operand, Piece)>, Completion> {
-        // Each is looked for once, however many segments there are.
+        // Each operand is resolved only once, however many segments use it.
         let mut operand = |id: CscdId| {
             if let Some(known) = entered.get(&id.0) {
                 return Ok(known.clone());
@@ -161,7 +165,7 @@ impl Manager {
         Ok(piece.map(|piece| (from, to, piece)))
     }
 
-    /// The logical unit that a segment means, among those that the session sees.
+    /// Resolves a CSCD descriptor ID among the logical units that the session can see.
     fn operand(&self, list: &ExtendedCopyList, id: CscdId, segment: u16) -> Result<Operand, Completion> {
         let aborted = |asc| copy_aborted(asc, segment);
         let not_reachable = || aborted(Asc::COPY_TARGET_DEVICE_NOT_REACHABLE);
@@ -175,7 +179,7 @@ impl Manager {
         let unit = self.named(&cscd.designation).ok_or_else(not_reachable)?;
         let operand = self.enter(&unit).ok_or_else(not_reachable)?;
         if cscd.block_len != 0 && cscd.block_len != operand.pass.medium.logical_block {
-            // At its DISK BLOCK LENGTH.
+            // Point at the descriptor's DISK BLOCK LENGTH field.
             let sense = Sense::invalid_field_in_parameter_list(16 + 32 * id.0 + 29, None);
             return Err(Completion::check_condition(sense));
         }
@@ -205,7 +209,7 @@ impl Manager {
         let unknown = || Completion::check_condition(Sense::illegal_request(Asc::TOKEN_UNKNOWN));
         let name = list.token.creator().get(4..28).and_then(Designation::decode);
         let (name, _) = name.ok_or_else(unknown)?;
-        // Who cannot see the logical unit cannot use its tokens.
+        // A token is valid only in sessions that can see its logical unit.
         let from = self.named(&name).and_then(|unit| self.enter(&unit)).ok_or_else(unknown)?;
         let rod = from.unit.lock().token_ranges(&list.token, now_ms()).ok_or_else(unknown)?;
         let rod = rod.map_err(Completion::check_condition)?;
@@ -228,7 +232,7 @@ impl Manager {
         let invalid =
             |byte| Err(Completion::check_condition(Sense::invalid_field_in_parameter_list(byte, None)));
         let skip = list.offset.checked_mul(to.pass.medium.logical_block.into());
-        // Beyond the end of the data: at OFFSET INTO ROD, or at the ranges.
+        // On an overrun, point at OFFSET INTO ROD (byte 8) or at the range descriptors (byte 536).
         let Some(skip) = skip.filter(|skip| *skip <= total(rod)) else { return invalid(8) };
         let pieces = pieces::of_rod(rod, skip, ranges);
         let granule = granule(from, to);
@@ -243,8 +247,8 @@ impl Manager {
         Ok(())
     }
 
-    /// How WRITE USING TOKEN ends when it stops. What its own logical unit refuses it tells in its own words, as long as that cannot be
-    /// taken for a command that changed nothing.
+    /// The completion of a failed WRITE USING TOKEN. The destination's own error is passed on, unless it
+    /// could be mistaken for a command that changed nothing.
     fn told(&self, stop: Stop) -> Completion {
         self.log(&stop);
         let failed = copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 0);
@@ -260,7 +264,7 @@ impl Manager {
         }
     }
 
-    /// The initiator is told no more than that a copy failed.
+    /// Logs the cause, since the initiator may only learn that the copy failed.
     fn log(&self, stop: &Stop) {
         let initiator = &self.origin.initiator;
         let (who, told) = match stop {
@@ -272,7 +276,7 @@ impl Manager {
         tracing::info!(%initiator, who, ?status, sense, "a third-party copy was refused or failed");
     }
 
-    /// Before each chunk.
+    /// Checks, before each chunk, that the command may continue.
     fn may_read(&self) -> Result<(), Stop> {
         let goes_on = self.unit.lock().copy_reads(self.task, self.totals);
         if goes_on { Ok(()) } else { Err(Stop::Ended) }
@@ -288,9 +292,9 @@ impl Manager {
         unless_aborted(&self.unit, Some(self.task), passes).await.map_err(|_| Stop::Ended)
     }
 
-    /// Writes, if the command still may.
+    /// Performs a write leg, unless the command was aborted or fenced.
     async fn write(&mut self, to: &Operand, leg: Leg) -> Result<(), Stop> {
-        // Before the command counts as writing, from when on a fence waits for it.
+        // Throttle first: once the command counts as writing, a fence must wait for it.
         let bytes = if let Leg::Write { data, .. } = &leg { data.len() as u64 } else { 0 };
         self.throttle(to, bytes).await?;
         let goes_on = self.unit.lock().copy_writes(self.task);
@@ -311,7 +315,7 @@ impl Manager {
         token: Option<&RodToken>,
     ) -> Result<(), Stop> {
         let Piece { from: source, to: destination, len } = piece;
-        // Within one medium the end goes first when the beginning would overwrite it.
+        // Copy backwards if a forward copy within one medium would overwrite its own source.
         let overlaps = Arc::ptr_eq(&from.unit, &to.unit) && (source + 1..source + len).contains(&destination);
         let mut done = 0;
         while done < len {
@@ -352,7 +356,7 @@ impl Manager {
         Ok(())
     }
 
-    /// What the first of these bytes are; the length of what comes is a multiple of `granule`.
+    /// Reads the first run of data or hole in a range. Its length is a multiple of `granule`.
     async fn read(&self, from: &Operand, offset: u64, len: u64, granule: u64) -> Result<Found, Stop> {
         let granule = u32::try_from(granule).unwrap_or(COPY_CHUNK);
         self.throttle(from, len.min(COPY_CHUNK.into())).await?;
@@ -367,7 +371,7 @@ impl Manager {
         }
     }
 
-    /// All of these bytes, which are no more than a chunk, with the zeros of holes.
+    /// Reads a whole range of at most one chunk, filling holes with zeros.
     async fn read_all(&self, from: &Operand, offset: u64, len: u64) -> Result<Bytes, Stop> {
         let mut all = BytesMut::new();
         while (all.len() as u64) < len {
@@ -380,10 +384,10 @@ impl Manager {
         Ok(all.freeze())
     }
 
-    /// Carries out a leg. Gives what was read.
+    /// Executes a leg, and returns the result of a read.
     ///
     /// # Errors
-    /// What the logical unit would answer to a command that did the same.
+    /// Returns the completion that an equivalent command would get.
     async fn leg(&self, operand: &Operand, leg: Leg) -> Result<Option<MediaReply>, Completion> {
         let task = self.unit.context.internal_task();
         let unit = &operand.unit;
@@ -405,19 +409,19 @@ impl Manager {
                 }
                 Step::Done(completion) if completion.status == Status::Good => return Ok(found),
                 Step::Done(completion) => return Err(completion),
-                // The copy's commands in that logical unit were aborted; nothing else comes out of a leg.
+                // The only other outcome is that the copy's tasks in that logical unit were aborted.
                 _ => return Err(copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 0)),
             };
         }
     }
 }
 
-/// Bytes of the larger of the two logical blocks.
+/// The larger of the two logical block sizes, in bytes.
 fn granule(from: &Operand, to: &Operand) -> u64 {
     from.pass.medium.logical_block.max(to.pass.medium.logical_block).into()
 }
 
-/// The memory of copies is bounded by their number.
+/// Runs one operation of a leg. It needs no memory budget, because the number of copies is limited.
 async fn run(unit: &Arc<Unit>, task: TaskId, op: MediaOp) -> Result<MediaReply, MediaFailure> {
     request::run(unit, Some(task), op, Instant::now(), None).await.map_err(|error| {
         tracing::error!(%error, lun = %unit.health.label(), "I/O of a third-party copy failed");

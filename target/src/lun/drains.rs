@@ -1,4 +1,4 @@
-//! Waiting for operations on the medium that an abort must outlive.
+//! Drains: waiting for a task's I/O in flight to end, as aborts and fences must.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -7,17 +7,17 @@ use tokio::sync::oneshot;
 
 use crate::device::TaskId;
 
-/// Tells those who wait that a task left the medium.
+/// Notifies waiters when a task's I/O has ended.
 #[derive(Debug, Default)]
 pub(super) struct Drains {
     waiting: Mutex<Vec<(TaskId, oneshot::Sender<()>)>>,
-    /// Whether there is any. Every operation asks that.
+    /// Whether there are any waiters. Every operation checks this.
     any: AtomicBool,
 }
 
 impl Drains {
-    /// A receiver that ends when `task` leaves the medium. Call this while the logical unit is locked, so that the task cannot
-    /// leave in between.
+    /// Returns a receiver that resolves when the I/O of `task` ends. Call this with the logical unit locked,
+    /// so that it cannot end in between.
     pub(super) fn wait_for(&self, task: TaskId) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
@@ -26,23 +26,23 @@ impl Drains {
         receiver
     }
 
-    /// The task left the medium.
+    /// Notifies the waiters that the I/O of `task` has ended.
     ///
-    /// Who waits began to while the task was in the set of its logical unit, and it has been taken out of that under the same lock since: so here it
-    /// is seen whether there is any.
+    /// A waiter registers under the logical unit's lock while the task is in the task set, and the task has
+    /// since been removed under the same lock. The relaxed check therefore cannot miss a waiter.
     pub(super) fn left(&self, task: TaskId) {
         if !self.any() {
             return;
         }
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         for (_, sender) in waiting.extract_if(.., |(waited, _)| *waited == task) {
-            // Nobody waits any more when a time limit passed: that is theirs to report.
+            // The waiter may have timed out, and reports that itself.
             let _ = sender.send(());
         }
         self.any.store(!waiting.is_empty(), Ordering::Relaxed);
     }
 
-    /// Whether anything waits for `task` to leave the medium.
+    /// Whether a drain is waiting for `task`.
     pub(super) fn awaits(&self, task: TaskId) -> bool {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|(waited, _)| *waited == task)
     }

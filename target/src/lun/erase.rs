@@ -19,7 +19,7 @@ use crate::image::copy::data_runs;
 /// Bytes that are deallocated by one request, unless the image's allocation unit is larger.
 const DEALLOCATED_MIN: u64 = 4 << 20;
 
-/// Starts an erasure. The command is answered when it has begun or when it has ended, as it asked.
+/// Starts an erase. The command completes when the erase begins or when it ends, as its IMMED bit requests.
 pub(crate) fn start(nexus: NexusId, unit: &Arc<Unit>, erase: Erase, waits: Waits) {
     let erasure = Erasure { unit: unit.clone(), nexus };
     unit.context.tasks.spawn(async move {
@@ -83,7 +83,8 @@ impl Erasure {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// One backend request. Reads of initiators may still be in flight, so it takes the range lock.
+    /// Submits one backend request. It takes the range lock, because initiators' reads may still be in
+    /// flight.
     async fn submit<T: Unpin>(
         &self,
         io: Io,
@@ -104,7 +105,7 @@ impl Erasure {
         self.submit(Io::Write, offset..offset + len, |backend| backend.write_zeroes(offset, len, false)).await
     }
 
-    /// Overwrites all data with zeros, and only then deallocates: freed space must not keep what it held.
+    /// Overwrites all data with zeros before deallocating, so that freed space does not retain it.
     async fn discard(&self, progress: &Progress) -> Result<(), RequestError> {
         let geometry = self.unit.backend.geometry();
         let size = geometry.size;
@@ -132,15 +133,15 @@ impl Erasure {
         self.flush().await
     }
 
-    /// Zeroes at most a chunk, and returns its length. Storage that cannot report holes calls everything mapped, and zeros written over a hole would
-    /// allocate it, so only what is not zero yet is written.
+    /// Zeroes at most one chunk, and returns its length. Only non-zero data is overwritten: some storage
+    /// reports holes as mapped, and writing zeros there would allocate them.
     async fn zero_data(&self, offset: u64, len: u64) -> Result<u64, RequestError> {
         let len = chunk_len(len.min(CHUNK as u64 - offset % CHUNK as u64));
         let read =
             self.submit(Io::Read, offset..offset + len as u64, |backend| backend.read(offset, len)).await;
         let runs: Vec<_> = match read {
             Ok(data) if data.len() == len => data_runs(&data).collect(),
-            // What cannot be read can often still be overwritten.
+            // Unreadable blocks can often still be overwritten.
             _ => std::iter::once(0..len).collect(),
         };
         for run in runs {
@@ -149,7 +150,7 @@ impl Erasure {
         Ok(len as u64)
     }
 
-    /// Every pass is on stable storage before the next one begins.
+    /// Overwrites the medium with a pattern, flushing after each pass.
     async fn overwrite(&self, pattern: &OverwritePattern, progress: &Progress) -> Result<(), RequestError> {
         let size = self.unit.backend.geometry().size;
         let total = size.saturating_mul(pattern.passes.into());

@@ -1,4 +1,4 @@
-//! Why a request failed, and what the SCSI layer is told.
+//! Why a request failed, and how that is reported to the SCSI layer.
 
 use crate::backend::BackendError;
 use crate::device::{AccessState, MediaFailure};
@@ -24,7 +24,7 @@ pub(crate) enum RequestError {
     Cancelled,
 }
 
-/// The text of an error without its mention of the image.
+/// The text of an error, without its reference to the image.
 fn cause(error: &DiskError) -> String {
     match error {
         DiskError::Read(error) | DiskError::Write(error) => error.to_string(),

@@ -1,8 +1,8 @@
 //! Runs the requests of one session.
 //!
-//! A request is polled once where it is started, so one that the page cache answers never leaves the connection's task. Requests that have to wait
-//! share one task, which handles all completions that are ready before the connection sends the responses. That task outlives the connections: a
-//! request always runs to its end.
+//! A request is polled once where it is started, so a page cache hit never leaves the connection's task.
+//! Requests that must wait share one task, which handles all ready completions before the connection sends
+//! the responses. That task outlives the connections, so a request always runs to completion.
 
 use std::pin::Pin;
 use std::sync::OnceLock;
@@ -17,7 +17,7 @@ use crate::backend::batch::Batch;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The task set limits bound its queue.
+/// A session's request executor. Its queue is bounded by the task set limits.
 #[derive(Debug, Default)]
 pub(crate) struct Executor(OnceLock<UnboundedSender<Task>>);
 

@@ -1,4 +1,5 @@
-//! A logical unit as the coordinator of its gateways sees it: it follows their records, and takes over what the previous owner stored.
+//! Connects a logical unit to its other gateways: applies their reservation records, and reloads the state
+//! that the previous owner stored.
 
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
@@ -16,10 +17,10 @@ use crate::store::{Abort, Confirm, Follower, GatewayUnit, Notice};
 /// How long [`GatewayUnit::reload`] waits for requests from the last time that this gateway owned the unit.
 const OLD_REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The nexus of no session.
+/// A nexus ID that no session has, for actions on behalf of another gateway.
 const OTHER_GATEWAY: NexusId = NexusId(0);
 
-/// Connects a unit to the other gateways. Once, however many targets export it.
+/// Connects a unit to the other gateways. This happens only once, however many targets export it.
 pub(crate) fn join(unit: &Arc<Unit>) {
     unit.joined.call_once(|| {
         let member = Arc::new(Member { unit: Arc::downgrade(unit), runtime: Handle::current() });
@@ -29,7 +30,7 @@ pub(crate) fn join(unit: &Arc<Unit>) {
     });
 }
 
-/// Has the unit's other gateways carry out `abort`. Returns whether they have.
+/// Makes the unit's other gateways execute `abort`. Returns whether that succeeded.
 pub(crate) async fn publish_abort(unit: &Unit, abort: Abort) -> bool {
     let store = unit.config.reservations.store.clone();
     if !store.is_shared() {
@@ -55,7 +56,7 @@ impl Follower for Member {
         let (notices, record) = (&unit.keeper.notices, change.event.record.clone());
         let mut pending = notices.lock();
         let newest = pending.back().map_or(0, |last| last.ticket.0).max(unit.keeper.ticket().0);
-        // Damage changes a record without changing its ticket.
+        // A damaged record is a change, although its version is the same.
         if ticket.0 < newest || ticket.0 == newest && !record.lost {
             if let Some(last) = pending.back_mut() {
                 return last.confirms.push(confirm);
@@ -123,7 +124,8 @@ impl GatewayUnit for Member {
 }
 
 impl Member {
-    /// A write that still waits here may have been repeated through another owner and overwritten since. Blocks.
+    /// Ends the requests left from this gateway's previous ownership. A waiting write may since have been
+    /// retried through another owner, and overwritten. Blocks.
     fn end_old_requests(&self, unit: &Arc<Unit>) -> Result<(), String> {
         let _context = self.runtime.enter();
         let Finishing { refused, finishing, resumed, answer } = unit
@@ -141,7 +143,7 @@ impl Member {
         let (sender, finished) = mpsc::channel();
         self.runtime.spawn(async move {
             futures_util::future::join_all(finishing).await;
-            // Nobody waits after the timeout.
+            // The receiver is gone after a timeout.
             let _ = sender.send(());
         });
         finished

@@ -76,7 +76,7 @@ impl State {
         }
     }
 
-    /// Its name in text for people.
+    /// Its name in messages.
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::LowSpace => "low on space",
@@ -106,7 +106,7 @@ impl Block {
     }
 }
 
-/// What a check outside the data path found. With [`State::Ok`] the reason is a warning, or empty.
+/// The result of a check outside the data path. With [`State::Ok`] the reason is a warning, or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub(crate) state: State,
@@ -155,7 +155,7 @@ struct Inner {
 /// A run of errors of one kind of request.
 #[derive(Debug)]
 struct SeenError {
-    /// Of the first error: later ones are usually its consequence.
+    /// The first error's message, since later errors are usually its consequence.
     reason: String,
     state: State,
     first: Instant,
@@ -212,7 +212,7 @@ impl Default for Health {
     }
 }
 
-/// The data path's side.
+/// Methods for the data path.
 impl Health {
     /// Whether a request of this kind may start.
     pub(crate) fn allows(&self, io: Io) -> bool {
@@ -273,7 +273,7 @@ impl Health {
     }
 }
 
-/// The monitor's side.
+/// Methods for the monitor.
 impl Health {
     pub(crate) fn set_label(&self, label: String) {
         self.lock().label = label;
@@ -314,7 +314,7 @@ impl Health {
         self.lock().finding.clone()
     }
 
-    /// Forgets all errors and findings: the image has been opened again, or another one.
+    /// Clears all errors and findings, after the image was reopened or replaced.
     pub(crate) fn reset(&self) {
         let mut inner = self.lock();
         (inner.errors, inner.finding) = Default::default();
@@ -335,7 +335,8 @@ impl Health {
             .map(|io| format!("a {} has not completed within {} seconds", io.name(), STALL_AFTER.as_secs()));
         let failing = self.failing.load(Relaxed);
         for (io, error) in Io::ALL.into_iter().zip(&mut inner.errors) {
-            // Only a success disproves a failure. Space can be freed without another write, and the monitor watches that.
+            // Only a success clears a failure. Low space expires, since space can be freed without a write
+            // and the monitor watches it.
             error.take_if(|seen| {
                 now.saturating_duration_since(seen.last) >= ERROR_HOLD
                     && (failing & io.bit() == 0 || seen.state == State::LowSpace)
@@ -343,7 +344,7 @@ impl Health {
         }
         let error =
             inner.errors.iter().flatten().max_by_key(|seen| (seen.state, std::cmp::Reverse(seen.first)));
-        // Of equal states the last one wins: the finding is the cause of the others.
+        // Among equal states the last wins, because the finding is the cause of the others.
         let (state, reason) = (stalled.as_ref().map(|reason| (State::Stalled, reason)).into_iter())
             .chain(error.map(|seen| (seen.state, &seen.reason)))
             .chain([(inner.finding.state, &inner.finding.reason)])

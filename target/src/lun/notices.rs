@@ -1,4 +1,4 @@
-//! The records of other gateways that have arrived and are not confirmed yet, in the order of their tickets.
+//! The queue of unconfirmed reservation records from other gateways, in version order.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,15 +9,15 @@ use crate::device::TaskId;
 use crate::device::reservation::Record;
 use crate::store::{Confirm, SwapTicket};
 
-/// How long a command whose write lost to another gateway waits for that gateway's record.
+/// How long a command that lost a compare-and-swap waits for the winning gateway's record.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Pending {
-    /// The task that puts it in force.
+    /// The internal task that applies the record.
     pub(super) task: TaskId,
     pub(super) ticket: SwapTicket,
     pub(super) record: Arc<Record>,
-    /// Its own, and those of older notices that arrived after it.
+    /// The confirmations for this notice, and for older ones that arrived after it.
     pub(super) confirms: Vec<Confirm>,
 }
 
@@ -34,12 +34,12 @@ impl fmt::Debug for Notices {
 }
 
 impl Notices {
-    /// To be locked before the device, never after it.
+    /// Locks the queue. Take this lock before the device's, never after it.
     pub(super) fn lock(&self) -> MutexGuard<'_, VecDeque<Pending>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What `task` puts in force; `None` if it is an initiator's command.
+    /// The record that `task` applies, or `None` if it is an initiator's command.
     pub(super) fn of(&self, task: TaskId) -> Option<(SwapTicket, Arc<Record>)> {
         self.lock().iter().find(|own| own.task == task).map(|own| (own.ticket, own.record.clone()))
     }

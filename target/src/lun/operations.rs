@@ -13,7 +13,7 @@ use crate::device::{MediaOp, MediaReply, SavedParameters, TaskId};
 use crate::image::{BlockStatus, DiskError};
 use crate::limits::COPY_CHUNK;
 
-/// Backend requests for one GET LBA STATUS, after which it reports what it has.
+/// Maximum backend requests for one GET LBA STATUS, which then returns a partial result.
 const STATUS_REQUESTS_MAX: usize = 64 << 10;
 
 /// Length to which the pattern of WRITE SAME is expanded. A chunk refers to it repeatedly.
@@ -109,7 +109,7 @@ pub(super) async fn save(unit: &Unit, parameters: SavedParameters) -> Result<(),
     saved.map_err(|error| unless_lost(unit, error.into()))
 }
 
-/// Whether an operation that has begun may go on with its next part.
+/// Checks that an operation that has begun may continue with its next part.
 fn check_wanted(unit: &Unit, task: Option<TaskId>) -> Result<(), RequestError> {
     check_served(unit)?;
     if task.is_none_or(|task| unit.may_go_on(task)) { Ok(()) } else { Err(RequestError::Cancelled) }
@@ -153,7 +153,7 @@ async fn read_for_copy(backend: &dyn Backend, offset: u64, len: u64, granule: u6
     Ok(MediaReply::Data(read(backend, offset, chunk_len(data)).await?.freeze(())))
 }
 
-/// At most `parts` parts; neighbours with the same status are merged.
+/// The allocation status of a range in at most `parts` runs. Adjacent runs with the same status are merged.
 async fn block_status(backend: &dyn Backend, offset: u64, len: u64, parts: usize) -> Reply {
     let mut all: Vec<(u64, bool)> = Vec::new();
     let mut at = 0;

@@ -1,7 +1,8 @@
 //! An asynchronous lock on byte ranges of a LUN.
 //!
-//! Reads share a range and writes have it alone. So a read never returns a partly written block and never sees half of a COMPARE AND WRITE, whatever
-//! the backend guarantees. Overlapping requests are served in order of arrival, so neither kind can starve the other.
+//! Reads lock a range shared, and writes exclusively. So a read never returns a partly written block or half
+//! of a COMPARE AND WRITE, whatever the backend guarantees. Overlapping requests are served in order of
+//! arrival, so neither kind can starve the other.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -9,7 +10,7 @@ use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// What a request does with its range.
+/// Whether a range is locked shared or exclusively.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     Read,

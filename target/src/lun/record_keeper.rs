@@ -1,4 +1,5 @@
-//! Keeps the reservation record of a logical unit in its store, and reports each change in the log, the events and the audit trail.
+//! Persists the reservation record of a logical unit, and reports each change to the log, the event stream
+//! and the audit trail.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -14,25 +15,25 @@ use crate::device::{AccessState, FenceFailure, Followed, ReservationEvent, TaskI
 use crate::store::{LunStateError, Notice, SwapTicket};
 use crate::telemetry::events::{Event, EventKind, Events};
 
-/// Time that the write of a record gets even if the drain has used up `drain_timeout`.
+/// Minimum time allowed for writing a record, even if the drain has used up `drain_timeout`.
 const RECORD_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// Keeps the record of one logical unit.
+/// Persists the reservation record of one logical unit.
 #[derive(Debug)]
 pub(crate) struct RecordKeeper {
     pub(super) config: ReservationConfig,
-    /// The logical unit, for people.
+    /// The logical unit's name in messages.
     pub(super) place: String,
     events: Arc<Events>,
     audit: Option<Audit>,
-    /// What the store holds. Never locked during I/O.
+    /// The record in the store, with its version. Never locked during I/O.
     stored: Mutex<(SwapTicket, Record)>,
     pub(super) notices: Notices,
-    /// The fence that waited last, and its deadline.
+    /// The most recent fence, and its deadline.
     pub(super) fence: Mutex<Option<(TaskId, Instant)>>,
     /// Has a receiver for each write in progress.
     pub(super) writes: watch::Sender<()>,
-    /// Another keeps the record.
+    /// Set once another keeper has taken over the record.
     retired: AtomicBool,
 }
 
@@ -43,7 +44,7 @@ impl RecordKeeper {
         Self { config, place, events, audit, stored, notices, fence, writes, retired: AtomicBool::new(false) }
     }
 
-    /// What was kept. A record that is damaged is one that is lost: the unit goes on without its medium until an initiator
+    /// Loads the record. A damaged record counts as lost: the unit refuses medium access until an initiator
     /// replaces it (SPC-5 §5.14.5.4).
     pub(crate) fn load(&self) -> Result<Record, LunStateError> {
         if self.access() == AccessState::Unavailable {
@@ -72,12 +73,12 @@ impl RecordKeeper {
         self.stored().0
     }
 
-    /// Returns when no write is in progress, not even one whose command has failed.
+    /// Waits until no write is in progress, including one whose command has already failed.
     pub(crate) async fn idle(&self) {
         self.writes.closed().await;
     }
 
-    /// When the record of `task` must be durable. The time that it spent as a fence counts.
+    /// The deadline for persisting the record of `task`. Time spent draining for its fence counts against it.
     pub(super) fn record_deadline(&self, task: TaskId, limit: Duration) -> Instant {
         let fence = *self.fence.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -85,12 +86,12 @@ impl RecordKeeper {
         deadline.max(now + RECORD_TIME_MIN)
     }
 
-    /// Whether nobody has replaced the record since that keeper did, or loaded it.
+    /// Whether the record still has the version that `earlier` last loaded or wrote.
     pub(crate) fn follows(&self, earlier: &Self) -> bool {
         self.ticket() == earlier.ticket()
     }
 
-    /// Another takes over: every change that begins later fails.
+    /// Hands the record over to another keeper. Later changes through this one fail.
     pub(crate) fn retire(&self) {
         self.retired.store(true, Ordering::SeqCst);
     }
@@ -104,19 +105,20 @@ impl RecordKeeper {
         self.config.ownership.access()
     }
 
-    /// Writes a record that no command asked for: that of a simulated loss of power. Other gateways are not told; a lab has one. Blocks.
+    /// Writes a record outside any command, for a simulated power loss. Other gateways are not notified,
+    /// since fault injection assumes a single one. Blocks.
     pub(crate) fn replace(&self, record: &Record) -> Result<(), LunStateError> {
         let ticket = self.config.store.compare_and_swap(self.ticket(), record)?;
         *self.stored() = (ticket, record.clone());
         Ok(())
     }
 
-    /// A record of another gateway is in force.
+    /// Notes that another gateway's record has been applied.
     pub(super) fn followed(&self, ticket: SwapTicket, record: Record) {
         *self.stored() = (ticket, record);
     }
 
-    /// Blocks until the record is durable, and in force at every gateway that can still reach the medium.
+    /// Blocks until the record is durable, and in effect at every gateway that can still reach the medium.
     fn persist(
         &self,
         (expected, previous): (SwapTicket, Record),
@@ -143,7 +145,7 @@ impl RecordKeeper {
         let wanted = || timing.get() != Some(&Arrival::Overdue);
         let ticket = store.commit(expected, record, &change, &wanted).map_err(failed)?;
         let ticket = ticket.ok_or(FenceFailure::Persist)?;
-        // After a timeout a later record of another gateway may have been followed.
+        // After a timeout, a newer record from another gateway may already have been applied.
         if let Some(mut stored) = Some(self.stored()).filter(|stored| stored.0 == expected) {
             *stored = (ticket, record.clone());
         }
@@ -152,7 +154,7 @@ impl RecordKeeper {
             return Err(FenceFailure::Persist);
         }
         written();
-        // From here on the record is written: whatever fails now, it is not known to be as it was.
+        // The record is written now, so a later failure leaves the outcome unknown.
         let unknown = |error: LunStateError| {
             tracing::error!(lun = %self.place, %error, "a reservation change is written, but not confirmed by all gateways");
             FenceFailure::Persist
@@ -166,7 +168,8 @@ impl RecordKeeper {
 
     /// Restores `previous` after a write that ended too late. Blocks.
     fn undo(&self, late: (SwapTicket, Record), previous: Record, event: ReservationEvent) {
-        // A lost record would be stored as an empty one and let everybody in. Its replacement admits only the sender.
+        // A lost record would be stored as an empty one and admit all initiators. Keep its replacement, which
+        // admits only the sender.
         if previous.lost {
             return;
         }
@@ -178,7 +181,7 @@ impl RecordKeeper {
         }
     }
 
-    /// Writes the record, if it is to be, and calls `written` before other gateways are told. Blocks.
+    /// Persists the record, if one is given, and calls `written` before notifying other gateways. Blocks.
     pub(super) fn keep(
         &self,
         persist: Option<Record>,
@@ -192,7 +195,7 @@ impl RecordKeeper {
         self.persist(stored, &record, change, timing, written)
     }
 
-    /// Reports a change in the log, the events and the audit trail. Blocks briefly for the last.
+    /// Reports a change to the log, the event stream and the audit trail. The last may block briefly.
     pub(super) fn write_down(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
         tell(&self.place, event, outcome);
         self.events.add(event_of(&self.place, event, outcome));
@@ -202,7 +205,7 @@ impl RecordKeeper {
     }
 }
 
-/// Set once, by the writer or by its timer. Whichever is first answers the command.
+/// Set once, by the writer or by its timer. Whichever is first completes the command.
 pub(super) type Timing = OnceLock<Arrival>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,7 +214,7 @@ pub(super) enum Arrival {
     Overdue,
 }
 
-/// One event for each change, for people and for programs.
+/// Builds the event for a reservation change.
 fn event_of(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
     let removed = event.removed.iter().map(|(nexus, _)| nexus.initiator.to_string()).collect::<Vec<_>>();
     let mut text = event.action.to_owned();

@@ -17,7 +17,7 @@ use crate::device::{MediaOp, MediaReply, TaskId};
 use crate::image::DiskError;
 use crate::telemetry::counters::Operation;
 
-/// How long completed writes may stay where a kill of the process would lose them.
+/// Delay before a background flush of writes that a process kill would lose.
 const BACKGROUND_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs one operation of `task`, which has been waiting since `since`. Data that it reads is counted in `account`.
@@ -58,26 +58,26 @@ pub(crate) async fn run(
     if matches!(result, Err(RequestError::Cancelled)) {
         return Ok(MediaReply::GivenUp);
     }
-    // The initiator repeats it on the new owner.
+    // Not counted, because the initiator retries it on the new owner.
     if !matches!(result, Err(RequestError::NotServed(_))) {
         unit.counters.ended(counted, result.is_ok(), since.elapsed());
     }
     result
 }
 
-/// Runs `work` unless the unit's health forbids I/O of this kind, and reports its outcome there.
+/// Runs `work` unless the unit's health blocks this kind of I/O, and records the outcome in the health state.
 pub(super) async fn monitored<T, F: Future<Output = Result<T, RequestError>>>(
     unit: &Unit,
     io: Option<Io>,
     work: impl FnOnce() -> F,
     proves_health: impl FnOnce(&T) -> bool,
 ) -> Result<T, RequestError> {
-    // What a panic left half changed is as unsafe to build on as metadata that could not be written.
+    // After a panic the metadata may be inconsistent, so only reads are safe.
     if io != Some(Io::Read) && unit.defective.load(Ordering::Acquire) {
         return Err(RequestError::Panicked);
     }
     let _in_flight = io.map(|io| unit.health.admit(io)).transpose()?;
-    // A command that is never answered would hold up its nexus, every fence and the shutdown.
+    // Catch panics: a command that never completes would block its nexus, every fence and the shutdown.
     let result = match AssertUnwindSafe(work()).catch_unwind().await {
         Ok(result) => result.map_err(|error| admission::unless_lost(unit, error)),
         Err(_) => Err(RequestError::Panicked),
@@ -95,8 +95,8 @@ pub(super) async fn monitored<T, F: Future<Output = Result<T, RequestError>>>(
     result
 }
 
-/// Flushes soon if the backend keeps completed writes in this process's memory. An initiator that reconnects after a kill and then flushes would
-/// otherwise be told that lost writes are stable.
+/// Schedules a flush if the backend holds completed writes in this process's memory. Otherwise an initiator
+/// that reconnects after a kill could flush successfully although writes were lost.
 fn schedule_background_flush(unit: &Arc<Unit>) {
     if unit.flush_scheduled.load(Ordering::Relaxed) || unit.flush_scheduled.swap(true, Ordering::AcqRel) {
         return;
@@ -113,10 +113,10 @@ fn schedule_background_flush(unit: &Arc<Unit>) {
         };
         unit.flush_scheduled.store(false, Ordering::Release);
         match flushed {
-            // Writes that completed during the flush.
+            // More writes completed during the flush.
             Ok(()) if is_volatile().await => schedule_background_flush(&unit),
             Ok(()) => {}
-            // The next flush of an initiator fails too.
+            // Logging is enough: the initiator's next flush fails too.
             Err(error) => {
                 if let Some(left_out) = unit.failures.admit(Instant::now()) {
                     tracing::error!(%error, lun = %unit.health.label(), left_out, "background flush failed");

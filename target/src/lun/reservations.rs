@@ -1,9 +1,11 @@
-//! Carries out changes of reservations: waits for requests in flight, has the record written, and resumes the commands that waited.
+//! Executes reservation changes: drains requests in flight, persists the record, and resumes the waiting
+//! commands.
 //!
-//! Each record is written by a thread of its own. The LUN's I/O threads may all be stuck on a hung image, and that is when a cluster needs to fence.
+//! Each record is written by its own thread, because the LUN's I/O threads may all be stuck on a hung image,
+//! which is exactly when a cluster needs to fence.
 //!
-//! A write that outlasts `drain_timeout` fails its command. It is then dropped before it replaces the record, or undone if it is past that
-//! point, and no other write begins until then.
+//! A write that outlasts `drain_timeout` fails its command. The write is then abandoned before it replaces
+//! the record, or undone afterwards, and no other write begins until that is finished.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError};
@@ -22,13 +24,14 @@ use crate::device::{
     Fence, FenceFailure, Followed, LogicalUnit, Recorded, ReservationEvent, Resumed, Step, TaskId,
 };
 
-/// Begins to wait for those whom a command shuts out. What had to be noted when it was decided is in `waits`.
+/// Starts draining the I/O of the nexuses that a command fences. `waits` was collected under the device's
+/// lock when the fence was decided.
 pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: Waits) {
     let Fence { aborted, event, .. } = fence;
     aborted.gone.iter().chain(&aborted.reading).for_each(|task| unit.drop_task(task));
     let deadline = unit.fence_deadline(task, unit.context.drain_timeout);
     *unit.keeper.fence.lock().unwrap_or_else(PoisonError::into_inner) = Some((task, deadline));
-    // The record of another gateway cannot be refused: its gate stays closed for as long as the drain takes.
+    // Another gateway's record cannot be refused, so its drain has no deadline.
     let deadline = unit.keeper.notices.of(task).is_none().then_some(deadline);
     let unit = unit.clone();
     unit.context.tasks.clone().spawn(async move {
@@ -36,7 +39,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
         if let Err(failure) = outcome {
             write_failure(&unit, event.clone(), failure).await;
         }
-        // The medium may have become quiet in the moment in which the command was aborted.
+        // The drain may have finished just as the command was aborted.
         let mut over = false;
         let drained = |unit: &mut LogicalUnit| {
             over = !unit.waits_with(task);
@@ -52,7 +55,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
 
 async fn write_failure(unit: &Arc<Unit>, event: ReservationEvent, failure: FenceFailure) {
     let unit = unit.clone();
-    // What goes wrong with the trail does not change the outcome.
+    // A failure to write the audit trail does not change the outcome.
     let _ = on_own_thread(move || unit.keeper.write_down(&event, Err(failure))).await;
 }
 
@@ -61,28 +64,29 @@ async fn write_failure(unit: &Arc<Unit>, event: ReservationEvent, failure: Fence
 struct Recording {
     unit: Arc<Unit>,
     task: TaskId,
-    /// Dropped last: when the server has ended, nothing of it is in use any more.
+    /// Dropped last, so that shutdown waits until the unit is released.
     _running: TaskTrackerToken,
 }
 
 impl Recording {
-    /// The change is in force, or is not to be.
+    /// Applies or abandons the change, according to `outcome`.
     fn end(self, outcome: Result<(), FenceFailure>) {
         let Self { unit, task, .. } = &self;
-        // Before the next change can begin, which needs this ticket.
+        // Update the version first, because the next change needs it.
         if let Some((ticket, record)) = unit.keeper.notices.of(*task).filter(|_| outcome.is_ok()) {
             unit.keeper.followed(ticket, Record::clone(&record));
         }
         unit.steps(|unit| unit.recorded(*task, outcome), |(resumed, waits)| resume(unit, resumed, waits));
     }
 
-    /// The record is written where other gateways can see it.
+    /// Tells the device that the record is stored and visible to other gateways.
     fn commit(&self) {
         let Self { unit, task, .. } = self;
         unit.steps(|unit| unit.committed(*task), |(resumed, waits)| resume(unit, resumed, waits));
     }
 
-    /// Fails the command while its write is still in progress, and admits further changes when that has ended.
+    /// Fails the command while its write is still in progress, and allows further changes once that write
+    /// ends.
     async fn overdue(self, event: ReservationEvent) {
         let Self { unit, task, .. } = &self;
         let lun = &unit.keeper.place;
@@ -95,7 +99,8 @@ impl Recording {
     }
 }
 
-/// Makes a change durable and puts it in force. One thread does all of it: under load each hand-over to another waits for a processor.
+/// Persists and applies a change. One thread does both, because under load each hand-over would wait for a
+/// processor.
 pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     let Recorded { persist, aborted, event, attentions, abort } = change;
     aborted.all().for_each(|task| unit.drop_task(task));
@@ -105,7 +110,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     let is_heartbeat = is_shared && is_heartbeat(&change.event, unit.lock().reservation_record());
     let is_reported = move |outcome: Result<(), FenceFailure>| match outcome {
         Ok(()) => !is_heartbeat,
-        // The command is decided again, or repeated by its initiator.
+        // After a lost race, the command is re-evaluated or retried by its initiator.
         Err(failure) => failure != FenceFailure::Replaced || !is_shared,
     };
     if persist.is_none() && unit.keeper.config.audit.is_none() {
@@ -113,7 +118,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         if is_reported(outcome) {
             tell(&unit.keeper.place, &change.event, outcome);
         }
-        // Not within the caller, who may be the end of another change.
+        // Spawned to avoid recursion: the caller may be completing another change.
         tokio::spawn(async move { recording.end(outcome) });
         return;
     }
@@ -124,7 +129,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         let (recording, timing, event) = (recording.clone(), timing.clone(), event.clone());
         let in_progress = unit.keeper.writes.subscribe();
         move || {
-            // What goes on with the change may begin tasks.
+            // Completing the change may spawn tasks.
             let _context = runtime.enter();
             let _held = (writing, in_progress);
             let keeper = &recording.unit.keeper;
@@ -135,7 +140,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
             };
             let kept = catch_unwind(AssertUnwindSafe(|| keeper.keep(persist, change, &timing, &written)));
             if *timing.get_or_init(|| Arrival::InTime) == Arrival::InTime {
-                // After a panic nothing is known of the record.
+                // After a panic, the state of the record is unknown.
                 let outcome = kept.unwrap_or(Err(FenceFailure::Persist));
                 if is_reported(outcome) {
                     keeper.write_down(&event, outcome);
@@ -162,15 +167,16 @@ fn is_heartbeat(event: &ReservationEvent, old: &Record) -> bool {
         && Record { generation: old.generation, ..Record::clone(&event.record) } == *old
 }
 
-/// The pool of threads may be full of operations on a medium that has stalled. `None` when the work was not done.
+/// Runs `work` on a new thread, since the pool may be full of operations on a stalled medium. Returns `None`
+/// if it did not complete.
 pub(crate) async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (sender, done) = oneshot::channel();
-    // Nobody waits any more when the server was dropped.
+    // The receiver is gone if the server was dropped.
     start_thread(move || drop(sender.send(work())));
     done.await.ok()
 }
 
-/// Whether there was a thread for it.
+/// Spawns a thread for `work`, and returns whether that succeeded.
 fn start_thread(work: impl FnOnce() + Send + 'static) -> bool {
     let started = std::thread::Builder::new().name("reservations".into()).spawn(work);
     if let Err(error) = &started {
@@ -179,7 +185,7 @@ fn start_thread(work: impl FnOnce() + Send + 'static) -> bool {
     started.is_ok()
 }
 
-/// Waits until nothing that is shut out can touch the medium any more.
+/// Waits until no fenced or aborted I/O can reach the medium.
 async fn drain(unit: &Unit, waits: FenceWaits, deadline: Option<Instant>) -> Result<(), FenceFailure> {
     let limit = async move {
         match deadline {
@@ -219,7 +225,7 @@ async fn drain(unit: &Unit, waits: FenceWaits, deadline: Option<Instant>) -> Res
                 continue;
             }
         }
-        // It is over when it has left the medium, whatever became of the fence.
+        // Drop the task when its I/O ends, even though the fence has failed.
         unit.drop_later(task, left);
     }
     if failure == Some(FenceFailure::DrainTimeout) {
@@ -231,7 +237,8 @@ async fn drain(unit: &Unit, waits: FenceWaits, deadline: Option<Instant>) -> Res
     failure.map_or(Ok(()), Err)
 }
 
-/// What comes out of a change for a task, whose session may be another than the one that the change was for.
+/// Continues a task after a reservation change. It may belong to another session than the one that made the
+/// change.
 pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, waits: Waits) {
     match step {
         Step::Fence(fence) => return start_fence(unit, task, *fence, waits),
@@ -244,9 +251,9 @@ pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, w
             }
             Some(_) => {}
         },
-        // A change is not followed by these.
+        // These steps never follow a reservation change.
         Step::Aborted | Step::DataOut(_) | Step::Media(_) | Step::Erase(_) | Step::Copy(_) => {}
     }
-    // An abort drains it like a backend request.
+    // An abort drains this task like a backend request, so notify any waiters.
     unit.left_medium(task);
 }

@@ -41,7 +41,7 @@ struct State {
 }
 
 impl State {
-    /// Charges a request, or says when to try again.
+    /// Charges a request, or returns when to try again.
     fn admit(&mut self, bytes: u64, now: Instant) -> Result<(), Instant> {
         if let Some(full) = self.empty_at.into_iter().flatten().max().filter(|at| *at > now + BURST) {
             return Err(full - BURST);

@@ -25,9 +25,10 @@ use crate::limits::{LONG_WRITES_MAX, UNIT_OPERATIONS_MAX};
 use crate::telemetry::counters::UnitCounters;
 use crate::telemetry::log_limit::LogLimit;
 
-/// The sessions of a server as its logical units see them. A nexus that has gone is ignored.
+/// The interface from a logical unit to the server's sessions. Calls for a nexus that no longer exists are
+/// ignored.
 pub(crate) trait Transport: Send + Sync {
-    /// Answers a task.
+    /// Sends a task's response.
     fn complete(&self, nexus: NexusId, task: TaskId, completion: Completion);
 
     /// Ends an aborted task, with the status that the device gave it or with no response.
@@ -40,14 +41,14 @@ pub(crate) trait Transport: Send + Sync {
 /// A logical unit that several sessions share.
 pub(crate) struct Unit {
     state: Mutex<LogicalUnit>,
-    /// What it was made from.
+    /// The configuration that it was created from.
     pub(crate) config: Arc<UnitConfig>,
     pub(crate) backend: Arc<dyn Backend>,
     pub(super) metadata: Option<Arc<dyn Backend>>,
     pub(crate) keeper: RecordKeeper,
     pub(super) context: Arc<Context>,
     transport: Weak<dyn Transport>,
-    /// For the state directory, which can hang while the image does not, and the other way round.
+    /// Separate threads for the state directory, which can hang independently of the image.
     pub(super) state_threads: Pool,
 
     pub(crate) throttle: Throttle,
@@ -56,67 +57,67 @@ pub(crate) struct Unit {
     pub(super) long_writes: Semaphore,
     pub(super) ranges: RangeLock,
     drains: Drains,
-    /// Tells requests that wait for admission that they may have been aborted or fenced.
+    /// Wakes requests that wait for admission, to check whether they were aborted or fenced.
     pub(super) interrupted: Notify,
     pub(super) flush_scheduled: AtomicBool,
 
     /// Whether the operator is changing the medium.
     pub(crate) changing: watch::Sender<bool>,
     pub(super) joined: Once,
-    /// Of the fence that waits.
+    /// The task and deadline of the pending fence.
     deadline: Mutex<Option<(TaskId, Instant)>>,
 
-    /// A request panicked: reads may go on, nothing else.
+    /// Set after a request panicked. Only reads are allowed from then on.
     pub(crate) defective: AtomicBool,
     pub(crate) health: Arc<Health>,
     pub(crate) counters: Arc<UnitCounters>,
-    /// For requests that fail.
+    /// Rate limit for logging failed requests.
     pub(crate) failures: LogLimit,
-    /// For rejected claims of release 0.1.0.
+    /// Rate limit for logging rejected claims from release 0.1.0.
     old_nodes: LogLimit,
 }
 
-/// What a session sees: LUN number to logical unit.
+/// The logical units that a session sees, by LUN number.
 pub(crate) type LunView = BTreeMap<u16, Arc<Unit>>;
 
-/// Tasks whose operation on the medium is still running.
+/// Aborted tasks that still have I/O in flight.
 pub(crate) type Draining = Vec<(AbortedTask, oneshot::Receiver<()>)>;
 
-/// What a fence, or an erasure, waits for.
+/// What a fence or an erase waits for.
 #[derive(Debug, Default)]
 pub(crate) struct FenceWaits {
-    /// Operations of nexuses that are shut out, or all that write; those that have begun end as they would have.
+    /// I/O of the fenced nexuses or, for an erase, all writes. Operations that have begun complete normally.
     pub(crate) shut_out: Vec<oneshot::Receiver<()>>,
     /// Commands that were aborted.
     pub(crate) aborted: Draining,
-    /// Ends when the fence is over, whatever became of it.
+    /// Resolves when the fencing task itself ends, whatever its outcome.
     pub(crate) over: Option<oneshot::Receiver<()>>,
 }
 
-/// The same of any step: most wait for nothing.
+/// What a step waits for; `None` for most steps.
 pub(crate) type Waits = Option<Box<FenceWaits>>;
 
-/// Tasks that an abort ended, and those whose operation on the medium must be waited for.
+/// The result of an abort: the tasks that ended, and those that must be drained.
 #[derive(Debug, Default)]
 pub(crate) struct Ended {
-    /// Their sessions can drop them at once.
+    /// Tasks that their sessions can drop at once.
     pub(crate) gone: Vec<AbortedTask>,
-    /// Each is over when its receiver ends.
+    /// Tasks that end when their receivers resolve.
     pub(crate) draining: Draining,
-    /// Commands that waited for one that ended.
+    /// Commands that were waiting for an aborted task.
     pub(crate) resumed: Vec<(Arc<Unit>, Resumed, Waits)>,
 }
 
 /// Commands that a change by the operator interrupted.
 #[derive(Debug)]
 pub(crate) struct Finishing {
-    /// To be answered now.
+    /// Commands to fail at once.
     pub(crate) refused: Vec<AbortedTask>,
-    /// Each ends when a command has left the medium.
+    /// One receiver per command whose I/O must finish first.
     pub(crate) finishing: Vec<oneshot::Receiver<()>>,
-    /// Commands that waited for one that was interrupted.
+    /// Commands that were waiting for an interrupted task.
     pub(crate) resumed: Vec<(Arc<Unit>, Resumed, Waits)>,
-    /// The answer of the refused ones, when the medium is what changes.
+    /// The completion for the refused commands, if the medium is being changed.
     pub(crate) answer: Completion,
 }
 
@@ -129,7 +130,7 @@ impl Finishing {
 }
 
 impl Ended {
-    /// Adds what another logical unit ended.
+    /// Adds the result of an abort on another logical unit.
     pub(crate) fn merge(&mut self, mut other: Self) {
         self.gone.append(&mut other.gone);
         self.draining.append(&mut other.draining);
@@ -184,7 +185,7 @@ impl Unit {
         }
     }
 
-    /// Answers a task of any session.
+    /// Sends the response to a task of any session.
     pub(crate) fn complete(&self, nexus: NexusId, task: TaskId, completion: Completion) {
         if let Some(transport) = self.transport.upgrade() {
             transport.complete(nexus, task, completion);
@@ -203,13 +204,13 @@ impl Unit {
         drop_later(self.transport.clone(), task, left)
     }
 
-    /// Returns when the operator does not change the medium any more.
+    /// Waits until the operator's medium change has finished.
     pub(crate) async fn changed(&self) {
-        // It is told as long as the unit is there.
+        // The sender lives as long as the unit, so this cannot fail.
         let _ = self.changing.subscribe().wait_for(|&changing| !changing).await;
     }
 
-    /// The device's state machine, which knows whether this process serves the unit now.
+    /// Locks the device's state machine, and updates it with the current access state.
     pub(crate) fn lock(&self) -> MutexGuard<'_, LogicalUnit> {
         // The state machine does not panic; should it, the state is what its last complete step left.
         let mut unit = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -217,8 +218,8 @@ impl Unit {
         unit
     }
 
-    /// Another unit is to take its place and go on with its reservations: from now on nobody changes them here. Tells whether it can; not while a change is under
-    /// way, which its initiator is told of when it is in force.
+    /// Hands the reservations over to a unit that will replace this one, after which they cannot be changed
+    /// here. Returns false if a change is in progress, since its initiator must first get the result.
     pub(crate) fn give_way(&self) -> bool {
         let unit = self.lock();
         let settled = !unit.is_changing_reservations();
@@ -228,8 +229,8 @@ impl Unit {
         settled
     }
 
-    /// Does something that a task can end with, then `then` with what came of it. Only after that, so that answers leave in the order of
-    /// the tasks, those go on whose turn has come.
+    /// Runs `change` under the lock, then `then` with its result. Tasks that `change` unblocked are resumed
+    /// only afterwards, so that responses leave in task order.
     pub(crate) fn with<T, R>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut LogicalUnit) -> T,
@@ -237,7 +238,7 @@ impl Unit {
     ) -> R {
         let mut unit = self.lock();
         let done = change(&mut unit);
-        // One that comes later does not wait for what has ended here.
+        // Checking now is enough: a task that arrives later does not wait for one that has ended.
         let has_dormant = unit.has_dormant();
         let rejected = unit.take_rejected_node();
         drop(unit);
@@ -257,7 +258,8 @@ impl Unit {
         result
     }
 
-    /// Continues tasks whose turn has come. Not within the caller: a long line of tasks that each end at once would recurse.
+    /// Resumes unblocked tasks. This is spawned, because a long queue of tasks that each end at once would
+    /// otherwise recurse.
     fn resume(self: &Arc<Self>, resumed: Vec<(Resumed, Waits)>) {
         let Some(transport) = self.transport.upgrade().filter(|_| !resumed.is_empty()) else { return };
         let unit = self.clone();
@@ -266,7 +268,7 @@ impl Unit {
         });
     }
 
-    /// Runs an abort and notes, under the same lock, which tasks must be waited for.
+    /// Runs an abort and, under the same lock, registers the drains for its tasks.
     pub(crate) fn abort(self: &Arc<Self>, abort: impl FnOnce(&mut LogicalUnit) -> Aborted) -> Ended {
         let noted = |unit: &mut LogicalUnit| {
             let mut aborted = abort(unit);
@@ -277,13 +279,13 @@ impl Unit {
             (aborted, draining, resumed)
         };
         let (aborted, draining, resumed) = self.with(noted, |noted| noted);
-        // Nothing has to wait for a read: what it brings is dropped when it comes.
+        // Reads need no drain: their data is discarded on arrival.
         let gone = aborted.gone.into_iter().chain(aborted.reading).collect();
         let resumed = resumed.into_iter().map(|(resumed, waits)| (self.clone(), resumed, waits)).collect();
         Ended { gone, draining, resumed }
     }
 
-    /// Runs what interrupts commands, and notes under the same lock when those that finish have left the medium.
+    /// Runs `interrupt` and, under the same lock, registers the drains for the commands that may finish.
     pub(crate) fn interrupt(
         self: &Arc<Self>,
         interrupt: impl FnOnce(&mut LogicalUnit) -> Result<Interrupted, ChangeRefusal>,
@@ -299,8 +301,8 @@ impl Unit {
         self.with(noted, |noted| noted)
     }
 
-    /// Takes a step of the state machine. What a fence must wait for is noted under the same lock, so that no task can leave
-    /// the medium unseen in between.
+    /// Runs one step of the state machine. The drains of a fence are registered under the same lock, so that
+    /// no task's completion is missed.
     pub(crate) fn step(
         self: &Arc<Self>,
         task: TaskId,
@@ -315,7 +317,7 @@ impl Unit {
         self.with(noted, |(step, waits)| then(step, waits));
     }
 
-    /// As [`Unit::step`], for what gives several.
+    /// Like [`Unit::step`], for a call that returns several steps.
     pub(crate) fn steps(
         self: &Arc<Self>,
         steps: impl FnOnce(&mut LogicalUnit) -> Vec<Resumed>,
@@ -352,7 +354,7 @@ impl Unit {
         Some(Box::new(waits))
     }
 
-    /// When the fence of `task` must be over; the time begins with the first call for it.
+    /// The deadline for the fence of `task`, measured from the first call for that task.
     pub(crate) fn fence_deadline(&self, task: TaskId, limit: Duration) -> Instant {
         let mut deadline = self.deadline.lock().unwrap_or_else(PoisonError::into_inner);
         match *deadline {
@@ -366,24 +368,24 @@ impl Unit {
         !self.drains.any() || self.lock().may_begin(task)
     }
 
-    /// The same of an operation that has begun, between two parts of it.
+    /// Like [`Unit::may_begin`], between two parts of an operation that has begun.
     pub(crate) fn may_go_on(&self, task: TaskId) -> bool {
         !self.drains.any() || self.lock().may_go_on(task)
     }
 
-    /// Whether anything waits for `task` to leave the medium.
+    /// Whether a drain is waiting for `task`.
     pub(super) fn is_awaited(&self, task: TaskId) -> bool {
         self.drains.awaits(task)
     }
 
-    /// A task left the medium.
+    /// Notifies drains that the I/O of `task` has ended.
     pub(crate) fn left_medium(&self, task: TaskId) {
         self.drains.left(task);
     }
 }
 
-/// Drops a task from its session when it has left the medium, whether or not anything still waits for that. Until then it keeps its tag and its place
-/// in the command window.
+/// Drops a task from its session once its I/O has ended, even if nothing waits for that any more. Until then
+/// it keeps its tag and its place in the command window.
 pub(crate) fn drop_later(
     transport: Weak<dyn Transport>,
     task: AbortedTask,

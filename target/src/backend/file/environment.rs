@@ -1,4 +1,4 @@
-//! The host's randomness and clock for the image room.
+//! The host's randomness, boot ID and clock, for the image formats.
 
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -24,7 +24,7 @@ impl Environment for HostEnvironment {
     }
 
     fn unix_time(&self) -> u64 {
-        // A clock before 1970 is a host without a clock: the formats only note when a file was made.
+        // A clock before 1970 is harmless: the formats use the time only as a creation stamp.
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
     }
 }

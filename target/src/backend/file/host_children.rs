@@ -1,6 +1,6 @@
-//! Which differencing disks beside an image are its children: only the children know their parent.
+//! Finds the children of an image by scanning directories, since only children record the link.
 //!
-//! Nothing is locked for that, so nobody who wants to open one of these files meanwhile is refused.
+//! The scan takes no locks, so it does not keep other programs from opening those files.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -19,14 +19,15 @@ use super::new_file::{folder_of, is_temporary};
 use crate::image::{BlockFile, Format, OpenErrorKind};
 use crate::store::replace::probe;
 
-/// Prefix of the extended attributes of a parent that each hold another directory in which a child was created.
+/// Prefix of a parent's extended attributes, each of which names another directory in which a child was
+/// created.
 const CHILD_FOLDER: &str = "user.lunkeep.children-1.";
 
 /// `XATTR_LIST_MAX` and `XATTR_SIZE_MAX` of Linux.
 const ATTRIBUTES_LEN_MAX: usize = 65_536;
 
-/// The images in the folder of `path` that are children of `file` as long as that has this name, in the order of their names. What cannot be read
-/// is left out.
+/// The images in the directory of `path` that refer to `file` by that name, sorted by name. Unreadable files
+/// are skipped.
 #[must_use]
 pub fn beside(path: &Path, format: Format, file: &Arc<dyn BlockFile>) -> Vec<PathBuf> {
     let (Some(name), Ok(id)) = (path.file_name(), format.identity(file)) else {
@@ -48,12 +49,12 @@ fn unlocked(path: &Path) -> io::Result<Arc<dyn BlockFile>> {
     Ok(Arc::new(HostFile::unlocked(probe(path)?, path)))
 }
 
-/// The identity by which children know the image at `path`.
+/// The identity that children record for the image at `path`.
 pub(crate) fn identity_at(path: &Path, format: Format) -> io::Result<Uuid> {
     format.identity(&unlocked(path)?).map_err(io::Error::other)
 }
 
-/// Whether the file at `path` asks for a parent with the identity `id` and one of these file names.
+/// Whether the file at `path` refers to a parent with the identity `id` and one of these file names.
 fn names_parent(path: &Path, format: Format, names: &[&OsStr], id: Uuid) -> io::Result<bool> {
     let file = unlocked(path)?;
     if !format.may_be_in(&*file)? {
@@ -82,7 +83,8 @@ pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result
     }
 }
 
-/// Notes on `parent` that it gets a child in `folder`, so that [`dependent`] looks there. Without extended attributes nothing is noted.
+/// Records on `parent` that it has a child in `folder`, so that [`dependent`] searches there. Does nothing
+/// without extended attributes.
 pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
     if folder_of(&parent) != folder {
@@ -107,7 +109,8 @@ fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
     names.map(folder).collect()
 }
 
-/// A child of `parent` that is not among `known`, beside it or in a noted directory. It may still use the parent's `former` name.
+/// Finds a child of `parent` that is not in `known`, in the parent's directory or a recorded one. The child
+/// may still use the parent's `former` name.
 pub(crate) fn dependent(
     parent: &Path,
     former: &Path,

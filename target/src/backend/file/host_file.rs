@@ -1,8 +1,9 @@
-//! A file or block device of the host as a [`BlockFile`].
+//! A host file or block device as a [`BlockFile`].
 //!
-//! What a file system cannot do (punch holes, zero ranges, read without waiting) is found out by trying, remembered per
-//! file, and done the next best way (`zeroing`); a block device is asked (`device`). An error that means "no space left" keeps its kind, so that the disk can tell it
-//! from a broken medium.
+//! File system support for punching holes, zeroing ranges and non-blocking reads is detected by trying,
+//! remembered per file, and emulated if missing (`zeroing`). A block device reports its capabilities
+//! (`device`). Out-of-space errors keep their kind, so that the disk can distinguish them from a failed
+//! medium.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice, IoSliceMut};
@@ -31,22 +32,22 @@ mod mount;
 mod sys;
 mod zeroing;
 
-/// Buffers that the kernel takes in one call (`UIO_MAXIOV`).
+/// Maximum number of buffers per system call (`UIO_MAXIOV`).
 const MAX_BUFFERS: usize = 1024;
 
-/// How long to wait for a lock whose process has gone, and how often to look.
+/// Timeout and polling interval for a lock whose process has exited.
 const ORPHANED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const ORPHANED_LOCK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why a file of the host could not be opened or made.
+/// Why a file could not be opened or created.
 #[derive(Debug, thiserror::Error)]
 pub enum HostFileError {
-    /// The host refused.
+    /// A system call failed.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What the host said.
+        /// The underlying error.
         source: io::Error,
     },
     /// A lock on the file is held.
@@ -54,12 +55,12 @@ pub enum HostFileError {
     InUse {
         /// The file.
         path: PathBuf,
-        /// What it was to be opened for.
+        /// The requested access mode.
         access: Access,
-        /// Who has it, where the host tells.
+        /// The process that holds the lock, if it can be identified.
         holder: Option<String>,
     },
-    /// Another file has the name already.
+    /// The path was given to another file while it was being opened.
     #[error("{} was replaced while it was being opened; try again", path.display())]
     Replaced {
         /// The path.
@@ -73,7 +74,7 @@ pub enum HostFileError {
     },
 }
 
-/// What to do about a file that `holder` has open, and that was to be opened for `access`.
+/// The remedy for a file that `holder` has open, when `access` was requested.
 fn way_out(holder: Option<&str>, access: Access) -> &'static str {
     match access {
         _ if holder == Some(&lock_holder::myself()) => ": it is already served as a LUN, or was given twice",
@@ -82,12 +83,13 @@ fn way_out(holder: Option<&str>, access: Access) -> &'static str {
     }
 }
 
-/// Stops reads from updating the access time, for which even a read from the page cache can wait for the journal. Only the owner may ask for that.
+/// Sets `O_NOATIME`, because updating the access time can make even a cached read wait for the journal. This
+/// works only for the file's owner.
 fn keep_access_time(file: &File) {
     let _ = fcntl_getfl(file).and_then(|flags| fcntl_setfl(file, flags | OFlags::NOATIME));
 }
 
-/// Which file `metadata` is of.
+/// The device and inode from `metadata`.
 pub(super) fn key_of(metadata: &Metadata) -> FileKey {
     FileKey { device: metadata.dev(), inode: metadata.ino() }
 }
@@ -97,7 +99,7 @@ pub(super) fn key_of(metadata: &Metadata) -> FileKey {
 pub struct HostFile {
     file: Arc<File>,
     path: PathBuf,
-    /// Which file it is. Asked once: its file system may cease to answer.
+    /// The device and inode. Cached, because the file system may stop responding.
     key: OnceLock<FileKey>,
     /// `None` for a regular file.
     device: Option<Device>,
@@ -105,10 +107,10 @@ pub struct HostFile {
     cannot_read_without_waiting: AtomicBool,
     cannot_punch: AtomicBool,
     cannot_zero: AtomicBool,
-    /// Whether it may have a second file beside it.
+    /// Whether the file may have a sidecar.
     has_companion: AtomicBool,
-    /// Whether asynchronous I/O is safe. A request can outlive a killed process, and only the lock on the file, which the kernel keeps until the
-    /// request has ended, stops the next process from answering a fence before that.
+    /// Whether asynchronous I/O is safe. A request can outlive a killed process. Only the file lock, which
+    /// the kernel holds until the request ends, stops the next process from completing a fence before then.
     has_extents: bool,
     direct: Direct,
     /// NFS reports a failed writeback to the next write, and then not to the next sync (`nfs_file_write` in Linux).
@@ -119,13 +121,14 @@ pub struct HostFile {
 }
 
 impl HostFile {
-    /// Opens and locks an existing file. Several may read it at the same time, or one write.
+    /// Opens and locks an existing file, for one writer or several readers.
     ///
     /// # Errors
-    /// [`HostFileError`], which names the file.
+    /// Fails if the path cannot be opened, is not a file or block device, is locked, or is replaced
+    /// meanwhile.
     pub fn open(path: &Path, access: Access) -> Result<Self, HostFileError> {
         let io = |source| HostFileError::Io { path: path.to_owned(), source };
-        // Asked before opening: opening a pipe would wait for its other end.
+        // Check before opening, because opening a FIFO would block.
         let kind = fs::metadata(path).map_err(io)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
             return Err(HostFileError::NotABlockFile { path: path.to_owned() });
@@ -133,18 +136,19 @@ impl HostFile {
         let mut options = OpenOptions::new();
         options.read(true).write(access == Access::ReadWrite);
         if kind.is_block_device() && access == Access::ReadWrite {
-            // Without O_CREAT this asks the kernel for a device that nothing else uses, a mount for example (open(2)).
+            // Without O_CREAT, O_EXCL fails if the device is in use, for example mounted (open(2)).
             options.custom_flags(OFlags::EXCL.bits().cast_signed());
         }
         let file = Self::locked(host_lock::open(&options, path).map_err(io)?, path, access)?;
-        // Whoever gives the name to another file has this one locked until then. Now it may be a parent, which is never written.
+        // A process that replaces the file holds its lock until done. The old file may now be a parent, which
+        // must not be written.
         if file.is_at(path) { Ok(file) } else { Err(HostFileError::Replaced { path: path.to_owned() }) }
     }
 
-    /// Makes a new, empty file and locks it for writing. It must not exist.
+    /// Creates an empty file and locks it for writing.
     ///
     /// # Errors
-    /// [`HostFileError`], which names the file.
+    /// Fails if the file exists, or cannot be created or locked.
     pub fn create_new(path: &Path) -> Result<Self, HostFileError> {
         let file = OpenOptions::new()
             .read(true)
@@ -155,10 +159,10 @@ impl HostFile {
         Self::locked(file, path, Access::ReadWrite)
     }
 
-    /// Takes over an open file, such as a temporary one, and locks it.
+    /// Locks and wraps an open file, such as a temporary one. `path` names it in errors.
     ///
     /// # Errors
-    /// [`HostFileError`], which calls the file `path`.
+    /// Fails if another open file holds the lock, or on an I/O error.
     pub fn locked(file: File, path: &Path, access: Access) -> Result<Self, HostFileError> {
         let io = |source| HostFileError::Io { path: path.to_owned(), source };
         let take = || host_lock::take(&file, access).map_err(|e| io(e.into()));
@@ -189,7 +193,7 @@ impl HostFile {
         Ok(found)
     }
 
-    /// A file to be looked at while others may write it: nobody is kept from it, and what is read may be half of a change.
+    /// Wraps a file without locking it, for inspection. Reads may see another process's partial changes.
     pub(crate) fn unlocked(file: File, path: &Path) -> Self {
         Self {
             file: Arc::new(file),
@@ -210,33 +214,35 @@ impl HostFile {
         }
     }
 
-    /// Whether the format may keep beside it what it has in memory, for the case that this process is killed.
+    /// Sets whether the format may keep a sidecar, which protects its unflushed metadata against a process
+    /// kill.
     pub fn allow_companion(&self, allowed: bool) {
         self.has_companion.store(allowed && self.device.is_none(), Ordering::Relaxed);
     }
 
-    /// Whether a process that was allowed to do so has not come to its end.
+    /// Whether a sidecar exists, which means that a writer has not closed the image.
     #[must_use]
     pub fn was_left(&self) -> bool {
         self.companion_path().is_ok_and(|path| path.exists())
     }
 
-    /// In the folder where the file is now, by its inode: whoever comes next may open it by another name, and another file may have this one.
+    /// The sidecar's path: in the file's current directory, and named by inode, since the image may be
+    /// renamed or replaced before it is next opened.
     fn companion_path(&self) -> io::Result<PathBuf> {
         let now = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
         Ok(now.with_file_name(format!(".lunkeep-open-{}", self.key()?.inode)))
     }
 
-    /// The name it was opened by.
+    /// The path by which it was opened.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Which file it is, whatever its names.
+    /// The file's device and inode.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the file's metadata cannot be read.
     pub fn key(&self) -> io::Result<FileKey> {
         if let Some(key) = self.key.get() {
             return Ok(*key);
@@ -245,24 +251,24 @@ impl HostFile {
         Ok(*self.key.get_or_init(|| key))
     }
 
-    /// Whether `path` leads to this file.
+    /// Whether `path` refers to this file.
     #[must_use]
     pub fn is_at(&self, path: &Path) -> bool {
         path.metadata().is_ok_and(|found| self.key().is_ok_and(|key| key == key_of(&found)))
     }
 
-    /// Lets others read the file beside us from now on: it is written no more.
+    /// Downgrades the lock to read-only, so that other readers can open the file.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the lock cannot be changed.
     pub fn share(&self) -> io::Result<()> {
         self.relock(Access::ReadOnly)
     }
 
-    /// Takes the file back from those who might read it, to write it again.
+    /// Upgrades the lock for writing.
     ///
     /// # Errors
-    /// What the host reports; `ResourceBusy` when somebody else has it open.
+    /// `ResourceBusy` if another reader has the file open, or the error from locking.
     pub fn own(&self) -> io::Result<()> {
         self.relock(Access::ReadWrite)
     }
@@ -271,16 +277,16 @@ impl HostFile {
         if host_lock::take(&self.file, access)? { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
     }
 
-    /// Makes the name of a new or renamed file durable: syncs the folder it is in.
+    /// Syncs the directory that contains `path`, which makes a new or changed name durable.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the directory cannot be opened or synced.
     pub fn sync_folder_of(path: &Path) -> io::Result<()> {
         let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(folder)?.sync_all()
     }
 
-    /// The open file, for a monitor that must not keep the lock on it.
+    /// A weak reference to the open file, for a monitor that must not keep it locked.
     pub(crate) fn descriptor(&self) -> std::sync::Weak<File> {
         Arc::downgrade(&self.file)
     }
@@ -330,7 +336,7 @@ impl BlockFile for HostFile {
             }
         }
         match preadv2(&self.file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
-            // Short: the rest is not in the cache, or past the end, which the blocking read will tell.
+            // A short read is a partial miss or the end of the file. The blocking read handles both.
             Ok(n) => Ok(n == len),
             Err(Errno::AGAIN | Errno::INTR) => Ok(false),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
@@ -388,7 +394,7 @@ impl BlockFile for HostFile {
             return Ok(None);
         }
         let path = match self.companion_path() {
-            // Where it cannot be found none was made.
+            // If the path cannot be determined, no sidecar can have been created.
             Err(_) if !create => return Ok(None),
             path => path?,
         };
@@ -402,7 +408,7 @@ impl BlockFile for HostFile {
 
     fn drop_companion(&self) {
         if self.has_companion.load(Ordering::Relaxed) {
-            // What it would bring back has come to its end.
+            // A failure is harmless, because the sidecar is stale by now.
             let _ = self.companion_path().and_then(fs::remove_file);
         }
     }
@@ -475,7 +481,7 @@ impl BlockFile for HostFile {
         if self.device.is_some() || range.is_empty() {
             return Ok(());
         }
-        // Where the host cannot reserve, writes find out about a full disk as without it.
+        // Without preallocation support, a full disk only shows when data is written.
         self.allocate(&AtomicBool::new(false), FallocateFlags::KEEP_SIZE, &range).map(|_| ())
     }
 

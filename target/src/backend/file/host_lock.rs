@@ -1,15 +1,17 @@
-//! Keeps two programs from writing one image, and one from writing what another reads.
+//! Image locking: one writer, or any number of readers.
 //!
-//! * `flock` (exclusive to write, shared to read) between programs of ours.
-//! * QEMU does not look at `flock`. It says what it does with a file by locking single bytes, one per permission: from 100 on those that it uses,
-//!   from 200 on those that nobody else may have (`RAW_LOCK_PERM_BASE` and `RAW_LOCK_SHARED_BASE` in its `block/file-posix.c`). Then it looks for
-//!   what others have locked. So do we: whoever comes second is refused, and readers get on with each other.
+//! * Lunkeep processes use `flock`: exclusive to write, shared to read.
+//! * QEMU ignores `flock`. It locks one byte per permission: from offset 100 those that it uses, and from 200
+//!   those that it denies to others (`RAW_LOCK_PERM_BASE` and `RAW_LOCK_SHARED_BASE` in its
+//!   `block/file-posix.c`). Then it checks for conflicting locks. We do the same, so the second of two
+//!   conflicting opens is refused, while readers coexist.
 //!
-//! Both kinds belong to the open file and not to the process (fcntl(2), "open file description locks"). So one process cannot open an image twice
-//! either, and loses no lock when it closes another descriptor of the same file.
+//! Both kinds belong to the open file, not the process (fcntl(2), "open file description locks"). So one
+//! process cannot open an image twice either, and loses no lock when it closes another descriptor of the same
+//! file.
 //!
-//! On SMB both kinds are byte-range locks of the server and conflict with each other, even through one descriptor (flock(2), "CIFS details").
-//! There the byte-range locks alone exclude everybody.
+//! On SMB both kinds are byte-range locks on the server and conflict with each other, even through one
+//! descriptor (flock(2), "CIFS details"). There the byte-range locks alone provide the exclusion.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -24,22 +26,23 @@ use rustix::process::{FlockOffsetType, FlockType};
 use crate::image::Access;
 use crate::store::replace::{is_smb, probe};
 
-/// QEMU's first byte for what a process does.
+/// Offset of QEMU's lock bytes for the permissions in use.
 const USED: off_t = 100;
-/// QEMU's first byte for what nobody else may do.
+/// Offset of QEMU's lock bytes for the permissions denied to others.
 const DENIED: off_t = 200;
 /// `BLK_PERM_WRITE`, as the number of its bit.
 const WRITE: off_t = 1;
 /// `BLK_PERM_RESIZE`, as the number of its bit.
 const RESIZE: off_t = 3;
 
-/// Bytes of a file, from the first on so many, and how they are locked. 0: all that follow, also when the file grows.
+/// A byte-range lock as (type, start, length). Length 0 extends to the end of the file, however it grows.
 type Bytes = (FlockType, off_t, off_t);
 
-/// Leaves QEMU nothing that it could lock.
+/// A writer locks all bytes, so that every lock that QEMU tries fails.
 const WRITER: &[Bytes] = &[(FlockType::WriteLock, 0, 0)];
 
-/// What a QEMU has locked that reads. A writer who becomes a reader gives up the rest only then.
+/// A reader takes the locks of a read-only QEMU. They come first, so that a downgrade from writer leaves no
+/// unlocked gap.
 const READER: &[Bytes] = &[
     (FlockType::ReadLock, DENIED + WRITE, 1),
     (FlockType::ReadLock, DENIED + RESIZE, 1),
@@ -57,9 +60,9 @@ pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Takes the locks for `access`. `Ok(false)`: another process has the file.
+/// Takes the locks for `access`. Returns `Ok(false)` on a conflict.
 ///
-/// A file system without locks (some network and FUSE file systems) is taken as it is: there is nobody to ask.
+/// On a file system without locks, such as some network and FUSE file systems, this succeeds.
 pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
     let (operation, locks) = match access {
         Access::ReadOnly => (FlockOperation::NonBlockingLockShared, READER),
@@ -67,7 +70,8 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
     };
     let smb = is_smb(fstatfs(file));
     if smb {
-        // The server neither converts nor splits a lock. This gives up ours there, while the local kernel keeps it.
+        // The server can neither convert nor split a lock. This releases ours on the server, while the local
+        // kernel keeps it.
         let _ = flock(file, FlockOperation::Unlock);
     } else if !taken(flock(file, operation))? {
         return Ok(false);
@@ -77,7 +81,8 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
             return Ok(false);
         }
     }
-    // EACCES is the conflict with the ranges just locked. A mount with `nobrl` has local locks, which say EWOULDBLOCK and need both kinds.
+    // EACCES is the expected conflict with the ranges just locked. A `nobrl` mount has local locks, which
+    // return EWOULDBLOCK and need both kinds.
     if smb
         && flock(file, FlockOperation::NonBlockingLockExclusive) != Err(Errno::ACCESS)
         && !taken(flock(file, operation))?
@@ -87,11 +92,11 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
     Ok(access == Access::ReadWrite || !qemu_changes(file))
 }
 
-/// Gives the locks back. Closing the file does that too, but not while a program that this process starts at the same
-/// moment still holds a copy of the descriptor.
+/// Releases the locks. Closing the file is not enough while a child process that is being spawned still holds
+/// a copy of the descriptor.
 pub(super) fn release(file: &File) {
-    // There is nobody to tell, and closing follows.
-    // On SMB this would also remove the locks of other processes that share the handle; the `flock` removes only ours.
+    // Errors are ignored, since the file is about to be closed. On SMB this would also remove the locks of
+    // other processes that share the handle; the `flock` removes only ours.
     if !is_smb(fstatfs(file)) {
         let _ = lock(file, (FlockType::Unlocked, 0, 0));
     }
@@ -111,7 +116,7 @@ fn lock(file: &File, bytes: Bytes) -> Result<(), Errno> {
     set.map(|_| ()).map_err(|error| Errno::from_raw_os_error(error as i32))
 }
 
-/// Whether a QEMU has the file that may write it or change its length.
+/// Whether QEMU holds the write or resize permission on the file.
 fn qemu_changes(file: &File) -> bool {
     [WRITE, RESIZE].into_iter().any(|permission| {
         let mut found = described((FlockType::WriteLock, USED + permission, 1));

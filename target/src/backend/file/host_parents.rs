@@ -1,12 +1,14 @@
-//! Where the parents of a differencing disk are on this host, and which folders they may be in.
+//! Resolves the parents of a differencing disk to host files, within the allowed directories.
 //!
-//! A child names its parent itself, so its text decides which file is opened. Therefore a parent is opened read-only, and only
-//! inside the folder of the first child or in folders that the user named; links are followed before that is judged.
+//! The child's metadata is untrusted, yet decides which file is opened. A parent is therefore opened
+//! read-only, and only below the top child's directory or a directory that the user named, after resolving
+//! symbolic links.
 //!
-//! Names come from Windows as often as from here. A relative one starts at the child's folder, with `\` or `/`, and case is
-//! ignored where nothing has the exact name. Of a name with a drive, a volume or a server only the last part says anything
-//! here: it is looked for beside the child and in the named folders. So a name may mean several files. Which one is right the parent's identity
-//! tells. A file without an identity, such as a qcow2 backing file, is looked for only under its exact name.
+//! Names often come from Windows. A relative name starts at the child's directory, may use `\` or `/`, and is
+//! matched ignoring case if there is no exact match. Of a name with a drive, volume or server, only the last
+//! component is used, and is looked up next to the child and in the named directories. A name can thus match
+//! several files, and the parent's identity selects the right one. A file without an identity, such as a
+//! qcow2 backing file, must match exactly.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -22,11 +24,11 @@ use super::host_file::{HostFile, HostFileError};
 use crate::image::chain::own_ancestor;
 use crate::image::{Access, Disk, FileKey, Lineage, ParentFile, ParentFiles, ParentRecord, ParentSource};
 
-/// Names in a folder that are looked at in search of one.
+/// Maximum number of directory entries that a search examines.
 pub(super) const NAMES_MAX: usize = 100_000;
 
-/// The folders that may hold parents, and the parents that are open. One for all disks of a process: children of one parent
-/// then share it.
+/// The directories that may hold parents, and the parents that are open. Use one per process, so that
+/// children share their open parent.
 #[derive(Debug, Default)]
 pub struct ParentFolders {
     folders: Vec<PathBuf>,
@@ -37,10 +39,10 @@ pub struct ParentFolders {
 }
 
 impl ParentFolders {
-    /// Parents may be in `folders` and below, beside the folder of the child.
+    /// Allows parents in and below `folders`, in addition to each child's own directory.
     ///
     /// # Errors
-    /// What the host says of a folder that is not there, with its name.
+    /// Returns a message with the path if one of them is missing or not a directory.
     pub fn new(folders: &[PathBuf]) -> Result<Arc<Self>, String> {
         let resolve = |path: &PathBuf| {
             let resolved = path.canonicalize().map_err(|e| format!("{}: {e}", path.display()))?;
@@ -54,7 +56,7 @@ impl ParentFolders {
         Ok(Arc::new(Self { folders, ..Self::default() }))
     }
 
-    /// Allows `golden` as a parent wherever it is, and its own parents in its folder.
+    /// Allows `golden` as a parent wherever it is, and its own parents in its directory.
     pub(crate) fn allow_golden(&self, golden: &Path) {
         let golden = golden.canonicalize();
         self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
@@ -63,7 +65,7 @@ impl ParentFolders {
     /// The lineage of the open file `child`.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the child's path or inode cannot be determined.
     pub fn lineage(self: &Arc<Self>, child: &HostFile) -> io::Result<Lineage> {
         let path = child.path().canonicalize()?;
         let folder = path.parent().unwrap_or(Path::new("/")).to_owned();
@@ -80,10 +82,10 @@ impl ParentFolders {
 }
 
 impl ParentFolders {
-    /// The parent at `path`, opened and locked for writing: nobody reads it now, so it has no other child in use.
+    /// Opens and locks the parent at `path` for writing, which guarantees that none of its children is open.
     ///
     /// # Errors
-    /// [`HostFileError`], which names the file.
+    /// Fails if the file cannot be opened or is in use.
     pub fn writable(self: &Arc<Self>, path: &Path) -> Result<ParentFile, HostFileError> {
         let named = path;
         let failed = |source| HostFileError::Io { path: named.to_owned(), source };
@@ -104,10 +106,10 @@ impl ParentFolders {
     }
 }
 
-/// What a child in `child_folder` shall say of its parent at `parent`, whose identity is `id`.
+/// Builds the reference that a child in `child_folder` stores for `parent`, whose identity is `id`.
 ///
 /// # Errors
-/// What the host reports; `InvalidInput` for a name that no Windows path can hold.
+/// Fails if a path cannot be resolved, or with `InvalidInput` if it is not UTF-8 or contains a backslash.
 pub fn record(parent: &Path, child_folder: &Path, id: Uuid) -> io::Result<ParentRecord> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidInput, text);
     let parent = parent.canonicalize()?;
@@ -135,21 +137,21 @@ pub fn record(parent: &Path, child_folder: &Path, id: Uuid) -> io::Result<Parent
 #[derive(Debug)]
 struct HostParents {
     child: FileKey,
-    /// The child's folder.
+    /// The child's directory.
     folder: PathBuf,
-    /// Folders that parents may be in.
+    /// The directories that may contain parents.
     allowed: Arc<Vec<PathBuf>>,
     folders: Arc<ParentFolders>,
 }
 
-/// What a name in a child's metadata is.
+/// A parsed parent name from a child's metadata.
 #[derive(Debug, PartialEq, Eq)]
 enum Name {
-    /// From the child's folder.
+    /// Relative to the child's directory.
     Relative(PathBuf),
-    /// From the root of this host.
+    /// An absolute path on this host.
     Absolute(PathBuf),
-    /// Of another host: only the last part counts.
+    /// The last component of a path with a drive, volume or server.
     Foreign(PathBuf),
 }
 
@@ -171,7 +173,7 @@ fn understand(name: &str) -> Option<Name> {
 }
 
 impl HostParents {
-    /// Files to try, the best first, without links.
+    /// The canonical paths to try, most preferred first.
     fn candidates(&self, name: &Name) -> Vec<PathBuf> {
         let mut paths = Vec::new();
         let (path, first) = match name {
@@ -201,7 +203,7 @@ impl HostParents {
                 path.display()
             ));
         }
-        // Asked before opening: the first child may be locked for writing.
+        // Check before opening, because the top child may be locked for writing.
         if path.metadata().is_ok_and(|found| below.contains(&key_of(&found))) {
             return Err(own_ancestor(path.display()));
         }
@@ -246,7 +248,8 @@ impl ParentSource for HostParents {
     }
 }
 
-/// The path `relative` from `folder`; each part that is not there is looked for with another case. `None`: there is no such file.
+/// Resolves `relative` from `folder`, matching each missing component ignoring case. Returns `None` if there
+/// is no such file.
 fn walk(folder: &Path, relative: &Path) -> Option<PathBuf> {
     let mut at = folder.to_owned();
     for part in relative.components() {

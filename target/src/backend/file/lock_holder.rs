@@ -1,8 +1,8 @@
-//! Who has a file open that is locked, for the error message.
+//! Identifies the process that holds a file's lock, for error messages.
 //!
-//! The kernel tells the process of a lock in `/proc/locks`, unless the lock belongs to an open file description (QEMU's do,
-//! with the process -1); then whoever has the file open is named. Processes of other users hide what they have open from
-//! anyone but root. So the answer never decides who gets a file.
+//! `/proc/locks` names the process, except for open file description locks such as QEMU's, which show -1.
+//! Then all processes that have the file open are named. Only root can see other users' descriptors, so the
+//! result never decides who gets a file.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -13,7 +13,8 @@ use procfs::process::{Process, Stat, all_processes};
 
 use crate::limits::LOCK_HOLDERS_NAMED_MAX;
 
-/// `qemu-system-x86 (process 1234)`, several joined by "and"; `None` when nobody can be named.
+/// Describes the holders, as in `qemu-system-x86 (process 1234)`, joined by "and". Returns `None` if none is
+/// found.
 pub(super) fn name(file: &File) -> Option<String> {
     let metadata = file.metadata().ok()?;
     let me = std::process::id();
@@ -36,7 +37,7 @@ pub(super) fn is_locked(file: &File) -> bool {
     info.is_ok_and(|info| info.lines().any(|line| line.starts_with("lock:")))
 }
 
-/// Whether a file whose holder [`name`] cannot find has a lock of this host, but none of a process that still runs.
+/// Whether a file whose holder [`name`] cannot find is locked on this host, but not by a running process.
 pub(super) fn is_orphaned(file: &File) -> bool {
     let Ok(inode) = file.metadata().map(|metadata| metadata.ino()) else { return false };
     let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
@@ -48,8 +49,8 @@ pub(super) fn is_orphaned(file: &File) -> bool {
     locks.contains(&format!(":{inode} ")) && !of_locks(&locks, inode).iter().any(may_hold)
 }
 
-/// The processes with a lock on inode `inode`, from the text of `/proc/locks` (proc_locks(5)). `procfs::locks` cannot tell waiters
-/// from holders.
+/// The processes with a lock on inode `inode`, from the text of `/proc/locks` (proc_locks(5)).
+/// `procfs::locks` cannot distinguish waiters from holders.
 fn of_locks(text: &str, inode: u64) -> Vec<u32> {
     let holder = |line: &str| {
         let mut fields = line.split_whitespace().skip(1);
@@ -71,7 +72,7 @@ fn stat(process: u32) -> Option<Stat> {
     Process::new(process.cast_signed()).and_then(|process| process.stat()).ok()
 }
 
-/// Whether `process` has the file open, as far as this process may know.
+/// Whether `process` has the file open, as far as this process is allowed to see.
 fn has_open(process: u32, file: &fs::Metadata) -> bool {
     let same = |path: &Path| {
         fs::metadata(path).is_ok_and(|found| (found.dev(), found.ino()) == (file.dev(), file.ino()))
@@ -80,11 +81,11 @@ fn has_open(process: u32, file: &fs::Metadata) -> bool {
     if process != std::process::id() {
         return entries.filter_map(Result::ok).any(|entry| same(&entry.path()));
     }
-    // The descriptor that asks is one of this process.
+    // Our own descriptor does not count.
     entries.filter_map(Result::ok).filter(|entry| same(&entry.path())).count() > 1
 }
 
-/// What [`name`] calls this process.
+/// How [`name`] describes this process.
 pub(super) fn myself() -> String {
     format!("this process ({}) itself", std::process::id())
 }

@@ -1,5 +1,6 @@
-//! A file that gets its name when it is whole and durable. Until then it has a temporary name beside it, and dropping it
-//! leaves nothing. The file that it replaces stays until that has succeeded.
+//! Creates and replaces files atomically. A new file has a temporary name until it is complete and durable,
+//! and is removed if it is dropped before that. A file that it replaces is kept until the replacement has
+//! succeeded.
 
 use std::fs::{File, Permissions, hard_link};
 use std::io;
@@ -14,25 +15,26 @@ use super::host_file::{HostFile, HostFileError};
 use crate::image::{Access, BlockFile, FileKey};
 use crate::store::replace::{Replacement, file_at, is_smb, leads_to, rename_new};
 
-/// How temporary names begin.
+/// Prefix of temporary file names.
 const PREFIX: &str = ".lunkeep-new-";
 
-/// Appended to the name of an image while it is replaced. Such a file may be the only copy, so it is visible and never swept.
+/// Suffix for the backup of an image that is being replaced. It may be the only copy, so it is not hidden and
+/// never removed automatically.
 const BACKUP: &str = ".lunkeep-old";
 
-/// Bytes of an image's name that go into that of its backup, which must fit `NAME_MAX`.
+/// Maximum bytes of an image's name that are used in its backup name, which must fit `NAME_MAX`.
 const BACKUP_STEM_MAX: usize = 200;
 
-/// What a name that is taken means.
+/// What to do if the destination exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
-    /// It is an error, and the file there stays as it is.
+    /// Fail, leaving the existing file unchanged.
     Keep,
-    /// It is replaced.
+    /// Replace it.
     Replace,
 }
 
-/// A file on its way.
+/// A new file that still has its temporary name.
 #[derive(Debug)]
 pub struct NewFile {
     temporary: TempPath,
@@ -41,11 +43,11 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// An empty file for `path`, beside it under another name, with owner and permissions of what is there already. Removes what others have left in
-    /// that folder who were killed at this.
+    /// Creates an empty temporary file next to `path`, with the owner and permissions of any existing file
+    /// there. Also removes temporary files that killed processes left in that directory.
     ///
     /// # Errors
-    /// [`HostFileError`], which names `path`; also as [`place_of`].
+    /// Fails if the file cannot be created or locked, or as [`place_of`].
     pub fn beside(path: &Path) -> Result<Self, HostFileError> {
         let failed = |source| HostFileError::Io { path: path.to_owned(), source };
         place_of(path)?;
@@ -68,11 +70,10 @@ impl NewFile {
         Arc::clone(&self.file)
     }
 
-    /// Makes content and name durable.
+    /// Syncs the file and durably gives it its final name.
     ///
     /// # Errors
-    /// [`HostFileError`], which names the file; a file that was there is kept then. With [`Existing::Keep`] also when the name is
-    /// taken.
+    /// Fails on an I/O error, or with [`Existing::Keep`] if the name is taken. An existing file is preserved.
     pub fn commit(mut self, existing: Existing) -> Result<(), HostFileError> {
         let path = self.path.clone();
         let failed = |source: io::Error| HostFileError::Io { path: path.clone(), source };
@@ -89,7 +90,8 @@ impl NewFile {
         HostFile::sync_folder_of(&path).map_err(failed)
     }
 
-    /// Puts it in place of the old file. It must outlive [`replace`], whose rollback gives it its temporary name again.
+    /// Syncs the file and renames it over the old one. `self` must outlive [`replace`], whose rollback
+    /// restores the temporary name.
     pub(crate) fn install(&self, swap: &mut Swap) -> io::Result<()> {
         self.file.sync_data()?;
         swap.install(&self.temporary)
@@ -131,7 +133,8 @@ impl Swap {
     }
 }
 
-/// A replacement that failed and could not be undone durably: what the name leads to after a power cut is unknown.
+/// A replacement that failed and could not be undone durably. It is unknown which file has the name after a
+/// power cut.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}; the rollback failed too: {rollback}")]
 pub(crate) struct RollbackFailed {
@@ -139,11 +142,11 @@ pub(crate) struct RollbackFailed {
     rollback: io::Error,
 }
 
-/// Replaces `old`, the file at `path`, by the one that `work` installs. The old file stays under the name `keep`, if there is one. When `work`
-/// fails, before or after installing, both files get their former names back.
+/// Replaces `old`, the file at `path`, with the one that `work` installs. The old file is kept as `keep`, if
+/// given. If `work` fails, before or after installing, both files get their former names back.
 ///
 /// # Errors
-/// That of `work`, or one that wraps [`RollbackFailed`].
+/// Returns the error of `work`, wrapped in [`RollbackFailed`] if the rollback fails too.
 pub(crate) fn replace<T>(
     path: &Path,
     old: FileKey,
@@ -176,16 +179,18 @@ fn backup_name(path: &Path, old: FileKey) -> PathBuf {
         1 => path.with_file_name(format!("{stem}{BACKUP}")),
         _ => path.with_file_name(format!("{stem}{BACKUP}-{number}")),
     };
-    // An interrupted replacement leaves a second name of the image. Any other file may be needed still.
+    // An interrupted replacement can leave a hard link to the image, which is safe to remove. Any other file
+    // may still be needed.
     let reclaim =
         |name: &Path| leads_to(name, old) && leads_to(path, old) && std::fs::remove_file(name).is_ok();
     (1..).map(numbered).find(|name| !name.exists() || reclaim(name)).unwrap_or_default()
 }
 
-/// Where the file is that a new one under the name `path` replaces: a link stays, and leads to the new one.
+/// The path to replace when writing to `path`. A symbolic link is followed, so that it points to the new
+/// file.
 ///
 /// # Errors
-/// [`HostFileError`] when something else has the name. What is written in place of a device would never reach it.
+/// Fails if `path` exists and is not a regular file. Replacing a device node would never write to the device.
 pub fn place_of(path: &Path) -> Result<PathBuf, HostFileError> {
     let failed = |source| HostFileError::Io { path: path.to_owned(), source };
     match path.metadata() {
@@ -197,22 +202,23 @@ pub fn place_of(path: &Path) -> Result<PathBuf, HostFileError> {
     }
 }
 
-/// Whether `path` is a file that has not got its name yet.
+/// Whether `path` is the temporary name of a [`NewFile`].
 pub(super) fn is_temporary(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
 }
 
-/// The folder that `path` names a file in.
+/// The directory that contains `path`.
 #[must_use]
 pub fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Whether the file at `from` can be renamed to `to`: not into another file system, and not into another mount of the same. A second name,
-/// which goes away at once, meets the same limits (link(2), rename(2)).
+/// Whether `from` can be renamed to `to`, which is impossible across file systems or mounts. It probes with a
+/// temporary hard link, which has the same limits (link(2), rename(2)).
 #[must_use]
 pub fn can_be_renamed(from: &Path, to: &Path) -> bool {
-    // Unlinking a name of an open file is not harmless on SMB, where each mount is a device of its own.
+    // On SMB, unlinking a name of an open file is unsafe. Each mount there has its own device number, so
+    // compare those.
     if is_smb(rustix::fs::statfs(from)) {
         let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
         return device(from) == device(to);
@@ -221,10 +227,12 @@ pub fn can_be_renamed(from: &Path, to: &Path) -> bool {
     !second.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
 }
 
-/// Gives `file` the owner, the group and the permissions of the one at `path`, if there is one, and as far as user and file system allow it.
+/// Copies the owner, group and permissions of the file at `path`, if there is one, to `file`, as far as
+/// permitted.
 pub fn imitate(file: &File, path: &Path) {
     let (Ok(old), Ok(new)) = (path.metadata(), file.metadata()) else { return };
-    // Each for itself, since a user may be allowed one of them; and only where there is a difference, since a service may not even ask.
+    // Change each separately, since only some may be permitted, and only if it differs, since a sandboxed
+    // service may not make the call at all.
     if old.uid() != new.uid() {
         let _ = fchown(file, Some(old.uid()), None);
     }
@@ -236,20 +244,20 @@ pub fn imitate(file: &File, path: &Path) {
     }
 }
 
-/// Removes files that never got their name, and that nobody writes any more.
+/// Removes abandoned temporary files.
 fn sweep(folder: &Path) {
     let Ok(entries) = folder.read_dir() else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
-        // A new one may not be locked yet.
+        // A very recent file may not be locked yet.
         let written = entry.metadata().and_then(|found| found.modified());
         let is_old =
             written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > Duration::from_secs(60)));
-        // Who writes one has it locked. Where there are no locks, nobody can tell.
-        // NFS locks exclusively only what is open for writing (flock(2)).
+        // A file in use is locked; without lock support, nothing is removed. On NFS an exclusive lock needs
+        // the file open for writing (flock(2)).
         let open = || File::options().write(true).open(entry.path());
         let free = || open().is_ok_and(|file| file.try_lock().is_ok());
         if is_old && free() {
-            // Whoever cannot remove it has nothing to do with it.
+            // This is best effort: the file may belong to another user.
             let _ = std::fs::remove_file(entry.path());
         }
     }
@@ -366,7 +374,7 @@ mod tests {
     fn no_file_takes_the_place_of_what_is_none() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("device");
-        // Stands for a device, which only root can make.
+        // A socket stands in for a device node, which only root can create.
         let _socket = std::os::unix::net::UnixListener::bind(&path).unwrap();
         let error = NewFile::beside(&path).unwrap_err().to_string();
         assert!(error.contains("device: it is not a regular file"), "{error}");

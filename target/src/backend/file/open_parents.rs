@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use super::host_file::HostFile;
 use crate::image::FileKey;
 
-/// The parents that are open. It keeps none of them open.
+/// Weak references to the open parents.
 #[derive(Debug, Default)]
 pub(crate) struct OpenParents(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Oldest first: that is the one which the children share.
+    /// Oldest first, since the oldest is the one that the children share.
     files: Vec<(FileKey, Weak<HostFile>)>,
     parent_of: HashMap<FileKey, FileKey>,
 }

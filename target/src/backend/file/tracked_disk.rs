@@ -30,7 +30,8 @@ impl TrackedDisk {
     }
 }
 
-/// A disk is dropped without a successful close when it has failed, or when another process has overwritten it.
+/// A disk is dropped without a successful close if it has failed or another process has overwritten it, so
+/// its cache identifier is revoked.
 impl Drop for TrackedDisk {
     fn drop(&mut self) {
         if !*self.is_closed.get_mut() {

@@ -1,4 +1,4 @@
-//! An exchange has the disk alone; operations wait for it and run on one disk.
+//! An exchange has exclusive use of the disk, and operations wait for it.
 
 use std::sync::mpsc;
 use std::thread;

@@ -1,20 +1,23 @@
-//! The cache identifier of an image ([`Disk::cache_id`](crate::image::Disk::cache_id)), and the record from which the next process continues it.
+//! The cache identifier of an image ([`Disk::cache_id`](crate::image::Disk::cache_id)), and the record that
+//! lets the next process keep it.
 //!
-//! The record is an extended attribute of the image and is never synced. The identifier continues only if all of these hold:
+//! The record is an extended attribute of the image and is never synced. The identifier is kept only if all
+//! of these hold:
 //!
 //! | Check | Excludes |
 //! |---|---|
-//! | The record is there | a failed sync; an image that was dropped without a close |
+//! | The record exists | a failed sync; an image that was dropped without a close |
 //! | Same boot, mount, inode and birth time | a reboot; a remount; a replaced or copied image |
 //! | Neither image nor sidecar changed after the record expired | a restore in place; another writer |
 //! | The format can recover all it had in memory | a missing or rejected sidecar |
-//! | The inode stayed in memory, and both file and file system sync | write-back errors that no running process saw |
+//! | The inode stayed in memory, and file and file system sync | write-back errors that no running process saw |
 //!
-//! The last two are skipped after a clean close. A writer renews the record before it changes the file, so a late or failed renewal can only end
-//! the identifier.
+//! The last two are skipped after a clean close. A writer renews the record before it changes the file, so a
+//! late or failed renewal can only invalidate the identifier.
 //!
 //! ```text
-//! big-endian: 0 u8 version, 1 u8 closed cleanly, 2 identifier, 18 hash of the file's identity, 34 u64 expiry in ms since 1970
+//! big-endian: 0 u8 version, 1 u8 closed cleanly, 2 identifier, 18 hash of the file's identity,
+//!             34 u64 expiry in ms since 1970
 //! ```
 
 use std::fs::{File, Metadata};
@@ -76,7 +79,8 @@ impl Record {
         [&head[..], &self.id.get().to_be_bytes(), &self.identity, &self.expiry.to_be_bytes()].concat()
     }
 
-    /// By the change time, which no program can set back.
+    /// Whether `file` last changed before the record expired. Uses the change time, which programs cannot
+    /// set.
     fn covers(&self, file: &Metadata) -> bool {
         let seconds = u64::try_from(file.ctime()).unwrap_or(u64::MAX);
         seconds.saturating_mul(1000).saturating_add(file.ctime_nsec().unsigned_abs() / 1_000_000)
@@ -84,7 +88,7 @@ impl Record {
     }
 }
 
-/// What an open file knows of its cache identifier.
+/// The cache identifier state of an open file.
 #[derive(Debug, Default)]
 pub(super) struct CacheState {
     is_tracked: AtomicBool,
@@ -92,7 +96,7 @@ pub(super) struct CacheState {
     identity: OnceLock<[u8; 16]>,
     /// Never held during I/O.
     id: Mutex<Option<NonZeroU128>>,
-    /// When a record that allows changes was written last; 0 if the file has no such record.
+    /// When the record was last renewed for writing; 0 if there is no such record.
     renewed: AtomicU64,
     /// Held while the record is written or removed.
     writing: Mutex<()>,
@@ -110,7 +114,7 @@ fn new_id() -> Option<NonZeroU128> {
     NonZeroU128::new(HostEnvironment.random_guid().ok()?.as_u128())
 }
 
-/// What is the same for as long as the host's cache of a file is.
+/// A hash of the boot, the mount and the inode, which is constant for the lifetime of the file's page cache.
 fn identity(file: &Metadata, mount: Mount, boot: uuid::Uuid) -> Option<[u8; 16]> {
     let mount = match mount {
         Mount::Memory => 0,
@@ -123,8 +127,8 @@ fn identity(file: &Metadata, mount: Mount, boot: uuid::Uuid) -> Option<[u8; 16]>
 }
 
 impl HostFile {
-    /// Gives a file that is about to be opened for writing its cache identifier. `is_recoverable` says whether the format finds all that a killed
-    /// process had in memory. A file that is tracked already keeps its state.
+    /// Assigns the cache identifier of a file that is about to be opened for writing, unless it has one.
+    /// `is_recoverable` returns whether the format can recover all that a killed process had in memory.
     pub(crate) fn track_cache(&self, is_recoverable: impl FnOnce() -> bool) {
         if !self.cache.is_tracked.swap(true, Ordering::Relaxed) {
             *lock(&self.cache.id) = new_id();
@@ -132,7 +136,8 @@ impl HostFile {
         }
     }
 
-    /// `None`: the file can have no record, and its identifier ends with this process.
+    /// Adopts the identifier from a valid record. Returns `None` if the file cannot have a record, so that
+    /// its identifier lasts only as long as this process.
     fn continue_cache_record(&self, is_recoverable: impl FnOnce() -> bool) -> Option<()> {
         let mount = Mount::of(&self.file).filter(|_| self.device.is_none())?;
         let found = self.file.metadata().ok()?;
@@ -140,7 +145,8 @@ impl HostFile {
         let record = Record::read(&self.file);
         let is_untouched = |record: &Record| record.identity == identity && record.covers(&found);
         let closed = record.filter(|record| record.is_closed && is_untouched(record));
-        // Before the checks, which consume their evidence: a kill during them must not leave the record to a process that finds nothing wrong.
+        // Remove the record first. The checks clear the errors that they detect, so after a kill during them
+        // the next process would find nothing wrong.
         if record != closed {
             fremovexattr(&self.file, ATTRIBUTE).ok()?;
         }
@@ -178,7 +184,7 @@ impl HostFile {
             && now().wrapping_sub(self.cache.renewed.load(Ordering::Acquire)) >= RENEWAL_MS
     }
 
-    /// Call this before changing the file.
+    /// Renews the record if it is due. Call this before changing the file.
     pub(crate) fn renew_cache_record(&self) {
         if self.is_cache_record_due() {
             let _writing = lock(&self.cache.writing);
@@ -205,14 +211,14 @@ impl HostFile {
             *current = id;
             drop(current);
             if self.cache.identity.get().is_some() {
-                // A file system that refuses this has failed, which the next process sees.
+                // If this fails, the file system has failed, which the next process detects.
                 let _ = fremovexattr(&self.file, ATTRIBUTE);
                 self.write_cache_record(false);
             }
         }
     }
 
-    /// Acknowledged writes may have been lost.
+    /// Drops the identifier, because acknowledged writes may have been lost.
     pub(crate) fn revoke_cache_id(&self) {
         self.replace_cache_id(None);
     }

@@ -1,8 +1,9 @@
-//! What a block device reports about itself.
+//! The size and capabilities of a block device.
 //!
-//! On a block device `fallocate(PUNCH_HOLE)` is a write-zeroes request that may deallocate and `ZERO_RANGE` is one that must not; neither is a
-//! discard (`blkdev_fallocate` in Linux). dm-thin has no write-zeroes and frees space only by `BLKDISCARD`, which ignores partial chunks and promises
-//! nothing about later reads. The loop driver turns both discard and write-zeroes into a hole in its backing file.
+//! On a block device `fallocate(PUNCH_HOLE)` is a write-zeroes request that may deallocate and `ZERO_RANGE`
+//! is one that must not; neither is a discard (`blkdev_fallocate` in Linux). dm-thin has no write-zeroes and
+//! frees space only by `BLKDISCARD`, which ignores partial chunks and promises nothing about later reads. The
+//! loop driver turns both discard and write-zeroes into a hole in its backing file.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,7 +18,7 @@ use crate::image::Deallocation;
 /// An open block device.
 #[derive(Debug)]
 pub(super) struct Device {
-    /// The length in use: the device's size when it was opened, or what it was grown to since.
+    /// The usable length: the device's size when it was opened or last grown.
     len: AtomicU64,
     /// Logical sector size in bytes.
     pub(super) sector: u32,
@@ -39,8 +40,8 @@ impl Device {
         self.len.load(Ordering::Acquire)
     }
 
-    /// Uses all of a device that may have been enlarged since it was opened. `len` must be its size, in sectors or in whole 4096-byte blocks: the next
-    /// start would use all of it anyway.
+    /// Adopts the current size of a device that may have been enlarged. `len` must be that size, exactly or
+    /// rounded down to 4096 bytes, since the next start would use the whole device anyway.
     pub(super) fn grow(&self, file: &File, len: u64) -> io::Result<()> {
         let size = seek(file, SeekFrom::End(0))?;
         let refusal = if len > size {
@@ -57,14 +58,15 @@ impl Device {
     }
 }
 
-/// Reads the queue limits in a device's sysfs directory. Without sysfs nothing is known to deallocate.
+/// Reads the queue limits in a device's sysfs directory. Without sysfs, deallocation counts as unsupported.
 fn deallocation(sysfs: &Path) -> Deallocation {
     let disk = if sysfs.join("partition").exists() { sysfs.join("..") } else { sysfs.to_owned() };
     let limit = |name: &str| {
         let text = fs::read_to_string(disk.join("queue").join(name)).unwrap_or_default();
         text.trim().parse::<u64>().unwrap_or(0)
     };
-    // Write-zeroes alone says nothing: a thin SCSI disk may allocate for it. Newer kernels report when it deallocates.
+    // Write-zeroes support is not enough: a thin SCSI disk may allocate for it. Newer kernels report whether
+    // it deallocates.
     let zeroes_deallocate = limit("write_zeroes_unmap_max_bytes") > 0 || disk.join("loop").exists();
     if limit("discard_max_bytes") == 0 {
         Deallocation::Unsupported

@@ -88,14 +88,15 @@ fn enable(file: &File, cached: OFlags, block: usize) -> io::Result<usize> {
     Ok(alignment)
 }
 
-/// From Linux 6.1, on some file systems (statx(2), `STATX_DIOALIGN`).
+/// The alignment that `STATX_DIOALIGN` reports (statx(2)), from Linux 6.1 and on some file systems.
 fn reported_alignment(file: &File) -> Option<usize> {
     let found = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
     let is_reported = found.stx_mask & StatxFlags::DIOALIGN.bits() != 0 && found.stx_dio_offset_align > 0;
     is_reported.then_some(found.stx_dio_offset_align.max(found.stx_dio_mem_align) as usize)
 }
 
-/// The shortest read that the kernel accepts, but no less than the sectors of the device below: a read of a hole is accepted at any length.
+/// Probes for the shortest read that the kernel accepts. The result is at least the device's sector size,
+/// because a read of a hole is accepted at any length.
 fn probed_alignment(file: &File) -> Option<usize> {
     let device = file.metadata().ok()?.dev();
     let disk = format!("/sys/dev/block/{}:{}", major(device), minor(device));

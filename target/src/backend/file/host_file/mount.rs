@@ -1,4 +1,4 @@
-//! The mounted file system below a file: which instance it is, and whether it has failed to write anything back.
+//! Identifies the mount that holds a file, and detects write-back errors on it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,7 +22,8 @@ static SYNCS: Mutex<BTreeMap<Mount, Option<SystemTime>>> = Mutex::new(BTreeMap::
 pub(super) enum Mount {
     /// tmpfs. It writes nothing back, and its files end with the mount.
     Memory,
-    /// The inode number of the directory that the mount has in sysfs. kernfs does not reuse these (`__kernfs_new_node` in Linux).
+    /// The inode number of the mount's sysfs directory. kernfs does not reuse these (`__kernfs_new_node` in
+    /// Linux).
     Disk(u64),
 }
 
@@ -46,10 +47,11 @@ impl Mount {
         syncfs_reports_errors(&release).then_some(Self::Disk(directory.metadata().ok()?.ino()))
     }
 
-    /// Whether everything that was written before `written` has been written back without an error.
+    /// Whether everything written before `written` has been written back without an error.
     ///
-    /// Linux records an error in the inode and in the superblock (`mapping_set_error`), and both are checked because either can be gone. The
-    /// first ends with any fsync, even of a killed process, or when the inode is evicted; the second with any process's syncfs.
+    /// Linux records an error in both the inode and the superblock (`mapping_set_error`). Both are checked,
+    /// because either can be lost: the first is cleared by any fsync, even of a killed process, or when the
+    /// inode is evicted; the second by any process's syncfs.
     pub(super) fn is_written_back(self, file: &File, stayed_in_memory: bool, written: SystemTime) -> bool {
         if self == Self::Memory {
             return true;
@@ -66,14 +68,15 @@ impl Mount {
 }
 
 fn sync_in_time(file: &File) -> bool {
-    // Not a duplicate, which would keep the image locked for as long as the sync hangs.
+    // Reopen the file: a duplicate descriptor would keep the image locked for as long as the sync hangs.
     let Ok(file) = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())) else { return false };
     let (done, result) = mpsc::channel();
     let spawned = thread::Builder::new().name("syncfs".into()).spawn(move || done.send(syncfs(file).is_ok()));
     spawned.is_ok() && result.recv_timeout(SYNC_TIMEOUT) == Ok(true)
 }
 
-/// Btrfs names its directory by UUID and gives files a device number of their own, so the way leads through the mount's source device.
+/// Finds the sysfs directory through the mount's source device, because Btrfs names it by UUID and gives
+/// files a virtual device number.
 fn btrfs_directory(file: &File) -> Option<PathBuf> {
     let found = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID).ok()?;
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
@@ -86,7 +89,7 @@ fn btrfs_directory(file: &File) -> Option<PathBuf> {
     directories.find(|directory| directory.join("devices").join(name).exists())
 }
 
-/// From Linux 5.8 (syncfs(2)).
+/// Whether syncfs(2) reports write-back errors, as it does from Linux 5.8.
 fn syncfs_reports_errors(release: &str) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>().ok());
     (numbers.next().flatten(), numbers.next().flatten()) >= (Some(5), Some(8))

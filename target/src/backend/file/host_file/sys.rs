@@ -66,7 +66,7 @@ pub(super) fn is_cached(file: &File, offset: u64, len: u64) -> io::Result<bool> 
     /// The same on every architecture that Rust supports, except MIPS, where the call fails.
     const SYS_CACHESTAT: libc::c_long = 451;
     if len == 0 {
-        // To the kernel that means the whole file.
+        // To the kernel, a length of zero means the whole file.
         return Ok(true);
     }
     let (range, mut counts) = ([offset, len], [0_u64; 5]);

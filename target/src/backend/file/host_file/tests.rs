@@ -1,4 +1,4 @@
-//! What a file of the host does, and that nobody else gets at it.
+//! Tests of host file I/O, locking and sidecars.
 
 use std::process::Command;
 
@@ -110,7 +110,7 @@ fn one_writer_or_many_readers_have_a_file() {
     HostFile::open(&path, Access::ReadOnly).unwrap();
 }
 
-/// A file for QEMU, or `None` where that is not installed.
+/// Creates a test image, or returns `None` if QEMU is not installed.
 fn file_for_qemu(folder: &tempfile::TempDir) -> Option<PathBuf> {
     if Command::new("qemu-io").arg("--version").output().is_err() {
         println!("skipped: qemu-io is not installed");
@@ -127,7 +127,7 @@ fn file_for_qemu(folder: &tempfile::TempDir) -> Option<PathBuf> {
     Some(path)
 }
 
-/// What QEMU says when it opens the file to read it (`-r`) or to write it; nothing when it can.
+/// The error output of QEMU opening the file for reading (`-r`) or writing; empty on success.
 fn qemu_opens(path: &Path, args: &[&str]) -> String {
     let output =
         Command::new("qemu-io").args(args).args(["-f", "raw", "-c", "length"]).arg(path).output().unwrap();
@@ -141,7 +141,7 @@ fn qemu_is_kept_out_of_a_file_that_is_written() {
     let folder = folder();
     let Some(path) = file_for_qemu(&folder) else { return };
     let file = HostFile::open(&path, Access::ReadWrite).unwrap();
-    // Looking at it, as for its state or its children, must not end a lock.
+    // Opening and closing another descriptor must not release the lock.
     drop(File::open(&path).unwrap());
     assert!(qemu_opens(&path, &[]).contains("lock"));
     assert!(qemu_opens(&path, &["-r"]).contains("lock"));
@@ -235,7 +235,7 @@ fn what_is_no_file_is_refused_by_name() {
     assert!(matches!(HostFile::create_new(&path), Err(HostFileError::Io { .. })));
 }
 
-/// Keeps a page that is full of `byte`, and was of `before`.
+/// Records a page filled with `byte` that was previously filled with `before`.
 fn keep(remnant: &Remnant, page: u64, byte: u8, before: u8) {
     let [words, old] = [byte, before].map(|byte| [u64::from_le_bytes([byte; 8]); PAGE_WORDS]);
     remnant.keep(page, &words, 0, &old);
@@ -323,7 +323,8 @@ fn what_a_killed_process_has_left_counts_only_as_a_whole() {
     killed.flushes(mark.flush).unwrap();
     let flushed = state();
     drop(killed);
-    // The mark, the map and the halves of the two pages each reach the storage when they like. If that goes away and comes back, any of them may be old.
+    // The header, the page map and each half page reach storage independently, so after a disconnect any of
+    // them may be stale.
     let last = 8192 + 3 * 4096;
     for (mark_of, map_of, pages_of, last_of, counts) in [
         (&flushed, &third, &third, &third, 2),

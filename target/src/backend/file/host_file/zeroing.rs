@@ -25,7 +25,7 @@ static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 /// Bytes read at a time when looking for data to overwrite.
 const SCAN: u64 = 1 << 20;
 
-/// What file systems allocate in; also the alignment of a buffer for direct I/O.
+/// The usual file system block size; also the buffer alignment for direct I/O.
 const PAGE: usize = 4096;
 
 /// From `linux/magic.h`.
@@ -39,7 +39,8 @@ fn length(range: &Range<u64>) -> usize {
 }
 
 impl HostFile {
-    /// Tries `flags` unless the host is known not to support them. `Ok(false)`: it does not.
+    /// Calls `fallocate` with `flags`, unless `unable` shows that they are unsupported. Returns `Ok(false)`
+    /// if they are.
     pub(super) fn allocate(
         &self,
         unable: &AtomicBool,
@@ -57,14 +58,15 @@ impl HostFile {
                     unable.store(true, Ordering::Relaxed);
                     return Ok(false);
                 }
-                // A device whose sectors are larger than the range's alignment: only this range cannot.
+                // The range is not aligned to the device's sectors. Other ranges may still work.
                 Err(Errno::INVAL) => return Ok(false),
                 Err(e) => return Err(e.into()),
             }
         }
     }
 
-    /// Asks a file system by punching a hole past the end of the file. A read-only file cannot be asked, and is never punched.
+    /// Probes a file system by punching a hole past the end of the file. A read-only file cannot be probed,
+    /// but is never punched.
     pub(super) fn probe_deallocation(&self) -> Deallocation {
         if let Some(device) = &self.device {
             return device.deallocation;
@@ -105,7 +107,7 @@ impl HostFile {
         };
         let sector = u64::from(device.sector);
         let mut rest = [range.clone(), 0..0];
-        // Without write-zeroes that deallocates, the device may be thin below all the same, and write-zeroes could allocate.
+        // Other devices may still be thin, and write-zeroes could allocate space on them.
         if device.deallocation == Deallocation::Zeroing {
             let whole = whole_units(&range, sector);
             if !whole.is_empty() && self.allocate(&self.cannot_punch, PUNCH, &whole)? {
@@ -113,7 +115,8 @@ impl HostFile {
             }
         }
         for range in rest.into_iter().filter(|range| !range.is_empty()) {
-            // A discard or a failed punch zeroes parts of cached pages without dirtying them, so the page cache cannot tell what the device holds.
+            // Bypass the page cache: a discard or a failed punch zeroes parts of cached pages without
+            // dirtying them, so they may differ from the device.
             let direct = OpenOptions::new()
                 .read(true)
                 .custom_flags(OFlags::DIRECT.bits().cast_signed())
@@ -136,7 +139,8 @@ impl HostFile {
         }
     }
 
-    /// Writes zeros over the pages of `range` that are not zero: those have their space already. Reads `source` in multiples of `sector`.
+    /// Overwrites the non-zero pages of `range`, which are already allocated, with zeros. Reads `source` in
+    /// multiples of `sector`.
     fn overwrite_data(
         &self,
         source: impl Fn(&mut [u8], u64) -> io::Result<()>,
@@ -149,7 +153,7 @@ impl HostFile {
         let buffer = &mut memory[misaligned..];
         let mut at = range.start;
         while let Some(data) = self.data_in(at..end)? {
-            // Pieces must not straddle pages of the file, of which one may be a hole.
+            // Chunks must not straddle file pages, since one of the two may be a hole.
             let step = if data.start.is_multiple_of(PAGE as u64) { SCAN } else { PAGE as u64 };
             let part = data.start..data.end.min((data.start / step + 1) * step);
             let read = part.start / sector * sector..part.end.next_multiple_of(sector);
@@ -181,11 +185,11 @@ impl HostFile {
         let start = match seek(&self.file, SeekFrom::Data(range.start)) {
             Ok(start) => start,
             Err(Errno::NXIO) => return Ok(None),
-            // "Data" is always a safe answer. On SMB the call fails with EIO when several extents follow.
+            // Reporting data is always safe. On SMB the call fails with EIO when several extents follow.
             Err(_) => return Ok(Some(range)),
         };
         let end = seek(&self.file, SeekFrom::Hole(start)).unwrap_or(range.end);
-        // Another thread may punch between the two questions; then the answer only has to be usable.
+        // Another thread may punch a hole between the two seeks, so keep the range non-empty.
         Ok(Some(start..end.max(start.saturating_add(1)).min(range.end)).filter(|r| !r.is_empty()))
     }
 
@@ -210,7 +214,8 @@ impl HostFile {
         Ok(())
     }
 
-    /// ramfs reports no holes, and reading one allocates it. But its pages are never evicted, so those that are not in memory are the holes.
+    /// Finds data on ramfs, which reports no holes and allocates a hole when it is read. Its pages are never
+    /// evicted, so the holes are the pages that are not resident.
     fn resident_in(&self, range: &Range<u64>) -> io::Result<Option<Range<u64>>> {
         let page = sys::page_size();
         let (mut first, end) = (range.start / page, range.end.div_ceil(page));
@@ -228,7 +233,7 @@ impl HostFile {
     }
 }
 
-/// The multiples of `unit` within `range`; may be empty.
+/// `range` shrunk to multiples of `unit`; may be empty.
 fn whole_units(range: &Range<u64>, unit: u64) -> Range<u64> {
     range.start.next_multiple_of(unit)..range.end / unit * unit
 }
