@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn wake_ups_wait_for_the_outermost_batch() {
+    fn wakeups_wait_for_outermost_batch() {
         let count = Arc::new(Count::default());
         let woken = || count.0.load(Ordering::SeqCst);
         wake(count.clone().into());

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_have_the_requested_length_and_alignment() {
+    fn length_and_alignment_are_honoured() {
         for len in [0, 512, 4096, 64 << 10, 100 << 10, (1 << 20) + 512] {
             for alignment in [1, 512, 4096] {
                 let buffer = Buffer::aligned(len, alignment);
@@ -131,13 +131,13 @@ mod tests {
     }
 
     #[test]
-    fn gather_joins_the_parts() {
+    fn gather_concatenates_parts() {
         let parts = [Bytes::from_static(b"ab"), Bytes::new(), Bytes::from_static(b"cde")];
         assert_eq!(&*Buffer::gather(&parts, 512), b"abcde");
     }
 
     #[test]
-    fn the_guard_lives_as_long_as_any_slice() {
+    fn slice_keeps_guard_alive() {
         let guard = std::sync::Arc::new(());
         let slice = Buffer::new(512).freeze(guard.clone()).slice(1..2);
         assert_eq!(std::sync::Arc::strong_count(&guard), 2);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_free_list_is_bounded() {
+    fn free_list_is_bounded() {
         drop((0..2 * BUFFERS_KEPT_MAX).map(|_| Buffer::new(64 << 10)).collect::<Vec<_>>());
         assert!(free().len() <= BUFFERS_KEPT_MAX);
     }

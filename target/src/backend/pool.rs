@@ -176,7 +176,7 @@ mod tests {
     use crate::backend::request::BackendError;
 
     #[test]
-    fn jobs_that_block_run_side_by_side() {
+    fn blocking_jobs_run_concurrently() {
         let (pool, all) = (Pool::new(), Arc::new(Barrier::new(UNIT_THREADS)));
         for _ in 0..200 {
             let meet = |all: Arc<Barrier>| pool.run(move || Ok(all.wait().is_leader()));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_fails_its_own_request_only() {
+    fn panic_fails_only_its_request() {
         let pool = Pool::new();
         let panicked = pool.run::<()>(|| panic!("a defect")).wait();
         assert!(matches!(panicked, Err(BackendError::Abandoned)));

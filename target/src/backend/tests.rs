@@ -145,7 +145,7 @@ proptest! {
 }
 
 #[test]
-fn an_overwrite_bypasses_the_disk_on_io_uring_and_the_next_flush_still_syncs() {
+fn flush_covers_io_uring_writes() {
     for (format, engine) in
         FORMATS.into_iter().flat_map(|format| [(format, IoEngine::Auto), (format, IoEngine::Threads)])
     {
@@ -163,7 +163,7 @@ fn an_overwrite_bypasses_the_disk_on_io_uring_and_the_next_flush_still_syncs() {
 }
 
 #[test]
-fn flushes_that_wait_together_share_one_sync_that_starts_after_them() {
+fn waiting_flushes_share_next_sync() {
     let (file, disk) = new_image(Format::Raw);
     let (backend, before) = (open(&disk, IoEngine::Auto), file.syncs.load(SeqCst));
     let gate = file.gate.lock().unwrap();
@@ -179,7 +179,7 @@ fn flushes_that_wait_together_share_one_sync_that_starts_after_them() {
 }
 
 #[test]
-fn writes_are_drained_although_their_requests_and_the_backend_are_dropped() {
+fn dropped_requests_still_complete() {
     for engine in [IoEngine::Auto, IoEngine::Threads] {
         let (_file, disk) = new_image(Format::Raw);
         let backend = open(&disk, engine);
@@ -199,7 +199,7 @@ fn writes_are_drained_although_their_requests_and_the_backend_are_dropped() {
 }
 
 #[test]
-fn a_short_transfer_is_an_error() {
+fn short_transfer_is_an_error() {
     let (file, disk) = new_image(Format::Raw);
     file.set_len(1024).unwrap();
     let read = open(&disk, IoEngine::Auto).read(0, 4096).wait();
@@ -207,7 +207,7 @@ fn a_short_transfer_is_an_error() {
 }
 
 #[test]
-fn a_block_keeps_its_place_while_an_extent_of_it_is_in_use() {
+fn extent_pins_its_block() {
     for (format, in_use) in
         [(Format::Vhd, true), (Format::Vhd, false), (Format::Vhdx, true), (Format::Vhdx, false)]
     {
@@ -224,7 +224,7 @@ fn a_block_keeps_its_place_while_an_extent_of_it_is_in_use() {
 }
 
 #[test]
-fn a_wrapped_backend_serves_blocking_callers_and_is_unwrapped_for_the_server() {
+fn into_disk_wraps_and_unwraps() {
     let backend = open(&new_image(Format::Vhdx).1, IoEngine::Auto);
     let disk = into_disk(backend.clone());
     disk.write_at(&[IoSlice::new(&[3; 512]), IoSlice::new(&[4; 512])], 512).unwrap();
@@ -235,7 +235,7 @@ fn a_wrapped_backend_serves_blocking_callers_and_is_unwrapped_for_the_server() {
 }
 
 #[test]
-fn direct_io_handles_unaligned_metadata_and_keeps_the_length() {
+fn direct_io_handles_unaligned_metadata() {
     let (file, _) = new_image(Format::Raw);
     file.set_len(1000).unwrap();
     if let Err(error) = file.set_direct_io(Some(4096)) {
@@ -254,7 +254,7 @@ fn direct_io_handles_unaligned_metadata_and_keeps_the_length() {
 }
 
 #[test]
-fn an_inline_read_that_misses_the_cache_starts_no_io() {
+fn inline_miss_starts_no_io() {
     let (image, _) = new_image(Format::Raw);
     image.file.write_all_at(&[1; 4096], 0).unwrap();
     image.file.sync_data().unwrap();

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_not_zero_is_written() {
+    fn copy_skips_zeros() {
         let size = (3 << 20) + 512;
         let ((_, from), (to_file, to)) = (raw(size), raw(size));
         for (at, byte) in [(0, 1), (8192 + 512, 2), ((1 << 20) - 512, 3), (1 << 20, 0), (size - 512, 4)] {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_is_stopped_says_so() {
+    fn cancelled_copy_reports_stopped() {
         let ((_, from), (_, to)) = (raw(1 << 20), raw(1 << 20));
         assert!(matches!(copy(&*from, &*to, &mut |_| ControlFlow::Break(())), Err(CopyError::Stopped)));
     }

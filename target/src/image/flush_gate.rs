@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flushes_that_wait_during_a_sync_share_the_next_one() {
+    fn waiting_flushes_share_next_sync() {
         let gate = FlushGate::default();
         let syncs = AtomicU32::new(0);
         let (entered_tx, entered_rx) = mpsc::channel();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_share_a_failed_sync_all_see_the_failure() {
+    fn failed_sync_fails_all_waiters() {
         let gate = FlushGate::default();
         let barrier = Barrier::new(4);
         let failures = AtomicU32::new(0);

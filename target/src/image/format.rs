@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_says_which_of_two_marks_an_initiator_has_written() {
+    fn extension_chooses_between_two_signatures() {
         let (vhdx, vhd) = (&vhdx::SIGNATURE[..], &b"conectix"[..]);
         assert_eq!(decided("fixed.vhd", vhdx, vhd), Ok(Format::Vhd));
         assert_eq!(decided("a.vhdx", vhdx, vhd), Ok(Format::Vhdx));
@@ -630,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_and_a_mark_that_do_not_agree_are_refused() {
+    fn extension_must_match_signature() {
         for (name, start, expected) in [
             ("disk", vhdx::SIGNATURE, Ok(Format::Vhdx)),
             ("disk.vhd", vhdx::SIGNATURE, Err(OpenErrorKind::NotRecognised)),

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_of_the_library_becomes_an_error() {
+    fn library_panic_becomes_error() {
         let panics = || -> io::Result<()> { panic!("as the library might") };
         assert!(guarded(panics).unwrap_err().contains("reader failed"));
         assert!(guarded(|| Ok(())).unwrap().is_ok());

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pieces_put_together_are_the_whole() {
+    fn split_buffers_preserve_content() {
         let bytes: Vec<u8> = (0..=99).collect();
         let bufs: Vec<IoSlice<'_>> =
             [0..10, 10..10, 10..64, 64..100].map(|r| IoSlice::new(&bytes[r])).to_vec();

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_written_reads_as_zero_and_past_the_end_is_an_error() {
+    fn holes_are_zero_and_overrun_fails() {
         let file = MemoryFile::with_len(10_000);
         file.write_all_at(b"abc", 4094).unwrap();
         let mut buf = [1; 6];
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_cut_off_do_not_come_back_when_the_file_grows() {
+    fn truncated_bytes_stay_zero_after_growth() {
         let file = MemoryFile::default();
         file.write_all_at(&[7; 9000], 0).unwrap();
         file.set_len(4097).unwrap();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_punched_range_reads_as_zero_and_is_a_hole() {
+    fn punched_range_becomes_hole() {
         let file = MemoryFile::default();
         file.write_all_at(&[7; 20_000], 0).unwrap();
         file.punch_hole(100..16_385).unwrap();

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_is_no_multiple_of_the_block_is_rounded_down() {
+    fn size_rounds_down_to_block() {
         assert_eq!(disk(5000, 512).geometry().size, 4608);
         assert_eq!(disk(5000, 4096).geometry().size, 4096);
         let file: Arc<dyn BlockFile> = Arc::new(MemoryFile::with_len(5000));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_or_read_only_disk_takes_no_writes() {
+    fn closed_or_read_only_rejects_writes() {
         let file = Arc::new(MemoryFile::with_len(4096));
         let read_only = open_with_blocks(Arc::clone(&file) as _, Access::ReadOnly, 512).unwrap();
         assert!(matches!(read_only.write_at(&[IoSlice::new(&[1; 512])], 0), Err(DiskError::ReadOnly)));

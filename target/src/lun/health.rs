@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn one_hung_request_among_many_that_complete_is_a_stall() {
+    fn one_hung_request_is_a_stall() {
         let (health, mut clock) = Clock::new();
         let mut running = health.admit(Io::Write).unwrap();
         let mut busy_for = |seconds, clock: &mut Clock| {
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_outlasts_more_hung_intervals_than_there_are_slots() {
+    fn stall_survives_slot_exhaustion() {
         let (health, mut clock) = Clock::new();
         let hung: Vec<_> = (0..3 * SLOTS).map(|_| (health.admit(Io::Flush), clock.after(1))).collect();
         assert!(hung[3..].iter().all(|(_, state)| *state == State::Stalled));
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_shown_with_its_first_cause_until_that_kind_of_request_succeeds() {
+    fn first_error_shows_until_success() {
         let (health, mut clock) = Clock::new();
         health.observe(Io::Flush, Err(&DiskError::Write(io::Error::other("cable"))));
         health.observe(Io::Flush, Err(&DiskError::Poisoned));
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_system_is_low_space_and_not_a_failure() {
+    fn no_space_is_not_a_failure() {
         let (health, mut clock) = Clock::new();
         health.observe(Io::Write, Err(&DiskError::NoSpace));
         assert_eq!(clock.after(1), State::LowSpace);
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_block_requests_and_only_a_reset_lifts_a_total_block() {
+    fn full_block_lasts_until_reset() {
         let health = Arc::<Health>::default();
         let allowed = || Io::ALL.map(|io| health.admit(io).is_ok());
         health.set_finding(0, failed(Block::Writes));
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_overlaps_maintenance_is_discarded() {
+    fn check_during_maintenance_is_discarded() {
         let health = Arc::<Health>::default();
         let before = health.generation().unwrap();
         let maintenance = health.maintenance();
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn the_write_version_changes_with_writes_only() {
+    fn only_writes_change_write_version() {
         let health = Arc::<Health>::default();
         let before = health.write_version();
         let _read = health.admit(Io::Read).unwrap();

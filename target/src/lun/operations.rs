@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expected_data_repeats_across_parts_and_chunks() {
+    fn expected_data_repeats_across_chunks() {
         let parts = [Bytes::from_static(b"a"), Bytes::new(), Bytes::from_static(b"bc")];
         let mut expected = Expected::new(&parts);
         assert_eq!(expected.first_difference(b"abcab"), None);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_pattern_has_the_requested_length() {
+    fn repeated_pattern_has_requested_length() {
         assert_eq!(repeat(&Bytes::from_static(b"abcd"), 10).concat(), b"abcdabcdab");
     }
 }

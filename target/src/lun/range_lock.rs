@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_share_and_writes_exclude_what_overlaps() {
+    fn reads_share_and_writes_exclude() {
         let lock = RangeLock::default();
         assert_eq!(free(&enqueue(&lock, &[(0..8, Read), (4..12, Read)])), [true, true]);
         assert_eq!(free(&enqueue(&lock, &[(0..8, Read), (4..12, Write)])), [true, false]);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_read_does_not_overtake_a_waiting_write() {
+    fn read_does_not_overtake_waiting_write() {
         let lock = RangeLock::default();
         let mut guards = enqueue(&lock, &[(0..8, Read), (0..8, Write), (0..8, Read)]);
         assert_eq!(free(&guards), [true, false, false]);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_waiter_lets_later_requests_through() {
+    fn cancelled_waiter_unblocks_later_requests() {
         let lock = RangeLock::default();
         let mut guards = enqueue(&lock, &[(0..8, Read), (0..8, Write), (0..8, Read)]);
         guards.remove(1);

@@ -271,7 +271,7 @@ mod tests {
     use crate::device::Nexus;
 
     #[test]
-    fn a_keeper_whose_record_another_keeps_changes_nothing_any_more() {
+    fn retired_keeper_rejects_changes() {
         let config = ReservationConfig::in_memory();
         let keeper = RecordKeeper::new(config.clone(), "LUN 0".into(), Arc::default());
         let name = |text: &str| format!("iqn.2026-11.org.example:{text}").parse().unwrap();

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_the_lower_limit_plus_one_burst() {
+    fn lower_limit_sets_the_rate() {
         assert_eq!(passed(1000, 0, 4096), 10_100);
         assert_eq!(passed(0, 1_000_000, 1000), 10_100);
         assert_eq!(passed(100, 1_000_000, 1000), 1010);
@@ -117,12 +117,12 @@ mod tests {
     }
 
     #[test]
-    fn a_request_larger_than_the_burst_passes() {
+    fn request_larger_than_burst_passes() {
         assert_eq!(passed(0, 1 << 20, 4 << 20), 3);
     }
 
     #[tokio::test]
-    async fn lifting_the_limit_releases_waiting_requests() {
+    async fn lifting_limit_releases_waiters() {
         let throttle = Throttle::default();
         throttle.set(IoLimits { iops: None, bandwidth: NonZeroU64::new(1) });
         throttle.pass(1 << 20).await;

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_a_line_of_json_with_who_whom_and_when() {
+    fn each_change_appends_json_line() {
         let folder = tempfile::tempdir().unwrap();
         let trail = AuditTrail::in_folder(folder.path());
         let now = UNIX_EPOCH + Duration::from_millis(1_795_213_903_120);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn the_trail_never_takes_more_than_twice_its_bound() {
+    fn rotation_bounds_total_size() {
         let folder = tempfile::tempdir().unwrap();
         let trail = AuditTrail::new(folder.path().join("reservations.jsonl"), 2000);
         for _ in 0..50 {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_are_right_on_leap_days_and_at_the_ends_of_years() {
+    fn timestamps_handle_calendar_edges() {
         for (seconds, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400, "2000-02-29T00:00:00.000Z"),

@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_random_value_gives_a_locally_assigned_designator() {
+    fn from_random_gives_naa_3() {
         for random in [[0; 8], [0xff; 8], [0x60, 1, 2, 3, 4, 5, 6, 7]] {
             let naa = Naa::from_random(random);
             assert_eq!(naa.to_bytes()[0] >> 4, 3);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_designator_is_naa_5_with_a_company_identifier_that_is_never_assigned() {
+    fn generate_gives_local_naa_5() {
         for (random, text) in [([0; 8], "5020000000000000"), ([0xff; 8], "5f2fffffffffffff")] {
             assert_eq!(Naa::generate(random).to_string(), text);
             assert_eq!(text.parse(), Ok(Naa::generate(random)));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_designator_of_another_type_or_length_is_refused() {
+    fn invalid_designator_is_refused() {
         for text in ["", "3", "6600102030405060", "360010203040506", "36001020304050600", "+600102030405060"]
         {
             assert!(text.parse::<Naa>().is_err(), "{text}");

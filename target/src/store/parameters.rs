@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_saved_is_there_again_and_damage_is_told() {
+    fn parameters_round_trip_and_detect_damage() {
         let folder = tempfile::tempdir().unwrap();
         let store = FileParameters::new(folder.path().join("parameters.json"));
         assert_eq!(store.load().unwrap(), None);

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_get_their_portal_group_tag_when_it_is_free_and_the_lowest_number_otherwise() {
+    fn free_portal_group_tag_is_preferred() {
         let mut all = PortNumbers::default();
         let ports = [port("a", 1), port("a", 7), port("b", 1), port("b", 7)];
         all.assign(ports.clone()).unwrap();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_number_is_kept_and_one_that_is_taken_goes_to_nobody_else() {
+    fn assigned_numbers_are_not_reused() {
         let mut all = PortNumbers::default();
         all.adopt([(port("b", 1), 1), (port("gone", 1), 2)]);
         all.adopt([(port("b", 1), 9), (port("c", 1), 1), (port("d", 1), 0)]);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_number_is_given_and_no_number_after_it() {
+    fn numbers_run_out_after_65535() {
         let mut all = PortNumbers::default();
         all.assign((1..=u16::MAX).map(|group| port("a", group))).unwrap();
         assert_eq!(all.of(&port("a", u16::MAX)), Some(u16::MAX));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_found_again_and_contradictions_are_damage() {
+    fn stored_ports_are_validated() {
         let mut all = PortNumbers::default();
         all.assign([port("a", 1), port("b", 1)]).unwrap();
         let kept = KeptPorts::new(&all);

@@ -170,7 +170,7 @@ mod tests {
 
     /// The other actions are covered by the compatibility fixture.
     #[test]
-    fn a_pending_removal_of_version_1_is_read() {
+    fn version_1_pending_removal_is_read() {
         let text = r#"{"id": 81985529216486895, "coordinator": "a.vhd", "format": "vhd",
             "action": {"remove": {"name": "s", "child": "a.t.vhd"}}}"#;
         let pending: Pending = serde_json::from_str(text).unwrap();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_files_map_to_each_other() {
+    fn snapshot_file_names_round_trip() {
         for (image, name, file) in [
             ("/d/a.vhd", "1", "/d/a.1.vhd"),
             ("/d/a.b.vhd", "c.d", "/d/a.b.c.d.vhd"),

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_children_of_a_file_under_its_name_are_found() {
+    fn finds_only_direct_children() {
         for format in [Format::Vhd, Format::Vhdx] {
             let folder = tempfile::tempdir().unwrap();
             let path = |name: &str| folder.path().join(name);

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_says_so_in_qemus_way_is_taken_for_a_writer() {
+    fn only_qemu_write_locks_block_readers() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let other = file.reopen().unwrap();
         for (bytes, is_free) in [

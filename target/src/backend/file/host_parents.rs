@@ -282,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_both_worlds_are_understood() {
+    fn windows_and_unix_names_are_parsed() {
         for (text, name) in [
             (".\\p.vhd", Some(Name::Relative("./p.vhd".into()))),
             ("..\\gold\\p.vhd", Some(Name::Relative("../gold/p.vhd".into()))),
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_is_opened_in_allowed_folders_only_and_links_do_not_lead_out() {
+    fn parents_are_confined_to_allowed_directories() {
         let lab = lab(&["vm/child", "vm/Parent.VHD", "vm/sub/deep", "gold/base", "secret/key"]);
         std::os::unix::fs::symlink(lab.root.join("secret/key"), lab.root.join("vm/innocent")).unwrap();
         std::os::unix::fs::symlink(lab.root.join("secret"), lab.root.join("vm/folder")).unwrap();
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_leads_from_the_child_to_the_parent() {
+    fn record_holds_relative_and_absolute_paths() {
         let lab = lab(&["vm/a/parent", "vm/b/x", "odd\\name/p"]);
         let record =
             |parent: &str, folder: &str| record(&lab.root.join(parent), &lab.root.join(folder), Uuid::nil());

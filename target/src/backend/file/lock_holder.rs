@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_table_of_locks_is_read() {
+    fn proc_locks_is_parsed() {
         let text = "\
 1: FLOCK  ADVISORY  WRITE 4711 fe:00:1234 0 EOF
 2: POSIX  ADVISORY  READ  4712 fe:00:1234 100 100

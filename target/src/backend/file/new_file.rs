@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_appears_with_the_whole_content_or_not_at_all() {
+    fn file_appears_only_on_commit() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         let new = NewFile::beside(&path).unwrap();
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_that_is_written_on_is_still_locked_for_qemu_when_it_has_its_name() {
+    fn committed_file_stays_locked_for_qemu() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         let new = NewFile::beside(&path).unwrap();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_one_removes_what_a_killed_program_has_left() {
+    fn abandoned_temporary_files_are_removed() {
         let folder = tempfile::tempdir().unwrap();
         let left = |name: &str, age: u64| {
             let file = File::create(folder.path().join(name)).unwrap();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_place_of_another_is_for_the_same_users() {
+    fn replacement_keeps_permissions() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         std::fs::write(&path, "old").unwrap();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_there_is_replaced_only_when_asked_for() {
+    fn existing_file_needs_replace_mode() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         std::fs::write(&path, "old").unwrap();
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_that_was_left_is_removed_only_if_it_is_the_image_itself() {
+    fn only_hard_linked_backup_is_reclaimed() {
         let folder = tempfile::tempdir().unwrap();
         let [path, first, second] =
             ["a.raw", "a.raw.lunkeep-old", "a.raw.lunkeep-old-2"].map(|name| folder.path().join(name));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_the_longest_name_can_be_replaced() {
+    fn longest_file_name_can_be_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("€".repeat(85));
         std::fs::write(&path, "old").unwrap();
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn no_file_takes_the_place_of_what_is_none() {
+    fn special_file_is_not_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("device");
         // A socket stands in for a device node, which only root can create.

@@ -21,7 +21,7 @@ fn first_byte(medium: &SwappableDisk) -> u8 {
 }
 
 #[test]
-fn an_exchange_has_the_old_disk_alone_and_its_shape_gives_way_to_that_of_the_new_one() {
+fn exchange_replaces_disk_and_geometry() {
     let medium = SwappableDisk::new(disk(1 << 20));
     medium.write_at(&[IoSlice::new(&[1; 512])], 0).unwrap();
     let kept = medium.exchange(PATIENCE, |old| {
@@ -33,7 +33,7 @@ fn an_exchange_has_the_old_disk_alone_and_its_shape_gives_way_to_that_of_the_new
 }
 
 #[test]
-fn operations_that_come_during_an_exchange_wait_and_run_on_the_new_disk() {
+fn operations_wait_for_new_disk() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let (begun, may_end) = (mpsc::channel(), mpsc::channel::<()>());
     thread::scope(|scope| {
@@ -57,7 +57,7 @@ fn operations_that_come_during_an_exchange_wait_and_run_on_the_new_disk() {
 }
 
 #[test]
-fn an_exchange_gives_up_on_operations_that_do_not_end_and_leaves_all_as_it_was() {
+fn timed_out_exchange_changes_nothing() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let stalled = medium.enter();
     let refused = medium.exchange(Duration::from_millis(20), |old| (Some(old), Ok::<_, ()>(())));
@@ -68,7 +68,7 @@ fn an_exchange_gives_up_on_operations_that_do_not_end_and_leaves_all_as_it_was()
 }
 
 #[test]
-fn an_exchange_waits_until_lent_pages_are_back_and_lends_none_meanwhile() {
+fn exchange_waits_for_extents() {
     let folder = tempfile::tempdir().unwrap();
     let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let file = HostFile::create_new(&folder.path().join("disk")).unwrap();
@@ -87,7 +87,7 @@ fn an_exchange_waits_until_lent_pages_are_back_and_lends_none_meanwhile() {
 }
 
 #[test]
-fn a_failed_exchange_serves_what_it_gives_back() {
+fn failed_exchange_serves_returned_disk() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let failed = medium.exchange(PATIENCE, |old| (Some(old), Err::<(), _>("no")));
     assert!(matches!(failed, Err(ExchangeError::Work("no"))));
@@ -95,7 +95,7 @@ fn a_failed_exchange_serves_what_it_gives_back() {
 }
 
 #[test]
-fn a_closed_medium_has_let_go_of_its_disk_and_keeps_its_shape() {
+fn close_releases_disk_and_keeps_geometry() {
     let inner = disk(1 << 20);
     let medium = SwappableDisk::new(Arc::clone(&inner));
     medium.close().unwrap();

@@ -49,14 +49,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bitmap_has_a_bit_per_sector_in_whole_sectors() {
+    fn length_rounds_up_to_sectors() {
         for (block, len) in [(512, 512), (2 << 20, 512), (4 << 20, 1024), (1 << 28, 65_536)] {
             assert_eq!(bitmap_len(block), len, "{block}");
         }
     }
 
     #[test]
-    fn the_most_significant_bit_is_the_first_sector() {
+    fn bits_are_msb_first() {
         let bitmap = [0b1010_0000, 0b0000_0001];
         let found: Vec<_> = runs(&bitmap, 1..16).collect();
         assert_eq!(found, [(1..2, false), (2..3, true), (3..15, false), (15..16, true)]);

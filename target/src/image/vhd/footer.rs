@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn every_single_changed_byte_is_noticed() {
+    fn checksum_detects_any_changed_byte() {
         let good = *Footer::new(Kind::Fixed, 1 << 20, Uuid::from_u128(7), EPOCH).bytes();
         Footer::parse(good).unwrap();
         for at in 0..FOOTER_LEN {
@@ -251,14 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn reserved_bytes_that_are_not_zero_are_accepted_and_kept() {
+    fn nonzero_reserved_bytes_are_preserved() {
         let footer = with(|b| b[200] = 0x55);
         assert_eq!(footer.bytes()[200], 0x55);
         assert_eq!(be32(footer.bytes(), 24), 7);
     }
 
     #[test]
-    fn only_virtual_pc_without_the_largest_geometry_means_the_geometry() {
+    fn only_virtual_pc_uses_chs_size() {
         let chs = Chs { cylinders: 100, heads: 16, sectors: 63 };
         for (creator, chs, expected) in [
             (b"vpc ", chs, chs.bytes()),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_versions_and_types_are_refused() {
+    fn unknown_version_or_type_is_refused() {
         assert!(with(|b| put(b, 12, &[0, 2])).kind().unwrap_err().to_string().contains("version"));
         for code in [0u32, 1, 5, 6, u32::MAX] {
             assert!(with(|b| put(b, 60, &code.to_be_bytes())).kind().is_err(), "{code}");

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn geometries_are_those_that_other_programs_record() {
+    fn geometry_matches_other_programs() {
         // Virtual PC's 127 GiB, a Windows 10 fixed disk of 10 MiB, DiscUtils' 3 MiB, the limit and beyond.
         for (size, expected) in [
             (136_365_211_648, (65_278, 16, 255)),

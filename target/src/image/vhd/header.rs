@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_read_as_it_was_written_and_a_changed_byte_is_noticed() {
+    fn header_round_trips_with_checksum() {
         let header = Header::new(8192, 77, 1 << 20);
         let read = Header::parse(*header.bytes()).unwrap();
         assert_eq!((read.table_offset(), read.table_entries(), read.block_size()), (8192, 77, 1 << 20));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn block_sizes_are_powers_of_two_from_a_sector_up() {
+    fn block_size_is_validated() {
         for (size, good) in
             [(0u32, false), (256, false), (512, true), (3 << 20, false), (1 << 28, true), (1 << 29, false)]
         {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parent_is_named_by_its_relative_name_first() {
+    fn relative_parent_name_comes_first() {
         let file = MemoryFile::default();
         let utf16 = |s: &str| s.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
         let (absolute, relative) = (utf16("C:\\vm\\p.vhd"), utf16(".\\p.vhd"));

@@ -231,7 +231,7 @@ fn run_steps(process: &Process, lineage: &Lineage) -> (Vec<u8>, Vec<u8>, bool) {
 }
 
 #[test]
-fn acknowledged_writes_survive_a_kill_at_any_point() {
+fn acknowledged_writes_survive_any_kill() {
     for (file, lineage) in [dynamic(), differencing()] {
         let survivor = (0..500).find(|changes| {
             let first = Process::new(&file, None, *changes);
@@ -245,7 +245,7 @@ fn acknowledged_writes_survive_a_kill_at_any_point() {
 }
 
 #[test]
-fn a_kill_during_recovery_loses_nothing() {
+fn kill_during_recovery_loses_nothing() {
     for (file, lineage) in [dynamic(), differencing()] {
         let first = Process::new(&file, None, u64::MAX);
         let (expected, ..) = run_steps(&first, &lineage);
@@ -260,7 +260,7 @@ fn a_kill_during_recovery_loses_nothing() {
 }
 
 #[test]
-fn the_journal_is_ignored_after_a_reboot() {
+fn journal_is_ignored_after_reboot() {
     let (file, lineage) = differencing();
     let first = Process::new(&file, None, u64::MAX);
     let (acknowledged, ..) = run_steps(&first, &lineage);
@@ -270,7 +270,7 @@ fn the_journal_is_ignored_after_a_reboot() {
 }
 
 #[test]
-fn the_journal_is_ignored_when_the_image_was_changed_or_replaced() {
+fn journal_is_ignored_for_changed_image() {
     let (file, lineage) = differencing();
     let first = Process::new(&file, None, u64::MAX);
     run_steps(&first, &lineage);
@@ -288,7 +288,7 @@ fn the_journal_is_ignored_when_the_image_was_changed_or_replaced() {
 }
 
 #[test]
-fn without_a_sidecar_allocating_writes_are_flushed() {
+fn missing_sidecar_forces_flush() {
     let (file, lineage) = differencing();
     let first = Process { may_create_sidecar: false, ..Process::new(&file, None, u64::MAX) };
     let (acknowledged, ..) = run_steps(&first, &lineage);
@@ -296,7 +296,7 @@ fn without_a_sidecar_allocating_writes_are_flushed() {
 }
 
 #[test]
-fn changes_during_a_flush_stay_in_the_journal() {
+fn changes_during_flush_stay_journalled() {
     let process = Process::new(&dynamic().0, None, u64::MAX);
     let (footer, env) = (find_footer(&process).unwrap().footer, Arc::new(Boot(1)) as Arc<dyn Environment>);
     let mut journal = journal::Journal::new(Arc::new(process.clone()), &footer, &env);
@@ -332,7 +332,7 @@ fn changes_during_a_flush_stay_in_the_journal() {
 }
 
 #[test]
-fn a_journal_of_a_later_version_is_refused_and_kept() {
+fn newer_journal_is_refused_and_kept() {
     let (file, lineage) = dynamic();
     let first = Process::new(&file, None, u64::MAX);
     run_steps(&first, &lineage);
@@ -356,7 +356,7 @@ fn assert_sidecar_changes_nothing(image: &MemoryFile, killed: &Process, lineage:
 }
 
 #[test]
-fn a_stale_journal_does_not_undo_what_another_release_flushed() {
+fn stale_journal_preserves_flushed_writes() {
     let free = [Step::Write(0..8, 1), Step::Flush, Step::Write(0..1024, 0)];
     for ((file, lineage), steps) in [(dynamic(), &free[..]), (differencing(), &[Step::Write(0..8, 1)])] {
         let killed = killed_after(&file, &lineage, 1, steps);
@@ -366,7 +366,7 @@ fn a_stale_journal_does_not_undo_what_another_release_flushed() {
 }
 
 #[test]
-fn a_stale_free_does_not_undo_an_overwrite_in_place() {
+fn stale_free_preserves_overwrite() {
     let (file, lineage) = dynamic();
     let steps = [Step::Write(0..8, 1), Step::Flush, Step::Write(0..1024, 0), Step::Write(0..1, 2)];
     for (steps, byte) in [(&steps[..3], 9), (&steps, 9), (&steps, 0)] {
@@ -380,7 +380,7 @@ fn a_stale_free_does_not_undo_an_overwrite_in_place() {
 }
 
 #[test]
-fn the_journal_is_not_applied_to_a_backup_with_the_same_table() {
+fn journal_is_ignored_for_restored_backup() {
     let (file, lineage) = differencing();
     let backup = killed_after(&file, &lineage, 1, &[Step::Write(0..1, 1), Step::Flush]).file;
     let killed = killed_after(&backup, &lineage, 1, &[Step::Write(8..16, 2)]);
@@ -388,13 +388,13 @@ fn the_journal_is_not_applied_to_a_backup_with_the_same_table() {
 }
 
 #[test]
-fn without_a_boot_id_allocating_writes_are_flushed() {
+fn missing_boot_id_forces_flush() {
     let (file, lineage) = dynamic();
     assert_eq!(killed_after(&file, &lineage, 0, &[Step::Write(0..1, 1)]).content(&lineage, 0)[0], 1);
 }
 
 #[test]
-fn unmapping_in_a_child_does_not_allocate_a_reused_place() {
+fn child_unmap_keeps_reused_slot_sparse() {
     let (file, lineage) = differencing();
     let gap =
         [Step::Write(1024..1025, 1), Step::Write(2048..2049, 1), Step::Write(1024..2048, 0), Step::Flush];

@@ -417,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_blocks_have_aligned_payload_and_the_footer_lies_before_it() {
+    fn new_blocks_have_aligned_payload() {
         for (block, stride) in
             [(2u32 << 20, (2 << 20) + 4096), (4 << 20, (4 << 20) + 4096), (4096, 8192), (512, 1024)]
         {

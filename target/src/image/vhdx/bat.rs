@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bitmap_entry_of_a_chunk_comes_after_its_payload_entries() {
+    fn bitmap_entry_follows_payload_entries() {
         // 512-byte sectors and 32 MiB blocks: 128 blocks, 4 GiB, in a chunk.
         let shape = Shape::new(32 << 20, 12 << 30, 512);
         assert_eq!(shape.index(127), 127);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ratio_follows_block_and_sector_size() {
+    fn chunk_ratio_follows_sizes() {
         for (block, sector, ratio) in
             [(1, 512, 4096), (2, 512, 2048), (32, 4096, 1024), (256, 512, 16), (1, 4096, 32768)]
         {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn index_and_block_are_each_others_inverse_at_every_chunk_edge() {
+    fn block_index_round_trips() {
         let shape = Shape::new(256 << 20, 64 << 40, 512);
         for block in (0..shape.blocks()).step_by(15).chain([shape.blocks() - 1]) {
             assert_eq!(shape.block_of(shape.index(block)), Some(block));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_keeps_state_offset_and_reserved_bits_apart() {
+    fn entry_fields_are_decoded() {
         let entry = Entry(0x1234_5678_9ab0_0000 | 6);
         assert_eq!((entry.state(), entry.offset()), (State::FullyPresent, 0x1234_5678_9ab0_0000));
         assert_eq!(entry.reserved(), 0);

@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_stays_bounded_while_the_whole_table_is_read() {
+    fn full_scan_keeps_cache_bounded() {
         let table = table();
         for page in 0..PAGES {
             table.get(page * PAGE_ENTRIES as u64).unwrap();
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dirty_page_stays_until_its_image_was_written_in_place() {
+    fn dirty_page_is_not_evicted() {
         let table = table();
         table.set(5, Entry(99 << 20 | 6), None, ok).unwrap();
         let sweep = || {
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_back_is_dirty_again_and_holds_one_pin() {
+    fn restored_page_holds_one_pin() {
         let table = table();
         table.set(5, Entry::ZERO, Some(1), ok).unwrap();
         let taken = table.take_dirty();
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_with_a_bad_entry_is_not_changed() {
+    fn corrupt_page_is_not_changed() {
         let table = table();
         let bad = |index: u64, _| if index == 9 { Err("bad".to_owned()) } else { Ok(()) };
         assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(ChangeError::Damaged(_))));

@@ -53,7 +53,7 @@ mod tests {
     use crate::image::MemoryFile;
 
     #[test]
-    fn every_entry_that_is_not_zero_is_seen_once_and_holes_are_passed() {
+    fn scan_visits_nonzero_entries_once() {
         let table = 1 << 20..(1 << 20) + (1 << 40);
         let file = MemoryFile::with_len(1 << 41);
         let set = [0_u64, 1, 511, 512, 70_000, 200_000, (1 << 37) - 1];

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bits_are_filled_and_cut_across_words() {
+    fn bit_runs_cross_word_boundaries() {
         let mut words = [0; PAGE_ENTRIES];
         assert!(fill(&mut words, &(60..130), true) && !fill(&mut words, &(70..120), true));
         assert_eq!((words[0], words[1], words[2]), (0xf << 60, u64::MAX, 3));

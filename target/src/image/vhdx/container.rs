@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_ranges_are_hit_by_any_overlap_and_missed_by_neighbours() {
+    fn reserved_ranges_detect_overlap() {
         let reserved = Reserved(vec![(0..10, "a"), (10..20, "b"), (30..40, "c")]);
         for (range, expected) in [
             (0..1, Some("a")),

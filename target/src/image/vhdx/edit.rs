@@ -375,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_free_place_lies_between_items_or_behind_them() {
+    fn finds_first_gap_that_fits() {
         const START: u64 = 65_536;
         let taken = vec![START..START + 8, START + 100..START + 200];
         assert_eq!(free_place(taken.clone(), 92, 1 << 20), Some(START + 8));

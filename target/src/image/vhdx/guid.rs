@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_in_the_file_have_the_first_three_fields_reversed() {
+    fn guid_is_stored_mixed_endian() {
         assert_eq!(
             REGION_BAT.to_bytes_le(),
             [0x66, 0x77, 0xC2, 0x2D, 0x23, 0xF6, 0, 0x42, 0x9D, 0x64, 0x11, 0x5E, 0x9B, 0xFD, 0x4A, 0x08]

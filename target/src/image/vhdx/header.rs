@@ -192,19 +192,19 @@ mod tests {
     }
 
     #[test]
-    fn a_header_reads_back_as_it_was_written() {
+    fn header_round_trips() {
         let header = Header { log: Uuid::from_u128(77), log_version: 3, ..header(u64::MAX) };
         assert_eq!(Header::decode(&header.encode()), Ok(header));
     }
 
     #[test]
-    fn the_larger_sequence_number_counts_wherever_it_is() {
+    fn larger_sequence_number_wins() {
         assert_eq!(read(&file(&header(8).encode(), &header(9).encode())).unwrap().current().sequence, 9);
         assert_eq!(read(&file(&header(10).encode(), &header(9).encode())).unwrap().current().sequence, 10);
     }
 
     #[test]
-    fn equal_headers_are_accepted_and_different_ones_with_equal_numbers_are_not() {
+    fn equal_sequences_require_identical_headers() {
         let mut other = header(5);
         assert_eq!(read(&file(&header(5).encode(), &other.encode())).unwrap().slot, 0);
         other.log = Uuid::from_u128(3);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bad_header_is_passed_over_and_two_are_an_error() {
+    fn one_valid_header_suffices() {
         let mut bad = header(9).encode();
         bad[100] ^= 1;
         let headers = read(&file(&header(5).encode(), &bad)).unwrap();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_writes_the_older_copy_first_and_then_the_other() {
+    fn update_writes_older_copy_first() {
         let file = file(&header(5).encode(), &header(6).encode());
         let mut headers = read(&file).unwrap();
         headers.update(&file, |h| h.log = Uuid::from_u128(9)).unwrap();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sequence_number_at_its_end_is_an_error_and_not_a_wrap() {
+    fn sequence_overflow_is_an_error() {
         let file = file(&header(u64::MAX).encode(), &header(6).encode());
         let mut headers = read(&file).unwrap();
         assert_eq!(headers.update(&file, |_| ()).unwrap_err().kind(), io::ErrorKind::InvalidData);

@@ -331,14 +331,14 @@ mod tests {
     }
 
     #[test]
-    fn metadata_reads_back_as_it_was_written() {
+    fn metadata_round_trips() {
         assert_eq!(read(&metadata().encode(&[]).unwrap()).unwrap(), metadata());
         let other = Metadata { fixed: true, logical_sector: 4096, size: SIZE_MAX, ..metadata() };
         assert_eq!(read(&other.encode(&[]).unwrap()).unwrap(), other);
     }
 
     #[test]
-    fn only_optional_items_of_the_virtual_disk_are_inherited() {
+    fn only_virtual_disk_items_are_inherited() {
         let item = |id, flags, len| DiskItem { id, flags, value: vec![7; len] };
         let inherited = |items: &[DiskItem]| {
             let file = MemoryFile::with_len(2 * MIB);
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_item_is_refused_only_when_it_is_required() {
+    fn unknown_required_item_is_refused() {
         let add = |flags: u32| {
             let mut bytes = metadata().encode(&[]).unwrap();
             bytes[10] = 6;
@@ -381,13 +381,13 @@ mod tests {
     }
 
     #[test]
-    fn a_user_item_is_never_taken_for_a_system_item() {
+    fn user_item_is_not_system_item() {
         let error = edited(|b| le::put(b, 32 + 24, &IS_USER.to_le_bytes()));
         assert_eq!(error.field(), "file parameters");
     }
 
     #[test]
-    fn values_out_of_range_name_the_item() {
+    fn invalid_value_names_its_item() {
         let item = |n: usize| TABLE_LEN + [0, 8, 16, 32, 36][n];
         for (n, bytes, field) in [
             (0, 0_u32.to_le_bytes(), "block size"),
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn items_outside_the_region_are_refused_before_they_are_read() {
+    fn items_outside_region_are_refused() {
         for (at, value) in [
             (16, 0_u32),
             (16, (64 << 10) - 1),

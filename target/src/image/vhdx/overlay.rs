@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn later_changes_win_and_what_lies_past_the_file_is_zero() {
+    fn later_changes_take_precedence() {
         let mut buf = [9; 60_000];
         overlay().read_exact_at(&mut buf, 0).unwrap();
         let expected = |at: usize| match at {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_log_did_not_touch_comes_from_the_cache() {
+    fn cached_reads_avoid_changed_ranges() {
         let mut buf = [9; 100];
         assert!(overlay().read_cached_at(&mut buf, 0).unwrap());
         assert!(!overlay().read_cached_at(&mut buf, 4090).unwrap());
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_pages_count_as_data_and_too_many_are_an_error() {
+    fn changed_pages_are_mapped_and_bounded() {
         assert_eq!(overlay().next_data(45_000).unwrap(), Some(53_248..57_344));
         assert_eq!(overlay().next_data(58_000).unwrap(), None);
         let mut overlay = overlay();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_ever_written() {
+    fn overlay_rejects_writes() {
         assert!(overlay().write_all_at(&[1], 0).is_err());
         assert!(overlay().set_len(1).is_err());
         assert!(overlay().punch_hole(0..1).is_err());

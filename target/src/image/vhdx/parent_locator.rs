@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn linkage_and_paths_are_found_whatever_their_order() {
+    fn keys_are_found_in_any_order() {
         let found = ParentLocator::decode(&locator(&[
             ("absolute_win32_path", "C:\\vm\\base.vhdx"),
             ("parent_linkage", "{2DC27766-F623-4200-9D64-115E9BFD4A08}"),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_locator_is_read_as_it_was_written() {
+    fn locator_round_trips() {
         let record = |relative: &str| ParentRecord {
             id: guid::REGION_BAT,
             relative: relative.to_owned(),
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_outside_the_locator_are_refused() {
+    fn out_of_bounds_entries_are_refused() {
         let mut bytes = locator(&[("relative_path", "x")]);
         bytes.truncate(bytes.len() - 1);
         assert!(ParentLocator::decode(&bytes).unwrap_err().contains("outside"));

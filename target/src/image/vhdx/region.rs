@@ -138,13 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn a_table_reads_back_as_it_was_written() {
+    fn table_round_trips() {
         assert_eq!(RegionTable::decode(&table().encode()), Ok(table()));
         assert_eq!(RegionTable::decode(&optional(false).encode()), Ok(optional(false)));
     }
 
     #[test]
-    fn an_unknown_region_is_refused_only_when_it_is_required() {
+    fn unknown_required_region_is_refused() {
         assert_eq!(
             RegionTable::decode(&optional(true).encode()),
             Err(TableError::Unknown(Uuid::from_u128(5)))
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_known_regions_need_not_be_marked_as_required() {
+    fn known_regions_need_no_required_flag() {
         let mut buf = table().encode();
         buf[16 + 28] = 0;
         buf[48 + 28] = 0;
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_tables_are_told_apart() {
+    fn each_corruption_has_own_message() {
         let text = |e: TableError| match e {
             TableError::Damaged(text) => text,
             TableError::Unknown(id) => panic!("unknown region {id}"),

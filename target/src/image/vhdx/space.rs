@@ -211,7 +211,7 @@ mod tests {
     const BLOCK: u64 = 2 * MIB;
 
     #[test]
-    fn fresh_space_is_handed_out_in_order_and_the_file_grows_in_big_steps() {
+    fn file_grows_in_large_steps() {
         let file = MemoryFile::with_len(4 * MIB);
         let space = Space::new(BLOCK, 4 * MIB, None);
         assert_eq!(space.allocate(&file, || Ok(5 * MIB)).unwrap(), 5 * MIB);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_not_handed_out_again_before_a_sync_that_started_after_it_was_punched() {
+    fn slot_reuse_needs_punch_then_sync() {
         let file = MemoryFile::with_len(64 * MIB);
         file.write_all_at(&[7; 4096], 8 * MIB).unwrap();
         let space = Space::new(BLOCK, 64 * MIB, Some(20 * MIB));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn places_at_the_end_are_cut_off_and_others_stay() {
+    fn trailing_free_slots_are_truncated() {
         let file = MemoryFile::with_len(64 * MIB);
         let space = Space::new(BLOCK, 64 * MIB, Some(20 * MIB));
         space.settle(vec![18 * MIB, 10 * MIB, 16 * MIB]);
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_cannot_grow_the_file_leaves_the_allocator_as_it_was() {
+    fn failed_growth_fails_allocation() {
         let file = MemoryFile::with_len(4 * MIB);
         let space = Space::new(BLOCK, 4 * MIB, Some(u64::MAX - MIB));
         assert!(space.allocate(&file, || Ok(0)).is_err());

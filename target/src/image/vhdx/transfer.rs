@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_are_cut_wherever_the_pieces_need_it() {
+    fn cursor_splits_buffers_anywhere() {
         let bytes: Vec<u8> = (0..=99).collect();
         let bufs = [&bytes[..10], &bytes[10..10], &bytes[10..55], &bytes[55..]].map(IoSlice::new);
         let mut cursor = Cursor { bufs: &bufs, skip: 0 };

@@ -57,7 +57,7 @@ fn naa(location: &StateLocation, image: &Path, random: [u8; 8]) -> Naa {
 }
 
 #[test]
-fn an_identity_is_made_once_and_then_kept_in_both_locations() {
+fn identity_persists_in_both_locations() {
     let dir = tempfile::tempdir().unwrap();
     for location in [StateLocation::BesideImage, StateLocation::Folder(dir.path().join("a/state"))] {
         let image = image(dir.path(), "disk.raw");
@@ -73,7 +73,7 @@ fn an_identity_is_made_once_and_then_kept_in_both_locations() {
 }
 
 #[test]
-fn an_image_that_is_replaced_at_its_path_keeps_its_identity() {
+fn replaced_image_keeps_identity() {
     let dir = tempfile::tempdir().unwrap();
     let path = image(dir.path(), "disk.raw");
     let first = naa(&StateLocation::BesideImage, &path, ONE);
@@ -83,7 +83,7 @@ fn an_image_that_is_replaced_at_its_path_keeps_its_identity() {
 }
 
 #[test]
-fn two_images_of_the_same_name_in_one_state_folder_have_two_identities() {
+fn same_file_names_get_distinct_identities() {
     let dir = tempfile::tempdir().unwrap();
     let location = StateLocation::Folder(dir.path().join("state"));
     for name in ["a", "b"] {
@@ -95,7 +95,7 @@ fn two_images_of_the_same_name_in_one_state_folder_have_two_identities() {
 }
 
 #[test]
-fn an_identity_moves_with_its_image() {
+fn identity_moves_with_image() {
     let dir = tempfile::tempdir().unwrap();
     let old = image(dir.path(), "old.raw");
     let first = naa(&StateLocation::BesideImage, &old, ONE);
@@ -109,7 +109,7 @@ fn an_identity_moves_with_its_image() {
 }
 
 #[test]
-fn an_identity_copied_with_its_image_is_refused_while_the_original_is_there() {
+fn copied_identity_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let original = image(dir.path(), "one.raw");
     let first = naa(&StateLocation::BesideImage, &original, ONE);
@@ -134,7 +134,7 @@ fn an_identity_copied_with_its_image_is_refused_while_the_original_is_there() {
 }
 
 #[test]
-fn one_file_under_two_paths_is_no_copy() {
+fn hard_link_is_not_a_copy() {
     let dir = tempfile::tempdir().unwrap();
     let (one, two) = (image(dir.path(), "one.raw"), dir.path().join("two.raw"));
     naa(&StateLocation::BesideImage, &one, ONE);
@@ -144,7 +144,7 @@ fn one_file_under_two_paths_is_no_copy() {
 }
 
 #[test]
-fn what_is_called_like_an_image_and_more_is_not_its_state() {
+fn similarly_named_state_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let path = image(dir.path(), "disk.img");
     image(dir.path(), "disk.img-backup");
@@ -162,7 +162,7 @@ fn what_is_called_like_an_image_and_more_is_not_its_state() {
 }
 
 #[test]
-fn all_state_follows_when_another_folder_is_given_and_when_that_is_taken_back() {
+fn state_follows_configured_directory() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
@@ -186,7 +186,7 @@ fn all_state_follows_when_another_folder_is_given_and_when_that_is_taken_back() 
 }
 
 #[test]
-fn state_that_began_in_a_folder_follows_too_and_what_is_older_never_comes_back() {
+fn moves_never_restore_stale_state() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
@@ -203,7 +203,7 @@ fn state_that_began_in_a_folder_follows_too_and_what_is_older_never_comes_back()
 }
 
 #[test]
-fn who_copies_where_state_has_moved_to_is_not_sent_to_delete_that() {
+fn copied_pointer_error_names_the_copy() {
     let dir = tempfile::tempdir().unwrap();
     let (original, later) = (image(dir.path(), "one.raw"), StateLocation::Folder(dir.path().join("state")));
     naa(&StateLocation::BesideImage, &original, ONE);
@@ -228,7 +228,7 @@ fn who_copies_where_state_has_moved_to_is_not_sent_to_delete_that() {
 }
 
 #[test]
-fn a_state_folder_can_be_moved_without_its_images() {
+fn state_directory_moves_without_images() {
     let dir = tempfile::tempdir().unwrap();
     let (lab, elsewhere) = (dir.path().join("lab"), dir.path().join("elsewhere/state"));
     std::fs::create_dir_all(elsewhere.parent().unwrap()).unwrap();
@@ -240,7 +240,7 @@ fn a_state_folder_can_be_moved_without_its_images() {
 }
 
 #[test]
-fn an_image_and_its_state_folder_can_be_moved_to_different_places() {
+fn image_and_state_move_separately() {
     let dir = tempfile::tempdir().unwrap();
     let [lab, images, states] = ["lab", "images", "states"].map(|name| dir.path().join(name));
     for folder in [&lab, &images, &states] {
@@ -256,7 +256,7 @@ fn an_image_and_its_state_folder_can_be_moved_to_different_places() {
 }
 
 #[test]
-fn who_reads_an_image_that_another_server_reads_has_its_identity_too_and_takes_nothing_away() {
+fn reader_copies_state_without_moving_it() {
     let dir = tempfile::tempdir().unwrap();
     let (image, elsewhere) = (image(dir.path(), "disk.raw"), StateLocation::Folder(dir.path().join("state")));
     let read = || LunFolder::open(&elsewhere, &image, Access::ReadOnly, TWO).unwrap();
@@ -279,7 +279,7 @@ fn who_reads_an_image_that_another_server_reads_has_its_identity_too_and_takes_n
 }
 
 #[test]
-fn what_a_reader_has_made_for_itself_never_counts_for_the_image() {
+fn reader_state_is_never_authoritative() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
@@ -310,7 +310,7 @@ fn what_a_reader_has_made_for_itself_never_counts_for_the_image() {
 }
 
 #[test]
-fn state_that_is_not_where_it_was_left_is_never_taken_for_none() {
+fn missing_state_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
@@ -340,7 +340,7 @@ fn state_that_is_not_where_it_was_left_is_never_taken_for_none() {
 }
 
 #[test]
-fn a_new_image_gets_no_state_of_one_that_moved_away_with_its_own() {
+fn reused_path_gets_new_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -372,7 +372,7 @@ fn fences(location: &StateLocation, image: &Path, access: Access) -> (Naa, Strin
 }
 
 #[test]
-fn images_that_change_places_take_their_state_along_in_whatever_order_they_are_served() {
+fn swapped_images_keep_their_state() {
     for (first, access) in [(0, Access::ReadWrite), (1, Access::ReadWrite), (0, Access::ReadOnly)] {
         let dir = tempfile::tempdir().unwrap();
         let state = StateLocation::Folder(dir.path().join("state"));
@@ -400,7 +400,7 @@ fn images_that_change_places_take_their_state_along_in_whatever_order_they_are_s
 }
 
 #[test]
-fn another_file_at_the_path_of_an_image_that_was_moved_does_not_get_its_state() {
+fn replacement_file_is_refused_old_state() {
     for (by_copy, is_same) in [(false, false), (true, false), (false, true)] {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
@@ -430,7 +430,7 @@ fn another_file_at_the_path_of_an_image_that_was_moved_does_not_get_its_state() 
 }
 
 #[test]
-fn an_image_that_was_moved_to_another_file_system_is_no_copy_of_what_took_its_path() {
+fn move_by_copy_keeps_identity() {
     for in_folder in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
@@ -445,7 +445,7 @@ fn an_image_that_was_moved_to_another_file_system_is_no_copy_of_what_took_its_pa
 }
 
 #[test]
-fn of_two_files_with_one_identity_the_user_says_which_is_the_disk() {
+fn user_resolves_duplicate_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     naa(&StateLocation::BesideImage, &old, ONE);
@@ -462,7 +462,7 @@ fn of_two_files_with_one_identity_the_user_says_which_is_the_disk() {
 }
 
 #[test]
-fn an_image_that_was_renamed_finds_its_state_also_in_a_folder_that_was_moved() {
+fn renamed_image_finds_moved_state() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     naa(&StateLocation::Folder(dir.path().join("state")), &old, ONE);
@@ -472,7 +472,7 @@ fn an_image_that_was_renamed_finds_its_state_also_in_a_folder_that_was_moved() {
 }
 
 #[test]
-fn what_is_to_be_deleted_to_give_up_state_that_is_gone_has_no_older_state_left() {
+fn abandoning_lost_state_removes_stale_copy() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (state, beside) = (dir.path().join("state"), dir.path().join("disk.raw.lunkeep"));
@@ -492,7 +492,7 @@ fn what_is_to_be_deleted_to_give_up_state_that_is_gone_has_no_older_state_left()
 }
 
 #[test]
-fn a_missing_image_is_made_anew_once_its_state_was_put_aside_as_the_message_says() {
+fn renaming_state_frees_missing_image_path() {
     let dir = tempfile::tempdir().unwrap();
     let old = image(dir.path(), "old.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -511,7 +511,7 @@ fn a_missing_image_is_made_anew_once_its_state_was_put_aside_as_the_message_says
 }
 
 #[test]
-fn an_image_that_is_only_read_keeps_its_identity_when_another_file_takes_its_path() {
+fn replaced_read_only_image_keeps_identity() {
     let dir = tempfile::tempdir().unwrap();
     let path = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -534,7 +534,7 @@ fn copy_state(from: &Path, to: &Path) {
 }
 
 #[test]
-fn an_image_that_is_restored_with_what_lies_beside_it_keeps_the_newer_state() {
+fn restored_image_keeps_newer_state() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -549,7 +549,7 @@ fn an_image_that_is_restored_with_what_lies_beside_it_keeps_the_newer_state() {
 }
 
 #[test]
-fn nobody_serves_an_image_while_an_older_copy_of_its_state_would_count_elsewhere() {
+fn unwritable_pointer_prevents_start() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -563,7 +563,7 @@ fn nobody_serves_an_image_while_an_older_copy_of_its_state_would_count_elsewhere
 }
 
 #[test]
-fn a_copy_is_one_also_when_the_original_was_served_since() {
+fn copy_is_detected_after_original_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let (original, copy) = (image(dir.path(), "one.raw"), image(dir.path(), "two.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -575,7 +575,7 @@ fn a_copy_is_one_also_when_the_original_was_served_since() {
 }
 
 #[test]
-fn state_of_earlier_versions_counts() {
+fn older_record_versions_are_read() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw").canonicalize().unwrap();
     let (state, beside) = (StateLocation::Folder(dir.path().join("state")), with_suffix(&image, ".lunkeep"));
@@ -598,7 +598,7 @@ fn state_of_earlier_versions_counts() {
 }
 
 #[test]
-fn a_new_image_gets_no_state_of_one_that_was_beside_the_state_folder_before_that_moved() {
+fn moved_state_is_refused_to_namesake() {
     for is_there in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
@@ -626,7 +626,7 @@ fn a_new_image_gets_no_state_of_one_that_was_beside_the_state_folder_before_that
 }
 
 #[test]
-fn the_advice_for_a_copied_identity_leaves_it_to_its_image() {
+fn copy_remedy_preserves_original_identity() {
     let dir = tempfile::tempdir().unwrap();
     let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
     for folder in [&srv, &mnt] {
@@ -646,7 +646,7 @@ fn the_advice_for_a_copied_identity_leaves_it_to_its_image() {
 }
 
 #[test]
-fn who_reads_a_new_image_does_not_give_it_the_state_of_the_one_that_was_at_its_path() {
+fn reader_does_not_link_old_state() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -662,7 +662,7 @@ fn who_reads_a_new_image_does_not_give_it_the_state_of_the_one_that_was_at_its_p
 }
 
 #[test]
-fn damaged_state_of_another_lun_does_not_keep_a_device_from_its_first_start() {
+fn unrelated_damage_does_not_block_device() {
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));
     let device = dir.path().join("volume");
@@ -678,7 +678,7 @@ fn damaged_state_of_another_lun_does_not_keep_a_device_from_its_first_start() {
 }
 
 #[test]
-fn images_and_the_state_folder_beside_them_can_be_moved_together() {
+fn images_and_state_move_together() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     std::fs::create_dir(&old).unwrap();
@@ -693,7 +693,7 @@ fn images_and_the_state_folder_beside_them_can_be_moved_together() {
 }
 
 #[test]
-fn a_damaged_identity_is_an_error_that_names_the_file_and_makes_no_new_one() {
+fn damaged_identity_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     naa(&StateLocation::BesideImage, &image, ONE);
@@ -709,7 +709,7 @@ fn a_damaged_identity_is_an_error_that_names_the_file_and_makes_no_new_one() {
 }
 
 #[test]
-fn a_folder_is_open_once_at_a_time() {
+fn state_directory_is_locked_exclusively() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let held = open(&StateLocation::BesideImage, &image, ONE).unwrap();
@@ -720,13 +720,13 @@ fn a_folder_is_open_once_at_a_time() {
 }
 
 #[test]
-fn a_device_needs_a_state_folder() {
+fn device_needs_state_directory() {
     let error = open(&StateLocation::BesideImage, Path::new("/dev/null"), ONE).unwrap_err();
     assert!(matches!(error, StoreError::NeedsStateFolder { .. }), "{error}");
 }
 
 #[test]
-fn a_device_is_known_by_the_name_that_it_was_given_by_and_found_under_another_one() {
+fn device_identity_follows_given_name() {
     use std::os::unix::fs::symlink;
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -747,7 +747,7 @@ fn a_device_is_known_by_the_name_that_it_was_given_by_and_found_under_another_on
 }
 
 #[test]
-fn the_first_name_of_a_target_is_kept() {
+fn first_target_name_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let folder = open(&StateLocation::BesideImage, &image, ONE).unwrap();

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn each_case_has_its_verdict() {
+    fn each_case_has_expected_verdict() {
         use Owner::{Image, Original, Past, Predecessor, Reader};
         use Verdict::{Away, Copied, GoOn, New, Outdated, Replaced};
         let cases: [(&str, Clues, Verdict<&str>); 16] = [
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn no_combination_makes_new_state_where_there_is_some_or_takes_that_of_others() {
+    fn no_combination_picks_wrong_state() {
         let owners = [Owner::Image, Owner::Past, Owner::Original, Owner::Predecessor, Owner::Reader];
         let states = owners.into_iter().flat_map(|owner| [ONE, TWO].map(|naa| state(naa, owner)));
         let all: Vec<_> =

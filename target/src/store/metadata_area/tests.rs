@@ -85,7 +85,7 @@ fn over(bytes: Option<Vec<u8>>) -> (MetadataArea, Arc<Mutex<Volatile>>) {
 }
 
 #[test]
-fn a_power_cut_leaves_the_old_or_the_new_content() {
+fn write_is_atomic_across_power_cut() {
     const SPAN: usize = 3 * PAGE;
     let (mut area, mut file) = over(None);
     for value in 1..=6 {
@@ -105,7 +105,7 @@ fn a_power_cut_leaves_the_old_or_the_new_content() {
 }
 
 #[test]
-fn a_failed_write_is_undone_before_the_area_is_read() {
+fn failed_write_is_undone_before_read() {
     let (area, file) = over(None);
     area.write(&[1; 512], 0).unwrap();
     file.lock().unwrap().fails_sync = true;
@@ -120,7 +120,7 @@ fn a_failed_write_is_undone_before_the_area_is_read() {
 }
 
 #[test]
-fn damage_to_one_copy_loses_nothing_and_damage_to_both_is_an_error() {
+fn one_valid_copy_suffices() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("metadata.bin");
     let open = |naa| MetadataArea::in_file(path.clone(), naa);
@@ -158,7 +158,7 @@ fn damage_to_one_copy_loses_nothing_and_damage_to_both_is_an_error() {
 }
 
 #[test]
-fn a_file_that_was_deleted_while_in_use_is_written_again() {
+fn deleted_file_is_recreated() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("metadata.bin");
     let area = MetadataArea::in_file(path.clone(), NAA);

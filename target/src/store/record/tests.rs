@@ -164,22 +164,22 @@ fn cut_everywhere(without: Option<&'static str>) -> Vec<String> {
 }
 
 #[test]
-fn a_power_cut_leaves_the_old_record_or_the_new_one_and_the_new_one_once_acknowledged() {
+fn save_is_atomic_and_durable() {
     assert_eq!(cut_everywhere(None), Vec::<String>::new());
 }
 
 #[test]
-fn control_without_syncing_the_file_a_power_cut_tears_the_record() {
+fn control_skipped_file_sync_tears_record() {
     assert!(cut_everywhere(Some("sync_file")).iter().any(|fault| fault.contains("Damaged")));
 }
 
 #[test]
-fn control_without_syncing_the_folder_an_acknowledged_record_is_lost() {
+fn control_skipped_directory_sync_loses_record() {
     assert!(cut_everywhere(Some("sync_folder")).iter().any(|fault| fault.contains("cut 4")));
 }
 
 #[test]
-fn a_record_is_read_back_from_the_hosts_files_and_leaves_no_other_file() {
+fn save_leaves_no_temporary_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("note.json");
     assert_eq!(load::<Note>(&HostFiles, &path).unwrap(), None);
@@ -190,7 +190,7 @@ fn a_record_is_read_back_from_the_hosts_files_and_leaves_no_other_file() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_lost_tail_is_found() {
+fn bit_flips_and_truncation_are_detected() {
     let bytes = encode(&note("text"), 1).unwrap();
     assert!(decode::<Note>(&bytes).is_ok());
     for at in 0..bytes.len() {
@@ -207,7 +207,7 @@ fn every_flipped_bit_and_every_lost_tail_is_found() {
 }
 
 #[test]
-fn a_newer_version_and_another_kind_are_named() {
+fn wrong_version_or_kind_is_reported() {
     let newer =
         String::from_utf8(encode(&note("x"), 1).unwrap()).unwrap().replace("\"version\":1", "\"version\":2");
     assert!(matches!(decode::<Note>(newer.as_bytes()), Err(Fault::Version(2))));
@@ -220,7 +220,7 @@ fn a_newer_version_and_another_kind_are_named() {
 }
 
 #[test]
-fn a_file_too_long_for_a_record_is_refused_without_reading_it_whole() {
+fn oversized_file_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("note.json");
     std::fs::File::create(&path).unwrap().set_len(1 << 40).unwrap();

@@ -51,7 +51,7 @@ fn rollback_restores_both_names() {
 }
 
 #[test]
-fn another_programs_file_is_kept_and_so_is_the_backup() {
+fn foreign_file_and_backup_are_kept() {
     let (folder, mut replacement) = backed_up();
     replacement.install(&folder.path("n")).unwrap();
     fs::rename(folder.path("a"), folder.path("moved")).unwrap();
@@ -63,7 +63,7 @@ fn another_programs_file_is_kept_and_so_is_the_backup() {
 }
 
 #[test]
-fn a_backup_name_that_is_taken_is_left_alone() {
+fn existing_backup_is_not_overwritten() {
     let folder = Folder::with(&[("a", "old"), ("b", "other")]);
     let path = folder.path("a");
     let mut replacement = Replacement::new(&path, file_at(&path).unwrap(), folder.path("b"));
@@ -73,7 +73,7 @@ fn a_backup_name_that_is_taken_is_left_alone() {
 }
 
 #[test]
-fn a_record_whose_name_was_lost_is_read_from_its_backup_until_it_is_saved_or_removed() {
+fn missing_record_is_read_from_backup() {
     let lost = || Folder::with(&[("r.old", "old"), ("r.new", "new")]);
     let read = |folder: &Folder| HostFiles.read(&folder.path("r")).unwrap();
     let folder = lost();

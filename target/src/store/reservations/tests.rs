@@ -32,7 +32,7 @@ fn path() -> PathBuf {
 }
 
 #[test]
-fn every_kind_of_record_is_found_again() {
+fn all_reservation_types_round_trip() {
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());
     let mut file = RecordFile::new(HostFiles, path.clone(), naa());
@@ -47,7 +47,7 @@ fn every_kind_of_record_is_found_again() {
 }
 
 #[test]
-fn the_largest_record_with_the_longest_names_fits() {
+fn largest_record_fits() {
     let mut largest = Record::default();
     for number in 0..crate::limits::REGISTRATIONS_MAX {
         let name = format!("iqn.2026-11.org:{number:0>207}").parse().unwrap();
@@ -62,7 +62,7 @@ fn the_largest_record_with_the_longest_names_fits() {
 }
 
 #[test]
-fn a_ticket_that_is_out_of_date_replaces_nothing() {
+fn stale_version_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let mut file = RecordFile::new(HostFiles, file_in(folder.path()), naa());
     let first = file.swap(SwapTicket(0), &record(1, ReservationType::WriteExclusive)).unwrap();
@@ -72,7 +72,7 @@ fn a_ticket_that_is_out_of_date_replaces_nothing() {
 }
 
 #[test]
-fn the_record_of_another_lun_is_damage_and_not_an_empty_record() {
+fn other_luns_record_is_damaged() {
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());
     RecordFile::new(HostFiles, path.clone(), naa()).swap(SwapTicket(0), &Record::default()).unwrap();
@@ -81,7 +81,7 @@ fn the_record_of_another_lun_is_damage_and_not_an_empty_record() {
 }
 
 #[test]
-fn every_flipped_byte_and_every_lost_tail_is_damage_and_stays_until_it_is_replaced() {
+fn corruption_is_detected_until_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());
     let old = record(2, ReservationType::WriteExclusive);
@@ -109,7 +109,7 @@ fn every_flipped_byte_and_every_lost_tail_is_damage_and_stays_until_it_is_replac
 }
 
 #[test]
-fn a_record_that_contradicts_itself_is_damage_however_good_its_checksum() {
+fn inconsistent_record_is_damaged() {
     let good = Kept::new(naa(), 1, &record(2, ReservationType::WriteExclusive));
     assert!(good.to_record().is_ok());
     let broken: [fn(&mut Kept); 8] = [
@@ -161,27 +161,27 @@ fn cut_everywhere(trouble: bool, without: Option<&'static str>) -> Vec<String> {
 }
 
 #[test]
-fn a_power_cut_leaves_what_was_answered_or_what_was_under_way_and_nothing_else() {
+fn power_cut_keeps_acknowledged_record() {
     assert_eq!(cut_everywhere(false, None), Vec::<String>::new());
 }
 
 #[test]
-fn a_power_cut_after_a_failure_of_the_host_does_not_either() {
+fn power_cut_after_io_error_is_safe() {
     assert_eq!(cut_everywhere(true, None), Vec::<String>::new());
 }
 
 #[test]
-fn control_without_syncing_the_file_a_power_cut_damages_the_record() {
+fn control_skipped_file_sync_damages_record() {
     assert_ne!(cut_everywhere(false, Some("sync_file")), Vec::<String>::new());
 }
 
 #[test]
-fn control_without_syncing_the_folder_a_power_cut_loses_an_answered_fence() {
+fn control_skipped_directory_sync_loses_fence() {
     assert_ne!(cut_everywhere(false, Some("sync_folder")), Vec::<String>::new());
 }
 
 #[test]
-fn an_abandoned_write_is_never_found() {
+fn abandoned_write_is_never_loaded() {
     let old = record(2, ReservationType::WriteExclusive);
     for names_survived in [false, true] {
         let mut file = RecordFile::new(ForgetfulFiles::with_cut(usize::MAX, None, None), path(), naa());
@@ -193,7 +193,7 @@ fn an_abandoned_write_is_never_found() {
 }
 
 #[test]
-fn allocation_keeps_the_record_and_later_changes_reuse_its_files() {
+fn preallocated_files_are_reused() {
     use std::os::unix::fs::MetadataExt as _;
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());

@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_1_is_read_and_a_later_version_proves_nothing() {
+    fn only_version_1_is_accepted() {
         let mut bytes = *b"\x01\x00\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x09iiiiiiiiiiiiiiii\0\0\0\0\0\0\x01\x02";
         let id = NonZeroU128::new(9).unwrap();
         let record = Record { is_closed: false, id, identity: [b'i'; 16], expiry: 258 };
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_identity_differs_by_boot_mount_and_file() {
+    fn identity_covers_boot_mount_and_file() {
         let files = [(); 2].map(|()| tempfile::tempfile().unwrap());
         let [one, other] = files.each_ref().map(|file| file.metadata().unwrap());
         let boot = uuid::Uuid::from_u128;

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_device_that_deallocates_for_write_zeroes_is_trusted_to_read_zeros() {
+    fn queue_limits_determine_deallocation() {
         let discarding = |granularity| Deallocation::Discarding { granularity };
         for (name, limits, expected) in [
             ("hard disk", [0, 0, 1 << 25, 0], Deallocation::Unsupported),

@@ -18,7 +18,7 @@ fn read(file: &HostFile, offset: u64, len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn more_buffers_than_the_kernel_takes_at_once_are_written_in_order() {
+fn long_buffer_list_is_written_in_order() {
     let folder = folder();
     let file = HostFile::create_new(&folder.path().join("f")).unwrap();
     let bytes: Vec<u8> = (0..5000u32).map(|i| i.to_le_bytes()[0]).collect();
@@ -30,7 +30,7 @@ fn more_buffers_than_the_kernel_takes_at_once_are_written_in_order() {
 }
 
 #[test]
-fn zeroing_and_punching_change_only_their_range_and_keep_the_length() {
+fn zeroing_changes_only_its_range() {
     let folder = folder();
     for emulate in [false, true] {
         let file = HostFile::create_new(&folder.path().join(format!("f{emulate}"))).unwrap();
@@ -49,7 +49,7 @@ fn zeroing_and_punching_change_only_their_range_and_keep_the_length() {
 }
 
 #[test]
-fn without_hole_punching_only_existing_data_is_overwritten() {
+fn emulated_punch_allocates_nothing() {
     let folder = folder();
     let file = HostFile::create_new(&folder.path().join("f")).unwrap();
     file.cannot_punch.store(true, Ordering::Relaxed);
@@ -66,7 +66,7 @@ fn without_hole_punching_only_existing_data_is_overwritten() {
 }
 
 #[test]
-fn holes_are_skipped_and_the_last_hole_is_the_end() {
+fn next_data_skips_holes() {
     let folder = folder();
     let file = HostFile::create_new(&folder.path().join("f")).unwrap();
     file.set_len(8 << 20).unwrap();
@@ -79,7 +79,7 @@ fn holes_are_skipped_and_the_last_hole_is_the_end() {
 }
 
 #[test]
-fn a_cached_read_gives_the_same_bytes_or_says_that_it_would_wait() {
+fn cached_read_is_correct_or_declines() {
     let folder = folder();
     let file = HostFile::create_new(&folder.path().join("f")).unwrap();
     file.write_all_at(&[9; 8192], 0).unwrap();
@@ -92,7 +92,7 @@ fn a_cached_read_gives_the_same_bytes_or_says_that_it_would_wait() {
 }
 
 #[test]
-fn one_writer_or_many_readers_have_a_file() {
+fn one_writer_or_many_readers() {
     let folder = folder();
     let path = folder.path().join("shared.vhd");
     drop(HostFile::create_new(&path).unwrap());
@@ -137,7 +137,7 @@ fn qemu_opens(path: &Path, args: &[&str]) -> String {
 }
 
 #[test]
-fn qemu_is_kept_out_of_a_file_that_is_written() {
+fn writer_locks_out_qemu() {
     let folder = folder();
     let Some(path) = file_for_qemu(&folder) else { return };
     let file = HostFile::open(&path, Access::ReadWrite).unwrap();
@@ -150,7 +150,7 @@ fn qemu_is_kept_out_of_a_file_that_is_written() {
 }
 
 #[test]
-fn qemu_reads_what_is_read_here_and_does_not_write_it() {
+fn reader_lets_qemu_only_read() {
     let folder = folder();
     let Some(path) = file_for_qemu(&folder) else { return };
     let refused = || qemu_opens(&path, &[]).contains("\"write\" lock");
@@ -172,7 +172,7 @@ fn qemu_reads_what_is_read_here_and_does_not_write_it() {
 }
 
 #[test]
-fn the_error_about_a_locked_file_names_the_process_that_has_it() {
+fn lock_error_names_the_holder() {
     let folder = folder();
     let path = folder.path().join("f.raw");
     drop(HostFile::create_new(&path).unwrap());
@@ -197,7 +197,7 @@ fn the_error_about_a_locked_file_names_the_process_that_has_it() {
 }
 
 #[test]
-fn a_qemu_that_has_the_file_is_named_and_one_that_only_reads_lets_others_read() {
+fn qemu_locks_are_honoured() {
     let folder = folder();
     let Some(path) = file_for_qemu(&folder) else { return };
     for (args, others_read) in [(&[][..], false), (&["-r"], true)] {
@@ -224,7 +224,7 @@ fn a_qemu_that_has_the_file_is_named_and_one_that_only_reads_lets_others_read() 
 }
 
 #[test]
-fn what_is_no_file_is_refused_by_name() {
+fn unusable_paths_are_refused() {
     let folder = folder();
     let error = HostFile::open(folder.path(), Access::ReadOnly).unwrap_err();
     assert!(matches!(error, HostFileError::NotABlockFile { .. }));
@@ -242,7 +242,7 @@ fn keep(remnant: &Remnant, page: u64, byte: u8, before: u8) {
 }
 
 #[test]
-fn what_a_killed_process_had_in_memory_is_found_by_the_session_and_the_host_that_it_belongs_to() {
+fn sidecar_requires_matching_session_and_boot() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
     let remnant = || Remnant::new(file.clone(), 10_000);
@@ -279,7 +279,7 @@ fn what_a_killed_process_had_in_memory_is_found_by_the_session_and_the_host_that
 }
 
 #[test]
-fn what_a_killed_process_has_left_belongs_to_its_file_whatever_name_that_has() {
+fn sidecar_follows_inode_not_name() {
     let folder = folder();
     let path = |name: &str| folder.path().join(name);
     std::fs::create_dir(path("data")).unwrap();
@@ -303,7 +303,7 @@ fn what_a_killed_process_has_left_belongs_to_its_file_whatever_name_that_has() {
 }
 
 #[test]
-fn what_a_killed_process_has_left_counts_only_as_a_whole() {
+fn partly_stale_sidecar_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
     file.allow_companion(true);

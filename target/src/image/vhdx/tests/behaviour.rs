@@ -6,7 +6,7 @@ use super::*;
 use crate::image::{Allocation, BlockStatus, OpenErrorKind, create_options::CreateOptions};
 
 #[test]
-fn a_new_disk_reads_as_zero_and_what_is_written_reads_back_after_a_reopen() {
+fn writes_read_back_after_reopen() {
     for (block, sector) in [(1, 512), (2, 4096), (32, 512), (256, 4096)] {
         let block = block * MIB;
         let wanted = CreateOptions { logical_sector: Some(sector), ..options(3 * block + 8192, block) };
@@ -31,7 +31,7 @@ fn a_new_disk_reads_as_zero_and_what_is_written_reads_back_after_a_reopen() {
 }
 
 #[test]
-fn blocks_beyond_the_first_chunk_do_not_fall_on_bitmap_entries() {
+fn block_entries_skip_bitmap_entries() {
     let block = 32 * MIB;
     let file = created(&options(20 << 30, block));
     let disk = open(&file);
@@ -52,7 +52,7 @@ fn blocks_beyond_the_first_chunk_do_not_fall_on_bitmap_entries() {
 }
 
 #[test]
-fn a_clean_file_is_not_touched_by_opening_reading_and_closing() {
+fn reading_leaves_clean_file_unchanged() {
     let file = created(&options(8 * MIB, MIB));
     let before = bytes_at(&*file, 0, 4 << 20);
     let disk = open(&file);
@@ -65,7 +65,7 @@ fn a_clean_file_is_not_touched_by_opening_reading_and_closing() {
 }
 
 #[test]
-fn a_first_write_changes_the_identifiers_that_tell_of_it() {
+fn first_write_renews_write_guids() {
     let file = created(&options(8 * MIB, MIB));
     let ids = || super::super::inspect(&(Arc::clone(&file) as Arc<dyn BlockFile>)).unwrap().ids;
     let before = ids();
@@ -79,7 +79,7 @@ fn a_first_write_changes_the_identifiers_that_tell_of_it() {
 }
 
 #[test]
-fn zeroing_whole_blocks_frees_their_space_and_parts_give_theirs_to_the_host() {
+fn zeroing_frees_blocks_and_host_space() {
     let file = created(&options(4 * MIB + 4096, MIB));
     let disk = open(&file);
     for block in 0..5 {
@@ -110,7 +110,7 @@ fn zeroing_whole_blocks_frees_their_space_and_parts_give_theirs_to_the_host() {
 }
 
 #[test]
-fn zeroing_parts_of_a_block_zeroes_them_and_nothing_else() {
+fn partial_zeroing_preserves_neighbours() {
     let file = created(&options(4 * MIB, MIB));
     let disk = open(&file);
     write(&*disk, 0, &vec![7; 3 << 20]);
@@ -126,7 +126,7 @@ fn zeroing_parts_of_a_block_zeroes_them_and_nothing_else() {
 }
 
 #[test]
-fn a_fixed_disk_never_gives_space_up() {
+fn fixed_disk_never_deallocates() {
     let wanted = CreateOptions { allocation: Allocation::Fixed, ..options(4 * MIB + 512, MIB) };
     let file = created(&wanted);
     let len = file.len().unwrap();
@@ -143,7 +143,7 @@ fn a_fixed_disk_never_gives_space_up() {
 }
 
 #[test]
-fn space_given_up_is_used_again_after_two_flushes_and_reads_as_zero() {
+fn freed_slot_is_reused_as_zeros() {
     let file = created(&options(64 * MIB, MIB));
     let disk = open(&file);
     write(&*disk, 0, &vec![7; 1 << 20]);
@@ -168,7 +168,7 @@ fn space_given_up_is_used_again_after_two_flushes_and_reads_as_zero() {
 }
 
 #[test]
-fn a_closed_disk_takes_nothing_and_a_read_only_one_no_writes() {
+fn closed_or_read_only_rejects_writes() {
     let file = created(&options(4 * MIB, MIB));
     let disk = open(&file);
     write(&*disk, 0, &[1; 512]);
@@ -187,7 +187,7 @@ fn a_closed_disk_takes_nothing_and_a_read_only_one_no_writes() {
 }
 
 #[test]
-fn ranges_past_the_disk_are_refused() {
+fn out_of_range_io_is_refused() {
     let disk = open(&created(&options(4 * MIB + 512, MIB)));
     assert!(disk.read_at(&mut [0; 1024], 4 * MIB).is_err());
     assert!(disk.read_at(&mut [0; 512], u64::MAX - 511).is_err());
@@ -197,7 +197,7 @@ fn ranges_past_the_disk_are_refused() {
 }
 
 #[test]
-fn reads_that_need_no_waiting_are_answered_from_the_cache() {
+fn cached_read_needs_cached_bat_page() {
     let file = created(&options(4 * MIB, MIB));
     let disk = open(&file);
     let mut buf = [9; 512];
@@ -210,7 +210,7 @@ fn reads_that_need_no_waiting_are_answered_from_the_cache() {
 }
 
 #[test]
-fn a_last_block_that_the_file_cuts_short_reads_as_zero_there_and_can_be_written() {
+fn truncated_last_block_is_usable() {
     let file = created(&options(16 * MIB, 4 * MIB));
     let disk = open(&file);
     write(&*disk, 4 * MIB, &vec![7; 4 << 20]);
@@ -232,7 +232,7 @@ fn a_last_block_that_the_file_cuts_short_reads_as_zero_there_and_can_be_written(
 }
 
 #[test]
-fn options_that_the_format_does_not_allow_are_named() {
+fn invalid_create_options_are_named() {
     let base = options(MIB, MIB);
     for (option, wanted) in [
         ("size", CreateOptions { size: 0, ..base }),
@@ -259,7 +259,7 @@ fn options_that_the_format_does_not_allow_are_named() {
 }
 
 #[test]
-fn inspect_tells_what_the_image_is() {
+fn inspect_describes_the_image() {
     let file = created(&options(1 << 40, 2 * MIB));
     let disk = open(&file);
     write(&*disk, 5 * MIB, &[1; 512]);
@@ -280,7 +280,7 @@ fn inspect_tells_what_the_image_is() {
 }
 
 #[test]
-fn what_is_no_vhdx_file_is_said_to_be_none() {
+fn non_vhdx_file_is_refused() {
     for len in [0, 8, MIB - 1, 4 * MIB] {
         let error = try_open(&Arc::new(MemoryFile::with_len(len)), Access::ReadOnly).unwrap_err();
         assert_eq!(error.kind(), OpenErrorKind::Damaged, "{error}");
@@ -288,7 +288,7 @@ fn what_is_no_vhdx_file_is_said_to_be_none() {
 }
 
 #[test]
-fn places_that_nothing_uses_are_found_at_the_first_change_and_used_again() {
+fn leaked_slots_are_reused() {
     let file = created(&options(64 * MIB, MIB));
     let disk = open(&file);
     for block in 0..8 {
@@ -322,7 +322,7 @@ fn places_that_nothing_uses_are_found_at_the_first_change_and_used_again() {
 }
 
 #[test]
-fn sessions_that_give_up_as_much_as_they_write_do_not_make_the_file_longer() {
+fn balanced_sessions_do_not_grow_file() {
     let file = created(&options(64 * MIB, MIB));
     let lengths = [(0, 16), (16, 0), (0, 16), (16, 0)].map(|(written, given_up)| {
         let disk = open(&file);

@@ -13,7 +13,7 @@ fn stamp(block: u64, round: u64) -> Vec<u8> {
 }
 
 #[test]
-fn writers_that_meet_in_a_new_block_share_its_place() {
+fn concurrent_writers_allocate_block_once() {
     const BLOCKS: u64 = 200;
     const THREADS: u64 = 4;
     let file = created(&options(BLOCKS * MIB, MIB));
@@ -39,7 +39,7 @@ fn writers_that_meet_in_a_new_block_share_its_place() {
 }
 
 #[test]
-fn a_reader_never_sees_bytes_of_another_block_while_places_change_hands() {
+fn slot_reuse_never_exposes_other_blocks() {
     const BLOCKS: u64 = 12;
     let file = created(&options(BLOCKS * MIB, MIB));
     let disk = open(&file);
@@ -86,7 +86,7 @@ fn a_reader_never_sees_bytes_of_another_block_while_places_change_hands() {
 }
 
 #[test]
-fn flushes_of_many_threads_share_syncs_and_each_covers_its_own_writes() {
+fn concurrent_flushes_cover_their_writes() {
     let file = created(&options(256 * MIB, MIB));
     let probe = ProbeFile::new(&file);
     let disk = probe.open();
@@ -111,7 +111,7 @@ fn flushes_of_many_threads_share_syncs_and_each_covers_its_own_writes() {
 }
 
 #[test]
-fn a_close_waits_for_what_is_going_on_and_refuses_what_comes_later() {
+fn close_preserves_acknowledged_concurrent_writes() {
     for _ in 0..20 {
         let file = created(&options(64 * MIB, MIB));
         let disk = open(&file);
@@ -147,7 +147,7 @@ fn a_close_waits_for_what_is_going_on_and_refuses_what_comes_later() {
 const FIRST: u64 = 4 * MIB;
 
 #[test]
-fn two_writers_that_both_saw_a_block_without_a_place_use_the_same_one() {
+fn racing_allocations_use_one_slot() {
     let file = created(&options(64 * MIB, MIB));
     let gate = GateFile::new(&file);
     let disk = gate.open();
@@ -170,7 +170,7 @@ fn two_writers_that_both_saw_a_block_without_a_place_use_the_same_one() {
 }
 
 #[test]
-fn a_place_does_not_change_hands_while_it_is_read_or_written() {
+fn slot_is_not_reused_during_io() {
     for kind in [Kind::Read, Kind::Write] {
         let file = created(&options(64 * MIB, MIB));
         let gate = GateFile::new(&file);
@@ -202,7 +202,7 @@ fn a_place_does_not_change_hands_while_it_is_read_or_written() {
 }
 
 #[test]
-fn a_close_returns_after_the_writes_that_it_does_not_refuse() {
+fn close_waits_for_writes_in_flight() {
     let file = created(&options(64 * MIB, MIB));
     let gate = GateFile::new(&file);
     let disk = gate.open();

@@ -20,7 +20,7 @@ fn try_write(disk: &dyn Disk, block: u64) -> Result<(), DiskError> {
 }
 
 #[test]
-fn a_write_needs_no_sync_and_a_flush_of_any_number_of_new_blocks_one() {
+fn flush_needs_one_sync() {
     let (_, probe, disk) = probe(2000);
     assert_eq!(probe.syncs(), 0, "opening a clean file changes nothing");
     try_write(&*disk, 0).unwrap();
@@ -47,7 +47,7 @@ fn a_write_needs_no_sync_and_a_flush_of_any_number_of_new_blocks_one() {
 }
 
 #[test]
-fn blocks_in_recycled_places_cost_a_flush_one_sync_too() {
+fn reused_slot_needs_one_sync() {
     let (_, probe, disk) = probe(64);
     try_write(&*disk, 0).unwrap();
     disk.flush().unwrap();
@@ -63,7 +63,7 @@ fn blocks_in_recycled_places_cost_a_flush_one_sync_too() {
 }
 
 #[test]
-fn a_file_that_cannot_grow_fails_the_write_and_leaves_the_disk_usable() {
+fn failed_growth_leaves_disk_usable() {
     let (file, probe, disk) = probe(64);
     try_write(&*disk, 0).unwrap();
     probe.set(Some(Fault::SetLen(ErrorKind::StorageFull)));
@@ -81,7 +81,7 @@ fn a_file_that_cannot_grow_fails_the_write_and_leaves_the_disk_usable() {
 }
 
 #[test]
-fn payload_that_finds_no_room_leaves_the_block_without_a_place() {
+fn failed_payload_leaves_block_unallocated() {
     let (file, probe, disk) = probe(64);
     try_write(&*disk, 0).unwrap();
     probe.set(Some(Fault::Write(4 * MIB, u64::MAX, ErrorKind::StorageFull)));
@@ -98,7 +98,7 @@ fn payload_that_finds_no_room_leaves_the_block_without_a_place() {
 }
 
 #[test]
-fn a_log_or_a_table_without_room_fails_flushes_until_there_is_room_again() {
+fn flush_recovers_from_full_storage() {
     for (from, to, flush_fails) in [(MIB, 2 * MIB, true), (BAT, BAT + MIB, false)] {
         let (file, probe, disk) = probe(64);
         try_write(&*disk, 0).unwrap();
@@ -119,7 +119,7 @@ fn a_log_or_a_table_without_room_fails_flushes_until_there_is_room_again() {
 }
 
 #[test]
-fn a_failed_write_of_metadata_or_a_failed_sync_ends_writing_and_not_reading() {
+fn metadata_failure_blocks_only_writes() {
     for fault in [
         Fault::Write(MIB, 2 * MIB, ErrorKind::Other),
         Fault::Write(BAT, BAT + MIB, ErrorKind::Other),
@@ -149,7 +149,7 @@ fn a_failed_write_of_metadata_or_a_failed_sync_ends_writing_and_not_reading() {
 }
 
 #[test]
-fn a_session_that_cannot_start_changes_nothing() {
+fn failed_session_start_changes_nothing() {
     for (fault, poisons) in [
         (Fault::Write(MIB, 2 * MIB, ErrorKind::StorageFull), false),
         (Fault::Write(64 << 10, 192 << 10, ErrorKind::StorageFull), true),
@@ -168,7 +168,7 @@ fn a_session_that_cannot_start_changes_nothing() {
 }
 
 #[test]
-fn an_entry_past_the_end_of_the_file_never_shows_the_bytes_of_a_block_that_comes_to_lie_there() {
+fn dangling_entry_never_exposes_new_block() {
     // 512 entries in a page: block 600 is in the second page, 5 in the first.
     for (block, same_page) in [(600, false), (5, true)] {
         let file = created(&options(1024 * MIB, MIB));
@@ -197,7 +197,7 @@ fn an_entry_past_the_end_of_the_file_never_shows_the_bytes_of_a_block_that_comes
 }
 
 #[test]
-fn blocks_over_other_parts_of_the_file_are_neither_read_nor_written() {
+fn block_overlapping_metadata_is_refused() {
     for place in [0, MIB, 2 * MIB, 3 * MIB] {
         let file = created(&options(4 * MIB, MIB));
         file.write_all_at(&((place | 6).to_le_bytes()), BAT).unwrap();
@@ -214,7 +214,7 @@ fn blocks_over_other_parts_of_the_file_are_neither_read_nor_written() {
 }
 
 #[test]
-fn the_check_names_blocks_that_share_a_place() {
+fn check_reports_overlapping_blocks() {
     let file = created(&options(8 * MIB, MIB));
     let disk = open(&file);
     for block in 0..4 {
@@ -237,7 +237,7 @@ fn the_check_names_blocks_that_share_a_place() {
 }
 
 #[test]
-fn a_fixed_disk_that_finds_no_room_to_grow_takes_none() {
+fn failed_fixed_resize_releases_space() {
     let file = created(&CreateOptions { block_size: Some(MIB), ..CreateOptions::fixed(4 * MIB) });
     let (before, probe) = (file.len().unwrap(), ProbeFile::new(&file));
     probe.set(Some(Fault::Reserve(before, ErrorKind::StorageFull)));
@@ -250,7 +250,7 @@ fn a_fixed_disk_that_finds_no_room_to_grow_takes_none() {
 }
 
 #[test]
-fn a_resize_to_the_same_size_keeps_the_identity_that_children_know() {
+fn same_size_resize_keeps_identity() {
     let file = created(&options(4 * MIB, MIB));
     let shared: Arc<dyn BlockFile> = file;
     let identity = || super::super::identity(&shared).unwrap();
@@ -260,7 +260,7 @@ fn a_resize_to_the_same_size_keeps_the_identity_that_children_know() {
 }
 
 #[test]
-fn blocks_are_moved_on_a_block_device_which_cannot_be_cut_off() {
+fn compact_works_on_block_device() {
     let (file, probe, disk) = probe(8);
     (0..4).for_each(|block| try_write(&*disk, block).unwrap());
     disk.write_zeroes(0, 2 * MIB, true).unwrap();
@@ -273,7 +273,7 @@ fn blocks_are_moved_on_a_block_device_which_cannot_be_cut_off() {
 }
 
 #[test]
-fn a_disk_of_which_two_blocks_share_a_place_is_read_and_not_written() {
+fn overlapping_blocks_reject_writes() {
     let file = created(&options(8 * MIB, MIB));
     let disk = open(&file);
     (0..3).for_each(|block| try_write(&*disk, block).unwrap());

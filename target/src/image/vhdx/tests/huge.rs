@@ -12,7 +12,7 @@ fn opened(file: &Arc<MemoryFile>) -> Vhdx {
 }
 
 #[test]
-fn a_disk_of_64_tib_is_created_opened_and_written_at_its_far_end() {
+fn largest_disk_is_writable_throughout() {
     for (block, sector) in [(1, 512), (1, 4096), (32, 512), (256, 4096)] {
         let block = block * MIB;
         let file = created(&CreateOptions { logical_sector: Some(sector), ..options(SIZE, block) });
@@ -39,7 +39,7 @@ fn a_disk_of_64_tib_is_created_opened_and_written_at_its_far_end() {
 /// Counts bytes read, not time. A clean open does not read the BAT, and an open after a crash reads it once,
 /// however full it is.
 #[test]
-fn opening_a_disk_of_64_tib_reads_its_table_once_at_most() {
+fn open_reads_bat_at_most_once() {
     let file = created(&options(SIZE, 32 * MIB));
     let disk = opened(&file);
     let (table, entries) = (disk.bat.page_offset(0).unwrap(), disk.shape.entries());
@@ -65,7 +65,7 @@ fn opening_a_disk_of_64_tib_reads_its_table_once_at_most() {
 }
 
 #[test]
-fn memory_stays_bounded_when_every_page_of_a_large_table_is_changed() {
+fn scattered_writes_keep_cache_bounded() {
     // 64 TiB of 1 MiB blocks needs 131072 pages of 512 entries. Write one block in each of 10000 pages.
     const STEP: u64 = 512 * MIB;
     let pages = 10_000;
@@ -88,7 +88,7 @@ fn memory_stays_bounded_when_every_page_of_a_large_table_is_changed() {
 }
 
 #[test]
-fn with_a_table_too_long_to_read_new_blocks_keep_clear_of_a_last_block_cut_short() {
+fn allocation_avoids_truncated_last_block() {
     // 16 MiB blocks and 64 TiB: a table of 32 MiB.
     let block = 16 * MIB;
     let file = created(&options(SIZE, block));

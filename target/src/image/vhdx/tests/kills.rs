@@ -127,7 +127,7 @@ fn child(size: u64) -> (Arc<MemoryFile>, Lineage) {
 }
 
 #[test]
-fn a_kill_while_the_next_process_takes_up_what_was_left_loses_nothing() {
+fn kill_during_recovery_loses_nothing() {
     // Each block is in its own BAT page, and there are more pages than fit in one log entry.
     let (apart, count) = (512 * MIB, 80);
     for (file, lineage) in [(created(&options(count * apart, MIB)), Lineage::none()), child(count * apart)] {
@@ -178,7 +178,7 @@ fn first_byte(process: &Arc<Mortal>) -> u8 {
 }
 
 #[test]
-fn a_sidecar_that_fails_keeps_earlier_writes_until_they_are_flushed() {
+fn sidecar_failure_preserves_earlier_writes() {
     let survivor = (0..50).find(|changes| {
         let first = Mortal::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
         let disk = first.open(&Lineage::none()).unwrap();
@@ -193,7 +193,7 @@ fn a_sidecar_that_fails_keeps_earlier_writes_until_they_are_flushed() {
 }
 
 #[test]
-fn without_a_boot_id_allocating_writes_are_flushed() {
+fn missing_boot_id_forces_flush() {
     #[derive(Debug)]
     struct NoBootId;
     impl Environment for NoBootId {

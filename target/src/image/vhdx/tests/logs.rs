@@ -40,7 +40,7 @@ fn pages(changed: &[(usize, u8)]) -> Vec<u8> {
 }
 
 #[test]
-fn a_page_comes_back_whole_with_its_first_and_last_bytes() {
+fn replay_restores_whole_page() {
     let page: Vec<u8> = (0..4096_u32).map(|n| (n * 31 + n / 256).to_le_bytes()[0]).collect();
     let changes = vec![Change::Page(BLOCK + 8192, page.clone())];
     let file = dirty(&[(0, RawEntry { changes, ..entry(u64::MAX - 1, 0, &[], 0) }.bytes())]);
@@ -49,7 +49,7 @@ fn a_page_comes_back_whole_with_its_first_and_last_bytes() {
 }
 
 #[test]
-fn only_entries_from_the_tail_on_are_applied_and_in_order() {
+fn replay_starts_at_tail() {
     // An entry with two pages takes three sectors.
     let at = |n: u8| u64::from(n) * 12_288;
     let laid: Vec<_> =
@@ -58,7 +58,7 @@ fn only_entries_from_the_tail_on_are_applied_and_in_order() {
 }
 
 #[test]
-fn a_sequence_and_an_entry_may_go_round_the_end_of_the_ring() {
+fn replay_wraps_around_ring() {
     let first = RING_LEN - 3 * 4096;
     // The second entry has its header in the last sector and its page in the first.
     let laid = [
@@ -70,7 +70,7 @@ fn a_sequence_and_an_entry_may_go_round_the_end_of_the_ring() {
 }
 
 #[test]
-fn entries_of_other_logs_and_older_runs_are_left_alone() {
+fn foreign_and_stale_entries_are_ignored() {
     let other = |sequence, page| RawEntry { log: Uuid::from_u128(9), ..entry(sequence, 0, &[page], 99) };
     let laid = [
         (0, other(5, 0).bytes()),
@@ -84,7 +84,7 @@ fn entries_of_other_logs_and_older_runs_are_left_alone() {
 }
 
 #[test]
-fn of_several_runs_the_one_that_ends_highest_counts_wherever_it_is() {
+fn highest_sequence_wins() {
     let old = (0, entry(100, 0, &[1], 61).bytes());
     let new = (81_920, entry(200, 81_920, &[2], 62).bytes());
     assert_eq!(replayed(&dirty(&[old, new])), pages(&[(2, 62)]));
@@ -94,7 +94,7 @@ fn of_several_runs_the_one_that_ends_highest_counts_wherever_it_is() {
 }
 
 #[test]
-fn a_run_whose_tail_lies_outside_it_does_not_count() {
+fn run_without_its_tail_is_ignored() {
     // Number 12 was lost, so 13 cannot be replayed: its tail is 11.
     let laid = [
         (0, entry(11, 0, &[1], 71).bytes()),
@@ -109,13 +109,13 @@ fn a_run_whose_tail_lies_outside_it_does_not_count() {
 }
 
 #[test]
-fn numbers_of_a_run_follow_each_other_without_a_gap() {
+fn sequence_gap_ends_run() {
     let laid = [(0, entry(11, 0, &[1], 71).bytes()), (8192, entry(13, 0, &[3], 73).bytes())];
     assert_eq!(replayed(&dirty(&laid)), pages(&[(1, 71)]));
 }
 
 #[test]
-fn a_torn_entry_ends_the_run_before_it() {
+fn torn_entry_ends_run() {
     let newest = entry(12, 0, &[2], 72).bytes();
     for sector in 0..2 {
         let mut torn = newest.clone();
@@ -126,7 +126,7 @@ fn a_torn_entry_ends_the_run_before_it() {
 }
 
 #[test]
-fn entries_may_carry_nothing_zeros_or_more_than_a_sector_of_descriptors() {
+fn empty_zero_and_long_entries_replay() {
     let nothing = entry(1, 0, &[], 0).bytes();
     assert_eq!(nothing.len(), 4096);
     assert_eq!(replayed(&dirty(&[(0, nothing.clone())])), pages(&[]));
@@ -154,14 +154,14 @@ fn entries_may_carry_nothing_zeros_or_more_than_a_sector_of_descriptors() {
 }
 
 #[test]
-fn a_clean_header_keeps_valid_entries_from_being_replayed() {
+fn clean_header_prevents_replay() {
     let file = base();
     lay(&file, &[(0, entry(1, 0, &[1], 99).bytes())]);
     assert_eq!(replayed(&file), pages(&[]));
 }
 
 #[test]
-fn a_named_log_without_a_valid_sequence_is_refused() {
+fn log_without_valid_sequence_is_refused() {
     assert!(refusal(&dirty(&[])).contains("no valid sequence"));
     let file = base();
     lay(&file, &[(0, entry(1, 0, &[1], 99).bytes())]);
@@ -173,7 +173,7 @@ fn a_named_log_without_a_valid_sequence_is_refused() {
 }
 
 #[test]
-fn a_file_shorter_than_the_log_knows_it_to_be_is_refused() {
+fn truncated_file_is_refused() {
     let long = RawEntry { flushed: 5 * MIB + 1, ..entry(1, 0, &[1], 9) };
     assert!(refusal(&dirty(&[(0, long.bytes())])).contains("truncated"));
     let exact = RawEntry { flushed: 5 * MIB, ..entry(1, 0, &[1], 9) };
@@ -181,7 +181,7 @@ fn a_file_shorter_than_the_log_knows_it_to_be_is_refused() {
 }
 
 #[test]
-fn changes_to_the_headers_the_log_or_past_the_end_are_refused() {
+fn forbidden_log_targets_are_refused() {
     let page = |offset| Change::Page(offset, vec![9; 4096]);
     for (change, what) in [
         (page(0), "headers"),
@@ -210,7 +210,7 @@ fn changes_to_the_headers_the_log_or_past_the_end_are_refused() {
 }
 
 #[test]
-fn an_entry_whose_parts_are_of_another_is_refused() {
+fn mismatched_entry_parts_are_refused() {
     let spoil = |at: usize| {
         let mut bytes = entry(5, 0, &[1], 9).bytes();
         bytes[at] ^= 1;
@@ -231,7 +231,7 @@ fn an_entry_whose_parts_are_of_another_is_refused() {
 }
 
 #[test]
-fn a_replay_brings_back_blocks_whose_growth_of_the_file_was_lost() {
+fn replay_restores_lost_file_growth() {
     // The logged BAT page puts block 1 at 5 MiB, where the file ends.
     let mut table = bytes_at(&*base(), 3 * MIB, 4096);
     table[8..16].copy_from_slice(&((5 * MIB) | 6).to_le_bytes());
@@ -252,7 +252,7 @@ fn a_replay_brings_back_blocks_whose_growth_of_the_file_was_lost() {
 }
 
 #[test]
-fn a_replay_cuts_off_what_no_entry_speaks_of() {
+fn replay_truncates_unlogged_tail() {
     let file = dirty(&[(0, entry(1, 0, &[1], 9).bytes())]);
     file.write_all_at(&[7; 4096], 9 * MIB).unwrap();
     let disk = open(&file);
@@ -265,7 +265,7 @@ fn a_replay_cuts_off_what_no_entry_speaks_of() {
 }
 
 #[test]
-fn a_replay_that_is_interrupted_is_done_again() {
+fn interrupted_replay_is_repeated() {
     let laid = [(0, entry(1, 0, &[1, 2, 3], 9).bytes())];
     for offset in [BLOCK + 4096, BLOCK + 8192, 64 << 10, 128 << 10] {
         let file = dirty(&laid);
@@ -283,7 +283,7 @@ fn a_replay_that_is_interrupted_is_done_again() {
 }
 
 #[test]
-fn a_log_version_counts_only_when_there_is_something_to_replay() {
+fn log_version_matters_only_for_replay() {
     let with_version = |log: Uuid| {
         let file = dirty(&[(0, entry(1, 0, &[1], 9).bytes())]);
         let mut headers = super::super::header::Headers::read(&*file).unwrap().unwrap();
@@ -308,7 +308,7 @@ fn a_log_version_counts_only_when_there_is_something_to_replay() {
 }
 
 #[test]
-fn a_ring_full_of_entries_that_overlap_is_given_up_early() {
+fn overlapping_entries_hit_work_limit() {
     let file = base();
     let mut header = entry(1, 0, &[], 0).bytes();
     header[8..12].copy_from_slice(&u32::try_from(RING_LEN).unwrap().to_le_bytes());
@@ -320,7 +320,7 @@ fn a_ring_full_of_entries_that_overlap_is_given_up_early() {
 }
 
 #[test]
-fn a_repair_replays_the_log() {
+fn repair_replays_log() {
     let file = dirty(&[(0, entry(1, 0, &[1], 9).bytes())]);
     let file_dyn: Arc<dyn BlockFile> = Arc::clone(&file) as _;
     let report = super::super::check(&file_dyn, true, &env()).unwrap();
@@ -335,7 +335,7 @@ fn a_repair_replays_the_log() {
 }
 
 #[test]
-fn a_repair_leaves_a_block_device_its_length() {
+fn repair_keeps_block_device_length() {
     let file = created(&options(4 * MIB, MIB));
     file.set_len(12 * MIB).unwrap();
     let probe = ProbeFile::new(&file);
@@ -346,7 +346,7 @@ fn a_repair_leaves_a_block_device_its_length() {
 }
 
 #[test]
-fn a_replay_takes_no_space_for_zeros() {
+fn replayed_zeros_allocate_nothing() {
     let zeros = RawEntry { changes: vec![Change::Zero(BLOCK, 8192)], ..entry(1, 0, &[], 0) };
     let probe = ProbeFile::new(&dirty(&[(0, zeros.bytes())]));
     probe.set(Some(Fault::Reserve(BLOCK, io::ErrorKind::StorageFull)));
@@ -354,7 +354,7 @@ fn a_replay_takes_no_space_for_zeros() {
 }
 
 #[test]
-fn a_block_device_which_cannot_be_cut_off_is_replayed_too() {
+fn replay_works_on_block_device() {
     let file = dirty(&[(0, entry(1, 0, &[1], 9).bytes())]);
     file.write_all_at(&[7; 4096], 5 * MIB).unwrap();
     file.set_len(9 * MIB).unwrap();
@@ -370,7 +370,7 @@ fn a_block_device_which_cannot_be_cut_off_is_replayed_too() {
 }
 
 #[test]
-fn a_block_device_of_no_whole_mibs_opens_after_a_kill() {
+fn unaligned_block_device_opens_after_kill() {
     let file = created(&options(4 * MIB, MIB));
     file.set_len(9 * MIB + 512).unwrap();
     let opened = |file: &Arc<MemoryFile>| {

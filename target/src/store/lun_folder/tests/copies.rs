@@ -5,7 +5,7 @@ use std::io;
 use super::*;
 
 #[test]
-fn an_older_copy_of_the_state_does_not_count_whoever_has_served_the_image_since() {
+fn stale_state_copy_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
@@ -39,7 +39,7 @@ fn an_older_copy_of_the_state_does_not_count_whoever_has_served_the_image_since(
 }
 
 #[test]
-fn who_reads_with_a_copy_beside_the_image_leaves_older_copies_of_its_state_out_of_date() {
+fn reader_preserves_stale_copy_detection() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
@@ -98,7 +98,7 @@ impl<F: Fn(&Path)> Files for Beside<F> {
 }
 
 #[test]
-fn who_reads_an_image_starts_beside_an_owner_of_its_state_who_changes_it_just_then() {
+fn reader_starts_while_owner_writes_state() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let owner = open(&StateLocation::Folder(dir.path().join("state")), &image, ONE).unwrap();
@@ -122,7 +122,7 @@ fn who_reads_an_image_starts_beside_an_owner_of_its_state_who_changes_it_just_th
 }
 
 #[test]
-fn who_reads_an_image_whose_state_is_out_of_date_or_out_of_reach_leaves_that_where_it_is() {
+fn reader_leaves_unusable_state_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
@@ -153,7 +153,7 @@ fn who_reads_an_image_whose_state_is_out_of_date_or_out_of_reach_leaves_that_whe
 }
 
 #[test]
-fn the_newest_state_is_found_beside_an_older_copy() {
+fn newest_state_beats_older_copy() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
@@ -170,7 +170,7 @@ fn the_newest_state_is_found_beside_an_older_copy() {
 }
 
 #[test]
-fn a_copy_of_the_state_of_another_lun_is_known_before_that_one_begins() {
+fn copy_is_detected_before_begin() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = ["one.raw", "other.raw"].map(|name| image(dir.path(), name));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -186,7 +186,7 @@ fn a_copy_of_the_state_of_another_lun_is_known_before_that_one_begins() {
 }
 
 #[test]
-fn a_new_disk_is_known_as_one_to_the_disk_that_it_follows_in_the_same_start() {
+fn new_and_moved_images_start_together() {
     let dir = tempfile::tempdir().unwrap();
     let (state, path) = (StateLocation::BesideImage, image(dir.path(), "disk.raw"));
     let before = naa(&state, &path, ONE);
@@ -202,7 +202,7 @@ fn a_new_disk_is_known_as_one_to_the_disk_that_it_follows_in_the_same_start() {
 }
 
 #[test]
-fn a_start_that_fails_leaves_nothing_by_which_a_new_file_is_taken_for_the_one_before() {
+fn failed_start_does_not_link_old_state() {
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));
     let path = image(dir.path(), "disk.raw");

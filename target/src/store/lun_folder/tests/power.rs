@@ -62,7 +62,7 @@ impl Files for UntilCut {
 }
 
 #[test]
-fn a_power_cut_at_any_moment_of_a_move_leaves_the_newest_state_in_force_wherever_the_next_start_looks() {
+fn interrupted_move_keeps_newest_state() {
     let locations = |dir: &Path| {
         [
             StateLocation::Folder(dir.join("one")),
@@ -113,7 +113,7 @@ fn a_power_cut_at_any_moment_of_a_move_leaves_the_newest_state_in_force_wherever
 }
 
 #[test]
-fn a_power_cut_at_any_moment_of_a_start_leaves_state_that_the_next_one_goes_on_with() {
+fn interrupted_start_is_recoverable() {
     for cut in 0.. {
         let dir = tempfile::tempdir().unwrap();
         let image = image(dir.path(), "disk.raw");
@@ -139,7 +139,7 @@ fn a_power_cut_at_any_moment_of_a_start_leaves_state_that_the_next_one_goes_on_w
 }
 
 #[test]
-fn an_image_that_was_served_before_is_served_on_a_full_disk() {
+fn known_image_starts_on_full_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let full = UntilCut { is_full: true, ..UntilCut::after(usize::MAX) };
@@ -157,7 +157,7 @@ fn an_image_that_was_served_before_is_served_on_a_full_disk() {
 }
 
 #[test]
-fn a_device_whose_first_move_was_cut_short_is_known_by_its_name_when_its_number_is_anothers() {
+fn interrupted_move_survives_device_renumbering() {
     use std::os::unix::fs::symlink;
     let mut kept = Vec::new();
     loop {
