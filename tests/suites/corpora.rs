@@ -1,4 +1,4 @@
-//! Every fuzz target over its corpus in `fixtures/fuzz`, under a stable compiler and without libFuzzer.
+//! Runs every fuzz target over its corpus in `fixtures/fuzz`, with a stable compiler and without libFuzzer.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ fn folder(target: &Target) -> PathBuf {
 }
 
 #[test]
-fn every_input_of_every_corpus_passes() {
+fn all_corpus_inputs_pass() {
     for target in TARGETS {
         let mut inputs: Vec<_> =
             fs::read_dir(folder(target)).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -24,7 +24,7 @@ fn every_input_of_every_corpus_passes() {
 }
 
 #[test]
-fn the_seeds_in_the_corpora_are_those_of_the_code() {
+fn stored_seeds_match_generated_ones() {
     for target in TARGETS {
         for (name, bytes) in (target.seeds)() {
             let path = folder(target).join(&name);
@@ -41,7 +41,7 @@ fn the_seeds_in_the_corpora_are_those_of_the_code() {
 const HOW: &str = "LUNKEEP_WRITE_SEEDS=1 cargo test -p lunkeep-tests --test corpora writes the seeds";
 
 #[test]
-fn every_target_has_its_wrapper_and_every_corpus_its_target() {
+fn targets_wrappers_and_corpora_match() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let mut names: Vec<_> = TARGETS.iter().map(|target| target.name.to_owned()).collect();
     names.sort();

@@ -1,4 +1,4 @@
-//! The health state of LUNs: what is detected, where it shows, which I/O still works, and `ctl lun reopen`.
+//! LUN health: what is detected, where it is reported, which I/O still works, and `ctl lun reopen`.
 
 #[path = "health/files.rs"]
 mod files;
@@ -24,7 +24,8 @@ const READ_ERROR: Sense = Some((3, 0x11, 0));
 const WRITE_ERROR: Sense = Some((3, 0x0c, 0));
 const WRITES_LOST: Sense = Some((4, 0x0c, 0));
 
-/// Long enough for the monitor to check every file twice. A slow machine makes a test that waits for this weaker, but does not fail it.
+/// Long enough for the monitor to check every file twice. On a slow machine a test that waits this long
+/// proves less, but does not fail.
 const TWO_ROUNDS: Duration = Duration::from_millis(2500);
 
 /// A server and one initiator.
@@ -119,7 +120,7 @@ impl Lab {
     }
 }
 
-/// Waits for the exit code of a server that was told to stop, and returns its log.
+/// Waits for a server that was signalled to exit with `code`, and returns its log.
 fn await_exit(mut target: Target, code: i32) -> String {
     let status = target.daemon().wait(PATIENCE);
     let log = target.log();
@@ -128,7 +129,7 @@ fn await_exit(mut target: Target, code: i32) -> String {
     log
 }
 
-/// `None` for GOOD.
+/// The sense code of a response, or `None` for GOOD.
 fn sense(answer: &Answer) -> Sense {
     assert!(answer.status == 0 || answer.sense_code().is_some(), "status {}", answer.status);
     answer.sense_code()

@@ -1,4 +1,4 @@
-//! Image formats as a whole: power cuts, concurrency, cases of each format that the tests make themselves.
+//! Image formats end to end: power cuts, concurrency, and generated test cases for each format.
 
 #[path = "images"]
 mod images {

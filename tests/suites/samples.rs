@@ -1,5 +1,6 @@
-//! Images that other people's tools made, in the folder that `LUNKEEP_SAMPLES` names: each is served with exactly the content
-//! that the folder's MANIFEST.md gives, or refused where it says so. Without the folder the tests say that they were skipped.
+//! Images made by other tools, from the directory that `LUNKEEP_SAMPLES` names. Each must be served with the
+//! content listed in that directory's MANIFEST.md, or refused if it says so. Without the directory, the tests
+//! are reported as skipped.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -15,7 +16,7 @@ use lunkeep_tests::nz4k::nz4k;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs, report};
 
-/// What the manifest says of one image.
+/// The manifest's entry for one image.
 #[derive(Debug, Default)]
 struct Sample {
     file: String,
@@ -32,8 +33,8 @@ fn folder() -> Option<PathBuf> {
     folder
 }
 
-/// Reads the manifest: a heading with the file's name in backquotes, then lines with `virtual size: N`, "nz4k: `...`" and words
-/// that tell that the image must be refused.
+/// Parses the manifest. Each entry is a heading with the file name in backquotes, then lines with `virtual
+/// size: N`, "nz4k: `...`" and any statement that the image must be refused.
 fn samples(folder: &Path) -> Vec<Sample> {
     let text = fs::read_to_string(folder.join("MANIFEST.md")).expect("the sample folder has a MANIFEST.md");
     let mut samples: Vec<Sample> = Vec::new();
@@ -53,7 +54,7 @@ fn samples(folder: &Path) -> Vec<Sample> {
     samples
 }
 
-/// Unpacks an image as a sparse file under its own name without the packer's extension.
+/// Decompresses an image to a sparse file, named without the compression suffix.
 fn unpack(packed: &Path, folder: &Path) -> PathBuf {
     let tool = match packed.extension().and_then(|e| e.to_str()) {
         Some("xz") => "xz",
@@ -91,7 +92,7 @@ fn open(image: &Path, access: Access) -> Result<Opened, OpenError> {
     Ok((format, file, disk))
 }
 
-/// Compares one image with its entry. `Ok` tells how it went, in a few words.
+/// Compares one image with its manifest entry. `Ok` holds a short summary.
 fn judge(sample: &Sample, image: &Path) -> Result<String, String> {
     let (_, _, disk) = match open(image, Access::ReadOnly) {
         Ok(opened) => opened,
@@ -129,8 +130,8 @@ fn judge(sample: &Sample, image: &Path) -> Result<String, String> {
     Ok(format!("{format}, content as given"))
 }
 
-/// A refusal is right where the manifest asks for it, of a child without its parent (by the parent), and of a format that is not
-/// served (by the format's name).
+/// A refusal is correct if the manifest requires it, or for an unsupported format. The error must name a
+/// missing parent or an unsupported format.
 fn judge_refusal(sample: &Sample, error: &OpenError) -> Result<String, String> {
     let text = error.to_string();
     let by_name = |extension: &str, name: &str| sample.file.contains(extension) && text.contains(name);
@@ -143,7 +144,7 @@ fn judge_refusal(sample: &Sample, error: &OpenError) -> Result<String, String> {
 }
 
 #[test]
-fn every_sample_is_served_as_its_manifest_says_or_refused() {
+fn samples_match_manifest() {
     let Some(folder) = folder() else { return };
     let samples = samples(&folder);
     assert!(samples.len() > 1, "the manifest lists images");
@@ -153,7 +154,7 @@ fn every_sample_is_served_as_its_manifest_says_or_refused() {
         let known = sample.refuse || (sample.virtual_size.is_some() && sample.nz4k.is_some());
         assert!(known, "the manifest says what {} has to be", sample.file);
         let image = unpack(&folder.join(&sample.file), unpacked.path());
-        // A child is judged while its parent lies beside it, and neither is written.
+        // A child needs its parent next to it.
         let parent = sample.file.contains("-child").then(|| PathBuf::from("generated/gen-parent.vhdx.xz"));
         let parent = parent.map(|parent| unpack(&folder.join(parent), unpacked.path()));
         let (mark, text) = match judge(sample, &image) {
@@ -171,10 +172,11 @@ fn every_sample_is_served_as_its_manifest_says_or_refused() {
     assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
 }
 
-/// Longest disk that is read as a whole over iSCSI, in a quick run and in a full one; of a longer one only the size is compared.
+/// Largest disk that is read in full over iSCSI, in a quick and in a full run. For larger ones only the size
+/// is compared.
 const READ_MAX: [u64; 2] = [300 << 20, 2 << 30];
 
-/// Serves one image to our initiator and compares what comes with its entry.
+/// Serves one image to our initiator, and compares the data read with its manifest entry.
 fn judge_over_iscsi(sample: &Sample, image: &Path, folder: &Folder) -> Result<String, String> {
     let disk = format!("{},ro", image.display());
     if open(image, Access::ReadOnly).is_err() {
@@ -206,7 +208,7 @@ fn judge_over_iscsi(sample: &Sample, image: &Path, folder: &Folder) -> Result<St
 }
 
 #[test]
-fn samples_are_read_over_iscsi_as_their_manifest_says_or_serve_names_them() {
+fn samples_match_manifest_over_iscsi() {
     let Some(folder) = folder() else { return };
     let scratch = Folder::new();
     let (mut table, mut wrong) = (String::new(), 0);
@@ -226,7 +228,7 @@ fn samples_are_read_over_iscsi_as_their_manifest_says_or_serve_names_them() {
     assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
 }
 
-/// What `image convert` makes, by name and options; QEMU's name for what it can read.
+/// The conversions to test: file name, options, and QEMU's format name if it can read the result.
 const COPIES: [(&str, &[&str], &str); 6] = [
     ("copy.raw", &[], "raw"),
     ("dynamic.vhd", &[], "vpc"),
@@ -236,7 +238,8 @@ const COPIES: [(&str, &[&str], &str); 6] = [
     ("sectors-4k.vhdx", &["--sector-size=4096"], ""),
 ];
 
-/// Copies a disk from format to format, and compares what the last one reads as with the first; QEMU compares each with the one before.
+/// Converts a disk through each format in turn, comparing every copy with the original. QEMU compares each
+/// with the previous one.
 fn judge_round_trip(sample: &Sample, image: &Path, folder: &Path) -> Result<String, String> {
     let Ok((_, _, disk)) = open(image, Access::ReadOnly) else { return Ok("refused".to_owned()) };
     let (size, format) = (disk.geometry().size, disk.geometry().logical_block);
@@ -245,7 +248,7 @@ fn judge_round_trip(sample: &Sample, image: &Path, folder: &Path) -> Result<Stri
     drop(disk);
     let (mut from, mut qemu_from, mut made) = (image.to_owned(), "", 0);
     for (name, options, qemu) in COPIES {
-        // A size that is no multiple of 4096 has no such sectors, and what has them keeps them.
+        // Skip 4096-byte sectors if the size does not allow them, and formats that cannot keep them.
         if options == ["--sector-size=4096"] && !size.is_multiple_of(4096)
             || format == 4096 && !name.ends_with("vhdx")
         {
@@ -285,7 +288,7 @@ fn judge_round_trip(sample: &Sample, image: &Path, folder: &Path) -> Result<Stri
 }
 
 #[test]
-fn every_sample_keeps_its_content_through_every_format_that_is_written() {
+fn samples_survive_format_conversions() {
     let Some(folder) = folder() else { return };
     let scratch =
         if report::full() { tempfile::tempdir().unwrap() } else { lunkeep_tests::scratch::folder() };
@@ -295,7 +298,7 @@ fn every_sample_keeps_its_content_through_every_format_that_is_written() {
         if sample.virtual_size.is_none_or(|size| size > longest) {
             continue;
         }
-        // Its own folder, for what a failure leaves there would fail the next sample too.
+        // Use a separate directory, so that files left by a failure do not fail the next sample.
         let own = tempfile::tempdir_in(scratch.path()).unwrap();
         let image = unpack(&folder.join(&sample.file), own.path());
         let (mark, text) = match judge_round_trip(sample, &image, own.path()) {
@@ -311,9 +314,10 @@ fn every_sample_keeps_its_content_through_every_format_that_is_written() {
     assert_eq!(wrong, 0, "samples that do not keep their content:\n{table}");
 }
 
-/// The parent of this sample is not in the folder. With one that is all zeros in its place, the sample's own sectors remain.
+/// This sample's parent is not available. With an all-zero parent in its place, only the sample's own sectors
+/// are visible.
 #[test]
-fn a_differencing_vhd_of_windows_shows_its_own_sectors_over_an_empty_parent() {
+fn windows_child_reads_over_empty_parent() {
     const CHILD: &str = "dfvfs-win10-differencing-child.vhd.xz";
     let Some(folder) = folder() else { return };
     if !folder.join(CHILD).exists() {

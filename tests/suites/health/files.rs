@@ -9,7 +9,7 @@ fn open(path: &Path) -> fs::File {
     fs::OpenOptions::new().write(true).open(path).unwrap()
 }
 
-/// Puts a copy of `from` in place of `to`, as a new file.
+/// Replaces `to` with a copy of `from`, as a new inode.
 fn replace(from: &Path, to: &Path) {
     let temporary = to.with_extension("new");
     fs::copy(from, &temporary).unwrap();
@@ -24,7 +24,7 @@ fn reserve(peer: &mut Peer, lun: u8, action: u8, key: u8, new: u8) -> Sense {
 }
 
 #[test]
-fn a_deleted_image_shows_everywhere_and_refuses_only_writes() {
+fn deleted_image_refuses_only_writes() {
     let folder = Folder::new();
     let mut lab = Lab::serve(&[new_disk(&folder, "good.raw"), new_disk(&folder, "gone.vhdx")]);
     assert_eq!((lab.write(1, 7), lab.flush(1)), (None, None));
@@ -63,7 +63,7 @@ fn a_deleted_image_shows_everywhere_and_refuses_only_writes() {
 }
 
 #[test]
-fn a_replaced_image_is_reopened_only_by_force_and_old_writes_are_not_reported_as_flushed() {
+fn replaced_image_needs_forced_reopen() {
     let folder = Folder::new();
     let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);
     assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("has not failed"));
@@ -76,7 +76,7 @@ fn a_replaced_image_is_reopened_only_by_force_and_old_writes_are_not_reported_as
 
     lab.reopen(0, &["--force"]);
     assert_eq!(lab.read(0), Ok(3));
-    // A write does not end the errors before the initiator has seen one, and a retry does not either.
+    // Flushes keep failing until the initiator has seen the error and then written again.
     assert_eq!((lab.write(0, 8), lab.flush(0), lab.flush(0)), (None, WRITES_LOST, WRITES_LOST));
     assert_eq!((lab.write(0, 9), lab.flush(0)), (None, None));
     assert_eq!(lab.get("/v1/status").json()["targets"][0]["luns"][0]["reserved"], true);
@@ -85,7 +85,7 @@ fn a_replaced_image_is_reopened_only_by_force_and_old_writes_are_not_reported_as
 }
 
 #[test]
-fn a_flush_that_failed_earlier_does_not_hide_a_later_loss() {
+fn earlier_flush_error_does_not_hide_loss() {
     let folder = Folder::new();
     let (image, backup) = (folder.file("a.raw"), folder.write("backup", vec![3; 16 << 20]));
     let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);
@@ -129,14 +129,14 @@ fn harmless_changes_leave_io_running() {
 }
 
 #[test]
-fn a_truncated_or_overwritten_image_refuses_all_io_and_is_not_written_again() {
+fn overwritten_image_refuses_all_io() {
     let folder = Folder::new();
     PROGRAMS.target(["image", "create", "--size", "16M", &folder.name("backup.vhdx")]).expect_success();
     let mut lab = Lab::serve(
         &["short.raw", "short.vhd", "restored.vhdx", "patched.raw"].map(|name| new_disk(&folder, name)),
     );
     (0..4).for_each(|lun| assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None)));
-    // It is known to be idle only after the background flush and one more check.
+    // The image counts as idle only after the background flush and one more check.
     std::thread::sleep(TWO_ROUNDS * 2);
     open(&folder.file("short.raw")).set_len(8 << 20).unwrap();
     open(&folder.file("short.vhd")).set_len(4096).unwrap();
@@ -150,7 +150,7 @@ fn a_truncated_or_overwritten_image_refuses_all_io_and_is_not_written_again() {
             (Err(READ_ERROR), WRITE_ERROR, WRITE_ERROR)
         );
     }
-    // Raw I/O is neither lost nor wrong after this.
+    // A modified raw image has no metadata to invalidate, so I/O continues.
     lab.await_health(3, "failed", "modified");
     assert_eq!((lab.read(3), lab.write(3, 8)), (Ok(3), None));
     lab.reopen(3, &[]);
@@ -165,7 +165,7 @@ fn a_truncated_or_overwritten_image_refuses_all_io_and_is_not_written_again() {
 }
 
 #[test]
-fn parents_are_watched_too() {
+fn parents_are_monitored() {
     let folder = Folder::new();
     let mut lab = Lab::serve(&["a.vhdx", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));
     for (lun, name) in [(0, "base"), (0, "middle"), (1, "base"), (2, "base")] {
@@ -193,7 +193,7 @@ fn parents_are_watched_too() {
 }
 
 #[test]
-fn our_own_changes_raise_no_alarm() {
+fn own_changes_raise_no_alarm() {
     let folder = Folder::new();
     let media = [folder.write("one.raw", vec![1; 1 << 20]), folder.write("two.raw", vec![2; 2 << 20])];
     let removable = format!("{},removable", media[0].display());

@@ -5,7 +5,7 @@ use lunkeep_tests::mount::Mount;
 use super::*;
 
 #[test]
-fn direct_io_images_are_healthy_until_they_are_deleted() {
+fn direct_io_images_are_monitored() {
     let folder = Folder::new();
     // Unlike tmpfs, ext4 enforces the alignment of direct I/O.
     let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
@@ -31,7 +31,7 @@ fn direct_io_images_are_healthy_until_they_are_deleted() {
 }
 
 #[test]
-fn a_filling_file_system_warns_the_initiators_of_images_that_can_grow() {
+fn low_space_warns_thin_luns() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "32M") else { return };
     let disks =
@@ -51,7 +51,7 @@ fn a_filling_file_system_warns_the_initiators_of_images_that_can_grow() {
 }
 
 #[test]
-fn a_failed_fsync_fails_the_lun_and_a_reopen_serves_what_is_on_the_disk() {
+fn failed_fsync_fails_lun_until_reopen() {
     let folder = Folder::new();
     let Some(below) = Mount::tmpfs(&folder, "32M") else { return };
     let Some(host) = Mount::ext4(&folder, &below.name("device")) else { return };
@@ -86,14 +86,14 @@ fn a_failed_fsync_fails_the_lun_and_a_reopen_serves_what_is_on_the_disk() {
 }
 
 #[test]
-fn a_hung_write_stalls_its_lun_and_the_shutdown_names_the_image() {
+fn hung_write_stalls_only_its_lun() {
     let folder = Folder::new();
     let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
     let mut lab = Lab::serve(&[new_disk(&folder, "good.raw"), format!("{},size=16M", host.name("hung.raw"))]);
     let mut writer = Peer::login(lab.target.portal(), &lab.target.iqn(), 2);
     clear_attentions(&mut writer, 1);
     let frozen = host.freeze();
-    // Not the blocks that are read below: a read waits for a write that it overlaps.
+    // Avoid the blocks that are read below, because a read waits for an overlapping write.
     let write = writer.command_frame(1, &lunkeep_tests::wire::rw10(0x2a, 64, 1), 0xa1, 512).data([7; 512]);
     writer.send(&write);
     lab.await_health(1, "stalled", "a write has not completed");

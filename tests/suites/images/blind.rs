@@ -1,4 +1,4 @@
-//! Power cuts on disks that are written before they are read, and on a file with space that nothing refers to.
+//! Power cuts on disks that are written before they are read, and on a file with leaked space.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::operations::image;
 
 const MIB: u64 = 1 << 20;
 
-/// A small disk of each kind, its size of a unit, and its parents.
+/// A small disk of each kind, with its allocation unit and its parents.
 fn disks() -> Vec<(Format, u64, MemoryFile, Lineage)> {
     let env = TestEnvironment::shared();
     let mut disks = Vec::new();
@@ -31,7 +31,7 @@ fn disks() -> Vec<(Format, u64, MemoryFile, Lineage)> {
 }
 
 #[test]
-fn a_power_cut_loses_nothing_of_disks_that_are_written_before_they_are_read() {
+fn unread_disk_survives_power_cuts() {
     let seed = seed("blind");
     let mut random = Random::new(seed);
     let mut count = 0;
@@ -54,7 +54,7 @@ fn a_power_cut_loses_nothing_of_disks_that_are_written_before_they_are_read() {
 }
 
 #[test]
-fn a_blind_search_finds_syncs_that_do_nothing() {
+fn control_unread_disk_needs_syncs() {
     for (format, unit, image, lineage) in disks() {
         let unit = unit / 512;
         let script = [
@@ -71,23 +71,23 @@ fn a_blind_search_finds_syncs_that_do_nothing() {
     }
 }
 
-/// A VHDX file with two places that nothing refers to, full of old bytes.
+/// A VHDX file with two leaked blocks that hold stale data.
 fn leaky() -> MemoryFile {
     let options = CreateOptions { block_size: Some(MIB), ..CreateOptions::dynamic(5 * MIB) };
     let unit = MIB / 512;
     let file = image(Format::Vhdx, &options, &[0, unit, 2 * unit, 3 * unit]);
-    // The entries of blocks 1 and 2; the table is at 3 MiB.
+    // Clear the entries of blocks 1 and 2; the BAT is at 3 MiB.
     file.write_all_at(&[0; 16], 3 * MIB + 8).unwrap();
     file
 }
 
 #[test]
-fn a_power_cut_brings_nothing_to_light_from_lost_places_that_are_used_again() {
+fn leaked_slot_reuse_survives_power_cuts() {
     let seed = seed("leaky");
     let mut random = Random::new(seed);
     let unit = MIB / 512;
     let mut count = 0;
-    // The places are found by the first change, and clean after two flushes.
+    // The leaked slots are found at the first write, and reusable after two flushes.
     let begin = [
         Step::Write { at: 3, count: 1 },
         Step::Flush,
@@ -107,7 +107,7 @@ fn a_power_cut_brings_nothing_to_light_from_lost_places_that_are_used_again() {
 }
 
 #[test]
-fn lost_places_are_used_again() {
+fn leaked_slots_are_reused() {
     let env: Arc<dyn Environment> = TestEnvironment::shared();
     let file: Arc<dyn BlockFile> = Arc::new(leaky());
     let leaks = |file: &Arc<dyn BlockFile>| Format::Vhdx.check(file, false, &env).unwrap().leaks;

@@ -1,4 +1,4 @@
-//! Differencing disks: what shows through from the parents and what does not, who may be a parent, and power cuts.
+//! Differencing disks: inheritance from parents, parent validation, and power cuts.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn open_shared(
     format.open_in(Arc::clone(file), access, &TestEnvironment::shared(), &folder.lineage(name))
 }
 
-/// A base of three units and a bit whose first two units hold stamps in every second sector, below an empty child.
+/// An empty child of a base of just over three units, whose first two units have stamps in some even sectors.
 fn family(format: Format, unit: u64, base: &str, env: &Arc<dyn Environment>) -> (Folder, MemoryFile) {
     let size = 3 * unit + 1024;
     let file: Arc<dyn BlockFile> = Arc::new(MemoryFile::default());
@@ -56,7 +56,7 @@ fn family(format: Format, unit: u64, base: &str, env: &Arc<dyn Environment>) -> 
 }
 
 #[test]
-fn what_a_child_does_not_hold_comes_from_its_parent_and_zeroing_never_lets_that_show() {
+fn child_inherits_until_written_or_zeroed() {
     for (format, unit, base, name) in CHAINED {
         let env = TestEnvironment::shared();
         let (folder, child) = family(format, unit, base, &env);
@@ -77,7 +77,8 @@ fn what_a_child_does_not_hold_comes_from_its_parent_and_zeroing_never_lets_that_
             disk.write_zeroes(at, len, may_deallocate).unwrap();
             expected[usize::try_from(at).unwrap()..usize::try_from(at + len).unwrap()].fill(0);
         };
-        // Within a unit that has space, a whole unit of the parent's, one without anything below, and parts of both.
+        // Zero part of an allocated unit, a whole inherited unit, a unit that the parent lacks, and the
+        // partial last unit.
         zero(1024, 512, true);
         zero(unit, unit, true);
         zero(2 * unit, unit, true);
@@ -98,7 +99,7 @@ fn what_a_child_does_not_hold_comes_from_its_parent_and_zeroing_never_lets_that_
 }
 
 #[test]
-fn zeroing_what_is_zero_in_the_parent_takes_no_space() {
+fn zeroing_over_empty_parent_allocates_nothing() {
     for (format, unit, base, name) in CHAINED {
         let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
         let file: Arc<dyn BlockFile> = Arc::new(child);
@@ -111,9 +112,9 @@ fn zeroing_what_is_zero_in_the_parent_takes_no_space() {
     }
 }
 
-/// The second session knows nothing of the bitmaps but what the file says.
+/// Each session must load the sector bitmaps from the file.
 #[test]
-fn a_block_that_is_partly_here_takes_writes_at_once_when_it_is_opened_again() {
+fn partial_block_is_writable_after_reopen() {
     for (format, unit, base, name) in CHAINED {
         let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
         let file: Arc<dyn BlockFile> = Arc::new(child);
@@ -134,7 +135,7 @@ fn refusal(folder: &Folder, format: Format, name: &str, child: &MemoryFile) -> O
 }
 
 #[test]
-fn a_parent_that_is_missing_or_was_changed_is_refused_and_nothing_is_written() {
+fn missing_or_changed_parent_is_refused() {
     for (format, unit, base, name) in CHAINED {
         let env = TestEnvironment::shared();
         let (_, child) = family(format, unit, base, &env);
@@ -167,7 +168,7 @@ fn a_parent_that_is_missing_or_was_changed_is_refused_and_nothing_is_written() {
 }
 
 #[test]
-fn a_vhdx_parent_that_is_written_once_is_no_parent_any_more() {
+fn written_vhdx_parent_is_refused() {
     let env = TestEnvironment::shared();
     let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &env);
     open(&folder, Format::Vhdx, "child.vhdx", &child, Access::ReadOnly).unwrap();
@@ -185,7 +186,7 @@ fn a_vhdx_parent_that_is_written_once_is_no_parent_any_more() {
 }
 
 #[test]
-fn a_circle_and_a_chain_that_is_too_long_are_refused() {
+fn cycles_and_long_chains_are_refused() {
     for (format, unit, base, name) in CHAINED {
         let env = TestEnvironment::shared();
         let (folder, child) = family(format, unit, base, &env);
@@ -201,7 +202,7 @@ fn a_circle_and_a_chain_that_is_too_long_are_refused() {
             n += 1;
             folder.put(&n.to_string(), Arc::new(next.clone()));
             match open(&folder, format, &n.to_string(), &next, Access::ReadWrite) {
-                // The base is one more.
+                // The base counts too.
                 Ok(disk) => assert_eq!(disk.chain_depth(), n + 1),
                 Err(error) => break error,
             }
@@ -210,9 +211,9 @@ fn a_circle_and_a_chain_that_is_too_long_are_refused() {
     }
 }
 
-/// Damages every byte of the child's metadata that names the parent, one after another.
+/// Corrupts each byte of the child's parent reference in turn.
 #[test]
-fn damaged_names_of_parents_never_harm() {
+fn corrupt_parent_reference_never_panics() {
     for (format, unit, base, name) in CHAINED {
         let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
         let region = match format {
@@ -237,7 +238,7 @@ fn damaged_names_of_parents_never_harm() {
     }
 }
 
-/// Computes the dynamic header's checksum anew.
+/// Recomputes the dynamic header's checksum.
 fn reseal(file: &MemoryFile) {
     let mut header = [0; 1024];
     file.read_exact_at(&mut header, 512).unwrap();
@@ -246,7 +247,7 @@ fn reseal(file: &MemoryFile) {
     file.write_all_at(&(!sum).to_be_bytes(), 512 + 36).unwrap();
 }
 
-/// Few sectors at a time and whole units, so that bits, parents and freed places mix.
+/// Mixes small and whole-unit operations, to exercise bitmaps, parent reads and slot reuse together.
 fn script(unit: u64, steps: usize, random: &mut Random) -> Vec<Step> {
     let mut script = Vec::new();
     for _ in 0..steps {
@@ -270,7 +271,7 @@ fn script(unit: u64, steps: usize, random: &mut Random) -> Vec<Step> {
 }
 
 #[test]
-fn a_power_cut_loses_nothing_that_a_differencing_vhd_flushed() {
+fn differencing_vhd_survives_power_cuts() {
     let seed = seed("differencing vhd");
     let mut random = Random::new(seed);
     let env = TestEnvironment::shared();
@@ -286,7 +287,7 @@ fn a_power_cut_loses_nothing_that_a_differencing_vhd_flushed() {
 }
 
 #[test]
-fn a_power_cut_loses_nothing_that_a_differencing_vhdx_flushed() {
+fn differencing_vhdx_survives_power_cuts() {
     let seed = seed("differencing vhdx");
     let mut random = Random::new(seed);
     let env = TestEnvironment::shared();
@@ -300,9 +301,9 @@ fn a_power_cut_loses_nothing_that_a_differencing_vhdx_flushed() {
     println!("{count} power cuts");
 }
 
-/// A flush of new sectors syncs twice: the sectors, then what says that they are here. Each is needed.
+/// A flush of new sectors syncs twice: the data, then the metadata that marks it present. Both are needed.
 #[test]
-fn a_differencing_disk_that_lacks_one_of_the_two_syncs_of_a_flush_is_found_out() {
+fn control_differencing_flush_needs_both_syncs() {
     for (format, unit, base, name) in CHAINED {
         let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
         let units = unit / 512;
@@ -312,7 +313,8 @@ fn a_differencing_disk_that_lacks_one_of_the_two_syncs_of_a_flush_is_found_out()
             Step::Flush,
             Step::Write { at: units + 1, count: 1 },
         ];
-        // VHD: one sync to open. VHDX: one for the log's first entry and one for each header, before the first write.
+        // Skip the initial syncs: one to open a VHD; for VHDX, one for the first log entry and one per
+        // header.
         let first = if format == Format::Vhd { 1 } else { 3 };
         let lineage = folder.lineage(name);
         let per_stretch = if format == Format::Vhd { 2000 } else { 60 };

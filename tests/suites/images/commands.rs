@@ -9,7 +9,7 @@ fn target(args: &[&str], path: &Path) -> lunkeep_tests::process::Outcome {
 }
 
 #[test]
-fn a_check_ends_with_the_exit_codes_of_its_help() {
+fn check_uses_documented_exit_codes() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("a.vhd");
     target(&["create", "--size", "10M"], &path).expect_success();
@@ -31,7 +31,7 @@ fn a_check_ends_with_the_exit_codes_of_its_help() {
 }
 
 #[test]
-fn a_link_goes_on_to_lead_to_the_image_that_is_replaced() {
+fn replacement_preserves_symlink() {
     let folder = tempfile::tempdir().unwrap();
     let (store, link) = (folder.path().join("store"), folder.path().join("link.vhdx"));
     std::fs::create_dir(&store).unwrap();
@@ -46,7 +46,7 @@ fn a_link_goes_on_to_lead_to_the_image_that_is_replaced() {
 }
 
 #[test]
-fn info_prints_json_that_says_what_the_image_is() {
+fn info_json_describes_image() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("a.vhd");
     target(&["create", "--size", "1.5G", "--block-size", "512K"], &path).expect_success();
@@ -66,7 +66,7 @@ fn info_prints_json_that_says_what_the_image_is() {
 }
 
 #[test]
-fn every_command_prints_json_when_asked() {
+fn every_command_supports_json() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let run = |args: &[&str], file: &str| -> serde_json::Value {
@@ -98,7 +98,7 @@ fn every_command_prints_json_when_asked() {
 }
 
 #[test]
-fn a_snapshot_names_the_children_that_look_for_their_parent_under_its_old_name() {
+fn snapshot_lists_orphaned_children() {
     for format in ["vhdx", "vhd"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{format}"));
@@ -119,7 +119,7 @@ fn a_snapshot_names_the_children_that_look_for_their_parent_under_its_old_name()
 }
 
 #[test]
-fn a_merge_whose_result_cannot_take_the_name_of_the_disk_is_refused_before_it_begins() {
+fn cross_device_merge_replace_is_refused() {
     use std::os::unix::fs::MetadataExt as _;
     let (folder, elsewhere) = (tempfile::tempdir().unwrap(), lunkeep_tests::scratch::folder());
     let device = |folder: &Path| folder.metadata().unwrap().dev();
@@ -140,7 +140,7 @@ fn a_merge_whose_result_cannot_take_the_name_of_the_disk_is_refused_before_it_be
 
 /// MS-VHDX 2.6.1.2 and 2.6.2.6.3.
 #[test]
-fn a_vhdx_child_keeps_the_virtual_disk_id_and_names_its_parent_by_a_relative_path() {
+fn vhdx_child_records_id_and_relative_path() {
     let folder = tempfile::tempdir().unwrap();
     let (disk, child) = (folder.path().join("a.vhdx"), folder.path().join("b.vhdx"));
     let info = |path: &Path| -> serde_json::Value {

@@ -1,4 +1,5 @@
-//! Every file that a power cut can leave opens, is sound and holds what was flushed; without the syncs it does not.
+//! After any power cut, the image opens, passes a check and holds all flushed data. The controls show that
+//! this depends on the syncs.
 
 use lunkeep_target::image::{CreateOptions, Format, MemoryFile};
 use lunkeep_tests::crash::{Search, Step, random_script, search};
@@ -15,7 +16,7 @@ fn image(format: Format, options: &CreateOptions) -> MemoryFile {
 }
 
 #[test]
-fn a_power_cut_loses_nothing_that_a_raw_disk_flushed() {
+fn raw_survives_power_cuts() {
     let seed = seed("raw");
     let script = random_script(64, 8, 12, &mut Random::new(seed));
     let image = image(Format::Raw, &CreateOptions::dynamic(64 * 512));
@@ -25,7 +26,7 @@ fn a_power_cut_loses_nothing_that_a_raw_disk_flushed() {
 }
 
 #[test]
-fn a_raw_disk_whose_syncs_do_nothing_is_found_out() {
+fn control_raw_needs_syncs() {
     let script = [Step::Write { at: 3, count: 1 }, Step::Flush, Step::Write { at: 4, count: 1 }];
     let image = image(Format::Raw, &CreateOptions::dynamic(64 * 512));
     let how = Search { syncs: Syncs::None, per_stretch: 200, seed: 1 };
@@ -33,14 +34,14 @@ fn a_raw_disk_whose_syncs_do_nothing_is_found_out() {
     assert!(violation.contains("block 3 holds zeros"), "{violation}");
 }
 
-/// 4 KiB blocks of 8 sectors; the last block is not whole.
+/// A VHD with 4 KiB blocks of 8 sectors. The last block is partial.
 fn small_vhd() -> MemoryFile {
     let options = CreateOptions { block_size: Some(4096), ..CreateOptions::dynamic(77 * 512) };
     image(Format::Vhd, &options)
 }
 
 #[test]
-fn a_power_cut_loses_nothing_that_a_dynamic_vhd_flushed() {
+fn dynamic_vhd_survives_power_cuts() {
     let seed = seed("vhd");
     let mut random = Random::new(seed);
     let mut count = 0;
@@ -52,7 +53,7 @@ fn a_power_cut_loses_nothing_that_a_dynamic_vhd_flushed() {
     println!("{count} power cuts");
 }
 
-/// Blocks with sectors that count as never written although bytes lie there, laid out as Windows 7 did.
+/// A VHD in the Windows 7 layout, with stale data under clear bitmap bits.
 fn partial_vhd() -> MemoryFile {
     let mut vhd = VhdFile::dynamic(64 * 512).with(1, 0x800, 0xaa).with(0, 0x1a00, 0xbb).with(6, 0x2c00, 0xcc);
     for (block, bits) in vhd.blocks.iter_mut().zip([0b0000_0001, 0b1010_0110, 0b0111_1111]) {
@@ -62,7 +63,7 @@ fn partial_vhd() -> MemoryFile {
 }
 
 #[test]
-fn a_power_cut_brings_nothing_to_light_under_clear_bits_of_a_vhd() {
+fn power_cut_never_exposes_unwritten_sectors() {
     let seed = seed("vhd with clear bits");
     let mut random = Random::new(seed);
     let mut count = 0;
@@ -74,11 +75,11 @@ fn a_power_cut_brings_nothing_to_light_under_clear_bits_of_a_vhd() {
     println!("{count} power cuts");
 }
 
-/// Zeros and payload first, then the bits.
+/// The payload must be durable before its bitmap bits.
 #[test]
-fn a_vhd_that_fills_a_bitmap_before_its_payload_is_durable_is_found_out() {
+fn control_vhd_bitmap_needs_payload_sync() {
     let script = [Step::Write { at: 8, count: 1 }, Step::Flush, Step::Write { at: 20, count: 1 }];
-    // The first sync belongs to opening, the second one comes before the bitmap.
+    // The first sync is part of opening; the second precedes the bitmap write.
     for (syncs, good) in [(Syncs::Honest, true), (Syncs::AllBut { divisor: 100, remainder: 1 }, false)] {
         let how = Search { syncs, per_stretch: 2000, seed: 1 };
         let found = search(Format::Vhd, &partial_vhd(), &script, how);
@@ -86,7 +87,7 @@ fn a_vhd_that_fills_a_bitmap_before_its_payload_is_durable_is_found_out() {
     }
 }
 
-/// Blocks are allocated, freed, and their places used again.
+/// Allocates blocks, frees them, and reuses their slots.
 const RECYCLING: [Step; 10] = [
     Step::Write { at: 0, count: 24 },
     Step::Flush,
@@ -101,14 +102,14 @@ const RECYCLING: [Step; 10] = [
 ];
 
 #[test]
-fn places_of_unmapped_vhd_blocks_are_used_again_without_showing_old_bytes() {
+fn vhd_slot_reuse_survives_power_cuts() {
     let how = Search { syncs: Syncs::Honest, per_stretch: 2000, seed: 1 };
     let count = search(Format::Vhd, &small_vhd(), &RECYCLING, how).unwrap();
     println!("{count} power cuts");
 }
 
 #[test]
-fn a_vhd_whose_syncs_do_nothing_is_found_out() {
+fn control_vhd_needs_syncs() {
     let how = Search { syncs: Syncs::None, per_stretch: 2000, seed: 1 };
     let violation = search(Format::Vhd, &small_vhd(), &RECYCLING, how).unwrap_err();
     println!("{violation}");
@@ -116,9 +117,9 @@ fn a_vhd_whose_syncs_do_nothing_is_found_out() {
 
 /// A flush with new blocks syncs twice: payload, then table. Each is needed.
 #[test]
-fn a_vhd_that_lacks_one_of_the_two_syncs_of_a_flush_is_found_out() {
+fn control_vhd_flush_needs_both_syncs() {
     let script = [Step::Write { at: 0, count: 16 }, Step::Flush, Step::Write { at: 20, count: 1 }];
-    // The first sync belongs to opening.
+    // The first sync is part of opening.
     for number in [1, 2] {
         let syncs = Syncs::AllBut { divisor: 100, remainder: number };
         let how = Search { syncs, per_stretch: 2000, seed: 1 };

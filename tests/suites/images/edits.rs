@@ -1,5 +1,5 @@
-//! Power cuts while blocks are moved, a table moves, or a disk gets another parent: what it reads as is the old or the new, and it
-//! is sound.
+//! Power cuts during compaction, BAT relocation and rebase. The image must pass a check and have its old or
+//! new content.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ const MIB: u64 = 1 << 20;
 
 const FORMATS: [(Format, u64); 2] = [(Format::Vhd, 4096), (Format::Vhdx, MIB)];
 
-/// A base with a stamp in each unit, and a child with gaps between its blocks: units 0 to 3 were written and unmapped.
+/// An image whose units 0 to 3 were written and unmapped, leaving gaps in the file. With `child`, it has a
+/// base with a stamp in each unit.
 fn gappy(format: Format, unit: u64, child: bool) -> (MemoryFile, Lineage) {
     let env = TestEnvironment::shared();
     let options = CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(8 * unit) };
@@ -38,7 +39,7 @@ fn gappy(format: Format, unit: u64, child: bool) -> (MemoryFile, Lineage) {
     }
     disk.close().unwrap();
     drop(disk);
-    // A block of a VHD child is never given up.
+    // A VHD child never frees a block where its parent has data.
     if !child || format == Format::Vhdx {
         let disk = format.open_in(Arc::clone(&file) as _, Access::ReadWrite, &env, &lineage).unwrap();
         disk.write_zeroes(0, 4 * unit, true).unwrap();
@@ -64,7 +65,7 @@ fn packed(format: Format, unit: u64, syncs: Syncs) -> Result<usize, String> {
 }
 
 #[test]
-fn a_power_cut_while_blocks_are_moved_changes_nothing_that_the_disk_reads_as() {
+fn block_moves_survive_power_cuts() {
     for (format, unit) in FORMATS {
         let count = packed(format, unit, Syncs::Honest);
         println!("{format}: {count:?}");
@@ -73,15 +74,15 @@ fn a_power_cut_while_blocks_are_moved_changes_nothing_that_the_disk_reads_as() {
 }
 
 #[test]
-fn blocks_that_are_moved_without_syncs_are_found_out() {
+fn control_block_moves_need_syncs() {
     for (format, unit) in FORMATS {
         assert!(packed(format, unit, Syncs::None).is_err(), "{format}");
     }
 }
 
-/// The one sync that counts: between the copies and the table.
+/// The essential sync is the one between the copies and the table update.
 #[test]
-fn a_table_that_is_written_before_the_copies_are_durable_is_found_out() {
+fn control_table_update_needs_copy_sync() {
     for (format, unit) in FORMATS {
         let without = |remainder| packed(format, unit, Syncs::AllBut { divisor: 1000, remainder });
         assert!((0..30).any(|number| without(number).is_err()), "{format}");
@@ -89,7 +90,7 @@ fn a_table_that_is_written_before_the_copies_are_durable_is_found_out() {
 }
 
 #[test]
-fn blocks_and_bitmaps_of_a_child_are_moved_and_it_reads_as_before() {
+fn compacted_child_keeps_content() {
     for (format, unit) in FORMATS {
         let env = TestEnvironment::shared();
         let (file, lineage) = gappy(format, unit, true);
@@ -102,7 +103,7 @@ fn blocks_and_bitmaps_of_a_child_are_moved_and_it_reads_as_before() {
     }
 }
 
-/// Grows beyond what the table has room for, and looks at every power cut.
+/// Grows the disk beyond the capacity of its BAT, and checks every power cut.
 fn table_moved(child: bool, syncs: Syncs) -> Result<usize, String> {
     let (format, env) = (Format::Vhdx, TestEnvironment::shared());
     let size = 132 << 30;
@@ -147,7 +148,7 @@ fn table_moved(child: bool, syncs: Syncs) -> Result<usize, String> {
 }
 
 #[test]
-fn a_power_cut_while_a_vhdx_gets_a_longer_table_leaves_the_old_size_or_the_new_one() {
+fn bat_relocation_survives_power_cuts() {
     for child in [false, true] {
         let count = table_moved(child, Syncs::Honest);
         println!("{count:?}");
@@ -156,11 +157,11 @@ fn a_power_cut_while_a_vhdx_gets_a_longer_table_leaves_the_old_size_or_the_new_o
 }
 
 #[test]
-fn a_table_that_moves_without_syncs_is_found_out() {
+fn control_bat_relocation_needs_syncs() {
     assert!(table_moved(false, Syncs::None).is_err());
 }
 
-/// A child of "old", to be given the parent "new", which says other things.
+/// A child of "old", to be rebased onto "new", which has different content.
 struct Rebase {
     format: Format,
     folder: Folder,
@@ -174,7 +175,7 @@ fn to_be_rebased(format: Format, unit: u64) -> Rebase {
     let options = CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(3 * unit + 1024) };
     let folder = Folder::default();
     folder.put("old", Arc::new(image(format, &options, &[0, 3, unit / 512])));
-    // Another identity than that of the old one.
+    // Advance the GUID sequence, so that the new parent gets a different identity.
     for _ in 0..7 {
         env.random_guid().unwrap();
     }
@@ -219,7 +220,7 @@ fn rebased(format: Format, unit: u64, syncs: Syncs, keep: bool) -> Result<usize,
 }
 
 #[test]
-fn a_power_cut_while_a_disk_gets_another_parent_leaves_it_as_it_reads() {
+fn rebase_survives_power_cuts() {
     for (format, unit) in FORMATS {
         let count = rebased(format, unit, Syncs::Honest, true);
         println!("{format}: {count:?}");
@@ -228,7 +229,7 @@ fn a_power_cut_while_a_disk_gets_another_parent_leaves_it_as_it_reads() {
 }
 
 #[test]
-fn a_rebase_that_copies_nothing_or_does_not_sync_is_found_out() {
+fn control_rebase_needs_copy_and_syncs() {
     for (format, unit) in FORMATS {
         assert!(rebased(format, unit, Syncs::Honest, false).unwrap_err().contains("something else"));
         assert!(rebased(format, unit, Syncs::None, true).is_err(), "{format}");

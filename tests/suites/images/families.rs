@@ -1,4 +1,4 @@
-//! Many children on one parent, and chains of the largest disks: what each costs.
+//! The resource cost of many children of one parent, and of chains of the largest disks.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -49,9 +49,10 @@ fn resident() -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
 }
 
-/// Children of one golden image that are open at the same time. Each is an open file, so the usual limit of 1024 bounds a quick run.
+/// Opens many children of one golden image at once. Each needs a descriptor, so the quick run stays below the
+/// usual limit of 1024.
 #[test]
-fn hundreds_of_children_share_one_open_parent_and_cost_one_file_and_little_memory_each() {
+fn many_children_share_one_parent() {
     use std::os::unix::fs::MetadataExt as _;
     let children = if lunkeep_tests::report::full() { 4000 } else { 700 };
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
@@ -105,7 +106,7 @@ fn hundreds_of_children_share_one_open_parent_and_cost_one_file_and_little_memor
 }
 
 #[test]
-fn a_chain_of_disks_of_64_tib_is_made_opened_written_and_read() {
+fn chain_of_largest_disks_works() {
     let folder = lunkeep_tests::scratch::folder();
     let path = |n: usize| folder.path().join(format!("disk{n}.vhdx"));
     let size = 64 << 40;
@@ -130,7 +131,7 @@ fn a_chain_of_disks_of_64_tib_is_made_opened_written_and_read() {
         disk.read_at(&mut seen, at).unwrap();
         assert_eq!([0, 512, 1024, 1536, 2048].map(|at| seen[at]), [1, 2, 3, 4, 0]);
     }
-    // A hole is passed over as a whole, however large.
+    // `block_status` must cover a large hole in few calls.
     let mut asked = 0;
     let mut at = 64 * MIB;
     while at < size / 4 {

@@ -1,5 +1,5 @@
-//! How often the kernel is asked to flush, counted by strace in another process: for nothing but a flush, and then as seldom as the
-//! format allows. That each of these is needed the searches for power cuts show.
+//! Counts sync calls with strace. Only flushes may sync, and as rarely as the format allows. The power cut
+//! tests show that each of these syncs is needed.
 
 use std::collections::BTreeMap;
 use std::io::{IoSlice, Write as _};
@@ -20,7 +20,7 @@ fn open(path: &Path) -> Arc<dyn Disk> {
     Format::of_extension(path).unwrap().open_in(Arc::new(file), Access::ReadWrite, &env, &lineage).unwrap()
 }
 
-/// Names in the trace what comes next.
+/// Writes a label for the next phase into the trace.
 fn mark(text: &str) {
     let mut nowhere = std::fs::File::options().write(true).open("/dev/null").unwrap();
     nowhere.write_all(format!("MARK {text};").as_bytes()).unwrap();
@@ -32,7 +32,7 @@ fn write(disk: &dyn Disk, block: u64) {
 
 /// Does nothing unless the test below runs it under strace.
 #[test]
-fn work_to_be_traced() {
+fn traced_workload() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };
     for name in ["a.vhdx", "a.vhd", "child.vhdx", "child.vhd"] {
         let disk = open(&Path::new(&folder).join(name));
@@ -83,7 +83,7 @@ fn count(trace: &str) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn the_kernel_is_asked_to_flush_as_seldom_as_each_format_allows() {
+fn formats_use_minimal_syncs() {
     if !foreign::available(&["strace"]) {
         return;
     }
@@ -104,7 +104,7 @@ fn the_kernel_is_asked_to_flush_as_seldom_as_each_format_allows() {
         .args(["-f", "-s", "200", "-e", "trace=fsync,fdatasync,sync_file_range,write", "-o"])
         .arg(&trace)
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "images::flushes::work_to_be_traced", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "images::flushes::traced_workload", "--nocapture", "--test-threads=1"])
         .env(FOLDER, folder.path())
         .output()
         .unwrap();
@@ -125,7 +125,7 @@ fn the_kernel_is_asked_to_flush_as_seldom_as_each_format_allows() {
         // The log, and each header, before the first change.
         assert_eq!(at(name, "first"), if name.ends_with("vhdx") { 3 } else { 0 }, "{name}");
     }
-    // Whatever was allocated: one on VHDX, two on VHD and where bitmaps are written.
+    // However many blocks were allocated: one sync for VHDX, two for VHD and for differencing disks.
     for (name, most) in [("a.vhdx", 1), ("a.vhd", 2), ("child.vhdx", 2), ("child.vhd", 2)] {
         assert_eq!(at(name, "flush"), most, "{name}, new blocks");
         assert!((1..=2).contains(&at(name, "recycled")), "{name}, recycled: {}", at(name, "recycled"));
@@ -134,7 +134,7 @@ fn the_kernel_is_asked_to_flush_as_seldom_as_each_format_allows() {
 }
 
 #[test]
-fn syncs_in_a_trace_are_counted_after_the_mark_before_them() {
+fn trace_parser_counts_syncs_per_mark() {
     let trace = "\
 7 fdatasync(3) = 0
 7 write(4, \"MARK a first;\", 13) = 13

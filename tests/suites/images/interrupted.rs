@@ -1,4 +1,4 @@
-//! Commands that a signal ends: the image is whole and reads as before, and no temporary file is left.
+//! Commands interrupted by a signal must leave the image valid and unchanged, and no temporary file.
 
 use std::io::IoSlice;
 use std::os::unix::fs::FileExt as _;
@@ -27,7 +27,7 @@ fn open(path: &Path) -> Arc<dyn Disk> {
     format.open_in(Arc::new(file), Access::ReadWrite, &env, &lineage).unwrap()
 }
 
-/// A dynamic VHD of 20 GiB where each block has its place, all of it a hole: much to read, little to store.
+/// A dynamic VHD of 20 GiB with every block allocated as a hole: slow to read, but small to store.
 pub(super) fn huge(path: &Path) {
     target(&["create", "--size", "20G"], path);
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
@@ -40,7 +40,7 @@ pub(super) fn huge(path: &Path) {
     file.set_len(first + blocks * stride).unwrap();
 }
 
-/// Waits until the process has its handlers for both SIGINT and SIGTERM, so that neither ends it at once.
+/// Waits until the process has installed its SIGINT and SIGTERM handlers.
 fn handlers_in_place(process: &mut Daemon) {
     const BOTH: u64 = 1 << (15 - 1) | 1 << (2 - 1);
     let caught = |process: &Daemon| {
@@ -60,7 +60,7 @@ fn names(folder: &Path) -> Vec<PathBuf> {
     names
 }
 
-/// Starts the command, sends the signal, and answers its exit code.
+/// Starts the command, sends the signal, and returns the exit code and the log.
 fn interrupted(signal: Signal, args: &[&str], path: &Path) -> (Option<i32>, String) {
     let programs = lunkeep_tests::programs!();
     let mut process = Daemon::start(Command::new(programs.target).arg("image").args(args).arg(path));
@@ -71,7 +71,7 @@ fn interrupted(signal: Signal, args: &[&str], path: &Path) -> (Option<i32>, Stri
 }
 
 #[test]
-fn an_interrupted_conversion_ends_with_an_error_and_leaves_nothing() {
+fn interrupted_convert_leaves_no_file() {
     for signal in [Signal::INT, Signal::TERM] {
         let folder = lunkeep_tests::scratch::folder();
         let (from, to) = (folder.path().join("a.vhd"), folder.path().join("b.vhdx"));
@@ -79,7 +79,7 @@ fn an_interrupted_conversion_ends_with_an_error_and_leaves_nothing() {
         let programs = lunkeep_tests::programs!();
         let mut process =
             Daemon::start(Command::new(programs.target).args(["image", "convert"]).args([&from, &to]));
-        // The new file is there under its temporary name: the copy has begun, and the handlers are in place.
+        // Once the temporary file exists, the copy has begun and the handlers are installed.
         while std::fs::read_dir(folder.path()).unwrap().count() < 2 {
             assert!(process.is_alive(), "{}", process.log());
             std::thread::yield_now();
@@ -93,7 +93,7 @@ fn an_interrupted_conversion_ends_with_an_error_and_leaves_nothing() {
 }
 
 #[test]
-fn interrupted_work_on_an_image_leaves_it_whole() {
+fn interrupted_commands_leave_image_valid() {
     let folder = lunkeep_tests::scratch::folder();
     let image = folder.path().join("a.vhd");
     huge(&image);
@@ -126,7 +126,7 @@ fn interrupted_work_on_an_image_leaves_it_whole() {
 }
 
 #[test]
-fn an_interrupted_rebase_leaves_the_disk_as_it_reads_and_its_old_parent() {
+fn interrupted_rebase_keeps_old_parent() {
     let folder = lunkeep_tests::scratch::folder();
     let path = |name: &str| folder.path().join(name);
     huge(&path("old.vhd"));
@@ -150,7 +150,7 @@ fn an_interrupted_rebase_leaves_the_disk_as_it_reads_and_its_old_parent() {
 }
 
 #[test]
-fn an_interrupted_merge_or_snapshot_or_reset_leaves_the_disk_as_it_reads() {
+fn interrupted_chain_commands_keep_content() {
     for extension in ["vhd", "vhdx"] {
         let folder = lunkeep_tests::scratch::folder();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -172,7 +172,7 @@ fn an_interrupted_merge_or_snapshot_or_reset_leaves_the_disk_as_it_reads() {
             disk.close().unwrap();
             seen
         };
-        // They may be done before the signal comes: then they are done as a whole.
+        // These may finish before the signal arrives, and must then have completed fully.
         let (code, log) = interrupted(Signal::INT, &["merge"], &path("child"));
         assert!(matches!(code, Some(0 | 1)), "{log}");
         assert!(reads() == before, "merge: {log}");
@@ -189,7 +189,7 @@ fn an_interrupted_merge_or_snapshot_or_reset_leaves_the_disk_as_it_reads() {
 }
 
 #[test]
-fn a_terminal_shows_how_far_a_command_is_and_a_pipe_does_not() {
+fn progress_shows_only_on_terminal() {
     if Command::new("script").arg("--version").output().is_err() {
         lunkeep_tests::report::skip("", "script is not installed");
         return;

@@ -1,8 +1,8 @@
-//! Commands that are killed, or find the disk full, at every single call that changes a file or a folder: the image is whole and reads as before, or as
-//! the command makes it.
+//! Kills each command, or fills the disk, at every system call that changes a file or directory. The image
+//! must stay valid, with its old or its new content.
 //!
-//! The kernel keeps what a killed process wrote, so this is about the order of names and files, and not about syncs: the searches
-//! for power cuts are about these.
+//! The kernel keeps a killed process's writes, so this tests the order of operations. The power cut tests
+//! cover the syncs.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -50,7 +50,7 @@ fn stamp(path: &Path, places: &[u64], byte: u8) {
     disk.close().unwrap();
 }
 
-/// A base, another one, a child of the first with gaps between its blocks, and a larger child of that.
+/// Creates two bases, a child of the first with gaps between its blocks, and a larger grandchild.
 fn prepare(folder: &Path, extension: &str) {
     let path = |name: &str| folder.join(format!("{name}.{extension}"));
     let block = if extension == "vhd" { "--block-size=512K" } else { "--block-size=1M" };
@@ -77,16 +77,16 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_command_that_is_killed_at_any_call_leaves_the_image_whole() {
+fn commands_survive_kill_at_any_call() {
     at_each_call(|number| format!("signal=KILL:when={number}"));
 }
 
 #[test]
-fn a_command_that_finds_the_disk_full_from_any_call_on_leaves_the_image_whole() {
+fn commands_survive_enospc_at_any_call() {
     at_each_call(|number| format!("error=ENOSPC:when={number}+"));
 }
 
-/// Runs each command again and again, and lets `strace` do `fault` to it, at another call each time.
+/// Runs each command repeatedly, with `strace` injecting `fault` at a different call each time.
 fn at_each_call(fault: impl Fn(u32) -> String) {
     if !foreign::available(&["strace"]) {
         return;
@@ -144,7 +144,7 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                 }
                 let reset = args[0] == "reset" && after == of_base;
                 assert!(after == before || reset, "{what}: it reads as something else");
-                // What leaves the content of the disk leaves its children, too.
+                // Commands that preserve the disk's content must keep its children valid.
                 if name == "child" && ["merge", "compact", "rebase", "resize"].contains(&args[0]) && !grown {
                     assert!(reads(&path("larger")) == of_larger, "{what}: its child reads as something else");
                 }
@@ -154,7 +154,7 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                     break;
                 }
                 faults += 1;
-                // Long rows of writes are all alike.
+                // Sample the long series of similar writes.
                 number += match (number < 12, report::full()) {
                     (true, _) | (_, true) => 1,
                     (false, false) => 11,

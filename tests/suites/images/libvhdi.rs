@@ -1,4 +1,5 @@
-//! libvhdi as a second reader: differencing disks and sectors of 4096 bytes, which QEMU does not read.
+//! Uses libvhdi as an independent reader for differencing disks and 4096-byte sectors, which QEMU cannot
+//! read.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +8,8 @@ use lunkeep_tests::foreign;
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report;
 
-/// Opens the images it is given, each the parent of the one before, and compares all bytes with a raw file; prints the size.
+/// Opens the given images, each the parent of the one before, compares all bytes with a raw file, and prints
+/// the size.
 const READER: &str = r#"
 import sys, pyvhdi
 raw, paths = sys.argv[1], sys.argv[2:]
@@ -58,8 +60,8 @@ fn target(args: &[&str], paths: &[&Path]) {
     lunkeep_tests::programs!().target(args).expect_success();
 }
 
-/// Writes stamps at random places of an image, of 4096 bytes and more: libvhdi 20210425 takes a byte of a VHD bitmap, eight sectors,
-/// for one when the run in it ends (a child with sectors 346 to 354 reads the parent's 355 to 359 as zero there).
+/// Writes and zeroes random ranges, aligned to 4096 bytes. libvhdi 20210425 misreads a VHD bitmap byte in
+/// which a run ends: for a child with sectors 346 to 354, it returns zeros for the parent's 355 to 359.
 fn scribble(path: &Path, size: u64, random: &mut Random) {
     use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
     use lunkeep_target::image::{Access, Environment, Format};
@@ -78,13 +80,13 @@ fn scribble(path: &Path, size: u64, random: &mut Random) {
             _ => disk.write_at(&[std::io::IoSlice::new(&bytes)], at * block).unwrap(),
         }
     }
-    // A whole block, so that it is held as one.
+    // Write one whole block, so that it is stored as fully present.
     disk.write_at(&[std::io::IoSlice::new(&vec![0xee; 2 << 20])], 2 << 20).unwrap();
     disk.close().unwrap();
 }
 
 #[test]
-fn libvhdi_reads_children_and_large_sectors_as_we_do() {
+fn libvhdi_reads_children_and_4k_sectors() {
     if !available() {
         return;
     }
@@ -107,7 +109,7 @@ fn libvhdi_reads_children_and_large_sectors_as_we_do() {
             let chain: Vec<_> = (0..=n).rev().map(&at).collect();
             reads_alike(&raw, &chain.iter().map(|p| p.as_path()).collect::<Vec<_>>());
         }
-        // And what the tools have changed.
+        // Check the results of rebase, compact and merge too.
         target(&["rebase", "--parent", at(0).to_str().unwrap()], &[&at(2)]);
         target(&["compact"], &[&at(2)]);
         reads_alike(&raw, &[&at(2), &at(0)]);
@@ -118,14 +120,14 @@ fn libvhdi_reads_children_and_large_sectors_as_we_do() {
 }
 
 #[test]
-fn qemu_and_libvhdi_read_resized_and_compacted_images_as_we_do() {
+fn peers_read_resized_and_compacted_images() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }
     let seed = seed("resized");
     let mut random = Random::new(seed);
     for (extension, qemu_name, more, large) in [
-        // A longer table is needed in each of the dynamic ones.
+        // Each dynamic image outgrows its block table.
         ("vhd", "vpc", &["--block-size=64K"][..], "1G"),
         ("vhd", "vpc", &["--fixed"], "40M"),
         ("vhdx", "vhdx", &["--block-size=1M"], "129G"),
@@ -144,7 +146,7 @@ fn qemu_and_libvhdi_read_resized_and_compacted_images_as_we_do() {
                 .output()
                 .unwrap();
             assert!(output.status.success(), "{what} {extension} {more:?}: {output:?}, seed {seed}");
-            // A table that moved may leave a place in which a block fits.
+            // A relocated table may leave a gap large enough to count as a leak.
             let check = lunkeep_tests::programs!().target(["image", "check", image.to_str().unwrap()]);
             assert!(matches!(check.code(), Some(0 | 3)), "{check}");
         };

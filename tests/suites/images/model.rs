@@ -1,4 +1,4 @@
-//! Each disk against a list of sectors, with several threads on the same blocks.
+//! Compares each kind of disk with a sector model, with several threads on the same blocks.
 
 use std::io::IoSlice;
 use std::sync::{Arc, Barrier};
@@ -13,13 +13,13 @@ use lunkeep_tests::test_environment::TestEnvironment;
 
 const THREADS: u64 = 4;
 
-/// What one thread knows of its own logical blocks. Threads own every fourth logical block of the first half of the disk, so that
-/// they meet in every allocation unit, and a quarter of the units of the second half each.
+/// One thread's model of its own logical blocks. In the first half of the disk each thread owns every fourth
+/// block, so that all share every allocation unit. In the second half each owns every fourth unit.
 struct Owner {
     number: u64,
     generation: u64,
     random: Random,
-    /// The blocks it owns and what they hold.
+    /// The blocks that it owns, with their expected content.
     model: Vec<(u64, Vec<u8>)>,
 }
 
@@ -46,7 +46,7 @@ impl Owner {
                 held.fill(0);
             }
             6 => {
-                // Less than a unit, which gives space to the host where it can.
+                // Less than a unit, which punches a hole where possible.
                 disk.write_zeroes(offset, block as u64, true).unwrap();
                 held.fill(0);
             }
@@ -82,7 +82,7 @@ fn read(disk: &dyn Disk, offset: u64, len: usize) -> Vec<u8> {
     buf
 }
 
-/// Parents for a disk: each with bytes of its own in every unit, below the one that is tested.
+/// Builds a chain of `depth` parents, each with its own data in every unit, and returns the child to test.
 fn chain(format: Format, options: &CreateOptions, depth: usize) -> (Folder, Arc<dyn BlockFile>) {
     let env = TestEnvironment::shared();
     let folder = Folder::default();
@@ -173,22 +173,22 @@ fn run_in_chain(format: Format, options: &CreateOptions, depth: usize, rounds: u
 }
 
 #[test]
-fn a_raw_disk_holds_what_several_threads_wrote() {
+fn concurrent_raw_matches_model() {
     run(Format::Raw, &CreateOptions::dynamic(200 * 512), 3, 400);
 }
 
 #[test]
-fn a_fixed_vhd_holds_what_several_threads_wrote() {
+fn concurrent_fixed_vhd_matches_model() {
     run(Format::Vhd, &CreateOptions::fixed(200 * 512), 3, 400);
 }
 
 #[test]
-fn a_dynamic_vhd_holds_what_several_threads_wrote_in_the_same_new_blocks() {
+fn concurrent_dynamic_vhd_matches_model() {
     let options = CreateOptions { block_size: Some(16 << 10), ..CreateOptions::dynamic((1 << 20) + 1536) };
     run(Format::Vhd, &options, 12, 1500);
 }
 
-/// All threads write to the same new unit at the same moment, each to its own part, while the file is slow.
+/// All threads write their own part of the same unallocated unit at once, on a slow file.
 fn race(format: Format, options: &CreateOptions, units: u64) {
     let env = TestEnvironment::shared();
     let file = MemoryFile::default();
@@ -230,13 +230,13 @@ fn race(format: Format, options: &CreateOptions, units: u64) {
 }
 
 #[test]
-fn writers_that_meet_in_a_new_vhd_block_all_keep_their_data() {
+fn racing_vhd_allocations_keep_all_data() {
     let options = CreateOptions { block_size: Some(4096), ..CreateOptions::dynamic(1 << 20) };
     race(Format::Vhd, &options, 256);
 }
 
 #[test]
-fn a_dynamic_vhdx_holds_what_several_threads_wrote_in_the_same_new_blocks() {
+fn concurrent_dynamic_vhdx_matches_model() {
     let options = CreateOptions {
         block_size: Some(1 << 20),
         logical_sector: Some(4096),
@@ -246,7 +246,7 @@ fn a_dynamic_vhdx_holds_what_several_threads_wrote_in_the_same_new_blocks() {
 }
 
 #[test]
-fn a_fixed_vhdx_holds_what_several_threads_wrote() {
+fn concurrent_fixed_vhdx_matches_model() {
     let options = CreateOptions {
         block_size: Some(1 << 20),
         logical_sector: Some(4096),
@@ -256,14 +256,14 @@ fn a_fixed_vhdx_holds_what_several_threads_wrote() {
 }
 
 #[test]
-fn writers_that_meet_in_a_new_vhdx_block_all_keep_their_data() {
+fn racing_vhdx_allocations_keep_all_data() {
     let options = CreateOptions { block_size: Some(1 << 20), ..CreateOptions::dynamic(256 << 20) };
     race(Format::Vhdx, &options, 256);
 }
 
-/// Whole units that several threads write and zero in children: bits, parents' bytes and freed places mix.
+/// Several threads write and zero children, to exercise bitmaps, parent reads and slot reuse together.
 #[test]
-fn children_of_every_depth_hold_what_several_threads_wrote() {
+fn concurrent_chains_match_model() {
     for depth in 1..=3 {
         let options = CreateOptions { block_size: Some(4096), ..CreateOptions::dynamic(90 * 512) };
         run_in_chain(Format::Vhd, &options, depth, 6, 1000);
@@ -278,9 +278,9 @@ fn children_of_every_depth_hold_what_several_threads_wrote() {
     }
 }
 
-/// Requests of every length and alignment to whole sectors, over units, against a plain array of bytes.
+/// Compares requests of random sector length and alignment, across units, with a byte array.
 #[test]
-fn requests_of_every_length_and_alignment_read_as_a_plain_array_does() {
+fn random_requests_match_byte_array() {
     for (format, unit, depth) in [
         (Format::Raw, 4096, 0),
         (Format::Vhd, 4096, 0),

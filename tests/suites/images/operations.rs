@@ -1,5 +1,5 @@
-//! Power cuts while an image is resized, compacted or merged: the old state or the new one, sound, with all content. And how little is done where
-//! a disk takes no space.
+//! Power cuts during resize, compact and merge must leave a valid image in the old or the new state. Also
+//! checks that operations skip unallocated space.
 
 use std::io::{self, IoSlice};
 use std::ops::ControlFlow;
@@ -23,7 +23,7 @@ pub(super) fn go_on(_: u64) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
-/// An image of a disk of `size` bytes with a stamp in each of `sectors`.
+/// An image with a stamp in each of `sectors`.
 pub(super) fn image(format: Format, options: &CreateOptions, sectors: &[u64]) -> MemoryFile {
     let env = TestEnvironment::shared();
     let file = Arc::new(MemoryFile::default());
@@ -50,7 +50,7 @@ pub(super) fn read(
     Ok(seen)
 }
 
-/// Whether `file` is sound, and holds one of `allowed` from its start, for reading and for writing.
+/// Checks that `file` is valid and has one of the `allowed` contents, both read-only and writable.
 pub(super) fn judge(
     format: Format,
     file: MemoryFile,
@@ -86,7 +86,7 @@ pub(super) fn search(
     }
 }
 
-/// Resizes and looks at every power cut.
+/// Resizes the image and checks every power cut.
 fn resized(format: Format, options: &CreateOptions, size: u64, syncs: Syncs) -> Result<usize, String> {
     let env = TestEnvironment::shared();
     let last = options.size.min(size) / 512 - 1;
@@ -101,7 +101,7 @@ fn resized(format: Format, options: &CreateOptions, size: u64, syncs: Syncs) -> 
     assert!(read(format, &now, &Lineage::none(), Access::ReadOnly)? == new, "{format}: the new size");
     let identity = |file: &Arc<dyn BlockFile>| format.identity(file).ok();
     search(&file, |image| {
-        // Children of the old disk know it by its identity.
+        // The identity must change together with the size, because children rely on it.
         let is_old = identity(&(Arc::new(image.clone()) as _)) == identity(&shared);
         let allowed: &[&[u8]] = match format {
             Format::Vhdx if is_old => &[&old],
@@ -133,7 +133,7 @@ fn resizes() -> [(Format, CreateOptions, u64); 10] {
 }
 
 #[test]
-fn a_fixed_vhd_for_which_there_is_no_space_keeps_its_size() {
+fn failed_fixed_vhd_resize_keeps_size() {
     let env = TestEnvironment::shared();
     let before = image(Format::Vhd, &CreateOptions::fixed(2 * MIB), &[0, 9, 4095]);
     let look = |file| read(Format::Vhd, &file, &Lineage::none(), Access::ReadOnly).unwrap();
@@ -147,7 +147,7 @@ fn a_fixed_vhd_for_which_there_is_no_space_keeps_its_size() {
 }
 
 #[test]
-fn a_power_cut_while_a_disk_is_resized_leaves_the_old_size_or_the_new_one() {
+fn resize_survives_power_cuts() {
     for (format, options, size) in resizes() {
         let count = resized(format, &options, size, Syncs::Honest);
         println!("{format} {} to {size}: {count:?}", options.size);
@@ -155,17 +155,17 @@ fn a_power_cut_while_a_disk_is_resized_leaves_the_old_size_or_the_new_one() {
     }
 }
 
-/// The longer table and the header that says where it is: in this order, or the disk is lost.
+/// The larger table must be durable before the header that points to it.
 #[test]
-fn a_vhd_that_grows_without_syncs_is_found_out() {
+fn control_vhd_growth_needs_syncs() {
     let (format, options, size) = resizes()[3];
     assert!(resized(format, &options, size, Syncs::None).is_err());
 }
 
-/// The blocks and their entries before the size, and all of it before the answer; a disk that shrinks has its new size before its end is cut
-/// off.
+/// Blocks and their entries must be durable before the size, and all of them before the command returns. A
+/// shrinking disk must have its new size before it is truncated.
 #[test]
-fn a_fixed_vhdx_that_is_resized_without_one_of_its_syncs_is_found_out() {
+fn control_fixed_vhdx_resize_needs_syncs() {
     for (format, options, size) in resizes() {
         if format != Format::Vhdx || options.allocation != Allocation::Fixed {
             continue;
@@ -179,7 +179,7 @@ fn a_fixed_vhdx_that_is_resized_without_one_of_its_syncs_is_found_out() {
 }
 
 #[test]
-fn a_power_cut_while_a_fixed_vhd_is_resized_never_loses_its_footer() {
+fn fixed_vhd_resize_never_loses_footer() {
     for size in [100 * 512, 40 * 512] {
         let env = TestEnvironment::shared();
         let before = image(Format::Vhd, &CreateOptions::fixed(64 * 512), &[0, 9, 39]);
@@ -203,7 +203,7 @@ fn a_power_cut_while_a_fixed_vhd_is_resized_never_loses_its_footer() {
 }
 
 #[test]
-fn a_power_cut_while_a_disk_is_compacted_changes_nothing_that_it_reads_as() {
+fn compact_survives_power_cuts() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB), (Format::Raw, 4096)] {
         let env = TestEnvironment::shared();
         let block_size = (format != Format::Raw).then_some(unit);
@@ -229,9 +229,9 @@ fn a_power_cut_while_a_disk_is_compacted_changes_nothing_that_it_reads_as() {
     }
 }
 
-/// Counted, not timed: one question for each block of a large empty disk would take for ever.
+/// Counts calls, not time: one status query per block would be far too slow on a large empty disk.
 #[test]
-fn a_disk_is_mapped_and_compacted_without_a_look_at_each_empty_block() {
+fn map_and_compact_skip_empty_blocks() {
     const BLOCKS: u64 = 32 << 10;
     for (format, unit) in [(Format::Raw, 4096), (Format::Vhd, 4096), (Format::Vhdx, MIB)] {
         let (env, folder) = (TestEnvironment::shared(), Folder::default());
@@ -258,7 +258,8 @@ fn a_disk_is_mapped_and_compacted_without_a_look_at_each_empty_block() {
     }
 }
 
-/// A base, and a child that holds other sectors of the same units, zeros over data, and a unit of its own.
+/// A base, and a child with other sectors in the same units, zeros over the base's data, and one unit of its
+/// own.
 struct Pair {
     format: Format,
     base: MemoryFile,
@@ -311,7 +312,7 @@ fn merge_into(
     merge::merge(pair.format, (child, key(2)), parent, false, env, &mut go_on)
 }
 
-/// An environment that does not give the first `count` identities again.
+/// An environment that skips its first `count` GUIDs, so that they are not reused.
 fn after_identities(count: usize) -> Arc<dyn Environment> {
     let env = TestEnvironment::shared();
     for _ in 0..count {
@@ -320,7 +321,7 @@ fn after_identities(count: usize) -> Arc<dyn Environment> {
     env
 }
 
-/// After a cut the child reads as before over whatever is left of the parent, and merging once more ends it.
+/// Checks that after a power cut the child's content is unchanged, and that repeating the merge completes it.
 fn after_cut(pair: &Pair, base: MemoryFile, child: &MemoryFile) -> Result<(), String> {
     let env = after_identities(40);
     let (base, child): (Arc<dyn BlockFile>, Arc<dyn BlockFile>) = (Arc::new(base), Arc::new(child.clone()));
@@ -340,7 +341,7 @@ fn after_cut(pair: &Pair, base: MemoryFile, child: &MemoryFile) -> Result<(), St
 }
 
 #[test]
-fn a_power_cut_while_a_child_is_merged_leaves_it_as_it_reads_and_the_merge_can_be_repeated() {
+fn merge_is_repeatable_after_power_cut() {
     for (format, unit, allocation, more) in [
         (Format::Vhd, 4096, Allocation::Dynamic, 0),
         (Format::Vhdx, MIB, Allocation::Dynamic, 0),
@@ -351,7 +352,8 @@ fn a_power_cut_while_a_child_is_merged_leaves_it_as_it_reads_and_the_merge_can_b
     ] {
         let pair = pair(format, unit, allocation, more);
         let env = after_identities(20);
-        // First cuts in the child, before anything is written to the parent; then in the parent.
+        // Cut the power first during the child's changes, which precede all writes to the parent, then during
+        // the parent's.
         let child = Arc::new(CrashFile::new(&pair.child, Syncs::Honest));
         let base = Arc::new(CrashFile::new(&pair.base, Syncs::Honest));
         let shared: Arc<dyn BlockFile> = Arc::clone(&child) as _;
@@ -370,7 +372,7 @@ fn a_power_cut_while_a_child_is_merged_leaves_it_as_it_reads_and_the_merge_can_b
     }
 }
 
-/// The whole content of `file` in a new one.
+/// Copies `file` into memory.
 pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
     let mut bytes = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
     file.read_exact_at(&mut bytes, 0).unwrap();
@@ -379,9 +381,9 @@ pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
     copy
 }
 
-/// The control: a child that is not told its parent's next identity loses its parent.
+/// Control: a child that has not recorded its parent's next identity loses its parent.
 #[test]
-fn a_child_that_is_not_told_of_the_merge_would_lose_its_parent() {
+fn control_merge_must_update_child() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {
         let pair = pair(format, unit, Allocation::Dynamic, 0);
         let env = after_identities(20);
@@ -395,7 +397,7 @@ fn a_child_that_is_not_told_of_the_merge_would_lose_its_parent() {
     }
 }
 
-/// As [`copy`] for a file that is mostly holes.
+/// Like [`copy`], for a sparse file.
 pub(super) fn copy_sparse(file: &dyn BlockFile) -> MemoryFile {
     let copy = MemoryFile::with_len(file.len().unwrap());
     let mut at = 0;

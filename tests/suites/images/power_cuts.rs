@@ -1,8 +1,8 @@
-//! The power goes at any moment of a command: every write, change of length and change of a name that no sync covers may be lost, for
-//! itself, and the image is there as a whole and reads as before the command or as after it.
+//! Power cuts at any point in a command. Each unsynced write, resize or rename may be lost independently; the
+//! image must still be complete, with its old or its new content.
 //!
-//! `operations` and `edits` search the same below the library, for one file; this is about the files and names of whole commands. `killed`
-//! loses nothing that was written.
+//! `operations` and `edits` do the same for one file at library level, while this covers the files and names
+//! of whole commands. `killed` covers kills, which lose no writes.
 
 use std::io::IoSlice;
 use std::ops::ControlFlow;
@@ -29,7 +29,7 @@ fn open(path: &Path) -> Arc<dyn Disk> {
     Format::of_extension(path).unwrap().open_in(Arc::new(file), Access::ReadWrite, &env, &lineage).unwrap()
 }
 
-/// A base and a child of it, each with bytes of its own; what they read as.
+/// Creates a base and a child, each with its own data, and returns their contents.
 fn prepare(folder: &Path, format: Format) -> (Vec<u8>, Vec<u8>) {
     let path = |name: &str| folder.join(format!("{name}.{}", format.name()));
     let text = |name: &str| path(name).to_str().unwrap().to_owned();
@@ -50,7 +50,8 @@ fn prepare(folder: &Path, format: Format) -> (Vec<u8>, Vec<u8>) {
     (base, stamp("child", [4096, MIB], 2))
 }
 
-/// A command, the image that is looked at, and what it may read as: `None` is that there is no such image.
+/// A command, the image to check, and its allowed contents. `before` is `None` if the image does not exist
+/// yet.
 struct Case {
     args: Vec<String>,
     image: String,
@@ -89,7 +90,7 @@ fn record(folder: &Path, args: &[String]) -> History {
     recorded(Recording::of(folder, &elsewhere.path().join("trace")), args)
 }
 
-/// As [`record`], without the content from before.
+/// Like [`record`], without capturing the initial content.
 fn record_changes(folder: &Path, args: &[String]) -> History {
     let elsewhere = lunkeep_tests::scratch::folder();
     recorded(Recording::without_content(folder, &elsewhere.path().join("trace")), args)
@@ -139,7 +140,7 @@ fn search(
 }
 
 #[test]
-fn a_power_cut_at_any_moment_of_a_command_leaves_the_image_as_before_or_as_after_it() {
+fn commands_are_atomic_across_power_cuts() {
     if !traced_folder::available() {
         return;
     }
@@ -154,17 +155,17 @@ fn a_power_cut_at_any_moment_of_a_command_leaves_the_image_as_before_or_as_after
             let what = format!("{format} {:?}", case.args);
             println!("{what}: {} changes and syncs, {count:?} power cuts", history.len());
             assert!(count.is_ok(), "{what}: {count:?}, seed {seed}");
-            // The controls: without syncs each of them loses something.
+            // Control: without syncs, every command loses something.
             let nothing = search(format, case, &history, |_| false, seed);
             assert!(nothing.is_err(), "{what}: no sync works, and nothing noticed, seed {seed}");
         }
     }
 }
 
-/// Counted, not timed: what `create`, `snapshot` and `reset` do to files and names is as much for a huge disk as for a small one, and so
-/// is what they write, but for a table of VHD blocks: 4 bytes for each, which the format wants written.
+/// Counts operations, not time. `create`, `snapshot` and `reset` must do the same file operations and write
+/// the same amount for any disk size, except for a VHD's block table of 4 bytes per block.
 #[test]
-fn create_snapshot_and_reset_do_the_same_work_for_every_size_of_a_disk() {
+fn command_cost_is_independent_of_size() {
     if !traced_folder::available() {
         return;
     }
@@ -176,7 +177,7 @@ fn create_snapshot_and_reset_do_the_same_work_for_every_size_of_a_disk() {
             let text = |name: &str| path(name).to_str().unwrap().to_owned();
             let (size, image) = (format!("--size={size}"), text("disk"));
             [vec!["create", &size, &image], vec!["snapshot", &image], vec!["reset", &image]].map(|args| {
-                // Only what is new is followed: the image from before would have to be read as a whole.
+                // Record only the changes, since capturing the existing image would read all of it.
                 let args: Vec<String> = args.into_iter().map(str::to_owned).collect();
                 let history = record_changes(folder.path(), &args);
                 (history.len(), history.bytes_written())

@@ -1,4 +1,4 @@
-//! qcow2 images of QEMU, read: their content in every format that can be written, what is refused, and damaged ones.
+//! Reading QEMU's qcow2 images: conversion to every writable format, unsupported features, and corruption.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -18,7 +18,7 @@ pub(super) fn qemu<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item 
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A qcow2 image of 40 MiB and a bit, with data, explicit zeros, and holes.
+/// Creates a qcow2 image of just over 40 MiB, with data, explicit zeros and holes.
 fn made(path: &Path, options: &str) {
     let path = path.to_str().unwrap();
     let options = ["create", "-q", "-f", "qcow2", "-o", options, path, "41944064"];
@@ -54,7 +54,7 @@ pub(super) fn assert_reads_as_in_qemu(image: &Path, format: &str) {
 }
 
 #[test]
-fn qcow2_images_have_the_content_that_qemu_reads_in_every_format_that_is_written() {
+fn converted_qcow2_matches_qemu() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }
@@ -135,7 +135,7 @@ fn qcow2_images_have_the_content_that_qemu_reads_in_every_format_that_is_written
 }
 
 #[test]
-fn what_a_qcow2_image_cannot_give_here_is_refused_by_name() {
+fn unsupported_qcow2_features_are_named() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }
@@ -153,14 +153,14 @@ fn what_a_qcow2_image_cannot_give_here_is_refused_by_name() {
         let error = target(&["convert"], &[&image, &at("to.raw")]).expect_failure();
         assert!(error.contains(word) && error.contains(name), "{error}");
     }
-    // crypt_method of the header (QEMU's docs/interop/qcow2, bytes 32 to 35): AES. QEMU makes such images no more, and LUKS ones only on a
-    // machine that is quiet enough to time its own hashing.
+    // Set crypt_method (bytes 32 to 35, see QEMU's docs/interop/qcow2) to AES. QEMU no longer creates such
+    // images, and creating LUKS ones fails on a loaded machine, where it cannot time its key derivation.
     let locked = at("locked.qcow2");
     qemu("qemu-img", ["create", "-q", "-f", "qcow2", locked.to_str().unwrap(), "1M"]);
     fs::OpenOptions::new().write(true).open(&locked).unwrap().write_all_at(&[0, 0, 0, 1], 32).unwrap();
     assert!(target(&["convert"], &[&locked, &at("to.raw")]).expect_failure().contains("encrypted"));
     assert!(!at("to.raw").exists());
-    // Not written, not made, not checked.
+    // Writing, creating and checking are refused.
     let base = at("base.qcow2");
     assert_eq!(open(&base, Access::ReadWrite).unwrap_err().kind(), OpenErrorKind::NotWritable);
     for args in [&["resize", "--size=1G"][..], &["compact"], &["snapshot"], &["reset"]] {
@@ -187,7 +187,7 @@ fn read_all(path: &Path) -> Result<(), String> {
 }
 
 #[test]
-fn damaged_qcow2_images_give_errors_or_content_and_no_panic() {
+fn corrupt_qcow2_never_panics() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }
@@ -195,7 +195,7 @@ fn damaged_qcow2_images_give_errors_or_content_and_no_panic() {
     let (image, spoiled) = (folder.path().join("a.qcow2"), folder.path().join("b.qcow2"));
     made(&image, "cluster_size=4096");
     let original = fs::read(&image).unwrap();
-    // Every field of the header at its edges.
+    // Boundary values for every header field.
     let mut cases: Vec<(usize, Vec<u8>)> = Vec::new();
     for (at, len) in [
         (4, 4),

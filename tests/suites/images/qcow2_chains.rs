@@ -1,4 +1,4 @@
-//! qcow2 backing files: their content as QEMU reads it, and which files an image may name.
+//! qcow2 backing files: content compared with QEMU, and restrictions on which files an image may name.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, symlink};
@@ -29,7 +29,7 @@ fn forget_format(path: &Path) {
 }
 
 #[test]
-fn a_chain_reads_as_in_qemu() {
+fn chain_content_matches_qemu() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }
@@ -76,7 +76,7 @@ fn a_chain_reads_as_in_qemu() {
 }
 
 #[test]
-fn a_backing_file_is_opened_only_in_allowed_directories_and_under_its_exact_name() {
+fn backing_file_lookup_is_restricted() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }
@@ -86,7 +86,7 @@ fn a_backing_file_is_opened_only_in_allowed_directories_and_under_its_exact_name
         fs::create_dir(at(directory)).unwrap();
     }
     fs::write(at("gold/base.raw"), [1; 4096]).unwrap();
-    // Has the same last component, and must never stand in for it.
+    // A decoy with the same file name, which must never be used.
     fs::write(at("vm/base.raw"), [2; 4096]).unwrap();
     symlink("../gold/base.raw", at("vm/link.raw")).unwrap();
     let (top, gold) = (at("vm/top.qcow2"), at("gold"));
@@ -109,7 +109,7 @@ fn a_backing_file_is_opened_only_in_allowed_directories_and_under_its_exact_name
 }
 
 #[test]
-fn a_raw_backing_file_is_never_probed() {
+fn raw_backing_file_is_never_probed() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }
@@ -134,7 +134,7 @@ fn a_raw_backing_file_is_never_probed() {
 }
 
 #[test]
-fn loops_and_chains_of_more_than_64_files_are_refused() {
+fn cycles_and_long_chains_are_refused() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }

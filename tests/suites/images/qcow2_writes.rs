@@ -49,7 +49,7 @@ fn kill_and_restart(flush_before_kill: bool) -> (Option<i32>, bool) {
 
 /// The L2 table has a reference count of 0 after the kill, so its cluster is allocated again for data, and then overwritten with the table.
 #[test]
-fn imago_loses_a_flushed_write_after_a_kill() {
+fn imago_loses_flushed_write_after_kill() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }

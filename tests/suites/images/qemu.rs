@@ -1,4 +1,4 @@
-//! Images that cross over to QEMU and back, through the program's own commands.
+//! Exchanges images with QEMU, through the program's own commands.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ impl Folder {
         self.0.path().join(name)
     }
 
-    /// A raw disk of [`SIZE`] bytes, rounded to what the format under test can hold.
+    /// Creates a sparse raw disk of `size` bytes with random content.
     fn raw(&self, test: &str, size: u64) -> PathBuf {
         let path = self.at("original.raw");
         sparse_disk(&path, size, &mut Random::new(seed(test)));
@@ -58,7 +58,7 @@ impl Folder {
     }
 }
 
-/// QEMU reads what we wrote, and finds nothing to complain about.
+/// QEMU reads an image that we wrote, and reports no errors.
 fn ours_to_qemu(format: Format, more: &[&str]) {
     if !foreign::available(&["qemu-img"]) {
         return;
@@ -77,7 +77,7 @@ fn ours_to_qemu(format: Format, more: &[&str]) {
     }
 }
 
-/// We read what QEMU wrote.
+/// We read an image that QEMU wrote.
 fn qemu_to_ours(format: Format, options: &str) {
     if !foreign::available(&["qemu-img"]) {
         return;
@@ -89,7 +89,7 @@ fn qemu_to_ours(format: Format, options: &str) {
     must_work(&qemu_img(args.into_iter().chain([original.as_os_str(), image.as_os_str()])));
     let check =
         lunkeep_tests::programs!().target([OsStr::new("image"), OsStr::new("check"), image.as_os_str()]);
-    // QEMU leaves space in VHDX files that nothing uses.
+    // QEMU leaks space in VHDX files.
     assert!(matches!(check.code(), Some(0 | 3)), "{check:?}");
     let back = folder.at("back.raw");
     convert(&image, &back, &[]);
@@ -114,21 +114,21 @@ fn qemu_reads_our_vhdx() {
 }
 
 #[test]
-fn we_read_vhds_of_qemu() {
+fn reads_vhd_from_qemu() {
     // force_size: QEMU otherwise rounds the disk up to its geometry.
     qemu_to_ours(Format::Vhd, "subformat=dynamic,force_size");
     qemu_to_ours(Format::Vhd, "subformat=fixed,force_size");
 }
 
 #[test]
-fn we_read_vhdx_of_qemu() {
+fn reads_vhdx_from_qemu() {
     qemu_to_ours(Format::Vhdx, "subformat=dynamic,block_size=1M");
     qemu_to_ours(Format::Vhdx, "subformat=fixed");
 }
 
-/// Blocks that QEMU adds to our image and that we add to QEMU's, in turns.
+/// QEMU and Lunkeep take turns allocating blocks in one image.
 #[test]
-fn qemu_and_we_write_the_same_vhd_in_turns() {
+fn alternating_vhd_writes_with_qemu() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }
@@ -174,9 +174,9 @@ fn qemu_and_we_write_the_same_vhd_in_turns() {
     assert!(std::fs::read(&back).unwrap() == expected);
 }
 
-/// QEMU takes the size of its own VHDs from the geometry, which not every size has.
+/// QEMU takes the size of its own VHDs from the CHS geometry, which cannot express every size.
 #[test]
-fn qemu_sees_the_whole_of_a_vhd_that_it_made_and_that_was_resized_here() {
+fn qemu_sees_full_size_after_resize() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }

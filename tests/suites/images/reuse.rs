@@ -1,4 +1,4 @@
-//! What keeps the places of blocks that were given up from showing, or taking, other blocks' bytes: the controls.
+//! Controls for the safeguards that keep a reused slot from exposing another block's data.
 
 use std::io::{self, IoSlice};
 use std::ops::{ControlFlow, Range};
@@ -18,8 +18,8 @@ fn options(unit: u64) -> CreateOptions {
     CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(3 * unit) }
 }
 
-/// Gives a unit up and lets another have its place. Answers how many power cuts leave bytes of the one owner in a block of the other, of how
-/// many that leave an image that opens.
+/// Frees a unit and reuses its slot for another. Returns the number of power cuts after which one block shows
+/// the other's data, and the number after which the image opens.
 fn strangers(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     let env = TestEnvironment::shared();
     let file = Arc::new(CrashFile::new(&image(format, &options(unit), &[]), syncs));
@@ -32,7 +32,7 @@ fn strangers(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     disk.write_zeroes(0, unit, true).unwrap();
     disk.flush().unwrap();
     if format == Format::Vhdx {
-        // A place that was punched waits for another sync.
+        // A punched slot is reusable only after another sync.
         write(unit / 512);
         disk.flush().unwrap();
     }
@@ -55,9 +55,9 @@ fn strangers(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     (found, opened)
 }
 
-/// Between two owners of a place there is a sync, so that the entry of the one is never found with the bytes of the other.
+/// A sync must separate two owners of a slot, so that one's entry never points at the other's data.
 #[test]
-fn a_place_that_is_used_again_without_a_sync_in_between_is_found_out() {
+fn control_slot_reuse_needs_sync() {
     for (format, unit) in FORMATS {
         let honest = strangers(format, unit, Syncs::Honest);
         assert!(honest.0 == 0 && honest.1 > 20, "{format}: {honest:?}");
@@ -69,7 +69,7 @@ fn a_place_that_is_used_again_without_a_sync_in_between_is_found_out() {
     }
 }
 
-/// A file whose bytes stay when they are zeroed or punched, if it is told so.
+/// A file that ignores zeroing and hole punching if `keeps` is set.
 #[derive(Debug)]
 struct Keeps {
     file: MemoryFile,
@@ -114,7 +114,7 @@ impl BlockFile for Keeps {
     }
 }
 
-/// Bytes of the unit that got the place of another, where it was not written; and whether it got that place.
+/// Returns the unwritten bytes of a unit allocated after another was freed, and whether it reused that slot.
 fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
     let env = TestEnvironment::shared();
     let file: Arc<dyn BlockFile> = Arc::new(Keeps { file: image(format, &options(unit), &[]), keeps });
@@ -126,7 +126,7 @@ fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
     disk.write_zeroes(0, unit, true).unwrap();
     disk.flush().unwrap();
     if format == Format::Vhdx {
-        // A place that was punched waits for another sync.
+        // A punched slot is reusable only after another sync.
         disk.write_at(&[IoSlice::new(&[1; 512])], unit).unwrap();
         disk.flush().unwrap();
     }
@@ -138,7 +138,7 @@ fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
 }
 
 #[test]
-fn a_place_that_is_used_again_without_being_zeroed_shows_what_the_first_owner_wrote() {
+fn control_slot_reuse_needs_zeroing() {
     for (format, unit) in FORMATS {
         let (zeroed, again) = second_owner(format, unit, false);
         assert!(again && zeroed.iter().all(|byte| *byte == 0), "{format}: {again}");

@@ -20,7 +20,7 @@ fn odd_file(folder: &Folder, name: &str, last: u8) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn compare_and_digest_see_the_last_byte() {
+fn compare_and_digest_see_last_byte() {
     let folder = Folder::new();
     let [(a, _), (b, _)] = [("a.raw", 1), ("b.raw", 2)].map(|(name, last)| odd_file(&folder, name, last));
     assert!(image(&["compare", &a, &b]).expect_failure().contains(&format!("byte {}", LEN - 1)));
@@ -29,7 +29,7 @@ fn compare_and_digest_see_the_last_byte() {
 }
 
 #[test]
-fn convert_pads_the_last_sector_as_qemu_does() {
+fn convert_pads_last_sector_like_qemu() {
     let folder = Folder::new();
     let (source, mut content) = odd_file(&folder, "a.raw", 1);
     content.resize(LEN.next_multiple_of(512), 0);
@@ -48,7 +48,7 @@ fn convert_pads_the_last_sector_as_qemu_does() {
 }
 
 #[test]
-fn resize_and_compact_keep_the_last_bytes() {
+fn resize_and_compact_keep_last_bytes() {
     let folder = Folder::new();
     let (path, content) = odd_file(&folder, "a.raw", 1);
     image(&["compact", &path]).expect_success();

@@ -1,6 +1,6 @@
-//! Commands on one image at the same time: whatever the moment, one of them is refused and nothing is lost.
+//! Concurrent commands on one image: one of them is refused, and nothing is lost.
 //!
-//! strace lets the first command stand still behind a certain call while the second one runs.
+//! strace stops the first command after a chosen system call while the second one runs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,8 @@ fn target(args: &[&str], path: &Path) -> Outcome {
     lunkeep_tests::programs!().target(args)
 }
 
-/// Starts the command and waits until it stands still behind its first `call` that names `named`. `None`: strace may not trace.
+/// Starts the command and waits until it is stopped after its first `call` on the path `named`. Returns
+/// `None` if tracing is not permitted.
 fn stopped_behind(call: &str, named: &Path, args: &[&str], path: &Path) -> Option<Daemon> {
     let mut command = foreign::command("strace");
     // With -D the command is our child, and strace is not.
@@ -33,7 +34,7 @@ fn stopped_behind(call: &str, named: &Path, args: &[&str], path: &Path) -> Optio
     Some(process)
 }
 
-/// Lets it go on, and answers whether it succeeds, and its errors.
+/// Resumes the process, and returns whether it succeeded and its log.
 fn go_on(mut process: Daemon) -> (bool, String) {
     process.signal(Signal::CONT);
     let status = process.wait(Duration::from_secs(60)).expect("it ends");
@@ -41,7 +42,7 @@ fn go_on(mut process: Daemon) -> (bool, String) {
 }
 
 #[test]
-fn of_two_snapshots_at_the_same_time_one_is_refused() {
+fn concurrent_snapshot_is_refused() {
     if !foreign::available(&["strace"]) {
         return;
     }
@@ -64,7 +65,7 @@ fn of_two_snapshots_at_the_same_time_one_is_refused() {
 }
 
 #[test]
-fn a_command_that_opens_an_image_while_another_replaces_it_does_not_write_to_the_old_file() {
+fn replaced_image_is_not_written() {
     if !foreign::available(&["strace"]) {
         return;
     }
@@ -73,7 +74,7 @@ fn a_command_that_opens_an_image_while_another_replaces_it_does_not_write_to_the
         let disk = folder.path().join("disk.vhdx");
         target(&["create", "--size=10M"], &disk).expect_success();
         target(&["snapshot"], &disk).expect_success();
-        // Open, and not locked yet.
+        // Stop it after it has opened the file, but before it locks it.
         let Some(late) = stopped_behind("openat", &disk, &["resize", "--size=20M"], &disk) else { return };
         target(change, &disk).expect_success();
         let (done, log) = go_on(late);
@@ -83,14 +84,14 @@ fn a_command_that_opens_an_image_while_another_replaces_it_does_not_write_to_the
 }
 
 #[test]
-fn a_conversion_replaces_no_file_that_appears_while_it_runs() {
+fn convert_keeps_concurrently_created_file() {
     if !foreign::available(&["strace"]) {
         return;
     }
     let folder = lunkeep_tests::scratch::folder();
     let (from, to) = (folder.path().join("from.raw"), folder.path().join("to.vhd"));
     target(&["create", "--size=10M"], &from).expect_success();
-    // It has seen that the name is free, and makes its temporary file.
+    // Stop it after it has checked that the name is free, as it creates its temporary file.
     let args = ["convert", "--force", from.to_str().unwrap()];
     let Some(late) = stopped_behind("openat", folder.path(), &args, &to) else { return };
     target(&["create", "--size=20M"], &to).expect_success();

@@ -1,4 +1,4 @@
-//! Every kind of VHD file that is known to exist, and every way in which one may be wrong.
+//! Known variants of VHD files, and their possible corruptions.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ fn open(file: &MemoryFile, access: Access) -> Result<Arc<dyn Disk>, OpenError> {
     Format::Vhd.open(Arc::new(file.clone()), access, &TestEnvironment::shared())
 }
 
-/// Opens the very file, not a copy.
+/// Opens the file itself, not a copy.
 fn open_shared(file: &Arc<MemoryFile>, access: Access) -> Arc<dyn Disk> {
     Format::Vhd.open(Arc::clone(file) as _, access, &TestEnvironment::shared()).unwrap()
 }
@@ -44,7 +44,7 @@ fn patch(file: &MemoryFile, at: u64, bytes: &[u8]) {
     file.write_all_at(bytes, at).unwrap();
 }
 
-/// Changes the footer copy and the footer at the end alike.
+/// Applies `edit` to both the footer and its copy.
 fn patch_footers(vhd: &VhdFile, edit: impl Fn(&mut [u8; 512])) -> MemoryFile {
     let file = vhd.build();
     let mut footer = vhd.footer();
@@ -65,13 +65,13 @@ fn patch_header(vhd: &VhdFile, edit: impl Fn(&mut [u8])) -> MemoryFile {
     file
 }
 
-/// Three blocks, as Windows 7 lays them: back to back, payload aligned to sectors only.
+/// Three blocks in the Windows 7 layout: contiguous, with payload aligned only to sectors.
 fn windows_7() -> VhdFile {
     VhdFile::dynamic(64 << 10).with(2, 0x800, 0xaa).with(0, 0x1a00, 0xbb).with(15, 0x2c00, 0xcc)
 }
 
 #[test]
-fn the_layout_of_windows_7_is_read_and_new_blocks_are_aligned() {
+fn windows_7_layout_is_supported() {
     let file = Arc::new(windows_7().build());
     assert_eq!(errors_and_leaks(&file, false), (0, 0));
     let disk = open_shared(&file, Access::ReadWrite);
@@ -97,7 +97,7 @@ fn the_layout_of_windows_7_is_read_and_new_blocks_are_aligned() {
 }
 
 #[test]
-fn a_table_elsewhere_with_more_entries_than_blocks_is_followed() {
+fn relocated_oversized_table_is_read() {
     let mut vhd = VhdFile::dynamic(40_000 / 512 * 512);
     (vhd.header_at, vhd.table_at, vhd.entries) = (0x600, 0x2800, 500);
     let vhd = vhd.with(9, 0x13e00, 0x11).with(1, 0x1000, 0x22);
@@ -113,7 +113,7 @@ fn a_table_elsewhere_with_more_entries_than_blocks_is_followed() {
 }
 
 #[test]
-fn a_missing_footer_is_taken_from_the_copy_and_put_back_by_a_writer() {
+fn missing_footer_is_restored_from_copy() {
     let vhd = windows_7();
     let whole = vhd.build();
     for damage in [&[0; 512][..], b"xx"] {
@@ -128,7 +128,7 @@ fn a_missing_footer_is_taken_from_the_copy_and_put_back_by_a_writer() {
         file.read_exact_at(&mut end, file.len().unwrap() - 512).unwrap();
         assert_eq!(end, vhd.footer(), "bytes that we know nothing of are kept");
     }
-    // And the other way round: the copy from the footer.
+    // Conversely, a damaged copy is restored from the footer.
     let file = Arc::new(vhd.build());
     patch(&file, 100, b"damage");
     open_shared(&file, Access::ReadWrite).close().unwrap();
@@ -138,7 +138,7 @@ fn a_missing_footer_is_taken_from_the_copy_and_put_back_by_a_writer() {
 }
 
 #[test]
-fn wrong_checksums_are_refused_by_name() {
+fn bad_checksums_are_refused() {
     let vhd = windows_7();
     let file = vhd.build();
     patch(&file, 300, &[1]);
@@ -152,7 +152,7 @@ fn wrong_checksums_are_refused_by_name() {
 }
 
 #[test]
-fn sectors_with_a_clear_bit_read_as_zero_until_they_are_written() {
+fn unwritten_sectors_read_as_zero() {
     let mut vhd = windows_7();
     vhd.blocks[1] = Block { number: 0, at: 0x1a00, bitmap: vec![0b0101_1111], payload: vec![0xbb; 4096] };
     let file = Arc::new(vhd.build());
@@ -181,7 +181,7 @@ fn sectors_with_a_clear_bit_read_as_zero_until_they_are_written() {
 }
 
 #[test]
-fn blocks_where_no_block_can_be_are_refused() {
+fn invalid_block_offsets_are_refused() {
     let table = 1536;
     for (entry, words) in [
         (0u32, "footer copy"),
@@ -202,7 +202,7 @@ fn blocks_where_no_block_can_be_are_refused() {
 }
 
 #[test]
-fn tables_that_cannot_be_are_refused_without_being_read() {
+fn invalid_tables_are_refused() {
     let big = VhdFile { entries: 1 << 30, ..windows_7() };
     assert_refused(&big.build(), &["table offset", "1073741824 entries"]);
     let set = |at: usize, value: &'static [u8]| {
@@ -217,7 +217,7 @@ fn tables_that_cannot_be_are_refused_without_being_read() {
     assert_refused(&patch_footers(&windows_7(), |f| f[16..24].fill(0x7f)), &["data offset"]);
     assert_refused(&patch_footers(&windows_7(), |f| f[48..56].fill(0)), &["current size"]);
     assert_refused(&patch_footers(&windows_7(), |f| f[55] = 1), &["current size"]);
-    // Within the file, but more blocks than are served: a sparse file of a few GiB says so.
+    // A sparse file of a few GiB whose table fits, but has more blocks than are supported.
     let small =
         VhdFile { block_size: 512, entries: 1 << 30, footer_at: 8 << 30, ..VhdFile::dynamic(64 << 10) };
     let file = small.build();
@@ -228,7 +228,7 @@ fn tables_that_cannot_be_are_refused_without_being_read() {
 }
 
 #[test]
-fn a_footer_of_511_bytes_is_read() {
+fn legacy_511_byte_footer_is_read() {
     for kind in [2, 3] {
         let mut vhd = windows_7();
         vhd.kind = kind;
@@ -250,7 +250,7 @@ fn a_footer_of_511_bytes_is_read() {
 }
 
 #[test]
-fn only_virtual_pc_shows_its_geometry_and_not_when_it_is_the_largest() {
+fn only_virtual_pc_uses_chs_size() {
     let size = |creator: &[u8; 4], chs: [u8; 4]| {
         let vhd = VhdFile { creator: *creator, chs, ..windows_7() };
         open(&vhd.build(), Access::ReadOnly).unwrap().geometry().size
@@ -266,13 +266,13 @@ fn only_virtual_pc_shows_its_geometry_and_not_when_it_is_the_largest() {
 }
 
 #[test]
-fn an_original_size_of_before_a_resize_means_nothing() {
+fn original_size_field_is_ignored() {
     let vhd = VhdFile { original_size: 1 << 40, ..windows_7() };
     assert_eq!(open(&vhd.build(), Access::ReadWrite).unwrap().geometry().size, 64 << 10);
 }
 
 #[test]
-fn a_disk_of_a_sleeping_machine_is_read_but_not_written() {
+fn saved_state_disk_is_read_only() {
     let file = VhdFile { saved_state: 1, ..windows_7() }.build();
     open(&file, Access::ReadOnly).unwrap();
     let error = open(&file, Access::ReadWrite).unwrap_err();
@@ -281,7 +281,7 @@ fn a_disk_of_a_sleeping_machine_is_read_but_not_written() {
 }
 
 #[test]
-fn a_differencing_disk_is_refused_with_the_name_of_its_parent() {
+fn missing_parent_error_names_it() {
     let vhd = VhdFile {
         kind: 4,
         parent: Some(".\\parent disk.vhd"),
@@ -296,16 +296,16 @@ fn a_differencing_disk_is_refused_with_the_name_of_its_parent() {
 }
 
 #[test]
-fn a_fixed_disk_that_was_cut_off_is_refused() {
+fn truncated_fixed_disk_is_refused() {
     let vhd = VhdFile { kind: 2, footer_at: 60 << 10, ..windows_7() };
     assert_refused(&vhd.build(), &["current size", "65536", "61440"]);
 }
 
 #[test]
-fn what_a_crash_left_behind_the_last_block_never_comes_to_light() {
+fn crash_debris_is_never_exposed() {
     let vhd = windows_7();
     let file = Arc::new(vhd.build());
-    // Payload that never got an entry, and another footer behind it.
+    // Append unreferenced payload and another footer, as a crash would.
     patch(&file, vhd.footer_at, &[0x99; 100_000]);
     patch(&file, vhd.footer_at + 100_000, &vhd.footer());
     assert_eq!(errors_and_leaks(&file, false), (0, 1));
@@ -320,7 +320,7 @@ fn what_a_crash_left_behind_the_last_block_never_comes_to_light() {
 }
 
 #[test]
-fn a_leak_between_blocks_is_reported_and_used_again_as_zeros() {
+fn leaked_gap_is_reported_and_reused() {
     let vhd = VhdFile::dynamic(64 << 10).with(0, 0x800, 0xaa).with(1, 0x8000 - 512, 0xbb);
     let file = Arc::new(vhd.build());
     patch(&file, 0x1a00, &[0x99; 0x6400]);
@@ -345,7 +345,7 @@ fn counted() -> (Arc<FaultyFile>, Arc<dyn Disk>) {
 }
 
 #[test]
-fn a_write_syncs_nothing_and_a_flush_twice_at_most() {
+fn flush_needs_at_most_two_syncs() {
     let (file, disk) = counted();
     for block in 0..100u64 {
         write(&*disk, &[1; 512], block * 8192);
@@ -371,7 +371,7 @@ fn a_write_syncs_nothing_and_a_flush_twice_at_most() {
 }
 
 #[test]
-fn a_full_host_fails_the_write_and_the_disk_stays_usable() {
+fn enospc_leaves_disk_usable() {
     let (file, disk) = counted();
     write(&*disk, &[1; 4096], 0);
     disk.flush().unwrap();
@@ -407,7 +407,7 @@ fn a_full_host_fails_the_write_and_the_disk_stays_usable() {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_written_any_more_but_reads_go_on() {
+fn failed_sync_blocks_only_writes() {
     let (file, disk) = counted();
     write(&*disk, &[1; 512], 0);
     file.fail(|op| (*op == Operation::Sync).then_some(io::ErrorKind::Other));
@@ -421,7 +421,7 @@ fn after_a_failed_sync_nothing_is_written_any_more_but_reads_go_on() {
 }
 
 #[test]
-fn an_unmapped_block_reads_as_zero_and_its_place_is_used_again_after_a_flush_only() {
+fn freed_slot_is_reused_after_flush() {
     let (file, disk) = counted();
     for block in 0..4u64 {
         write(&*disk, &[7; 4096], block * 4096);
@@ -451,9 +451,10 @@ fn an_unmapped_block_reads_as_zero_and_its_place_is_used_again_after_a_flush_onl
     assert_eq!(errors_and_leaks(&file.content(), false), (0, 0));
 }
 
-/// Sets every field to every value that could hurt. Nothing may panic or take much memory; what opens must be readable.
+/// Sets each field to boundary values. Nothing may panic or allocate much memory, and an image that opens
+/// must be readable.
 #[test]
-fn no_value_of_any_field_makes_the_parser_fall_over() {
+fn malformed_fields_never_panic() {
     let vhd = windows_7();
     let values = [
         0u64,

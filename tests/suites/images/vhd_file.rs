@@ -1,18 +1,18 @@
-//! Lays VHD files by the description of the format, not with the code under test: every layout and every mistake.
+//! Builds VHD files from the specification, independently of the code under test, with any layout or defect.
 
 use lunkeep_target::image::{BlockFile, MemoryFile};
 
 /// A block of a dynamic disk.
 pub(crate) struct Block {
     pub(crate) number: u32,
-    /// Where it starts in the file, in bytes.
+    /// File offset in bytes.
     pub(crate) at: u64,
     /// The first bytes of the bitmap; the rest is ones.
     pub(crate) bitmap: Vec<u8>,
     pub(crate) payload: Vec<u8>,
 }
 
-/// What a file shall be like. Its blocks are not checked: that is the point.
+/// The description of a file. Its blocks are deliberately not validated.
 pub(crate) struct VhdFile {
     pub(crate) kind: u32,
     pub(crate) size: u64,
@@ -25,9 +25,9 @@ pub(crate) struct VhdFile {
     pub(crate) entries: u32,
     pub(crate) block_size: u32,
     pub(crate) blocks: Vec<Block>,
-    /// Where the footer at the end is.
+    /// Offset of the footer at the end.
     pub(crate) footer_at: u64,
-    /// Name of the parent: a relative locator and the header's field.
+    /// The parent's name, stored as a relative locator.
     pub(crate) parent: Option<&'static str>,
 }
 
@@ -35,7 +35,7 @@ pub(crate) const FOOTER_SUM: usize = 64;
 pub(crate) const HEADER_SUM: usize = 36;
 
 impl VhdFile {
-    /// A dynamic disk of 16 KiB blocks of 4 KiB without any block, laid out as Windows 7 did.
+    /// An empty dynamic disk of `size` bytes with 4 KiB blocks, in the Windows 7 layout.
     pub(crate) fn dynamic(size: u64) -> Self {
         Self {
             kind: 3,
@@ -54,7 +54,7 @@ impl VhdFile {
         }
     }
 
-    /// Adds a block with a full bitmap and puts the footer behind it.
+    /// Adds a block with a full bitmap, and moves the footer after it.
     pub(crate) fn with(mut self, number: u32, at: u64, fill: u8) -> Self {
         let payload = vec![fill; self.block_size as usize];
         self.blocks.push(Block { number, at, bitmap: Vec::new(), payload });
@@ -76,7 +76,7 @@ impl VhdFile {
         f[60..64].copy_from_slice(&self.kind.to_be_bytes());
         f[68..84].copy_from_slice(b"0123456789abcdef");
         f[84] = self.saved_state;
-        // What Windows 10 leaves in the reserved bytes.
+        // Windows 10 leaves garbage in the reserved bytes.
         f[200..204].copy_from_slice(b"junk");
         seal(&mut f, FOOTER_SUM);
         f
@@ -99,7 +99,7 @@ impl VhdFile {
         h
     }
 
-    /// Behind the table.
+    /// The locator follows the table.
     fn locator_at(&self) -> u64 {
         (self.table_at + u64::from(self.entries) * 4).next_multiple_of(512)
     }
@@ -131,7 +131,7 @@ impl VhdFile {
     }
 }
 
-/// Puts the checksum right.
+/// Recomputes the checksum at offset `at`.
 pub(crate) fn seal(bytes: &mut [u8], at: usize) {
     bytes[at..at + 4].fill(0);
     let sum: u32 = bytes.iter().map(|b| u32::from(*b)).sum();

@@ -1,4 +1,4 @@
-//! The stored format of the VHD sidecar journal: `fixtures/vhd-journal-1` is what a killed `serve` left.
+//! The stored format of the VHD sidecar journal. `fixtures/vhd-journal-1` was left by a killed `serve`.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl Environment for Boot {
 
 /// Sector 1 of the child was flushed. Sector 2, in the same block, and sector 1024, in a new one, were only acknowledged.
 #[test]
-fn version_1_is_replayed_in_the_boot_that_wrote_it() {
+fn version_1_replays_in_same_boot() {
     let same_boot = Uuid::from_slice(&JOURNAL[16..32]).unwrap();
     for (boot, expected) in [(same_boot, [1, 2, 3]), (Uuid::from_u128(1), [1, 0, 0])] {
         let folder = Folder::new();

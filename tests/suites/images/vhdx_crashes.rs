@@ -7,7 +7,7 @@ use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report;
 use lunkeep_tests::test_environment::TestEnvironment;
 
-/// Logical blocks in an allocation unit of [`small`], and in its disk: the last unit is not whole.
+/// Logical blocks per allocation unit of [`small`], and in its whole disk. The last unit is partial.
 const UNIT: u64 = 2048;
 const BLOCKS: u64 = 2 * UNIT + 6;
 
@@ -18,7 +18,7 @@ fn small() -> MemoryFile {
     file
 }
 
-/// Few sectors at a time, so that most of a unit is what its place held before.
+/// Writes only a few sectors at a time, so that stale data in a reused slot would be visible.
 fn script(steps: usize, random: &mut Random) -> Vec<Step> {
     let mut script = Vec::new();
     for _ in 0..steps {
@@ -43,7 +43,7 @@ fn script(steps: usize, random: &mut Random) -> Vec<Step> {
 }
 
 #[test]
-fn a_power_cut_loses_nothing_that_a_vhdx_flushed() {
+fn vhdx_survives_power_cuts() {
     let seed = seed("vhdx");
     let mut random = Random::new(seed);
     let mut count = 0;
@@ -56,7 +56,7 @@ fn a_power_cut_loses_nothing_that_a_vhdx_flushed() {
     println!("{count} power cuts");
 }
 
-/// Blocks get space, give it up, and their places go to others.
+/// Allocates blocks, frees them, and reuses their slots.
 const RECYCLING: [Step; 12] = [
     Step::Write { at: 0, count: 3 },
     Step::Write { at: UNIT, count: 3 },
@@ -66,7 +66,7 @@ const RECYCLING: [Step; 12] = [
     Step::Flush,
     Step::Write { at: UNIT, count: 1 },
     Step::Flush,
-    // This one gets the place of the first unit, and only its last sector is written.
+    // This reuses the first unit's slot, and writes only the last sector.
     Step::Write { at: 2 * UNIT + 5, count: 1 },
     Step::Flush,
     Step::Kill,
@@ -74,13 +74,13 @@ const RECYCLING: [Step; 12] = [
 ];
 
 #[test]
-fn places_of_unmapped_vhdx_blocks_are_used_again_without_showing_old_bytes() {
+fn vhdx_slot_reuse_survives_power_cuts() {
     let how = Search { syncs: Syncs::Honest, per_stretch: 24, seed: 1 };
     let count = search(Format::Vhdx, &small(), &RECYCLING, how).unwrap();
     println!("{count} power cuts");
 }
 
-/// New blocks are wanted when places were given up, but are not safe to use yet: before the flush, and after the punch.
+/// Allocates blocks while freed slots are not yet safe to reuse: before the flush, and right after the punch.
 const TOO_EARLY: [Step; 12] = [
     Step::Write { at: 0, count: 3 },
     Step::Write { at: UNIT, count: 3 },
@@ -97,22 +97,22 @@ const TOO_EARLY: [Step; 12] = [
 ];
 
 #[test]
-fn places_of_unmapped_vhdx_blocks_are_not_used_too_early() {
+fn vhdx_slots_are_not_reused_early() {
     let how = Search { syncs: Syncs::Honest, per_stretch: 60, seed: 1 };
     let count = search(Format::Vhdx, &small(), &TOO_EARLY, how).unwrap();
     println!("{count} power cuts");
 }
 
 #[test]
-fn a_vhdx_whose_syncs_do_nothing_is_found_out() {
+fn control_vhdx_needs_syncs() {
     let how = Search { syncs: Syncs::None, per_stretch: 400, seed: 1 };
     println!("{}", search(Format::Vhdx, &small(), &RECYCLING, how).unwrap_err());
 }
 
-/// The syncs of the script: 0 log, 1 and 2 headers, 3 and 4 flushes, 5 pages in place, 6 and 7 headers. The content of a
-/// header lies in one sector, which is never torn, so what lies between headers cannot be missed here.
+/// The script's syncs are: 0 log, 1 and 2 headers, 3 and 4 flushes, 5 pages in place, 6 and 7 headers. A
+/// header's content fits in one sector, which is never torn, so a missing header sync is undetectable here.
 #[test]
-fn a_vhdx_that_lacks_one_of_the_syncs_it_needs_is_found_out() {
+fn control_vhdx_needs_each_sync() {
     let script = [
         Step::Write { at: 0, count: 2 },
         Step::Flush,

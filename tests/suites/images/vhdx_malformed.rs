@@ -1,4 +1,4 @@
-//! Every field of every VHDX structure with every value that tends to break readers, under right checksums.
+//! Sets each field of each VHDX structure to boundary values, with valid checksums.
 
 use std::process::Command;
 
@@ -7,12 +7,12 @@ use lunkeep_tests::fuzz::vhdx::{Patch, STRUCTURES, apply, base, exercise, repair
 use lunkeep_tests::report;
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-/// Address space of the process that tries the values: anything that allocates by a number of the file passes it.
+/// Address space limit for the test process, which any allocation sized by an unchecked field would exceed.
 const MEMORY: u64 = 768 << 20;
 
-const TEST: &str = "images::vhdx_malformed::no_value_of_any_field_does_harm";
+const TEST: &str = "images::vhdx_malformed::malformed_fields_are_handled_safely";
 
-/// Widths of the fields of a structure, one after another; a GUID counts as two.
+/// Offset and width of each field of a structure. A GUID counts as two fields.
 fn fields(structure: usize) -> Vec<(u64, usize)> {
     const GUID: [usize; 2] = [8, 8];
     let widths: Vec<usize> = match structure {
@@ -29,7 +29,7 @@ fn fields(structure: usize) -> Vec<(u64, usize)> {
         6 => vec![4, 4, 8, 8, 8, 4, 4],
         7 => vec![8; 9],
         8 => [&[4, 4, 4, 4, 8, 4, 4][..], &GUID, &[8, 8]].concat(),
-        // With the only descriptor, and the start of its data sector.
+        // A log entry with one descriptor. The fields of its data sector are added below.
         _ => [&[4, 4, 4, 4, 8, 4, 4][..], &GUID, &[8, 8, 4, 4, 8, 8, 8]].concat(),
     };
     let mut offset = 0;
@@ -74,7 +74,7 @@ fn values(old: u64, width: usize) -> Vec<u64> {
 fn try_all() -> usize {
     let mut count = 0;
     for (structure, (name, places, _)) in STRUCTURES.iter().enumerate() {
-        // The log counts only when the file was not closed.
+        // The log is read only if the file was not closed.
         let closed = structure < 8;
         let original = base(closed);
         for (offset, width) in fields(structure) {
@@ -95,7 +95,7 @@ fn try_all() -> usize {
 }
 
 #[test]
-fn no_value_of_any_field_does_harm() {
+fn malformed_fields_are_handled_safely() {
     if std::env::var_os("LUNKEEP_CHILD").is_some() {
         let limit = Rlimit { current: Some(MEMORY), maximum: Some(MEMORY) };
         setrlimit(Resource::As, limit).unwrap();
@@ -116,7 +116,7 @@ fn no_value_of_any_field_does_harm() {
 }
 
 #[test]
-fn a_file_cut_off_anywhere_is_refused_or_sound() {
+fn truncated_file_is_refused_or_valid() {
     for closed in [false, true] {
         let original = base(closed);
         let len = original.len().unwrap();

@@ -1,5 +1,5 @@
-//! VHDX files that QEMU and this program write in turns, left by a killed process half of the time, so that each replays the
-//! other's log or writes behind it.
+//! QEMU and Lunkeep write one VHDX file in turns. Every other turn ends without a close, so that the log must
+//! be replayed.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -10,7 +10,7 @@ use lunkeep_target::image::{Access, BlockFile, CreateOptions, Disk, Environment,
 use lunkeep_tests::foreign;
 
 const MIB: u64 = 1 << 20;
-/// With 512-byte sectors the table's first bitmap entry belongs to the fourth GiB.
+/// Larger than 4 GiB, where the BAT has its first bitmap entry with 512-byte sectors.
 const SIZE: u64 = 9 << 30;
 const LEN: usize = 8192;
 
@@ -23,7 +23,7 @@ fn open(path: &Path, access: Access) -> Arc<dyn Disk> {
     Format::Vhdx.open(file, access, &environment()).unwrap()
 }
 
-/// Runs commands of `qemu-io` on the file; a pattern that is not there is a failure.
+/// Runs `qemu-io` commands on the file. A pattern mismatch is a failure.
 fn qemu_io(path: &Path, commands: &[String]) {
     let args = commands.iter().flat_map(|command| ["-c", command]);
     let output = foreign::command("qemu-io").args(["-f", "vhdx"]).args(args).arg(path).output().unwrap();
@@ -38,7 +38,7 @@ fn qemu_img(args: &[&str], path: &Path) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
 
-/// In each turn we write, the process "dies" every other time, QEMU looks, writes, and we look.
+/// In each turn we write (and skip the close every other time), QEMU verifies and writes, and we verify.
 fn in_turns(path: &Path) {
     let (ours, theirs) = (|turn: u64| turn * 700 * MIB + 512, |turn: u64| turn * 700 * MIB + 300 * MIB);
     let fill = |turn: u64| u8::try_from(turn + 1).unwrap();
@@ -52,7 +52,7 @@ fn in_turns(path: &Path) {
         disk.write_at(&[std::io::IoSlice::new(&[fill(turn); LEN])], ours(turn)).unwrap();
         if turn >= 4 {
             let unit = u64::from(disk.geometry().allocation_unit);
-            // What the other wrote four turns ago goes, as far as whole units hold it.
+            // Zero the unit that holds QEMU's write from four turns ago.
             disk.write_zeroes(theirs(turn - 4) / unit * unit, unit, true).unwrap();
         }
         disk.flush().unwrap();
@@ -78,7 +78,7 @@ fn in_turns(path: &Path) {
 }
 
 #[test]
-fn qemu_and_we_write_the_same_vhdx_in_turns() {
+fn alternating_vhdx_writes_with_qemu() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }

@@ -1,8 +1,8 @@
-//! Power cuts while a VHDX log goes round its ring.
+//! Power cuts while a VHDX log wraps around its ring.
 //!
-//! Each flush changes more pages of the block allocation table than two log entries carry, so the log has to make room again
-//! and again. Between two syncs every combination of *kinds* of writes (headers, log, table, payload) may be there or not, and
-//! besides each single write to the log may be missing or torn.
+//! Each flush changes about two log entries' worth of BAT pages, so the log must repeatedly make room.
+//! Between two syncs, any combination of the *kinds* of writes (headers, log, BAT, payload) may be lost. In
+//! addition, each single log write may be lost or torn.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -13,7 +13,7 @@ use lunkeep_tests::crash::stamp;
 use lunkeep_tests::test_environment::TestEnvironment;
 
 const MIB: u64 = 1 << 20;
-/// Bytes of the disk that one page of the table speaks of.
+/// Bytes of the disk that one BAT page maps.
 const PAGE_SPAN: u64 = 512 * MIB;
 
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ enum Op {
 }
 
 impl Op {
-    /// Where it goes, in the layout of files that the target makes.
+    /// Classifies the operation by its offset, in the layout of files that Lunkeep creates.
     fn kind(&self) -> u32 {
         match self {
             Self::Write(..MIB, _) => 0,
@@ -43,7 +43,7 @@ impl Op {
     }
 }
 
-/// A file that records what was asked of it; one of its syncs may do nothing.
+/// A file that records all operations, and can skip one sync.
 #[derive(Debug)]
 struct Recorder {
     now: MemoryFile,
@@ -94,12 +94,12 @@ impl BlockFile for Recorder {
 #[derive(Clone, Copy, Debug)]
 struct Rounds {
     count: u64,
-    /// Pages of the table that each round changes, its own ones; an entry of a 1 MiB log carries 63.
+    /// Number of BAT pages that each round changes. An entry of a 1 MiB log holds 63.
     pages: u64,
 }
 
 impl Rounds {
-    /// Where on the disk a page of a round is reached.
+    /// A disk offset that is mapped by this page of this round.
     fn at(self, round: u64, page: u64) -> u64 {
         (round * self.pages + page) * PAGE_SPAN
     }
@@ -114,7 +114,7 @@ fn bytes(round: u64, page: u64) -> Vec<u8> {
     stamp(page, round, 512)
 }
 
-/// Runs the rounds and looks at every power cut. Answers how many there were and how many syncs were asked for.
+/// Runs the rounds and checks every power cut. Returns the number of cuts and of syncs.
 fn run(rounds: Rounds, skip: Option<usize>) -> Result<(usize, usize), String> {
     let size = rounds.at(rounds.count, 0);
     let options = CreateOptions { block_size: Some(MIB), ..CreateOptions::dynamic(size) };
@@ -141,7 +141,7 @@ fn run(rounds: Rounds, skip: Option<usize>) -> Result<(usize, usize), String> {
         let stretch = &ops[start..];
         let len = stretch.iter().position(|op| matches!(op, Op::Sync)).unwrap_or(stretch.len());
         let stretch = &stretch[..len];
-        // A flush that was answered before the end of the stretch is owed.
+        // Every flush that completed before the end of this stretch must survive.
         let done = flushed.iter().filter(|at| **at <= start + len).count() as u64;
         let mut cut = |what: String, kept: &dyn Fn(usize, &Op) -> Option<Op>| {
             let file = image.clone();
@@ -172,7 +172,7 @@ fn run(rounds: Rounds, skip: Option<usize>) -> Result<(usize, usize), String> {
     Ok((cuts, syncs))
 }
 
-/// Everything of the first `done` rounds has to be there.
+/// Checks that all data of the first `done` rounds is present.
 fn verify(file: MemoryFile, rounds: Rounds, done: u64) -> Result<(), String> {
     let file: Arc<dyn BlockFile> = Arc::new(file);
     let env = TestEnvironment::shared();
@@ -191,7 +191,8 @@ fn verify(file: MemoryFile, rounds: Rounds, done: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Syncs 1 and 2 are those of the headers, whose content lies in one sector, which is never torn.
+/// Checks that skipping any sync except those in `but` loses data. Syncs 1 and 2 are for the headers, which
+/// fit in one sector and are never torn.
 fn every_sync_counts(rounds: Rounds, but: &[usize]) {
     let (cuts, syncs) = run(rounds, None).unwrap();
     println!("{cuts} power cuts, {syncs} syncs");
@@ -203,12 +204,12 @@ fn every_sync_counts(rounds: Rounds, but: &[usize]) {
 }
 
 #[test]
-fn a_vhdx_log_that_makes_room_between_flushes_survives_power_cuts() {
+fn log_wraps_safely_between_flushes() {
     every_sync_counts(Rounds { count: 3, pages: 120 }, &[1, 2]);
 }
 
 #[test]
-fn a_vhdx_log_that_makes_room_within_a_flush_survives_power_cuts() {
-    // 5 covers pages in place of which nothing was promised yet.
+fn log_wraps_safely_within_flush() {
+    // Sync 5 covers only in-place writes of a flush that has not completed.
     every_sync_counts(Rounds { count: 2, pages: 130 }, &[1, 2, 5]);
 }

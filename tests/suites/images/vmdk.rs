@@ -1,4 +1,5 @@
-//! VMDK images as the source of a copy: flat extents are read, and the rest is refused with the command that converts it.
+//! VMDK images as copy sources: flat extents are read, and other kinds are refused with a suggested
+//! conversion command.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -19,7 +20,7 @@ fn descriptor(extents: &str) -> String {
 }
 
 #[test]
-fn flat_images_read_as_in_qemu() {
+fn flat_images_match_qemu() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }
@@ -42,7 +43,7 @@ fn flat_images_read_as_in_qemu() {
 }
 
 #[test]
-fn the_extents_of_a_vmware_descriptor_are_joined_in_order() {
+fn vmware_extents_are_joined_in_order() {
     let folder = scratch::folder();
     let at = |name: &str| folder.path().join(name);
     fs::write(at("my VMFS-flat.vmdk"), [1; 1024]).unwrap();
@@ -59,7 +60,7 @@ fn the_extents_of_a_vmware_descriptor_are_joined_in_order() {
 }
 
 #[test]
-fn extent_files_are_opened_only_in_allowed_directories_and_locked() {
+fn extent_files_are_confined_and_locked() {
     let folder = scratch::folder();
     let at = |name: &str| folder.path().join(name);
     for directory in ["vm", "other"] {
@@ -81,7 +82,7 @@ fn extent_files_are_opened_only_in_allowed_directories_and_locked() {
 }
 
 #[test]
-fn what_cannot_be_read_is_refused_with_the_reason() {
+fn unsupported_vmdk_is_refused_with_reason() {
     let folder = scratch::folder();
     let at = |name: &str| folder.path().join(name);
     let image = at("a.vmdk");

@@ -1,7 +1,8 @@
-//! Every command that changes an image, with each of its file system calls failing in turn.
+//! Runs every command that changes an image, with each of its file system calls failing in turn.
 //!
-//! A command that reports success has done its work. One that fails has left the data under its name; if the fault lasts, so that the rollback
-//! fails too, the data may instead be in a file that the error names. `--full` tries every fault, the default run a sample.
+//! A command that reports success must have done its work. One that fails must leave the data under its
+//! original name. If the fault persists, so that the rollback fails too, the data may instead be in a file
+//! that the error names. `--full` tries every fault, and the default run a sample.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -31,10 +32,11 @@ const LATER: (usize, u8) = (2 * PIECE, 7);
 const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];
 const CHAINS: &[Format] = &[Format::Vhd, Format::Vhdx];
 
-/// Faults of each command in the default run, besides every rename that unlinks its destination.
+/// Faults sampled per command in the default run, in addition to every rename that unlinks its destination.
 const SAMPLE: usize = 3;
 
-/// What an image holds before a command (`None`: it is missing, or need not be kept), and after one that succeeds, with its size in MiB.
+/// An image's name, its content before the command (`None` if it is missing or need not be kept), its content
+/// after success, and its size in MiB.
 struct Image(&'static str, Option<&'static Pieces>, &'static Pieces, u64);
 
 const fn kept(name: &'static str, pieces: &'static Pieces) -> Image {
@@ -47,7 +49,7 @@ enum Kind {
     Offline,
     /// A `serve`, which is stopped once it is ready. The image `disk` has a persistent registration.
     Start,
-    /// `ctl` while `disk` is served and has one.
+    /// A `ctl` command while `disk` is served and has that registration.
     Online,
     /// No command line: the initiator changes the key of that registration.
     Register,
@@ -56,13 +58,13 @@ enum Kind {
 struct Case {
     kind: Kind,
     formats: &'static [Format],
-    /// `@NAME` stands for the path of an image, and `%` for the folder.
+    /// `@NAME` stands for the path of an image, and `%` for the directory.
     line: &'static str,
-    /// The first is the one that the command is about.
+    /// The first is the command's main subject.
     images: &'static [Image],
 }
 
-/// A folder of images that can be put back as it was made.
+/// A directory of images that can be restored to its initial state.
 struct Bench {
     root: tempfile::TempDir,
     folder: PathBuf,
@@ -93,7 +95,7 @@ impl Bench {
             }
         }
         if let Ok(file) = File::options().write(true).open(bench.path("damaged")) {
-            // A bad copy of the footer, or space that nothing uses.
+            // Corrupt the footer copy of a VHD, or append leaked space.
             let at = if format == Format::Vhd { 24 } else { file.metadata().unwrap().len() + (2 << 20) - 8 };
             file.write_all_at(&[0xff; 8], at).unwrap();
         }
@@ -142,7 +144,7 @@ impl Bench {
         }
         let mut target = self.serve();
         let mut peer = login(&target);
-        // The same bytes as before, but they leave data and new metadata for the command to flush.
+        // Rewrite the same bytes, so that the command has data and new metadata to flush.
         assert_eq!(peer.write_blocks(0, u32::try_from(MIB / 512).unwrap(), &[2; PIECE], 512).status, 0);
         let socket = target.document()["control"].as_str().unwrap().to_owned();
         let (success, said) = tracer.attach(target.daemon().id(), || {
@@ -161,7 +163,7 @@ impl Bench {
         Ran { success, said, written, flushed }
     }
 
-    /// Whether the data is where `ran` says it is.
+    /// Checks that the data is where the outcome in `ran` implies.
     fn judge(&self, case: &Case, ran: &Ran, lasting: bool) -> Result<(), String> {
         for Image(name, before, after, size) in case.images {
             let holds = |path: &Path, pieces: &Pieces| {
@@ -186,7 +188,8 @@ impl Bench {
             } else if path.exists()
                 && !self.root.path().join("pristine").join(path.file_name().unwrap()).exists()
             {
-                // A new image is whole or missing. A snapshot's name that could not be taken back is a second name of the image.
+                // A new image must be complete or missing. A snapshot name that could not be rolled back is a
+                // hard link to the image.
                 holds(&path, after).or_else(|error| if lasting { Ok(0) } else { Err(error) })?;
             }
         }
@@ -208,7 +211,7 @@ impl Bench {
 struct Ran {
     success: bool,
     said: String,
-    /// Whether the LUN took [`LATER`] afterwards, and flushed it.
+    /// Whether the LUN accepted [`LATER`] afterwards, and whether it was flushed.
     written: bool,
     flushed: bool,
 }
@@ -288,7 +291,7 @@ fn survives_every_fault(case: &Case) {
             }
         }
         println!("{}, {format}: {tried} faults, {fired} met, {failed} failed the command", case.line);
-        // A server may share the calls among its threads in another way each time.
+        // A server may distribute the calls among its threads differently in each run.
         assert!(if report::full() { fired * 2 > tried } else { tried > 0 }, "seed {seed}");
     }
     assert!(violations.is_empty(), "seed {seed}:\n{}", violations.join("\n"));
@@ -320,7 +323,7 @@ cases! {
     image_merge: Offline, CHAINS, "image merge @disk", [kept("disk", DISK), Image("base", None, DISK, 4)];
     image_merge_replace: Offline, CHAINS, "image merge --replace @disk", [kept("disk", DISK)];
     image_rebase: Offline, CHAINS, "image rebase @disk --parent @other", [kept("disk", DISK), kept("other", OTHER)];
-    serve_creates_an_image_and_moves_state: Start, ALL,
+    serve_create_and_move_state: Start, ALL,
         "serve --json --listen 127.0.0.1:0 --state %/sub --disk @disk --disk @new,size=4M", [Image("new", None, EMPTY, 4), kept("disk", DISK)];
     lun_add: Online, ALL, "lun add @other,size=4M", [kept("other", OTHER), kept("disk", DISK)];
     lun_add_new: Online, ALL, "lun add @new,size=4M", [Image("new", None, EMPTY, 4), kept("disk", DISK)];

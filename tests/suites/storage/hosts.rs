@@ -1,4 +1,4 @@
-//! Machines that keep and serve images. Scripts run on them with the functions of `host.sh`.
+//! Test hosts that store and serve images. Scripts run on them with the functions of `host.sh`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,8 @@ use lunkeep_tests::{foreign, report};
 use crate::PROGRAMS;
 
 pub(crate) enum Host {
-    /// A mount and process namespace. Its mounts, loop devices and processes end with `_input`, so also when the test is killed.
+    /// A mount and PID namespace. Its mounts, loop devices and processes end when `_input` is closed, even if
+    /// the test is killed.
     Local {
         holder: Daemon,
         _input: ChildStdin,
@@ -29,7 +30,7 @@ fn functions() -> PathBuf {
 }
 
 impl Host {
-    /// `None`, and the test is reported as skipped, where nothing can be mounted.
+    /// Creates a local host. If mounting is not possible, reports the test as skipped and returns `None`.
     pub(crate) fn local() -> Option<Self> {
         let namespaces = ["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
         if !foreign::available(&["unshare", "nsenter", "losetup"]) {
@@ -100,7 +101,7 @@ impl Host {
         said.text
     }
 
-    /// Runs an initiator that can reach the portal, and gives what it printed.
+    /// Runs an initiator that can reach the portal, and returns its output.
     #[track_caller]
     pub(crate) fn client(&mut self, program: &str, arguments: &[&str]) -> String {
         let program = foreign::find(program).unwrap_or_else(|| program.into());

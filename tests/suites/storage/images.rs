@@ -9,13 +9,13 @@ use lunkeep_target::image::{Access, BlockFile, Disk, Environment, Format};
 
 pub(crate) const MIB: usize = 1 << 20;
 
-/// Bytes of each piece of data.
+/// Length in bytes of each piece of data.
 pub(crate) const PIECE: usize = 4096;
 
 /// Bytes at the start of a disk that are compared. The rest is never written.
 const USED: usize = 3 * MIB;
 
-/// What a disk holds: pieces that are filled with one byte, by their offsets. Later ones win.
+/// A disk's content, as (offset, fill byte) pieces. Later ones overwrite earlier ones.
 pub(crate) type Pieces = [(usize, u8)];
 
 pub(crate) fn open(path: &Path, format: Format, access: Access) -> Result<Arc<dyn Disk>, String> {
@@ -34,7 +34,7 @@ pub(crate) fn write(path: &Path, format: Format, pieces: &Pieces) {
     disk.close().unwrap();
 }
 
-/// Checks that the image opens and holds exactly `pieces`, and gives its size.
+/// Checks that the image opens and holds exactly `pieces`, and returns its size.
 pub(crate) fn holds(path: &Path, format: Format, pieces: &Pieces) -> Result<u64, String> {
     let disk = open(path, format, Access::ReadOnly)?;
     let (mut seen, mut expected) = (vec![0; USED], vec![0; USED]);

@@ -25,14 +25,14 @@ const OTHER_CALLS: &str = "?open,openat,statx,?stat,?lstat,?fstat,newfstatat,sta
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Features {
     All,
-    /// As exFAT. The programs take the same steps as on SMB.
+    /// Like exFAT. The programs then take the same steps as on SMB.
     NoHardLinks,
-    /// As NFS.
+    /// Like NFS.
     NoRenameFlags,
 }
 
 impl Features {
-    /// The call that always fails, and how.
+    /// The call that always fails, and its error.
     const fn missing(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::All => None,
@@ -42,13 +42,13 @@ impl Features {
     }
 }
 
-/// What a call has done although it fails.
+/// The side effect that a call has although it fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Effect {
     Nothing,
     /// A rename has unlinked its destination, as on SMB.
     Unlinked,
-    /// A rename or link has happened and its answer was lost, as on NFS (rename(2), "BUGS").
+    /// A rename or link has succeeded but its reply was lost, as on NFS (rename(2), "BUGS").
     Done,
 }
 
@@ -56,12 +56,13 @@ pub(crate) enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fault {
     call: String,
-    /// For `read` and `write`, which are counted by file because the programs use them on other things too.
+    /// The file, for `read` and `write`. These are counted per file, because the programs also use them on
+    /// other descriptors.
     file: Option<String>,
-    /// Which such call of its thread, from 1.
+    /// The call's ordinal among such calls of its thread, from 1.
     number: usize,
     pub(crate) effect: Effect,
-    /// Every later such call fails too, so a rollback may.
+    /// Whether all later such calls fail too, which can break a rollback.
     pub(crate) lasting: bool,
 }
 
@@ -90,7 +91,7 @@ pub(crate) fn delayed<T>(
     let mut strace = Daemon::start(strace.args(file.into_iter().flat_map(|file| [Path::new("-P"), file])));
     strace.wait_for_log("attached");
     let result = work();
-    // The kernel detaches it, also during a delay.
+    // Killing strace detaches it, even during a delay.
     strace.kill();
     result
 }
@@ -109,7 +110,7 @@ impl Tracer<'_> {
         strace.args(["-f", "-y", "-s0", "-o"]).arg(&self.trace);
         let mut traced = format!("-etrace={NAME_CALLS},{OTHER_CALLS}");
         if let Some(Fault { call, file, number, effect, lasting }) = self.fault {
-            // The program stops before it sees the error, so that `during` can bring the effect about.
+            // Stop the program before it sees the error, so that `during` can apply the side effect.
             let stop = if *effect == Effect::Nothing { "" } else { ":signal=STOP" };
             let onwards = if *lasting { "+" } else { "" };
             strace.arg(format!("-einject={call}:error=EIO{stop}:when={number}{onwards}"));
@@ -121,7 +122,7 @@ impl Tracer<'_> {
         strace
     }
 
-    /// Starts `program` and gives `work` its process.
+    /// Starts `program` under strace, and passes its process to `work`.
     pub(crate) fn run<T>(
         &self,
         program: &str,
@@ -176,12 +177,12 @@ impl Tracer<'_> {
         fs::read_to_string(&self.trace).unwrap_or_default()
     }
 
-    /// Whether the fault was met.
+    /// Whether the fault was injected.
     pub(crate) fn fired(&self) -> bool {
         self.text().contains("EIO (Input/output error) (INJECTED)")
     }
 
-    /// Every way in which a call of this run on something in `folder` can fail.
+    /// All possible faults for the calls that this run made on files in `folder`.
     pub(crate) fn faults(&self, folder: &Path) -> Vec<Fault> {
         let (trace, folder) = (self.text(), folder.to_str().unwrap());
         let mut counts = HashMap::new();
@@ -214,7 +215,7 @@ impl Tracer<'_> {
                 });
             }
         }
-        // The other calls are the same whatever the features.
+        // The other calls do not depend on the features, so they are tested only once.
         let differs = |fault: &Fault| fault.changes_names() || fault.call == "fsync";
         faults.into_iter().filter(|fault| self.features == Features::All || differs(fault)).collect()
     }
@@ -227,7 +228,8 @@ fn parse(line: &str) -> Option<(&str, &str, &str)> {
     call.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_').then_some((thread, call, arguments))
 }
 
-/// Does what the last failed call in `trace` is to have done. That may be impossible, as it would have been for the call.
+/// Applies the side effect of the last failed call in `trace`. Errors are ignored, since the real call could
+/// have failed too.
 fn bring_about(fault: &Fault, trace: &str) {
     let (.., arguments) = trace.lines().filter_map(parse).rfind(|(_, call, _)| *call == fault.call).unwrap();
     let paths: Vec<&str> = arguments.split('"').skip(1).step_by(2).collect();

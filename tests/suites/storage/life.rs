@@ -1,5 +1,6 @@
-//! The life of an image on each kind of storage, with QEMU as the initiator. Every step works or is refused with its cause, the whole disk is read
-//! back after each, and the results are the table in `docs/storage.md`.
+//! The life cycle of an image on each kind of storage, with QEMU as the initiator. Each step must work or be
+//! refused with its cause, and the whole disk is verified after it. The results must match the table in
+//! `docs/storage.md`.
 
 use std::fs;
 
@@ -13,10 +14,10 @@ use crate::hosts::Host;
 const SIZE: usize = 64;
 const GROWN: usize = 96;
 
-/// What UNMAP may add to a file: VHDX writes its log.
+/// The amount by which UNMAP may grow a file, since VHDX writes its log.
 const METADATA_BYTES: u64 = 256 << 10;
 
-/// The refusals that the table knows: part of the error, and the cell.
+/// The expected refusals: part of the error message, and the table cell.
 const CAUSES: &[(&str, &str)] = &[
     ("is a raw image, which cannot have a differencing disk", "no: raw"),
     ("is not a differencing disk", "no: no parent"),
@@ -36,7 +37,7 @@ struct Life<'a> {
 }
 
 impl Life<'_> {
-    /// Runs `lunkeep-target`, and gives the cell for what it did.
+    /// Runs `lunkeep-target`, and returns the table cell for the outcome.
     #[track_caller]
     fn cell(&mut self, arguments: &str) -> &'static str {
         let said = self.host.attempt(&format!("\"$TARGET\" {arguments}"));
@@ -94,7 +95,8 @@ impl Life<'_> {
         self.qemu("none", &reads);
     }
 
-    /// The health monitor has found nothing. It looks once a second, and twice before it judges a network file system.
+    /// Asserts that the health monitor has no findings. It checks once a second, and needs two checks on a
+    /// network file system.
     #[track_caller]
     fn is_healthy(&mut self) {
         let pause = if report::full() { "sleep 3;" } else { "" };
@@ -125,7 +127,7 @@ impl Life<'_> {
         if after + (3 << 20) < between { "frees space" } else { "keeps space" }
     }
 
-    /// Each offline command that renames or moves data, where the format has it.
+    /// Runs each offline command that renames or moves data, if the format supports it.
     fn tools(&mut self) -> &'static str {
         let path = format!("mount/{}", self.name);
         let mut commands = vec![format!("convert {path} mount/copy-{}", self.name)];
@@ -142,7 +144,7 @@ impl Life<'_> {
     }
 }
 
-/// The cells of one row.
+/// Runs the life cycle for one format, and returns the cells of its table row.
 fn live(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
     let (name, flags) = match is_device {
         true => ("disk".into(), format!(",format={format} --state state")),
@@ -257,7 +259,7 @@ macro_rules! storage {
         })*
 
         #[test]
-        fn the_docs_list_no_storage_that_is_not_tested() {
+        fn docs_list_only_tested_storage() {
             let docs = fs::read_to_string(foreign::root().join("docs/storage.md")).unwrap();
             let table = docs.lines().skip_while(|line| !line.starts_with("| Storage |")).skip(2);
             let rows = table.take_while(|line| line.starts_with('|'));

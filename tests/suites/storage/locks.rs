@@ -2,7 +2,7 @@
 
 use crate::hosts::Host;
 
-/// Takes the lock by which QEMU says that it writes, and keeps it until the file `done` appears.
+/// Takes QEMU's write lock, and holds it until the file `done` appears.
 const QEMU_WRITER: &str = "python3 -c \"import fcntl, os, struct, time
 file = os.open('mount/q.raw', os.O_RDWR)
 fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack('hhqqi4x', fcntl.F_RDLCK, 0, 101, 1, 0))
@@ -22,7 +22,7 @@ fn smb_locks_exclude_this_host_and_others() {
         host.run(&format!("\"$TARGET\" image create mount/{name}.vhdx {how}"));
     }
     host.run(QEMU_WRITER);
-    // The second child opens the parent again and closes it, as does the snapshot with both files.
+    // The second child reopens and closes the parent, and the snapshot does so with both files.
     let document = host.run(&format!(
         "start --listen {} --disk mount/a.vhdx --disk mount/b.vhdx --disk mount/r.raw",
         host.portal()
@@ -30,7 +30,7 @@ fn smb_locks_exclude_this_host_and_others() {
     let document: serde_json::Value = serde_json::from_str(&document).unwrap();
     host.run("\"$TARGET\" ctl --socket control.sock lun snapshot 0");
     host.client(crate::PROGRAMS.initiator, &["discover", host.portal()]);
-    // This host first: neither a refused process nor a reader that has left may take the holder's locks with it.
+    // Try this host first: neither a refused process nor a departing reader may release the holder's locks.
     for mount in ["mount", "other"] {
         for (name, command, is_free) in [
             ("a.vhdx", WRITE, false),

@@ -18,7 +18,7 @@ use crate::images::{self, MIB};
 use crate::inject::{Effect, Features, NAME_CALLS, Tracer, delayed};
 use crate::snapshots::{Lab, eventually};
 
-/// What `Lab::list` and `Lab::generations` say.
+/// The results of `Lab::list` and `Lab::generations`.
 type State = (&'static str, &'static [u8]);
 
 const OLD: State = ("s1 s2*", &[1, 2, 3, 4]);
@@ -35,7 +35,7 @@ fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").args(["-aT", "--sparse=always"]).arg(from).arg(to), PATIENCE).expect_success();
 }
 
-/// LUNs with a history, of which each attempt gets a copy.
+/// LUNs with snapshots, of which each attempt gets a copy.
 struct Bench {
     pristine: Folder,
     work: Folder,
@@ -69,7 +69,7 @@ impl Bench {
         assert!(found == OLD || found == new, "{found:?}");
         let names: Vec<_> = list.split(' ').map(|name| name.trim_end_matches('*')).collect();
         for name in &names {
-            // The entry of a merged snapshot goes before the command has ended.
+            // A merged snapshot leaves the list before its command has ended, so retry.
             eventually("no change is in progress", || {
                 let outcome = lab.try_ctl(&format!("snapshot revert {name}"));
                 assert!(outcome.success() || outcome.stderr.contains("is in progress"), "{outcome}");
@@ -148,7 +148,7 @@ fn survives_errors(line: &str, new: State) {
         let (is_new, tracer) = attempt(None);
         assert!(is_new);
         let mut faults = tracer.faults(bench.work.path());
-        // The tracer can bring an effect about only for one thread at a time.
+        // The tracer can apply a side effect for only one thread at a time.
         faults.retain(|fault| fault.changes_files() && (luns == 1) == (fault.effect != Effect::Nothing));
         if !report::full() {
             faults = (0..2).map(|_| faults[random.index(faults.len())].clone()).collect();
@@ -198,7 +198,7 @@ fn leave_a_mix(bench: &Bench) {
 }
 
 #[test]
-fn recovery_needs_the_coordinator_and_discards_no_writes() {
+fn recovery_needs_coordinator_and_keeps_writes() {
     if !traced_folder::available() {
         return;
     }
@@ -220,7 +220,7 @@ fn recovery_needs_the_coordinator_and_discards_no_writes() {
 
 /// `s1` is deleted but not merged. Still pending: that deletion on LUN 0, the committed creation of `s3` on LUN 1, an aborted revert on LUN 2.
 #[test]
-fn version_1_of_the_catalog_is_read() {
+fn version_1_catalog_is_read() {
     let folder = Folder::new();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/snapshots-1.tar.gz");
     run(Command::new("tar").args(["-xzf", archive, "-C"]).arg(folder.path()), PATIENCE).expect_success();

@@ -67,7 +67,7 @@ impl<'a> Lab<'a> {
         serde_json::from_str(&self.try_ctl(line).expect_success()).unwrap()
     }
 
-    /// The command must fail for this reason, and change no name and no snapshot.
+    /// Asserts that the command fails with `reason`, and changes no file name or snapshot.
     #[track_caller]
     fn refused(&self, line: &str, reason: &str) {
         let before = (self.files(), self.list());
@@ -82,7 +82,7 @@ impl<'a> Lab<'a> {
         peer
     }
 
-    /// Each generation has a block of its own, and all share block 0.
+    /// Writes a generation to every LUN: to its own block, and to block 0, which all generations share.
     pub(crate) fn write(&self, generation: u8) {
         let mut peer = self.login(1);
         for (lun, lba) in
@@ -107,7 +107,8 @@ impl<'a> Lab<'a> {
         all[0].clone()
     }
 
-    /// Names; `*` marks the current one, and a state other than `complete` follows a colon.
+    /// Lists the snapshot names. `*` marks the current one, and a state other than `complete` follows a
+    /// colon.
     pub(crate) fn list(&self) -> String {
         let describe = |snapshot: &Value| {
             let (name, state) = (snapshot["name"].as_str().unwrap(), snapshot["state"].as_str().unwrap());
@@ -155,7 +156,7 @@ impl<'a> Lab<'a> {
 }
 
 #[test]
-fn snapshots_form_a_tree_that_survives_a_restart_and_can_be_deleted_in_any_position() {
+fn snapshot_tree_survives_restart_and_deletion() {
     let folder = Folder::new();
     let lab = Lab::with_history(&folder, 3);
     assert_eq!(lab.ctl("snapshot create")["name"], "1");
@@ -172,7 +173,7 @@ fn snapshots_form_a_tree_that_survives_a_restart_and_can_be_deleted_in_any_posit
     let lab = Lab::serve(&folder, 3);
     assert_eq!((lab.generations(), lab.list()), (vec![1, 5], "s1* s2 1".into()));
     lab.refused("snapshot delete s1", "the LUN's current state and snapshot s2 are based on snapshot s1");
-    // In another branch.
+    // Delete a snapshot in another branch.
     lab.ctl("snapshot delete s2");
     assert_eq!(lab.generations(), [1, 5]);
     lab.ctl("snapshot revert 1");
@@ -183,7 +184,7 @@ fn snapshots_form_a_tree_that_survives_a_restart_and_can_be_deleted_in_any_posit
     lab.ctl("snapshot revert y");
     lab.ctl("lun grow 2 10M");
     lab.write(6);
-    // Without a child, far below the image, its parent, its grandparent, and the first file.
+    // Delete a leaf, a distant ancestor, the parent, the grandparent, and the base.
     for (name, left) in [("leaf", "s1 1 x y*"), ("s1", "1 x y*"), ("y", "1 x*"), ("1", "x*"), ("x", "")] {
         lab.ctl(&format!("snapshot delete {name}"));
         assert_eq!((lab.generations(), lab.list()), (vec![1, 2, 3, 6], left.into()));
@@ -201,7 +202,7 @@ fn snapshots_form_a_tree_that_survives_a_restart_and_can_be_deleted_in_any_posit
 }
 
 #[test]
-fn a_snapshot_under_ordered_writes_is_consistent_across_luns() {
+fn snapshot_is_consistent_across_luns() {
     let folder = Folder::new();
     let mut command = serve_command(&folder, 3);
     command.env_remove("LUNKEEP_IO_ENGINE");
@@ -235,7 +236,7 @@ fn a_snapshot_under_ordered_writes_is_consistent_across_luns() {
             assert!(is_consistent(&found) && found[2] >= acknowledged, "round {round}: {found:?}");
             lab.ctl(&format!("snapshot delete {round}"));
         }
-        // The control: one LUN after the other.
+        // Control: snapshots of one LUN at a time are inconsistent.
         for lun in 0..3 {
             writes_go_on();
             lab.ctl(&format!("lun snapshot {lun} --name apart"));
@@ -259,7 +260,7 @@ fn a_snapshot_under_ordered_writes_is_consistent_across_luns() {
 }
 
 #[test]
-fn a_revert_keeps_a_fenced_node_out() {
+fn revert_keeps_fenced_node_out() {
     let folder = Folder::new();
     let lab = Lab::serve(&folder, 3);
     let (mut a, mut b) = (lab.login(2), lab.login(3));
@@ -289,7 +290,7 @@ fn a_revert_keeps_a_fenced_node_out() {
 }
 
 #[test]
-fn luns_that_cannot_take_part_fail_the_command_and_read_only_ones_are_left_out() {
+fn ineligible_lun_fails_unless_read_only() {
     let folder = Folder::new();
     let lab = Lab::with_history(&folder, 3);
     let raw = folder.name("more.raw");
@@ -308,7 +309,7 @@ fn luns_that_cannot_take_part_fail_the_command_and_read_only_ones_are_left_out()
 }
 
 #[test]
-fn a_snapshot_that_other_images_depend_on_is_not_merged() {
+fn snapshot_with_dependents_is_not_merged() {
     let folder = Folder::new();
     let lab = Lab::with_history(&folder, 3);
     let snapshot = lab.snapshot_file(2, "s2");
@@ -338,7 +339,7 @@ fn a_snapshot_that_other_images_depend_on_is_not_merged() {
 }
 
 #[test]
-fn the_golden_image_of_a_lun_is_never_changed() {
+fn golden_image_is_never_changed() {
     let folder = Folder::new();
     fs::create_dir(folder.file("a")).unwrap();
     let golden = folder.name("a/golden.vhdx");
@@ -356,7 +357,8 @@ fn the_golden_image_of_a_lun_is_never_changed() {
     assert!(fs::read(&golden).unwrap() == before);
 }
 
-/// Starts a deletion of snapshot `s` that is slow while `during` runs, with the content that the LUN must have.
+/// Deletes snapshot `s`, with the merge slowed down while `during` runs. Returns the outcome and the LUN's
+/// expected content.
 fn slow_merge(lab: &Lab<'_>, lun: u8, during: impl FnOnce(&mut Peer, &mut [u8])) -> (Outcome, Vec<u8>) {
     const MIBS: u32 = 160;
     lab.ctl(&format!("lun grow {lun} {MIBS}M"));
@@ -398,7 +400,7 @@ fn assert_holds(lab: &Lab<'_>, lun: u8, model: &[u8]) {
 }
 
 #[test]
-fn writes_during_a_merge_are_kept() {
+fn writes_during_merge_are_kept() {
     if !traced_folder::available() {
         return;
     }
@@ -407,7 +409,8 @@ fn writes_during_a_merge_are_kept() {
         let folder = Folder::new();
         let lab = Lab::serve(&folder, lun + 1);
         let (outcome, model) = slow_merge(&lab, lun, |peer, model| {
-            // Behind the cursor and ahead of it; 0 unmaps, also whole blocks of the image.
+            // Write behind and ahead of the merge cursor. A byte of 0 unmaps, including whole blocks of the
+            // image.
             for (mib, byte, blocks) in
                 [(0, 3, 4), (1, 0, 4), (2, 0, 4096), (2, 4, 1), (140, 5, 4), (144, 0, 4096)]
             {
@@ -426,7 +429,7 @@ fn writes_during_a_merge_are_kept() {
 }
 
 #[test]
-fn a_shutdown_interrupts_a_merge_and_the_next_start_finishes_it() {
+fn interrupted_merge_resumes_at_start() {
     if !traced_folder::available() {
         return;
     }
