@@ -1,4 +1,5 @@
-//! Batched submission: wakes an I/O thread once for all requests that arrived together, like Linux's block plug.
+//! Batched submission: wakes an I/O thread once for all requests that arrived together, like Linux's block
+//! plug.
 
 use std::cell::RefCell;
 use std::marker::PhantomData;
@@ -9,7 +10,8 @@ thread_local! {
     static DEFERRED: RefCell<Option<Vec<Waker>>> = const { RefCell::new(None) };
 }
 
-/// Defers [`wake`] on this thread until it is dropped. It is not `Send`, so a task cannot hold it across an await.
+/// Defers [`wake`] on this thread until it is dropped. It is not `Send`, so a task cannot hold it across an
+/// await.
 #[derive(Debug)]
 pub(crate) struct Batch {
     outermost: bool,

@@ -12,8 +12,8 @@ use crate::image::{BlockStatus, Disk, DiskError, Geometry};
 
 /// Wraps a backend for everything that takes a [`Disk`].
 ///
-/// A server whose LUN is configured with the result submits its requests to `backend` directly. Other users, such as the image tools, get blocking
-/// calls, which must not be made from an asynchronous task.
+/// A server whose LUN is configured with the result submits its requests to `backend` directly. Other users,
+/// such as the image tools, get blocking calls, which must not be made from an asynchronous task.
 #[must_use]
 pub fn into_disk(backend: Arc<dyn Backend>) -> Arc<dyn Disk> {
     Arc::new(BlockingDisk(backend))

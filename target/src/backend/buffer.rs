@@ -33,7 +33,8 @@ pub struct Buffer {
 }
 
 impl Buffer {
-    /// A buffer of `len` bytes with unspecified content. It may hold the data of an earlier request, so fill all of it.
+    /// A buffer of `len` bytes with unspecified content. It may hold the data of an earlier request, so fill
+    /// all of it.
     #[must_use]
     pub fn new(len: usize) -> Self {
         Self::aligned(len, 1)

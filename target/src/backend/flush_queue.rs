@@ -1,7 +1,8 @@
 //! Group commit: flushes and FUA writes that wait at the same time share one sync, and one thread.
 //!
-//! A request needs a sync that starts after its arrival, so it joins the next round and never the running one. Rounds do not overlap: Linux reports a
-//! writeback error to only one of two concurrent syncs of a descriptor.
+//! A request needs a sync that starts after its arrival, so it joins the next round and never the running
+//! one. Rounds do not overlap: Linux reports a writeback error to only one of two concurrent syncs of a
+//! descriptor.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -11,12 +11,13 @@ use crate::image::{BlockStatus, Geometry};
 
 /// Block storage with an asynchronous interface.
 ///
-/// Each method submits a request and returns without blocking. The [`Request`] is complete already, or completes later. Dropping it cancels nothing:
-/// the backend owns the buffers and runs every submitted request to its end. A write must not complete, not even with an error, while it can still
-/// change the storage, because fences wait for that completion.
+/// Each method submits a request and returns without blocking. The [`Request`] is complete already, or
+/// completes later. Dropping it cancels nothing: the backend owns the buffers and runs every submitted
+/// request to its end. A write must not complete, not even with an error, while it can still change the
+/// storage, because fences wait for that completion.
 ///
-/// The caller keeps ranges within [`Geometry::size`] and aligned to [`Geometry::logical_block`]. It never has a write in flight together with another
-/// read or write of the same blocks.
+/// The caller keeps ranges within [`Geometry::size`] and aligned to [`Geometry::logical_block`]. It never has
+/// a write in flight together with another read or write of the same blocks.
 pub trait Backend: Send + Sync + Debug {
     /// Size and block sizes.
     fn geometry(&self) -> Geometry;
@@ -27,10 +28,12 @@ pub trait Backend: Send + Sync + Debug {
     /// Reads `len` bytes. Deallocated blocks read as zero.
     fn read(&self, offset: u64, len: usize) -> Request<Buffer>;
 
-    /// Writes the parts of `data` one after another. With `fua` they are on stable storage at completion, otherwise after the next flush.
+    /// Writes the parts of `data` one after another. With `fua` they are on stable storage at completion,
+    /// otherwise after the next flush.
     fn write(&self, offset: u64, data: Vec<Bytes>, fua: bool) -> Request<()>;
 
-    /// Whether `fua` does no more than a flush after the write. The server then does that itself, so the blocks are not locked during the flush.
+    /// Whether `fua` does no more than a flush after the write. The server then does that itself, so the
+    /// blocks are not locked during the flush.
     fn emulates_fua(&self) -> bool {
         false
     }
@@ -46,10 +49,12 @@ pub trait Backend: Send + Sync + Debug {
         true
     }
 
-    /// Makes a range read as zero. With `may_unmap` its space may be released, otherwise it is kept where possible.
+    /// Makes a range read as zero. With `may_unmap` its space may be released, otherwise it is kept where
+    /// possible.
     fn write_zeroes(&self, offset: u64, len: u64, may_unmap: bool) -> Request<()>;
 
-    /// Writes `data` if the range holds `expected`, which has the same length. Otherwise the result is the position of the first byte that differs.
+    /// Writes `data` if the range holds `expected`, which has the same length. Otherwise the result is the
+    /// position of the first byte that differs.
     fn compare_and_write(
         &self,
         offset: u64,
@@ -64,7 +69,8 @@ pub trait Backend: Send + Sync + Debug {
     /// Changes the size. [`Backend::geometry`] reports it after completion.
     fn resize(&self, size: u64) -> Request<()>;
 
-    /// Whether completed writes would be lost if this process were killed. The server then flushes in the background.
+    /// Whether completed writes would be lost if this process were killed. The server then flushes in the
+    /// background.
     fn is_volatile(&self) -> Request<bool> {
         Request::ready(Ok(false))
     }

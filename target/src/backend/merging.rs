@@ -1,7 +1,7 @@
 //! A differencing disk that is merged into its parent while it is served.
 //!
-//! The child stays complete, so the merge can stop or crash at any point. A cursor moves over the disk, and a write behind it is copied to the
-//! parent at once, so the merge ends however fast initiators write.
+//! The child stays complete, so the merge can stop or crash at any point. A cursor moves over the disk, and a
+//! write behind it is copied to the parent at once, so the merge ends however fast initiators write.
 
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;
@@ -33,7 +33,8 @@ impl MergingDisk {
         Self { child, parent, cursor: Mutex::new(Ok(0)) }
     }
 
-    /// Copies the next piece and returns the cursor. At the end of the disk it only reports whether the parent is still complete.
+    /// Copies the next piece and returns the cursor. At the end of the disk it only reports whether the
+    /// parent is still complete.
     pub(crate) fn step(&self) -> Result<u64, String> {
         let mut cursor = self.cursor.blocking_lock();
         let start = cursor.clone()?;

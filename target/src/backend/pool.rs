@@ -1,10 +1,11 @@
 //! A LUN's threads for blocking calls.
 //!
-//! Every pool may run [`UNIT_THREADS`] threads whatever happens elsewhere, so hung LUNs cannot stall a healthy one. Further threads count against a
-//! process-wide limit. Threads start on demand and exit when idle.
+//! Every pool may run [`UNIT_THREADS`] threads whatever happens elsewhere, so hung LUNs cannot stall a
+//! healthy one. Further threads count against a process-wide limit. Threads start on demand and exit when
+//! idle.
 //!
-//! Only one thread is woken at a time. It wakes the next if it finds more than its own job, so a queue of short jobs is served by few threads, while a
-//! job that blocks never holds up the ones behind it.
+//! Only one thread is woken at a time. It wakes the next if it finds more than its own job, so a queue of
+//! short jobs is served by few threads, while a job that blocks never holds up the ones behind it.
 
 use std::collections::VecDeque;
 use std::io;

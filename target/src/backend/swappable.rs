@@ -1,7 +1,8 @@
 //! A [`Disk`] that can be swapped for another between operations.
 //!
-//! During a swap operations wait; none fails, and each runs on one disk from start to end. The swap begins when the old disk has no operation and no
-//! extent in use, so the caller can close it, change its file and open it again.
+//! During a swap operations wait; none fails, and each runs on one disk from start to end. The swap begins
+//! when the old disk has no operation and no extent in use, so the caller can close it, change its file and
+//! open it again.
 
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;

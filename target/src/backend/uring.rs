@@ -1,7 +1,7 @@
 //! A safe interface to one io_uring.
 //!
-//! The kernel uses a request's memory and descriptor until it posts the completion. [`Uring`] therefore owns both for that time, and does not go away
-//! before all requests have completed.
+//! The kernel uses a request's memory and descriptor until it posts the completion. [`Uring`] therefore owns
+//! both for that time, and does not go away before all requests have completed.
 
 #![expect(unsafe_code, reason = "queuing an io_uring request lends memory to the kernel")]
 
@@ -19,7 +19,8 @@ use smallvec::SmallVec;
 use super::buffer::Buffer;
 use crate::image::Extent;
 
-/// Size of the submission queue. The completion queue has twice as many entries, and the kernel keeps what overflows it.
+/// Size of the submission queue. The completion queue has twice as many entries, and the kernel keeps what
+/// overflows it.
 const ENTRIES: u32 = 128;
 
 /// `user_data` of the poll on the doorbell.
@@ -122,8 +123,9 @@ impl<T> Uring<T> {
             self.slots.push(None);
             self.slots.len() - 1
         });
-        // SAFETY: the entry points into heap memory of `transfer` and `vectors`, which does not move with them, and names the descriptor of `extent`.
-        // All three stay untouched in their slot until `reap` has seen the completion, and `drop` waits for that or leaks them.
+        // SAFETY: the entry points into heap memory of `transfer` and `vectors`, which does not move with
+        // them, and names the descriptor of `extent`. All three stay untouched in their slot until `reap` has
+        // seen the completion, and `drop` waits for that or leaks them.
         if unsafe { self.ring.submission().push(&entry.user_data(slot as u64)) }.is_err() {
             self.free_slots.push(slot);
             return Err(context);
@@ -189,7 +191,8 @@ impl<T> Drop for Uring<T> {
     fn drop(&mut self) {
         while self.in_flight() > 0 {
             if self.wait(None).is_err() {
-                // The kernel may still use the memory, and the writes may still land: they must never be reported as ended.
+                // The kernel may still use the memory, and the writes may still land: they must never be
+                // reported as ended.
                 return std::mem::forget(std::mem::take(&mut self.slots));
             }
             self.reap(&mut Vec::new());

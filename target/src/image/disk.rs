@@ -122,7 +122,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         }
     }
 
-    /// Changes the size of the open disk. Images in files are closed and resized by [`Format::resize`](super::Format::resize) instead.
+    /// Changes the size of the open disk. Images in files are closed and resized by
+    /// [`Format::resize`](super::Format::resize) instead.
     ///
     /// # Errors
     /// [`DiskError::Write`], of kind `Unsupported` by default.
@@ -163,7 +164,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         self.write_zeroes(offset, len, true)
     }
 
-    /// Whether a range reads as zero after [`Disk::discard`] (LBPRZ). Like the geometry, it does not change and does not block.
+    /// Whether a range reads as zero after [`Disk::discard`] (LBPRZ). Like the geometry, it does not change
+    /// and does not block.
     fn discard_zeroes(&self) -> bool {
         true
     }

@@ -257,7 +257,8 @@ impl Format {
         self.row().sidecar.as_ref().map_or(Ok(false), |row| (row.take_up)(file, access, env))
     }
 
-    /// Whether opening `file` recovers all the metadata that a killed process had only in memory. Changes nothing.
+    /// Whether opening `file` recovers all the metadata that a killed process had only in memory. Changes
+    /// nothing.
     pub(crate) fn is_recoverable(self, file: &Arc<dyn BlockFile>, env: &dyn Environment) -> bool {
         self.row().sidecar.as_ref().is_none_or(|row| (row.is_recoverable)(file, env).unwrap_or(false))
     }

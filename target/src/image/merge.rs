@@ -92,7 +92,8 @@ pub(crate) fn through(parent: ParentFile, disk: Arc<dyn Disk>) -> Lineage {
     Lineage::new(Arc::new(Single { parent, disk }))
 }
 
-/// The first part of [`merge`]: gives `parent` its new size and identity, and opens it for writing. The child must not be open.
+/// The first part of [`merge`]: gives `parent` its new size and identity, and opens it for writing. The child
+/// must not be open.
 pub(crate) fn prepare(
     format: Format,
     file: &Arc<dyn BlockFile>,

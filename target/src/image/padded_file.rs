@@ -1,4 +1,5 @@
-//! A raw file that ends within a sector, padded with zeros as in QEMU, so that the image commands see its last bytes.
+//! A raw file that ends within a sector, padded with zeros as in QEMU, so that the image commands see its
+//! last bytes.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;

@@ -1,7 +1,8 @@
-//! Reads VMDK images with flat extents through imago, as a source for copies. VMDK is not a [`Format`](super::Format): it is never served.
+//! Reads VMDK images with flat extents through imago, as a source for copies. VMDK is not a
+//! [`Format`](super::Format): it is never served.
 //!
-//! imago supports neither sparse extents nor snapshots. It also rejects the descriptors that VMware writes, for keys such as `encoding` and the
-//! extent type `VMFS`, so it gets a reduced copy of the descriptor.
+//! imago supports neither sparse extents nor snapshots. It also rejects the descriptors that VMware writes,
+//! for keys such as `encoding` and the extent type `VMFS`, so it gets a reduced copy of the descriptor.
 
 use std::io;
 use std::path::Path;
@@ -31,8 +32,8 @@ pub(crate) fn has_extension(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vmdk"))
 }
 
-/// Opens the image whose descriptor is `file`, with the extents that `lineage` finds. `None` unless both name and content are those of a
-/// descriptor, because a guest can write one to a raw disk.
+/// Opens the image whose descriptor is `file`, with the extents that `lineage` finds. `None` unless both name
+/// and content are those of a descriptor, because a guest can write one to a raw disk.
 pub(crate) fn open(
     file: &dyn BlockFile,
     path: &Path,

@@ -32,7 +32,8 @@ pub(super) struct Admitted<'a> {
     pub(super) range: Option<RangeGuard<'a>>,
 }
 
-/// Waits until `op` may be submitted. Without a `task` it cannot be cancelled, and without an `account` memory and limits are the caller's concern.
+/// Waits until `op` may be submitted. Without a `task` it cannot be cancelled, and without an `account`
+/// memory and limits are the caller's concern.
 pub(super) async fn admit<'a>(
     unit: &'a Arc<Unit>,
     task: Option<TaskId>,

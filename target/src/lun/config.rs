@@ -11,7 +11,8 @@ use crate::store::{AlwaysOwner, AuditTrail, LunStateStore, MemoryState, Ownershi
 pub struct UnitConfig {
     /// Identity and geometry.
     pub device: LogicalUnitConfig,
-    /// The medium. For a [`Backend`](crate::backend::Backend) of your own, use [`into_disk`](crate::backend::into_disk).
+    /// The medium. For a [`Backend`](crate::backend::Backend) of your own, use
+    /// [`into_disk`](crate::backend::into_disk).
     pub disk: Arc<dyn Disk>,
     /// The storage and ownership of its reservations.
     pub reservations: ReservationConfig,

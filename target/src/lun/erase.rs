@@ -122,7 +122,8 @@ impl Erasure {
         if !geometry.thin {
             return Ok(());
         }
-        // Zeroed ranges that keep their space may look like holes, so everything is deallocated, in whole allocation units.
+        // Zeroed ranges that keep their space may look like holes, so everything is deallocated, in whole
+        // allocation units.
         let step = u64::from(geometry.allocation_unit).max(DEALLOCATED_MIN);
         for at in (0..size.div_ceil(step)).map(|index| index * step) {
             self.check(progress)?;

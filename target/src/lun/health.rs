@@ -2,14 +2,15 @@
 //!
 //! The data path has two hooks, both lock-free unless there is an error to record:
 //!
-//! * [`Health::admit`] decides whether a request may start and counts it as in flight until its guard is dropped. A request that completes
-//!   without waiting (a page cache hit) only needs [`Health::allows`].
+//! * [`Health::admit`] decides whether a request may start and counts it as in flight until its guard is
+//!   dropped. A request that completes without waiting (a page cache hit) only needs [`Health::allows`].
 //! * [`Health::observe`] records its result.
 //!
-//! Every change to the image must hold a guard for [`Io::Write`] or [`Io::Flush`], or run inside [`Health::maintenance`]. The file monitor
-//! attributes any other modification to another process.
+//! Every change to the image must hold a guard for [`Io::Write`] or [`Io::Flush`], or run inside
+//! [`Health::maintenance`]. The file monitor attributes any other modification to another process.
 //!
-//! An observed error is reported but blocks nothing: a disk that cannot safely go on poisons itself. Only a [`Finding`] blocks requests.
+//! An observed error is reported but blocks nothing: a disk that cannot safely go on poisons itself. Only a
+//! [`Finding`] blocks requests.
 
 use std::io;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -22,10 +23,12 @@ use crate::image::DiskError;
 /// A request or file check that has been running for this long makes the unit stalled.
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(3);
 
-/// An error stays visible at least this long, so that a poller sees it and a flaky disk does not flood the events.
+/// An error stays visible at least this long, so that a poller sees it and a flaky disk does not flood the
+/// events.
 const ERROR_HOLD: Duration = Duration::from_secs(10);
 
-/// Requests are counted by the interval between two samples in which they started. This many intervals can have requests in flight.
+/// Requests are counted by the interval between two samples in which they started. This many intervals can
+/// have requests in flight.
 const SLOTS: usize = 8;
 
 /// What a request does to the image.
@@ -327,7 +330,8 @@ impl Health {
         self.lock().report.clone()
     }
 
-    /// Re-evaluates the health; call it about once a second. Returns the new report if it differs from the last.
+    /// Re-evaluates the health; call it about once a second. Returns the new report if it differs from the
+    /// last.
     pub(crate) fn sample(&self, now: Instant) -> Option<Report> {
         let mut inner = self.lock();
         let stalled = self
@@ -357,7 +361,8 @@ impl Health {
         Some(inner.report.clone())
     }
 
-    /// Moves new requests to an empty slot, and returns the kind of a request that has been in flight for too long.
+    /// Moves new requests to an empty slot, and returns the kind of a request that has been in flight for too
+    /// long.
     fn stalled(&self, inner: &mut Inner, now: Instant) -> Option<Io> {
         let busy =
             |slot: usize| Io::ALL.into_iter().find(|io| self.in_flight[slot][*io as usize].load(Relaxed) > 0);

@@ -1,10 +1,12 @@
-//! A logical unit at run time: joins the SCSI state machine (`device`) to its storage (`backend`) and its durable state (`store`).
+//! A logical unit at run time: joins the SCSI state machine (`device`) to its storage (`backend`) and its
+//! durable state (`store`).
 //!
-//! A command that needs storage becomes a `request`. It passes `admission` (limits, memory, queue depth, range lock) and is then performed by
-//! `operations`. `reservations`, `copy` and `erase` run the commands that take several steps.
+//! A command that needs storage becomes a `request`. It passes `admission` (limits, memory, queue depth,
+//! range lock) and is then performed by `operations`. `reservations`, `copy` and `erase` run the commands
+//! that take several steps.
 //!
-//! The state machine is locked for one step at a time, never across an await and never together with a session. This layer knows no iSCSI: results
-//! leave through [`unit::Transport`].
+//! The state machine is locked for one step at a time, never across an await and never together with a
+//! session. This layer knows no iSCSI: results leave through [`unit::Transport`].
 
 mod admission;
 mod audit;

@@ -20,7 +20,8 @@ use crate::telemetry::counters::Operation;
 /// Delay before a background flush of writes that a process kill would lose.
 const BACKGROUND_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs one operation of `task`, which has been waiting since `since`. Data that it reads is counted in `account`.
+/// Runs one operation of `task`, which has been waiting since `since`. Data that it reads is counted in
+/// `account`.
 ///
 /// The caller must poll it to its end, because it holds the range lock for the backend.
 pub(crate) async fn run(

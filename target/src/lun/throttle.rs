@@ -1,7 +1,8 @@
 //! IOPS and bandwidth limits of a LUN.
 //!
-//! Each limit is a leaky bucket. A request passes when no bucket is fuller than [`BURST`], and is then charged in full, so a request that is larger
-//! than the burst delays those behind it instead of waiting for ever. Requests pass in order of arrival.
+//! Each limit is a leaky bucket. A request passes when no bucket is fuller than [`BURST`], and is then
+//! charged in full, so a request that is larger than the burst delays those behind it instead of waiting for
+//! ever. Requests pass in order of arrival.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -363,7 +363,8 @@ impl Unit {
         }
     }
 
-    /// Whether a task may submit a request. The device is consulted only while a drain is pending; a request that slips through is drained too.
+    /// Whether a task may submit a request. The device is consulted only while a drain is pending; a request
+    /// that slips through is drained too.
     pub(crate) fn may_begin(&self, task: TaskId) -> bool {
         !self.drains.any() || self.lock().may_begin(task)
     }

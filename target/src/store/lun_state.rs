@@ -90,13 +90,15 @@ pub trait LunStateStore: Debug + Send + Sync {
         wanted().then(|| self.compare_and_swap(expected, record)).transpose()
     }
 
-    /// Whether other gateways may serve the unit. If not, the heartbeats of a claim are neither stored nor published.
+    /// Whether other gateways may serve the unit. If not, the heartbeats of a claim are neither stored nor
+    /// published.
     fn is_shared(&self) -> bool {
         true
     }
 
-    /// As [`compare_and_swap_if`](Self::compare_and_swap_if), for a store that keeps `change` with the record, so that other gateways get its unit
-    /// attentions even if this one dies before [`publish`](Self::publish).
+    /// As [`compare_and_swap_if`](Self::compare_and_swap_if), for a store that keeps `change` with the
+    /// record, so that other gateways get its unit attentions even if this one dies before
+    /// [`publish`](Self::publish).
     ///
     /// # Errors
     /// As [`compare_and_swap`](Self::compare_and_swap).
@@ -176,7 +178,8 @@ pub trait Ownership: Debug + Send + Sync {
 /// A logical unit as seen by the coordinator of its gateways. Calls do nothing once the unit is gone.
 #[doc(hidden)]
 pub trait GatewayUnit: Debug + Send + Sync {
-    /// Sets the target port groups of all gateways; `own` is this one's. A change raises ASYMMETRIC ACCESS STATE CHANGED.
+    /// Sets the target port groups of all gateways; `own` is this one's. A change raises ASYMMETRIC ACCESS
+    /// STATE CHANGED.
     fn set_port_groups(&self, own: u16, groups: Vec<PortGroup>);
 
     /// Reloads what the previous owner may have changed: saved parameters, claim record, content identifier

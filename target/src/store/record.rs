@@ -63,7 +63,8 @@ fn sync_folder_of(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }
 
-/// Files that [`Replacer`] writes are padded to a multiple of this many bytes: room for about 30 registrations.
+/// Files that [`Replacer`] writes are padded to a multiple of this many bytes: room for about 30
+/// registrations.
 const ALLOCATION: usize = 8192;
 
 /// Spare bytes that let a record grow in place, as it does when a reservation is taken.

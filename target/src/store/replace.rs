@@ -1,11 +1,13 @@
 //! Replacing a file so that no failure destroys it.
 //!
-//! rename(2) is not atomic everywhere. When an SMB server refuses to rename over an open file, the Linux client unlinks the destination and tries
-//! again, which fails too (`cifs_rename2` in `fs/smb/client/inode.c`). Cached `stat` results still show the destination afterwards. So:
+//! rename(2) is not atomic everywhere. When an SMB server refuses to rename over an open file, the Linux
+//! client unlinks the destination and tries again, which fails too (`cifs_rename2` in
+//! `fs/smb/client/inode.c`). Cached `stat` results still show the destination afterwards. So:
 //!
 //! * the old file gets a backup name before anything is renamed over it;
 //! * a name is removed only after a fresh open has found the file that should remain;
-//! * on SMB, and without hard links, nothing is renamed over a file: the old one is moved to its backup name first.
+//! * on SMB, and without hard links, nothing is renamed over a file: the old one is moved to its backup name
+//!   first.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -32,7 +34,8 @@ pub(crate) fn is_smb(file_system: rustix::io::Result<StatFs>) -> bool {
 /// Opens `path` without locks, to identify the file. Unlike `stat`, `open` queries the server of a network
 /// file system.
 pub(crate) fn probe(path: &Path) -> io::Result<File> {
-    // A FIFO would block. O_SYNC keeps the SMB client from reusing the handle of an open image, whose locks our close would remove.
+    // A FIFO would block. O_SYNC keeps the SMB client from reusing the handle of an open image, whose locks
+    // our close would remove.
     let flags = OFlags::NONBLOCK | OFlags::SYNC;
     File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }

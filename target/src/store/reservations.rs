@@ -36,7 +36,8 @@ impl FileState {
         Self(Self::new(file_in(folder), naa).0, Some(FileClaims::new(folder, naa)))
     }
 
-    /// Allocates the record's files now, so that reservation commands work after the file system has filled up. Blocks.
+    /// Allocates the record's files now, so that reservation commands work after the file system has filled
+    /// up. Blocks.
     pub(crate) fn allocate(&self) {
         if let Err(error) = self.0.lock().unwrap_or_else(PoisonError::into_inner).allocate() {
             tracing::warn!(%error, "cannot reserve space for the reservation record");
@@ -117,7 +118,8 @@ impl<F: Files> RecordFile<F> {
         Ok(Some((kept, found)))
     }
 
-    /// Rewrites the record unchanged if its files lack room. One that cannot be read is left for [`Self::load`] to report.
+    /// Rewrites the record unchanged if its files lack room. One that cannot be read is left for
+    /// [`Self::load`] to report.
     fn allocate(&mut self) -> Result<(), StoreError> {
         let Ok(found) = self.read() else { return Ok(()) };
         let kept = found.map_or_else(|| Kept::new(self.naa, 0, &Record::default()), |(kept, _)| kept);

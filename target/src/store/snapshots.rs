@@ -21,7 +21,8 @@ pub(crate) struct Catalog {
     /// Oldest first.
     pub(crate) snapshots: Vec<Entry>,
     pub(crate) pending: Option<Pending>,
-    /// Transactions that this image coordinated and that other images may still have pending. One that is not listed was aborted.
+    /// Transactions that this image coordinated and that other images may still have pending. One that is not
+    /// listed was aborted.
     pub(crate) committed: Vec<u64>,
 }
 

@@ -20,8 +20,9 @@ fn open(path: &Path) -> FormatAccess<File> {
     FormatAccess::new(builder.open(DenyImplicitOpenGate::default()).unwrap())
 }
 
-/// Writes to a new image and is killed, with or without a flush before. Then restarts, and writes and flushes another cluster.
-/// Returns the exit code of `qemu-img check` after the kill, and whether QEMU reads the flushed write.
+/// Writes to a new image and is killed, with or without a flush before. Then restarts, and writes and flushes
+/// another cluster. Returns the exit code of `qemu-img check` after the kill, and whether QEMU reads the
+/// flushed write.
 fn kill_and_restart(flush_before_kill: bool) -> (Option<i32>, bool) {
     let folder = lunkeep_tests::scratch::folder();
     let (live, killed) = (folder.path().join("live.qcow2"), folder.path().join("killed.qcow2"));
@@ -47,7 +48,8 @@ fn kill_and_restart(flush_before_kill: bool) -> (Option<i32>, bool) {
     )
 }
 
-/// The L2 table has a reference count of 0 after the kill, so its cluster is allocated again for data, and then overwritten with the table.
+/// The L2 table has a reference count of 0 after the kill, so its cluster is allocated again for data, and
+/// then overwritten with the table.
 #[test]
 fn imago_loses_flushed_write_after_kill() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {

@@ -28,7 +28,8 @@ impl Environment for Boot {
     }
 }
 
-/// Sector 1 of the child was flushed. Sector 2, in the same block, and sector 1024, in a new one, were only acknowledged.
+/// Sector 1 of the child was flushed. Sector 2, in the same block, and sector 1024, in a new one, were only
+/// acknowledged.
 #[test]
 fn version_1_replays_in_same_boot() {
     let same_boot = Uuid::from_slice(&JOURNAL[16..32]).unwrap();

@@ -16,7 +16,8 @@ use rustix::process::{Pid, Signal, kill_process};
 pub(crate) const NAME_CALLS: &str =
     "?link,linkat,?rename,?renameat,renameat2,?unlink,unlinkat,?mkdir,mkdirat,?rmdir";
 
-/// The other file system calls. `close` is missing because Linux releases the descriptor whatever it returns, which strace cannot imitate.
+/// The other file system calls. `close` is missing because Linux releases the descriptor whatever it returns,
+/// which strace cannot imitate.
 const OTHER_CALLS: &str = "?open,openat,statx,?stat,?lstat,?fstat,newfstatat,statfs,fstatfs,?access,faccessat,?faccessat2,?readlink,\
                            readlinkat,getdents64,read,pread64,preadv,preadv2,write,pwrite64,pwritev,pwritev2,lseek,ftruncate,fallocate,\
                            fsync,fdatasync,flock,fcntl,fchmod,fchown,copy_file_range,sendfile";
@@ -76,7 +77,8 @@ impl Fault {
     }
 }
 
-/// Delays these `calls` of a running process during `work`, or only those on `file`, and lists them in `trace`.
+/// Delays these `calls` of a running process during `work`, or only those on `file`, and lists them in
+/// `trace`.
 pub(crate) fn delayed<T>(
     process: u64,
     calls: &str,

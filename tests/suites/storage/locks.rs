@@ -1,4 +1,5 @@
-//! Locks on an SMB share, where they belong to a handle that the client may share between descriptors and processes.
+//! Locks on an SMB share, where they belong to a handle that the client may share between descriptors and
+//! processes.
 
 use crate::hosts::Host;
 

@@ -1,4 +1,5 @@
-//! `ctl snapshot` with `kill -9` or an error at each step: all LUNs have the old state or the new one. The default run tries a sample.
+//! `ctl snapshot` with `kill -9` or an error at each step: all LUNs have the old state or the new one. The
+//! default run tries a sample.
 
 use std::fs;
 use std::path::Path;
@@ -60,7 +61,8 @@ impl Bench {
         (lab, process)
     }
 
-    /// Restarts the server, checks the LUNs and each snapshot, and returns whether the state is the `new` one.
+    /// Restarts the server, checks the LUNs and each snapshot, and returns whether the state is the `new`
+    /// one.
     fn is_new(&self, new: State) -> bool {
         let lab = Lab::serve(&self.work, self.luns);
         eventually("merges are finished", || !lab.list().contains("deleting"));
@@ -218,7 +220,8 @@ fn recovery_needs_coordinator_and_keeps_writes() {
     assert_eq!(lab.login(1).read_blocks(1, 5 * 2048, 1, 512).data, [9; 512]);
 }
 
-/// `s1` is deleted but not merged. Still pending: that deletion on LUN 0, the committed creation of `s3` on LUN 1, an aborted revert on LUN 2.
+/// `s1` is deleted but not merged. Still pending: that deletion on LUN 0, the committed creation of `s3` on
+/// LUN 1, an aborted revert on LUN 2.
 #[test]
 fn version_1_catalog_is_read() {
     let folder = Folder::new();

@@ -113,7 +113,8 @@ pub struct HostFile {
     /// the kernel holds until the request ends, stops the next process from completing a fence before then.
     has_extents: bool,
     direct: Direct,
-    /// NFS reports a failed writeback to the next write, and then not to the next sync (`nfs_file_write` in Linux).
+    /// NFS reports a failed writeback to the next write, and then not to the next sync (`nfs_file_write` in
+    /// Linux).
     is_on_nfs: bool,
     writeback_failed: AtomicBool,
     cannot_ask_cache: AtomicBool,
@@ -327,7 +328,8 @@ impl BlockFile for HostFile {
             return Ok(false);
         }
         let len = buf.len();
-        // On recent kernels a miss submits the read even with RWF_NOWAIT, and that waits while the device's queue is full.
+        // On recent kernels a miss submits the read even with RWF_NOWAIT, and that waits while the device's
+        // queue is full.
         if !self.cannot_ask_cache.load(Ordering::Relaxed) {
             match sys::is_cached(&self.file, offset, len as u64) {
                 Ok(true) => {}
@@ -460,7 +462,8 @@ impl BlockFile for HostFile {
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
         self.renew_cache_record();
-        // Zeros read after a discard are not permanent: dm-thin with skip_block_zeroing shows old pool data once the chunk is written again.
+        // Zeros read after a discard are not permanent: dm-thin with skip_block_zeroing shows old pool data
+        // once the chunk is written again.
         if crate::image::block_file::only_discards(self) { self.zero(range) } else { self.punch(range) }
     }
 

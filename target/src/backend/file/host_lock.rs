@@ -53,8 +53,9 @@ const READER: &[Bytes] = &[
 
 /// Opens a file that is to be locked.
 ///
-/// The SMB client reuses the newest handle of a file for an open with the same flags (`cifs_open`), and closing either descriptor then removes the
-/// locks that this process holds on the server through the other. So a handle with other flags is opened first.
+/// The SMB client reuses the newest handle of a file for an open with the same flags (`cifs_open`), and
+/// closing either descriptor then removes the locks that this process holds on the server through the other.
+/// So a handle with other flags is opened first.
 pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<File> {
     let _newest = is_smb(statfs(path)).then(|| probe(path));
     options.open(path)

@@ -41,7 +41,8 @@ pub(super) fn is_locked(file: &File) -> bool {
 pub(super) fn is_orphaned(file: &File) -> bool {
     let Ok(inode) = file.metadata().map(|metadata| metadata.ino()) else { return false };
     let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-    // A process whose descriptors are visible does not have the file open: its lock is on the same inode number of another file system.
+    // A process whose descriptors are visible does not have the file open: its lock is on the same inode
+    // number of another file system.
     let may_hold = |process: &u32| {
         stat(*process).is_some_and(|stat| stat.state != 'Z')
             && fs::read_dir(format!("/proc/{process}/fd")).is_err()

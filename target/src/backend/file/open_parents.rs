@@ -1,4 +1,5 @@
-//! Remembers which file each open differencing disk uses as its parent, so that the health monitor can watch those files.
+//! Remembers which file each open differencing disk uses as its parent, so that the health monitor can watch
+//! those files.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

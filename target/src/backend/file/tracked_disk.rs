@@ -1,7 +1,7 @@
 //! A [`Disk`] that reports the cache identifier of its [`HostFile`].
 //!
-//! The file renews its record by itself. This wrapper covers what the file cannot see: writes through extents, changes that only reach the
-//! sidecar, and whether the disk was closed.
+//! The file renews its record by itself. This wrapper covers what the file cannot see: writes through
+//! extents, changes that only reach the sidecar, and whether the disk was closed.
 
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;

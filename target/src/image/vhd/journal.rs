@@ -36,7 +36,8 @@ const VERSION: u32 = 1;
 const HEADER_LEN: usize = 128;
 const RECORD_LEN: usize = 32;
 
-/// A change of one block: its table entry goes from `old` to `new`, which may be equal, and the bits of `sectors` are set.
+/// A change of one block: its table entry goes from `old` to `new`, which may be equal, and the bits of
+/// `sectors` are set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Change {
     pub(super) block: u32,
@@ -254,7 +255,8 @@ impl Journal {
         file.write_all_at(&change.encode(self.current, *salt), record_offset(self.current, self.changes))
     }
 
-    /// Stops recording until a flush has covered everything so far. The records that exist stay valid until then.
+    /// Stops recording until a flush has covered everything so far. The records that exist stay valid until
+    /// then.
     pub(super) fn miss(&mut self) {
         self.missed = Some(self.current);
         // Counts as a change, so that the next flush ends this generation.

@@ -168,7 +168,8 @@ impl DynamicDisk {
             if self.is_pinned(block) {
                 return self.zero_here(piece, at, true);
             }
-            // A recorded free is replayed only if the bitmap is still clear: another program that writes to the block sets a bit.
+            // A recorded free is replayed only if the bitmap is still clear: another program that writes to
+            // the block sets a bit.
             let recorded = self.lock_space().journal.is_ready();
             if recorded {
                 self.unsynced.store(true, Ordering::Release);

@@ -55,7 +55,8 @@ pub fn create_child(
     lay_out(file, &child_metadata(options, env.random_guid()?)?, &[], env)
 }
 
-/// As [`create_child`], with the Virtual Disk ID and the other virtual disk metadata of `parent` (MS-VHDX 2.6.1.2).
+/// As [`create_child`], with the Virtual Disk ID and the other virtual disk metadata of `parent` (MS-VHDX
+/// 2.6.1.2).
 ///
 /// # Errors
 /// As [`create`], and when the parent's metadata cannot be read.

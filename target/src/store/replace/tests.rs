@@ -1,4 +1,5 @@
-//! Rollback from each state that a failed call can leave. The suite `storage` makes the calls themselves fail.
+//! Rollback from each state that a failed call can leave. The suite `storage` makes the calls themselves
+//! fail.
 
 use super::*;
 use crate::store::{Files, HostFiles};

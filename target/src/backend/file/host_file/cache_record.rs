@@ -43,7 +43,8 @@ const RECORD_LEN: usize = 42;
 
 /// Milliseconds between renewals while the image is written.
 const RENEWAL_MS: u64 = 100;
-/// Milliseconds for which a record is valid. The excess over [`RENEWAL_MS`] is for writes that are queued when the process is killed.
+/// Milliseconds for which a record is valid. The excess over [`RENEWAL_MS`] is for writes that are queued
+/// when the process is killed.
 const VALIDITY_MS: u64 = 400;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Direct I/O (`O_DIRECT`), which needs aligned memory, offsets and lengths.
 //!
-//! All I/O of the file goes this way, metadata included: Linux can lose writes where cached and direct I/O meet in one page (open(2), "O_DIRECT").
-//! Unaligned requests are bounced through an aligned buffer.
+//! All I/O of the file goes this way, metadata included: Linux can lose writes where cached and direct I/O
+//! meet in one page (open(2), "O_DIRECT"). Unaligned requests are bounced through an aligned buffer.
 
 use std::fs::File;
 use std::io::{self, IoSlice};

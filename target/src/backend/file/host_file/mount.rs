@@ -14,7 +14,8 @@ use rustix::fs::{AtFlags, StatxFlags, fstatfs, major, minor, statx, syncfs};
 /// How long opening an image waits for its file system to sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The last sync of each mount by this process: when it started, or `None` once one has failed. The kernel reports an error to one sync only.
+/// The last sync of each mount by this process: when it started, or `None` once one has failed. The kernel
+/// reports an error to one sync only.
 static SYNCS: Mutex<BTreeMap<Mount, Option<SystemTime>>> = Mutex::new(BTreeMap::new());
 
 /// One mount of a local file system. It is the same in every mount namespace, and differs after an unmount.
@@ -28,7 +29,8 @@ pub(super) enum Mount {
 }
 
 impl Mount {
-    /// `None` for a file system that is not known to keep its cache on this host and to record its write-back errors.
+    /// `None` for a file system that is not known to keep its cache on this host and to record its write-back
+    /// errors.
     pub(super) fn of(file: &File) -> Option<Self> {
         let device = |file: &File| {
             let number = file.metadata().ok()?.dev();

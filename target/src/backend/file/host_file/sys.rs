@@ -26,8 +26,9 @@ const F_GET_RW_HINT: libc::c_int = 1035;
 const F_SET_RW_HINT: libc::c_int = 1036;
 const RWH_WRITE_LIFE_NONE: u64 = 1;
 
-/// Marks the file's inode for as long as it stays in memory, and returns whether it had the mark. The mark is the write lifetime hint
-/// "none", which Linux does not store on disk. Any other hint counts too, and is kept.
+/// Marks the file's inode for as long as it stays in memory, and returns whether it had the mark. The mark is
+/// the write lifetime hint "none", which Linux does not store on disk. Any other hint counts too, and is
+/// kept.
 pub(super) fn mark_inode(file: &File) -> bool {
     let (mut found, mark) = (0_u64, RWH_WRITE_LIFE_NONE);
     // SAFETY: the first command writes one u64 through its argument, and the second reads one.
@@ -51,7 +52,8 @@ pub(super) fn resident_pages(file: &File, first: u64, count: usize) -> io::Resul
     let len = usize::try_from(page).ok().and_then(|page| page.checked_mul(count));
     let len = len.ok_or(io::ErrorKind::InvalidInput)?;
     let mut pages = vec![0_u8; count];
-    // SAFETY: the kernel chooses an unused address. The mapping is never accessed, and `pages` has a byte for each of its pages.
+    // SAFETY: the kernel chooses an unused address. The mapping is never accessed, and `pages` has a byte for
+    // each of its pages.
     unsafe {
         let map = mmap(null_mut(), len, ProtFlags::READ, MapFlags::SHARED, file, first * page)?;
         let error = (libc::mincore(map, len, pages.as_mut_ptr()) != 0).then(io::Error::last_os_error);
@@ -70,7 +72,8 @@ pub(super) fn is_cached(file: &File, offset: u64, len: u64) -> io::Result<bool> 
         return Ok(true);
     }
     let (range, mut counts) = ([offset, len], [0_u64; 5]);
-    // SAFETY: the kernel reads a `struct cachestat_range` of two u64 and writes a `struct cachestat` of five; both arrays outlive the call.
+    // SAFETY: the kernel reads a `struct cachestat_range` of two u64 and writes a `struct cachestat` of five;
+    // both arrays outlive the call.
     if unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) } != 0
     {
         return Err(io::Error::last_os_error());

@@ -1,6 +1,7 @@
 //! Zeroing, deallocating and finding holes, on storage that supports any subset of these.
 //!
-//! Deallocating never allocates. Where the storage cannot punch a hole, the range is read and only what is not zero is overwritten.
+//! Deallocating never allocates. Where the storage cannot punch a hole, the range is read and only what is
+//! not zero is overwritten.
 
 use std::fs::OpenOptions;
 use std::io;
