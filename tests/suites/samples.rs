@@ -93,10 +93,10 @@ fn open(image: &Path, access: Access) -> Result<Opened, OpenError> {
 }
 
 /// Compares one image with its manifest entry. `Ok` holds a short summary.
-fn judge(sample: &Sample, image: &Path) -> Result<String, String> {
+fn verify(sample: &Sample, image: &Path) -> Result<String, String> {
     let (_, _, disk) = match open(image, Access::ReadOnly) {
         Ok(opened) => opened,
-        Err(e) => return judge_refusal(sample, &e),
+        Err(e) => return verify_refusal(sample, &e),
     };
     if sample.refuse {
         return Err("it is served, but has to be refused".to_owned());
@@ -132,7 +132,7 @@ fn judge(sample: &Sample, image: &Path) -> Result<String, String> {
 
 /// A refusal is correct if the manifest requires it, or for an unsupported format. The error must name a
 /// missing parent or an unsupported format.
-fn judge_refusal(sample: &Sample, error: &OpenError) -> Result<String, String> {
+fn verify_refusal(sample: &Sample, error: &OpenError) -> Result<String, String> {
     let text = error.to_string();
     let by_name = |extension: &str, name: &str| sample.file.contains(extension) && text.contains(name);
     let right = match error.kind() {
@@ -157,7 +157,7 @@ fn samples_match_manifest() {
         // A child needs its parent next to it.
         let parent = sample.file.contains("-child").then(|| PathBuf::from("generated/gen-parent.vhdx.xz"));
         let parent = parent.map(|parent| unpack(&folder.join(parent), unpacked.path()));
-        let (mark, text) = match judge(sample, &image) {
+        let (mark, text) = match verify(sample, &image) {
             Ok(text) => ("ok", text),
             Err(text) => {
                 wrong += 1;
@@ -177,7 +177,7 @@ fn samples_match_manifest() {
 const READ_MAX: [u64; 2] = [300 << 20, 2 << 30];
 
 /// Serves one image to our initiator, and compares the data read with its manifest entry.
-fn judge_over_iscsi(sample: &Sample, image: &Path, folder: &Folder) -> Result<String, String> {
+fn verify_over_iscsi(sample: &Sample, image: &Path, folder: &Folder) -> Result<String, String> {
     let disk = format!("{},ro", image.display());
     if open(image, Access::ReadOnly).is_err() {
         let outcome = programs!().target(["serve", "--listen", "127.0.0.1:0", "--disk", &disk]);
@@ -214,7 +214,7 @@ fn samples_match_manifest_over_iscsi() {
     let (mut table, mut wrong) = (String::new(), 0);
     for sample in samples(&folder).iter().filter(|sample| !sample.file.contains("-child")) {
         let image = unpack(&folder.join(&sample.file), scratch.path());
-        let (mark, text) = match judge_over_iscsi(sample, &image, &scratch) {
+        let (mark, text) = match verify_over_iscsi(sample, &image, &scratch) {
             Ok(text) => ("ok", text),
             Err(text) => {
                 wrong += 1;
@@ -240,7 +240,7 @@ const COPIES: [(&str, &[&str], &str); 6] = [
 
 /// Converts a disk through each format in turn, comparing every copy with the original. QEMU compares each
 /// with the previous one.
-fn judge_round_trip(sample: &Sample, image: &Path, folder: &Path) -> Result<String, String> {
+fn verify_round_trip(sample: &Sample, image: &Path, folder: &Path) -> Result<String, String> {
     let Ok((_, _, disk)) = open(image, Access::ReadOnly) else { return Ok("refused".to_owned()) };
     let (size, format) = (disk.geometry().size, disk.geometry().logical_block);
     let digest = |disk: &dyn Disk| nz4k(disk).map_err(|e| e.to_string());
@@ -301,7 +301,7 @@ fn samples_survive_format_conversions() {
         // Use a separate directory, so that files left by a failure do not fail the next sample.
         let own = tempfile::tempdir_in(scratch.path()).unwrap();
         let image = unpack(&folder.join(&sample.file), own.path());
-        let (mark, text) = match judge_round_trip(sample, &image, own.path()) {
+        let (mark, text) = match verify_round_trip(sample, &image, own.path()) {
             Ok(text) => ("ok", text),
             Err(text) => {
                 wrong += 1;

@@ -53,7 +53,7 @@ impl FlushQueue {
                 Err(error) => Ok(Err(DiskError::Write(copy_io(error)))),
             };
             drop(disk);
-            // After a panic the requests are dropped, which reports it.
+            // After a panic the completers are dropped, which fails their requests.
             let Ok(result) = result else { continue };
             requests.into_iter().for_each(|request| request.complete(result.as_ref().map_err(copy).copied()));
         }

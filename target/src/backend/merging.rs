@@ -8,7 +8,7 @@ use std::num::NonZeroU128;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-// It is fair: with a standard mutex the copy loop would starve the initiators.
+// tokio's mutex is fair. With a standard one, the copy loop would starve the initiators.
 use tokio::sync::Mutex;
 
 use crate::image::copy::CopyError;

@@ -37,7 +37,7 @@ pub(crate) struct Pool(Arc<Inner>);
 struct Inner {
     state: Mutex<State>,
     work: Condvar,
-    /// Entered by the threads: a `Disk` may use the runtime of its server.
+    /// The threads enter this runtime, because a `Disk` may use it.
     runtime: Option<Handle>,
 }
 
@@ -142,7 +142,7 @@ impl Inner {
                 if wake_next {
                     self.clone().wake();
                 }
-                // A panic drops the job's completer, which reports it.
+                // A panic drops the job's completer, which fails its request.
                 drop(catch_unwind(AssertUnwindSafe(|| job(Ok(())))));
                 state = self.lock();
                 continue;

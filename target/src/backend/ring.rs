@@ -158,7 +158,7 @@ impl Ring {
             && let Some(job) = backlog.pop_front()
         {
             (requests, bytes) = (requests + 1, bytes + len_of(&job));
-            // A panic drops the job, which reports it.
+            // A panic drops the job, which fails its request.
             drop(catch_unwind(AssertUnwindSafe(|| self.queue(uring, job))));
         }
     }
@@ -203,7 +203,7 @@ impl Wake for Ring {
         let mut state = self.lock();
         if let Some(doorbell) = state.doorbell.clone() {
             drop(state);
-            // It fails only when the counter is full, after 2^64 calls.
+            // The write fails only if the eventfd counter overflows, after 2^64 calls.
             let _ = rustix::io::write(&*doorbell, &1_u64.to_ne_bytes());
         } else if !state.queue.is_empty()
             && let Err(error) = self.start(&mut state)

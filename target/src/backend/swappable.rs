@@ -61,12 +61,12 @@ struct State {
 }
 
 /// Guard for one operation on the current disk.
-struct Use<'a> {
+struct IoGuard<'a> {
     medium: &'a SwappableDisk,
     disk: Option<Arc<dyn Disk>>,
 }
 
-impl Drop for Use<'_> {
+impl Drop for IoGuard<'_> {
     fn drop(&mut self) {
         // Drop the reference before decrementing the count, so that an exchange gets the only one.
         self.disk = None;
@@ -78,7 +78,7 @@ impl Drop for Use<'_> {
     }
 }
 
-impl Use<'_> {
+impl IoGuard<'_> {
     fn disk(&self) -> Result<&dyn Disk, DiskError> {
         self.disk.as_deref().ok_or_else(|| DiskError::Read(closed()))
     }
@@ -122,22 +122,22 @@ impl SwappableDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enter(&self) -> Use<'_> {
+    fn enter(&self) -> IoGuard<'_> {
         let mut state = self.lock();
         while state.exchanging {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         state.users += 1;
-        Use { medium: self, disk: state.disk.clone() }
+        IoGuard { medium: self, disk: state.disk.clone() }
     }
 
-    fn try_enter(&self) -> Option<Use<'_>> {
+    fn try_enter(&self) -> Option<IoGuard<'_>> {
         let mut state = self.lock();
         if state.exchanging {
             return None;
         }
         state.users += 1;
-        Some(Use { medium: self, disk: state.disk.clone() })
+        Some(IoGuard { medium: self, disk: state.disk.clone() })
     }
 
     /// Waits until the disk is idle and passes it to `work`, which returns the disk to serve from then on.
@@ -153,10 +153,10 @@ impl SwappableDisk {
         work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, E>,
     ) -> Result<T, ExchangeError<E>> {
         let old = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
-        let mut reopens = Reopens(self);
+        let mut guard = ResumeGuard(self);
         let Some(old) = old else { return Err(ExchangeError::Closed) };
         let (disk, result) = work(old);
-        reopens.put(disk);
+        guard.put(disk);
         result.map_err(ExchangeError::Work)
     }
 
@@ -167,14 +167,14 @@ impl SwappableDisk {
         work: impl FnOnce(Option<Arc<dyn Disk>>) -> Exchanged<T, E>,
     ) -> Result<T, ExchangeError<E>> {
         let old = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
-        let mut reopens = Reopens(self);
+        let mut guard = ResumeGuard(self);
         let (disk, result) = work(old);
-        reopens.put(disk);
+        guard.put(disk);
         result.map_err(ExchangeError::Work)
     }
 
-    /// Removes the disk once it is idle. Operations then wait until [`Reopens`] is dropped.
-    fn take(&self, timeout: Duration) -> Result<Option<Arc<dyn Disk>>, TooLong> {
+    /// Removes the disk once it is idle. Operations then wait until [`ResumeGuard`] is dropped.
+    fn take(&self, timeout: Duration) -> Result<Option<Arc<dyn Disk>>, DrainTimeout> {
         let until = Instant::now() + timeout;
         let mut state = self.lock();
         while state.exchanging {
@@ -195,7 +195,7 @@ impl SwappableDisk {
         while self.pins.any(0) {
             if Instant::now() >= until {
                 self.resume();
-                return Err(TooLong(timeout));
+                return Err(DrainTimeout(timeout));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -215,21 +215,21 @@ impl SwappableDisk {
         state: MutexGuard<'a, State>,
         until: Instant,
         timeout: Duration,
-    ) -> Result<MutexGuard<'a, State>, TooLong> {
+    ) -> Result<MutexGuard<'a, State>, DrainTimeout> {
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(TooLong(timeout));
+            return Err(DrainTimeout(timeout));
         }
         Ok(self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0)
     }
 }
 
-struct TooLong(Duration);
+struct DrainTimeout(Duration);
 
 /// Resumes operations on drop, even if the exchange function panicked.
-struct Reopens<'a>(&'a SwappableDisk);
+struct ResumeGuard<'a>(&'a SwappableDisk);
 
-impl Reopens<'_> {
+impl ResumeGuard<'_> {
     fn put(&mut self, disk: Option<Arc<dyn Disk>>) {
         if let Some(disk) = disk.as_ref().filter(|_| self.0.is_direct_io())
             && let Err(error) = disk.set_direct_io(true)
@@ -247,7 +247,7 @@ impl Reopens<'_> {
     }
 }
 
-impl Drop for Reopens<'_> {
+impl Drop for ResumeGuard<'_> {
     fn drop(&mut self) {
         self.0.resume();
     }

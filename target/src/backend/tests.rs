@@ -183,7 +183,7 @@ fn dropped_requests_still_complete() {
     for engine in [IoEngine::Auto, IoEngine::Threads] {
         let (_file, disk) = new_image(Format::Raw);
         let backend = open(&disk, engine);
-        // More than the ring takes at a time.
+        // More requests than the ring holds at once.
         (0..SIZE)
             .step_by(16 << 10)
             .for_each(|offset| drop(backend.write(offset, filled(7, 16 << 10), false)));

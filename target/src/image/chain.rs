@@ -96,7 +96,7 @@ pub struct Link {
 
 impl Link {
     /// Returns `parent` if it has an identity that the child accepts.
-    fn identified(&self, parent: ParentFile) -> Result<ParentFile, String> {
+    fn check_identity(&self, parent: ParentFile) -> Result<ParentFile, String> {
         match self.format.identity(&parent.file) {
             Ok(id) if self.ids.contains(&id) => Ok(parent),
             Ok(id) => Err(format!(
@@ -114,11 +114,11 @@ impl Link {
 pub struct Lineage {
     source: Option<Arc<dyn ParentSource>>,
     /// The files from the top child to this one, for cycle and depth checks.
-    above: Vec<FileKey>,
+    descendants: Vec<FileKey>,
 }
 
 /// A parent that was found, with the lineage of its own parents.
-pub(super) struct Found {
+pub(super) struct FoundParent {
     pub(super) parent: ParentFile,
     pub(super) lineage: Lineage,
 }
@@ -133,7 +133,7 @@ fn too_deep(format: Format) -> OpenError {
 }
 
 /// Wraps an error from `parent` as an error of its child.
-fn of_parent(child: Format, parent: &ParentFile, error: &OpenError) -> OpenError {
+fn parent_error(child: Format, parent: &ParentFile, error: &OpenError) -> OpenError {
     OpenError::new(error.kind(), Some(child), "parent", format!("{}: {error}", parent.label))
 }
 
@@ -147,8 +147,8 @@ impl Lineage {
     /// The lineage of a top-level file whose parents `source` finds.
     #[must_use]
     pub fn new(source: Arc<dyn ParentSource>) -> Self {
-        let above = source.child().into_iter().collect();
-        Self { source: Some(source), above }
+        let descendants = source.child().into_iter().collect();
+        Self { source: Some(source), descendants }
     }
 
     /// Opens the parent that `link` refers to.
@@ -168,35 +168,35 @@ impl Lineage {
         parent: &ParentFile,
         open: impl FnOnce() -> Result<Arc<dyn Disk>, OpenError>,
     ) -> Result<Backing, OpenError> {
-        self.has_room(child, 1)?;
+        self.check_depth(child, 1)?;
         // This call lets the source record which file is the parent.
         drop(self.source.as_ref().and_then(|source| source.shared(parent.key)));
-        let disk = open().map_err(|e| of_parent(child, parent, &e))?;
+        let disk = open().map_err(|e| parent_error(child, parent, &e))?;
         Ok(Backing { size: disk.geometry().size, disk })
     }
 
     /// Checks that `depth` more files fit into the chain.
-    fn has_room(&self, format: Format, depth: usize) -> Result<(), OpenError> {
-        if self.above.len().max(1) + depth <= MAX_CHAIN_DEPTH { Ok(()) } else { Err(too_deep(format)) }
+    fn check_depth(&self, format: Format, depth: usize) -> Result<(), OpenError> {
+        if self.descendants.len().max(1) + depth <= MAX_CHAIN_DEPTH { Ok(()) } else { Err(too_deep(format)) }
     }
 
     fn open(&self, link: &Link, env: &Arc<dyn Environment>) -> Result<Arc<dyn Disk>, OpenError> {
-        let Found { parent, lineage } = self.find(link)?;
-        self.has_room(link.format, 1)?;
+        let FoundParent { parent, lineage } = self.find(link)?;
+        self.check_depth(link.format, 1)?;
         let known = self.source.as_ref().and_then(|source| source.shared(parent.key));
         let opened = match known {
             Some(opened) => opened,
             None => {
                 let file = Arc::clone(&parent.file);
                 let opened = link.format.open_in(file, Access::ReadOnly, env, &lineage);
-                let opened = opened.map_err(|e| of_parent(link.format, &parent, &e))?;
+                let opened = opened.map_err(|e| parent_error(link.format, &parent, &e))?;
                 if let Some(source) = &self.source {
                     source.share(parent.key, &opened);
                 }
                 opened
             }
         };
-        self.has_room(link.format, opened.chain_depth())?;
+        self.check_depth(link.format, opened.chain_depth())?;
         let geometry = opened.geometry();
         let refuse = |what: &str, child: u64, parent_has: u64| {
             Err(OpenError::new(
@@ -215,15 +215,15 @@ impl Lineage {
         Ok(opened)
     }
 
-    fn found(&self, parent: ParentFile) -> Found {
-        let above = self.above.iter().copied().chain([parent.key]).collect();
+    fn found(&self, parent: ParentFile) -> FoundParent {
+        let descendants = self.descendants.iter().copied().chain([parent.key]).collect();
         let source = Some(Arc::clone(&parent.parents));
-        Found { parent, lineage: Self { source, above } }
+        FoundParent { parent, lineage: Self { source, descendants } }
     }
 
     /// Finds a file that has no identity; see [`ParentSource::find_exact`].
-    pub(super) fn find_exact(&self, name: &str) -> Result<Found, String> {
-        let found = self.source.as_ref().and_then(|source| source.find_exact(name, &self.above));
+    pub(super) fn find_exact(&self, name: &str) -> Result<FoundParent, String> {
+        let found = self.source.as_ref().and_then(|source| source.find_exact(name, &self.descendants));
         Ok(self.found(found.ok_or_else(|| format!("{name:?} is needed and not found"))??))
     }
 
@@ -232,14 +232,14 @@ impl Lineage {
         &self,
         format: Format,
         file: &Arc<dyn BlockFile>,
-    ) -> Result<Option<(Format, Found)>, OpenError> {
+    ) -> Result<Option<(Format, FoundParent)>, OpenError> {
         if format == Format::Qcow2 {
             return qcow2::find_backing(&**file, self);
         }
         format.link(file)?.map(|link| Ok((format, self.find(&link)?))).transpose()
     }
 
-    fn find(&self, link: &Link) -> Result<Found, OpenError> {
+    fn find(&self, link: &Link) -> Result<FoundParent, OpenError> {
         let error = |kind, detail: String| OpenError::new(kind, Some(link.format), "parent", detail);
         let names = if link.names.is_empty() {
             "an unnamed file".to_owned()
@@ -253,8 +253,8 @@ impl Lineage {
             ));
         };
         let mut problems: Vec<String> = Vec::new();
-        for file in link.names.iter().flat_map(|name| source.find(name, &self.above)) {
-            match file.and_then(|parent| link.identified(parent)) {
+        for file in link.names.iter().flat_map(|name| source.find(name, &self.descendants)) {
+            match file.and_then(|parent| link.check_identity(parent)) {
                 Ok(parent) => return Ok(self.found(parent)),
                 // Two names may lead to one file.
                 Err(problem) if problems.contains(&problem) => {}
@@ -375,7 +375,7 @@ pub fn ancestors(
             Err(e) => return (members, Some(e)),
         };
         let parent;
-        (format, Found { parent, lineage }) = found;
+        (format, FoundParent { parent, lineage }) = found;
         file = Arc::clone(&parent.file);
         match format.inspect(&file) {
             Ok(info) => members.push(Member { label: parent.label, file: parent.file, info }),

@@ -37,10 +37,10 @@ pub enum BlockStatus {
 /// Why an operation on a disk failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// The host could not read.
+    /// A read from the host file failed.
     #[error("cannot read the image: {0}")]
     Read(#[source] io::Error),
-    /// The host could not write or sync.
+    /// A write or sync of the host file failed.
     #[error("cannot write the image: {0}")]
     Write(#[source] io::Error),
     /// The host's file system is full. The disk stays usable.

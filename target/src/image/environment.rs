@@ -45,16 +45,16 @@ pub trait Environment: Send + Sync + fmt::Debug {
 /// Wraps `inner` so that modified images get the identity `content`, which their children already accept.
 #[must_use]
 pub fn foretold(inner: &Arc<dyn Environment>, content: Uuid) -> Arc<dyn Environment> {
-    Arc::new(Foretold { inner: Arc::clone(inner), content })
+    Arc::new(PresetContentGuid { inner: Arc::clone(inner), content })
 }
 
 #[derive(Debug)]
-struct Foretold {
+struct PresetContentGuid {
     inner: Arc<dyn Environment>,
     content: Uuid,
 }
 
-impl Environment for Foretold {
+impl Environment for PresetContentGuid {
     fn random_guid(&self) -> io::Result<Uuid> {
         self.inner.random_guid()
     }

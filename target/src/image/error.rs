@@ -10,7 +10,7 @@ use super::Format;
 /// The category of an [`OpenError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenErrorKind {
-    /// The host could not read or write the file.
+    /// An I/O error occurred.
     Io,
     /// The content is of no known format.
     NotRecognised,
@@ -142,7 +142,7 @@ pub enum CreateError {
         /// What the format allows.
         rule: &'static str,
     },
-    /// The host could not write the file.
+    /// Writing the file failed.
     #[error("cannot write the new image: {0}")]
     Io(#[from] io::Error),
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::loan::{Held, Loans};
+use super::loan::{Loans, PinGuard};
 
 /// The location of a contiguous range in a host file. The range is pinned there until the extent is dropped,
 /// which must not happen before the I/O has ended.
@@ -17,7 +17,7 @@ pub struct Extent {
     offset: u64,
     alignment: usize,
     /// One pin for the image block, and one for the whole disk.
-    pins: [Option<Held>; 2],
+    pins: [Option<PinGuard>; 2],
     unsynced: Option<Arc<AtomicBool>>,
 }
 

@@ -43,17 +43,17 @@ type CreateChildFn = fn(&dyn BlockFile, &ChildOptions, &dyn Environment) -> Resu
 type CreateFn = fn(&dyn BlockFile, &CreateOptions, &dyn Environment) -> Result<(), CreateError>;
 type MeasureFn = fn(&CreateOptions) -> Result<FileSize, CreateError>;
 type SetParentFn = fn(&Arc<dyn BlockFile>, &ParentRecord, &Arc<dyn Environment>) -> Result<(), OpenError>;
-type TakeUpFn = fn(&Arc<dyn BlockFile>, Access, &Arc<dyn Environment>) -> Result<bool, OpenError>;
+type RecoverFn = fn(&Arc<dyn BlockFile>, Access, &Arc<dyn Environment>) -> Result<bool, OpenError>;
 type IsRecoverableFn = fn(&Arc<dyn BlockFile>, &dyn Environment) -> Result<bool, OpenError>;
 type ResizeFn = fn(&Arc<dyn BlockFile>, u64, &Arc<dyn Environment>) -> Result<(), OpenError>;
 type UndoShrinkFn = fn(&Arc<dyn BlockFile>, u64) -> Result<(), OpenError>;
-type ExpectFn = fn(&Arc<dyn BlockFile>, Uuid, Uuid, &Arc<dyn Environment>) -> Result<(), OpenError>;
-type IdentifyFn = fn(&Arc<dyn BlockFile>, Uuid, &Arc<dyn Environment>) -> Result<(), OpenError>;
+type ExpectParentFn = fn(&Arc<dyn BlockFile>, Uuid, Uuid, &Arc<dyn Environment>) -> Result<(), OpenError>;
+type SetIdentityFn = fn(&Arc<dyn BlockFile>, Uuid, &Arc<dyn Environment>) -> Result<(), OpenError>;
 type CompactFn = fn(&Arc<dyn BlockFile>, &Arc<dyn Environment>, Progress<'_>) -> Result<(), PackError>;
 type InspectFn = fn(&Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError>;
 type CheckFn = fn(&Arc<dyn BlockFile>, bool, &Arc<dyn Environment>) -> Result<CheckReport, OpenError>;
 
-struct Row {
+struct FormatOps {
     name: &'static str,
     title: &'static str,
     extensions: &'static [&'static str],
@@ -61,9 +61,9 @@ struct Row {
     create: CreateFn,
     measure: MeasureFn,
     /// Operations on differencing disks; `None` if the format has none.
-    chain: Option<ChainRow>,
+    chain: Option<ChainOps>,
     /// Recovery after a process kill; `None` if the format uses no sidecar.
-    sidecar: Option<SidecarRow>,
+    sidecar: Option<SidecarOps>,
     resize: ResizeFn,
     /// `None` if an interrupted shrink leaves nothing behind in the disk.
     undo_shrink: Option<UndoShrinkFn>,
@@ -73,21 +73,21 @@ struct Row {
     check: CheckFn,
 }
 
-struct SidecarRow {
-    take_up: TakeUpFn,
+struct SidecarOps {
+    take_up: RecoverFn,
     is_recoverable: IsRecoverableFn,
 }
 
-struct ChainRow {
+struct ChainOps {
     link: LinkFn,
     identity: IdentityFn,
     create_child: CreateChildFn,
-    set_identity: IdentifyFn,
+    set_identity: SetIdentityFn,
     set_parent: SetParentFn,
-    expect_parent: ExpectFn,
+    expect_parent: ExpectParentFn,
 }
 
-static RAW: Row = Row {
+static RAW: FormatOps = FormatOps {
     name: "raw",
     title: "raw",
     extensions: &["raw", "img", "bin", "iso"],
@@ -102,14 +102,14 @@ static RAW: Row = Row {
     inspect: raw::inspect,
     check: raw::check,
 };
-static VHD: Row = Row {
+static VHD: FormatOps = FormatOps {
     name: "vhd",
     title: "VHD",
     extensions: &["vhd", "avhd", "vpc"],
     open: vhd::open,
     create: vhd::create,
     measure: vhd::measure,
-    chain: Some(ChainRow {
+    chain: Some(ChainOps {
         link: vhd::link,
         identity: vhd::identity,
         create_child: vhd::create_child,
@@ -117,21 +117,21 @@ static VHD: Row = Row {
         set_parent: vhd::set_parent,
         expect_parent: vhd::expect_parent,
     }),
-    sidecar: Some(SidecarRow { take_up: vhd::take_up, is_recoverable: vhd::is_recoverable }),
+    sidecar: Some(SidecarOps { take_up: vhd::take_up, is_recoverable: vhd::is_recoverable }),
     resize: vhd::resize,
     undo_shrink: Some(vhd::undo_shrink),
     compact: Some(vhd::compact),
     inspect: vhd::inspect,
     check: vhd::check,
 };
-static VHDX: Row = Row {
+static VHDX: FormatOps = FormatOps {
     name: "vhdx",
     title: "VHDX",
     extensions: &["vhdx", "avhdx"],
     open: vhdx::open,
     create: vhdx::create,
     measure: vhdx::measure,
-    chain: Some(ChainRow {
+    chain: Some(ChainOps {
         link: vhdx::link,
         identity: vhdx::identity,
         create_child: vhdx::create_child,
@@ -139,7 +139,7 @@ static VHDX: Row = Row {
         set_parent: vhdx::set_parent,
         expect_parent: vhdx::expect_parent,
     }),
-    sidecar: Some(SidecarRow { take_up: vhdx::take_up, is_recoverable: vhdx::is_recoverable }),
+    sidecar: Some(SidecarOps { take_up: vhdx::take_up, is_recoverable: vhdx::is_recoverable }),
     resize: vhdx::resize,
     undo_shrink: None,
     compact: Some(vhdx::compact),
@@ -147,7 +147,7 @@ static VHDX: Row = Row {
     check: vhdx::check,
 };
 
-static QCOW2: Row = Row {
+static QCOW2: FormatOps = FormatOps {
     name: "qcow2",
     title: "qcow2",
     extensions: &["qcow2"],
@@ -167,7 +167,7 @@ impl Format {
     /// Every format, in the order of the documentation.
     pub const ALL: [Self; 4] = [Self::Raw, Self::Vhd, Self::Vhdx, Self::Qcow2];
 
-    fn row(self) -> &'static Row {
+    fn ops(self) -> &'static FormatOps {
         match self {
             Self::Raw => &RAW,
             Self::Vhd => &VHD,
@@ -179,14 +179,14 @@ impl Format {
     /// The name that options use: `raw`, `vhd`, `vhdx`, `qcow2`.
     #[must_use]
     pub fn name(self) -> &'static str {
-        self.row().name
+        self.ops().name
     }
 
     /// The format indicated by the extension of `path`, ignoring case.
     #[must_use]
     pub fn of_extension(path: &Path) -> Option<Self> {
         let extension = path.extension()?.to_str()?;
-        Self::ALL.into_iter().find(|f| f.row().extensions.iter().any(|e| e.eq_ignore_ascii_case(extension)))
+        Self::ALL.into_iter().find(|f| f.ops().extensions.iter().any(|e| e.eq_ignore_ascii_case(extension)))
     }
 
     /// Whether `file` has this format's signature. Always true for raw, which has none.
@@ -194,7 +194,7 @@ impl Format {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn may_be_in(self, file: &dyn BlockFile) -> io::Result<bool> {
-        Ok(self == Self::Raw || marks(file, &head_of(file)?)?.contains(&self))
+        Ok(self == Self::Raw || signatures(file, &head_of(file)?)?.contains(&self))
     }
 
     /// Opens `file` as this format. A differencing disk is refused: it needs [`Format::open_in`].
@@ -222,7 +222,7 @@ impl Format {
         env: &Arc<dyn Environment>,
         lineage: &Lineage,
     ) -> Result<Arc<dyn Disk>, OpenError> {
-        (self.row().open)(file, access, env, lineage)
+        (self.ops().open)(file, access, env, lineage)
     }
 
     /// Opens `file` for maintenance that does not change the disk's content. The image keeps its identity, so
@@ -236,7 +236,7 @@ impl Format {
         env: &Arc<dyn Environment>,
         lineage: &Lineage,
     ) -> Result<Arc<dyn Disk>, OpenError> {
-        let env = match &self.row().chain {
+        let env = match &self.ops().chain {
             Some(chain) => foretold(env, (chain.identity)(&file)?),
             None => Arc::clone(env),
         };
@@ -254,13 +254,13 @@ impl Format {
         access: Access,
         env: &Arc<dyn Environment>,
     ) -> Result<bool, OpenError> {
-        self.row().sidecar.as_ref().map_or(Ok(false), |row| (row.take_up)(file, access, env))
+        self.ops().sidecar.as_ref().map_or(Ok(false), |ops| (ops.take_up)(file, access, env))
     }
 
     /// Whether opening `file` recovers all the metadata that a killed process had only in memory. Changes
     /// nothing.
     pub(crate) fn is_recoverable(self, file: &Arc<dyn BlockFile>, env: &dyn Environment) -> bool {
-        self.row().sidecar.as_ref().is_none_or(|row| (row.is_recoverable)(file, env).unwrap_or(false))
+        self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
     }
 
     /// Reads the reference to the parent from `file`, if it has one.
@@ -268,7 +268,7 @@ impl Format {
     /// # Errors
     /// Fails if the metadata is unreadable or too damaged.
     pub fn link(self, file: &Arc<dyn BlockFile>) -> Result<Option<Link>, OpenError> {
-        self.row().chain.as_ref().map_or(Ok(None), |chain| (chain.link)(file))
+        self.ops().chain.as_ref().map_or(Ok(None), |chain| (chain.link)(file))
     }
 
     /// The identity that children record for `file`. In formats that support it, it changes with the content.
@@ -276,7 +276,7 @@ impl Format {
     /// # Errors
     /// Fails if the format has no identity, or the metadata is unreadable or too damaged.
     pub fn identity(self, file: &Arc<dyn BlockFile>) -> Result<Uuid, OpenError> {
-        match &self.row().chain {
+        match &self.ops().chain {
             Some(chain) => (chain.identity)(file),
             None => {
                 Err(OpenError::unsupported(self, "parent", "this format does not support differencing disks"))
@@ -294,7 +294,7 @@ impl Format {
         options: &ChildOptions,
         env: &dyn Environment,
     ) -> Result<(), CreateError> {
-        match &self.row().chain {
+        match &self.ops().chain {
             Some(chain) => (chain.create_child)(file, options, env),
             None => Err(CreateError::option(
                 self,
@@ -315,7 +315,7 @@ impl Format {
         options: &CreateOptions,
         env: &dyn Environment,
     ) -> Result<(), CreateError> {
-        (self.row().create)(file, options, env)
+        (self.ops().create)(file, options, env)
     }
 
     /// Predicts the file size of an image with these options.
@@ -323,7 +323,7 @@ impl Format {
     /// # Errors
     /// Fails if the format does not allow an option's value.
     pub fn measure(self, options: &CreateOptions) -> Result<FileSize, CreateError> {
-        (self.row().measure)(options)
+        (self.ops().measure)(options)
     }
 
     /// Points the closed child in `file` at `parent`. Only the reference changes, so the caller must ensure
@@ -338,7 +338,7 @@ impl Format {
         parent: &ParentRecord,
         env: &Arc<dyn Environment>,
     ) -> Result<(), OpenError> {
-        match &self.row().chain {
+        match &self.ops().chain {
             Some(chain) => (chain.set_parent)(file, parent, env),
             None => {
                 Err(OpenError::unsupported(self, "parent", "this format does not support differencing disks"))
@@ -357,7 +357,7 @@ impl Format {
         next: Uuid,
         env: &Arc<dyn Environment>,
     ) -> Result<(), OpenError> {
-        self.row().chain.as_ref().map_or(Ok(()), |chain| (chain.expect_parent)(file, now, next, env))
+        self.ops().chain.as_ref().map_or(Ok(()), |chain| (chain.expect_parent)(file, now, next, env))
     }
 
     /// Sets the identity of the closed image in `file`. Children that recorded another identity no longer
@@ -371,7 +371,7 @@ impl Format {
         id: Uuid,
         env: &Arc<dyn Environment>,
     ) -> Result<(), OpenError> {
-        self.row().chain.as_ref().map_or(Ok(()), |chain| (chain.set_identity)(file, id, env))
+        self.ops().chain.as_ref().map_or(Ok(()), |chain| (chain.set_identity)(file, id, env))
     }
 
     /// Resizes the closed image in `file`. Before shrinking, the caller must ensure that the removed range is
@@ -385,7 +385,7 @@ impl Format {
         size: u64,
         env: &Arc<dyn Environment>,
     ) -> Result<(), OpenError> {
-        (self.row().resize)(file, size, env)
+        (self.ops().resize)(file, size, env)
     }
 
     /// Cleans up the closed image in `file` after an interrupted shrink to `size` bytes.
@@ -393,7 +393,7 @@ impl Format {
     /// # Errors
     /// Fails if the image is damaged, or on an I/O error.
     pub fn undo_shrink(self, file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenError> {
-        self.row().undo_shrink.map_or(Ok(()), |undo| undo(file, size))
+        self.ops().undo_shrink.map_or(Ok(()), |undo| undo(file, size))
     }
 
     /// Moves the last blocks of the closed image in `file` into earlier gaps, and truncates the file.
@@ -407,7 +407,7 @@ impl Format {
         env: &Arc<dyn Environment>,
         progress: Progress<'_>,
     ) -> Result<(), PackError> {
-        self.row().compact.map_or(Ok(()), |compact| compact(file, env, progress))
+        self.ops().compact.map_or(Ok(()), |compact| compact(file, env, progress))
     }
 
     /// Describes `file` without changing it.
@@ -415,7 +415,7 @@ impl Format {
     /// # Errors
     /// Fails if the metadata is unreadable or too damaged.
     pub fn inspect(self, file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
-        (self.row().inspect)(file)
+        (self.ops().inspect)(file)
     }
 
     /// Checks `file` and, with `repair`, fixes what can be fixed without losing data. A file too damaged to
@@ -429,7 +429,7 @@ impl Format {
         repair: bool,
         env: &Arc<dyn Environment>,
     ) -> Result<CheckReport, OpenError> {
-        match (self.row().check)(file, repair, env) {
+        match (self.ops().check)(file, repair, env) {
             Err(e) if e.kind() == OpenErrorKind::Damaged => {
                 let mut report = CheckReport::default();
                 report.found(Severity::Error, e.to_string());
@@ -460,7 +460,7 @@ impl Format {
 
 impl fmt::Display for Format {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.row().title)
+        f.write_str(self.ops().title)
     }
 }
 
@@ -526,13 +526,13 @@ fn head_of(file: &dyn BlockFile) -> io::Result<Vec<u8>> {
 
 /// Returns the formats whose signatures are in `file`, which begins with `head`. There can be two: initiators
 /// control the first bytes of a fixed VHD, and often the last bytes of a VHDX, where a VHD has its footer.
-fn marks(file: &dyn BlockFile, head: &[u8]) -> io::Result<Vec<Format>> {
-    let marks = [
+fn signatures(file: &dyn BlockFile, head: &[u8]) -> io::Result<Vec<Format>> {
+    let signatures = [
         (Format::Vhdx, head.starts_with(vhdx::SIGNATURE)),
         (Format::Vhd, vhd::has_footer(file)?),
         (Format::Qcow2, head.starts_with(qcow2::SIGNATURE)),
     ];
-    Ok(marks.into_iter().filter_map(|(format, found)| found.then_some(format)).collect())
+    Ok(signatures.into_iter().filter_map(|(format, found)| found.then_some(format)).collect())
 }
 
 /// Determines the format of `file`.
@@ -553,7 +553,7 @@ pub fn decide(file: &dyn BlockFile, path: &Path, wanted: Option<Format>) -> Resu
     };
     let io = |e: io::Error| OpenError::new(OpenErrorKind::Io, None, "content", e.to_string());
     let head = head_of(file).map_err(io)?;
-    let seen = marks(file, &head).map_err(io)?;
+    let seen = signatures(file, &head).map_err(io)?;
     let foreign = FOREIGN.iter().find(|(at, magic, _)| head.get(*at..).is_some_and(|h| h.starts_with(magic)));
     if let Some(error) = refuse_vmdk(&head, path).filter(|_| seen.is_empty()) {
         return Err(error);
@@ -611,7 +611,7 @@ mod tests {
     use crate::image::MemoryFile;
 
     /// Detects the format of a file that has `start` in its first sector and `end` in its last.
-    fn decided(name: &str, start: &[u8], end: &[u8]) -> Result<Format, OpenErrorKind> {
+    fn detect(name: &str, start: &[u8], end: &[u8]) -> Result<Format, OpenErrorKind> {
         let file = MemoryFile::with_len(1 << 20);
         file.write_all_at(start, 0).unwrap();
         file.write_all_at(end, (1 << 20) - 512).unwrap();
@@ -621,12 +621,12 @@ mod tests {
     #[test]
     fn extension_chooses_between_two_signatures() {
         let (vhdx, vhd) = (&vhdx::SIGNATURE[..], &b"conectix"[..]);
-        assert_eq!(decided("fixed.vhd", vhdx, vhd), Ok(Format::Vhd));
-        assert_eq!(decided("a.vhdx", vhdx, vhd), Ok(Format::Vhdx));
-        assert_eq!(decided("a.qcow2", qcow2::SIGNATURE, vhd), Ok(Format::Qcow2));
-        assert_eq!(decided("fixed.vhd", b"BZh", vhd), Ok(Format::Vhd));
+        assert_eq!(detect("fixed.vhd", vhdx, vhd), Ok(Format::Vhd));
+        assert_eq!(detect("a.vhdx", vhdx, vhd), Ok(Format::Vhdx));
+        assert_eq!(detect("a.qcow2", qcow2::SIGNATURE, vhd), Ok(Format::Qcow2));
+        assert_eq!(detect("fixed.vhd", b"BZh", vhd), Ok(Format::Vhd));
         for name in ["disk", "disk.img"] {
-            assert_eq!(decided(name, vhdx, vhd), Err(OpenErrorKind::NotRecognised), "{name}");
+            assert_eq!(detect(name, vhdx, vhd), Err(OpenErrorKind::NotRecognised), "{name}");
         }
     }
 
@@ -641,7 +641,7 @@ mod tests {
             ("disk", b"\0\0\0\0\0\0\0\0", Err(OpenErrorKind::NotRecognised)),
             ("disk.img", b"WithoutF", Ok(Format::Raw)),
         ] {
-            assert_eq!(decided(name, start, b""), expected, "{name}");
+            assert_eq!(detect(name, start, b""), expected, "{name}");
         }
     }
 }

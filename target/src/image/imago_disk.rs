@@ -32,7 +32,7 @@ enum Source<'a> {
 
 pub(super) struct ImagoDisk {
     inner: FormatAccess<ImagoFile>,
-    /// As the image records it; a partial sector at the end is padded with zeros.
+    /// The recorded size in bytes. A partial last sector is padded with zeros.
     size: u64,
     allocation_unit: u32,
     backing: Option<Backing>,

@@ -16,7 +16,7 @@ pub struct Loan {
     pages: Arc<dyn Pages>,
     start: usize,
     /// One pin for the image block, and one for the whole disk.
-    held: [Option<Held>; 2],
+    held: [Option<PinGuard>; 2],
 }
 
 impl Loan {
@@ -90,22 +90,22 @@ impl Loans {
         self.0.get(place).is_some_and(|count| count.load(Ordering::Acquire) > 0)
     }
 
-    pub(super) fn hold(&self, place: usize) -> Held {
+    pub(super) fn hold(&self, place: usize) -> PinGuard {
         if let Some(count) = self.0.get(place) {
             count.fetch_add(1, Ordering::Relaxed);
         }
-        Held { loans: self.clone(), place }
+        PinGuard { loans: self.clone(), place }
     }
 }
 
 /// A pin, which decrements its counter on drop.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct PinGuard {
     loans: Loans,
     place: usize,
 }
 
-impl Drop for Held {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         if let Some(count) = self.loans.0.get(self.place) {
             count.fetch_sub(1, Ordering::Release);

@@ -38,18 +38,18 @@ pub enum MergeError {
 }
 
 /// A parent source that returns one already open parent.
-struct Single {
+struct OpenParent {
     parent: ParentFile,
     disk: Arc<dyn Disk>,
 }
 
-impl fmt::Debug for Single {
+impl fmt::Debug for OpenParent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Single").field("parent", &self.parent.label).finish_non_exhaustive()
     }
 }
 
-impl ParentSource for Single {
+impl ParentSource for OpenParent {
     fn child(&self) -> Option<FileKey> {
         None
     }
@@ -89,7 +89,7 @@ pub fn merge(
 
 /// The lineage of a child whose `parent` is already open as `disk`.
 pub(crate) fn through(parent: ParentFile, disk: Arc<dyn Disk>) -> Lineage {
-    Lineage::new(Arc::new(Single { parent, disk }))
+    Lineage::new(Arc::new(OpenParent { parent, disk }))
 }
 
 /// The first part of [`merge`]: gives `parent` its new size and identity, and opens it for writing. The child
@@ -104,20 +104,20 @@ pub(crate) fn prepare(
     let lineage = Lineage::new(Arc::clone(&parent.parents));
     let next = if heir { format.identity(file)? } else { env.random_guid().map_err(MergeError::Random)? };
     let now = format.identity(&parent.file)?;
-    let told = foretold(env, next);
-    let open_parent = || format.open_in(Arc::clone(&parent.file), Access::ReadWrite, &told, &lineage);
+    let next_env = foretold(env, next);
+    let open_parent = || format.open_in(Arc::clone(&parent.file), Access::ReadWrite, &next_env, &lineage);
     let through = |disk: &Arc<dyn Disk>| through(parent.clone(), Arc::clone(disk));
     let disk = open_parent()?;
     // Open the child before modifying it, so that an unrelated parent is refused first.
     let size = format.open_in(Arc::clone(file), Access::ReadOnly, env, &through(&disk))?.geometry().size;
     let grows = disk.geometry().size < size;
     if grows {
-        hold_end(&*format.open_for_upkeep(Arc::clone(file), env, &through(&disk))?, &*disk)?;
+        store_boundary_sector(&*format.open_for_upkeep(Arc::clone(file), env, &through(&disk))?, &*disk)?;
     }
     disk.close().map_err(MergeError::Close)?;
     format.expect_parent(file, now, next, env)?;
     if grows {
-        format.resize(&parent.file, size, &told).map_err(MergeError::Grow)?;
+        format.resize(&parent.file, size, &next_env).map_err(MergeError::Grow)?;
     }
     format.set_identity(&parent.file, next, env)?;
     Ok(open_parent()?)
@@ -125,7 +125,7 @@ pub(crate) fn prepare(
 
 /// Stores the sector just past the end of `parent` in `child`, because a fixed VHD that grows may expose its
 /// old footer there.
-fn hold_end(child: &dyn Disk, parent: &dyn Disk) -> Result<(), CopyError> {
+fn store_boundary_sector(child: &dyn Disk, parent: &dyn Disk) -> Result<(), CopyError> {
     let (end, sector) = (parent.geometry().size, child.geometry().logical_block);
     let mut bytes = vec![0; usize::try_from(sector).unwrap_or(0)];
     child.read_at(&mut bytes, end).map_err(CopyError::Read)?;

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use imago::qcow2::Qcow2;
 use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder};
 
-use super::chain::{Backing, Found};
+use super::chain::{Backing, FoundParent};
 use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};
 use super::imago_file::ImagoFile;
 use super::{
@@ -125,7 +125,7 @@ impl BackingFile {
         Ok(Some(Self { name, format }))
     }
 
-    fn find(&self, lineage: &Lineage) -> Result<(Format, Found), OpenError> {
+    fn find(&self, lineage: &Lineage) -> Result<(Format, FoundParent), OpenError> {
         let found = lineage.find_exact(&self.name).map_err(|detail| {
             OpenError::new(OpenErrorKind::ParentNeeded, Some(Format::Qcow2), "backing file", detail)
         })?;
@@ -153,7 +153,7 @@ impl BackingFile {
 
     fn open(&self, lineage: &Lineage, env: &Arc<dyn Environment>) -> Result<Backing, OpenError> {
         let (format, found) = self.find(lineage)?;
-        let Found { parent, lineage: ancestors } = &found;
+        let FoundParent { parent, lineage: ancestors } = &found;
         let file = Arc::clone(&parent.file);
         let file = if format == Format::Raw { padded_file::pad(file) } else { file };
         let backing = lineage.open_unshared(Format::Qcow2, parent, || {
@@ -170,7 +170,7 @@ impl BackingFile {
 pub(super) fn find_backing(
     file: &dyn BlockFile,
     lineage: &Lineage,
-) -> Result<Option<(Format, Found)>, OpenError> {
+) -> Result<Option<(Format, FoundParent)>, OpenError> {
     Header::read(file)?.backing.map(|backing| backing.find(lineage)).transpose()
 }
 
@@ -195,7 +195,7 @@ impl Header {
         if version == 3 && !(104..=len).contains(&be32(&bytes, 100).into()) {
             return Err(damaged("header length", format!("{} bytes", be32(&bytes, 100))));
         }
-        Self::judge_features(&bytes, features, compression)?;
+        Self::check_features(&bytes, features, compression)?;
         let cluster_bits = be32(&bytes, 20);
         if !(9..=21).contains(&cluster_bits) {
             return Err(damaged("cluster bits", format!("{cluster_bits}; expected 9 to 21")));
@@ -233,7 +233,7 @@ impl Header {
         Ok(Self { version, cluster_size, size, dirty, snapshots, backing })
     }
 
-    fn judge_features(bytes: &[u8], features: u64, compression: u8) -> Result<(), OpenError> {
+    fn check_features(bytes: &[u8], features: u64, compression: u8) -> Result<(), OpenError> {
         let encryption = be32(bytes, 32);
         if encryption != 0 {
             return Err(unsupported("encryption", format!("the content is encrypted (method {encryption})")));
@@ -298,7 +298,7 @@ pub(crate) fn not_writable() -> OpenError {
         .advise("open it read-only, or convert it")
 }
 
-fn not_made() -> CreateError {
+fn cannot_create() -> CreateError {
     CreateError::option(Format::Qcow2, "format", "qcow2", "this format is read-only; use vhdx, vhd or raw")
 }
 
@@ -311,7 +311,7 @@ pub fn create(
     _options: &CreateOptions,
     _env: &dyn Environment,
 ) -> Result<(), CreateError> {
-    Err(not_made())
+    Err(cannot_create())
 }
 
 /// Measuring is not supported, because qcow2 images cannot be created.
@@ -319,7 +319,7 @@ pub fn create(
 /// # Errors
 /// Always fails.
 pub fn measure(_options: &CreateOptions) -> Result<FileSize, CreateError> {
-    Err(not_made())
+    Err(cannot_create())
 }
 
 /// Resizing qcow2 images is not supported.

@@ -138,7 +138,7 @@ pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     let (size, len) = size_and_len(&**file, 512)?;
     let mut info = ImageInfo::new(Format::Raw, size, len);
     info.physical_sector = UNIT;
-    info.warnings.extend(rest_of(len));
+    info.warnings.extend(partial_sector_warning(len));
     Ok(info)
 }
 
@@ -153,13 +153,13 @@ pub fn check(
 ) -> Result<CheckReport, OpenError> {
     let (_, len) = size_and_len(&**file, 512)?;
     let mut report = CheckReport::default();
-    if let Some(warning) = rest_of(len) {
+    if let Some(warning) = partial_sector_warning(len) {
         report.found(Severity::Note, warning);
     }
     Ok(report)
 }
 
-fn rest_of(len: u64) -> Option<String> {
+fn partial_sector_warning(len: u64) -> Option<String> {
     let rest = len % 512;
     (rest != 0).then(|| {
         format!("the length of {len} bytes is not a multiple of 512; the last {rest} bytes are not served, but image commands keep them")

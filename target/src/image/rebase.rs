@@ -35,7 +35,7 @@ pub fn take_over(child: &dyn Disk, parent: &dyn Disk, progress: Progress<'_>) ->
                 len
             } else {
                 let len = len.min(STEP - at % STEP);
-                taken += take_range(child, parent, at..at + len, (&mut buffers.0, &mut buffers.1))?;
+                taken += copy_differences(child, parent, at..at + len, (&mut buffers.0, &mut buffers.1))?;
                 len
             }
         };
@@ -59,7 +59,7 @@ fn status(disk: &dyn Disk, at: u64, len: u64) -> Result<(BlockStatus, u64), Disk
     }
 }
 
-fn take_range(
+fn copy_differences(
     child: &dyn Disk,
     parent: &dyn Disk,
     range: Range<u64>,

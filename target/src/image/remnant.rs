@@ -67,13 +67,13 @@ impl Change {
 /// The contribution of `words`, starting at word `first` of `page`, to the checksum. Each word is hashed with
 /// its position, so that equal changes in two places do not cancel. The hashes are added, so that an update
 /// need not read the rest of the page.
-fn share_of(page: u64, first: usize, words: &[u64]) -> u64 {
+fn checksum_term(page: u64, first: usize, words: &[u64]) -> u64 {
     let place = page * PAGE_WORDS as u64 + u64::try_from(first).unwrap_or_default();
-    (place..).zip(words).fold(0, |sum, (place, word)| sum.wrapping_add(mixed(word ^ mixed(place))))
+    (place..).zip(words).fold(0, |sum, (place, word)| sum.wrapping_add(splitmix64(word ^ splitmix64(place))))
 }
 
 /// The SplitMix64 finalizer: each output bit depends on every input bit.
-fn mixed(word: u64) -> u64 {
+fn splitmix64(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     word ^ (word >> 31)
@@ -85,20 +85,20 @@ fn mixed(word: u64) -> u64 {
 pub struct Remnant {
     image: Arc<dyn BlockFile>,
     pages: u64,
-    open: Mutex<Option<Open>>,
+    open: Mutex<Option<OpenSidecar>>,
     failed: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenSidecar {
     file: Arc<dyn BlockFile>,
     mark: Mark,
     /// The pages present in the sidecar.
-    there: HashSet<u64>,
+    present: HashSet<u64>,
     newest: Change,
 }
 
-impl Open {
+impl OpenSidecar {
     fn write_mark(&self) -> io::Result<()> {
         self.file.write_all_at(&[self.mark.encode(), self.newest.number.to_le_bytes().to_vec()].concat(), 0)
     }
@@ -112,24 +112,24 @@ impl Open {
         (first, old): (usize, &[u64]),
         place: u64,
     ) -> io::Result<()> {
-        let is_there = self.there.contains(&page);
+        let is_present = self.present.contains(&page);
         let starts = (0..PAGE_WORDS).step_by(PART_WORDS);
         for ((part, start), place) in words.chunks(PART_WORDS).zip(starts).zip((place..).step_by(PAGE_LEN)) {
             // The changed words that fall within this part.
             let from = first.clamp(start, start + PART_WORDS);
             let to = (first + old.len()).clamp(start, start + PART_WORDS);
-            if !is_there {
-                self.write(part, share_of(page, start, part), place)?;
+            if !is_present {
+                self.write(part, checksum_term(page, start, part), place)?;
             } else if from < to {
-                let was = share_of(page, from, old.get(from - first..to - first).unwrap_or_default());
-                let is = share_of(page, from, part.get(from - start..to - start).unwrap_or_default());
+                let was = checksum_term(page, from, old.get(from - first..to - first).unwrap_or_default());
+                let is = checksum_term(page, from, part.get(from - start..to - start).unwrap_or_default());
                 self.write(part, is.wrapping_sub(was), place)?;
             }
         }
-        if is_there {
+        if is_present {
             return Ok(());
         }
-        self.there.insert(page);
+        self.present.insert(page);
         self.file.write_all_at(&[1], PAGE_LEN as u64 + page)
     }
 
@@ -169,14 +169,14 @@ impl Remnant {
         tracing::warn!(%error, "cannot write the sidecar of a VHDX; allocating writes wait for a flush instead");
     }
 
-    fn place_of(&self, page: u64) -> u64 {
+    fn offset_of(&self, page: u64) -> u64 {
         let map = PAGE_LEN as u64 + self.pages;
         map.next_multiple_of(PAGE_LEN as u64) + page * PARTS * PAGE_LEN as u64
     }
 
     /// Starts an empty sidecar. If the image cannot have one, later updates are not recorded.
     pub fn begin(&self, mark: Mark) {
-        let begun = || -> io::Result<Option<Open>> {
+        let begun = || -> io::Result<Option<OpenSidecar>> {
             if self.image.is_device() {
                 return Err(io::Error::other("a block device has no directory for it"));
             }
@@ -186,8 +186,8 @@ impl Remnant {
                 return Err(io::Error::other("the host has no boot ID"));
             }
             file.set_len(0)?;
-            file.set_len(self.place_of(self.pages))?;
-            let open = Open { file, mark, there: HashSet::new(), newest: Change::default() };
+            file.set_len(self.offset_of(self.pages))?;
+            let open = OpenSidecar { file, mark, present: HashSet::new(), newest: Change::default() };
             open.write_mark()?;
             Ok(Some(open))
         };
@@ -203,10 +203,10 @@ impl Remnant {
     /// of a page.
     pub fn keep(&self, page: u64, words: &[u64; PAGE_WORDS], first: usize, old: &[u64]) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(kept_in) = &mut *open else { return };
+        let Some(sidecar) = &mut *open else { return };
         // On failure the file is left as a kill at this point would leave it. Its header is no longer
         // updated, so the next flush invalidates it.
-        if let Err(error) = kept_in.keep(page, words, (first, old), self.place_of(page)) {
+        if let Err(error) = sidecar.keep(page, words, (first, old), self.offset_of(page)) {
             self.fail(&error);
             *open = None;
         }
@@ -239,7 +239,7 @@ impl Remnant {
     pub fn go_on(&self, mark: Mark) -> io::Result<Vec<u64>> {
         let Some(file) = self.image.companion(false)? else { return Ok(Vec::new()) };
         let mut owner = [0; Mark::LEN];
-        if file.len()? != self.place_of(self.pages) {
+        if file.len()? != self.offset_of(self.pages) {
             return Ok(Vec::new());
         }
         file.read_exact_at(&mut owner, 0)?;
@@ -255,7 +255,7 @@ impl Remnant {
         for page in &found {
             let (change, bytes) = self.read(&*file, *page)?;
             newest = newest.max(change);
-            sum = sum.wrapping_add(share_of(*page, 0, &words_of(&bytes[..])));
+            sum = sum.wrapping_add(checksum_term(*page, 0, &words_of(&bytes[..])));
         }
         if newest.sum != sum || newest.number < u64::from_le_bytes(flushed) {
             tracing::warn!(
@@ -263,8 +263,9 @@ impl Remnant {
             );
             return Ok(Vec::new());
         }
-        let there = found.iter().copied().collect();
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner) = Some(Open { file, mark, there, newest });
+        let present = found.iter().copied().collect();
+        *self.open.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(OpenSidecar { file, mark, present, newest });
         Ok(found)
     }
 
@@ -274,8 +275,9 @@ impl Remnant {
         let mut part = [0; PAGE_LEN];
         for first in (0..self.pages).step_by(PAGE_LEN) {
             file.read_exact_at(&mut part, PAGE_LEN as u64 + first)?;
-            found
-                .extend((first..self.pages).zip(part).filter(|(_, there)| *there == 1).map(|(page, _)| page));
+            found.extend(
+                (first..self.pages).zip(part).filter(|(_, present)| *present == 1).map(|(page, _)| page),
+            );
         }
         Ok(found)
     }
@@ -283,7 +285,7 @@ impl Remnant {
     /// Reads a page and its latest update header.
     fn read(&self, file: &dyn BlockFile, page: u64) -> io::Result<(Change, Box<[u8; PAGE_LEN]>)> {
         let (mut newest, mut bytes) = (Change::default(), Box::new([0; PAGE_LEN]));
-        let places = (self.place_of(page)..).step_by(PAGE_LEN);
+        let places = (self.offset_of(page)..).step_by(PAGE_LEN);
         for (part, place) in bytes.chunks_exact_mut(PART_WORDS * 8).zip(places) {
             let mut change = [0; Change::WORDS * 8];
             file.read_exact_at(&mut change, place)?;
@@ -301,7 +303,7 @@ impl Remnant {
     /// Fails if the sidecar is not open or cannot be read.
     pub fn page(&self, page: u64) -> io::Result<Box<[u8; PAGE_LEN]>> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(Open { file, .. }) = &*open else { return Err(io::ErrorKind::NotFound.into()) };
+        let Some(OpenSidecar { file, .. }) = &*open else { return Err(io::ErrorKind::NotFound.into()) };
         self.read(&**file, page).map(|(_, bytes)| bytes)
     }
 }

@@ -15,7 +15,7 @@ use crate::telemetry::events::Events;
 
 #[derive(Debug)]
 pub(crate) struct Context {
-    /// Shutdown waits for these.
+    /// Background tasks that shutdown waits for.
     pub(crate) tasks: TaskTracker,
     pub(crate) drain_timeout: Duration,
     pub(crate) io_engine: IoEngine,

@@ -102,7 +102,7 @@ enum Stop {
 }
 
 /// The result of reading from the source.
-enum Found {
+enum ReadResult {
     Data(Bytes),
     Hole(u64),
 }
@@ -202,7 +202,7 @@ impl Manager {
         let ranges = pieces::of_ranges(&to.pass.medium, &list.ranges);
         if list.token.rod_type() == rod_type::BLOCK_DEVICE_ZERO {
             for (offset, len) in ranges {
-                self.zero(&to, offset, len).await.map_err(|stop| self.told(stop))?;
+                self.zero(&to, offset, len).await.map_err(|stop| self.token_failure(stop))?;
             }
             return Ok(());
         }
@@ -242,24 +242,26 @@ impl Manager {
         }
         for piece in pieces {
             let copied = self.copy(from, to, piece, Some(&list.token)).await;
-            copied.map_err(|stop| self.told(stop))?;
+            copied.map_err(|stop| self.token_failure(stop))?;
         }
         Ok(())
     }
 
     /// The completion of a failed WRITE USING TOKEN. The destination's own error is passed on, unless it
     /// could be mistaken for a command that changed nothing.
-    fn told(&self, stop: Stop) -> Completion {
+    fn token_failure(&self, stop: Stop) -> Completion {
         self.log(&stop);
         let failed = copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 0);
         match stop {
             Stop::Ended => failed,
-            Stop::Source(told) => {
+            Stop::Source(completion) => {
                 let token =
-                    told.sense.as_ref().is_some_and(|sense| sense.asc.code == Asc::TOKEN_REVOKED.code);
-                if token { told } else { failed }
+                    completion.sense.as_ref().is_some_and(|sense| sense.asc.code == Asc::TOKEN_REVOKED.code);
+                if token { completion } else { failed }
             }
-            Stop::Destination(told) if told.sense.is_some() || self.totals.bytes == 0 => told,
+            Stop::Destination(completion) if completion.sense.is_some() || self.totals.bytes == 0 => {
+                completion
+            }
             Stop::Destination(_) => failed,
         }
     }
@@ -267,12 +269,12 @@ impl Manager {
     /// Logs the cause, since the initiator may only learn that the copy failed.
     fn log(&self, stop: &Stop) {
         let initiator = &self.origin.initiator;
-        let (who, told) = match stop {
+        let (who, completion) = match stop {
             Stop::Ended => return tracing::info!(%initiator, "a third-party copy was stopped"),
-            Stop::Source(told) => ("source", told),
-            Stop::Destination(told) => ("destination", told),
+            Stop::Source(completion) => ("source", completion),
+            Stop::Destination(completion) => ("destination", completion),
         };
-        let (status, sense) = (told.status, told.sense.as_ref().map(ToString::to_string));
+        let (status, sense) = (completion.status, completion.sense.as_ref().map(ToString::to_string));
         tracing::info!(%initiator, who, ?status, sense, "a third-party copy was refused or failed");
     }
 
@@ -323,7 +325,7 @@ impl Manager {
             let left = len - done;
             let (at, found) = if overlaps {
                 let chunk = left.min(COPY_CHUNK.into());
-                (left - chunk, Found::Data(self.read_all(from, source + left - chunk, chunk).await?))
+                (left - chunk, ReadResult::Data(self.read_all(from, source + left - chunk, chunk).await?))
             } else {
                 let most = left.min(WRITE_SAME_LEN_MAX.into());
                 (done, self.read(from, source + done, most, granule(from, to)).await?)
@@ -333,8 +335,8 @@ impl Manager {
                 valid.map_err(|sense| Stop::Source(Completion::check_condition(sense)))?;
             }
             let (leg, moved) = match found {
-                Found::Hole(len) => (Leg::Zero { offset: destination + at, len }, len),
-                Found::Data(data) => {
+                ReadResult::Hole(len) => (Leg::Zero { offset: destination + at, len }, len),
+                ReadResult::Data(data) => {
                     let len = data.len() as u64;
                     (Leg::Write { offset: destination + at, data }, len)
                 }
@@ -357,12 +359,12 @@ impl Manager {
     }
 
     /// Reads the first run of data or hole in a range. Its length is a multiple of `granule`.
-    async fn read(&self, from: &Operand, offset: u64, len: u64, granule: u64) -> Result<Found, Stop> {
+    async fn read(&self, from: &Operand, offset: u64, len: u64, granule: u64) -> Result<ReadResult, Stop> {
         let granule = u32::try_from(granule).unwrap_or(COPY_CHUNK);
         self.throttle(from, len.min(COPY_CHUNK.into())).await?;
         match self.leg(from, Leg::Read { offset, len, granule }).await {
-            Ok(Some(MediaReply::Data(data))) if !data.is_empty() => Ok(Found::Data(data)),
-            Ok(Some(MediaReply::Hole(len))) if len > 0 => Ok(Found::Hole(len)),
+            Ok(Some(MediaReply::Data(data))) if !data.is_empty() => Ok(ReadResult::Data(data)),
+            Ok(Some(MediaReply::Hole(len))) if len > 0 => Ok(ReadResult::Hole(len)),
             Ok(_) => {
                 let sense = Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE);
                 Err(Stop::Source(Completion::check_condition(sense)))
@@ -377,8 +379,8 @@ impl Manager {
         while (all.len() as u64) < len {
             let done = all.len() as u64;
             match self.read(from, offset + done, len - done, granule(from, from)).await? {
-                Found::Data(data) => all.extend_from_slice(&data),
-                Found::Hole(hole) => all.resize(all.len() + usize::try_from(hole).unwrap_or(0), 0),
+                ReadResult::Data(data) => all.extend_from_slice(&data),
+                ReadResult::Hole(hole) => all.resize(all.len() + usize::try_from(hole).unwrap_or(0), 0),
             }
         }
         Ok(all.freeze())

@@ -23,7 +23,7 @@ const DEALLOCATED_MIN: u64 = 4 << 20;
 pub(crate) fn start(nexus: NexusId, unit: &Arc<Unit>, erase: Erase, waits: Waits) {
     let erasure = Erasure { unit: unit.clone(), nexus };
     unit.context.tasks.spawn(async move {
-        // Writes in flight land before the medium is erased, not after.
+        // Drain the writes in flight, so that none lands after the erase.
         for left in waits.unwrap_or_default().shut_out {
             // An error means that the unit is gone, and the task with it.
             let _ = left.await;
@@ -43,7 +43,7 @@ impl Erasure {
         if let Err(error) = save(unit, erase.before.clone()).await {
             tracing::error!(%error, nexus = nexus.0, "cannot record the start of an erasure; the medium is not erased");
             self.count(false);
-            // The record may have been written all the same.
+            // The failed save may still have been written, so restore the old parameters.
             if let Err(error) = save(unit, erase.old).await {
                 tracing::warn!(%error, "after a restart the medium may be reported as partly erased");
             }

@@ -33,7 +33,7 @@ impl Executor {
             tokio::spawn(run(receiver));
             sender
         });
-        // It fails only when the runtime shuts down.
+        // Sending fails only when the runtime shuts down.
         drop(sender.send(task));
     }
 }

@@ -66,7 +66,7 @@ impl Follower for Member {
         }
         let (task, mut next) = (unit.context.internal_task(), None);
         pending.push_back(Pending { task, ticket, record, confirms: vec![confirm] });
-        // Under the lock, so that the device gets the records in the same order.
+        // Hold the queue's lock, so that the device gets the records in queue order.
         unit.step(task, |device| device.follow(task, change), |step, waits| next = Some((step, waits)));
         drop(pending);
         notices.arrived.notify_all();

@@ -148,7 +148,7 @@ async fn read_for_copy(backend: &dyn Backend, offset: u64, len: u64, granule: u6
     if status == BlockStatus::Deallocated && whole > 0 {
         return Ok(MediaReply::Hole(whole));
     }
-    // Up to the next hole, or one granule that is part hole and part data.
+    // Read up to the next hole, or one granule that is part hole and part data.
     let data = same.next_multiple_of(granule).min(len).min(COPY_CHUNK.into());
     Ok(MediaReply::Data(read(backend, offset, chunk_len(data)).await?.freeze(())))
 }

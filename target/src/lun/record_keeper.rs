@@ -31,7 +31,7 @@ pub(crate) struct RecordKeeper {
     pub(super) notices: Notices,
     /// The most recent fence, and its deadline.
     pub(super) fence: Mutex<Option<(TaskId, Instant)>>,
-    /// Has a receiver for each write in progress.
+    /// Tracks writes in progress: each holds a receiver.
     pub(super) writes: watch::Sender<()>,
     /// Set once another keeper has taken over the record.
     retired: AtomicBool,
@@ -196,9 +196,9 @@ impl RecordKeeper {
     }
 
     /// Reports a change to the log, the event stream and the audit trail. The last may block briefly.
-    pub(super) fn write_down(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
-        tell(&self.place, event, outcome);
-        self.events.add(event_of(&self.place, event, outcome));
+    pub(super) fn report(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
+        log_change(&self.place, event, outcome);
+        self.events.add(to_event(&self.place, event, outcome));
         if let Some(audit) = &self.audit {
             audit.append(event, outcome);
         }
@@ -215,7 +215,7 @@ pub(super) enum Arrival {
 }
 
 /// Builds the event for a reservation change.
-fn event_of(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
+fn to_event(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
     let removed = event.removed.iter().map(|(nexus, _)| nexus.initiator.to_string()).collect::<Vec<_>>();
     let mut text = event.action.to_owned();
     if !removed.is_empty() {
@@ -242,7 +242,7 @@ fn event_of(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailur
     }
 }
 
-pub(super) fn tell(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
+pub(super) fn log_change(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
     let removed: Vec<String> =
         event.removed.iter().map(|(nexus, key)| format!("{} {key}", nexus.initiator)).collect();
     tracing::info!(

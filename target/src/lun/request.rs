@@ -47,7 +47,7 @@ pub(crate) async fn run(
             monitored(unit, io, || Box::pin(claims::perform(unit, area, op, memory)), |_| false).await
         }
         (Ok(admitted), None) => {
-            // A COMPARE AND WRITE that wrote nothing says nothing about writes.
+            // A COMPARE AND WRITE that miscompared wrote nothing, so it does not show that writes work.
             let proves_health = |reply: &MediaReply| !matches!(reply, MediaReply::Miscompare { .. });
             monitored(unit, io, || operations::perform(unit, task, op, admitted), proves_health).await
         }
@@ -102,7 +102,7 @@ fn schedule_background_flush(unit: &Arc<Unit>) {
     if unit.flush_scheduled.load(Ordering::Relaxed) || unit.flush_scheduled.swap(true, Ordering::AcqRel) {
         return;
     }
-    // A LUN that is removed meanwhile must release its image at once.
+    // Use a weak reference, so that a LUN removed meanwhile releases its image at once.
     let unit = Arc::downgrade(unit);
     tokio::spawn(async move {
         tokio::time::sleep(BACKGROUND_FLUSH_DELAY).await;

@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::record_keeper::{Arrival, Timing, tell};
+use super::record_keeper::{Arrival, Timing, log_change};
 use super::unit::{FenceWaits, Unit, Waits};
 use crate::device::reservation::Record;
 use crate::device::{
@@ -37,7 +37,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
     unit.context.tasks.clone().spawn(async move {
         let outcome = drain(&unit, *waits.unwrap_or_default(), deadline).await;
         if let Err(failure) = outcome {
-            write_failure(&unit, event.clone(), failure).await;
+            report_failure(&unit, event.clone(), failure).await;
         }
         // The drain may have finished just as the command was aborted.
         let mut over = false;
@@ -48,15 +48,15 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
         let go_on = |(resumed, waits)| resume(&unit, resumed, waits);
         unit.steps(drained, go_on);
         if over && outcome.is_ok() {
-            write_failure(&unit, event, FenceFailure::GivenUp).await;
+            report_failure(&unit, event, FenceFailure::GivenUp).await;
         }
     });
 }
 
-async fn write_failure(unit: &Arc<Unit>, event: ReservationEvent, failure: FenceFailure) {
+async fn report_failure(unit: &Arc<Unit>, event: ReservationEvent, failure: FenceFailure) {
     let unit = unit.clone();
     // A failure to write the audit trail does not change the outcome.
-    let _ = on_own_thread(move || unit.keeper.write_down(&event, Err(failure))).await;
+    let _ = on_own_thread(move || unit.keeper.report(&event, Err(failure))).await;
 }
 
 /// A change that is being made durable.
@@ -91,7 +91,7 @@ impl Recording {
         let Self { unit, task, .. } = &self;
         let lun = &unit.keeper.place;
         tracing::error!(%lun, "the state directory does not respond: reservation changes fail until it does");
-        write_failure(unit, event, FenceFailure::Persist).await;
+        report_failure(unit, event, FenceFailure::Persist).await;
         unit.steps(|unit| unit.record_overdue(*task), |(resumed, waits)| resume(unit, resumed, waits));
         unit.keeper.idle().await;
         unit.lock().overdue_record_ended();
@@ -116,7 +116,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     if persist.is_none() && unit.keeper.config.audit.is_none() {
         let outcome = unit.keeper.may_change();
         if is_reported(outcome) {
-            tell(&unit.keeper.place, &change.event, outcome);
+            log_change(&unit.keeper.place, &change.event, outcome);
         }
         // Spawned to avoid recursion: the caller may be completing another change.
         tokio::spawn(async move { recording.end(outcome) });
@@ -143,7 +143,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
                 // After a panic, the state of the record is unknown.
                 let outcome = kept.unwrap_or(Err(FenceFailure::Persist));
                 if is_reported(outcome) {
-                    keeper.write_down(&event, outcome);
+                    keeper.report(&event, outcome);
                 }
                 recording.end(outcome);
             }

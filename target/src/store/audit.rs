@@ -1,7 +1,7 @@
 //! The audit log of reservation changes: one JSON line per change, in the LUN's state directory.
 //!
 //! ```text
-//! {"time":"2026-11-20T22:31:43.120Z","action":"PREEMPT AND ABORT","initiator":"iqn.2026-11.org:b","isid":"0x80...",...}
+//! {"time":"2026-11-20T22:31:43.120Z","action":"PREEMPT AND ABORT","initiator":"iqn.2026-11.org:b",...}
 //! ```
 //!
 //! A file that reaches its size limit is renamed to `reservations.1.jsonl`, replacing the previous one. The

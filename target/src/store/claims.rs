@@ -98,7 +98,7 @@ impl FileClaims {
         match self.content() {
             Ok(Some(content)) if content.image == Some(image) => return,
             Ok(_) | Err(StoreError::Damaged { .. }) => {}
-            // Reported when the LUN is loaded.
+            // Other errors are reported when the LUN is loaded.
             Err(_) => return,
         }
         if let Err(error) =

@@ -141,7 +141,7 @@ pub enum StoreError {
 impl StoreError {
     /// Whether the state is unavailable or ambiguous, rather than damaged. A read-only LUN can then be served
     /// with separate state.
-    pub(super) const fn is_absence(&self) -> bool {
+    pub(super) const fn is_unavailable(&self) -> bool {
         matches!(self, Self::Away { .. } | Self::Outdated { .. } | Self::Replaced { .. } | Self::Host { .. })
     }
 

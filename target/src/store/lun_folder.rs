@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 
 pub use self::place::aside_of;
-use self::place::{Place, follow};
+use self::place::{StatePaths, follow};
 use super::audit::AuditTrail;
 use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
@@ -155,7 +155,7 @@ impl LunFolder {
             // Create it first: the names inside depend on its canonical path.
             make_folder(files, folder)?;
         }
-        let mut place = Place::find(location, image)?;
+        let mut place = StatePaths::find(location, image)?;
         let (lock, identity, is_begun) = place.settle(files, access, random)?;
         let folder = Self { path: place.folder.clone(), identity, access, lock };
         Ok(Settled { place, folder, random: (!is_begun).then_some(random) })
@@ -194,7 +194,7 @@ impl LunFolder {
         image: &Path,
         access: Access,
     ) -> Result<Option<LunIdentity>, StoreError> {
-        Ok(Place::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
+        Ok(StatePaths::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
     }
 
     /// Finds the state directory of a LUN that was served from `image`, which no longer exists. State next to
@@ -214,12 +214,12 @@ impl LunFolder {
             places.extend(location.renamed(&image).into_iter().map(|place| (place, false)));
         }
         for (place, is_own) in places {
-            let Some(trail) = follow(&HostFiles, &place)? else { continue };
-            let served = trail.image();
+            let Some(lookup) = follow(&HostFiles, &place)? else { continue };
+            let served = lookup.image();
             // If the recorded image exists at another path, the state belongs to that image.
             let is_left = served == image || is_own && !served.exists();
-            if is_left && trail.folder != beside {
-                return Ok(Some(trail.folder));
+            if is_left && lookup.folder != beside {
+                return Ok(Some(lookup.folder));
             }
         }
         Ok(None)
@@ -234,7 +234,7 @@ impl LunFolder {
         image: &Path,
         access: Access,
     ) -> Result<Option<ServedImage>, StoreError> {
-        match Place::find(location, image)?.look(&HostFiles, access)? {
+        match StatePaths::find(location, image)?.look(&HostFiles, access)? {
             Some(found) => record::load(&HostFiles, &found.folder.join(IMAGE)),
             None => Ok(None),
         }
@@ -248,7 +248,7 @@ impl LunFolder {
         location: &StateLocation,
         image: &Path,
     ) -> Result<Option<(Naa, Record)>, LunStateError> {
-        let Some(found) = Place::find(location, image)?.look(&HostFiles, Access::ReadWrite)? else {
+        let Some(found) = StatePaths::find(location, image)?.look(&HostFiles, Access::ReadWrite)? else {
             return Ok(None);
         };
         let naa = found.identity.naa;
@@ -262,7 +262,9 @@ impl LunFolder {
         image: &Path,
         access: Access,
     ) -> Result<Option<u32>, StoreError> {
-        let Some(found) = Place::find(location, image)?.look(&HostFiles, access)? else { return Ok(None) };
+        let Some(found) = StatePaths::find(location, image)?.look(&HostFiles, access)? else {
+            return Ok(None);
+        };
         Ok(record::load(&HostFiles, &found.folder.join(SECTOR_SIZE))?.map(|SectorSize { bytes }| bytes))
     }
 
@@ -357,7 +359,7 @@ impl LunFolder {
 /// A locked state directory whose start is not committed yet. Other LUNs can be opened in the meantime.
 #[must_use]
 pub struct Settled<'a> {
-    place: Place<'a>,
+    place: StatePaths<'a>,
     folder: LunFolder,
     /// Seed for the start number; `None` if the start is already committed.
     random: Option<[u8; 8]>,
@@ -376,7 +378,7 @@ impl Settled<'_> {
     /// # Errors
     /// Fails if the state or the start number cannot be written, or an existing record is damaged.
     pub fn begin(self) -> Result<LunFolder, StoreError> {
-        let Place { inode, born, is_file, .. } = self.place;
+        let StatePaths { inode, born, is_file, .. } = self.place;
         let image = if is_file { ImageId { inode, born } } else { ImageId::default() };
         let folder = self.begin_in(&HostFiles)?;
         folder.reservations().allocate();

@@ -40,7 +40,7 @@ struct Header {
 /// # Errors
 /// [`StoreError::Host`] on an I/O error. The file then holds the old record or the new one.
 pub fn save<R: Record>(files: &impl Files, path: &Path, record: &R) -> Result<(), StoreError> {
-    let (new, bytes) = (beside(path), encoded(path, record, 0)?);
+    let (new, bytes) = (staging_path(path), encoded(path, record, 0)?);
     files.write(&new, &bytes).map_err(StoreError::host("write", &new))?;
     files.sync_file(&new).map_err(StoreError::host("sync", &new))?;
     files.rename(&new, path).map_err(StoreError::host("replace", path))?;
@@ -51,8 +51,8 @@ fn encoded<R: Record>(path: &Path, record: &R, min_len: usize) -> Result<Vec<u8>
     encode(record, min_len).map_err(|source| StoreError::Host { action: "encode", path: path.into(), source })
 }
 
-/// `NAME.new` for `NAME`.
-fn beside(path: &Path) -> PathBuf {
+/// The staging path `NAME.new` for `NAME`.
+fn staging_path(path: &Path) -> PathBuf {
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
     new.into()
@@ -102,7 +102,7 @@ impl Replacer {
         let fits = |path: &Path| {
             len_of(files, path).zip(allocation(path, record).ok()).is_some_and(|(len, needed)| len >= needed)
         };
-        fits(path) && fits(&beside(path))
+        fits(path) && fits(&staging_path(path))
     }
 
     /// Writes `record` to `NAME.new` and syncs it. Readers do not see it yet.
@@ -112,7 +112,7 @@ impl Replacer {
         path: &Path,
         record: &R,
     ) -> Result<(), StoreError> {
-        let new = beside(path);
+        let new = staging_path(path);
         if self.spare == Spare::Unsynced {
             self.spare = Spare::Unsafe;
             sync_folder_of(files, path)?;
@@ -140,7 +140,7 @@ impl Replacer {
         path: &Path,
         record: &R,
     ) -> Result<(), StoreError> {
-        let (new, needed) = (beside(path), allocation(path, record)?);
+        let (new, needed) = (staging_path(path), allocation(path, record)?);
         self.spare = Spare::Unsafe;
         if files.exchange(&new, path).is_err() {
             // `NAME` does not exist yet, or the file system cannot swap names.
@@ -192,7 +192,7 @@ pub fn load<R: Record>(files: &impl Files, path: &Path) -> Result<Option<R>, Sto
 /// [`StoreError::Host`] if the file cannot be read.
 pub fn is_whole(files: &impl Files, path: &Path) -> Result<bool, StoreError> {
     let bytes = files.read(path).map_err(StoreError::host("read", path))?;
-    Ok(bytes.is_some_and(|bytes| opened(&bytes).is_ok()))
+    Ok(bytes.is_some_and(|bytes| split_and_verify(&bytes).is_ok()))
 }
 
 pub(crate) enum Fault {
@@ -218,7 +218,7 @@ pub(crate) fn encode<R: Record>(record: &R, min_len: usize) -> std::io::Result<V
 }
 
 /// Splits a file into header and body, and verifies the checksum.
-fn opened(bytes: &[u8]) -> Result<(Header, &[u8]), String> {
+fn split_and_verify(bytes: &[u8]) -> Result<(Header, &[u8]), String> {
     let end = bytes.iter().position(|&b| b == b'\n').ok_or("it has no header line")?;
     let (first, rest) = bytes.split_at(end);
     let body = rest.get(1..).unwrap_or_default();
@@ -232,7 +232,7 @@ fn opened(bytes: &[u8]) -> Result<(Header, &[u8]), String> {
 
 pub(crate) fn decode<R: Record>(bytes: &[u8]) -> Result<R, Fault> {
     let damaged = |reason: String| Fault::Damaged(reason);
-    let (header, body) = opened(bytes).map_err(damaged)?;
+    let (header, body) = split_and_verify(bytes).map_err(damaged)?;
     if header.kind != R::KIND {
         return Err(damaged(format!("it is a {:?}, not a {:?}", header.kind, R::KIND)));
     }

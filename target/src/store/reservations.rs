@@ -153,7 +153,7 @@ impl<F: Files> RecordFile<F> {
             return Ok(None);
         }
         if let Err(error) = self.replacer.commit(&self.files, &self.path, &new) {
-            self.put_back();
+            self.restore_previous();
             return Err(error.into());
         }
         let ticket = SwapTicket(new.sequence);
@@ -164,7 +164,7 @@ impl<F: Files> RecordFile<F> {
 
     /// Restores the previous record after a failed commit, if possible, so that the failed command has no
     /// effect.
-    fn put_back(&mut self) {
+    fn restore_previous(&mut self) {
         if self.damaged {
             // An empty record would be worse than a damaged one.
             return;

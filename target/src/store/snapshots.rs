@@ -35,7 +35,7 @@ impl Record for Catalog {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Entry {
     pub(crate) name: String,
-    /// The transaction that took it; 0 for a snapshot of this image alone.
+    /// The transaction that created it; 0 for a snapshot of this image alone.
     pub(crate) set: u64,
     /// How many LUNs took part.
     pub(crate) luns: usize,
@@ -76,7 +76,7 @@ impl Pending {
     pub(crate) fn backup(&self, image: &Path) -> PathBuf {
         match &self.action {
             Action::Create { name, .. } => file_of(image, name),
-            // No longer than the catalog's temporary name, which is known to fit.
+            // This name is no longer than the catalog's temporary name, which is known to fit.
             _ => with_suffix(image, &format!(".lunkeep-old-{:08x}", self.id >> 32)),
         }
     }

@@ -12,7 +12,7 @@ use lunkeep_tests::crash::{content, stamp};
 use lunkeep_tests::crash_file::{CrashFile, Syncs};
 use lunkeep_tests::test_environment::TestEnvironment;
 
-use super::operations::{go_on, image, judge, read, search};
+use super::operations::{ignore_progress, image, read, search, verify};
 
 const MIB: u64 = 1 << 20;
 
@@ -20,7 +20,7 @@ const FORMATS: [(Format, u64); 2] = [(Format::Vhd, 4096), (Format::Vhdx, MIB)];
 
 /// An image whose units 0 to 3 were written and unmapped, leaving gaps in the file. With `child`, it has a
 /// base with a stamp in each unit.
-fn gappy(format: Format, unit: u64, child: bool) -> (MemoryFile, Lineage) {
+fn with_gaps(format: Format, unit: u64, child: bool) -> (MemoryFile, Lineage) {
     let env = TestEnvironment::shared();
     let options = CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(8 * unit) };
     let units: Vec<u64> = (0..8).map(|n| n * unit / 512).collect();
@@ -50,18 +50,18 @@ fn gappy(format: Format, unit: u64, child: bool) -> (MemoryFile, Lineage) {
 
 fn packed(format: Format, unit: u64, syncs: Syncs) -> Result<usize, String> {
     let env = TestEnvironment::shared();
-    let (before, lineage) = gappy(format, unit, false);
+    let (before, lineage) = with_gaps(format, unit, false);
     let shared: Arc<dyn BlockFile> = Arc::new(before.clone());
     let old = read(format, &shared, &lineage, Access::ReadOnly)?;
     let crash = Arc::new(CrashFile::new(&before, syncs));
     let file: Arc<dyn BlockFile> = Arc::clone(&crash) as _;
-    format.compact(&file, &env, &mut go_on).map_err(|e| e.to_string())?;
+    format.compact(&file, &env, &mut ignore_progress).map_err(|e| e.to_string())?;
     let (long, short) = (before.len().unwrap(), file.len().unwrap());
     assert!(short <= long - 3 * unit, "{format}: {short} bytes of {long}");
     let report = format.check(&file, false, &env).unwrap();
     assert_eq!((report.errors, report.leaks), (0, 0), "{format}: {:?}", report.findings);
     assert!(read(format, &file, &lineage, Access::ReadOnly)? == old);
-    search(&crash, |image| judge(format, image, &lineage, &[&old]))
+    search(&crash, |image| verify(format, image, &lineage, &[&old]))
 }
 
 #[test]
@@ -93,13 +93,13 @@ fn control_table_update_needs_copy_sync() {
 fn compacted_child_keeps_content() {
     for (format, unit) in FORMATS {
         let env = TestEnvironment::shared();
-        let (file, lineage) = gappy(format, unit, true);
+        let (file, lineage) = with_gaps(format, unit, true);
         let file: Arc<dyn BlockFile> = Arc::new(file);
         let before = file.len().unwrap();
         let old = read(format, &file, &lineage, Access::ReadOnly).unwrap();
-        format.compact(&file, &env, &mut go_on).unwrap();
+        format.compact(&file, &env, &mut ignore_progress).unwrap();
         assert!(format == Format::Vhd || file.len().unwrap() <= before - 3 * MIB, "{format}");
-        judge(format, super::operations::copy(&*file), &lineage, &[&old]).unwrap();
+        verify(format, super::operations::copy(&*file), &lineage, &[&old]).unwrap();
     }
 }
 
@@ -107,7 +107,7 @@ fn compacted_child_keeps_content() {
 fn table_moved(child: bool, syncs: Syncs) -> Result<usize, String> {
     let (format, env) = (Format::Vhdx, TestEnvironment::shared());
     let size = 132 << 30;
-    let (before, lineage) = gappy(format, MIB, child);
+    let (before, lineage) = with_gaps(format, MIB, child);
     let shared: Arc<dyn BlockFile> = Arc::new(before.clone());
     let old = read(format, &shared, &lineage, Access::ReadOnly)?;
     let crash = Arc::new(CrashFile::new(&before, syncs));
@@ -207,7 +207,7 @@ fn rebased(format: Format, unit: u64, syncs: Syncs, keep: bool) -> Result<usize,
         let disk = format.open_in(Arc::clone(&file), Access::ReadWrite, &env, &lineage).unwrap();
         let base: Arc<dyn BlockFile> = Arc::clone(&case.folder.file("new").unwrap());
         let base = format.open(base, Access::ReadOnly, &env).unwrap();
-        rebase::take_over(&*disk, &*base, &mut go_on).map_err(|e| e.to_string())?;
+        rebase::take_over(&*disk, &*base, &mut ignore_progress).map_err(|e| e.to_string())?;
         disk.close().map_err(|e| e.to_string())?;
     }
     case.format.set_parent(&file, &case.record, &env).map_err(|e| e.to_string())?;
@@ -216,7 +216,7 @@ fn rebased(format: Format, unit: u64, syncs: Syncs, keep: bool) -> Result<usize,
     if read(format, &file, &case.folder.lineage("child"), Access::ReadOnly)? != case.reads {
         return Err("the disk reads as something else".to_owned());
     }
-    search(&crash, |image| judge(format, image, &case.folder.lineage("child"), &[&case.reads]))
+    search(&crash, |image| verify(format, image, &case.folder.lineage("child"), &[&case.reads]))
 }
 
 #[test]

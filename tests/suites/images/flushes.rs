@@ -22,8 +22,8 @@ fn open(path: &Path) -> Arc<dyn Disk> {
 
 /// Writes a label for the next phase into the trace.
 fn mark(text: &str) {
-    let mut nowhere = std::fs::File::options().write(true).open("/dev/null").unwrap();
-    nowhere.write_all(format!("MARK {text};").as_bytes()).unwrap();
+    let mut null = std::fs::File::options().write(true).open("/dev/null").unwrap();
+    null.write_all(format!("MARK {text};").as_bytes()).unwrap();
 }
 
 fn write(disk: &dyn Disk, block: u64) {

@@ -19,7 +19,7 @@ use lunkeep_tests::test_environment::TestEnvironment;
 
 const MIB: u64 = 1 << 20;
 
-pub(super) fn go_on(_: u64) -> ControlFlow<()> {
+pub(super) fn ignore_progress(_: u64) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
@@ -51,7 +51,7 @@ pub(super) fn read(
 }
 
 /// Checks that `file` is valid and has one of the `allowed` contents, both read-only and writable.
-pub(super) fn judge(
+pub(super) fn verify(
     format: Format,
     file: MemoryFile,
     lineage: &Lineage,
@@ -74,9 +74,9 @@ pub(super) fn judge(
 
 pub(super) fn search(
     file: &CrashFile,
-    judge: impl Fn(MemoryFile) -> Result<(), String>,
+    verify: impl Fn(MemoryFile) -> Result<(), String>,
 ) -> Result<usize, String> {
-    let flow = file.crash_images(300, &mut Random::new(1), |image| match judge(image.file) {
+    let flow = file.crash_images(300, &mut Random::new(1), |image| match verify(image.file) {
         Ok(()) => ControlFlow::Continue(()),
         Err(e) => ControlFlow::Break(format!("{e}\n  after {}: {}", image.after, image.story)),
     });
@@ -108,7 +108,7 @@ fn resized(format: Format, options: &CreateOptions, size: u64, syncs: Syncs) -> 
             Format::Vhdx => &[&new],
             _ => &[&old, &new],
         };
-        judge(format, image, &Lineage::none(), allowed)
+        verify(format, image, &Lineage::none(), allowed)
     })
 }
 
@@ -217,9 +217,9 @@ fn compact_survives_power_cuts() {
         let old = read(format, &shared, &Lineage::none(), Access::ReadOnly).unwrap();
         let crash = Arc::new(CrashFile::new(&file, Syncs::Honest));
         let disk = format.open(Arc::clone(&crash) as _, Access::ReadWrite, &env).unwrap();
-        tools::compact(&*disk, &mut go_on).unwrap();
+        tools::compact(&*disk, &mut ignore_progress).unwrap();
         disk.close().unwrap();
-        let count = search(&crash, |image| judge(format, image, &Lineage::none(), &[&old]));
+        let count = search(&crash, |image| verify(format, image, &Lineage::none(), &[&old]));
         println!("{format}: {count:?}");
         assert!(count.is_ok(), "{format}: {count:?}");
         if format != Format::Raw {
@@ -251,7 +251,7 @@ fn map_and_compact_skip_empty_blocks() {
             let own = name == "base";
             assert_eq!(runs, [(true, own), (false, own), (true, own)], "{format} {name}");
             let mapped = disk.ranges();
-            tools::compact(&disk, &mut go_on).unwrap();
+            tools::compact(&disk, &mut ignore_progress).unwrap();
             let compacted = disk.ranges() - mapped;
             assert!(mapped < 20 && compacted < 40, "{format} {name}: {mapped} and {compacted} questions");
         }
@@ -309,7 +309,7 @@ fn merge_into(
 ) -> Result<(), merge::MergeError> {
     let key = |inode| FileKey { device: 1, inode };
     let parent = ParentFile { file: base, key: key(1), label: "base".to_owned(), parents: Arc::new(Orphan) };
-    merge::merge(pair.format, (child, key(2)), parent, false, env, &mut go_on)
+    merge::merge(pair.format, (child, key(2)), parent, false, env, &mut ignore_progress)
 }
 
 /// An environment that skips its first `count` GUIDs, so that they are not reused.

@@ -105,7 +105,7 @@ fn recorded(recording: Recording, args: &[String]) -> History {
     recording.finish(id)
 }
 
-fn judge(format: Format, case: &Case, cut: &Cut) -> Result<(), String> {
+fn verify(format: Format, case: &Case, cut: &Cut) -> Result<(), String> {
     let over = cut.moments.end == usize::MAX;
     if over && cut.reads(format, &case.result)? != case.after {
         return Err(format!("{} is not what the command makes", case.result));
@@ -129,7 +129,7 @@ fn search(
 ) -> Result<usize, String> {
     let per_event = if full() { 60 } else { 6 };
     let flow =
-        history.cuts(works, per_event, &mut Random::new(seed), |cut| match judge(format, case, &cut) {
+        history.cuts(works, per_event, &mut Random::new(seed), |cut| match verify(format, case, &cut) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => ControlFlow::Break(format!("{error}\n  {}", cut.story)),
         });

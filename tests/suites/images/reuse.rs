@@ -20,7 +20,7 @@ fn options(unit: u64) -> CreateOptions {
 
 /// Frees a unit and reuses its slot for another. Returns the number of power cuts after which one block shows
 /// the other's data, and the number after which the image opens.
-fn strangers(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
+fn count_exposures(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     let env = TestEnvironment::shared();
     let file = Arc::new(CrashFile::new(&image(format, &options(unit), &[]), syncs));
     let disk = format.open(Arc::clone(&file) as _, Access::ReadWrite, &env).unwrap();
@@ -45,10 +45,10 @@ fn strangers(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
             return ControlFlow::Continue(());
         };
         let seen = content(&*disk).unwrap_or_default();
-        let stranger =
+        let is_foreign =
             |(block, bytes): (u64, &[u8])| bytes.starts_with(b"blk=") && bytes[..12] != stamp(block, 1, 12);
         opened += 1;
-        found += usize::from((0..).zip(seen.chunks(512)).any(stranger));
+        found += usize::from((0..).zip(seen.chunks(512)).any(is_foreign));
         ControlFlow::Continue(())
     });
     assert!(flow.is_continue());
@@ -59,10 +59,11 @@ fn strangers(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
 #[test]
 fn control_slot_reuse_needs_sync() {
     for (format, unit) in FORMATS {
-        let honest = strangers(format, unit, Syncs::Honest);
+        let honest = count_exposures(format, unit, Syncs::Honest);
         assert!(honest.0 == 0 && honest.1 > 20, "{format}: {honest:?}");
-        let none = strangers(format, unit, Syncs::None);
-        let without = |remainder| strangers(format, unit, Syncs::AllBut { divisor: 1000, remainder }).0 > 0;
+        let none = count_exposures(format, unit, Syncs::None);
+        let without =
+            |remainder| count_exposures(format, unit, Syncs::AllBut { divisor: 1000, remainder }).0 > 0;
         let needed: Vec<u64> = (3..7).filter(|number| without(*number)).collect();
         println!("{format}: needed are the syncs {needed:?}, {honest:?}, {none:?}");
         assert!(!needed.is_empty(), "{format}: each single sync can be left out");
@@ -71,12 +72,12 @@ fn control_slot_reuse_needs_sync() {
 
 /// A file that ignores zeroing and hole punching if `keeps` is set.
 #[derive(Debug)]
-struct Keeps {
+struct IgnoresZeroing {
     file: MemoryFile,
     keeps: bool,
 }
 
-impl BlockFile for Keeps {
+impl BlockFile for IgnoresZeroing {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
@@ -117,7 +118,8 @@ impl BlockFile for Keeps {
 /// Returns the unwritten bytes of a unit allocated after another was freed, and whether it reused that slot.
 fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
     let env = TestEnvironment::shared();
-    let file: Arc<dyn BlockFile> = Arc::new(Keeps { file: image(format, &options(unit), &[]), keeps });
+    let file: Arc<dyn BlockFile> =
+        Arc::new(IgnoresZeroing { file: image(format, &options(unit), &[]), keeps });
     let disk = format.open(Arc::clone(&file), Access::ReadWrite, &env).unwrap();
     disk.write_at(&[IoSlice::new(&stamp(7, 7, 4096))], 0).unwrap();
     disk.write_at(&[IoSlice::new(&[1; 512])], unit).unwrap();

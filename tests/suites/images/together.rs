@@ -16,7 +16,7 @@ fn target(args: &[&str], path: &Path) -> Outcome {
 
 /// Starts the command and waits until it is stopped after its first `call` on the path `named`. Returns
 /// `None` if tracing is not permitted.
-fn stopped_behind(call: &str, named: &Path, args: &[&str], path: &Path) -> Option<Daemon> {
+fn stopped_after(call: &str, named: &Path, args: &[&str], path: &Path) -> Option<Daemon> {
     let mut command = foreign::command("strace");
     // With -D the command is our child, and strace is not.
     command.args(["-D", "-f", "-o", "/dev/null", "-e", &format!("trace={call}"), "-P"]).arg(named);
@@ -35,7 +35,7 @@ fn stopped_behind(call: &str, named: &Path, args: &[&str], path: &Path) -> Optio
 }
 
 /// Resumes the process, and returns whether it succeeded and its log.
-fn go_on(mut process: Daemon) -> (bool, String) {
+fn resume(mut process: Daemon) -> (bool, String) {
     process.signal(Signal::CONT);
     let status = process.wait(Duration::from_secs(60)).expect("it ends");
     (status.success(), process.log())
@@ -51,13 +51,13 @@ fn concurrent_snapshot_is_refused() {
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
         target(&["create", "--size=10M"], &path("disk")).expect_success();
         let disk = path("disk");
-        let Some(first) = stopped_behind("linkat", &disk, &["snapshot", "--name=first"], &disk) else {
+        let Some(first) = stopped_after("linkat", &disk, &["snapshot", "--name=first"], &disk) else {
             return;
         };
         let refused = target(&["snapshot", "--name=second"], &path("disk")).expect_failure();
         assert!(refused.contains("is in use"), "{refused}");
         assert!(!path("disk.second").exists());
-        let (done, log) = go_on(first);
+        let (done, log) = resume(first);
         assert!(done, "{log}");
         target(&["check"], &path("disk")).expect_success();
         target(&["snapshot", "--name=second"], &path("disk")).expect_success();
@@ -75,9 +75,9 @@ fn replaced_image_is_not_written() {
         target(&["create", "--size=10M"], &disk).expect_success();
         target(&["snapshot"], &disk).expect_success();
         // Stop it after it has opened the file, but before it locks it.
-        let Some(late) = stopped_behind("openat", &disk, &["resize", "--size=20M"], &disk) else { return };
+        let Some(late) = stopped_after("openat", &disk, &["resize", "--size=20M"], &disk) else { return };
         target(change, &disk).expect_success();
-        let (done, log) = go_on(late);
+        let (done, log) = resume(late);
         assert!(!done && log.contains("replaced"), "{change:?}: {log}");
         target(&["check"], &disk).expect_success();
     }
@@ -93,10 +93,10 @@ fn convert_keeps_concurrently_created_file() {
     target(&["create", "--size=10M"], &from).expect_success();
     // Stop it after it has checked that the name is free, as it creates its temporary file.
     let args = ["convert", "--force", from.to_str().unwrap()];
-    let Some(late) = stopped_behind("openat", folder.path(), &args, &to) else { return };
+    let Some(late) = stopped_after("openat", folder.path(), &args, &to) else { return };
     target(&["create", "--size=20M"], &to).expect_success();
     let before = std::fs::read(&to).unwrap();
-    let (done, log) = go_on(late);
+    let (done, log) = resume(late);
     assert!(!done && log.contains("to.vhd"), "{log}");
     assert!(std::fs::read(&to).unwrap() == before);
 }

@@ -164,7 +164,7 @@ impl Bench {
     }
 
     /// Checks that the data is where the outcome in `ran` implies.
-    fn judge(&self, case: &Case, ran: &Ran, lasting: bool) -> Result<(), String> {
+    fn verify(&self, case: &Case, ran: &Ran, lasting: bool) -> Result<(), String> {
         for Image(name, before, after, size) in case.images {
             let holds = |path: &Path, pieces: &Pieces| {
                 let (old, new) = (|| holds(path, self.format, pieces), [pieces, &[LATER]].concat());
@@ -264,7 +264,7 @@ fn survives_every_fault(case: &Case) {
             bench.restore();
             let ran = bench.run(case, &tracer);
             assert!(ran.success, "{format}, {features:?}, without a fault: {}", ran.said);
-            bench.judge(case, &ran, false).unwrap();
+            bench.verify(case, &ran, false).unwrap();
             let mut faults = tracer.faults(&bench.folder);
             let renames = faults.iter().any(|fault| fault.changes_names());
             if !report::full() {
@@ -279,7 +279,7 @@ fn survives_every_fault(case: &Case) {
                 tried += 1;
                 fired += usize::from(tracer.fired());
                 failed += usize::from(!ran.success);
-                if let Err(violation) = bench.judge(case, &ran, fault.lasting) {
+                if let Err(violation) = bench.verify(case, &ran, fault.lasting) {
                     let trace = tracer.text();
                     let call = trace.lines().find(|line| line.contains("EIO")).unwrap_or_default();
                     violations

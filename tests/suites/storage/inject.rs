@@ -162,7 +162,7 @@ impl Tracer<'_> {
                     if let Some((at, _)) = trace.match_indices("--- SIGSTOP ").nth(handled)
                         && trace[at..].contains("--- stopped by SIGSTOP")
                     {
-                        bring_about(fault, &trace[..at]);
+                        apply_effect(fault, &trace[..at]);
                         handled += 1;
                         let process = Pid::from_raw(process.cast_signed()).unwrap();
                         kill_process(process, Signal::CONT).unwrap();
@@ -232,7 +232,7 @@ fn parse(line: &str) -> Option<(&str, &str, &str)> {
 
 /// Applies the side effect of the last failed call in `trace`. Errors are ignored, since the real call could
 /// have failed too.
-fn bring_about(fault: &Fault, trace: &str) {
+fn apply_effect(fault: &Fault, trace: &str) {
     let (.., arguments) = trace.lines().filter_map(parse).rfind(|(_, call, _)| *call == fault.call).unwrap();
     let paths: Vec<&str> = arguments.split('"').skip(1).step_by(2).collect();
     let (from, to) = (paths[0], paths[1]);

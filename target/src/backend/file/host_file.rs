@@ -51,7 +51,7 @@ pub enum HostFileError {
         source: io::Error,
     },
     /// A lock on the file is held.
-    #[error("{} is in use: {} has it open{}", path.display(), holder.as_deref().unwrap_or("another process"), way_out(holder.as_deref(), *access))]
+    #[error("{} is in use: {} has it open{}", path.display(), holder.as_deref().unwrap_or("another process"), remedy(holder.as_deref(), *access))]
     InUse {
         /// The file.
         path: PathBuf,
@@ -75,9 +75,11 @@ pub enum HostFileError {
 }
 
 /// The remedy for a file that `holder` has open, when `access` was requested.
-fn way_out(holder: Option<&str>, access: Access) -> &'static str {
+fn remedy(holder: Option<&str>, access: Access) -> &'static str {
     match access {
-        _ if holder == Some(&lock_holder::myself()) => ": it is already served as a LUN, or was given twice",
+        _ if holder == Some(&lock_holder::this_process()) => {
+            ": it is already served as a LUN, or was given twice"
+        }
         Access::ReadOnly => " for writing; stop that process first",
         Access::ReadWrite => "; stop that process first, or open the image read-only in both",
     }
@@ -85,7 +87,7 @@ fn way_out(holder: Option<&str>, access: Access) -> &'static str {
 
 /// Sets `O_NOATIME`, because updating the access time can make even a cached read wait for the journal. This
 /// works only for the file's owner.
-fn keep_access_time(file: &File) {
+fn disable_atime(file: &File) {
     let _ = fcntl_getfl(file).and_then(|flags| fcntl_setfl(file, flags | OFlags::NOATIME));
 }
 
@@ -184,12 +186,13 @@ impl HostFile {
         }
         let kind = file.metadata().map_err(io)?.file_type();
         let device = kind.is_block_device().then(|| Device::of(&file)).transpose().map_err(io)?;
-        keep_access_time(&file);
+        disable_atime(&file);
         let mut found = Self::unlocked(file, path);
         found.device = device;
         found.is_on_nfs =
             found.device.is_none() && fstatfs(&found.file).is_ok_and(|fs| fs.f_type == NFS_SUPER_MAGIC);
-        // On ramfs a plain read of a hole allocates it, and on NFS this file has to see the errors of writes.
+        // On ramfs a plain read of a hole allocates it. On NFS, writes must go through this file so that it
+        // sees their errors.
         found.has_extents = lock_holder::is_locked(&found.file) && !found.is_on_ramfs() && !found.is_on_nfs;
         Ok(found)
     }

@@ -90,7 +90,7 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
     {
         return Ok(false);
     }
-    Ok(access == Access::ReadWrite || !qemu_changes(file))
+    Ok(access == Access::ReadWrite || !qemu_may_write(file))
 }
 
 /// Releases the locks. Closing the file is not enough while a child process that is being spawned still holds
@@ -113,21 +113,21 @@ fn taken(result: Result<(), Errno>) -> Result<bool, Errno> {
 }
 
 fn lock(file: &File, bytes: Bytes) -> Result<(), Errno> {
-    let set = fcntl(file, FcntlArg::F_OFD_SETLK(&described(bytes)));
+    let set = fcntl(file, FcntlArg::F_OFD_SETLK(&to_flock(bytes)));
     set.map(|_| ()).map_err(|error| Errno::from_raw_os_error(error as i32))
 }
 
 /// Whether QEMU holds the write or resize permission on the file.
-fn qemu_changes(file: &File) -> bool {
+fn qemu_may_write(file: &File) -> bool {
     [WRITE, RESIZE].into_iter().any(|permission| {
-        let mut found = described((FlockType::WriteLock, USED + permission, 1));
+        let mut found = to_flock((FlockType::WriteLock, USED + permission, 1));
         let asked = fcntl(file, FcntlArg::F_OFD_GETLK(&mut found));
         // Over NFS the `flock` of another reader is a lock on all bytes (flock(2)).
         asked.is_ok() && found.l_type != FlockType::Unlocked as i16 && found.l_start >= USED
     })
 }
 
-fn described((kind, start, len): Bytes) -> libc::flock {
+fn to_flock((kind, start, len): Bytes) -> libc::flock {
     libc::flock {
         l_type: kind as i16,
         l_whence: FlockOffsetType::Set as i16,

@@ -155,7 +155,7 @@ enum Name {
     Foreign(PathBuf),
 }
 
-fn understand(name: &str) -> Option<Name> {
+fn parse_name(name: &str) -> Option<Name> {
     let path = name.trim().replace('\\', "/");
     let last = || path.rsplit('/').next().filter(|last| !last.is_empty()).map(PathBuf::from);
     let mut start = path.chars();
@@ -228,7 +228,7 @@ impl ParentSource for HostParents {
     }
 
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a> {
-        let files = understand(name).map(|name| self.candidates(&name)).unwrap_or_default();
+        let files = parse_name(name).map(|name| self.candidates(&name)).unwrap_or_default();
         Box::new(files.into_iter().map(|file| self.open(&file, below)))
     }
 
@@ -295,7 +295,7 @@ mod tests {
             ("C:\\", None),
             ("", None),
         ] {
-            assert_eq!(understand(text), name, "{text}");
+            assert_eq!(parse_name(text), name, "{text}");
         }
     }
 

@@ -18,7 +18,8 @@ use crate::limits::LOCK_HOLDERS_NAMED_MAX;
 pub(super) fn name(file: &File) -> Option<String> {
     let metadata = file.metadata().ok()?;
     let me = std::process::id();
-    let mut holders = of_locks(&fs::read_to_string("/proc/locks").unwrap_or_default(), metadata.ino());
+    let mut holders =
+        parse_lock_holders(&fs::read_to_string("/proc/locks").unwrap_or_default(), metadata.ino());
     // Another file system may have the same inode number.
     holders.retain(|process| has_open(*process, &metadata));
     if holders.is_empty() {
@@ -47,15 +48,15 @@ pub(super) fn is_orphaned(file: &File) -> bool {
         stat(*process).is_some_and(|stat| stat.state != 'Z')
             && fs::read_dir(format!("/proc/{process}/fd")).is_err()
     };
-    locks.contains(&format!(":{inode} ")) && !of_locks(&locks, inode).iter().any(may_hold)
+    locks.contains(&format!(":{inode} ")) && !parse_lock_holders(&locks, inode).iter().any(may_hold)
 }
 
 /// The processes with a lock on inode `inode`, from the text of `/proc/locks` (proc_locks(5)).
 /// `procfs::locks` cannot distinguish waiters from holders.
-fn of_locks(text: &str, inode: u64) -> Vec<u32> {
+fn parse_lock_holders(text: &str, inode: u64) -> Vec<u32> {
     let holder = |line: &str| {
         let mut fields = line.split_whitespace().skip(1);
-        // A process that only waits has an arrow before the kind of the lock.
+        // A waiter's line has an arrow before the lock type.
         let kind = fields.next().filter(|kind| *kind != "->")?;
         let process = fields.nth(2)?.parse().ok()?;
         let place = fields.next()?;
@@ -87,13 +88,13 @@ fn has_open(process: u32, file: &fs::Metadata) -> bool {
 }
 
 /// How [`name`] describes this process.
-pub(super) fn myself() -> String {
+pub(super) fn this_process() -> String {
     format!("this process ({}) itself", std::process::id())
 }
 
 fn describe(process: u32, me: u32) -> String {
     if process == me {
-        return myself();
+        return this_process();
     }
     match stat(process).map(|stat| stat.comm).unwrap_or_default().trim_end() {
         "" => format!("process {process}"),
@@ -115,6 +116,6 @@ mod tests {
 4: FLOCK  ADVISORY  WRITE 4713 fe:00:12345 0 EOF
 5: LEASE  ACTIVE    READ  4714 fe:00:1234 0 EOF
 a line that is something else";
-        assert_eq!(of_locks(text, 1234), [4711, 4712]);
+        assert_eq!(parse_lock_holders(text, 1234), [4711, 4712]);
     }
 }

@@ -52,7 +52,7 @@ impl NewFile {
         let failed = |source| HostFileError::Io { path: path.to_owned(), source };
         place_of(path)?;
         let folder = folder_of(path);
-        sweep(folder);
+        remove_abandoned(folder);
         let temporary = tempfile::Builder::new()
             .prefix(PREFIX)
             .permissions(Permissions::from_mode(0o666))
@@ -245,7 +245,7 @@ pub fn imitate(file: &File, path: &Path) {
 }
 
 /// Removes abandoned temporary files.
-fn sweep(folder: &Path) {
+fn remove_abandoned(folder: &Path) {
     let Ok(entries) = folder.read_dir() else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
         // A very recent file may not be locked yet.

@@ -7,7 +7,7 @@ use super::*;
 use crate::backend::file::{HostEnvironment, HostFile};
 use crate::image::{Access, BlockFile, Environment, Format, MemoryFile};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn disk(len: u64) -> Arc<dyn Disk> {
     let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
@@ -24,7 +24,7 @@ fn first_byte(medium: &SwappableDisk) -> u8 {
 fn exchange_replaces_disk_and_geometry() {
     let medium = SwappableDisk::new(disk(1 << 20));
     medium.write_at(&[IoSlice::new(&[1; 512])], 0).unwrap();
-    let kept = medium.exchange(PATIENCE, |old| {
+    let kept = medium.exchange(TIMEOUT, |old| {
         assert_eq!(Arc::strong_count(&old), 1, "nobody else has it");
         (Some(disk(2 << 20)), Ok::<_, ()>(7))
     });
@@ -39,7 +39,7 @@ fn operations_wait_for_new_disk() {
     thread::scope(|scope| {
         let (medium, begun, may_end) = (&medium, begun, may_end);
         let exchange = scope.spawn(move || {
-            medium.exchange(PATIENCE, |_| {
+            medium.exchange(TIMEOUT, |_| {
                 begun.0.send(()).unwrap();
                 may_end.1.recv().unwrap();
                 let new = disk(1 << 20);
@@ -64,7 +64,7 @@ fn timed_out_exchange_changes_nothing() {
     assert!(matches!(refused, Err(ExchangeError::Busy(_))));
     assert_eq!(first_byte(&medium), 0);
     drop(stalled);
-    medium.exchange(PATIENCE, |old| (Some(old), Ok::<_, ()>(()))).unwrap();
+    medium.exchange(TIMEOUT, |old| (Some(old), Ok::<_, ()>(()))).unwrap();
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn exchange_waits_for_extents() {
     let stay = |old| (Some(old), Ok::<_, ()>(()));
     assert!(matches!(medium.exchange(Duration::from_millis(20), stay), Err(ExchangeError::Busy(_))));
     drop(extent);
-    let exchanged = medium.exchange(PATIENCE, |old| {
+    let exchanged = medium.exchange(TIMEOUT, |old| {
         assert!(medium.map(0, 4096, Access::ReadWrite).is_none());
         stay(old)
     });
@@ -89,7 +89,7 @@ fn exchange_waits_for_extents() {
 #[test]
 fn failed_exchange_serves_returned_disk() {
     let medium = SwappableDisk::new(disk(1 << 20));
-    let failed = medium.exchange(PATIENCE, |old| (Some(old), Err::<(), _>("no")));
+    let failed = medium.exchange(TIMEOUT, |old| (Some(old), Err::<(), _>("no")));
     assert!(matches!(failed, Err(ExchangeError::Work("no"))));
     assert_eq!(first_byte(&medium), 0);
 }

@@ -168,7 +168,7 @@ impl Bitmaps {
     }
 
     /// Marks the `taken` bitmaps dirty again after a failed flush.
-    pub(super) fn put_back(&self, taken: &[DirtyBits]) {
+    pub(super) fn requeue(&self, taken: &[DirtyBits]) {
         self.end(taken, true);
     }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::bitmap;
 use super::fixed;
 use super::footer::Kind;
-use super::layout::{Found, Layout, Place, UNALLOCATED, find_footer};
-use super::tidy;
+use super::layout::{FooterLocation, FoundFooter, Layout, UNALLOCATED, find_footer};
+use super::repair_tail;
 use crate::image::{BlockFile, CheckReport, Format, ImageInfo, OpenError, Severity};
 
 /// Describes the file.
@@ -17,7 +17,7 @@ pub(super) fn inspect(file: &dyn BlockFile) -> Result<ImageInfo, OpenError> {
     let mut info = ImageInfo::new(Format::Vhd, found.disk_size()?, found.len);
     info.creator = Some(found.footer.creator());
     info.ids.insert("disk".to_owned(), found.footer.unique_id().to_string());
-    info.warnings.extend(footer_oddities(&found, kind));
+    info.warnings.extend(footer_warnings(&found, kind));
     if found.footer.has_saved_state() {
         info.warnings
             .push("it belongs to a virtual machine whose state is saved; it cannot be written".to_owned());
@@ -41,13 +41,13 @@ pub(super) fn inspect(file: &dyn BlockFile) -> Result<ImageInfo, OpenError> {
     let layout = Layout::load(file, &found)?;
     info.subformat = Some(name.to_owned());
     info.block_size = Some(layout.shape.block_size);
-    info.physical_sector = if layout.survey.aligned && layout.shape.block_size >= 4096 { 4096 } else { 512 };
-    info.allocated_blocks = Some(layout.survey.allocated);
+    info.physical_sector = if layout.scan.aligned && layout.shape.block_size >= 4096 { 4096 } else { 512 };
+    info.allocated_blocks = Some(layout.scan.allocated);
     info.total_blocks = Some(layout.shape.blocks.into());
     if kind == Kind::Differencing {
         info.parent = Some(layout.header.parent(file));
     }
-    info.warnings.extend(layout.survey.faults.into_iter().map(|f| format!("damaged: {f}")));
+    info.warnings.extend(layout.scan.faults.into_iter().map(|f| format!("damaged: {f}")));
     Ok(info)
 }
 
@@ -56,7 +56,7 @@ pub(super) fn check(file: &Arc<dyn BlockFile>, repair: bool) -> Result<CheckRepo
     let found = find_footer(&**file)?;
     let kind = found.footer.kind()?;
     let mut report = CheckReport::default();
-    let mut notes = footer_oddities(&found, kind);
+    let mut notes = footer_warnings(&found, kind);
     match kind {
         Kind::Fixed => {
             let behind = found.body_end().saturating_sub(fixed::size(&found)?);
@@ -66,18 +66,18 @@ pub(super) fn check(file: &Arc<dyn BlockFile>, repair: bool) -> Result<CheckRepo
         }
         Kind::Dynamic | Kind::Differencing => {
             let layout = Layout::load(&**file, &found)?;
-            for fault in &layout.survey.faults {
+            for fault in &layout.scan.faults {
                 report.found(Severity::Error, fault.clone());
             }
-            report.errors = report.errors.max(layout.survey.fault_count);
-            if layout.survey.fault_count == 0 {
+            report.errors = report.errors.max(layout.scan.fault_count);
+            if layout.scan.fault_count == 0 {
                 if kind == Kind::Dynamic {
                     partial_blocks(&**file, &layout, &mut notes)?;
                 }
                 let repairable = repair && !found.footer.has_saved_state();
-                let mut unused = layout.survey.unused;
+                let mut unused = layout.scan.unused;
                 if repairable && (!notes.is_empty() || unused > 0) {
-                    unused = put_in_order(&**file, &found, &layout, &mut report)?;
+                    unused = repair_leaks(&**file, &found, &layout, &mut report)?;
                 }
                 if unused > 0 {
                     report.found(Severity::Leak, format!("{unused} bytes that no block uses"));
@@ -92,15 +92,15 @@ pub(super) fn check(file: &Arc<dyn BlockFile>, repair: bool) -> Result<CheckRepo
 }
 
 /// Restores the footers and truncates leaked space. Returns the number of unused bytes left between blocks.
-fn put_in_order(
+fn repair_leaks(
     file: &dyn BlockFile,
-    found: &Found,
+    found: &FoundFooter,
     layout: &Layout,
     report: &mut CheckReport,
 ) -> Result<u64, OpenError> {
-    tidy(file, found, layout)?;
-    let unused = layout.survey.unused;
-    let left = Layout::load(file, &find_footer(file)?)?.survey.unused;
+    repair_tail(file, found, layout)?;
+    let unused = layout.scan.unused;
+    let left = Layout::load(file, &find_footer(file)?)?.scan.unused;
     if left < unused {
         report
             .repaired(Severity::Leak, format!("{} bytes after the last block were truncated", unused - left));
@@ -108,18 +108,19 @@ fn put_in_order(
     Ok(left)
 }
 
-fn footer_oddities(found: &Found, kind: Kind) -> Vec<String> {
+fn footer_warnings(found: &FoundFooter, kind: Kind) -> Vec<String> {
     let mut notes = Vec::new();
     match found.place {
-        Place::End => {}
-        Place::ShortEnd => notes.push("the footer has the legacy length of 511 bytes".to_owned()),
-        Place::Start => notes.push(
+        FooterLocation::End => {}
+        FooterLocation::ShortEnd => notes.push("the footer has the legacy length of 511 bytes".to_owned()),
+        FooterLocation::Start => notes.push(
             "the footer at the end is missing or damaged; the copy at the start is used, and a writable open restores \
              the footer"
                 .to_owned(),
         ),
     }
-    if kind != Kind::Fixed && found.place != Place::Start && found.copy.as_ref() != Ok(&found.footer) {
+    if kind != Kind::Fixed && found.place != FooterLocation::Start && found.copy.as_ref() != Ok(&found.footer)
+    {
         notes.push(
             "the footer's copy at the start is damaged or differs; a writable open restores it".to_owned(),
         );
@@ -128,7 +129,7 @@ fn footer_oddities(found: &Found, kind: Kind) -> Vec<String> {
 }
 
 /// Counts the sectors in `range` that are not all zero, skipping holes.
-fn not_zero(file: &dyn BlockFile, range: Range<u64>, buf: &mut [u8]) -> Result<u64, OpenError> {
+fn count_nonzero_sectors(file: &dyn BlockFile, range: Range<u64>, buf: &mut [u8]) -> Result<u64, OpenError> {
     let failed = |e| OpenError::io(Format::Vhd, "block", e);
     let (mut at, mut count) = (range.start, 0);
     while at < range.end {
@@ -171,7 +172,8 @@ fn partial_blocks(file: &dyn BlockFile, layout: &Layout, notes: &mut Vec<String>
         partial += 1;
         for (run, _) in bitmap::runs(&bits, 0..sectors).filter(|(_, set)| !set) {
             let payload = at + shape.bitmap_len;
-            hidden += not_zero(file, payload + run.start * 512..payload + run.end * 512, &mut buf)?;
+            hidden +=
+                count_nonzero_sectors(file, payload + run.start * 512..payload + run.end * 512, &mut buf)?;
         }
     }
     if partial > 0 {

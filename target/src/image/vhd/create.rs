@@ -77,7 +77,7 @@ fn plan(options: &CreateOptions) -> Result<Plan, CreateError> {
                 );
             };
             let shape = Shape::new(options.size, block, TABLE_AT).filter(|s| s.blocks <= MAX_VHD_BLOCKS);
-            let Some(shape) = shape.filter(all_fits) else {
+            let Some(shape) = shape.filter(is_addressable) else {
                 return refuse("block size", block_size, "a disk of this size needs larger blocks");
             };
             Ok(Plan::Dynamic(shape, block))
@@ -107,7 +107,7 @@ fn table_len(shape: &Shape) -> u64 {
 }
 
 /// Whether the offset of the last block fits in a 32-bit sector number.
-fn all_fits(shape: &Shape) -> bool {
+fn is_addressable(shape: &Shape) -> bool {
     let first = shape.slot_after(TABLE_AT + table_len(shape));
     (first + u64::from(shape.blocks) * shape.stride()) / 512 < u64::from(u32::MAX)
 }
@@ -129,7 +129,7 @@ fn create_dynamic(
 ) -> Result<(), CreateError> {
     let footer = Footer::new(Kind::Dynamic, shape.size, env.random_guid()?, env.unix_time());
     let header = Header::new(TABLE_AT, shape.blocks, block);
-    lay_out(file, shape, (&footer, &header), &[])?;
+    write_layout(file, shape, (&footer, &header), &[])?;
     Ok(())
 }
 
@@ -154,7 +154,7 @@ pub(super) fn create_child(
         );
     }
     let shape = Shape::new(options.size, block, TABLE_AT).filter(|s| s.blocks <= MAX_VHD_BLOCKS);
-    let Some(shape) = shape.filter(all_fits) else {
+    let Some(shape) = shape.filter(is_addressable) else {
         return refuse("block size", block_size, "a disk of this size needs larger blocks");
     };
     let mut locators = Vec::new();
@@ -174,12 +174,12 @@ pub(super) fn create_child(
     let footer = Footer::new(Kind::Differencing, options.size, env.random_guid()?, env.unix_time());
     let table: Vec<Locator> = locators.iter().map(|(locator, _)| *locator).collect();
     let header = Header::new_child((TABLE_AT, shape.blocks, block), &options.parent, &table);
-    lay_out(file, &shape, (&footer, &header), &locators)?;
+    write_layout(file, &shape, (&footer, &header), &locators)?;
     Ok(())
 }
 
 /// Writes all metadata, ending with the footer copy at the start.
-fn lay_out(
+fn write_layout(
     file: &dyn BlockFile,
     shape: &Shape,
     (footer, header): (&Footer, &Header),

@@ -39,7 +39,7 @@ use crate::image::{
 /// Number of block locks: more than the threads likely to allocate blocks at the same time.
 const STRIPES: u32 = 64;
 /// Number of pin counters. A block whose counter is non-zero keeps its slot when it is unmapped.
-const PIN_PLACES: usize = 1024;
+const PIN_COUNTERS: usize = 1024;
 /// Maximum number of blocks that one call to `block_status` examines.
 const STATUS_BLOCKS: usize = 4096;
 
@@ -56,7 +56,7 @@ pub(super) struct DynamicDisk {
     pub(super) health: Health,
     /// Whether the file was changed since the last sync began.
     pub(super) unsynced: Arc<AtomicBool>,
-    /// Pin counts of extents in use, indexed by [`pin_place_of`] their block.
+    /// Pin counts of extents in use, indexed by [`pin_index`] their block.
     pins: Loans,
     pub(super) bits: Bitmaps,
     /// The parent of a differencing disk.
@@ -87,7 +87,7 @@ impl DynamicDisk {
         let geometry = Geometry {
             size: shape.size,
             logical_block: 512,
-            physical_block: if layout.survey.aligned && shape.block_size >= 4096 { 4096 } else { 512 },
+            physical_block: if layout.scan.aligned && shape.block_size >= 4096 { 4096 } else { 512 },
             allocation_unit: u32::try_from(shape.block_size).unwrap_or(u32::MAX),
             thin: true,
             read_only: access == Access::ReadOnly,
@@ -102,7 +102,7 @@ impl DynamicDisk {
             gate: FlushGate::default(),
             health: Health::new(access),
             unsynced: Arc::default(),
-            pins: Loans::new(PIN_PLACES),
+            pins: Loans::new(PIN_COUNTERS),
             bits: Bitmaps::new(shape.bitmap_len),
             backing,
             metadata_end: layout.metadata_end,
@@ -130,17 +130,17 @@ impl DynamicDisk {
         self.stripes.get(usize::try_from(block % STRIPES).unwrap_or(0))
     }
 
-    pub(super) fn share(&self, block: u32) -> Option<RwLockReadGuard<'_, ()>> {
+    pub(super) fn lock_shared(&self, block: u32) -> Option<RwLockReadGuard<'_, ()>> {
         self.stripe(block).map(|lock| lock.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(super) fn exclude(&self, block: u32) -> Option<RwLockWriteGuard<'_, ()>> {
+    pub(super) fn lock_exclusive(&self, block: u32) -> Option<RwLockWriteGuard<'_, ()>> {
         self.stripe(block).map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Whether an extent of `block` may be in use. The caller holds the block's lock exclusively.
     pub(super) fn is_pinned(&self, block: u32) -> bool {
-        self.pins.any(pin_place_of(block))
+        self.pins.any(pin_index(block))
     }
 
     pub(super) fn lock_space(&self) -> MutexGuard<'_, Space> {
@@ -198,7 +198,7 @@ impl DynamicDisk {
     }
 
     /// Reads absent sectors: fills `buf` from the parent, or with zeros if there is none.
-    fn read_below(&self, buf: &mut [u8], block: u32, within: u64) -> Result<(), DiskError> {
+    fn read_parent(&self, buf: &mut [u8], block: u32, within: u64) -> Result<(), DiskError> {
         match &self.backing {
             Some(backing) => backing.read(buf, self.disk_offset(block, within)),
             None => {
@@ -209,34 +209,34 @@ impl DynamicDisk {
     }
 
     /// Whether `piece` is deallocated in the parent, or there is no parent.
-    pub(super) fn is_empty_below(&self, piece: &Piece) -> Result<bool, DiskError> {
+    pub(super) fn is_empty_in_parent(&self, piece: &Piece) -> Result<bool, DiskError> {
         let offset = self.disk_offset(piece.block, piece.within);
         self.backing.as_ref().map_or(Ok(true), |backing| backing.is_empty(offset, piece.len))
     }
 
     fn read_partial(&self, piece: &Piece, at: u64, buf: &mut [u8]) -> Result<(), DiskError> {
         let mut rest = buf;
-        for (run, here) in self.runs(piece, at)? {
+        for (run, present) in self.runs(piece, at)? {
             let len = usize::try_from((run.end - run.start) * 512).unwrap_or(usize::MAX).min(rest.len());
             let (now, later) = rest.split_at_mut(len);
             rest = later;
-            if here {
+            if present {
                 self.file.read_exact_at(now, self.payload(at, run.start * 512)).map_err(DiskError::Read)?;
             } else {
-                self.read_below(now, piece.block, run.start * 512)?;
+                self.read_parent(now, piece.block, run.start * 512)?;
             }
         }
         Ok(())
     }
 
     /// Whether this file supplies the start of `piece`, and the length of that run.
-    fn is_here(&self, piece: &Piece) -> Result<(bool, u64), DiskError> {
-        let _shared = self.share(piece.block);
+    fn is_present(&self, piece: &Piece) -> Result<(bool, u64), DiskError> {
+        let _shared = self.lock_shared(piece.block);
         match self.table.get(piece.block) {
             None => Ok((self.backing.is_none(), piece.len)),
             Some(at) if self.backing.is_some() && !self.is_full(piece.block, at)? => {
                 let first = self.runs(piece, at)?.into_iter().next();
-                Ok(first.map_or((true, piece.len), |(run, here)| (here, (run.end - run.start) * 512)))
+                Ok(first.map_or((true, piece.len), |(run, present)| (present, (run.end - run.start) * 512)))
             }
             Some(_) => Ok((true, piece.len)),
         }
@@ -251,7 +251,7 @@ impl DynamicDisk {
         if self.table.get(piece.block).is_none() {
             return below(piece.within, piece.len);
         }
-        match self.is_here(piece)? {
+        match self.is_present(piece)? {
             (true, len) => Ok((BlockStatus::Mapped, len)),
             (false, len) => below(piece.within, len),
         }
@@ -262,8 +262,8 @@ impl DynamicDisk {
     }
 }
 
-const fn pin_place_of(block: u32) -> usize {
-    block as usize % PIN_PLACES
+const fn pin_index(block: u32) -> usize {
+    block as usize % PIN_COUNTERS
 }
 
 impl Disk for DynamicDisk {
@@ -277,10 +277,10 @@ impl Disk for DynamicDisk {
         for piece in self.pieces(offset, len) {
             let (now, later) = rest.split_at_mut(usize::try_from(piece.len).unwrap_or(0));
             rest = later;
-            let _shared = self.share(piece.block);
+            let _shared = self.lock_shared(piece.block);
             self.health.readable()?;
             match self.table.get(piece.block) {
-                None => self.read_below(now, piece.block, piece.within)?,
+                None => self.read_parent(now, piece.block, piece.within)?,
                 Some(at) if self.is_full(piece.block, at)? => {
                     self.file.read_exact_at(now, self.payload(at, piece.within)).map_err(DiskError::Read)?;
                 }
@@ -340,7 +340,7 @@ impl Disk for DynamicDisk {
                     return None;
                 }
                 let extent = self.file.extent(self.payload(at, piece.within), len)?;
-                let extent = extent.pinned(&self.pins, pin_place_of(piece.block))?;
+                let extent = extent.pinned(&self.pins, pin_index(piece.block))?;
                 Some(if writes { extent.marking(&self.unsynced) } else { extent })
             }
             None if !writes => self.backing.as_ref()?.map(offset, len),
@@ -398,7 +398,7 @@ impl Disk for DynamicDisk {
 
     fn holds(&self, offset: u64, len: u64) -> Result<(bool, u64), DiskError> {
         self.health.readable()?;
-        self.pieces(offset, len).next().map_or(Ok((true, len)), |piece| self.is_here(&piece))
+        self.pieces(offset, len).next().map_or(Ok((true, len)), |piece| self.is_present(&piece))
     }
 
     fn chain_depth(&self) -> usize {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::layout::Found;
+use super::layout::FoundFooter;
 use crate::image::raw::RawDisk;
 use crate::image::{Access, BlockFile, Disk, Format, Geometry, OpenError};
 
 /// Returns the disk's size, after checking that the file is not truncated.
-pub(super) fn size(found: &Found) -> Result<u64, OpenError> {
+pub(super) fn size(found: &FoundFooter) -> Result<u64, OpenError> {
     let size = found.disk_size()?;
     if size > found.body_end() {
         return Err(OpenError::damaged(
@@ -23,7 +23,7 @@ pub(super) fn size(found: &Found) -> Result<u64, OpenError> {
 /// Opens a fixed disk.
 pub(super) fn open(
     file: Arc<dyn BlockFile>,
-    found: &Found,
+    found: &FoundFooter,
     access: Access,
 ) -> Result<Arc<dyn Disk>, OpenError> {
     let geometry = Geometry {

@@ -18,7 +18,7 @@ impl DynamicDisk {
         drop(space);
         if needed {
             self.flush()?;
-            // The initiator's own flush must still reach the host.
+            // The initiator's next flush must still cause a sync.
             self.unsynced.store(true, Ordering::Release);
         }
         Ok(())
@@ -42,7 +42,7 @@ impl DynamicDisk {
             }
             Err(DiskError::NoSpace) => {
                 // The file is still consistent, so the next flush can retry.
-                self.lock_space().put_back(batch, &self.bits);
+                self.lock_space().requeue(batch, &self.bits);
                 self.unsynced.store(true, Ordering::Release);
                 Err(DiskError::NoSpace)
             }
@@ -86,7 +86,7 @@ impl DynamicDisk {
                 tracing::warn!(at, error = %e, "cannot release the space of an unmapped block");
             }
             self.lock_space()
-                .give_back(Slot { at: *at, zeroed: punched.is_ok() && !only_discards(&*self.file) });
+                .release(Slot { at: *at, zeroed: punched.is_ok() && !only_discards(&*self.file) });
         }
     }
 

@@ -2,7 +2,7 @@
 //! ones.
 //!
 //! ```text
-//!  0 cookie "conectix"    8 features        12 version 1.0      16 offset of the dynamic header, all ones: fixed
+//!  0 cookie "conectix"    8 features        12 version 1.0      16 dynamic header offset (all ones: fixed)
 //! 24 seconds since 2000  28 creator         32 creator version  36 creator's host
 //! 40 original size       48 current size    56 geometry         60 type
 //! 64 checksum            68 unique id       84 saved state      85 reserved, NOT zero in Windows 10's files

@@ -196,7 +196,7 @@ impl Header {
                 platform: field(l, 0),
                 len: be32(l, 8),
                 offset: be64(l, 16),
-                space: space_of(be32(l, 4)).max(be32(l, 8)),
+                space: data_space_bytes(be32(l, 4)).max(be32(l, 8)),
             })
             .filter(|l| l.platform != [0; 4])
     }
@@ -241,8 +241,8 @@ impl Header {
 
 /// Converts a locator's data space field to bytes. The specification counts sectors, but Windows writes
 /// bytes.
-fn space_of(told: u32) -> u32 {
-    if told < 512 { told * 512 } else { told }
+fn data_space_bytes(field_value: u32) -> u32 {
+    if field_value < 512 { field_value * 512 } else { field_value }
 }
 
 impl Locator {

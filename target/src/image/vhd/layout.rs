@@ -21,7 +21,7 @@ const MAX_FAULTS: usize = 100;
 
 /// Where the valid footer was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum FooterLocation {
     /// The last 512 bytes.
     End,
     /// The last 511 bytes, as very old programs wrote it.
@@ -32,9 +32,9 @@ pub(super) enum Place {
 
 /// The footer of a file.
 #[derive(Clone, Debug)]
-pub(super) struct Found {
+pub(super) struct FoundFooter {
     pub(super) footer: Footer,
-    pub(super) place: Place,
+    pub(super) place: FooterLocation,
     /// Length of the file.
     pub(super) len: u64,
     /// The copy at the start, or why it is invalid. Fixed disks have none.
@@ -52,7 +52,7 @@ fn footer_at(file: &dyn BlockFile, at: u64, len: usize) -> Result<Result<Footer,
 }
 
 /// Finds the footer: at the end, or failing that the copy at the start.
-pub(super) fn find_footer(file: &dyn BlockFile) -> Result<Found, OpenError> {
+pub(super) fn find_footer(file: &dyn BlockFile) -> Result<FoundFooter, OpenError> {
     let len = file.len().map_err(host("file"))?;
     let Some(end) = len.checked_sub(512) else {
         return Err(OpenError::damaged(
@@ -65,10 +65,10 @@ pub(super) fn find_footer(file: &dyn BlockFile) -> Result<Found, OpenError> {
     let at_end = footer_at(file, end, FOOTER_LEN)?;
     let short = footer_at(file, end + 1, FOOTER_LEN - 1)?;
     let (footer, place) = match (&at_end, &short, &copy) {
-        (Ok(footer), _, _) => (footer.clone(), Place::End),
-        (_, Ok(footer), _) => (footer.clone(), Place::ShortEnd),
+        (Ok(footer), _, _) => (footer.clone(), FooterLocation::End),
+        (_, Ok(footer), _) => (footer.clone(), FooterLocation::ShortEnd),
         (_, _, Ok(copy)) if matches!(copy.kind(), Ok(Kind::Dynamic | Kind::Differencing)) => {
-            (copy.with_tag(None), Place::Start)
+            (copy.with_tag(None), FooterLocation::Start)
         }
         (Err(Fault::NoCookie), _, Err(Fault::Checksum { stored, computed }))
         | (Err(Fault::Checksum { stored, computed }), ..) => {
@@ -86,16 +86,16 @@ pub(super) fn find_footer(file: &dyn BlockFile) -> Result<Found, OpenError> {
             ));
         }
     };
-    Ok(Found { footer, place, len, copy })
+    Ok(FoundFooter { footer, place, len, copy })
 }
 
-impl Found {
+impl FoundFooter {
     /// End offset of the file's content, excluding the trailing footer.
     pub(super) fn body_end(&self) -> u64 {
         match self.place {
-            Place::End => self.len.saturating_sub(512),
-            Place::ShortEnd => self.len.saturating_sub(511),
-            Place::Start => self.len,
+            FooterLocation::End => self.len.saturating_sub(512),
+            FooterLocation::ShortEnd => self.len.saturating_sub(511),
+            FooterLocation::Start => self.len,
         }
     }
 
@@ -183,7 +183,7 @@ impl Shape {
 
 /// The result of scanning all table entries.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct BlockScan {
     /// The first [`MAX_FAULTS`] faults.
     pub(super) faults: Vec<String>,
     /// Total number of faults.
@@ -200,7 +200,7 @@ pub(super) struct Survey {
     pub(super) aligned: bool,
 }
 
-impl Survey {
+impl BlockScan {
     fn fault(&mut self, text: String) {
         self.fault_count += 1;
         if self.faults.len() < MAX_FAULTS {
@@ -216,7 +216,7 @@ pub(super) struct Layout {
     pub(super) header: Header,
     /// One entry per block of the disk; the file's table may be longer.
     pub(super) table: Vec<u32>,
-    pub(super) survey: Survey,
+    pub(super) scan: BlockScan,
     /// End offset of the header, table and locators.
     pub(super) metadata_end: u64,
     /// The parts of the file that are not blocks.
@@ -225,8 +225,8 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Reads the header and table, and scans all blocks. Faults of individual blocks are recorded in
-    /// `survey`.
-    pub(super) fn load(file: &dyn BlockFile, found: &Found) -> Result<Self, OpenError> {
+    /// `scan`.
+    pub(super) fn load(file: &dyn BlockFile, found: &FoundFooter) -> Result<Self, OpenError> {
         let damaged = |field: &'static str, detail: String| OpenError::damaged(Format::Vhd, field, detail);
         let at = found.footer.data_offset();
         let body_end = found.body_end();
@@ -294,27 +294,27 @@ impl Layout {
             }
         }
         let table = read_table(file, &shape)?;
-        let survey = survey(&shape, &table, (&areas, &spaces), body_end);
+        let scan = scan(&shape, &table, (&areas, &spaces), body_end);
         let metadata_end = areas.iter().map(|(a, _)| a).chain(&spaces).map(|a| a.end).max().unwrap_or(0);
-        Ok(Self { shape, header, table, survey, metadata_end, areas })
+        Ok(Self { shape, header, table, scan, metadata_end, areas })
     }
 
     /// Whether the image would be consistent with `table` as its block table.
-    pub(super) fn is_sound_with(&self, table: &[u32], found: &Found) -> bool {
-        survey(&self.shape, table, (&self.areas, &[]), found.body_end()).fault_count == 0
+    pub(super) fn is_sound_with(&self, table: &[u32], found: &FoundFooter) -> bool {
+        scan(&self.shape, table, (&self.areas, &[]), found.body_end()).fault_count == 0
     }
 
     /// Fails if any block is out of bounds or overlaps another structure.
     pub(super) fn require_sound(&self) -> Result<(), OpenError> {
-        match self.survey.faults.first() {
+        match self.scan.faults.first() {
             None => Ok(()),
             Some(first) => Err(OpenError::damaged(
                 Format::Vhd,
                 "block table",
-                if self.survey.fault_count == 1 {
+                if self.scan.fault_count == 1 {
                     first.clone()
                 } else {
-                    format!("{first} (and {} more such faults)", self.survey.fault_count - 1)
+                    format!("{first} (and {} more such faults)", self.scan.fault_count - 1)
                 },
             )),
         }
@@ -346,8 +346,8 @@ fn read_table(file: &dyn BlockFile, shape: &Shape) -> Result<Vec<u32>, OpenError
 
 /// Scans all blocks for faults and gaps. `spaces` are reserved for locators: another program's blocks may
 /// overlap them, but they are never offered as gaps.
-fn survey(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]), body_end: u64) -> Survey {
-    let mut survey = Survey { aligned: true, ..Survey::default() };
+fn scan(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]), body_end: u64) -> BlockScan {
+    let mut scan = BlockScan { aligned: true, ..BlockScan::default() };
     let mut places: Vec<(u32, u32)> = table
         .iter()
         .zip(0u32..)
@@ -355,7 +355,7 @@ fn survey(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]
         .map(|(at, block)| (*at, block))
         .collect();
     places.sort_unstable();
-    survey.allocated = u64::try_from(places.len()).unwrap_or(u64::MAX);
+    scan.allocated = u64::try_from(places.len()).unwrap_or(u64::MAX);
     let mut before: Option<(u64, u32)> = None;
     let mut cursor = 512;
     let mut kept: Vec<_> = areas.iter().map(|(area, _)| area).chain(spaces).collect();
@@ -365,42 +365,42 @@ fn survey(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]
         let start = u64::from(sector) * SECTOR;
         let end = start + shape.slot_len();
         if end > body_end {
-            survey.fault(format!(
+            scan.fault(format!(
                 "block {block} at {start:#x} needs {} bytes, but the file's data ends at {body_end:#x}",
                 shape.slot_len()
             ));
         }
         if let Some((_, name)) = areas.iter().find(|(a, _)| start < a.end && a.start < end) {
-            survey.fault(format!("block {block} at {start:#x} overlaps the {name}"));
+            scan.fault(format!("block {block} at {start:#x} overlaps the {name}"));
         }
         if let Some((before_end, other)) = before
             && start < before_end
         {
-            survey.fault(format!("blocks {other} and {block} overlap at {start:#x}"));
+            scan.fault(format!("blocks {other} and {block} overlap at {start:#x}"));
         }
         while let Some(a) = rest.next_if(|a| a.start <= start) {
-            survey.gap(cursor..a.start, shape);
+            scan.gap(cursor..a.start, shape);
             cursor = cursor.max(a.end);
         }
-        survey.gap(cursor..start, shape);
-        survey.aligned &= (start + shape.bitmap_len).is_multiple_of(4096);
+        scan.gap(cursor..start, shape);
+        scan.aligned &= (start + shape.bitmap_len).is_multiple_of(4096);
         cursor = cursor.max(end);
         before = Some((before.map_or(end, |(e, _)| e.max(end)), block));
     }
     for a in rest {
-        survey.gap(cursor..a.start, shape);
+        scan.gap(cursor..a.start, shape);
         cursor = cursor.max(a.end);
     }
-    survey.end = cursor;
-    let tail = body_end.saturating_sub(survey.end);
+    scan.end = cursor;
+    let tail = body_end.saturating_sub(scan.end);
     // Windows aligns the footer to a page, so a tail of up to a bitmap plus a page is not a leak.
     if tail > shape.bitmap_len + 4096 {
-        survey.unused += tail;
+        scan.unused += tail;
     }
-    survey
+    scan
 }
 
-impl Survey {
+impl BlockScan {
     fn gap(&mut self, gap: Range<u64>, shape: &Shape) {
         let slot = shape.slot_after(gap.start);
         if slot.checked_add(shape.slot_len()).is_some_and(|end| end <= gap.end) {

@@ -47,7 +47,7 @@ use super::{
 use dynamic::DynamicDisk;
 use footer::Kind;
 use journal::Journal;
-use layout::{Found, Layout, Place, Shape, find_footer};
+use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
 pub(super) use recover::is_recoverable;
 use space::Space;
 
@@ -86,7 +86,7 @@ pub fn open(
 
 fn open_dynamic(
     file: Arc<dyn BlockFile>,
-    found: &Found,
+    found: &FoundFooter,
     access: Access,
     (env, lineage): (&Arc<dyn Environment>, &Lineage),
 ) -> Result<Arc<dyn Disk>, OpenError> {
@@ -97,12 +97,12 @@ fn open_dynamic(
         None => None,
     };
     let len = match access {
-        Access::ReadWrite => tidy(&*file, found, &layout)?,
+        Access::ReadWrite => repair_tail(&*file, found, &layout)?,
         Access::ReadOnly => found.len,
     };
-    let (shape, end) = (layout.shape, layout.survey.end);
+    let (shape, end) = (layout.shape, layout.scan.end);
     let journal = Journal::new(Arc::clone(&file), &found.footer, env);
-    let space = Space::new(shape, found.footer.clone(), (end, len), &layout.survey.gaps, journal);
+    let space = Space::new(shape, found.footer.clone(), (end, len), &layout.scan.gaps, journal);
     Ok(Arc::new(DynamicDisk::new(file, layout, space, access, backing)))
 }
 
@@ -116,19 +116,19 @@ pub(super) fn take_up(
     recover::take_up(file, access, env)
 }
 
-/// Restores the footers and truncates the unused tail of a valid file; see [`put_in_order`]. Returns the new
-/// length.
-fn tidy(file: &dyn BlockFile, found: &Found, layout: &Layout) -> Result<u64, OpenError> {
+/// Restores the footers and truncates the unused tail of a valid file; see [`restore_footers`]. Returns the
+/// new length.
+fn repair_tail(file: &dyn BlockFile, found: &FoundFooter, layout: &Layout) -> Result<u64, OpenError> {
     let mut len = found.len;
-    if found.place != Place::End || !layout.shape.is_trimmed(layout.survey.end, len) {
-        len = Shape::file_len(layout.survey.end);
+    if found.place != FooterLocation::End || !layout.shape.is_trimmed(layout.scan.end, len) {
+        len = Shape::file_len(layout.scan.end);
     }
-    put_in_order(file, found, len).map_err(|e| OpenError::io(Format::Vhd, "footer", e))?;
+    restore_footers(file, found, len).map_err(|e| OpenError::io(Format::Vhd, "footer", e))?;
     Ok(len)
 }
 
 /// A differencing disk's reference to its parent, or `None` for other disks.
-fn link_of(file: &dyn BlockFile, found: &Found, layout: &Layout) -> Result<Option<Link>, OpenError> {
+fn link_of(file: &dyn BlockFile, found: &FoundFooter, layout: &Layout) -> Result<Option<Link>, OpenError> {
     if found.footer.kind()? != Kind::Differencing {
         return Ok(None);
     }
@@ -164,12 +164,12 @@ pub fn identity(file: &Arc<dyn BlockFile>) -> Result<Uuid, OpenError> {
 /// Makes the file end with a footer right after the last block, so that the payload of every new block starts
 /// as a hole. After a crash, the tail may hold payload of blocks that never got an entry. The copy at the
 /// start is valid whenever the footer at the end is not.
-fn put_in_order(file: &dyn BlockFile, found: &Found, len: u64) -> io::Result<()> {
+fn restore_footers(file: &dyn BlockFile, found: &FoundFooter, len: u64) -> io::Result<()> {
     if found.copy.as_ref() != Ok(&found.footer) {
         file.write_all_at(found.footer.bytes(), 0)?;
         file.sync_data()?;
     }
-    if found.place != Place::End || found.len != len {
+    if found.place != FooterLocation::End || found.len != len {
         file.set_len(len)?;
         file.write_all_at(found.footer.bytes(), len - footer::FOOTER_LEN as u64)?;
         file.sync_data()?;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::footer::Kind;
 use super::header::HEADER_LEN;
 use super::layout::{Layout, UNALLOCATED, find_footer};
-use super::tidy;
+use super::repair_tail;
 use crate::image::pack::{Gaps, Item, PackError, pack};
 use crate::image::tools::Progress;
 use crate::image::{BlockFile, Format, OpenError, OpenErrorKind};
@@ -27,7 +27,7 @@ pub(super) fn compact(file: &dyn BlockFile, progress: Progress<'_>) -> Result<()
     }
     let layout = Layout::load(file, &found)?;
     layout.require_sound()?;
-    tidy(file, &found, &layout)?;
+    repair_tail(file, &found, &layout)?;
     let shape = layout.shape;
     let items: Vec<Item> = (0u64..)
         .zip(&layout.table)
@@ -52,6 +52,6 @@ pub(super) fn compact(file: &dyn BlockFile, progress: Progress<'_>) -> Result<()
     // Truncate even if only some blocks were moved.
     let found = find_footer(file)?;
     let layout = Layout::load(file, &found)?;
-    tidy(file, &found, &layout)?;
+    repair_tail(file, &found, &layout)?;
     packed
 }

@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use super::footer::{FOOTER_LEN, Footer, Kind};
 use super::header::{HEADER_LEN, Header, Locator, MAX_LOCATOR_TEXT, locator_texts};
-use super::layout::{Found, Layout, Shape, UNALLOCATED, find_footer};
-use super::tidy;
+use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
+use super::repair_tail;
 use crate::image::{BlockFile, Format, OpenError, ParentRecord};
 
 type Text = ([u8; 4], Vec<u8>);
@@ -44,17 +44,17 @@ pub(super) fn set_parent(file: &dyn BlockFile, parent: &ParentRecord) -> Result<
     }
     let layout = Layout::load(file, &found)?;
     layout.require_sound()?;
-    tidy(file, &found, &layout)?;
+    repair_tail(file, &found, &layout)?;
     let found = find_footer(file)?;
 
-    let header_at = beyond(file, &found, &layout, parent, &texts)?;
-    switch(file, &found.footer.with_data_offset(header_at))?;
-    back(file, &found, &layout, parent, &texts)?;
-    switch(file, &found.footer)?;
+    let header_at = write_temporary_header(file, &found, &layout, parent, &texts)?;
+    write_footers(file, &found.footer.with_data_offset(header_at))?;
+    write_final_header(file, &found, &layout, parent, &texts)?;
+    write_footers(file, &found.footer)?;
 
     let found = find_footer(file)?;
     let layout = Layout::load(file, &found)?;
-    tidy(file, &found, &layout).map(|_| ())
+    repair_tail(file, &found, &layout).map(|_| ())
 }
 
 /// Makes the disk accept both its parent's current identity, `now`, and its future one, `next`.
@@ -74,16 +74,16 @@ pub(super) fn set_identity(file: &dyn BlockFile, id: Uuid) -> Result<(), OpenErr
     }
     let layout = Layout::load(file, &found)?;
     layout.require_sound()?;
-    tidy(file, &found, &layout)?;
-    switch(file, &footer)
+    repair_tail(file, &found, &layout)?;
+    write_footers(file, &footer)
 }
 
 fn end_of(layout: &Layout) -> u64 {
-    layout.survey.end.max(layout.metadata_end).next_multiple_of(512)
+    layout.scan.end.max(layout.metadata_end).next_multiple_of(512)
 }
 
 /// Lays out the names consecutively from `at`. Returns their locators and the end offset.
-fn in_a_row(texts: &[Text], mut at: u64) -> (Vec<Locator>, u64) {
+fn consecutive_locators(texts: &[Text], mut at: u64) -> (Vec<Locator>, u64) {
     let mut locators = Vec::new();
     for (platform, text) in texts {
         locators.push(locator(platform, text, at));
@@ -93,14 +93,14 @@ fn in_a_row(texts: &[Text], mut at: u64) -> (Vec<Locator>, u64) {
 }
 
 /// Writes the names and a temporary header after the last block. Returns the header's offset.
-fn beyond(
+fn write_temporary_header(
     file: &dyn BlockFile,
-    found: &Found,
+    found: &FoundFooter,
     layout: &Layout,
     parent: &ParentRecord,
     texts: &[Text],
 ) -> Result<u64, OpenError> {
-    let (locators, at) = in_a_row(texts, end_of(layout));
+    let (locators, at) = consecutive_locators(texts, end_of(layout));
     let len = Shape::file_len(at + HEADER_LEN as u64);
     // The copy at the start stays valid while the footer at the end moves.
     file.set_len(len).map_err(failed)?;
@@ -111,9 +111,9 @@ fn beyond(
 
 /// Writes the header at its original offset, and the names in the first free space, usually that of the old
 /// names.
-fn back(
+fn write_final_header(
     file: &dyn BlockFile,
-    found: &Found,
+    found: &FoundFooter,
     layout: &Layout,
     parent: &ParentRecord,
     texts: &[Text],
@@ -134,7 +134,7 @@ fn back(
     };
     let locators: Option<Vec<Locator>> = texts.iter().map(&mut fit).collect();
     // If there is no free space, the names stay after the last block.
-    let locators = locators.unwrap_or_else(|| in_a_row(texts, end).0);
+    let locators = locators.unwrap_or_else(|| consecutive_locators(texts, end).0);
     write(file, &layout.header.with_parent(parent, &locators), home, &locators, texts)
 }
 
@@ -169,7 +169,7 @@ fn write(
 }
 
 /// Writes both footers, starting with the authoritative one at the end.
-fn switch(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError> {
+fn write_footers(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError> {
     let end = file.len().map_err(failed)? - FOOTER_LEN as u64;
     for at in [end, 0] {
         file.write_all_at(footer.bytes(), at).map_err(failed)?;

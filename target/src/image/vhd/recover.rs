@@ -15,7 +15,7 @@ use std::sync::Arc;
 use super::bitmap;
 use super::footer::Kind;
 use super::journal::{self, Change, Owner};
-use super::layout::{Found, Layout, Shape, UNALLOCATED, find_footer};
+use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
 use crate::image::{Access, BlockFile, Environment, Format, OpenError};
 
 /// The combined changes of one block.
@@ -74,7 +74,7 @@ pub(in crate::image) fn is_recoverable(
 /// The changes in `sidecar`, if there are any and they match the current state of `file`.
 fn pending(
     file: &dyn BlockFile,
-    found: &Found,
+    found: &FoundFooter,
     sidecar: &dyn BlockFile,
     env: &dyn Environment,
 ) -> Result<Option<(Shape, Blocks)>, OpenError> {
@@ -121,7 +121,7 @@ fn applicable(
     file: &dyn BlockFile,
     blocks: Blocks,
     layout: &Layout,
-    found: &Found,
+    found: &FoundFooter,
 ) -> io::Result<Option<Blocks>> {
     let (mut table, mut kept) = (layout.table.clone(), Blocks::new());
     let mut bits = vec![0; usize::try_from(layout.shape.bitmap_len).unwrap_or(0)];

@@ -7,8 +7,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::footer::{FOOTER_LEN, Footer, Kind};
-use super::layout::{Found, Layout, Shape, UNALLOCATED, find_footer};
-use super::{fixed, tidy};
+use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
+use super::{fixed, repair_tail};
 use crate::image::{BlockFile, Format, OpenError};
 use crate::limits::MAX_VHD_BLOCKS;
 
@@ -42,7 +42,7 @@ pub(super) fn resize(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenErr
     }
 }
 
-fn resize_fixed(file: &dyn BlockFile, found: &Found, footer: &Footer) -> Result<(), OpenError> {
+fn resize_fixed(file: &dyn BlockFile, found: &FoundFooter, footer: &Footer) -> Result<(), OpenError> {
     let (old, size) = (fixed::size(found)?, footer.disk_size());
     // Detect a full file system before changing anything. On failure, release the partial reservation.
     if size > old
@@ -88,7 +88,7 @@ fn resize_dynamic(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError
     let found = find_footer(file)?;
     let mut layout = Layout::load(file, &found)?;
     layout.require_sound()?;
-    tidy(file, &found, &layout)?;
+    repair_tail(file, &found, &layout)?;
     let block_size = layout.header.block_size();
     let shape =
         Shape::new(size, block_size, layout.shape.table_offset).filter(|s| s.blocks <= MAX_VHD_BLOCKS);
@@ -111,7 +111,7 @@ fn resize_dynamic(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError
     }
     file.sync_data().map_err(failed)?;
     let len = file.len().map_err(failed)?;
-    debug_assert!(layout.survey.end <= len);
+    debug_assert!(layout.scan.end <= len);
     file.write_all_at(footer.bytes(), len - FOOTER_LEN as u64).map_err(failed)?;
     file.sync_data().map_err(failed)?;
     file.write_all_at(footer.bytes(), 0).map_err(failed)?;
@@ -129,9 +129,14 @@ fn clear_tail(file: &dyn BlockFile, layout: &Layout) -> Result<(), OpenError> {
 }
 
 /// Writes a table for `blocks` blocks, plus spare entries, after the last block, and points the header at it.
-fn move_table(file: &dyn BlockFile, found: &Found, layout: &Layout, blocks: u32) -> Result<(), OpenError> {
+fn move_table(
+    file: &dyn BlockFile,
+    found: &FoundFooter,
+    layout: &Layout,
+    blocks: u32,
+) -> Result<(), OpenError> {
     let entries = blocks.saturating_add(blocks / 4).min(MAX_VHD_BLOCKS).max(blocks).next_multiple_of(128);
-    let at = layout.survey.end.max(layout.metadata_end).next_multiple_of(512);
+    let at = layout.scan.end.max(layout.metadata_end).next_multiple_of(512);
     let end = at + u64::from(entries) * 4;
     let len = Shape::file_len(end);
     // The copy at the start stays valid while the footer at the end moves.

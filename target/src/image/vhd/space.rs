@@ -57,7 +57,7 @@ pub(super) struct Space {
     pub(super) changed: Vec<u32>,
     /// See [`Batch::freed`].
     pub(super) freed: Vec<u64>,
-    /// Under the same lock, so that a batch and a generation of the journal hold the same changes.
+    /// Kept under the same lock, so that a batch and a journal generation hold the same changes.
     pub(super) journal: Journal,
 }
 
@@ -84,7 +84,7 @@ impl Space {
         for gap in gaps.iter().rev() {
             let mut at = shape.slot_after(gap.start);
             while at + shape.slot_len() <= gap.end && space.free.len() < MAX_VHD_FREE_SLOTS {
-                space.give_back(Slot { at, zeroed: false });
+                space.release(Slot { at, zeroed: false });
                 at += shape.stride();
             }
         }
@@ -119,7 +119,7 @@ impl Space {
 
     /// Frees a slot that no durable entry points at. If the free list is full, the slot stays unused until
     /// the file is scanned again.
-    pub(super) fn give_back(&mut self, slot: Slot) {
+    pub(super) fn release(&mut self, slot: Slot) {
         if self.free.len() < MAX_VHD_FREE_SLOTS {
             self.free.push(slot);
         }
@@ -145,9 +145,9 @@ impl Space {
     }
 
     /// Requeues a batch that could not be written.
-    pub(super) fn put_back(&mut self, batch: Batch, bits: &Bitmaps) {
+    pub(super) fn requeue(&mut self, batch: Batch, bits: &Bitmaps) {
         self.changed.extend(batch.entries.iter().map(|(block, _)| *block));
-        bits.put_back(&batch.bitmaps);
+        bits.requeue(&batch.bitmaps);
         self.freed.extend(batch.freed);
     }
 

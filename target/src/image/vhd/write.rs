@@ -21,24 +21,24 @@ enum Payload<'a> {
 impl DynamicDisk {
     pub(super) fn write_piece(&self, piece: &Piece, bufs: &[IoSlice<'_>]) -> Result<(), DiskError> {
         {
-            let _shared = self.share(piece.block);
+            let _shared = self.lock_shared(piece.block);
             self.health.writable()?;
             if let Some(at) = self.table.get(piece.block) {
-                return self.write_here(piece, at, bufs);
+                return self.write_allocated(piece, at, bufs);
             }
         }
-        let _alone = self.exclude(piece.block);
+        let _alone = self.lock_exclusive(piece.block);
         self.health.writable()?;
         match self.table.get(piece.block) {
-            Some(at) => self.write_here(piece, at, bufs),
+            Some(at) => self.write_allocated(piece, at, bufs),
             None => self.write_new(piece, Payload::Bytes(bufs)),
         }
     }
 
-    fn write_here(&self, piece: &Piece, at: u64, bufs: &[IoSlice<'_>]) -> Result<(), DiskError> {
+    fn write_allocated(&self, piece: &Piece, at: u64, bufs: &[IoSlice<'_>]) -> Result<(), DiskError> {
         let full = self.is_full(piece.block, at)?;
         self.write_payload(piece, at, bufs)?;
-        if full { Ok(()) } else { self.mark_here(piece, at) }
+        if full { Ok(()) } else { self.mark_present(piece, at) }
     }
 
     fn write_payload(&self, piece: &Piece, at: u64, bufs: &[IoSlice<'_>]) -> Result<(), DiskError> {
@@ -49,12 +49,12 @@ impl DynamicDisk {
     }
 
     /// Sets the bits of a piece whose payload was written to the block at `at`.
-    fn mark_here(&self, piece: &Piece, at: u64) -> Result<(), DiskError> {
+    fn mark_present(&self, piece: &Piece, at: u64) -> Result<(), DiskError> {
         let load = |buf: &mut [u8]| self.file.read_exact_at(buf, at);
         let of = self.shape.sectors_in(piece.block);
         let place = self.table.raw(piece.block);
         let change = Change { block: piece.block, old: place, new: place, sectors: sectors(piece) };
-        // Held while the bits are set: another write that finds them set relies on this record.
+        // Hold the lock while setting the bits: a write that finds them set relies on this journal record.
         let mut space = self.lock_space();
         let full =
             self.bits.set((piece.block, at), load, sectors(piece), of, || space.journal.record(&change));
@@ -73,7 +73,7 @@ impl DynamicDisk {
         let filled = self.fill_slot(&slot, piece, payload, full);
         self.unsynced.store(true, Ordering::Release);
         if let Err(e) = filled {
-            self.lock_space().give_back(Slot { at: slot.at, zeroed: false });
+            self.lock_space().release(Slot { at: slot.at, zeroed: false });
             return Err(e);
         }
         if !full {
@@ -123,28 +123,28 @@ impl DynamicDisk {
 
     /// Zeroes a piece. A whole block is freed if `may_deallocate` is set and the parent has no data there.
     pub(super) fn zero_piece(&self, piece: &Piece, may_deallocate: bool) -> Result<(), DiskError> {
-        let empty_below = self.is_empty_below(piece)?;
+        let empty_below = self.is_empty_in_parent(piece)?;
         if may_deallocate && empty_below && self.covers_block(piece) {
             return self.free(piece);
         }
         {
-            let _shared = self.share(piece.block);
+            let _shared = self.lock_shared(piece.block);
             self.health.writable()?;
             match self.table.get(piece.block) {
-                Some(at) => return self.zero_here(piece, at, may_deallocate),
+                Some(at) => return self.zero_allocated(piece, at, may_deallocate),
                 None if empty_below => return Ok(()),
                 None => {}
             }
         }
-        let _alone = self.exclude(piece.block);
+        let _alone = self.lock_exclusive(piece.block);
         self.health.writable()?;
         match self.table.get(piece.block) {
-            Some(at) => self.zero_here(piece, at, may_deallocate),
+            Some(at) => self.zero_allocated(piece, at, may_deallocate),
             None => self.write_new(piece, Payload::Zeros),
         }
     }
 
-    fn zero_here(&self, piece: &Piece, at: u64, may_deallocate: bool) -> Result<(), DiskError> {
+    fn zero_allocated(&self, piece: &Piece, at: u64, may_deallocate: bool) -> Result<(), DiskError> {
         let full = self.is_full(piece.block, at)?;
         let start = self.payload(at, piece.within);
         let range = start..start + piece.len;
@@ -152,7 +152,7 @@ impl DynamicDisk {
         self.unsynced.store(true, Ordering::Release);
         zeroed.map_err(DiskError::of_write)?;
         // Without a parent, sectors whose bits are clear read as zero anyway.
-        if full || self.backing.is_none() { Ok(()) } else { self.mark_here(piece, at) }
+        if full || self.backing.is_none() { Ok(()) } else { self.mark_present(piece, at) }
     }
 
     /// Frees the block. The parent must have no data there, so that it then reads as zero.
@@ -161,15 +161,15 @@ impl DynamicDisk {
         if self.table.get(block).is_none() {
             return Ok(());
         }
-        let _alone = self.exclude(block);
+        let _alone = self.lock_exclusive(block);
         self.health.writable()?;
         if let Some(at) = self.table.get(block) {
             // I/O through an extent may be in flight, so keep the slot and only punch a hole.
             if self.is_pinned(block) {
-                return self.zero_here(piece, at, true);
+                return self.zero_allocated(piece, at, true);
             }
-            // A recorded free is replayed only if the bitmap is still clear: another program that writes to
-            // the block sets a bit.
+            // Clear the bitmap before journalling the free. Recovery applies the free only if the bitmap is
+            // still clear, which shows that no other program has written to the block.
             let recorded = self.lock_space().journal.is_ready();
             if recorded {
                 self.unsynced.store(true, Ordering::Release);

@@ -122,7 +122,7 @@ impl BatPages {
     }
 
     /// Also records each changed page in the sidecar, numbered from `first`.
-    pub(super) fn kept_in(mut self, remnant: &Option<Arc<Remnant>>, first: u64) -> Self {
+    pub(super) fn with_sidecar(mut self, remnant: &Option<Arc<Remnant>>, first: u64) -> Self {
         self.remnant = remnant.clone().map(|remnant| (remnant, first));
         self
     }
@@ -270,7 +270,7 @@ impl BatPages {
     }
 
     /// The backlog for the next flush: the number of dirty pages, and of freed blocks.
-    pub(super) fn pressure(&self) -> (usize, usize) {
+    pub(super) fn backlog(&self) -> (usize, usize) {
         let dirty = self.dirty();
         (dirty.pages.len(), dirty.freed.len())
     }
@@ -465,6 +465,6 @@ mod tests {
         // The entry being replaced is not validated.
         table.set(9, Entry::ZERO, None, bad).unwrap();
         assert!(table.get(5).unwrap().page_changed);
-        assert_eq!(table.pressure(), (1, 0));
+        assert_eq!(table.backlog(), (1, 0));
     }
 }

@@ -53,7 +53,7 @@ impl Vhdx {
     }
 
     /// File offset of the bitmap of `chunk`, if it has one.
-    pub(super) fn bitmap_place(&self, chunk: u64) -> Result<Option<u64>, DiskError> {
+    pub(super) fn locate_bitmap(&self, chunk: u64) -> Result<Option<u64>, DiskError> {
         if let Some(known) = self.bitmaps.bitmap_at(chunk) {
             return Ok(Some(known));
         }
@@ -71,7 +71,7 @@ impl Vhdx {
     pub(super) fn ensure_bitmap(&self, block: u64) -> Result<(), DiskError> {
         let chunk = self.shape.chunk_of(block);
         let _one = self.new_bitmap.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.bitmap_place(chunk)?.is_some() {
+        if self.locate_bitmap(chunk)?.is_some() {
             return Ok(());
         }
         let place = self.allocate_bitmap()?;
@@ -82,7 +82,7 @@ impl Vhdx {
 
     /// Locates the bitmap that covers `block`, so that its pages can be loaded.
     fn require_bitmap(&self, block: u64) -> Result<(), DiskError> {
-        match self.bitmap_place(self.shape.chunk_of(block))? {
+        match self.locate_bitmap(self.shape.chunk_of(block))? {
             Some(_) => Ok(()),
             None => Err(DiskError::Corrupt(format!(
                 "block {block} is partially present, but has no sector bitmap"
@@ -96,12 +96,12 @@ impl Vhdx {
         let mut runs: Vec<Run> = Vec::new();
         for segment in self.segments(block, sectors) {
             let Segment { page, bit, sectors } = segment;
-            let all = |words: &_| cut(words, bit, &sectors).collect::<Vec<_>>();
+            let all = |words: &_| bit_runs(words, bit, &sectors).collect::<Vec<_>>();
             let part = self.bitmaps.look(page, all).map_err(DiskError::Read)?;
-            for (run, here) in part {
+            for (run, present) in part {
                 match runs.last_mut() {
-                    Some((last, same)) if *same == here && last.end == run.start => last.end = run.end,
-                    _ => runs.push((run, here)),
+                    Some((last, same)) if *same == present && last.end == run.start => last.end = run.end,
+                    _ => runs.push((run, present)),
                 }
             }
         }
@@ -111,11 +111,11 @@ impl Vhdx {
     /// The first of the [`Vhdx::runs`], without computing the rest.
     fn first_run(&self, block: u64, sectors: Range<u64>) -> Result<Run, DiskError> {
         self.require_bitmap(block)?;
-        let (mut first, mut here) = (sectors.start..sectors.start, None);
+        let (mut first, mut present) = (sectors.start..sectors.start, None);
         for Segment { page, bit, sectors } in self.segments(block, sectors) {
-            let found = self.bitmaps.look(page, |words| cut(words, bit, &sectors).next());
+            let found = self.bitmaps.look(page, |words| bit_runs(words, bit, &sectors).next());
             let Some((run, same)) = found.map_err(DiskError::Read)? else { break };
-            if *here.get_or_insert(same) != same {
+            if *present.get_or_insert(same) != same {
                 break;
             }
             first.end = run.end;
@@ -123,7 +123,7 @@ impl Vhdx {
                 break;
             }
         }
-        Ok((first, here.unwrap_or(true)))
+        Ok((first, present.unwrap_or(true)))
     }
 
     /// Sets the bits of `sectors`, whose data must already be written.
@@ -163,20 +163,20 @@ impl Vhdx {
     }
 
     /// Whether `piece` is deallocated in the parent, or there is no parent.
-    pub(super) fn is_empty_below(&self, piece: Piece) -> Result<bool, DiskError> {
+    pub(super) fn is_empty_in_parent(&self, piece: Piece) -> Result<bool, DiskError> {
         let offset = piece.block * self.shape.block_size() + piece.within;
         self.backing.as_ref().map_or(Ok(true), |backing| backing.is_empty(offset, piece.len))
     }
 
     /// Whether this file supplies the start of `piece`, and the length of that run.
-    pub(super) fn is_here(&self, piece: Piece) -> Result<(bool, u64), DiskError> {
-        let _held = self.share(piece.block);
+    pub(super) fn is_present(&self, piece: Piece) -> Result<(bool, u64), DiskError> {
+        let _held = self.lock_shared(piece.block);
         match self.mapping(piece.block)? {
             Mapping::Zero | Mapping::At(_) => Ok((true, piece.len)),
             Mapping::Parent => Ok((false, piece.len)),
             Mapping::Partial(_) => {
-                let (run, here) = self.first_run(piece.block, self.sectors_of(piece))?;
-                Ok((here, (run.end - run.start) * self.shape.sector_len()))
+                let (run, present) = self.first_run(piece.block, self.sectors_of(piece))?;
+                Ok((present, (run.end - run.start) * self.shape.sector_len()))
             }
         }
     }
@@ -190,7 +190,7 @@ impl Vhdx {
         if self.mapping(piece.block)? == Mapping::Zero {
             return Ok((BlockStatus::Deallocated, piece.len));
         }
-        match self.is_here(piece)? {
+        match self.is_present(piece)? {
             (true, len) => Ok((BlockStatus::Mapped, len)),
             (false, len) => below(len),
         }
@@ -202,22 +202,22 @@ fn word_of(bit: u64) -> (usize, u64) {
 }
 
 /// Splits `sectors` into runs of equal bits. `bit` is the position of the first sector in `words`.
-fn cut<'a>(
+fn bit_runs<'a>(
     words: &'a [u64; PAGE_ENTRIES],
     bit: u64,
     sectors: &'a Range<u64>,
 ) -> impl Iterator<Item = Run> + use<'a> {
-    let is_here = move |sector: u64| {
+    let is_present = move |sector: u64| {
         let (word, mask) = word_of(bit + (sector - sectors.start));
         words.get(word).is_some_and(|word| word & mask != 0)
     };
     let mut at = sectors.start;
     std::iter::from_fn(move || {
-        let (start, here) = (at, is_here(at));
-        while at < sectors.end && is_here(at) == here {
+        let (start, present) = (at, is_present(at));
+        while at < sectors.end && is_present(at) == present {
             at += 1;
         }
-        (at > start).then_some((start..at, here))
+        (at > start).then_some((start..at, present))
     })
 }
 
@@ -245,7 +245,7 @@ mod tests {
         assert!(fill(&mut words, &(60..130), true) && !fill(&mut words, &(70..120), true));
         assert_eq!((words[0], words[1], words[2]), (0xf << 60, u64::MAX, 3));
         assert!(fill(&mut words, &(64..65), false));
-        let runs: Vec<Run> = cut(&words, 58, &(0..80)).collect();
+        let runs: Vec<Run> = bit_runs(&words, 58, &(0..80)).collect();
         assert_eq!(runs, [(0..2, false), (2..6, true), (6..7, false), (7..72, true), (72..80, false)]);
     }
 }

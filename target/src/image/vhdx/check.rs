@@ -11,10 +11,10 @@ use super::MIB;
 use super::bat::{Entry, State};
 use super::bat_scan::scan;
 use super::container::Container;
-use super::mib_map::Map;
+use super::mib_map::MibMap;
 use super::recover::recover;
 use super::replay::Replay;
-use super::trim::Extent;
+use super::trim::ContentLayout;
 use crate::image::{BlockFile, CheckReport, Environment, Format, OpenError, Severity};
 use crate::limits::MAX_VHDX_FILE_LEN;
 
@@ -54,7 +54,7 @@ fn cut(file: &dyn BlockFile, container: &Container) -> Result<Option<u64>, OpenE
     let mut found = CheckReport::default();
     inspect(container, &mut found)?;
     let failed = |e| OpenError::io(Format::Vhdx, "file", e);
-    let end = Extent::of(container, container.len).end_of_content(file).map_err(failed)?;
+    let end = ContentLayout::of(container, container.len).end_of_content(file).map_err(failed)?;
     let excess = container.len.saturating_sub(end);
     if excess == 0 || !found.is_sound() {
         return Ok(None);
@@ -67,7 +67,7 @@ fn cut(file: &dyn BlockFile, container: &Container) -> Result<Option<u64>, OpenE
 }
 
 fn inspect(container: &Container, report: &mut CheckReport) -> Result<(), OpenError> {
-    for (severity, text) in &container.oddities {
+    for (severity, text) in &container.anomalies {
         report.found(*severity, text.clone());
     }
     if !container.len.is_multiple_of(MIB) {
@@ -81,7 +81,7 @@ fn inspect(container: &Container, report: &mut CheckReport) -> Result<(), OpenEr
             format!("the file has {} bytes, at most {MAX_VHDX_FILE_LEN} can be checked", container.len),
         ));
     }
-    let mut map = Map::new(container.len);
+    let mut map = MibMap::new(container.len);
     for range in container.reserved.iter() {
         map.take(range);
     }
@@ -106,7 +106,7 @@ fn inspect(container: &Container, report: &mut CheckReport) -> Result<(), OpenEr
 
 struct Blocks<'a> {
     container: &'a Container,
-    map: Map,
+    map: MibMap,
     report: &'a mut CheckReport,
     /// The chunk that has a partially present block, until its bitmap entry is seen.
     without_bitmap: Option<u64>,
@@ -160,7 +160,7 @@ impl Blocks<'_> {
             }
             State::NotPresent | State::Zero => {
                 if entry.offset() != 0 {
-                    // Reserved, and ignored by every reader but Hyper-V.
+                    // The offset is reserved in this state, and ignored by every reader but Hyper-V.
                     self.found(
                         Severity::Note,
                         format!("{name} is unallocated, but has offset {}", entry.offset()),

@@ -43,7 +43,7 @@ pub(super) struct Container {
     /// Ranges that no block may overlap.
     pub(super) reserved: Reserved,
     /// Findings that do not prevent the file from being used.
-    pub(super) oddities: Vec<(Severity, String)>,
+    pub(super) anomalies: Vec<(Severity, String)>,
 }
 
 /// The named ranges of the file that hold structures other than blocks, sorted and disjoint.
@@ -98,10 +98,10 @@ impl Container {
         let headers = Headers::read(file.as_ref())
             .map_err(|e| OpenError::io(Format::Vhdx, "headers", e))?
             .map_err(|detail| damaged("headers", detail))?;
-        let mut oddities = Vec::new();
+        let mut anomalies = Vec::new();
         if let Some((number, reason)) = headers.invalid() {
             // A crash during a header write causes this. The next session rewrites both headers.
-            oddities.push((
+            anomalies.push((
                 Severity::Note,
                 format!("header {number} is not valid ({reason}); the other one is used"),
             ));
@@ -122,7 +122,7 @@ impl Container {
             }
         };
         let len = view.len().map_err(|e| OpenError::io(Format::Vhdx, "length", e))?;
-        let regions = region_table(view.as_ref(), &mut oddities)?;
+        let regions = region_table(view.as_ref(), &mut anomalies)?;
         let reserved = reserve(&regions, ring, len)?;
         let metadata = Metadata::read(view.as_ref(), regions.metadata.clone())?;
         let shape = Shape::new(metadata.block_size, metadata.size, metadata.logical_sector);
@@ -135,7 +135,7 @@ impl Container {
                 format!("the disk needs {entries} entries, but the region holds {fit}"),
             ));
         }
-        Ok(Self { view, len, creator, headers, ring, replay, regions, metadata, shape, reserved, oddities })
+        Ok(Self { view, len, creator, headers, ring, replay, regions, metadata, shape, reserved, anomalies })
     }
 
     /// The file range of the BAT entries that are in use.
@@ -190,7 +190,7 @@ fn ring(headers: &Headers, len: u64) -> Result<Option<Ring>, OpenError> {
 
 fn region_table(
     file: &dyn BlockFile,
-    oddities: &mut Vec<(Severity, String)>,
+    anomalies: &mut Vec<(Severity, String)>,
 ) -> Result<RegionTable, OpenError> {
     let mut copies = Vec::with_capacity(2);
     for offset in region::TABLE_OFFSETS {
@@ -214,17 +214,17 @@ fn region_table(
         (Some(Ok(first)), Some(second)) => {
             match second {
                 Ok(second) if second == first => {}
-                Ok(_) => oddities
+                Ok(_) => anomalies
                     .push((Severity::Error, "the two region tables differ; the first is used".to_owned())),
-                Err(TableError::Damaged(reason)) => oddities.push(unusable(2, &reason)),
+                Err(TableError::Damaged(reason)) => anomalies.push(unusable(2, &reason)),
                 Err(TableError::Unknown(id)) => {
-                    oddities.push(unusable(2, &format!("it requires the region {id}")))
+                    anomalies.push(unusable(2, &format!("it requires the region {id}")))
                 }
             }
             Ok(first)
         }
         (Some(Err(TableError::Damaged(reason))), Some(Ok(second))) => {
-            oddities.push(unusable(1, &reason));
+            anomalies.push(unusable(1, &reason));
             Ok(second)
         }
         (Some(Err(TableError::Damaged(a))), Some(Err(TableError::Damaged(b)))) => {

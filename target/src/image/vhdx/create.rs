@@ -39,7 +39,7 @@ pub fn create(
     options: &CreateOptions,
     env: &dyn Environment,
 ) -> Result<(), CreateError> {
-    lay_out(file, &metadata(options, env.random_guid()?)?, &[], env)
+    write_layout(file, &metadata(options, env.random_guid()?)?, &[], env)
 }
 
 /// Creates a differencing disk with a new Virtual Disk ID in an empty file and syncs it. Prefer
@@ -52,7 +52,7 @@ pub fn create_child(
     options: &ChildOptions,
     env: &dyn Environment,
 ) -> Result<(), CreateError> {
-    lay_out(file, &child_metadata(options, env.random_guid()?)?, &[], env)
+    write_layout(file, &child_metadata(options, env.random_guid()?)?, &[], env)
 }
 
 /// As [`create_child`], with the Virtual Disk ID and the other virtual disk metadata of `parent` (MS-VHDX
@@ -69,7 +69,7 @@ pub fn create_child_of(
     let unreadable = |error| io::Error::other(format!("its parent: {error}"));
     let parent = Container::read(parent).map_err(unreadable)?;
     let inherited = DiskItem::read_all(&*parent.view, &parent.regions.metadata).map_err(unreadable)?;
-    lay_out(file, &child_metadata(options, parent.metadata.disk_id)?, &inherited, env)
+    write_layout(file, &child_metadata(options, parent.metadata.disk_id)?, &inherited, env)
 }
 
 fn child_metadata(options: &ChildOptions, disk_id: Uuid) -> Result<Metadata, CreateError> {
@@ -84,7 +84,7 @@ fn child_metadata(options: &ChildOptions, disk_id: Uuid) -> Result<Metadata, Cre
     Ok(Metadata { parent, ..metadata(&like, disk_id)? })
 }
 
-fn lay_out(
+fn write_layout(
     file: &dyn BlockFile,
     metadata: &Metadata,
     inherited: &[DiskItem],

@@ -14,9 +14,9 @@ use super::bat_pages::{BatPages, ChangeError, Lookup};
 use super::container::{Container, Reserved};
 use super::flush::Writer;
 use super::inspect::link_of;
-use super::recover::{recover, remnant_of, table_pages, take_up};
+use super::recover::{recover, sidecar_for, table_pages, take_up};
 use super::space::Space;
-use super::trim::Extent;
+use super::trim::ContentLayout;
 use super::{MIB, transfer};
 use crate::image::chain::Backing;
 use crate::image::{
@@ -29,7 +29,7 @@ const STRIPES: usize = 256;
 
 /// Number of pin counters. There are more of them than locks, because a block whose counter is non-zero keeps
 /// its slot when it is unmapped.
-const PIN_PLACES: usize = 4096;
+const PIN_COUNTERS: usize = 4096;
 
 /// Maximum number of blocks that one call to `block_status` examines.
 const STATUS_BLOCKS: u64 = 4096;
@@ -45,7 +45,7 @@ pub(super) struct Vhdx {
     /// Whether this is a fixed disk, whose blocks are never freed.
     pub(super) fixed: bool,
     reserved: Reserved,
-    extent: Extent,
+    extent: ContentLayout,
     /// Length of the file when it was opened. Entries in pages that this session has not changed must point
     /// below it.
     opened_len: u64,
@@ -133,11 +133,12 @@ impl Vhdx {
             thin: !metadata.fixed,
             read_only: access == Access::ReadOnly,
         };
-        let remnant = (access == Access::ReadWrite).then(|| Arc::new(remnant_of(&file, &container)));
+        let remnant = (access == Access::ReadWrite).then(|| Arc::new(sidecar_for(&file, &container)));
         let bat = BatPages::new(Arc::clone(&file), container.regions.bat.start, shape.entries())
-            .kept_in(&remnant, 0);
+            .with_sidecar(&remnant, 0);
         let chunks = if backing.is_some() { shape.chunks() } else { 0 };
-        let bitmaps = BatPages::bitmaps(Arc::clone(&file), chunks).kept_in(&remnant, table_pages(&shape));
+        let bitmaps =
+            BatPages::bitmaps(Arc::clone(&file), chunks).with_sidecar(&remnant, table_pages(&shape));
         Ok(Self {
             remnant,
             committing: AtomicBool::new(false),
@@ -149,13 +150,13 @@ impl Vhdx {
             geometry,
             shape,
             fixed: metadata.fixed,
-            extent: Extent::of(&container, len),
+            extent: ContentLayout::of(&container, len),
             reserved: container.reserved,
             opened_len: len,
             bat,
             space: Space::new(shape.block_size(), len, next),
             stripes: (0..STRIPES).map(|_| RwLock::new(())).collect(),
-            pins: Loans::new(PIN_PLACES),
+            pins: Loans::new(PIN_COUNTERS),
             gate: FlushGate::default(),
             writer: Mutex::new(Writer::new(container.headers, container.ring, len)),
             started: AtomicBool::new(false),
@@ -247,11 +248,11 @@ impl Vhdx {
     ///
     /// # Errors
     /// [`DiskError::Corrupt`] if two blocks overlap.
-    pub(super) fn find_free_places(&self) -> Result<(), DiskError> {
+    pub(super) fn find_free_slots(&self) -> Result<(), DiskError> {
         let (file, len) = (self.file.as_ref(), self.opened_len);
         let most = if self.fixed { 0 } else { MAX_VHDX_FREE_PLACES };
-        match self.extent.free_places(file, &self.reserved, len, most) {
-            Ok(Ok(places)) => self.space.give_back(places),
+        match self.extent.free_slots(file, &self.reserved, len, most) {
+            Ok(Ok(places)) => self.space.release(places),
             Ok(Err(shared)) => return Err(DiskError::Corrupt(format!("{shared}; writes are rejected"))),
             Err(error) => tracing::warn!(%error, "cannot look for unused space of a VHDX file"),
         }
@@ -292,12 +293,12 @@ impl Vhdx {
     }
 
     /// Locks `block` shared, so that its slot cannot change. The caller must not hold another block's lock.
-    pub(super) fn share(&self, block: u64) -> RwLockReadGuard<'_, ()> {
+    pub(super) fn lock_shared(&self, block: u64) -> RwLockReadGuard<'_, ()> {
         self.stripe(block).read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Like [`Vhdx::share`], but returns `None` instead of blocking.
-    pub(super) fn try_share(&self, block: u64) -> Option<RwLockReadGuard<'_, ()>> {
+    /// Like [`Vhdx::lock_shared`], but returns `None` instead of blocking.
+    pub(super) fn try_lock_shared(&self, block: u64) -> Option<RwLockReadGuard<'_, ()>> {
         match self.stripe(block).try_read() {
             Ok(guard) => Some(guard),
             Err(TryLockError::Poisoned(e)) => Some(e.into_inner()),
@@ -306,25 +307,25 @@ impl Vhdx {
     }
 
     /// Locks `block` exclusively, to change its slot. The caller must not hold another block's lock.
-    pub(super) fn own(&self, block: u64) -> RwLockWriteGuard<'_, ()> {
+    pub(super) fn lock_exclusive(&self, block: u64) -> RwLockWriteGuard<'_, ()> {
         self.stripe(block).write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until every block lock held at the time of the call has been released.
     pub(super) fn drain(&self) {
         for block in 0..STRIPES as u64 {
-            drop(self.own(block));
+            drop(self.lock_exclusive(block));
         }
     }
 
     /// Pins `block` to its slot for the lifetime of `extent`. The caller holds the block's lock.
     pub(super) fn pin(&self, block: u64, extent: crate::image::Extent) -> Option<crate::image::Extent> {
-        extent.pinned(&self.pins, pin_place_of(block))
+        extent.pinned(&self.pins, pin_index(block))
     }
 
     /// Whether an extent of `block` may be in use. The caller holds the block's lock exclusively.
     pub(super) fn is_pinned(&self, block: u64) -> bool {
-        self.pins.any(pin_place_of(block))
+        self.pins.any(pin_index(block))
     }
 
     fn stripe(&self, block: u64) -> &RwLock<()> {
@@ -336,8 +337,8 @@ fn stripe_of(block: u64) -> usize {
     usize::try_from(block % STRIPES as u64).unwrap_or_default()
 }
 
-fn pin_place_of(block: u64) -> usize {
-    usize::try_from(block % PIN_PLACES as u64).unwrap_or_default()
+fn pin_index(block: u64) -> usize {
+    usize::try_from(block % PIN_COUNTERS as u64).unwrap_or_default()
 }
 
 impl Disk for Vhdx {
@@ -380,7 +381,7 @@ impl Disk for Vhdx {
     }
 
     fn is_volatile(&self) -> bool {
-        self.bat.pressure().0 > 0 || self.bitmaps.pressure().0 > 0
+        self.bat.backlog().0 > 0 || self.bitmaps.backlog().0 > 0
     }
 
     fn block_status(&self, offset: u64, len: u64) -> Result<(BlockStatus, u64), DiskError> {
@@ -402,7 +403,7 @@ impl Disk for Vhdx {
 
     fn holds(&self, offset: u64, len: u64) -> Result<(bool, u64), DiskError> {
         self.health.readable()?;
-        self.pieces(offset, len).next().map_or(Ok((true, len)), |piece| self.is_here(piece))
+        self.pieces(offset, len).next().map_or(Ok((true, len)), |piece| self.is_present(piece))
     }
 
     fn chain_depth(&self) -> usize {

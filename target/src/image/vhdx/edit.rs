@@ -20,7 +20,7 @@ use super::metadata::{Metadata, Place, SIZE_MAX, TABLE_LEN};
 use super::parent_locator::ParentLocator;
 use super::recover::recover;
 use super::region::{RegionTable, TABLE_OFFSETS};
-use super::trim::Extent;
+use super::trim::ContentLayout;
 use super::{MIB, bat, guid, le};
 use crate::image::{BlockFile, Environment, Format, OpenError, OpenErrorKind, ParentRecord};
 
@@ -57,7 +57,7 @@ fn place(container: &Container, file: &dyn BlockFile, id: Uuid) -> Result<Place,
 }
 
 /// Writes and syncs `bytes` atomically. Fails if they cross a sector boundary.
-fn write_whole(file: &dyn BlockFile, bytes: &[u8], at: u64) -> Result<(), OpenError> {
+fn write_atomic(file: &dyn BlockFile, bytes: &[u8], at: u64) -> Result<(), OpenError> {
     let end = at + u64::try_from(bytes.len()).unwrap_or(u64::MAX / 2);
     if at / SECTOR != (end - 1) / SECTOR {
         return Err(OpenError::unsupported(
@@ -98,7 +98,7 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
     if size > old {
         clear_tail(&container, &**file, old)?;
         if shape.entries() > (table.end - table.start) / 8 {
-            table = longer_table(&container, &**file, shape)?;
+            table = relocate_bat(&container, &**file, shape)?;
         }
         zero(&**file, table.start + container.shape.entries() * 8..table.start + shape.entries() * 8)?;
         if container.metadata.fixed {
@@ -106,19 +106,20 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
         }
     }
     let place = place(&container, &**file, guid::VIRTUAL_DISK_SIZE)?;
-    switch(container, file, env, table, (place.item.start, size))?;
+    commit_resize(container, file, env, table, (place.item.start, size))?;
     if size < old { cut(file) } else { Ok(()) }
 }
 
 /// The first MiB-aligned offset past both the end of the file and everything that it references.
 fn end_of_content(container: &Container, file: &dyn BlockFile) -> Result<u64, OpenError> {
     let len = file.len().map_err(failed("length"))?;
-    let end = Extent::of(container, len).end_of_content(file).map_err(failed("block allocation table"))?;
+    let end =
+        ContentLayout::of(container, len).end_of_content(file).map_err(failed("block allocation table"))?;
     Ok(end.max(len).next_multiple_of(MIB))
 }
 
 /// Copies the BAT to the end of the file, with room for `shape`, and syncs it.
-fn longer_table(
+fn relocate_bat(
     container: &Container,
     file: &dyn BlockFile,
     shape: bat::Shape,
@@ -191,7 +192,7 @@ fn new_blocks(
 /// Atomically moves the BAT to `table`, stores `size` at `size_at` and renews the data write GUID. The region
 /// tables and the metadata change through the log (MS-VHDX 2.2.3); the header update that activates the log
 /// commits them.
-fn switch(
+fn commit_resize(
     mut container: Container,
     file: &Arc<dyn BlockFile>,
     env: &Arc<dyn Environment>,
@@ -255,7 +256,8 @@ fn switch(
 /// Truncates unreferenced space at the end of the file.
 pub(super) fn cut(file: &Arc<dyn BlockFile>) -> Result<(), OpenError> {
     let container = Container::read(file)?;
-    let end = Extent::of(&container, container.len).end_of_content(&**file).map_err(failed("length"))?;
+    let end =
+        ContentLayout::of(&container, container.len).end_of_content(&**file).map_err(failed("length"))?;
     if end >= container.len {
         return Ok(());
     }
@@ -354,7 +356,7 @@ fn replace_locator(
     let (Ok(at), Ok(len)) = (at, len) else { return Err(no_room()) };
     entry[..4].copy_from_slice(&at.to_le_bytes());
     entry[4..].copy_from_slice(&len.to_le_bytes());
-    write_whole(&**file, &entry, place.entry + 16)
+    write_atomic(&**file, &entry, place.entry + 16)
 }
 
 /// The first offset with `len` free bytes in a metadata region of `region_len` bytes.

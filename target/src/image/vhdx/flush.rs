@@ -112,7 +112,7 @@ impl Vhdx {
         writer.log = Some(log);
         // Done before the sync, which makes the first punched slots reusable. This never runs twice, because
         // any later failure poisons the disk.
-        if let Err(shared) = self.find_free_places() {
+        if let Err(shared) = self.find_free_slots() {
             self.health.poison();
             writer.log = None;
             return Err(shared);
@@ -145,9 +145,9 @@ impl Vhdx {
     ///
     /// # Errors
     /// As [`crate::image::Disk::write_at`].
-    pub(super) fn relieve(&self) -> Result<(), DiskError> {
-        let (pages, freed) = self.bat.pressure();
-        let pages = pages + self.bitmaps.pressure().0;
+    pub(super) fn flush_if_backlogged(&self) -> Result<(), DiskError> {
+        let (pages, freed) = self.bat.backlog();
+        let pages = pages + self.bitmaps.backlog().0;
         if pages < MAX_VHDX_DIRTY_PAGES && freed < MAX_VHDX_FREED {
             return Ok(());
         }
@@ -163,7 +163,7 @@ impl Vhdx {
     pub(super) fn flush_if_unprotected(&self) -> Result<(), DiskError> {
         if self.is_unprotected() {
             flush(self)?;
-            // The initiator's own flush must still reach the host.
+            // The initiator's next flush must still cause a sync.
             self.unsynced.store(true, Ordering::Release);
         }
         Ok(())
@@ -225,10 +225,10 @@ impl Vhdx {
             self.unsynced.store(true, Ordering::Release);
             return Err(e);
         }
-        self.space.give_back(freed);
+        self.space.release(freed);
         // The log is durable, so the flush has succeeded. Pages that cannot be written in place stay in the
         // log.
-        let _ = self.put_in_place(&mut writer);
+        let _ = self.write_in_place(&mut writer);
         Ok(())
     }
 
@@ -252,7 +252,7 @@ impl Vhdx {
         while let Some(most) = writer.log.as_ref().map(LogWriter::pages_max).filter(|_| !images.is_empty()) {
             let count = images.len().min(most);
             if !writer.log.as_ref().is_some_and(|log| log.has_room(count)) {
-                self.make_room(writer)?;
+                self.drain_log(writer)?;
             }
             let now: Vec<&PageImage> = images.iter().take(count).map(|image| &image.image).collect();
             self.append(writer, now.into_iter())?;
@@ -277,10 +277,10 @@ impl Vhdx {
     }
 
     /// Empties the log: writes all pages in place, syncs, and appends an entry that advances the tail.
-    fn make_room(&self, writer: &mut Writer) -> Result<(), DiskError> {
+    fn drain_log(&self, writer: &mut Writer) -> Result<(), DiskError> {
         self.sync(writer)?;
         if !writer.images.is_empty() {
-            self.put_in_place(writer)?;
+            self.write_in_place(writer)?;
             self.sync(writer)?;
         }
         self.append(writer, [].iter())?;
@@ -288,7 +288,7 @@ impl Vhdx {
     }
 
     /// Writes the pages that are durable in the log to their final offsets.
-    fn put_in_place(&self, writer: &mut Writer) -> Result<(), DiskError> {
+    fn write_in_place(&self, writer: &mut Writer) -> Result<(), DiskError> {
         let mut done = 0;
         let mut result = Ok(());
         for Image { page, image } in writer.images.iter().take(writer.durable) {
@@ -311,14 +311,14 @@ impl Vhdx {
     }
 
     fn sync(&self, writer: &mut Writer) -> Result<(), DiskError> {
-        let (len, settling) = (self.space.len(), self.space.settling());
+        let (len, punched) = (self.space.len(), self.space.take_punched());
         self.file.sync_data().map_err(|e| self.poison(e))?;
         if let Some(log) = &mut writer.log {
             log.synced();
         }
         writer.durable = writer.images.len();
         writer.durable_len = len;
-        self.space.settle(settling);
+        self.space.mark_clean(punched);
         Ok(())
     }
 
@@ -326,7 +326,7 @@ impl Vhdx {
         let mut writer = self.writer();
         let file = self.file.as_ref();
         if writer.log.is_some() {
-            self.put_in_place(&mut writer)?;
+            self.write_in_place(&mut writer)?;
             while self.space.punch(file, PUNCH_PER_FLUSH) {}
             self.sync(&mut writer)?;
             writer.headers.update(file, |header| header.log = Uuid::nil()).map_err(|e| self.poison(e))?;

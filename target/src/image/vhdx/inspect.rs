@@ -56,7 +56,7 @@ pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
             format!("not closed: {} log entries are replayed when it is opened", replay.len())
         }
     });
-    info.warnings = container.oddities.into_iter().map(|(_, text)| text).collect();
+    info.warnings = container.anomalies.into_iter().map(|(_, text)| text).collect();
     Ok(info)
 }
 

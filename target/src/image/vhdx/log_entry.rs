@@ -158,7 +158,7 @@ impl EntryHeader {
     }
 
     /// Whether the checksum of the entry at `pos` is valid.
-    pub(super) fn is_whole(&self, file: &dyn BlockFile, ring: Ring, pos: u32) -> io::Result<bool> {
+    pub(super) fn has_valid_checksum(&self, file: &dyn BlockFile, ring: Ring, pos: u32) -> io::Result<bool> {
         let mut sector = [0; SECTOR_LEN];
         let (mut at, mut sum, mut stored) = (pos, 0, 0);
         for n in 0..self.length / SECTOR {

@@ -56,7 +56,7 @@ impl LogWriter {
 
     /// Resumes `log` after `entries`, which are listed with their positions from the tail to the newest. All
     /// of them must be applied and synced.
-    pub(super) fn behind(ring: Ring, log: Uuid, entries: &[(u32, EntryHeader)]) -> Self {
+    pub(super) fn resume(ring: Ring, log: Uuid, entries: &[(u32, EntryHeader)]) -> Self {
         let used = entries.iter().map(|(_, entry)| entry.length).sum();
         match entries.last() {
             Some((pos, newest)) => Self {

@@ -5,12 +5,12 @@ use std::ops::Range;
 use super::MIB;
 
 /// One bit for each MiB of a file.
-pub(super) struct Map {
+pub(super) struct MibMap {
     words: Vec<u64>,
     mibs: u64,
 }
 
-impl Map {
+impl MibMap {
     /// Creates an empty map for a file of `len` bytes.
     pub(super) fn new(len: u64) -> Self {
         let mibs = len.div_ceil(MIB);
@@ -67,14 +67,14 @@ mod tests {
     #[test]
     fn free_runs_complement_used_ranges() {
         for mibs in [1, 63, 64, 65, 200] {
-            let mut map = Map::new(mibs * MIB - 5);
+            let mut map = MibMap::new(mibs * MIB - 5);
             assert_eq!(map.free_runs().next(), Some(0..mibs * MIB));
             assert_eq!(map.free_runs().count(), 1, "{mibs}");
             assert!(map.take(&(0..MIB)));
             assert!(!map.take(&(0..MIB)));
             assert_eq!(map.free_runs().count(), usize::from(mibs > 1));
         }
-        let mut map = Map::new(130 * MIB);
+        let mut map = MibMap::new(130 * MIB);
         for mib in [0, 1, 62, 65, 127, 129] {
             map.take(&(mib * MIB + 1..mib * MIB + 2));
         }

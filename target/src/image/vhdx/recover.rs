@@ -15,7 +15,7 @@ use super::bat_pages::BITMAP_PAGES;
 use super::container::Container;
 use super::log_entry::PageImage;
 use super::log_writer::LogWriter;
-use super::trim::Extent;
+use super::trim::ContentLayout;
 use super::{MIB, le};
 use crate::image::remnant::{Mark, Remnant};
 use crate::image::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind};
@@ -29,9 +29,9 @@ fn failed(error: io::Error) -> OpenError {
 
 /// Truncates unreferenced space and returns the end of the content. Returns `None` for a block device, whose
 /// stale tail remains.
-fn cut_off(file: &dyn BlockFile, container: &Container) -> io::Result<Option<u64>> {
+fn truncate_tail(file: &dyn BlockFile, container: &Container) -> io::Result<Option<u64>> {
     let len = file.len()?;
-    let end = Extent::of(container, len).end_of_content(file)?;
+    let end = ContentLayout::of(container, len).end_of_content(file)?;
     if end >= len {
         return Ok(Some(end));
     }
@@ -72,7 +72,7 @@ pub(super) fn recover(
             header.log = Uuid::nil();
         })
         .map_err(|e| OpenError::io(Format::Vhdx, "headers", e))?;
-    cut_off(file, container).map_err(failed)
+    truncate_tail(file, container).map_err(failed)
 }
 
 /// Number of BAT pages. In the sidecar, the bitmap pages follow them.
@@ -81,7 +81,7 @@ pub(super) fn table_pages(shape: &Shape) -> u64 {
 }
 
 /// Creates the sidecar state for `file`.
-pub(super) fn remnant_of(file: &Arc<dyn BlockFile>, container: &Container) -> Remnant {
+pub(super) fn sidecar_for(file: &Arc<dyn BlockFile>, container: &Container) -> Remnant {
     let shape = &container.shape;
     let bitmaps = if shape.is_differencing() { shape.chunks() * BITMAP_PAGES } else { 0 };
     Remnant::new(Arc::clone(file), table_pages(shape) + bitmaps)
@@ -98,7 +98,7 @@ pub fn take_up(
     env: &Arc<dyn Environment>,
 ) -> Result<bool, OpenError> {
     let container = Container::read(file)?;
-    let remnant = remnant_of(file, &container);
+    let remnant = sidecar_for(file, &container);
     let session = container.headers.current().log;
     let pages = match &container.replay {
         Some(replay) => {
@@ -117,7 +117,7 @@ pub fn take_up(
     tracing::info!(pages = pages.len(), "recovering unflushed writes of a VHDX that was not closed");
     end_session(file, container, &remnant, &pages, &**env).map_err(failed)?;
     let container = Container::read(file)?;
-    cut_off(&**file, &container).map_err(failed)?;
+    truncate_tail(&**file, &container).map_err(failed)?;
     Ok(true)
 }
 
@@ -129,7 +129,7 @@ pub(in crate::image) fn is_recoverable(
     let container = Container::read(file)?;
     let session = container.headers.current().log;
     let Some(replay) = &container.replay else { return Ok(session.is_nil()) };
-    let remnant = remnant_of(file, &container);
+    let remnant = sidecar_for(file, &container);
     remnant.go_on(Mark { session, boot: env.boot_id(), flush: replay.newest() }).map_err(failed)?;
     Ok(remnant.is_open())
 }
@@ -149,7 +149,8 @@ fn end_session(
         header.data_write = data_write;
     })?;
     let len = file.len()?;
-    let mut left = Left { file: &**file, container: &container, len, remnant, pages, log: replay.log() };
+    let mut left =
+        KilledSession { file: &**file, container: &container, len, remnant, pages, log: replay.log() };
     left.flush()?;
     container.headers.update(&**file, |header| header.log = Uuid::nil())?;
     remnant.end();
@@ -157,7 +158,7 @@ fn end_session(
 }
 
 /// A killed session whose log has been replayed.
-struct Left<'a> {
+struct KilledSession<'a> {
     file: &'a dyn BlockFile,
     container: &'a Container,
     /// Length of the file.
@@ -168,7 +169,7 @@ struct Left<'a> {
     log: LogWriter,
 }
 
-impl Left<'_> {
+impl KilledSession<'_> {
     /// Logs and applies all pages: the bitmaps first, then the BAT from its end (see the parent module).
     fn flush(&mut self) -> io::Result<()> {
         let of_table = self.pages.partition_point(|page| *page < table_pages(&self.container.shape));

@@ -123,7 +123,7 @@ impl Replay {
 
     /// A writer that continues the log after it has been applied.
     pub(super) fn log(&self) -> LogWriter {
-        LogWriter::behind(self.ring, self.log, &self.entries)
+        LogWriter::resume(self.ring, self.log, &self.entries)
     }
 
     /// Applies the log in place and syncs. This is idempotent, so an interrupted replay can be repeated.
@@ -221,7 +221,7 @@ impl Search<'_> {
             .budget
             .checked_sub(entry.length.into())
             .ok_or_else(|| damaged("its entries overlap too often to be valid".to_owned()))?;
-        Ok(entry.is_whole(self.file, self.ring, pos).map_err(failed)?.then_some(entry))
+        Ok(entry.has_valid_checksum(self.file, self.ring, pos).map_err(failed)?.then_some(entry))
     }
 }
 

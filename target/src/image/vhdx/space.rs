@@ -140,7 +140,7 @@ impl Space {
     }
 
     /// Returns slots that no durable entry refers to. They may hold stale data.
-    pub(super) fn give_back(&self, places: impl IntoIterator<Item = u64>) {
+    pub(super) fn release(&self, places: impl IntoIterator<Item = u64>) {
         self.state().unpunched.extend(places);
     }
 
@@ -158,17 +158,17 @@ impl Space {
 
     /// Zeroes a newly allocated slot, and frees it again if that fails.
     pub(super) fn zero(&self, file: &dyn BlockFile, place: u64) -> io::Result<()> {
-        file.zero_range(self.within(place)).inspect_err(|_| self.give_back([place]))
+        file.zero_range(self.within(place)).inspect_err(|_| self.release([place]))
     }
 
-    /// Takes the punched slots before a sync. Pass them to [`Space::settle`] once it has completed.
-    pub(super) fn settling(&self) -> Vec<u64> {
+    /// Takes the punched slots before a sync. Pass them to [`Space::mark_clean`] once it has completed.
+    pub(super) fn take_punched(&self) -> Vec<u64> {
         std::mem::take(&mut self.state().punched)
     }
 
     /// Marks slots as clean after the sync that followed their punch. Slots beyond [`MAX_VHDX_FREE_PLACES`]
     /// are leaked, but occupy no host space.
-    pub(super) fn settle(&self, places: Vec<u64>) {
+    pub(super) fn mark_clean(&self, places: Vec<u64>) {
         let mut state = self.state();
         let room = MAX_VHDX_FREE_PLACES.saturating_sub(state.clean.len());
         state.clean.extend(places.into_iter().take(room));
@@ -227,15 +227,15 @@ mod tests {
         let file = MemoryFile::with_len(64 * MIB);
         file.write_all_at(&[7; 4096], 8 * MIB).unwrap();
         let space = Space::new(BLOCK, 64 * MIB, Some(20 * MIB));
-        space.give_back([8 * MIB]);
+        space.release([8 * MIB]);
         assert_eq!(space.allocate(&file, || Ok(0)).unwrap(), 20 * MIB);
-        let too_early = space.settling();
+        let too_early = space.take_punched();
         assert!(!space.punch(&file, 8));
-        space.settle(too_early);
+        space.mark_clean(too_early);
         assert_eq!(space.allocate(&file, || Ok(0)).unwrap(), 22 * MIB);
-        let settling = space.settling();
+        let punched = space.take_punched();
         assert_eq!(space.allocate(&file, || Ok(0)).unwrap(), 24 * MIB);
-        space.settle(settling);
+        space.mark_clean(punched);
         assert_eq!(space.allocate(&file, || Ok(0)).unwrap(), 8 * MIB);
         assert_eq!(file.allocated(), 0, "the old bytes are gone");
     }
@@ -244,7 +244,7 @@ mod tests {
     fn trailing_free_slots_are_truncated() {
         let file = MemoryFile::with_len(64 * MIB);
         let space = Space::new(BLOCK, 64 * MIB, Some(20 * MIB));
-        space.settle(vec![18 * MIB, 10 * MIB, 16 * MIB]);
+        space.mark_clean(vec![18 * MIB, 10 * MIB, 16 * MIB]);
         space.cut(&file).unwrap();
         assert_eq!(file.len().unwrap(), 16 * MIB);
     }

@@ -57,7 +57,7 @@ pub(super) fn read(disk: &Vhdx, buf: &mut [u8], offset: u64) -> Result<(), DiskE
     for piece in disk.pieces(offset, bytes_of(rest.len())) {
         let (now, later) = rest.split_at_mut(usize::try_from(piece.len).unwrap_or(rest.len()));
         rest = later;
-        let _held = disk.share(piece.block);
+        let _held = disk.lock_shared(piece.block);
         disk.health.readable()?;
         match disk.mapping(piece.block)? {
             Mapping::Zero => now.fill(0),
@@ -83,11 +83,11 @@ fn read_payload(disk: &Vhdx, buf: &mut [u8], at: u64) -> Result<(), DiskError> {
 fn read_partial(disk: &Vhdx, buf: &mut [u8], piece: Piece, place: u64) -> Result<(), DiskError> {
     let sector = disk.shape.sector_len();
     let mut rest = buf;
-    for (run, here) in disk.runs(piece.block, disk.sectors_of(piece))? {
+    for (run, present) in disk.runs(piece.block, disk.sectors_of(piece))? {
         let len = usize::try_from((run.end - run.start) * sector).unwrap_or(usize::MAX).min(rest.len());
         let (now, later) = rest.split_at_mut(len);
         rest = later;
-        if here {
+        if present {
             read_payload(disk, now, place + run.start * sector)?;
         } else {
             disk.read_parent(now, piece.block, run.start * sector)?;
@@ -106,7 +106,7 @@ pub(super) fn read_cached(disk: &Vhdx, buf: &mut [u8], offset: u64) -> Result<bo
     for piece in disk.pieces(offset, bytes_of(rest.len())) {
         let (now, later) = rest.split_at_mut(usize::try_from(piece.len).unwrap_or(rest.len()));
         rest = later;
-        let Some(_held) = disk.try_share(piece.block) else { return Ok(false) };
+        let Some(_held) = disk.try_lock_shared(piece.block) else { return Ok(false) };
         disk.health.readable()?;
         let Some(mapping) = disk.cached_mapping(piece.block) else { return Ok(false) };
         match mapping? {
@@ -134,7 +134,7 @@ pub(super) fn read_cached(disk: &Vhdx, buf: &mut [u8], offset: u64) -> Result<bo
 pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<Extent> {
     let piece =
         disk.pieces(offset, len).next().filter(|piece| piece.len == len && disk.in_range(offset, len))?;
-    let _held = disk.try_share(piece.block)?;
+    let _held = disk.try_lock_shared(piece.block)?;
     // The first write updates the headers.
     let writes = access == Access::ReadWrite;
     if !disk.health.allows(access) || writes && !disk.started.load(Ordering::Acquire) {
@@ -165,7 +165,7 @@ pub(super) fn write(disk: &Vhdx, bufs: &[IoSlice<'_>], offset: u64) -> Result<()
     disk.start_session()?;
     let mut cursor = Cursor { bufs, skip: 0 };
     for piece in disk.pieces(offset, len) {
-        disk.relieve()?;
+        disk.flush_if_backlogged()?;
         if piece.len == len {
             write_piece(disk, piece, bufs)?;
         } else {
@@ -177,23 +177,23 @@ pub(super) fn write(disk: &Vhdx, bufs: &[IoSlice<'_>], offset: u64) -> Result<()
 
 fn write_piece(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<(), DiskError> {
     {
-        let _held = disk.share(piece.block);
+        let _held = disk.lock_shared(piece.block);
         disk.health.writable()?;
-        if write_here(disk, piece, bufs)? {
+        if write_allocated(disk, piece, bufs)? {
             return Ok(());
         }
     }
-    let _owned = disk.own(piece.block);
+    let _owned = disk.lock_exclusive(piece.block);
     disk.health.writable()?;
     // Another writer may have allocated the block between the two locks.
-    if write_here(disk, piece, bufs)? {
+    if write_allocated(disk, piece, bufs)? {
         return Ok(());
     }
-    disk.give_place(piece, |place| write_payload(disk, place + piece.within, piece.len, bufs))
+    disk.allocate_block(piece, |place| write_payload(disk, place + piece.within, piece.len, bufs))
 }
 
 /// Writes to the block if it is allocated, and returns whether it is.
-fn write_here(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<bool, DiskError> {
+fn write_allocated(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<bool, DiskError> {
     match disk.mapping(piece.block)? {
         Mapping::Zero | Mapping::Parent => return Ok(false),
         Mapping::At(place) => write_payload(disk, place + piece.within, piece.len, bufs)?,
@@ -208,7 +208,7 @@ fn write_here(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<bool, D
 impl Vhdx {
     /// Allocates a slot for an unallocated block, and calls `fill` with its offset to write `piece`. The rest
     /// of the block stays zero, or comes from the parent. The caller holds the block's lock exclusively.
-    pub(super) fn give_place(
+    pub(super) fn allocate_block(
         &self,
         piece: Piece,
         fill: impl FnOnce(u64) -> Result<(), DiskError>,
@@ -226,7 +226,7 @@ impl Vhdx {
         let given = given.and_then(|()| self.set_entry(piece.block, entry, None));
         if given.is_err() {
             // The slot may hold data now, so it must be punched before it is reused.
-            self.space.give_back([place]);
+            self.space.release([place]);
         }
         given
     }

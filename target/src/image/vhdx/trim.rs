@@ -10,13 +10,13 @@ use std::ops::ControlFlow;
 use super::MIB;
 use super::bat_scan::scan;
 use super::container::{Container, Reserved};
-use super::mib_map::Map;
+use super::mib_map::MibMap;
 use crate::image::BlockFile;
 use crate::limits::{MAX_VHDX_BAT_SCAN, MAX_VHDX_FILE_LEN};
 
 /// The parts of a [`Container`] needed to search for free space.
 #[derive(Clone, Debug)]
-pub(super) struct Extent {
+pub(super) struct ContentLayout {
     bat: std::ops::Range<u64>,
     shape: super::bat::Shape,
     /// End offset of the last structure that is not a block.
@@ -25,7 +25,7 @@ pub(super) struct Extent {
     len: u64,
 }
 
-impl Extent {
+impl ContentLayout {
     /// Takes the layout from `container`, whose file is now `len` bytes long.
     pub(super) fn of(container: &Container, len: u64) -> Self {
         Self { bat: container.bat(), shape: container.shape, parts_end: container.reserved.end(), len }
@@ -54,7 +54,7 @@ impl Extent {
     /// # Errors
     /// The outer error is a failed read. The inner one reports overlapping blocks, where a write to one would
     /// corrupt the other.
-    pub(super) fn free_places(
+    pub(super) fn free_slots(
         &self,
         file: &dyn BlockFile,
         reserved: &Reserved,
@@ -64,7 +64,7 @@ impl Extent {
         if self.bat.end - self.bat.start > MAX_VHDX_BAT_SCAN || len > MAX_VHDX_FILE_LEN {
             return Ok(Ok(Vec::new()));
         }
-        let (block, mut map) = (self.shape.block_size(), Map::new(len / MIB * MIB));
+        let (block, mut map) = (self.shape.block_size(), MibMap::new(len / MIB * MIB));
         reserved.iter().for_each(|range| {
             map.take(range);
         });

@@ -26,7 +26,7 @@ pub(super) fn write_zeroes(
     }
     for piece in disk.pieces(offset, len) {
         if may_deallocate && !disk.fixed && disk.is_whole(piece) {
-            disk.give_up(piece)?;
+            disk.deallocate(piece)?;
         } else {
             disk.zero(piece, may_deallocate && !disk.fixed)?;
         }
@@ -43,20 +43,20 @@ impl Vhdx {
     }
 
     /// Deallocates a whole block, which then reads as zero.
-    fn give_up(&self, piece: Piece) -> Result<(), DiskError> {
+    fn deallocate(&self, piece: Piece) -> Result<(), DiskError> {
         if self.is_zero_already(piece)? {
             return Ok(());
         }
         self.start_session()?;
-        self.relieve()?;
-        let _owned = self.own(piece.block);
+        self.flush_if_backlogged()?;
+        let _owned = self.lock_exclusive(piece.block);
         self.health.writable()?;
         match self.mapping(piece.block)? {
             Mapping::Zero => Ok(()),
             Mapping::Parent => self.set_entry(piece.block, Entry::ZERO, None),
             // I/O through an extent may be in flight, so keep the slot and only punch a hole.
             Mapping::At(_) | Mapping::Partial(_) if self.is_pinned(piece.block) => {
-                self.zero_here(piece, true).map(|_| ())
+                self.zero_allocated(piece, true).map(|_| ())
             }
             Mapping::At(place) | Mapping::Partial(place) => {
                 self.set_entry(piece.block, Entry::ZERO, Some(place))
@@ -67,7 +67,7 @@ impl Vhdx {
     fn is_zero_already(&self, piece: Piece) -> Result<bool, DiskError> {
         match self.mapping(piece.block)? {
             Mapping::Zero => Ok(true),
-            Mapping::Parent => self.is_empty_below(piece),
+            Mapping::Parent => self.is_empty_in_parent(piece),
             Mapping::At(_) | Mapping::Partial(_) => Ok(false),
         }
     }
@@ -77,28 +77,28 @@ impl Vhdx {
             return Ok(());
         }
         self.start_session()?;
-        self.relieve()?;
+        self.flush_if_backlogged()?;
         {
-            let _held = self.share(piece.block);
+            let _held = self.lock_shared(piece.block);
             self.health.writable()?;
-            if self.zero_here(piece, may_deallocate)? {
+            if self.zero_allocated(piece, may_deallocate)? {
                 return Ok(());
             }
         }
-        let _owned = self.own(piece.block);
+        let _owned = self.lock_exclusive(piece.block);
         self.health.writable()?;
-        if self.zero_here(piece, may_deallocate)? {
+        if self.zero_allocated(piece, may_deallocate)? {
             return Ok(());
         }
         if self.is_whole(piece) {
             return self.set_entry(piece.block, Entry::ZERO, None);
         }
         // A new slot is already zero, so only the bitmap bits need to be set.
-        self.give_place(piece, |_| Ok(()))
+        self.allocate_block(piece, |_| Ok(()))
     }
 
     /// Zeroes `piece` in place. Returns `false` if the block is in the parent, and must be allocated first.
-    fn zero_here(&self, piece: Piece, may_deallocate: bool) -> Result<bool, DiskError> {
+    fn zero_allocated(&self, piece: Piece, may_deallocate: bool) -> Result<bool, DiskError> {
         let (place, partial) = match self.mapping(piece.block)? {
             Mapping::Zero => return Ok(true),
             Mapping::Parent => return Ok(false),

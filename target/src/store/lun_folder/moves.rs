@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::place::{Found, Place, aside_of, is_marked, is_same};
+use super::place::{Found, StatePaths, aside_of, is_reader_state, is_same};
 use super::{
     IDENTITY, IMAGE, LOCK, MOVED, PARAMETERS, PORTS, READER, SECTOR_SIZE, StateLocation, TARGET, lock,
     make_folder, reservations,
@@ -28,7 +28,7 @@ use crate::store::replace::RECORD_BACKUP;
 /// Maximum attempts to copy a record that its owner keeps rewriting.
 const COPIES_MAX: usize = 5;
 
-impl Place<'_> {
+impl StatePaths<'_> {
     /// Moves the image's state into its directory, or creates new state there. Returns the directory's lock,
     /// the identity, and whether the start is already [committed](Self::begin).
     pub(super) fn settle(
@@ -38,19 +38,19 @@ impl Place<'_> {
         random: [u8; 8],
     ) -> Result<(File, LunIdentity, bool), StoreError> {
         let reads = access == Access::ReadOnly;
-        let held = self.hold(files)?;
+        let held = self.lock_folder(files)?;
         let found = match self.load(files) {
-            Err(error) if reads && error.is_absence() => {
+            Err(error) if reads && error.is_unavailable() => {
                 tracing::warn!("{error}. The image is read-only and is served with separate state");
                 self.folder = self.reader_folder(files)?;
                 drop(held);
-                let held = self.hold(files)?;
-                mark(files, &self.folder)?;
+                let held = self.lock_folder(files)?;
+                mark_as_reader(files, &self.folder)?;
                 return Ok((held, self.keep(files, self.own(files)?, random)?, true));
             }
             found => found?,
         };
-        let held = self.make_room(files, found.as_ref(), held)?;
+        let held = self.move_foreign_state_aside(files, found.as_ref(), held)?;
         let is_new = found.is_none();
         let identity = match found {
             // A read-only LUN copies the state instead of moving it, even if its owner is not running.
@@ -70,22 +70,22 @@ impl Place<'_> {
             },
             None => {
                 if reads {
-                    mark(files, &self.folder)?;
+                    mark_as_reader(files, &self.folder)?;
                 }
                 self.identity(None, random)?
             }
         };
         if !reads {
-            unmark(files, &self.folder)?;
+            unmark_reader(files, &self.folder)?;
         }
-        lead_nowhere(files, &self.folder)?;
+        remove_pointer(files, &self.folder)?;
         let beside = StateLocation::BesideImage.folder_of(&self.image);
         // LUNs opened later inspect this image's `IMAGE.lunkeep`. Commit now if they would otherwise find it
         // outdated or empty.
         let is_plain = if is_new {
             !beside.exists()
         } else {
-            is_same(&beside, &self.folder) || self.word(files, identity.naa)?.is_some()
+            is_same(&beside, &self.folder) || self.pointer(files, identity.naa)?.is_some()
         };
         let can_wait = reads || is_plain;
         if !can_wait {
@@ -105,7 +105,7 @@ impl Place<'_> {
         write(files, &self.folder, identity)?;
         files.sync_folder(&self.folder).map_err(StoreError::host("sync", &self.folder))?;
         if access == Access::ReadWrite {
-            self.leave_word(files, identity, random)?;
+            self.write_adjacent_pointer(files, identity, random)?;
         }
         Ok(())
     }
@@ -113,18 +113,23 @@ impl Place<'_> {
     /// Renames the directory if it holds the state of another LUN, whose image was moved away from this path.
     /// That image still finds it by its NAA designator. Returns the lock of the directory that is then in
     /// place.
-    fn make_room(&self, files: &impl Files, found: Option<&Found>, held: File) -> Result<File, StoreError> {
+    fn move_foreign_state_aside(
+        &self,
+        files: &impl Files,
+        found: Option<&Found>,
+        held: File,
+    ) -> Result<File, StoreError> {
         let is_found = |own: LunIdentity| found.is_some_and(|found| found.identity.naa == own.naa);
-        if self.lodger(files)?.is_none_or(is_found) {
+        if self.active_identity(files)?.is_none_or(is_found) {
             return Ok(held);
         }
         files
             .rename(&self.folder, &aside_of(&self.folder))
             .map_err(StoreError::host("rename", &self.folder))?;
-        self.hold(files)
+        self.lock_folder(files)
     }
 
-    fn hold(&self, files: &impl Files) -> Result<File, StoreError> {
+    fn lock_folder(&self, files: &impl Files) -> Result<File, StoreError> {
         make_folder(files, &self.folder)?;
         lock(&self.folder, &self.image)
     }
@@ -151,11 +156,11 @@ impl Place<'_> {
             born: None,
             starts: [0; 2],
         };
-        self.own_of(kept.unwrap_or_else(new))
+        self.bind_to_image(kept.unwrap_or_else(new))
     }
 
     /// `identity`, updated to refer to this image file.
-    fn own_of(&self, identity: LunIdentity) -> Result<LunIdentity, StoreError> {
+    fn bind_to_image(&self, identity: LunIdentity) -> Result<LunIdentity, StoreError> {
         Ok(LunIdentity { image: self.text()?.into(), inode: self.inode, born: self.born, ..identity })
     }
 
@@ -163,9 +168,9 @@ impl Place<'_> {
     /// changes made to it since.
     fn copy(&self, files: &impl Files, found: &Found, random: [u8; 8]) -> Result<LunIdentity, StoreError> {
         match self.own(files)?.filter(|own| own.naa == found.identity.naa) {
-            None => Ok(self.fill(files, found, random)?.0),
+            None => Ok(self.copy_from(files, found, random)?.0),
             own => {
-                save_move(files, &self.folder, found)?;
+                save_pointer(files, &self.folder, found)?;
                 self.keep(files, own, random)
             }
         }
@@ -179,24 +184,25 @@ impl Place<'_> {
             return Err(StoreError::InUse { image: self.image.clone(), lock: found.folder.join(LOCK) });
         }
         // After an interrupted move, it may still point here.
-        forget_move(files, &found.folder)?;
+        remove_pointer_durably(files, &found.folder)?;
         // Update the source first: after a power cut, devices may be renumbered, so it must already have the
         // device's stable name. Older copies are stale from here on.
-        let identity = self.own_of(found.identity.clone())?;
+        let identity = self.bind_to_image(found.identity.clone())?;
         let last = identity.starts[1];
         let identity = LunIdentity { starts: [last, next_start(last, random)], ..identity };
         write(files, &found.folder, &identity)?;
         let found = &Found { folder: found.folder.clone(), identity };
-        let (identity, copied) = self.fill(files, found, random)?;
+        let (identity, copied) = self.copy_from(files, found, random)?;
         let new = Found { folder: self.folder.clone(), identity };
-        save_move(files, &found.folder, &new)?;
-        unmark(files, &self.folder)?;
-        forget_move(files, &self.folder)?;
+        save_pointer(files, &found.folder, &new)?;
+        unmark_reader(files, &self.folder)?;
+        remove_pointer_durably(files, &self.folder)?;
         // If the pointer next to the image leads here, the old directory is free for another LUN. Otherwise
         // it must keep its own pointer.
         let beside = StateLocation::BesideImage.folder_of(&self.image);
-        let is_passed = self.leave_word(files, &new.identity, random)? && !is_same(&beside, &found.folder);
-        if let Err(error) = clear(files, &found.folder, &copied, is_passed) {
+        let drop_pointer =
+            self.write_adjacent_pointer(files, &new.identity, random)? && !is_same(&beside, &found.folder);
+        if let Err(error) = clear(files, &found.folder, &copied, drop_pointer) {
             tracing::warn!(%error, "{} is out of date, and cannot be emptied", found.folder.display());
         }
         Ok(new.identity)
@@ -204,13 +210,13 @@ impl Place<'_> {
 
     /// Copies all of `found` into this directory, which first gets a pointer to it so that a partial copy is
     /// never used. Returns the identity and the paths that were copied.
-    fn fill(
+    fn copy_from(
         &self,
         files: &impl Files,
         found: &Found,
         random: [u8; 8],
     ) -> Result<(LunIdentity, Vec<PathBuf>), StoreError> {
-        save_move(files, &self.folder, found)?;
+        save_pointer(files, &self.folder, found)?;
         let records = [AREA, CONTENT, IDENTITY, IMAGE, PARAMETERS, PORTS, SECTOR_SIZE, TARGET]
             .map(|name| self.folder.join(name));
         for old in records.into_iter().chain([reservations::file_in(&self.folder)]) {
@@ -237,7 +243,7 @@ impl Place<'_> {
 
     /// Writes a pointer to this directory into `IMAGE.lunkeep`, and returns whether the state can be found
     /// from there. The pointer and the state get a new start number, which older copies of the state lack.
-    fn leave_word(
+    fn write_adjacent_pointer(
         &self,
         files: &impl Files,
         identity: &LunIdentity,
@@ -247,11 +253,11 @@ impl Place<'_> {
         if !self.is_file || is_same(&beside, &self.folder) {
             return Ok(self.is_file);
         }
-        let old = self.word(files, identity.naa)?;
-        let before = old.as_ref().map_or(0, |word| word.start);
+        let old = self.pointer(files, identity.naa)?;
+        let before = old.as_ref().map_or(0, |pointer| pointer.start);
         let start = next_start(before.max(identity.starts[1]), random);
         let identity = LunIdentity { starts: [before, start], ..identity.clone() };
-        let word = word_of(&self.folder, &identity);
+        let pointer = pointer_to(&self.folder, &identity);
         let leave = || {
             // If a pointer exists, only reader state can be in use there, so no lock is needed.
             let _lock = if old.is_none() {
@@ -262,7 +268,7 @@ impl Place<'_> {
             };
             // Write the identity first: it accepts both the old and the new pointer, in case of a power cut.
             write(files, &self.folder, &identity)?;
-            record::save(files, &beside.join(MOVED), &word)
+            record::save(files, &beside.join(MOVED), &pointer)
         };
         match leave() {
             Ok(()) => Ok(true),
@@ -313,24 +319,24 @@ fn write(files: &impl Files, folder: &Path, identity: &LunIdentity) -> Result<()
     record::save(files, &path, identity)
 }
 
-fn word_of(folder: &Path, identity: &LunIdentity) -> Moved {
+fn pointer_to(folder: &Path, identity: &LunIdentity) -> Moved {
     Moved { to: folder.to_string_lossy().into(), naa: Some(identity.naa), start: identity.starts[1] }
 }
 
 /// Writes a pointer to `state` into `folder`, which overrides any state in `folder`.
-fn save_move(files: &impl Files, folder: &Path, state: &Found) -> Result<(), StoreError> {
-    record::save(files, &folder.join(MOVED), &word_of(&state.folder, &state.identity))
+fn save_pointer(files: &impl Files, folder: &Path, state: &Found) -> Result<(), StoreError> {
+    record::save(files, &folder.join(MOVED), &pointer_to(&state.folder, &state.identity))
 }
 
 /// Marks the present or future state in `folder` as reader state.
-fn mark(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
+fn mark_as_reader(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     let path = folder.join(READER);
     files.write(&path, b"").map_err(StoreError::host("write", &path))?;
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }
 
-fn unmark(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
-    if !is_marked(files, folder)? {
+fn unmark_reader(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
+    if !is_reader_state(files, folder)? {
         return Ok(());
     }
     let path = folder.join(READER);
@@ -339,22 +345,27 @@ fn unmark(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
 }
 
 /// Durably removes the pointer from `folder`, so that its own state applies.
-fn forget_move(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
-    lead_nowhere(files, folder)?;
+fn remove_pointer_durably(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
+    remove_pointer(files, folder)?;
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }
 
-/// Like [`forget_move`], without the sync.
-fn lead_nowhere(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
+/// Like [`remove_pointer_durably`], without the sync.
+fn remove_pointer(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     let path = folder.join(MOVED);
     files.remove(&path).map_err(StoreError::host("remove", &path))
 }
 
-/// Removes the identity and the `copied` files from `folder`, and with `is_passed` also its pointer.
-fn clear(files: &impl Files, folder: &Path, copied: &[PathBuf], is_passed: bool) -> Result<(), StoreError> {
+/// Removes the identity and the `copied` files from `folder`, and with `drop_pointer` also its pointer.
+fn clear(
+    files: &impl Files,
+    folder: &Path,
+    copied: &[PathBuf],
+    drop_pointer: bool,
+) -> Result<(), StoreError> {
     for path in copied.iter().chain([&folder.join(IDENTITY)]) {
         files.remove(path).map_err(StoreError::host("remove", path))?;
     }
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))?;
-    if is_passed { forget_move(files, folder) } else { Ok(()) }
+    if drop_pointer { remove_pointer_durably(files, folder) } else { Ok(()) }
 }

@@ -19,7 +19,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use super::verdict::{Clue, Owner, Verdict, judge};
+use super::verdict::{Finding, Owner, Verdict, decide};
 use super::{IDENTITY, MOVED, READER, StateLocation};
 use crate::image::Access;
 use crate::store::error::StoreError;
@@ -31,7 +31,7 @@ use crate::store::record;
 const MOVES_MAX: usize = 64;
 
 /// The locations of an image and its state.
-pub(super) struct Place<'a> {
+pub(super) struct StatePaths<'a> {
     pub(super) location: &'a StateLocation,
     /// Canonical path of the image. A device keeps the name that the user gave, because the node that it
     /// resolves to (`/dev/dm-3`, `/dev/sdb`) may be another disk after a reboot.
@@ -55,7 +55,7 @@ pub(super) struct Found {
 }
 
 /// The result of following the pointers from the directory `start`.
-pub(super) struct Trail {
+pub(super) struct Lookup {
     start: PathBuf,
     /// Where the state is, or should be.
     pub(super) folder: PathBuf,
@@ -65,7 +65,7 @@ pub(super) struct Trail {
     pub(super) identity: Option<LunIdentity>,
 }
 
-impl<'a> Place<'a> {
+impl<'a> StatePaths<'a> {
     pub(super) fn find(location: &'a StateLocation, image: &Path) -> Result<Self, StoreError> {
         let metadata = image.metadata().map_err(StoreError::host("look at", image))?;
         let is_file = metadata.is_file();
@@ -88,10 +88,10 @@ impl<'a> Place<'a> {
         self.image.to_str().ok_or_else(|| StoreError::NotUtf8 { path: self.image.clone() })
     }
 
-    /// The state that [`Place::settle`] would start from.
+    /// The state that [`StatePaths::settle`] would start from.
     pub(super) fn look(&self, files: &impl Files, access: Access) -> Result<Option<Found>, StoreError> {
         match self.load(files) {
-            Err(error) if access == Access::ReadOnly && error.is_absence() => {
+            Err(error) if access == Access::ReadOnly && error.is_unavailable() => {
                 let folder = self.reader_folder(files)?;
                 let own = record::load(files, &folder.join(IDENTITY))?;
                 Ok(own.map(|identity| Found { folder, identity }))
@@ -106,9 +106,9 @@ impl<'a> Place<'a> {
     }
 
     /// The identity stored in this directory, unless it is reader state or overridden by a pointer.
-    pub(super) fn lodger(&self, files: &impl Files) -> Result<Option<LunIdentity>, StoreError> {
-        let is_led_away = record::load::<Moved>(files, &self.folder.join(MOVED))?.is_some();
-        Ok(if is_led_away || is_marked(files, &self.folder)? { None } else { self.own(files)? })
+    pub(super) fn active_identity(&self, files: &impl Files) -> Result<Option<LunIdentity>, StoreError> {
+        let has_pointer = record::load::<Moved>(files, &self.folder.join(MOVED))?.is_some();
+        Ok(if has_pointer || is_reader_state(files, &self.folder)? { None } else { self.own(files)? })
     }
 
     /// The directory for reader state while the image's own state is unavailable. It is a separate one if the
@@ -116,44 +116,44 @@ impl<'a> Place<'a> {
     pub(super) fn reader_folder(&self, files: &impl Files) -> Result<PathBuf, StoreError> {
         let name = self.folder.file_name().unwrap_or_default().to_string_lossy();
         let apart = || self.folder.with_file_name(format!("reader-{name}"));
-        Ok(if self.lodger(files)?.is_some() { apart() } else { self.folder.clone() })
+        Ok(if self.active_identity(files)?.is_some() { apart() } else { self.folder.clone() })
     }
 
     /// Finds the authoritative state.
     pub(super) fn load(&self, files: &impl Files) -> Result<Option<Found>, StoreError> {
-        let mut trails = Vec::new();
+        let mut lookups = Vec::new();
         for start in self.starts() {
-            trails.extend(follow(files, &start)?);
+            lookups.extend(follow(files, &start)?);
         }
-        let others = match self.judge(files, &trails)? {
+        let others = match self.decide(files, &lookups)? {
             Verdict::New => self.search(files, None)?,
-            Verdict::Away(trail) | Verdict::Outdated(trail) => self.search(files, Some(trail))?,
+            Verdict::Away(lookup) | Verdict::Outdated(lookup) => self.search(files, Some(lookup))?,
             _ => Vec::new(),
         };
-        trails.extend(others);
-        match self.judge(files, &trails)? {
+        lookups.extend(others);
+        match self.decide(files, &lookups)? {
             Verdict::New => Ok(None),
-            Verdict::GoOn(trail) => Ok(trail.found()),
-            Verdict::Away(trail) => Err(StoreError::Away {
+            Verdict::Use(lookup) => Ok(lookup.found()),
+            Verdict::Away(lookup) => Err(StoreError::Away {
                 image: self.image.clone(),
-                folder: trail.folder.clone(),
-                word: trail.start.join(MOVED),
+                folder: lookup.folder.clone(),
+                word: lookup.start.join(MOVED),
             }),
-            Verdict::Outdated(trail) => Err(StoreError::Outdated {
+            Verdict::Outdated(lookup) => Err(StoreError::Outdated {
                 image: self.image.clone(),
-                folder: trail.folder.clone(),
+                folder: lookup.folder.clone(),
                 beside: StateLocation::BesideImage.folder_of(&self.image),
             }),
-            Verdict::Copied(trail) => Err(StoreError::Copied {
-                folder: trail.start.clone(),
-                aside: aside_of(&trail.start),
-                original: trail.image(),
+            Verdict::Copied(lookup) => Err(StoreError::Copied {
+                folder: lookup.start.clone(),
+                aside: aside_of(&lookup.start),
+                original: lookup.image(),
                 image: self.image.clone(),
             }),
-            Verdict::Replaced(trail) => Err(StoreError::Replaced {
+            Verdict::Replaced(lookup) => Err(StoreError::Replaced {
                 image: self.image.clone(),
-                folder: trail.folder.clone(),
-                aside: aside_of(&trail.folder),
+                folder: lookup.folder.clone(),
+                aside: aside_of(&lookup.folder),
             }),
         }
     }
@@ -168,7 +168,7 @@ impl<'a> Place<'a> {
 
     /// Searches the LUN directories: by NAA designator if `away` names the LUN whose newest state is missing,
     /// otherwise by the image's path.
-    fn search(&self, files: &impl Files, away: Option<&Trail>) -> Result<Vec<Trail>, StoreError> {
+    fn search(&self, files: &impl Files, away: Option<&Lookup>) -> Result<Vec<Lookup>, StoreError> {
         let naa = away.and_then(|away| away.naa);
         let folders = match away.filter(|_| naa.is_some()) {
             Some(away) => self.location.all(&away.folder),
@@ -179,7 +179,7 @@ impl<'a> Place<'a> {
         let named = self.location.renamed(&self.image.canonicalize().unwrap_or_default());
         let mut found = Vec::new();
         for start in folders {
-            let trail = match follow(files, &start) {
+            let lookup = match follow(files, &start) {
                 // Safe to skip: by its name it belongs to another LUN, or else the state is still reported as
                 // missing.
                 Err(error) if naa.is_some() || !named.contains(&start) => {
@@ -189,42 +189,46 @@ impl<'a> Place<'a> {
                     );
                     continue;
                 }
-                trail => trail?,
+                lookup => lookup?,
             };
             let is_it = |identity: &LunIdentity| match naa {
                 Some(naa) => identity.naa == naa,
                 None if self.is_file => Path::new(&identity.image) == self.image,
                 None => is_same(Path::new(&identity.image), &self.image),
             };
-            let trail = trail.filter(|trail| trail.identity.as_ref().is_some_and(is_it));
+            let lookup = lookup.filter(|lookup| lookup.identity.as_ref().is_some_and(is_it));
             // Attribute it to the pointer that named the LUN.
             let start = away.map_or(start, |away| away.start.clone());
-            found.extend(trail.map(|trail| Trail { start, ..trail }));
+            found.extend(lookup.map(|lookup| Lookup { start, ..lookup }));
         }
         Ok(found)
     }
 
-    fn judge<'t>(&self, files: &impl Files, trails: &'t [Trail]) -> Result<Verdict<&'t Trail>, StoreError> {
-        let mut clues = Vec::new();
-        for trail in trails {
-            let clue = match &trail.identity {
-                None => Clue::Away(trail.naa),
-                Some(identity) => Clue::State(identity.naa, self.owner(files, &trail.folder, identity)?),
+    fn decide<'t>(
+        &self,
+        files: &impl Files,
+        lookups: &'t [Lookup],
+    ) -> Result<Verdict<&'t Lookup>, StoreError> {
+        let mut findings = Vec::new();
+        for lookup in lookups {
+            let finding = match &lookup.identity {
+                None => Finding::Away(lookup.naa),
+                Some(identity) => Finding::State(identity.naa, self.owner(files, &lookup.folder, identity)?),
             };
-            clues.push((trail, clue));
+            findings.push((lookup, finding));
         }
-        Ok(judge(clues))
+        Ok(decide(findings))
     }
 
     /// Determines which image the state in `folder` belongs to.
     fn owner(&self, files: &impl Files, folder: &Path, found: &LunIdentity) -> Result<Owner, StoreError> {
-        let (served, is_readers) = (Path::new(&found.image), is_marked(files, folder)?);
-        Ok(if !is_readers && !self.is_file_of(found) && is_bare(files, &self.image)? {
+        let (served, is_readers) = (Path::new(&found.image), is_reader_state(files, folder)?);
+        Ok(if !is_readers && !self.is_file_of(found) && lost_adjacent_folder(files, &self.image)? {
             Owner::Predecessor
         } else if served != self.image && self.is_original(files, served, found.naa)? {
             Owner::Original
-        } else if self.is_past(files, found)? {
-            Owner::Past
+        } else if self.is_stale(files, found)? {
+            Owner::Stale
         } else if is_readers {
             Owner::Reader
         } else {
@@ -241,21 +245,23 @@ impl<'a> Place<'a> {
         }
         Ok(match follow(files, &StateLocation::BesideImage.folder_of(served))? {
             Some(beside) => beside.naa.is_none_or(|known| known == naa),
-            None => !is_bare(files, served)?,
+            None => !lost_adjacent_folder(files, served)?,
         })
     }
 
     /// Whether the LUN has since been served with another copy of the state. An older pointer does not imply
     /// that: it was restored from a backup with the image.
-    fn is_past(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
+    fn is_stale(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
         let [before, last] = found.starts;
-        Ok(self.word(files, found.naa)?.is_some_and(|word| word.start > before && word.start != last))
+        Ok(self
+            .pointer(files, found.naa)?
+            .is_some_and(|pointer| pointer.start > before && pointer.start != last))
     }
 
     /// The pointer in `IMAGE.lunkeep`, if it is for LUN `naa`.
-    pub(super) fn word(&self, files: &impl Files, naa: Naa) -> Result<Option<Moved>, StoreError> {
-        let word = StateLocation::BesideImage.folder_of(&self.image).join(MOVED);
-        Ok(record::load::<Moved>(files, &word)?.filter(|word| word.naa == Some(naa)))
+    pub(super) fn pointer(&self, files: &impl Files, naa: Naa) -> Result<Option<Moved>, StoreError> {
+        let pointer = StateLocation::BesideImage.folder_of(&self.image).join(MOVED);
+        Ok(record::load::<Moved>(files, &pointer)?.filter(|pointer| pointer.naa == Some(naa)))
     }
 
     /// Whether `found` was recorded for this same inode.
@@ -264,7 +270,7 @@ impl<'a> Place<'a> {
     }
 }
 
-impl Trail {
+impl Lookup {
     fn found(&self) -> Option<Found> {
         let identity = self.identity.clone()?;
         Some(Found { folder: self.folder.clone(), identity })
@@ -278,7 +284,7 @@ impl Trail {
 
 /// Follows the pointers from the directory `start` to the state. Returns `None` if `start` has neither state
 /// nor a pointer.
-pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Trail>, StoreError> {
+pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Lookup>, StoreError> {
     let (mut folder, mut before, mut naa) = (start.to_owned(), None, None);
     let is_meant = |naa: Option<Naa>, other: Naa| naa.is_none_or(|naa| naa == other);
     for _ in 0..MOVES_MAX {
@@ -290,7 +296,7 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Trail>, 
             let identity = identity.filter(|identity| is_meant(naa, identity.naa));
             let has_any = identity.is_some() || before.is_some();
             let naa = naa.or(identity.as_ref().map(|identity| identity.naa));
-            return Ok(has_any.then(|| Trail { start: start.into(), folder, naa, identity }));
+            return Ok(has_any.then(|| Lookup { start: start.into(), folder, naa, identity }));
         };
         if moved.naa.is_some_and(|other| !is_meant(naa, other)) {
             // Another LUN has since taken over that directory.
@@ -299,7 +305,7 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Trail>, 
         naa = naa.or(moved.naa);
         before = Some(std::mem::replace(&mut folder, PathBuf::from(&moved.to)));
     }
-    Ok(Some(Trail { start: start.into(), folder, naa, identity: None }))
+    Ok(Some(Lookup { start: start.into(), folder, naa, identity: None }))
 }
 
 /// A free name to which `folder` can be renamed, so that it is found by its LUN's designator but no longer by
@@ -318,16 +324,16 @@ pub fn aside_of(folder: &Path) -> PathBuf {
 
 /// Whether the image's `IMAGE.lunkeep` was removed, as opposed to being impossible to create. Reader state
 /// created there since is ignored.
-fn is_bare(files: &impl Files, image: &Path) -> Result<bool, StoreError> {
+fn lost_adjacent_folder(files: &impl Files, image: &Path) -> Result<bool, StoreError> {
     let beside = StateLocation::BesideImage.folder_of(image);
     if !image.is_file() || beside.join(MOVED).exists() {
         return Ok(false);
     }
     let is_gone = || beside.parent().is_some_and(|above| can_make_files_in(above).is_ok());
-    Ok(if beside.exists() { is_marked(files, &beside)? } else { is_gone() })
+    Ok(if beside.exists() { is_reader_state(files, &beside)? } else { is_gone() })
 }
 
-pub(super) fn is_marked(files: &impl Files, folder: &Path) -> Result<bool, StoreError> {
+pub(super) fn is_reader_state(files: &impl Files, folder: &Path) -> Result<bool, StoreError> {
     let path = folder.join(READER);
     Ok(files.read(&path).map_err(StoreError::host("read", &path))?.is_some())
 }

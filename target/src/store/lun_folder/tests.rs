@@ -355,7 +355,7 @@ fn reused_path_gets_new_identity() {
 
 /// Moves an image and its `IMAGE.lunkeep`. With `by_copy` the image is copied and removed, as between file
 /// systems.
-fn carry(from: &Path, to: &Path, by_copy: bool) {
+fn move_image(from: &Path, to: &Path, by_copy: bool) {
     std::fs::rename(with_suffix(from, ".lunkeep"), with_suffix(to, ".lunkeep")).unwrap();
     if by_copy {
         std::fs::copy(from, to).unwrap();
@@ -365,7 +365,7 @@ fn carry(from: &Path, to: &Path, by_copy: bool) {
     }
 }
 
-fn fences(location: &StateLocation, image: &Path, access: Access) -> (Naa, String) {
+fn identity_and_record(location: &StateLocation, image: &Path, access: Access) -> (Naa, String) {
     let folder = LunFolder::open(location, image, access, [0x44; 8]).unwrap();
     let record = std::fs::read_to_string(folder.path().join("reservations.json"));
     (folder.identity().naa, record.unwrap_or_default())
@@ -382,16 +382,20 @@ fn swapped_images_keep_their_state() {
             std::fs::write(folder.path().join("reservations.json"), format!("of {random:?}")).unwrap();
         }
         let between = dir.path().join("c.raw");
-        carry(&images[0], &between, false);
-        carry(&images[1], &images[0], false);
-        carry(&between, &images[1], false);
+        move_image(&images[0], &between, false);
+        move_image(&images[1], &images[0], false);
+        move_image(&between, &images[1], false);
         let now = [TWO, ONE].map(|random| (Naa::generate(random), format!("of {random:?}")));
         for at in [first, 1 - first, first, 1 - first] {
-            assert_eq!(fences(&state, &images[at], access), now[at], "{first}, {access:?}, {at}");
+            assert_eq!(
+                identity_and_record(&state, &images[at], access),
+                now[at],
+                "{first}, {access:?}, {at}"
+            );
         }
         for at in [first, 1 - first] {
             assert_eq!(
-                fences(&StateLocation::BesideImage, &images[at], Access::ReadWrite),
+                identity_and_record(&StateLocation::BesideImage, &images[at], Access::ReadWrite),
                 now[at],
                 "{first}"
             );
@@ -406,7 +410,7 @@ fn replacement_file_is_refused_old_state() {
         let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
         let state = StateLocation::Folder(dir.path().join("state"));
         naa(&state, &old, ONE);
-        carry(&old, &new, by_copy);
+        move_image(&old, &new, by_copy);
         image(dir.path(), "old.raw");
         let reader = LunFolder::open(&state, &old, Access::ReadOnly, [0x33; 8]).unwrap();
         assert_eq!(reader.identity().naa, Naa::generate([0x33; 8]));
@@ -437,7 +441,7 @@ fn move_by_copy_keeps_identity() {
         let folder = StateLocation::Folder(dir.path().join("state"));
         let state = if in_folder { folder } else { StateLocation::BesideImage };
         naa(&state, &old, ONE);
-        carry(&old, &new, true);
+        move_image(&old, &new, true);
         image(dir.path(), "old.raw");
         assert_eq!(naa(&state, &new, TWO), Naa::generate(ONE));
         assert_eq!(naa(&state, &old, TWO), Naa::generate(TWO));
@@ -466,7 +470,7 @@ fn renamed_image_finds_moved_state() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     naa(&StateLocation::Folder(dir.path().join("state")), &old, ONE);
-    carry(&old, &new, false);
+    move_image(&old, &new, false);
     std::fs::rename(dir.path().join("state"), dir.path().join("moved")).unwrap();
     assert_eq!(naa(&StateLocation::Folder(dir.path().join("moved")), &new, TWO), Naa::generate(ONE));
 }
@@ -499,7 +503,7 @@ fn renaming_state_frees_missing_image_path() {
     let moved = [(ONE, "one.raw"), (TWO, "two.raw")].map(|(random, name)| {
         image(dir.path(), "old.raw");
         assert_eq!(naa(&state, &old, random), Naa::generate(random));
-        carry(&old, &dir.path().join(name), false);
+        move_image(&old, &dir.path().join(name), false);
         let folder = LunFolder::of_missing(&state, &old).unwrap().unwrap();
         std::fs::rename(&folder, aside_of(&folder)).unwrap();
         assert_eq!(LunFolder::of_missing(&state, &old).unwrap(), None);
@@ -651,7 +655,7 @@ fn reader_does_not_link_old_state() {
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
     naa(&state, &old, ONE);
-    carry(&old, &new, false);
+    move_image(&old, &new, false);
     image(dir.path(), "old.raw");
     LunFolder::open(&StateLocation::BesideImage, &old, Access::ReadOnly, TWO).unwrap();
     let error = open(&state, &old, TWO).unwrap_err();

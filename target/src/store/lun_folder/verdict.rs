@@ -17,7 +17,7 @@ use crate::store::identity::Naa;
 
 /// What was found at one location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Clue {
+pub(super) enum Finding {
     /// A pointer to this LUN's state, which is missing. Version 1 pointers do not name the LUN.
     Away(Option<Naa>),
     /// State of this LUN.
@@ -30,7 +30,7 @@ pub(super) enum Owner {
     /// This image, even if it was served from another path.
     Image,
     /// This image, but it has since been served with another copy of the state.
-    Past,
+    Stale,
     /// Another image that still exists and uses it.
     Original,
     /// An earlier file that mapped to the same directory. No `IMAGE.lunkeep` links this image to it.
@@ -43,7 +43,7 @@ pub(super) enum Owner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict<T> {
     New,
-    GoOn(T),
+    Use(T),
     Away(T),
     Outdated(T),
     Copied(T),
@@ -51,20 +51,20 @@ pub(super) enum Verdict<T> {
 }
 
 /// Decides from the findings, which are in order of precedence.
-pub(super) fn judge<T>(clues: impl IntoIterator<Item = (T, Clue)>) -> Verdict<T> {
+pub(super) fn decide<T>(findings: impl IntoIterator<Item = (T, Finding)>) -> Verdict<T> {
     let (mut meant, mut otherwise) = (None, Verdict::New);
-    for (place, clue) in clues {
-        let verdict = match clue {
-            Clue::State(naa, _) if meant.is_some_and(|meant| meant != naa) => continue,
-            Clue::State(_, Owner::Image) => return Verdict::GoOn(place),
-            Clue::State(naa, Owner::Past) => {
+    for (place, finding) in findings {
+        let verdict = match finding {
+            Finding::State(naa, _) if meant.is_some_and(|meant| meant != naa) => continue,
+            Finding::State(_, Owner::Image) => return Verdict::Use(place),
+            Finding::State(naa, Owner::Stale) => {
                 meant = meant.or(Some(naa));
                 Verdict::Outdated(place)
             }
-            Clue::State(_, Owner::Original) => Verdict::Copied(place),
-            Clue::State(_, Owner::Predecessor) => Verdict::Replaced(place),
-            Clue::State(_, Owner::Reader) => Verdict::GoOn(place),
-            Clue::Away(naa) => {
+            Finding::State(_, Owner::Original) => Verdict::Copied(place),
+            Finding::State(_, Owner::Predecessor) => Verdict::Replaced(place),
+            Finding::State(_, Owner::Reader) => Verdict::Use(place),
+            Finding::Away(naa) => {
                 meant = meant.or(naa);
                 Verdict::Away(place)
             }
@@ -80,7 +80,7 @@ pub(super) fn judge<T>(clues: impl IntoIterator<Item = (T, Clue)>) -> Verdict<T>
 const fn weight<T>(verdict: &Verdict<T>) -> u8 {
     match verdict {
         Verdict::New => 0,
-        Verdict::GoOn(_) => 1,
+        Verdict::Use(_) => 1,
         Verdict::Replaced(_) => 2,
         Verdict::Away(_) => 3,
         Verdict::Outdated(_) => 4,
@@ -96,84 +96,90 @@ mod tests {
     const TWO: Naa = Naa::from_random([0x22; 8]);
 
     /// The findings in `IMAGE.lunkeep`, in the state directory, and from a search.
-    type Clues = [Option<Clue>; 3];
+    type Findings = [Option<Finding>; 3];
 
-    const fn away(naa: Naa) -> Option<Clue> {
-        Some(Clue::Away(Some(naa)))
+    const fn away(naa: Naa) -> Option<Finding> {
+        Some(Finding::Away(Some(naa)))
     }
 
-    const fn state(naa: Naa, owner: Owner) -> Option<Clue> {
-        Some(Clue::State(naa, owner))
+    const fn state(naa: Naa, owner: Owner) -> Option<Finding> {
+        Some(Finding::State(naa, owner))
     }
 
-    fn of(clues: Clues) -> Verdict<&'static str> {
-        let named = ["beside", "folder", "search"].into_iter().zip(clues);
-        judge(named.filter_map(|(name, clue)| Some((name, clue?))))
+    fn of(findings: Findings) -> Verdict<&'static str> {
+        let named = ["beside", "folder", "search"].into_iter().zip(findings);
+        decide(named.filter_map(|(name, finding)| Some((name, finding?))))
     }
 
     #[test]
     fn each_case_has_expected_verdict() {
-        use Owner::{Image, Original, Past, Predecessor, Reader};
-        use Verdict::{Away, Copied, GoOn, New, Outdated, Replaced};
-        let cases: [(&str, Clues, Verdict<&str>); 16] = [
+        use Owner::{Image, Original, Predecessor, Reader, Stale};
+        use Verdict::{Away, Copied, New, Outdated, Replaced, Use};
+        let cases: [(&str, Findings, Verdict<&str>); 16] = [
             ("first start", [None, None, None], New),
-            ("served before", [state(ONE, Image), None, None], GoOn("beside")),
-            ("served before, and nothing can lie beside it", [None, state(ONE, Image), None], GoOn("folder")),
-            ("an older record in the folder", [state(ONE, Image), state(TWO, Image), None], GoOn("beside")),
+            ("served before", [state(ONE, Image), None, None], Use("beside")),
+            ("served before, and nothing can lie beside it", [None, state(ONE, Image), None], Use("folder")),
+            ("an older record in the folder", [state(ONE, Image), state(TWO, Image), None], Use("beside")),
             ("the folder is not mounted", [away(ONE), None, None], Away("beside")),
             ("it is not, and has an older record", [away(ONE), state(TWO, Image), None], Away("beside")),
-            ("the folder was moved", [away(ONE), state(ONE, Image), None], GoOn("folder")),
-            (
-                "folder and image were moved",
-                [away(ONE), state(TWO, Image), state(ONE, Image)],
-                GoOn("search"),
-            ),
+            ("the folder was moved", [away(ONE), state(ONE, Image), None], Use("folder")),
+            ("folder and image were moved", [away(ONE), state(TWO, Image), state(ONE, Image)], Use("search")),
             ("a copy", [state(ONE, Original), None, None], Copied("beside")),
             (
                 "a copy of what lies beside another",
                 [state(ONE, Original), state(TWO, Image), None],
-                GoOn("folder"),
+                Use("folder"),
             ),
-            ("an older copy", [state(ONE, Past), state(ONE, Past), None], Outdated("beside")),
-            ("and a reader came here", [away(ONE), state(TWO, Reader), state(ONE, Past)], Outdated("search")),
+            ("an older copy", [state(ONE, Stale), state(ONE, Stale), None], Outdated("beside")),
+            (
+                "and a reader came here",
+                [away(ONE), state(TWO, Reader), state(ONE, Stale)],
+                Outdated("search"),
+            ),
             ("another file at its path", [None, state(ONE, Predecessor), None], Replaced("folder")),
-            ("a reader was first", [state(ONE, Reader), None, None], GoOn("beside")),
-            ("a reader came later", [state(ONE, Reader), state(TWO, Image), None], GoOn("folder")),
+            ("a reader was first", [state(ONE, Reader), None, None], Use("beside")),
+            ("a reader came later", [state(ONE, Reader), state(TWO, Image), None], Use("folder")),
             ("a reader came while the owner was away", [away(ONE), state(TWO, Reader), None], Away("beside")),
         ];
-        for (name, clues, verdict) in cases {
-            assert_eq!(of(clues), verdict, "{name}");
+        for (name, findings, verdict) in cases {
+            assert_eq!(of(findings), verdict, "{name}");
         }
     }
 
     #[test]
     fn no_combination_picks_wrong_state() {
-        let owners = [Owner::Image, Owner::Past, Owner::Original, Owner::Predecessor, Owner::Reader];
+        let owners = [Owner::Image, Owner::Stale, Owner::Original, Owner::Predecessor, Owner::Reader];
         let states = owners.into_iter().flat_map(|owner| [ONE, TWO].map(|naa| state(naa, owner)));
         let all: Vec<_> =
-            [None, Some(Clue::Away(None)), away(ONE), away(TWO)].into_iter().chain(states).collect();
+            [None, Some(Finding::Away(None)), away(ONE), away(TWO)].into_iter().chain(states).collect();
         for number in 0..all.len().pow(3) {
-            let clues = [1, all.len(), all.len().pow(2)].map(|unit| all[number / unit % all.len()]);
-            let verdict = judge(clues.into_iter().enumerate().filter_map(|(at, clue)| Some((at, clue?))));
-            assert_eq!(verdict == Verdict::New, clues == [None; 3], "{clues:?}");
-            let Verdict::GoOn(at) = verdict else { continue };
-            let Some(Clue::State(naa, owner)) = clues[at] else { panic!("{clues:?}: there is no state") };
+            let findings = [1, all.len(), all.len().pow(2)].map(|unit| all[number / unit % all.len()]);
+            let verdict =
+                decide(findings.into_iter().enumerate().filter_map(|(at, finding)| Some((at, finding?))));
+            assert_eq!(verdict == Verdict::New, findings == [None; 3], "{findings:?}");
+            let Verdict::Use(at) = verdict else { continue };
+            let Some(Finding::State(naa, owner)) = findings[at] else {
+                panic!("{findings:?}: there is no state")
+            };
             match owner {
                 Owner::Image => {
-                    let before = clues[..at].iter().flatten();
-                    assert!(!before.clone().any(|clue| *clue == Clue::State(naa, owner)), "{clues:?}");
-                    let mut missed = before.filter_map(|clue| match clue {
-                        Clue::Away(naa) => *naa,
-                        Clue::State(naa, Owner::Past) => Some(*naa),
-                        Clue::State(..) => None,
+                    let before = findings[..at].iter().flatten();
+                    assert!(
+                        !before.clone().any(|finding| *finding == Finding::State(naa, owner)),
+                        "{findings:?}"
+                    );
+                    let mut missed = before.filter_map(|finding| match finding {
+                        Finding::Away(naa) => *naa,
+                        Finding::State(naa, Owner::Stale) => Some(*naa),
+                        Finding::State(..) => None,
                     });
-                    assert!(missed.next().is_none_or(|missed| missed == naa), "{clues:?}");
+                    assert!(missed.next().is_none_or(|missed| missed == naa), "{findings:?}");
                 }
                 Owner::Reader => {
-                    let is_readers = |clue: &Clue| matches!(clue, Clue::State(_, Owner::Reader));
-                    assert!(clues.iter().flatten().all(is_readers), "{clues:?}");
+                    let is_readers = |finding: &Finding| matches!(finding, Finding::State(_, Owner::Reader));
+                    assert!(findings.iter().flatten().all(is_readers), "{findings:?}");
                 }
-                Owner::Past | Owner::Original | Owner::Predecessor => panic!("{clues:?}"),
+                Owner::Stale | Owner::Original | Owner::Predecessor => panic!("{findings:?}"),
             }
         }
     }

@@ -25,11 +25,11 @@ fn note(text: &str) -> Note {
 /// A simulated directory that loses unsynced changes in a power cut: names revert, and files are truncated to
 /// half their length. The power fails just before operation number `cut`.
 #[derive(Debug, Default)]
-pub(in crate::store) struct ForgetfulFiles {
+pub(in crate::store) struct VolatileFiles {
     state: RefCell<State>,
     cut: usize,
     /// The number of a single operation that fails.
-    trouble: Option<usize>,
+    failure: Option<usize>,
     /// The operation that a control test disables.
     without: Option<&'static str>,
 }
@@ -43,15 +43,15 @@ struct State {
     done: usize,
 }
 
-impl ForgetfulFiles {
-    /// Creates a file system that loses power before operation `cut`, fails operation `trouble`, and ignores
+impl VolatileFiles {
+    /// Creates a file system that loses power before operation `cut`, fails operation `failure`, and ignores
     /// the operation named `without`.
     pub(in crate::store) fn with_cut(
         cut: usize,
-        trouble: Option<usize>,
+        failure: Option<usize>,
         without: Option<&'static str>,
     ) -> Self {
-        Self { cut, trouble, without, ..Self::default() }
+        Self { cut, failure, without, ..Self::default() }
     }
 
     fn step(&self, name: &'static str, operation: impl FnOnce(&mut State)) -> io::Result<()> {
@@ -60,7 +60,7 @@ impl ForgetfulFiles {
             return Err(io::Error::other("power cut"));
         }
         state.done += 1;
-        if self.trouble == Some(state.done) {
+        if self.failure == Some(state.done) {
             return Err(io::Error::other("trouble"));
         }
         if self.without != Some(name) {
@@ -84,7 +84,7 @@ impl ForgetfulFiles {
     }
 }
 
-impl Files for ForgetfulFiles {
+impl Files for VolatileFiles {
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         let state = self.state.borrow();
         Ok(state.names.get(path).map(|&n| state.contents[n].0.clone()))
@@ -146,11 +146,11 @@ fn cut_everywhere(without: Option<&'static str>) -> Vec<String> {
     let mut faults = Vec::new();
     for cut in 0..=4 {
         for names_survived in [false, true] {
-            let files = ForgetfulFiles { cut: usize::MAX, ..Default::default() };
+            let files = VolatileFiles { cut: usize::MAX, ..Default::default() };
             save(&files, path, &note("old")).unwrap();
             let mut state = files.state.into_inner();
             state.done = 0;
-            let files = ForgetfulFiles { state: RefCell::new(state), cut, without, ..Default::default() };
+            let files = VolatileFiles { state: RefCell::new(state), cut, without, ..Default::default() };
             let acknowledged = save(&files, path, &note("new")).is_ok();
             assert_eq!(acknowledged, cut == 4, "saving takes four steps");
             match load::<Note>(&files.after_power_cut(names_survived), path) {

@@ -1,7 +1,7 @@
 //! The reservation record on disk: round trips, damage detection and power cuts.
 
 use super::*;
-use crate::store::record::tests::ForgetfulFiles;
+use crate::store::record::tests::VolatileFiles;
 
 fn nexus(number: u8) -> Nexus {
     Nexus {
@@ -129,15 +129,15 @@ fn inconsistent_record_is_damaged() {
     }
 }
 
-/// Saves five records, cutting the power before each file operation in turn. With `trouble`, each earlier
+/// Saves five records, cutting the power before each file operation in turn. With `failure`, each earlier
 /// operation also fails once in turn. Returns the invalid states that a restart found.
-fn cut_everywhere(trouble: bool, without: Option<&'static str>) -> Vec<String> {
+fn cut_everywhere(failure: bool, without: Option<&'static str>) -> Vec<String> {
     let records = [1, 2, 3, 4, 5].map(|count| record(count, ReservationType::WriteExclusiveRegistrantsOnly));
     let mut faults = Vec::new();
     for cut in 0..=36 {
-        for trouble in if trouble { 1..cut } else { 0..1 } {
+        for failure in if failure { 1..cut } else { 0..1 } {
             for names_survived in [false, true] {
-                let files = ForgetfulFiles::with_cut(cut, Some(trouble), without);
+                let files = VolatileFiles::with_cut(cut, Some(failure), without);
                 let mut file = RecordFile::new(files, path(), naa());
                 let mut ticket = SwapTicket::default();
                 // The last acknowledged record, and those attempted since.
@@ -152,7 +152,7 @@ fn cut_everywhere(trouble: bool, without: Option<&'static str>) -> Vec<String> {
                 let files = file.files.after_power_cut(names_survived);
                 match RecordFile::new(files, path(), naa()).load() {
                     Ok((found, _)) if found == answered || tried.contains(&found) => {}
-                    other => faults.push(format!("cut {cut}, {trouble} fails, {names_survived}: {other:?}")),
+                    other => faults.push(format!("cut {cut}, {failure} fails, {names_survived}: {other:?}")),
                 }
             }
         }
@@ -184,7 +184,7 @@ fn control_skipped_directory_sync_loses_fence() {
 fn abandoned_write_is_never_loaded() {
     let old = record(2, ReservationType::WriteExclusive);
     for names_survived in [false, true] {
-        let mut file = RecordFile::new(ForgetfulFiles::with_cut(usize::MAX, None, None), path(), naa());
+        let mut file = RecordFile::new(VolatileFiles::with_cut(usize::MAX, None, None), path(), naa());
         let ticket = file.swap(SwapTicket(0), &old).unwrap();
         assert_eq!(file.swap_if(ticket, &Record::default(), &|| false).unwrap(), None);
         let files = file.files.after_power_cut(names_survived);

@@ -10,7 +10,7 @@
 //! | Same boot, mount, inode and birth time | a reboot; a remount; a replaced or copied image |
 //! | Neither image nor sidecar changed after the record expired | a restore in place; another writer |
 //! | The format can recover all it had in memory | a missing or rejected sidecar |
-//! | The inode stayed in memory, and file and file system sync | write-back errors that no running process saw |
+//! | The inode stayed in memory, and fsync and syncfs succeed | write-back errors that no process saw |
 //!
 //! The last two are skipped after a clean close. A writer renews the record before it changes the file, so a
 //! late or failed renewal can only invalidate the identifier.

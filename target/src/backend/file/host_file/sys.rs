@@ -65,7 +65,7 @@ pub(super) fn resident_pages(file: &File, first: u64, count: usize) -> io::Resul
 
 /// Whether the page cache has every page of a range (cachestat(2), from Linux 6.5). This starts no I/O.
 pub(super) fn is_cached(file: &File, offset: u64, len: u64) -> io::Result<bool> {
-    /// The same on every architecture that Rust supports, except MIPS, where the call fails.
+    /// The system call number on every architecture that Rust supports, except MIPS, where the call fails.
     const SYS_CACHESTAT: libc::c_long = 451;
     if len == 0 {
         // To the kernel, a length of zero means the whole file.

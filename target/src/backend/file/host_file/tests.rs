@@ -114,7 +114,7 @@ fn one_writer_or_many_readers() {
 fn file_for_qemu(folder: &tempfile::TempDir) -> Option<PathBuf> {
     if Command::new("qemu-io").arg("--version").output().is_err() {
         println!("skipped: qemu-io is not installed");
-        // The list that `tests/run` reads; this crate cannot use the harness's `report::skip`.
+        // Append to the skip list that `tests/run` reads; this crate cannot use the harness's `report::skip`.
         if let Some(list) = std::env::var_os("LUNKEEP_SKIPS") {
             let line = format!("{}\tqemu-io not found\n", std::thread::current().name().unwrap_or("main"));
             let mut list = OpenOptions::new().append(true).open(list).unwrap();

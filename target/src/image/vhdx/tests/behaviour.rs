@@ -22,7 +22,7 @@ fn writes_read_back_after_reopen() {
         write(&*disk, 3 * block + 4096, &payload[..4096]);
         assert_eq!(read(&*disk, block - 4096, 12_288), payload);
         disk.close().unwrap();
-        assert_eq!(complaints(&file), [""; 0]);
+        assert_eq!(errors_and_leaks(&file), [""; 0]);
         let disk = open(&file);
         assert_eq!(read(&*disk, block - 4096, 12_288), payload);
         assert_eq!(read(&*disk, 3 * block + 4096, 4096), payload[..4096]);
@@ -41,7 +41,7 @@ fn block_entries_skip_bitmap_entries() {
         write(&*disk, n * block, &n.to_le_bytes().repeat(64));
     }
     disk.close().unwrap();
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
     let entry = |index: u64| u64::from_le_bytes(bytes_at(&*file, 3 * MIB + index * 8, 8).try_into().unwrap());
     assert_eq!((entry(128), entry(257)), (0, 0), "the entries of the bitmaps stay empty");
     assert_ne!(entry(129), 0);
@@ -104,7 +104,7 @@ fn zeroing_frees_blocks_and_host_space() {
     assert!(file.allocated() < taken, "the space went back to the host");
     disk.close().unwrap();
     // The last block's slot was truncated. Block 1 leaves a gap in the middle of the file.
-    assert_eq!(complaints(&file), ["1 MiB of the file are unreferenced"]);
+    assert_eq!(errors_and_leaks(&file), ["1 MiB of the file are unreferenced"]);
     let entry = |index: u64| bytes_at(&*file, 3 * MIB + index * 8, 8);
     assert_eq!(entry(1), 2_u64.to_le_bytes(), "zero, with an offset of zero");
 }
@@ -139,7 +139,7 @@ fn fixed_disk_never_deallocates() {
     assert_eq!(disk.block_status(0, 4 * MIB + 512).unwrap(), (BlockStatus::Mapped, 4 * MIB + 512));
     disk.close().unwrap();
     assert_eq!(file.len().unwrap(), len);
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn freed_slot_is_reused_as_zeros() {
     );
     assert!(read(&*disk, 3 * MIB + 1024, 8192).iter().all(|b| *b == 0));
     disk.close().unwrap();
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn truncated_last_block_is_usable() {
     file.set_len(5 * MIB + 512).unwrap();
     let notes: Vec<_> = check(&file).findings.into_iter().map(|f| f.message).collect();
     assert!(notes.iter().any(|n| n.contains("past the end of the file")), "{notes:?}");
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
     let disk = open(&file);
     let content = read(&*disk, 4 * MIB, 4 << 20);
     assert!(content.iter().enumerate().all(|(at, b)| *b == if at < (1 << 20) + 512 { 7 } else { 0 }));
@@ -228,7 +228,7 @@ fn truncated_last_block_is_usable() {
     write(&*disk, 7 * MIB, &[9; 512]);
     assert_eq!(read(&*disk, 0, 1024), [[8; 512], [0; 512]].concat());
     disk.close().unwrap();
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn leaked_slots_are_reused() {
     for block in 2..6 {
         file.write_all_at(&[0; 8], bat + block * 8).unwrap();
     }
-    assert_eq!(complaints(&file), ["4 MiB of the file are unreferenced"]);
+    assert_eq!(errors_and_leaks(&file), ["4 MiB of the file are unreferenced"]);
     let len = file.len().unwrap();
     let disk = open(&file);
     write(&*disk, 0, &[8; 512]);
@@ -314,7 +314,7 @@ fn leaked_slots_are_reused() {
     }
     disk.close().unwrap();
     assert_eq!(file.len().unwrap(), len, "in the places of the forgotten blocks");
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
     let disk = open(&file);
     for block in 20..24 {
         assert_eq!(read(&*disk, block * MIB + 4096, 512), [1; 512]);

@@ -4,7 +4,7 @@ use std::sync::Barrier;
 use std::sync::atomic::AtomicBool;
 use std::thread;
 
-use super::gate_file::{GateFile, Kind, let_it_try};
+use super::gate_file::{GateFile, Kind, give_other_thread_time};
 use super::*;
 
 /// A 4 KiB pattern that identifies its block and round.
@@ -35,7 +35,7 @@ fn concurrent_writers_allocate_block_once() {
     }
     disk.close().unwrap();
     assert_eq!(file.len().unwrap(), (4 + BLOCKS) * MIB, "one place for each block");
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn concurrent_flushes_cover_their_writes() {
     });
     assert!(probe.syncs() <= 3 + 48);
     disk.close().unwrap();
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]
@@ -159,14 +159,14 @@ fn racing_allocations_use_one_slot() {
             scope.spawn(move || write(&**disk, n * 4096, &stamp(0, n)));
         }
         gate.until_held();
-        let_it_try();
+        give_other_thread_time();
         gate.release();
     });
     for n in 0..2 {
         assert_eq!(read(&*disk, n * 4096, 4096), stamp(0, n));
     }
     disk.close().unwrap();
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn slot_is_not_reused_during_io() {
                 // If block 0 were freed too early, this write would get its slot.
                 write(&*disk, 2 * MIB, &stamp(2, 1));
             });
-            let_it_try();
+            give_other_thread_time();
             gate.release();
             slow.join().unwrap();
         });
@@ -212,11 +212,11 @@ fn close_waits_for_writes_in_flight() {
         let slow = scope.spawn(|| disk.write_at(&[IoSlice::new(&stamp(1, 1))], MIB));
         gate.until_held();
         let close = scope.spawn(|| disk.close());
-        let_it_try();
+        give_other_thread_time();
         gate.release();
         slow.join().unwrap().unwrap();
         close.join().unwrap().unwrap();
     });
     assert_eq!(read(&*open(&file), MIB, 4096), stamp(1, 1));
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }

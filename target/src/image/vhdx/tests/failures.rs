@@ -76,7 +76,7 @@ fn failed_growth_leaves_disk_usable() {
     probe.set(None);
     try_write(&*disk, full).unwrap();
     disk.close().unwrap();
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
     assert_eq!(read(&*open(&file), full * MIB, 1), [full.to_le_bytes()[0] | 1]);
 }
 
@@ -209,7 +209,7 @@ fn block_overlapping_metadata_is_refused() {
         disk.close().unwrap();
         // Only the headers and the log have changed, not the range that the entry points at.
         assert_eq!(bytes_at(&*file, 2 * MIB, 2 << 20), before[2 << 20..]);
-        assert!(complaints(&file).iter().any(|c| c.contains("block 0 is at")), "{place}");
+        assert!(errors_and_leaks(&file).iter().any(|c| c.contains("block 0 is at")), "{place}");
     }
 }
 
@@ -226,7 +226,7 @@ fn check_reports_overlapping_blocks() {
     put(6, (5 * MIB) | 3);
     put(7, 4);
     put(4, 8 | 2);
-    let found = complaints(&file);
+    let found = errors_and_leaks(&file);
     let expected = [
         "block 4: reserved bits 0x8 are set",
         "block 5 is at 6291456, overlapping another block",
@@ -246,7 +246,7 @@ fn failed_fixed_resize_releases_space() {
     super::super::resize(&shared, 64 * MIB, &env()).unwrap_err();
     assert_eq!(super::super::identity(&shared).unwrap(), identity, "its children know that");
     assert_eq!(file.len().unwrap(), before);
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]

@@ -73,7 +73,7 @@ impl GateFile {
 
 /// Gives another thread time to attempt something that must block. If it is too slow, the test may miss a
 /// bug, but never fails correct code.
-pub(super) fn let_it_try() {
+pub(super) fn give_other_thread_time() {
     std::thread::sleep(Duration::from_millis(40));
 }
 

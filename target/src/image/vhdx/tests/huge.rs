@@ -31,7 +31,7 @@ fn largest_disk_is_writable_throughout() {
             }
         }
         disk.close().unwrap();
-        assert_eq!(complaints(&file), [""; 0]);
+        assert_eq!(errors_and_leaks(&file), [""; 0]);
         assert!(file.allocated() < 2 << 20, "{} bytes for five writes", file.allocated());
     }
 }
@@ -84,7 +84,7 @@ fn scattered_writes_keep_cache_bounded() {
         assert_eq!(read(&disk, page * STEP, 8), page.to_le_bytes());
     }
     assert!(disk.bat.resident() <= MAX_VHDX_BAT_PAGES);
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]

@@ -7,23 +7,23 @@ use crate::image::{ChildOptions, FileKey, ParentFile, ParentFiles, ParentRecord,
 
 /// An image with a sidecar, in a simulated process that dies after a number of changes to either.
 #[derive(Clone, Debug)]
-struct Mortal {
+struct KillableFile {
     file: Arc<MemoryFile>,
-    beside: Arc<Mutex<Option<Arc<MemoryFile>>>>,
+    sidecar: Arc<Mutex<Option<Arc<MemoryFile>>>>,
     changes_left: Arc<AtomicU64>,
     sidecar_fails: Arc<std::sync::atomic::AtomicBool>,
 }
 
-impl Mortal {
-    fn new(file: Arc<MemoryFile>, beside: Option<Arc<MemoryFile>>, changes: u64) -> Arc<Self> {
-        let (beside, changes_left) = (Arc::new(Mutex::new(beside)), Arc::new(AtomicU64::new(changes)));
-        Arc::new(Self { file, beside, changes_left, sidecar_fails: Arc::default() })
+impl KillableFile {
+    fn new(file: Arc<MemoryFile>, sidecar: Option<Arc<MemoryFile>>, changes: u64) -> Arc<Self> {
+        let (sidecar, changes_left) = (Arc::new(Mutex::new(sidecar)), Arc::new(AtomicU64::new(changes)));
+        Arc::new(Self { file, sidecar, changes_left, sidecar_fails: Arc::default() })
     }
 
     /// Simulates a restart: copies both files for a new process that dies after `changes` changes.
-    fn left_to(&self, changes: u64) -> Arc<Self> {
-        let beside = self.beside.lock().unwrap().as_deref().map(killed);
-        Self::new(killed(&self.file), beside, changes)
+    fn restart(&self, changes: u64) -> Arc<Self> {
+        let sidecar = self.sidecar.lock().unwrap().as_deref().map(killed);
+        Self::new(killed(&self.file), sidecar, changes)
     }
 
     fn change(&self) -> io::Result<()> {
@@ -37,7 +37,7 @@ impl Mortal {
     }
 }
 
-impl BlockFile for Mortal {
+impl BlockFile for KillableFile {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
@@ -46,7 +46,7 @@ impl BlockFile for Mortal {
     }
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let is_sidecar =
-            self.beside.lock().unwrap().as_ref().is_some_and(|file| Arc::ptr_eq(file, &self.file));
+            self.sidecar.lock().unwrap().as_ref().is_some_and(|file| Arc::ptr_eq(file, &self.file));
         if is_sidecar && self.sidecar_fails.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -54,17 +54,17 @@ impl BlockFile for Mortal {
         self.file.write_all_vectored_at(bufs, offset)
     }
     fn companion(&self, create: bool) -> io::Result<Option<Arc<dyn BlockFile>>> {
-        let mut beside = self.beside.lock().unwrap();
-        if create && beside.is_none() {
+        let mut sidecar = self.sidecar.lock().unwrap();
+        if create && sidecar.is_none() {
             self.change()?;
-            *beside = Some(Arc::default());
+            *sidecar = Some(Arc::default());
         }
-        let file = beside.clone();
+        let file = sidecar.clone();
         Ok(file.map(|file| Arc::new(Self { file, ..self.clone() }) as Arc<dyn BlockFile>))
     }
     fn drop_companion(&self) {
         if self.change().is_ok() {
-            *self.beside.lock().unwrap() = None;
+            *self.sidecar.lock().unwrap() = None;
         }
     }
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -131,7 +131,7 @@ fn kill_during_recovery_loses_nothing() {
     // Each block is in its own BAT page, and there are more pages than fit in one log entry.
     let (apart, count) = (512 * MIB, 80);
     for (file, lineage) in [(created(&options(count * apart, MIB)), Lineage::none()), child(count * apart)] {
-        let first = Mortal::new(file, None, u64::MAX);
+        let first = KillableFile::new(file, None, u64::MAX);
         let disk = first.open(&lineage).unwrap();
         let mut expected = BTreeMap::new();
         for block in 0..count {
@@ -147,9 +147,9 @@ fn kill_during_recovery_loses_nothing() {
         drop(disk);
         let (mut changes, mut kills) = (0, 0);
         loop {
-            let second = first.left_to(changes);
+            let second = first.restart(changes);
             let survived = second.open(&lineage).is_ok();
-            let third = second.left_to(u64::MAX);
+            let third = second.restart(u64::MAX);
             let disk = third.open(&lineage).unwrap_or_else(|e| panic!("killed after {changes} changes: {e}"));
             for (at, byte) in &expected {
                 let found = read(&*disk, *at, 512);
@@ -171,16 +171,16 @@ fn kill_during_recovery_loses_nothing() {
     }
 }
 
-fn first_byte(process: &Arc<Mortal>) -> u8 {
+fn first_byte(process: &Arc<KillableFile>) -> u8 {
     let mut sector = [0; 512];
-    process.left_to(u64::MAX).open(&Lineage::none()).unwrap().read_at(&mut sector, 0).unwrap();
+    process.restart(u64::MAX).open(&Lineage::none()).unwrap().read_at(&mut sector, 0).unwrap();
     sector[0]
 }
 
 #[test]
 fn sidecar_failure_preserves_earlier_writes() {
     let survivor = (0..50).find(|changes| {
-        let first = Mortal::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
+        let first = KillableFile::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
         let disk = first.open(&Lineage::none()).unwrap();
         write(&*disk, 0, &[1; 512]);
         first.sidecar_fails.store(true, Ordering::SeqCst);
@@ -204,7 +204,7 @@ fn missing_boot_id_forces_flush() {
             TestEnvironment.unix_time()
         }
     }
-    let first = Mortal::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
+    let first = KillableFile::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
     let env: Arc<dyn Environment> = Arc::new(NoBootId);
     let disk = super::super::open(first.clone(), Access::ReadWrite, &env, &Lineage::none()).unwrap();
     write(&*disk, 0, &[1; 512]);

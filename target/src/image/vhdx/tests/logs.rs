@@ -247,7 +247,7 @@ fn replay_restores_lost_file_growth() {
     write(&*disk, MIB, &[5; 512]);
     write(&*disk, 2 * MIB, &[6; 512]);
     disk.close().unwrap();
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
     assert_eq!(read(&*open(&file), MIB, 512), [5; 512]);
 }
 
@@ -261,7 +261,7 @@ fn replay_truncates_unlogged_tail() {
     write(&*disk, 5 * MIB, &[8; 512]);
     assert!(read(&*disk, 5 * MIB + 512, 8192).iter().all(|b| *b == 0));
     disk.close().unwrap();
-    assert_eq!(complaints(&file), [""; 0]);
+    assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
 #[test]

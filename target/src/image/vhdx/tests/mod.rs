@@ -70,7 +70,7 @@ fn check(file: &Arc<MemoryFile>) -> CheckReport {
 }
 
 /// The errors and leaks that a check reports.
-fn complaints(file: &Arc<MemoryFile>) -> Vec<String> {
+fn errors_and_leaks(file: &Arc<MemoryFile>) -> Vec<String> {
     let bad = |severity| severity != Severity::Note;
     check(file).findings.into_iter().filter(|f| bad(f.severity)).map(|f| f.message).collect()
 }

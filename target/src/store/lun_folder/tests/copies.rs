@@ -30,7 +30,7 @@ fn stale_state_copy_is_refused() {
     assert_eq!(naa(&state, &image, [0x44; 8]), one);
     change();
     let renamed = dir.path().join("renamed.raw");
-    carry(&image, &renamed, true);
+    move_image(&image, &renamed, true);
     let error = open(&state, &renamed, [0x55; 8]).unwrap_err();
     let StoreError::Outdated { folder, beside, .. } = error else { panic!("{error}") };
     std::fs::remove_dir_all(&beside).unwrap();
@@ -58,9 +58,9 @@ fn reader_preserves_stale_copy_detection() {
 }
 
 /// The real file system, with a hook on each read and sync that simulates the state's owner making changes.
-struct Beside<F>(F);
+struct HookedFiles<F>(F);
 
-impl<F: Fn(&Path)> Files for Beside<F> {
+impl<F: Fn(&Path)> Files for HookedFiles<F> {
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         let read = HostFiles.read(path);
         (self.0)(path);
@@ -108,7 +108,7 @@ fn reader_starts_while_owner_writes_state() {
     std::fs::write(&kept, &whole[..whole.len() - 1]).unwrap();
     passing.iter().for_each(|path| std::fs::write(path, "").unwrap());
     let own = dir.path().join("other");
-    let goes_on = Beside(|path: &Path| {
+    let goes_on = HookedFiles(|path: &Path| {
         // The reader has begun to copy.
         if path.starts_with(&own) && path.parent().is_some_and(|folder| folder.join(MOVED).exists()) {
             std::fs::write(&kept, &whole).unwrap();
@@ -166,7 +166,7 @@ fn newest_state_beats_older_copy() {
     drop(newest);
     std::fs::rename(&folder, aside_of(&folder)).unwrap();
     std::fs::rename(other.join("luns").join(folder.file_name().unwrap()), &folder).unwrap();
-    assert_eq!(fences(&state, &image, Access::ReadWrite), (Naa::generate(ONE), "newest".into()));
+    assert_eq!(identity_and_record(&state, &image, Access::ReadWrite), (Naa::generate(ONE), "newest".into()));
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn new_and_moved_images_start_together() {
     let (state, path) = (StateLocation::BesideImage, image(dir.path(), "disk.raw"));
     let before = naa(&state, &path, ONE);
     let old = dir.path().join("old.raw");
-    carry(&path, &old, true);
+    move_image(&path, &old, true);
     let new = image(dir.path(), "disk.raw");
     // Open both LUNs before committing either start.
     let new = LunFolder::settle(&state, &new, Access::ReadWrite, TWO).unwrap();
@@ -207,7 +207,7 @@ fn failed_start_does_not_link_old_state() {
     let state = StateLocation::Folder(dir.path().join("state"));
     let path = image(dir.path(), "disk.raw");
     naa(&state, &path, ONE);
-    carry(&path, &dir.path().join("elsewhere.raw"), true);
+    move_image(&path, &dir.path().join("elsewhere.raw"), true);
     let new = image(dir.path(), "disk.raw");
     assert!(matches!(open(&state, &new, TWO), Err(StoreError::Replaced { .. })));
     drop(LunFolder::settle(&StateLocation::BesideImage, &new, Access::ReadWrite, TWO).unwrap());

@@ -7,13 +7,13 @@ use super::*;
 
 /// The real file system, which fails after a number of changes. Only their order matters, so syncs are
 /// skipped.
-struct UntilCut {
+struct PowerCutFiles {
     left: Cell<usize>,
     /// Whether creating a file fails for lack of space.
     is_full: bool,
 }
 
-impl UntilCut {
+impl PowerCutFiles {
     fn after(changes: usize) -> Self {
         Self { left: Cell::new(changes), is_full: false }
     }
@@ -24,7 +24,7 @@ impl UntilCut {
     }
 }
 
-impl Files for UntilCut {
+impl Files for PowerCutFiles {
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         HostFiles.read(path)
     }
@@ -71,10 +71,10 @@ fn interrupted_move_keeps_newest_state() {
         ]
     };
     let record = |folder: &LunFolder| folder.path().join("reservations.json");
-    let open = |location: &StateLocation, image: &Path, power: &UntilCut| {
+    let open = |location: &StateLocation, image: &Path, power: &PowerCutFiles| {
         LunFolder::open_in(power, location, image, Access::ReadWrite, ONE)
     };
-    let steady = UntilCut::after(usize::MAX);
+    let steady = PowerCutFiles::after(usize::MAX);
     let moves = [(0, 1), (0, 2), (2, 0)];
     for ((from, to), next) in moves.into_iter().flat_map(|way| (0..3).map(move |next| (way, next))) {
         let mut cut = 0;
@@ -85,7 +85,7 @@ fn interrupted_move_keeps_newest_state() {
             for (place, text) in [(to, "older"), (from, "newest")] {
                 std::fs::write(record(&open(&places[place], &image, &steady).unwrap()), text).unwrap();
             }
-            let power = UntilCut::after(cut);
+            let power = PowerCutFiles::after(cut);
             let moved = open(&places[to], &image, &power).is_ok();
             let mut text = "newest".to_owned();
             for place in [next, to, from] {
@@ -119,7 +119,7 @@ fn interrupted_start_is_recoverable() {
         let image = image(dir.path(), "disk.raw");
         let state = StateLocation::Folder(dir.path().join("state"));
         let (first, other) = (naa(&state, &image, ONE), dir.path().join("copy"));
-        let power = UntilCut::after(cut);
+        let power = PowerCutFiles::after(cut);
         copy_state(&dir.path().join("state"), &other);
         let _ = LunFolder::open_in(&power, &state, &image, Access::ReadWrite, TWO);
         copy_state(&dir.path().join("state"), &dir.path().join("cut"));
@@ -142,7 +142,7 @@ fn interrupted_start_is_recoverable() {
 fn known_image_starts_on_full_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
-    let full = UntilCut { is_full: true, ..UntilCut::after(usize::MAX) };
+    let full = PowerCutFiles { is_full: true, ..PowerCutFiles::after(usize::MAX) };
     for state in [StateLocation::BesideImage, StateLocation::Folder(dir.path().join("state"))] {
         let first = naa(&state, &old, ONE);
         // Replace the image, so that the identity record needs an update.
@@ -167,7 +167,7 @@ fn interrupted_move_survives_device_renumbering() {
         naa(&state, Path::new("/dev/null"), ONE);
         let [a, b] = ["a", "b"].map(|name| dir.path().join(name));
         symlink("/dev/null", &a).unwrap();
-        let power = UntilCut::after(kept.len());
+        let power = PowerCutFiles::after(kept.len());
         let _ = LunFolder::open_in(&power, &state, &a, Access::ReadWrite, TWO);
         std::fs::remove_file(&a).unwrap();
         symlink("/dev/zero", &a).unwrap();
