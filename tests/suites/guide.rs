@@ -172,20 +172,3 @@ fn readme_lists_every_page() {
         assert!(readme.contains(&link), "README.md has no link {link}");
     }
 }
-
-#[test]
-fn tests_named_by_the_conformance_page_exist() {
-    let page = std::fs::read_to_string(repository().join("docs/conformance.md")).unwrap();
-    let tables = page.split("| Clause | Test |\n").skip(1);
-    let rows: Vec<_> =
-        tables.flat_map(|table| table.lines().skip(1).take_while(|line| line.starts_with('|'))).collect();
-    assert!(rows.len() > 100, "only {} rows", rows.len());
-    for row in rows {
-        let test = row.rsplit('|').nth(1).unwrap().trim().trim_matches('`');
-        let (place, function) = test.split_once("::").unwrap();
-        let file =
-            if place.ends_with(".rs") { place.into() } else { format!("target/src/device/tests/{place}.rs") };
-        let source = std::fs::read_to_string(repository().join(&file)).unwrap_or_default();
-        assert!(source.contains(&format!("fn {function}(")), "{row}");
-    }
-}

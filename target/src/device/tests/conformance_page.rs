@@ -1,4 +1,4 @@
-//! docs/conformance.md says what the tables of the code say.
+//! Keeps the tables in docs/conformance.md in step with the code.
 
 use lunkeep_common::pdu::task_management::TaskManagementFunction;
 use lunkeep_common::scsi::opcode_table::TABLE;
@@ -7,8 +7,8 @@ use lunkeep_common::text::keys::{KEYS, Kind};
 use super::super::commands::{inquiry_page_codes, log_page_codes};
 use super::*;
 
-/// The rows of the table below a heading: name, code, clause and test.
-fn rows(page: &str, heading: &str) -> Vec<[String; 4]> {
+/// The rows of the table below a heading: name, code and clause.
+fn rows(page: &str, heading: &str) -> Vec<[String; 3]> {
     let section = page
         .split("\n## ")
         .find(|section| section.starts_with(heading))
@@ -24,7 +24,7 @@ fn page() -> String {
 }
 
 #[test]
-fn the_page_has_every_command_of_the_table_and_no_other() {
+fn command_table_matches_code() {
     let expected: Vec<_> = TABLE
         .iter()
         .map(|info| {
@@ -32,13 +32,12 @@ fn the_page_has_every_command_of_the_table_and_no_other() {
             [info.name.to_owned(), format!("{:02x}h{action}", info.opcode), info.clause.to_owned()]
         })
         .collect();
-    let found: Vec<_> =
-        rows(&page(), "Commands").into_iter().map(|[name, code, clause, _]| [name, code, clause]).collect();
+    let found = rows(&page(), "Commands");
     assert_eq!(found, expected);
 }
 
 #[test]
-fn the_page_has_every_vital_product_data_mode_and_log_page() {
+fn page_tables_match_code() {
     let codes = |heading| rows(&page(), heading).into_iter().map(|[_, code, ..]| code).collect::<Vec<_>>();
     let vital: Vec<_> = inquiry_page_codes().map(|code| format!("{code:02x}h")).collect();
     assert_eq!(codes("Vital product data"), vital);
@@ -52,7 +51,7 @@ fn the_page_has_every_vital_product_data_mode_and_log_page() {
 }
 
 #[test]
-fn the_page_has_every_login_key_with_its_rule() {
+fn login_key_table_matches_code() {
     let rule = |kind: Kind| match kind {
         Kind::Declaration(_) => "declaration",
         Kind::List(_) => "list",
@@ -67,18 +66,17 @@ fn the_page_has_every_login_key_with_its_rule() {
         .iter()
         .map(|row| [row.name.to_owned(), rule(row.kind).to_owned(), format!("RFC 7143 §{}", row.clause)])
         .collect();
-    let found: Vec<_> =
-        rows(&page(), "Login keys").into_iter().map(|[name, rule, clause, _]| [name, rule, clause]).collect();
+    let found = rows(&page(), "Login keys");
     assert_eq!(found, expected);
 }
 
 #[test]
-fn the_page_has_every_task_management_function_and_tells_those_that_are_not_there() {
+fn task_management_table_matches_code() {
     let known = |code: &u8| TaskManagementFunction::from_code(*code) != TaskManagementFunction::Other(*code);
     let expected: Vec<String> = (0..0x80).filter(known).map(|code| code.to_string()).collect();
     let rows = rows(&page(), "Task management functions");
     assert_eq!(rows.iter().map(|[_, code, ..]| code.clone()).collect::<Vec<_>>(), expected);
-    // What SAM has a bit for is there when the bit says so.
+    // The documented support matches the bits of REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS.
     let bits = good(Bench::new().run(&[0xa3, 0x0d, 0, 0, 0, 0, 0, 0, 0, 0xff, 0, 0]))[0];
     for ([name, ..], bit) in rows.iter().zip([7, 6, 5, 4, 3]) {
         assert_eq!(!name.ends_with("(not supported)"), bits >> bit & 1 != 0, "{name}");
