@@ -1,4 +1,5 @@
-//! Answers where there is no logical unit: an unused LUN, and the REPORT LUNS well-known logical unit (SAM-5 §5.11, SPC-4 §8.2).
+//! Handles commands for an unused LUN and for the REPORT LUNS well-known logical unit (SAM-5 §5.11, SPC-4
+//! §8.2).
 
 use lunkeep_common::scsi::inquiry::{Peripheral, StandardInquiry, version};
 use lunkeep_common::scsi::{Asc, Cdb, Lun, Sense, SenseFormat, SenseKey, vpd};
@@ -6,7 +7,7 @@ use lunkeep_common::scsi::{Asc, Cdb, Lun, Sense, SenseFormat, SenseKey, vpd};
 use super::commands::{data_in, report_luns};
 use super::step::Completion;
 
-/// The answer to a command for a LUN that `luns`, the inventory of the nexus, does not have. Never needs data or a medium.
+/// Processes a command for a LUN that is not in `luns`, the nexus's inventory. No data-out or I/O is needed.
 #[must_use]
 pub fn answer(lun: Lun, cdb: &[u8], luns: &[Lun]) -> Completion {
     process(lun, cdb, luns).unwrap_or_else(Completion::check_condition)

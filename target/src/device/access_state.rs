@@ -1,8 +1,8 @@
-//! Whether this process may serve the unit: the asymmetric access state of its ports (SPC-4 §5.15.2).
+//! The asymmetric access state of this process's ports (ALUA, SPC-4 §5.15.2).
 //!
-//! Of several gateways in front of one medium one serves it. What the others answer meanwhile is here. Who serves is decided
-//! elsewhere and told with [`LogicalUnit::set_access`] before each step, so a command meets the state of the moment in which it would go
-//! to the medium, not of the one in which it came.
+//! When several gateways share a medium, only one serves it. This module defines how the others respond. The
+//! caller selects the active gateway and calls [`LogicalUnit::set_access`] before each step, so a command is
+//! checked against the state when its I/O would start, not when it arrived.
 
 use lunkeep_common::scsi::opcode_table::{Operation, OperationInfo};
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, target_port_groups};
@@ -13,12 +13,12 @@ use super::unit::LogicalUnit;
 /// Asymmetric access state of every port of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AccessState {
-    /// It serves the medium.
+    /// This process serves the medium.
     #[default]
     Active,
-    /// Another gateway does. Reservations are looked at and changed here too.
+    /// Another gateway serves the medium. Reservation commands still work here.
     Standby,
-    /// This process has no part in the unit any more.
+    /// This process has left the LUN's gateway group.
     Unavailable,
 }
 
@@ -43,7 +43,7 @@ impl AccessState {
         }
     }
 
-    /// Why nothing may be done on the medium.
+    /// The sense data for media access in this state, or `None` if access is allowed.
     pub(super) const fn refusal(self) -> Option<Sense> {
         let asc = match self {
             Self::Active => return None,
@@ -55,12 +55,12 @@ impl AccessState {
 }
 
 impl LogicalUnit {
-    /// Whether this process may serve the unit now.
+    /// Sets the access state of this process's ports.
     pub const fn set_access(&mut self, access: AccessState) {
         self.access = access;
     }
 
-    /// Why nothing may be done on the medium through the ports of this process.
+    /// The sense data for media access through this process's ports, or `None` if access is allowed.
     pub(crate) fn access_refusal(&self) -> Option<Sense> {
         if self.groups.is_transitioning() && self.access != AccessState::Unavailable {
             return Some(Sense::new(SenseKey::NotReady, Asc::ASYMMETRIC_ACCESS_STATE_TRANSITION));
@@ -68,15 +68,15 @@ impl LogicalUnit {
         self.access.refusal()
     }
 
-    /// The sense for a request that failed because this process lost the unit; `None` for other failures.
+    /// The sense data for I/O that failed because this process lost ownership; `None` for other failures.
     pub(super) fn not_served(&self, failure: MediaFailure) -> Option<Sense> {
         matches!(failure, MediaFailure::NotServed(_))
             .then(|| self.access_refusal().unwrap_or_else(|| failure.into()))
     }
 
-    /// Why a command is not processed (SPC-4 §5.15.2.5 and §5.15.2.6). A port in transition processes what a standby port does, so
-    /// fencing works during a takeover.
-    pub(super) fn access_refuses(&self, info: &OperationInfo) -> Option<Sense> {
+    /// Checks a command against the access state (SPC-4 §5.15.2.5 and §5.15.2.6). A transitioning port
+    /// accepts the same commands as a standby port, so that fencing works during a takeover.
+    pub(super) fn check_access(&self, info: &OperationInfo) -> Option<Sense> {
         use Operation::{
             Inquiry, LogSense, ModeSense6, ModeSense10, ReadCapacity10, ReadCapacity16, ReportLuns,
             ReportSupportedOperationCodes, ReportSupportedTaskManagementFunctions, ReportTargetPortGroups,
@@ -87,7 +87,7 @@ impl LogicalUnit {
             info.operation,
             Inquiry | ReportLuns | RequestSense | ReportTargetPortGroups | SetTargetPortGroups
         );
-        // Without READ CAPACITY Linux gives a standby path the size zero, and multipathd leaves it out.
+        // Without READ CAPACITY, Linux gives a standby path size zero and multipathd ignores it.
         let standby = matches!(
             info.operation,
             LogSense

@@ -1,9 +1,8 @@
-//! Unit attention conditions (SAM-5 §5.14, §6.2): what each nexus must be told before its next command is processed.
+//! Pending unit attention conditions of each nexus (SAM-5 §5.14, §6.2).
 //!
-//! They belong to the nexus as a *value* (initiator port and target port), not to a session: a nexus that logs in again still
-//! learns what happened while it was away. Each condition is pending at most once per nexus, and the number of nexuses that are
-//! remembered is bounded; one that was forgotten is told POWER ON, RESET, OR BUS DEVICE RESET OCCURRED, which stands for
-//! everything it may have missed.
+//! Conditions are keyed by initiator port and target port, not by session, so they survive a logout. Each
+//! condition is queued at most once per nexus. The number of remembered nexuses is bounded; an evicted nexus
+//! gets POWER ON, RESET, OR BUS DEVICE RESET OCCURRED, which covers anything it missed.
 
 use std::collections::HashMap;
 
@@ -13,9 +12,9 @@ use lunkeep_common::scsi::Asc;
 use crate::limits::NEXUSES_REMEMBERED_MAX;
 
 /// The identity of an I_T nexus.
-pub(super) type NexusValue = (InitiatorPort, TargetPort);
+pub(super) type NexusKey = (InitiatorPort, TargetPort);
 
-/// Precedence of a condition, the first reported first (SAM-5 table 45).
+/// Precedence of a condition; lower values are reported first (SAM-5 table 45).
 fn rank(asc: Asc) -> u8 {
     match asc {
         Asc::POWER_ON_RESET => 0,
@@ -30,26 +29,26 @@ fn rank(asc: Asc) -> u8 {
 /// Conditions of one nexus, in the order in which they are reported.
 #[derive(Debug)]
 struct Pending {
-    nexus: NexusValue,
+    nexus: NexusKey,
     queue: Vec<Asc>,
-    /// What its last command was answered with. Until another one comes nobody knows whether that arrived.
+    /// The condition reported for the last command. Only the next command confirms that it was delivered.
     reported: Option<Asc>,
-    /// How often something was reported for the first time.
+    /// Number of conditions reported, not counting repeats.
     reports: u64,
-    /// Live sessions of this nexus: more than one only while one replaces another.
+    /// Open sessions of this nexus. Exceeds one only during session reinstatement.
     sessions: u32,
-    /// When it was last attached, for forgetting the oldest.
+    /// Logical time of the last attach, for LRU eviction.
     seen: u64,
 }
 
 impl Pending {
-    /// A nexus that is not remembered: it is told of the power-on.
-    fn new(nexus: NexusValue) -> Self {
+    /// A new nexus starts with the power-on condition.
+    fn new(nexus: NexusKey) -> Self {
         Self { nexus, queue: vec![Asc::POWER_ON_RESET], reported: None, reports: 0, sessions: 0, seen: 0 }
     }
 
     fn establish(&mut self, asc: Asc) {
-        // A condition of higher precedence stands for the resets and losses below it (SAM-5 §6.2).
+        // A higher-precedence condition supersedes lower resets and nexus loss (SAM-5 §6.2).
         let reset = |other: Asc| rank(other) < 5;
         if self.queue.contains(&asc) || (reset(asc) && self.queue.iter().any(|&o| rank(o) <= rank(asc))) {
             return;
@@ -64,26 +63,26 @@ impl Pending {
     }
 }
 
-/// Where the conditions of an attached nexus are; it stays true until the last session of that nexus is detached.
+/// Index of an attached nexus's conditions. Valid until its last session is detached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot(usize);
 
 /// Conditions of all nexuses.
 #[derive(Debug, Default)]
 pub(super) struct UnitAttentions {
-    /// Commands find their nexus by number; names are compared only when a session comes.
+    /// Indexed by `Slot`, so that port names are compared only at login.
     slots: Vec<Pending>,
-    index: HashMap<NexusValue, usize>,
+    index: HashMap<NexusKey, usize>,
     clock: u64,
 }
 
 impl UnitAttentions {
-    /// A session of this nexus begins. A nexus that is not remembered is told of the power-on.
-    pub(super) fn attach(&mut self, nexus: NexusValue) -> Slot {
+    /// Registers a new session of this nexus. An unknown nexus gets the power-on condition.
+    pub(super) fn attach(&mut self, nexus: NexusKey) -> Slot {
         self.clock += 1;
         let at = self.index.get(&nexus).copied().unwrap_or_else(|| {
             let new = Pending::new(nexus.clone());
-            let at = match self.room() {
+            let at = match self.eviction_candidate() {
                 Some(at) => {
                     let old = std::mem::replace(&mut self.slots[at], new);
                     self.index.remove(&old.nexus);
@@ -103,7 +102,7 @@ impl UnitAttentions {
         Slot(at)
     }
 
-    /// A session of this nexus ended: I_T nexus loss (SAM-5 §6.3.4). What may not have arrived is told again.
+    /// Records I_T nexus loss (SAM-5 §6.3.4). A condition whose delivery is unconfirmed is queued again.
     pub(super) fn detach(&mut self, slot: Slot) {
         if let Some(pending) = self.slots.get_mut(slot.0) {
             pending.sessions = pending.sessions.saturating_sub(1);
@@ -114,17 +113,17 @@ impl UnitAttentions {
         }
     }
 
-    /// The place of the nexus that has been away for longest, to be forgotten, when there is no more room. Live ones are never
-    /// forgotten: their number has its own limit.
-    fn room(&self) -> Option<usize> {
+    /// If the table is full, returns the least recently attached nexus without a session. Nexuses with a
+    /// session are never evicted; the session limit bounds them.
+    fn eviction_candidate(&self) -> Option<usize> {
         if self.slots.len() < NEXUSES_REMEMBERED_MAX {
             return None;
         }
-        let away = self.slots.iter().enumerate().filter(|(_, pending)| pending.sessions == 0);
-        away.min_by_key(|(_, pending)| pending.seen).map(|(at, _)| at)
+        let detached = self.slots.iter().enumerate().filter(|(_, pending)| pending.sessions == 0);
+        detached.min_by_key(|(_, pending)| pending.seen).map(|(at, _)| at)
     }
 
-    /// Queues a condition for every remembered nexus that `applies` names.
+    /// Queues a condition for every remembered nexus that matches `applies`.
     pub(super) fn establish(&mut self, asc: Asc, applies: impl Fn(Slot) -> bool) {
         for (at, pending) in self.slots.iter_mut().enumerate() {
             if applies(Slot(at)) {
@@ -133,19 +132,19 @@ impl UnitAttentions {
         }
     }
 
-    /// Queues a condition for one nexus, logged in or away. One that is not remembered will be told of the power-on.
-    pub(super) fn establish_for(&mut self, nexus: &NexusValue, asc: Asc) {
+    /// Queues a condition for one nexus, logged in or not. An unknown nexus gets power-on at login instead.
+    pub(super) fn establish_for(&mut self, nexus: &NexusKey, asc: Asc) {
         if let Some(pending) = self.index.get(nexus).and_then(|&at| self.slots.get_mut(at)) {
             pending.establish(asc);
         }
     }
 
-    /// Initiator ports that are remembered.
+    /// The initiator ports of all remembered nexuses.
     pub(super) fn initiators(&self) -> impl Iterator<Item = &InitiatorPort> {
         self.slots.iter().map(|pending| &pending.nexus.0)
     }
 
-    /// Takes the condition that the nexus must be told of next: the last one again when it has not `seen` that.
+    /// Takes the next condition to report. Repeats the previous one if the initiator has not `seen` it.
     pub(super) fn take(&mut self, slot: Slot, seen: bool) -> Option<Asc> {
         let Pending { queue, reported, reports, .. } = self.slots.get_mut(slot.0)?;
         if seen || reported.is_none() {
@@ -155,7 +154,8 @@ impl UnitAttentions {
         *reported
     }
 
-    /// How much the nexus has been told. Who sent a command before there was more cannot have seen that.
+    /// Number of conditions reported to the nexus. A command that arrived at a lower count predates the
+    /// latest report.
     pub(super) fn reports(&self, slot: Slot) -> u64 {
         self.slots.get(slot.0).map_or(0, |pending| pending.reports)
     }
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
     use lunkeep_common::name::{Isid, PortalGroupTag};
 
-    fn nexus(number: u32) -> NexusValue {
+    fn nexus(number: u32) -> NexusKey {
         let name = format!("iqn.2026-11.org:{number}").parse().unwrap();
         let target = "iqn.2026-11.org:target".parse().unwrap();
         (
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_come_in_the_order_of_precedence_and_once_each() {
+    fn conditions_are_sorted_and_unique() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         assert_eq!(all(&mut attentions, slot), [Asc::POWER_ON_RESET]);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greater_reset_stands_for_the_lesser_ones() {
+    fn higher_reset_supersedes_lower() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         attentions.establish(Asc::BUS_DEVICE_RESET, |_| true);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_wait_for_a_nexus_that_is_away() {
+    fn conditions_survive_logout() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         all(&mut attentions, slot);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_that_may_not_have_arrived_is_told_again() {
+    fn unconfirmed_condition_is_repeated() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         for _ in 0..2 {
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_absent_nexus_is_forgotten_and_starts_anew() {
+    fn oldest_detached_nexus_is_evicted() {
         let mut attentions = UnitAttentions::default();
         let limit = u32::try_from(NEXUSES_REMEMBERED_MAX).unwrap();
         let slots: Vec<_> = (0..limit).map(|number| attentions.attach(nexus(number))).collect();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nexus_that_is_attached_is_not_forgotten_however_many_come() {
+    fn attached_nexus_is_never_evicted() {
         let mut attentions = UnitAttentions::default();
         let limit = u32::try_from(NEXUSES_REMEMBERED_MAX).unwrap();
         for number in 0..=limit {

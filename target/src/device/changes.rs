@@ -1,4 +1,4 @@
-//! Changes of the unit that commands make, and who is told of them; erasing.
+//! State changes made by commands, their unit attentions, and the start and end of an erasure.
 
 use lunkeep_common::scsi::opcode_table::ReservationRule;
 use lunkeep_common::scsi::{Asc, Sense, SenseFormat, Status};
@@ -13,34 +13,34 @@ use super::task_set::Phase;
 use super::unit::LogicalUnit;
 
 impl LogicalUnit {
-    /// How sense data goes out now.
+    /// The current sense data format (D_SENSE).
     #[must_use]
     pub const fn sense_format(&self) -> SenseFormat {
         if self.state.mode.descriptor_sense { SenseFormat::Descriptor } else { SenseFormat::Fixed }
     }
 
-    /// CHECK CONDITION for what the transport found wrong with a command.
+    /// Builds a CHECK CONDITION for an error that the transport detected.
     #[must_use]
     pub fn check_condition(&self, sense: Sense) -> Completion {
         Completion { sense_format: self.sense_format(), ..Completion::check_condition(sense) }
     }
 
-    /// The step, with sense data in the format that is in force.
-    pub(super) fn stamped(&self, mut step: Step) -> Step {
+    /// Applies the current sense data format to a completed step.
+    pub(super) fn with_sense_format(&self, mut step: Step) -> Step {
         if let Step::Done(completion) = &mut step {
             completion.sense_format = self.sense_format();
         }
         step
     }
 
-    /// Makes a change that `nexus` asked for, and tells the others.
+    /// Applies a change requested by `nexus` and raises unit attentions for the other nexuses.
     pub(super) fn apply(&mut self, nexus: NexusId, change: Change) {
         match change {
             Change::Medium(medium) => {
                 let loaded = self.state.medium == MediumState::Absent && medium == MediumState::Ready;
                 self.state.medium = medium;
                 if medium == MediumState::Absent {
-                    self.lose_content();
+                    self.invalidate_copies();
                 }
                 if loaded {
                     self.establish_unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED, Some(nexus));
@@ -66,14 +66,14 @@ impl LogicalUnit {
                 self.state.clock = clock;
                 self.establish_unit_attention(Asc::TIMESTAMP_CHANGED, Some(nexus));
             }
-            Change::EraseFailureLeft(saved) => {
+            Change::ClearEraseFailure(saved) => {
                 self.state.saved = *saved;
                 self.state.erase = EraseState::Idle;
             }
         }
     }
 
-    /// SANITIZE or FORMAT UNIT passed every check.
+    /// Starts a validated SANITIZE or FORMAT UNIT.
     pub(super) fn begin_erase(
         &mut self,
         task: TaskId,
@@ -82,13 +82,13 @@ impl LogicalUnit {
         wanted: (EraseKind, Option<OverwritePattern>),
         immediate: bool,
     ) -> Step {
-        if let Some(refusal) = self.refused_now(nexus, rule) {
+        if let Some(refusal) = self.check_reservations(nexus, rule) {
             return Step::Done(refusal.completion());
         }
         if let Some(sense) = self.access_refusal() {
             return Step::Done(Completion::check_condition(sense));
         }
-        // A fence that runs was not asked about the erasure, and would not wait for it.
+        // A fence that is already in progress would not wait for this erasure.
         if self.reservations.is_changing() || self.state.saving || self.state.exchange != Exchange::None {
             return Step::Done(Completion::without_data(Status::Busy));
         }
@@ -107,23 +107,23 @@ impl LogicalUnit {
         Step::Erase(Box::new(Erase { drain, pattern, progress, before, old, after }))
     }
 
-    /// That the medium is being erased is durable. Gives the answer to a command that waited for no more.
+    /// Reports that the "erasing" marker is durable. Returns the completion if the command had IMMED set.
     pub fn erase_begun(&mut self) -> Option<(TaskId, Completion)> {
         let EraseState::Running { waiting, .. } = &mut self.state.erase else { return None };
         let (task, _) = waiting.take_if(|(_, immediate)| *immediate)?;
         self.tasks.take_erase(task)?;
-        self.left(task);
+        self.leave_order(task);
         Some((task, Completion::good()))
     }
 
-    /// That the medium is being erased could not be made durable, so nothing was erased and all is as it was. Gives the answer to the
-    /// command.
+    /// Reports that the "erasing" marker could not be stored, so nothing was erased. Returns the command's
+    /// completion.
     pub fn erase_never_begun(&mut self) -> Option<(TaskId, Completion)> {
         let task = self.end_erase()?;
         Some((task, self.check_condition(self.access_refusal().unwrap_or_else(|| MediaFailure::Save.into()))))
     }
 
-    /// The erasure ended. Gives the answer to a command that waited for it.
+    /// Reports the end of the erasure. Returns the completion if the command is still waiting.
     pub fn erase_done(&mut self, result: Result<(), MediaFailure>) -> Option<(TaskId, Completion)> {
         let EraseState::Running { kind, .. } = self.state.erase else { return None };
         self.state.saved.erasing = result.is_err().then_some(kind);
@@ -139,19 +139,19 @@ impl LogicalUnit {
         Some((task, completion))
     }
 
-    /// Gives the task that still waits for the erasure.
+    /// Leaves the running state and returns the task that is still waiting, if any.
     fn end_erase(&mut self) -> Option<TaskId> {
-        let ended = EraseState::kept_in(&self.state.saved);
+        let ended = EraseState::from_saved(&self.state.saved);
         let EraseState::Running { waiting, .. } = std::mem::replace(&mut self.state.erase, ended) else {
             return None;
         };
         let (task, _) = waiting?;
         self.tasks.take_erase(task)?;
-        self.left(task);
+        self.leave_order(task);
         Some(task)
     }
 
-    /// The process ends: an erasure that runs is to give up.
+    /// Cancels a running erasure, for shutdown.
     pub fn stop_erase(&self) {
         if let EraseState::Running { progress, .. } = &self.state.erase {
             progress.stop();

@@ -1,8 +1,8 @@
-//! Support for whole-disk claims: the metadata area, the VPD page that announces it, and the guards against nodes of release 0.1.0 and
-//! against claims whose content was replaced.
+//! Support for whole-disk claims: the metadata area, the VPD page that announces it, and the checks that
+//! reject nodes of release 0.1.0 and claims whose content was replaced.
 //!
-//! READ(16) and COMPARE AND WRITE inside the area become ordinary [`MediaOp`]s with offsets from [`Layout::METADATA_OFFSET`], so
-//! reservations and fences treat them like data commands.
+//! READ(16) and COMPARE AND WRITE inside the area become ordinary [`MediaOp`]s with offsets from
+//! [`Layout::METADATA_OFFSET`], so reservations and fences treat them like data commands.
 
 use std::num::NonZeroU128;
 
@@ -27,12 +27,12 @@ pub(super) struct Claims {
     is_unreadable: bool,
     /// The sessions that held a claim when the content was replaced, with their keys.
     ended: Vec<(NexusId, Key)>,
-    /// The last node that the guard rejected, until it is logged.
+    /// The last node rejected by `check`, kept until it is logged.
     pub(super) rejected: Option<InitiatorPort>,
 }
 
 impl Claims {
-    /// The VPD page. A medium that reaches into the area's addresses has no area.
+    /// The contents of the VPD page. A medium large enough to overlap the metadata area has no such area.
     pub(super) fn support(&self, medium: &MediumShape) -> Option<ClaimSupport> {
         let mut support = self.support?;
         support.metadata_area &= medium.size <= Layout::METADATA_OFFSET;
@@ -94,10 +94,11 @@ impl LogicalUnit {
         self.reservation_record().key_of(&self.nexuses.get(&id)?.nexus)
     }
 
-    /// Rejects the writes of a claim whose content was replaced. The unit attention misses those that wait for the command window.
+    /// Rejects the writes of a claim whose content was replaced. A unit attention alone would miss writes
+    /// that the initiator has queued behind the command window.
     ///
-    /// This lasts until the session changes its key or reads the claim record, as a new claim does. A new session needs no guard,
-    /// because a claim checks the content identifier before it uses one.
+    /// This lasts until the session changes its key or reads the claim record, as a new claim does. A new
+    /// session needs no such check, because a claim verifies the content identifier before it uses a session.
     pub(super) fn guard_replaced_content(&mut self, id: NexusId, outcome: Outcome) -> Outcome {
         let Some(at) = self.claims.ended.iter().position(|&(ended, _)| ended == id) else { return outcome };
         let has_key = self.claims.ended.get(at).map(|&(_, key)| key) == self.registered_key(id);

@@ -1,11 +1,11 @@
-//! What a logical unit is made from: who it is, its shape and its limits.
+//! Configuration of a logical unit: identity, geometry and limits.
 
 use lunkeep_common::scsi::capacity::Capacity;
 
 use super::parameters::SavedParameters;
 use crate::limits;
 
-/// What initiators know a logical unit by. It never changes while reservations refer to it.
+/// The identifiers that initiators see. They must not change while the LUN has reservations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// NAA designator (SPC-4 §7.8.6.6): 8 bytes, or 16 for NAA 6h.
@@ -20,7 +20,7 @@ pub struct Identity {
     pub revision: String,
 }
 
-/// Shape of the medium.
+/// Geometry and capabilities of the medium.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MediumShape {
     /// Size in bytes, a multiple of `logical_block`.
@@ -29,7 +29,7 @@ pub struct MediumShape {
     pub logical_block: u32,
     /// Bytes in a physical block: a power of two, at least `logical_block`.
     pub physical_block: u32,
-    /// Bytes in a unit of allocation.
+    /// Allocation granularity in bytes.
     pub allocation_unit: u32,
     /// Whether blocks can be deallocated (UNMAP).
     pub thin: bool,
@@ -37,7 +37,7 @@ pub struct MediumShape {
     pub read_only: bool,
 }
 
-/// Bounds on single commands, in bytes unless they say otherwise. Reported in the Block Limits page.
+/// Per-command limits, in bytes unless stated otherwise. Reported in the Block Limits page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandLimits {
     /// READ, WRITE and VERIFY.
@@ -64,12 +64,13 @@ impl Default for CommandLimits {
     }
 }
 
-/// Bounds on the task set.
+/// Limits on the task set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaskLimits {
-    /// Tasks of one nexus.
+    /// Maximum number of tasks per nexus.
     pub per_nexus: usize,
-    /// Tasks of all nexuses. Each may have [`TASKS_PER_NEXUS_SURE`](limits::TASKS_PER_NEXUS_SURE) also beyond that.
+    /// Maximum number of tasks in total. Each nexus may still have
+    /// [`TASKS_PER_NEXUS_SURE`](limits::TASKS_PER_NEXUS_SURE) tasks when this limit is reached.
     pub total: usize,
 }
 
@@ -79,27 +80,27 @@ impl Default for TaskLimits {
     }
 }
 
-/// Everything that a logical unit is made from.
+/// Configuration of a logical unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogicalUnitConfig {
-    /// Who it is.
+    /// Identifiers reported by INQUIRY.
     pub identity: Identity,
-    /// Its medium.
+    /// Geometry of the medium.
     pub medium: MediumShape,
-    /// Bounds on commands.
+    /// Per-command limits.
     pub commands: CommandLimits,
-    /// Bounds on the task set.
+    /// Task set limits.
     pub tasks: TaskLimits,
-    /// Default of TAS of the control mode page: a task that another nexus aborts ends with TASK ABORTED instead of in silence with
-    /// a unit attention (SPC-4 §7.5.8).
+    /// Default for the TAS bit of the control mode page. If set, a task aborted by another nexus ends with
+    /// TASK ABORTED. Otherwise it gets no status and a unit attention is raised (SPC-4 §7.5.8).
     pub task_aborted_status: bool,
     /// RMB: the medium can be ejected and loaded, and its removal prevented.
     pub removable: bool,
-    /// What was saved before; `None` when nothing ever was.
+    /// Parameters saved by an earlier run, if any.
     pub saved: Option<SavedParameters>,
 }
 
-/// A shape that no logical unit can have.
+/// The medium's size or block sizes are invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a medium of {} bytes with logical blocks of {} and physical blocks of {} bytes cannot be a logical unit: block \
@@ -110,7 +111,7 @@ pub struct LogicalUnitConfig {
 pub struct InvalidShape(pub MediumShape);
 
 impl MediumShape {
-    /// Itself, when a logical unit can have this shape.
+    /// Validates the size and block sizes.
     pub(super) fn checked(self) -> Result<Self, InvalidShape> {
         let power = |len: u32| len >= 512 && len.is_power_of_two();
         let fits = power(self.logical_block)
@@ -156,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shapes_that_cannot_be_are_refused_by_name() {
+    fn invalid_geometry_is_rejected() {
         let good = MediumShape {
             size: 1 << 20,
             logical_block: 512,

@@ -1,9 +1,12 @@
-//! Erasing the whole medium: what FORMAT UNIT and SANITIZE ask the engine for, and how far it is.
+//! The request and progress types for FORMAT UNIT and SANITIZE.
 //!
-//! It is work of the logical unit, not of the task that asked for it: no task management function ends it (SBC-3 §4.11.2). While
-//! it runs, only commands that look at neither medium nor reservations are processed, so no fence can be answered meanwhile. A fence
-//! from another gateway stops it if it shuts out the nexus that started it. That it
-//! runs is made durable first; when the process ends before it does, the unit comes back with the erasure failed.
+//! An erasure belongs to the logical unit, not to the task that started it, so task management cannot abort
+//! it (SBC-3 §4.11.2). While it runs, commands that access the medium or the reservations are rejected, so no
+//! local fence can complete. A fence from another gateway stops it if that fence excludes the nexus that
+//! started it.
+//!
+//! An "erasing" marker is made durable first. If the process exits early, the LUN restarts in the
+//! failed-erasure state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -15,10 +18,10 @@ use super::nexus::Nexus;
 use super::parameters::{EraseKind, SavedParameters};
 use super::step::{NexusId, TaskId};
 
-/// Stands for the running erasure among the tasks that a fence waits for.
+/// Pseudo task ID with which a fence waits for a running erasure.
 pub(crate) const ERASURE: TaskId = TaskId(u64::MAX);
 
-/// How far an erasure is, and whether it should stop; shared between the unit and the thread that erases.
+/// Progress and cancellation flag of an erasure, shared between the logical unit and the erasing thread.
 #[derive(Clone, Debug, Default)]
 pub struct Progress(Arc<Shared>);
 
@@ -29,24 +32,24 @@ struct Shared {
 }
 
 impl Progress {
-    /// `done` of `total` bytes are erased.
+    /// Records that `done` of `total` bytes are erased.
     pub fn set(&self, done: u64, total: u64) {
         let parts = u128::from(done) * 65536 / u128::from(total.max(1));
         self.0.done.store(u16::try_from(parts).unwrap_or(u16::MAX), Ordering::Relaxed);
     }
 
-    /// Parts of 65536 that are done (SPC-4 §4.5.2.4.4).
+    /// Progress in units of 1/65536 (SPC-4 §4.5.2.4.4).
     #[must_use]
     pub fn get(&self) -> u16 {
         self.0.done.load(Ordering::Relaxed)
     }
 
-    /// Asks the thread to give up, with the erasure failed: the process ends.
+    /// Cancels the erasure, which then counts as failed.
     pub fn stop(&self) {
         self.0.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it should give up.
+    /// Whether the erasure was cancelled.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.0.stop.load(Ordering::Relaxed)
@@ -58,30 +61,30 @@ impl Progress {
 pub struct OverwritePattern {
     /// One logical block.
     pub block: Bytes,
-    /// Passes, at least one.
+    /// Number of passes, at least one.
     pub passes: u8,
     /// Every second pass writes the complement; the last one writes the pattern itself when the number of passes is odd.
     pub invert: bool,
 }
 
-/// An erasure to carry out: wait for `drain`, note `before`, erase, note `after`.
+/// An erasure for the caller to run: wait for `drain`, save `before`, erase, save `after`.
 #[derive(Clone, Debug)]
 pub struct Erase {
-    /// Wait until each of these tasks has left the medium. No other will write to it before the erasure has ended.
+    /// Tasks whose I/O must finish first. No new writes are admitted until the erasure ends.
     pub drain: Vec<TaskId>,
-    /// What to overwrite everything with. `None`: overwrite with zeros what has a place, then give the places up.
+    /// The overwrite pattern. With `None`, allocated blocks are zeroed and then deallocated.
     pub pattern: Option<OverwritePattern>,
-    /// To be told how far it is.
+    /// Receives progress updates.
     pub progress: Progress,
-    /// To be made durable before anything is erased.
+    /// Parameters to persist before erasing anything.
     pub before: SavedParameters,
-    /// What is durable until then, and is to be again when `before` cannot be: then nothing is erased.
+    /// The currently persisted parameters. If saving `before` fails, restore these and erase nothing.
     pub old: SavedParameters,
-    /// To be made durable when all is erased and that is stable.
+    /// Parameters to persist once the erasure is complete and flushed.
     pub after: SavedParameters,
 }
 
-/// What erasing means for other commands.
+/// The erasure state, which determines whether other commands are accepted.
 #[derive(Debug, Default)]
 pub(super) enum EraseState {
     #[default]
@@ -89,21 +92,21 @@ pub(super) enum EraseState {
     Running {
         kind: EraseKind,
         progress: Progress,
-        /// Who started it.
+        /// The nexus that started the erasure.
         by: (NexusId, Arc<Nexus>),
-        /// The task that waits for it, and whether it waits for its beginning only.
+        /// The waiting task, and whether it has IMMED set.
         waiting: Option<(TaskId, bool)>,
     },
     Failed(EraseKind),
 }
 
 impl EraseState {
-    /// What it is while none runs.
-    pub(super) fn kept_in(saved: &SavedParameters) -> Self {
+    /// The state when no erasure is running: failed if the "erasing" marker is set, otherwise idle.
+    pub(super) fn from_saved(saved: &SavedParameters) -> Self {
         saved.erasing.map_or(Self::Idle, Self::Failed)
     }
 
-    /// Why commands that need the medium cannot be processed.
+    /// The sense data for commands that need the medium, or `None` if they are allowed.
     pub(super) fn refusal(&self) -> Option<Sense> {
         Some(match self {
             Self::Idle => return None,

@@ -1,4 +1,5 @@
-//! A logical unit that several gateways serve: their target port groups (implicit ALUA, SPC-4 §5.15.2), and what changes with the owner.
+//! Support for a LUN served by several gateways: target port groups (implicit ALUA, SPC-4 §5.15.2) and
+//! ownership changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub(super) struct PortGroups {
     pub(super) all: Vec<PortGroup>,
     /// The ports of all gateways, in the order of their groups.
     ports: Vec<ExportPort>,
-    /// The initiators that have logged in since the coordinator last asked.
+    /// The initiators that have logged in since the coordinator last polled.
     logins: BTreeSet<IscsiName>,
 }
 
@@ -45,7 +46,7 @@ impl PortGroups {
         self.all.iter().any(|group| group.id == self.own && group.state == GroupState::Transitioning)
     }
 
-    /// The ports that lead to the unit, given those of this process.
+    /// The LUN's target ports: those of all gateways, or `local` if there are no gateways.
     pub(super) fn ports<'a>(&'a self, local: &'a [ExportPort]) -> &'a [ExportPort] {
         if self.is_empty() { local } else { &self.ports }
     }
@@ -57,7 +58,8 @@ impl PortGroups {
 }
 
 impl LogicalUnit {
-    /// Sets the target port groups of all gateways. They serve the same target, each in the portal group that has its group's number.
+    /// Sets the target port groups of all gateways. All serve the same target, and each gateway's portal
+    /// group tag is its group identifier.
     pub(crate) fn set_port_groups(&mut self, own: u16, mut all: Vec<PortGroup>) {
         all.sort_by_key(|group| group.id);
         if (self.groups.own, &self.groups.all) == (own, &all) || self.groups.is_empty() && all.is_empty() {
@@ -71,13 +73,13 @@ impl LogicalUnit {
         let ports = all.iter().map(port).collect();
         let logins = std::mem::take(&mut self.groups.logins);
         let old = std::mem::replace(&mut self.groups, PortGroups { own, all, ports, logins });
-        // Other gateways learn only of what is stored.
+        // Other gateways see only persisted reservations.
         self.reservations.force_persist = true;
         self.establish_unit_attention(Asc::ASYMMETRIC_ACCESS_STATE_CHANGED, None);
         if old.ports == self.groups.ports {
             return;
         }
-        // Numbers that this process chose itself mean nothing to the other gateways.
+        // Replace locally assigned port numbers with those that all gateways share.
         let groups = &self.groups;
         for attached in self.nexuses.values_mut() {
             if let Some(relative_target_port) = groups.number_of(&attached.nexus.target) {
@@ -101,7 +103,7 @@ impl LogicalUnit {
         names.into_iter().collect()
     }
 
-    /// Takes a size that another gateway may have changed.
+    /// Adopts the current size, which another gateway may have changed.
     pub(crate) fn set_size(&mut self, size: u64) {
         let old = self.config.medium;
         let Ok(new) = (MediumShape { size, ..old }).checked() else { return };
@@ -112,18 +114,18 @@ impl LogicalUnit {
         }
     }
 
-    /// Ends what is left from the last time that this gateway owned the unit. Another owner may have written since, so no old command
-    /// may go on and no token is valid.
+    /// Ends the commands and tokens left from this gateway's previous ownership. Another owner may have
+    /// written since, so they are stale.
     pub(crate) fn end_previous_ownership(&mut self) -> Result<Interrupted, ChangeRefusal> {
         self.may_leave()?;
-        self.lose_content();
+        self.invalidate_copies();
         self.reservations.reset(false);
         let (refused, finishing) = self.tasks.clear_data_commands();
-        refused.iter().for_each(|task| self.left(task.task));
+        refused.iter().for_each(|task| self.leave_order(task.task));
         Ok(Interrupted { refused, finishing })
     }
 
-    /// Takes the parameters that the previous owner saved. Values that were not saved end, as they do with a restart.
+    /// Adopts the parameters that the previous owner saved. Unsaved values are reset, as in a restart.
     pub(crate) fn adopt_parameters(&mut self, saved: Option<SavedParameters>) {
         let saved = saved.or_else(|| self.config.saved.clone());
         let saved = saved.unwrap_or_else(|| SavedParameters::new(self.state.default_mode));
@@ -133,11 +135,12 @@ impl LogicalUnit {
         if (&self.state.saved.identifying, &self.state.saved.text) != (&saved.identifying, &saved.text) {
             self.establish_unit_attention(Asc::DEVICE_IDENTIFIER_CHANGED, None);
         }
-        (self.state.mode, self.state.erase) = (saved.mode, EraseState::kept_in(&saved));
+        (self.state.mode, self.state.erase) = (saved.mode, EraseState::from_saved(&saved));
         self.state.saved = saved;
     }
 
-    /// Takes the stored content identifier. It differs if the previous owner replaced the content, for example by a rollback.
+    /// Adopts the stored content identifier. It differs if the previous owner replaced the content, for
+    /// example by a rollback.
     pub(crate) fn adopt_content_id(&mut self, id: u64) {
         if self.claims.support(&self.config.medium).is_some_and(|support| support.content_id != id) {
             self.set_content_id(id);

@@ -1,4 +1,4 @@
-//! What a command needs from the medium. The engine runs these against an [`image::Disk`](crate::image::Disk).
+//! The I/O operations that commands need. The caller runs them on the LUN's storage.
 
 use std::ops::Range;
 
@@ -19,25 +19,26 @@ pub enum MediaOp {
         /// Count of bytes.
         len: u32,
     },
-    /// Read for a third-party copy: of `len` bytes at `offset` as many as make a chunk, or, where the medium has a hole, how long it is.
+    /// Read up to one chunk for a third-party copy. If `offset` is in a hole, return the hole's length
+    /// instead.
     ReadForCopy {
         /// First byte.
         offset: u64,
         /// Count of bytes, a multiple of `granule`.
         len: u64,
-        /// What comes is a multiple of this many bytes, a power of two not above the chunk.
+        /// The result's length is a multiple of this power of two, which is at most the chunk size.
         granule: u32,
     },
-    /// Write the bytes of `data`, one after another, at `offset`.
+    /// Write the buffers of `data` consecutively at `offset`.
     Write {
         /// First byte.
         offset: u64,
-        /// What to write, in order.
+        /// The data, as consecutive buffers.
         data: Vec<Bytes>,
-        /// Answer only when the bytes are on stable storage (FUA).
+        /// Complete only once the data is on stable storage (FUA).
         force_unit_access: bool,
     },
-    /// Read, and compare with what the initiator sent (VERIFY).
+    /// Read, and optionally compare with the initiator's data (VERIFY).
     Verify {
         /// First byte.
         offset: u64,
@@ -47,7 +48,7 @@ pub enum MediaOp {
         /// (BYTCHK 11b: one block against many).
         compare: Option<Vec<Bytes>>,
     },
-    /// Write `pattern` again and again over `len` bytes (WRITE SAME). `pattern` is one block.
+    /// Repeat the one-block `pattern` over `len` bytes (WRITE SAME).
     WriteSame {
         /// First byte.
         offset: u64,
@@ -58,38 +59,38 @@ pub enum MediaOp {
         /// The blocks may be deallocated when the pattern is all zero.
         unmap: bool,
     },
-    /// Deallocate ranges where the medium can (UNMAP).
+    /// Deallocate ranges, if the medium supports it (UNMAP).
     Unmap {
         /// First byte and count of bytes of each range.
         ranges: Vec<(u64, u64)>,
     },
-    /// Write, make it stable, and read it back (WRITE AND VERIFY). No other write comes in between.
+    /// Write, flush and read back, with no other write in between (WRITE AND VERIFY).
     WriteAndVerify {
         /// First byte.
         offset: u64,
-        /// What to write, in order.
+        /// The data, as consecutive buffers.
         data: Vec<Bytes>,
-        /// Compare what is read back with it.
+        /// Whether to compare the data read back with `data`.
         compare: bool,
     },
-    /// Compare with what is there and, when it is the same, write, without any other write in between (COMPARE AND WRITE).
+    /// Atomically compare and, on a match, write (COMPARE AND WRITE).
     CompareAndWrite {
         /// First byte.
         offset: u64,
-        /// What must be there, in order.
+        /// The expected contents, as consecutive buffers.
         expected: Vec<Bytes>,
-        /// What to write then, of the same length.
+        /// The new contents, of the same length.
         write: Vec<Bytes>,
-        /// Answer only when the bytes are on stable storage (FUA).
+        /// Complete only once the data is on stable storage (FUA).
         force_unit_access: bool,
     },
-    /// Write the OR of what is there and `data`, without any other write in between (ORWRITE).
+    /// Atomically OR `data` into the current contents (ORWRITE).
     OrWrite {
         /// First byte.
         offset: u64,
-        /// What to set.
+        /// The bits to set.
         data: Vec<Bytes>,
-        /// Answer only when the bytes are on stable storage (FUA).
+        /// Complete only once the data is on stable storage (FUA).
         force_unit_access: bool,
     },
     /// Bring a range into the host's cache (PRE-FETCH).
@@ -99,23 +100,23 @@ pub enum MediaOp {
         /// Count of bytes.
         len: u64,
     },
-    /// Tell which parts of a range have a place in the image (GET LBA STATUS).
+    /// Report which extents of a range are allocated (GET LBA STATUS).
     BlockStatus {
         /// First byte.
         offset: u64,
         /// Count of bytes.
         len: u64,
-        /// Parts of one status to tell at most; at least one.
+        /// Maximum number of extents to report; at least one.
         parts: usize,
     },
-    /// Make this durable, in place of what was saved before.
+    /// Durably replace the saved parameters.
     Save(Box<SavedParameters>),
-    /// Put everything acknowledged before on stable storage (SYNCHRONIZE CACHE).
+    /// Flush all acknowledged writes to stable storage (SYNCHRONIZE CACHE).
     Flush,
 }
 
 impl MediaOp {
-    /// Whether the operation can change the medium: such tasks must be over before a fence or an abort is answered.
+    /// Whether the operation can modify the medium. A fence or an abort must wait for such operations.
     #[must_use]
     pub const fn changes_medium(&self) -> bool {
         matches!(
@@ -126,12 +127,12 @@ impl MediaOp {
                 | Self::WriteAndVerify { .. }
                 | Self::CompareAndWrite { .. }
                 | Self::OrWrite { .. }
-                // Not the medium, but a change that an abort must wait for all the same.
+                // This does not modify the medium, but an abort must still wait for it.
                 | Self::Save(_)
         )
     }
 
-    /// The bytes that it may change, and perhaps some between them; empty when there are none.
+    /// The smallest range that covers all bytes that the operation may modify; empty if it modifies none.
     #[must_use]
     pub fn touches(&self) -> Range<u64> {
         let sized = |offset: &u64, len: u64| *offset..offset.saturating_add(len);
@@ -156,44 +157,45 @@ impl MediaOp {
     }
 }
 
-/// What came of a [`MediaOp`].
+/// The result of a [`MediaOp`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MediaReply {
-    /// Done; nothing to hand over.
+    /// Success without data.
     Done,
     /// The bytes of a [`MediaOp::Read`], or those at the beginning of a [`MediaOp::ReadForCopy`].
     Data(Bytes),
-    /// The bytes of a [`MediaOp::Read`] went to the initiator from where they lie, with the answer of the command.
+    /// The data of a [`MediaOp::Read`] was already sent to the initiator, together with the status.
     Sent,
-    /// A [`MediaOp::ReadForCopy`] begins with so many bytes that have no place and read as zero.
+    /// The range of a [`MediaOp::ReadForCopy`] starts with a hole of this many bytes, which reads as zeros.
     Hole(u64),
-    /// For a [`MediaOp::BlockStatus`]: parts that follow one another, each with its length in bytes and whether it has a place.
+    /// Consecutive extents for a [`MediaOp::BlockStatus`]: the length in bytes, and whether it is allocated.
     Status(Vec<(u64, bool)>),
     /// A [`MediaOp::Verify`] found the first difference this many bytes into the range.
     Miscompare {
         /// Bytes from the start of the range to the first difference.
         at: u64,
     },
-    /// The operation did not begin, see [`LogicalUnit::may_begin`](super::LogicalUnit::may_begin), or the command was aborted before its end.
+    /// The operation was cancelled: it never started (see
+    /// [`LogicalUnit::may_begin`](super::LogicalUnit::may_begin)), or its command was aborted midway.
     GivenUp,
 }
 
-/// Why a [`MediaOp`] failed, as far as an initiator is told.
+/// The cause of a failed [`MediaOp`], in as much detail as the initiator gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MediaFailure {
     /// The host could not read.
     Read,
     /// The host could not write or sync, or an earlier failure makes writing unsafe.
     Write,
-    /// There is no space left on the host. Reads, and writes where space is allocated, go on.
+    /// The host is out of space. Reads and writes to allocated blocks still work.
     NoSpace,
-    /// The medium takes no writes.
+    /// The medium is read-only.
     ReadOnly,
-    /// The image's metadata contradicts itself.
+    /// The image's metadata is corrupt.
     Damaged,
-    /// What must survive a restart could not be made durable.
+    /// Persistent state could not be saved.
     Save,
-    /// This process does not serve the unit any more. Nothing was done.
+    /// This process no longer serves the LUN. No I/O was done.
     NotServed(AccessState),
 }
 
@@ -203,7 +205,7 @@ impl From<MediaFailure> for Sense {
         let (key, asc) = match failure {
             MediaFailure::NotServed(access) => {
                 let again = Self::new(SenseKey::NotReady, Asc::NOT_READY_CAUSE_NOT_REPORTABLE);
-                // An owner again by now: the command may be repeated at once.
+                // If this process has regained ownership, the initiator may retry at once.
                 return access.refusal().unwrap_or(again);
             }
             MediaFailure::Read => (SenseKey::MediumError, Asc::UNRECOVERED_READ_ERROR),

@@ -6,22 +6,25 @@
 //!       └─> Step::Done
 //! ```
 //!
-//! What the operator changes while the unit serves (who sees it, its ports, its medium) is in `online`.
+//! Administrative changes to a running LUN (visibility, ports, medium) are in `online`.
 //!
-//! A command that changes reservations is a [`Step::Record`], after a [`Step::Fence`] when it takes access away: [`fence`] has the order,
-//! [`reservation`] the meaning.
+//! A command that changes reservations yields [`Step::Record`], preceded by [`Step::Fence`] if it revokes
+//! access. [`fence`] defines the sequence and [`reservation`] the semantics.
 //!
-//! [`LogicalUnit`] holds the task set ([`task_set`]) and the unit attentions; `commands` has one file per command family, each
-//! a function from a parsed CDB to what comes next. [`absent`] answers where there is no logical unit.
+//! [`LogicalUnit`] holds the task set ([`task_set`]) and the unit attentions. `commands` has one file per
+//! command family, with functions from a parsed CDB to the next step. [`absent`] handles unused LUNs.
 //!
 //! Invariants:
-//! * A task has exactly one of: a step that the engine must act on, or an end. After `Done` or `Aborted` it is unknown here.
-//! * Nothing reaches the medium of a task that was aborted, and one that is on the medium drains before it is reported over.
-//! * Every offset and length in a [`MediaOp`] lies within the medium, or the metadata area (`claims`), and is a multiple of the logical block.
+//! * A task always either has one step for the caller to act on or has ended. It is forgotten after `Done` or
+//!   `Aborted`.
+//! * An aborted task starts no I/O, and I/O in flight is drained before the task is reported as ended.
+//! * Every offset and length in a [`MediaOp`] lies within the medium or the metadata area (`claims`), and is
+//!   a multiple of the logical block size.
 //!
-//! After every call the engine asks [`LogicalUnit::resume`] for tasks whose turn has come (`task_order`).
+//! After every call, the caller must call [`LogicalUnit::resume`] to get the tasks that became runnable
+//! (`task_order`).
 //!
-//! Deliberately not here: overlapped commands and residuals (the transport's).
+//! Overlapped commands and residuals are handled by the transport.
 
 pub mod absent;
 mod access_state;
@@ -64,19 +67,20 @@ pub use step::{Command, Completion, NexusId, Step, TaskId};
 pub use task_set::{Aborted, AbortedTask};
 pub use unit::{LogicalUnit, Reset};
 
-/// Whether a CDB may ask for the time, or set it: MAINTENANCE IN and MAINTENANCE OUT (SPC-4 §6.38, §6.46).
+/// Whether a CDB may read or set the timestamp: MAINTENANCE IN and MAINTENANCE OUT (SPC-4 §6.38, §6.46).
 #[must_use]
 pub fn needs_clock(cdb: &[u8]) -> bool {
     matches!(cdb.first(), Some(0xa3 | 0xa4))
 }
 
-/// Whether a command decides who has access. One that does may wait behind others with all its data, and ends when they do.
+/// Whether a CDB is a reservation command. Such a command may be queued behind other reservation commands
+/// after its data has arrived, and completes when they do.
 #[must_use]
 pub fn decides_access(cdb: &[u8]) -> bool {
-    cdb.first().is_some_and(|&opcode| task_order::DECIDES_ACCESS.contains(opcode))
+    cdb.first().is_some_and(|&opcode| task_order::RESERVATION_COMMANDS.contains(opcode))
 }
 
-/// Whether a CDB asks for the inventory of logical units, in a form that is answered (REPORT LUNS, SPC-4 §6.33).
+/// Whether a CDB is a valid REPORT LUNS (SPC-4 §6.33).
 #[must_use]
 pub fn reports_luns(cdb: &[u8]) -> bool {
     let select = match cdb.first() {

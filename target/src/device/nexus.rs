@@ -9,11 +9,11 @@ use lunkeep_common::name::{InitiatorPort, TargetPort};
 pub struct ExportPort {
     /// The port.
     pub target: TargetPort,
-    /// Its relative target port identifier, 1 to 65535. No other port of the logical unit has it, whatever its target.
+    /// Its relative target port identifier, 1 to 65535. Unique among the LUN's ports across all targets.
     pub relative: u16,
 }
 
-/// An I_T nexus by value (SAM-5 §4.8): what unit attentions and reservations belong to.
+/// The identity of an I_T nexus (SAM-5 §4.8). Unit attentions and reservations are keyed by it.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Nexus {
     /// Initiator port.
@@ -53,7 +53,7 @@ impl PartialOrd for Nexus {
     }
 }
 
-/// How often nexuses were compared or copied: what commands cost where many are registered, as a number that does not depend on time.
+/// Counts nexus comparisons and clones, so that tests can measure the cost of a command without timing it.
 #[cfg(test)]
 pub(super) mod counts {
     use std::cell::Cell;

@@ -1,15 +1,14 @@
-//! What the operator changes about a unit while it serves: who sees it, through which ports, the shape of its medium and the medium
-//! itself.
+//! Administrative changes to a running LUN: its visibility, ports, geometry and medium.
 //!
-//! Two kinds of change concern the medium:
+//! There are two kinds of medium change:
 //!
-//! * What the medium holds stays the same ([`LogicalUnit::begin_change`] with [`MediumChange::Same`]): commands go on, and when it is
-//!   over [`LogicalUnit::end_change`] tells the nexuses when its size is another.
-//! * Another content ([`MediumChange::Loaded`], [`MediumChange::Replaced`]): a command of before must not meet the content of after.
-//!   Those that wait for data are ended, those on the medium are waited for, new ones are refused until it is over; then every nexus is
-//!   told that the medium may have changed.
+//! * The content stays the same ([`LogicalUnit::begin_change`] with [`MediumChange::Same`]). Commands
+//!   continue, and [`LogicalUnit::end_change`] raises a unit attention if the size changed.
+//! * The content is replaced ([`MediumChange::Loaded`], [`MediumChange::Replaced`]). Earlier commands must
+//!   not reach the new content, so those waiting for data are ended, I/O in flight is drained, and new
+//!   commands are rejected. Afterwards every nexus gets MEDIUM MAY HAVE CHANGED.
 //!
-//! Nothing here touches the medium: the engine does, between the two calls.
+//! The caller changes the medium itself, between the two calls.
 
 use lunkeep_common::scsi::opcode_table::ReservationRule;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
@@ -22,16 +21,16 @@ use super::step::{Completion, NexusId, TaskId};
 use super::task_set::{AbortedTask, Phase};
 use super::unit::LogicalUnit;
 
-/// What happens to a medium.
+/// The kind of a medium change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MediumChange {
-    /// It holds the same as before: a snapshot, a larger size.
+    /// The content is unchanged, as with a snapshot or growth.
     Same,
-    /// A medium is put in where there is none.
+    /// A medium is inserted into an empty drive.
     Loaded,
-    /// What it holds is thrown away for something older.
+    /// The content is reverted to an earlier state.
     Replaced {
-        /// Also when a reservation is held.
+        /// Proceed even if the LUN is reserved.
         force: bool,
     },
 }
@@ -39,43 +38,43 @@ pub enum MediumChange {
 /// Why a change cannot be made now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeRefusal {
-    /// FORMAT UNIT or SANITIZE.
+    /// FORMAT UNIT or SANITIZE is running.
     #[error("its medium is being erased (FORMAT UNIT or SANITIZE); wait until that has finished")]
     Erasing,
-    /// Another change.
+    /// Another medium change is in progress.
     #[error("another change of its medium is in progress; wait until that has finished")]
     Changing,
-    /// The medium is in.
+    /// A medium is still loaded.
     #[error("its medium is not ejected; eject it first")]
     NotEjected,
-    /// The medium cannot be ejected and put in.
+    /// The medium is not removable.
     #[error("its medium cannot be changed: it is not served as removable")]
     NotRemovable,
-    /// PREVENT ALLOW MEDIUM REMOVAL.
+    /// An initiator has locked the medium with PREVENT ALLOW MEDIUM REMOVAL.
     #[error("an initiator prevents the removal of its medium; use --force, or have the initiator allow it")]
     Prevented,
-    /// A reservation.
+    /// The LUN is reserved.
     #[error("an initiator has it reserved; use --force, or have the initiator release it")]
     Reserved,
 }
 
-/// Commands that a change ended or waits for.
+/// The commands affected by a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interrupted {
-    /// To be answered with what the change has for them: the medium never worked for them, or only reads.
+    /// Commands that the caller must fail. They have started no I/O, or only reads.
     pub refused: Vec<AbortedTask>,
-    /// On the medium. They end as they would have.
+    /// Commands with writes in flight. They complete normally.
     pub finishing: Vec<TaskId>,
 }
 
-/// A change of the medium that is under way.
+/// The medium change in progress, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Exchange {
     #[default]
     None,
-    /// Commands go on.
+    /// The content stays the same, and commands continue.
     Same,
-    /// Commands that need the medium are refused with this.
+    /// The content is being replaced. Commands that need the medium fail with this code.
     Other(Asc),
 }
 
@@ -89,11 +88,12 @@ impl Exchange {
 }
 
 impl LogicalUnit {
-    /// The unit leaves the view of these nexuses: their commands are answered as where there is no logical unit. When those that are
-    /// `finishing` have ended, [`LogicalUnit::continue_withdrawal`] tells what is left. A change of the medium that is under way goes on.
+    /// Starts hiding the LUN from these nexuses: their commands now fail as for an unused LUN. Once the
+    /// `finishing` tasks have ended, call [`LogicalUnit::continue_withdrawal`]. A medium change in progress
+    /// is not affected.
     ///
     /// # Errors
-    /// [`ChangeRefusal::Erasing`]; then nothing was changed.
+    /// Returns [`ChangeRefusal::Erasing`], and changes nothing, while an erasure is running.
     pub fn begin_withdrawal(&mut self, ids: &[NexusId]) -> Result<Interrupted, ChangeRefusal> {
         self.may_leave()?;
         for id in ids {
@@ -105,18 +105,19 @@ impl LogicalUnit {
         Ok(self.interrupted_by(interrupted))
     }
 
-    /// What was to be waited for has left the medium. When nothing changes it for these nexuses any more, they are detached.
+    /// Continues a withdrawal after the `finishing` tasks have ended. Detaches the nexuses once they have no
+    /// writes in flight.
     pub fn continue_withdrawal(&mut self, ids: &[NexusId]) -> Interrupted {
         let interrupted = self.tasks.withdraw(ids);
         let Interrupted { refused, finishing } = self.interrupted_by(interrupted);
         if finishing.is_empty() {
-            // They have no tasks left that could be aborted.
+            // They have no tasks left to abort.
             ids.iter().for_each(|&id| drop(self.detach(id)));
         }
         Interrupted { refused, finishing }
     }
 
-    /// The answer to a command where there is no logical unit (any more).
+    /// The completion for a command to a LUN that does not exist or was removed.
     #[must_use]
     pub fn not_here() -> Completion {
         Completion::check_condition(Sense::illegal_request(Asc::LOGICAL_UNIT_NOT_SUPPORTED))
@@ -129,41 +130,42 @@ impl LogicalUnit {
         }
     }
 
-    /// A command of this nexus is lost on its way, by a fault that was injected: nothing is done, and nobody answers. Whatever would end
-    /// the command otherwise ends it.
+    /// Fault injection: drops a command of this nexus. It stays in the task set without a response until it
+    /// is aborted.
     pub fn lose(&mut self, id: NexusId, task: TaskId) {
         if self.nexuses.contains_key(&id) {
             self.tasks.insert(task, id, ReservationRule::Write, Phase::Lost);
         }
     }
 
-    /// The LUNs that this nexus sees are others than before (SPC-4 §6.33).
+    /// Raises REPORTED LUNS DATA HAS CHANGED for this nexus (SPC-4 §6.33).
     pub fn tell_inventory_changed(&mut self, id: NexusId) {
         self.tell(id, Asc::REPORTED_LUNS_CHANGED);
     }
 
-    /// The nexus asked another unit of the target for the inventory, and so knows it (SPC-4 §6.33).
+    /// Clears REPORTED LUNS DATA HAS CHANGED, because the nexus sent REPORT LUNS to another LUN of the target
+    /// (SPC-4 §6.33).
     pub fn inventory_told(&mut self, id: NexusId) {
         if let Some(slot) = self.nexuses.get(&id).map(|attached| attached.slot) {
             self.attentions.clear(slot, Asc::REPORTED_LUNS_CHANGED);
         }
     }
 
-    /// Other target ports lead to the unit than before. The Device Identification and SCSI Ports pages and the standard INQUIRY data
-    /// tell of them, so every nexus is told.
+    /// Sets the LUN's target ports. A change raises a unit attention, because the ports appear in the
+    /// standard INQUIRY data and in the Device Identification and SCSI Ports pages.
     pub fn set_ports(&mut self, ports: Vec<ExportPort>) {
         if self.reservations.set_ports(ports) {
             self.establish_unit_attention(Asc::INQUIRY_DATA_CHANGED, None);
         }
     }
 
-    /// Whether a nexus holds a reservation, of whichever kind.
+    /// Whether the LUN has a persistent or an SPC-2 reservation.
     #[must_use]
     pub fn is_reserved(&self) -> bool {
         self.reservations.is_reserved()
     }
 
-    /// Parts of 65536 of the medium that are erased; `None` when no erasure is under way.
+    /// Progress of the running erasure in units of 1/65536, or `None` if there is none.
     #[must_use]
     pub fn erasing(&self) -> Option<u16> {
         match &self.state.erase {
@@ -172,16 +174,17 @@ impl LogicalUnit {
         }
     }
 
-    /// Whether a medium is in.
+    /// Whether a medium is loaded.
     #[must_use]
     pub fn has_medium(&self) -> bool {
         self.state.medium != MediumState::Absent
     }
 
-    /// The operator ejects the medium; what was written must be stable already. Every nexus learns it from its next command.
+    /// Ejects the medium. The caller must have flushed it. Initiators notice on their next command.
     ///
     /// # Errors
-    /// [`ChangeRefusal`].
+    /// Fails if an erasure or another change is in progress, if the medium is not removable, or if an
+    /// initiator prevents its removal and `force` is not set.
     pub fn eject(&mut self, force: bool) -> Result<(), ChangeRefusal> {
         self.changeable()?;
         if !self.config.removable {
@@ -192,14 +195,15 @@ impl LogicalUnit {
         }
         self.state.preventing.clear();
         self.state.medium = MediumState::Absent;
-        self.lose_content();
+        self.invalidate_copies();
         Ok(())
     }
 
-    /// A change of the medium begins. It ends with [`LogicalUnit::end_change`].
+    /// Starts a medium change, which [`LogicalUnit::end_change`] ends.
     ///
     /// # Errors
-    /// [`ChangeRefusal`]; then nothing was changed.
+    /// Fails, and changes nothing, if an erasure or another change is in progress, if [`Self::may_load`]
+    /// rejects a load, or if the LUN is reserved and a replacement is not forced.
     pub fn begin_change(&mut self, change: MediumChange) -> Result<Interrupted, ChangeRefusal> {
         self.changeable()?;
         let asc = match change {
@@ -217,18 +221,18 @@ impl LogicalUnit {
             MediumChange::Replaced { .. } => Asc::BECOMING_READY,
         };
         self.state.exchange = Exchange::Other(asc);
-        // Neither a copy nor a token may reach from the old content into the new one.
+        // Copies and tokens must not carry over to the new content.
         self.end_copies_of(|_| true);
         self.tokens.changed(&(0..u64::MAX));
-        self.lose_content();
+        self.invalidate_copies();
         let interrupted = self.tasks.clear_medium();
         Ok(self.interrupted_by(interrupted))
     }
 
-    /// Whether a medium may be put in.
+    /// Checks that a medium can be inserted.
     ///
     /// # Errors
-    /// [`ChangeRefusal::NotRemovable`], [`ChangeRefusal::NotEjected`].
+    /// Fails if the LUN is not removable or already has a medium.
     pub fn may_load(&self) -> Result<(), ChangeRefusal> {
         match (self.config.removable, self.has_medium()) {
             (false, _) => Err(ChangeRefusal::NotRemovable),
@@ -237,13 +241,13 @@ impl LogicalUnit {
         }
     }
 
-    /// Those that have their answer hold nobody up any more.
+    /// Removes the refused tasks from the task order, so that they block no others.
     fn interrupted_by(&mut self, (refused, finishing): (Vec<AbortedTask>, Vec<TaskId>)) -> Interrupted {
-        refused.iter().for_each(|task| self.left(task.task));
+        refused.iter().for_each(|task| self.leave_order(task.task));
         Interrupted { refused, finishing }
     }
 
-    /// The answer to commands that a change ended.
+    /// The completion for commands that a change interrupted.
     #[must_use]
     pub fn interrupted(&self) -> Completion {
         let refusal = self.state.exchange.refusal();
@@ -251,10 +255,12 @@ impl LogicalUnit {
         Completion { sense_format: self.sense_format(), ..Completion::check_condition(sense) }
     }
 
-    /// The change is over, and the medium has this shape; `None`: nothing came of it, and all is as before.
+    /// Ends a medium change. `shape` is the new geometry, or `None` if the change failed and left the medium
+    /// as it was.
     ///
     /// # Errors
-    /// [`InvalidShape`] when no logical unit can have it; then the unit has no medium, or keeps the shape that it had.
+    /// Returns [`InvalidShape`] if the geometry is invalid. The LUN then stays without a medium, or keeps its
+    /// old geometry.
     pub fn end_change(
         &mut self,
         change: MediumChange,
@@ -263,15 +269,15 @@ impl LogicalUnit {
         self.state.exchange = Exchange::None;
         let Some(shape) = shape else { return Ok(()) };
         let old = self.config.medium;
-        // An image that takes the place of its parent or child allocates in its own way. How it does that, and whether it could give
-        // blocks up, stays what initiators were told: they are not interrupted for a hint.
+        // A parent or child image may differ in allocation unit and UNMAP support. Keep the values that
+        // initiators already have: they are hints, and not worth a unit attention.
         let shape = match change {
             MediumChange::Loaded => shape,
             MediumChange::Same | MediumChange::Replaced { .. } => MediumShape { size: shape.size, ..old },
         };
         let new = shape.checked()?;
         self.config.medium = new;
-        // What a smaller medium does not hold any more.
+        // Revoke the tokens for blocks beyond the new size.
         self.tokens.changed(&(new.size..u64::MAX));
         match change {
             MediumChange::Same if old.size != new.size => {
@@ -285,7 +291,7 @@ impl LogicalUnit {
                 self.establish_unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED, None);
             }
         }
-        // What the Block Limits and Logical Block Provisioning pages tell.
+        // The fields that the Block Limits and Logical Block Provisioning pages report.
         let pages = |shape: &MediumShape| {
             (shape.logical_block, shape.physical_block, shape.allocation_unit, shape.thin)
         };
@@ -295,32 +301,30 @@ impl LogicalUnit {
         Ok(())
     }
 
-    /// Says whether unmapped blocks of the medium read as zero (LBPRZ, SBC-3 §4.7.4.4). They do unless this is called.
+    /// Sets whether unmapped blocks read as zeros (LBPRZ, SBC-3 §4.7.4.4). The default is true.
     pub(crate) fn set_unmapped_reads_zero(&mut self, reads_zero: bool) {
         if std::mem::replace(&mut self.state.unmapped_reads_zero, reads_zero) != reads_zero {
             self.establish_unit_attention(Asc::INQUIRY_DATA_CHANGED, None);
         }
     }
 
-    /// What the medium held is gone: no token stands for it any more, and no copy goes on with what comes instead.
-    pub(super) fn lose_content(&mut self) {
+    /// Revokes all tokens and stops all copies, because the medium's content is gone.
+    pub(super) fn invalidate_copies(&mut self) {
         self.tokens.changed(&(0..u64::MAX));
         self.end_copies_of(|_| true);
     }
 
-    /// Whether a change may begin.
-    ///
-    /// # Errors
-    /// [`ChangeRefusal::Erasing`], [`ChangeRefusal::Changing`].
+    /// Fails if an erasure or another medium change is in progress.
     fn changeable(&self) -> Result<(), ChangeRefusal> {
         self.may_leave()?;
         if self.state.exchange == Exchange::None { Ok(()) } else { Err(ChangeRefusal::Changing) }
     }
 
-    /// Whether the unit may be taken away. A change of its medium does not keep it: the medium may never answer.
+    /// Checks that the LUN can be removed. A medium change does not prevent that, because the storage may be
+    /// hung.
     ///
     /// # Errors
-    /// [`ChangeRefusal::Erasing`].
+    /// Returns [`ChangeRefusal::Erasing`] while an erasure is running.
     pub fn may_leave(&self) -> Result<(), ChangeRefusal> {
         if self.state.erase.is_running() { Err(ChangeRefusal::Erasing) } else { Ok(()) }
     }

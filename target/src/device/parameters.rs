@@ -1,11 +1,12 @@
-//! What a logical unit keeps besides its medium: mode parameters, identifying information, and an erasure that was cut off.
+//! Persistent LUN state other than the medium: mode parameters, identifying information and the marker of an
+//! unfinished erasure.
 
 /// Values of mode pages that MODE SELECT can change (SPC-4 §7.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ModeParameters {
-    /// WCE of the caching page: a write may be answered before it is on stable storage.
+    /// WCE of the caching page: a write may complete before it is on stable storage.
     pub write_cache: bool,
-    /// D_SENSE of the control page: sense data goes out in descriptor format.
+    /// D_SENSE of the control page: sense data uses the descriptor format.
     pub descriptor_sense: bool,
     /// SWP of the control page: writes are refused.
     pub software_write_protect: bool,
@@ -13,33 +14,34 @@ pub struct ModeParameters {
     pub task_aborted_status: bool,
 }
 
-/// What erases the whole medium.
+/// The command that started an erasure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EraseKind {
     /// FORMAT UNIT.
     Format,
     /// SANITIZE.
     Sanitize {
-        /// AUSE: EXIT FAILURE MODE ends a failure, without the medium having been erased.
+        /// AUSE: EXIT FAILURE MODE may clear a failure even though the medium was not erased.
         unrestricted_exit: bool,
     },
 }
 
-/// What must survive a restart. The engine keeps it (`MediaOp::Save`) and hands it over in the configuration.
+/// State that survives a restart. The caller stores it (`MediaOp::Save`) and passes it back in the
+/// configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedParameters {
     /// Saved values of the mode pages.
     pub mode: ModeParameters,
     /// Logical unit identifying information (SPC-4 §6.32): up to 64 bytes.
     pub identifying: Vec<u8>,
-    /// Text identifying information: up to 256 bytes of UTF-8, with the zero that ends it.
+    /// Text identifying information: up to 256 bytes of UTF-8, including the terminating NUL.
     pub text: Vec<u8>,
-    /// An erasure had begun and its end was not noted: what the medium holds must not be shown (SBC-3 §4.11.4).
+    /// Set if an erasure started but did not complete. The medium must then not be readable (SBC-3 §4.11.4).
     pub erasing: Option<EraseKind>,
 }
 
 impl SavedParameters {
-    /// Where nothing was ever saved.
+    /// The initial parameters of a LUN that has never saved any.
     #[must_use]
     pub const fn new(mode: ModeParameters) -> Self {
         Self { mode, identifying: Vec::new(), text: Vec::new(), erasing: None }

@@ -1,4 +1,4 @@
-//! What changes about a logical unit while it serves: medium, mode parameters, clock, counters.
+//! The mutable state of a logical unit: medium, mode parameters, clock and counters.
 
 use std::collections::BTreeSet;
 
@@ -17,16 +17,16 @@ use crate::limits::COPY_CHUNK;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MediumState {
     Ready,
-    /// START STOP UNIT stopped it.
+    /// Stopped by START STOP UNIT.
     Stopped,
-    /// It was ejected.
+    /// Ejected.
     Absent,
 }
 
 /// Where the timestamp comes from (SPC-4 §5.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Clock {
-    /// The host.
+    /// The host's clock.
     Host,
     /// SET TIMESTAMP: milliseconds to add to the host's clock, modulo 2^48.
     Set(u64),
@@ -50,21 +50,20 @@ pub(super) enum Change {
     Mode { values: ModeParameters, saved: bool },
     Identifying(Box<SavedParameters>),
     Clock(Clock),
-    EraseFailureLeft(Box<SavedParameters>),
+    ClearEraseFailure(Box<SavedParameters>),
 }
 
-/// All that changes.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) medium: MediumState,
-    /// The operator changes the medium.
+    /// The administrative medium change in progress.
     pub(super) exchange: Exchange,
     /// Nexuses that prevent the removal of the medium.
     pub(super) preventing: BTreeSet<NexusId>,
     pub(super) mode: ModeParameters,
     pub(super) default_mode: ModeParameters,
     pub(super) saved: SavedParameters,
-    /// What must survive a restart is being written: a second change must not overtake it.
+    /// The saved parameters are being written. A second save must not overtake this one.
     pub(super) saving: bool,
     pub(super) clock: Clock,
     pub(super) erase: EraseState,
@@ -88,7 +87,7 @@ impl State {
             preventing: BTreeSet::new(),
             mode: saved.mode,
             default_mode,
-            erase: EraseState::kept_in(&saved),
+            erase: EraseState::from_saved(&saved),
             saved,
             saving: false,
             unmapped_reads_zero: true,
@@ -97,7 +96,7 @@ impl State {
         }
     }
 
-    /// A reset of the logical unit (SAM-5 §6.3.3): saved mode parameters are in force again, removal is allowed.
+    /// Handles a reset (SAM-5 §6.3.3): restores the saved mode parameters and allows medium removal.
     pub(super) fn reset(&mut self, hard: bool) {
         self.mode = self.saved.mode;
         self.preventing.clear();
@@ -106,7 +105,7 @@ impl State {
         }
     }
 
-    /// Why such a command cannot be processed now.
+    /// The sense data if the current state rejects this command.
     pub(super) fn refusal(&self, config: &LogicalUnitConfig, info: &OperationInfo) -> Option<Sense> {
         if let Some(sense) = self.erase.refusal() {
             let after_failure = !self.erase.is_running() && passes_failed_erase(info.operation, &self.erase);
@@ -134,8 +133,8 @@ impl State {
         Some(Sense::new(SenseKey::DataProtect, protection))
     }
 
-    /// The medium is being erased: then every command but those that are named ends with that, whatever else is wrong with it (SBC-3
-    /// §4.11.2). For a CDB with a field that is refused.
+    /// The sense data for an invalid CDB during an erasure. The erasure takes precedence over CDB errors,
+    /// except for the commands that are allowed during it (SBC-3 §4.11.2).
     pub(super) fn refusal_while_erasing(&self, cdb: &[u8]) -> Option<Sense> {
         let service_action = cdb.get(1)? & 0x1f;
         let Lookup::Found(info) = lookup(*cdb.first()?, service_action) else { return None };
@@ -143,7 +142,7 @@ impl State {
         self.erase.refusal().filter(|_| refused)
     }
 
-    /// Why the medium takes no writes.
+    /// The reason why the medium is write-protected, if it is.
     fn write_protection(&self, config: &LogicalUnitConfig) -> Option<Asc> {
         if config.medium.read_only {
             Some(Asc::WRITE_PROTECTED)
@@ -152,7 +151,7 @@ impl State {
         }
     }
 
-    /// Counts an operation that begins.
+    /// Updates the byte counters when an operation starts.
     pub(super) fn count(&mut self, op: &MediaOp) {
         let counters = &mut self.counters;
         let add = |counter: &mut u64, bytes: u64| *counter = counter.saturating_add(bytes);
@@ -175,7 +174,7 @@ impl State {
         }
     }
 
-    /// Counts an operation that failed.
+    /// Updates the error counters when an operation fails.
     pub(super) fn count_failure(&mut self, failure: MediaFailure) {
         match failure {
             MediaFailure::Read | MediaFailure::Damaged => self.counters.read_errors += 1,
@@ -185,7 +184,7 @@ impl State {
     }
 }
 
-/// Commands that tell of a medium that must be there, stopped or not.
+/// Commands that need a loaded medium, but also work while it is stopped.
 fn needs_capacity(operation: Operation) -> bool {
     matches!(operation, Operation::ReadCapacity10 | Operation::ReadCapacity16)
 }
@@ -211,7 +210,8 @@ fn passes_erasing(operation: Operation) -> bool {
     )
 }
 
-/// Commands that end a failed erasure, or do not look at the medium (SBC-3 §4.11.4).
+/// Commands allowed after a failed erasure: those that clear the failure, and reservation commands (SBC-3
+/// §4.11.4).
 fn passes_failed_erase(operation: Operation, erase: &EraseState) -> bool {
     use Operation::{FormatUnit, SanitizeBlockErase, SanitizeExitFailureMode, SanitizeOverwrite};
     let sanitize = matches!(operation, SanitizeBlockErase | SanitizeOverwrite | SanitizeExitFailureMode);

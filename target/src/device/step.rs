@@ -1,4 +1,4 @@
-//! What the engine hands to a logical unit, and what it gets back.
+//! The inputs and outputs of the logical unit state machine.
 
 use bytes::Bytes;
 use lunkeep_common::pdu::scsi_command::TaskAttribute;
@@ -9,7 +9,7 @@ use super::erase::Erase;
 use super::fence::{Fence, Recorded};
 use super::media::MediaOp;
 
-/// A live I_T nexus. The engine numbers them; two sessions never share a number during the life of the process.
+/// Identifies a logged-in I_T nexus. The caller assigns a new number to each session of the process.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct NexusId(pub u64);
 
@@ -20,9 +20,9 @@ pub struct TaskId(pub u64);
 /// A SCSI command as it reaches the logical unit.
 #[derive(Clone, Debug)]
 pub struct Command<'a> {
-    /// Who sent it.
+    /// The sending nexus.
     pub nexus: NexusId,
-    /// The task that it becomes.
+    /// The ID of the new task.
     pub task: TaskId,
     /// The CDB, 16 bytes or longer.
     pub cdb: &'a [u8],
@@ -32,9 +32,11 @@ pub struct Command<'a> {
     pub expected_in: u32,
     /// Bytes that the initiator is ready to send.
     pub expected_out: u32,
-    /// Whether its sender can have seen the unit attention that was last reported to it. Else this command may be meant for another unit.
+    /// Whether the initiator could have seen the last reported unit attention when it sent this command. If
+    /// not, the command may be meant for a LUN that has since been replaced.
     pub knows_unit: bool,
-    /// The host's clock: milliseconds since 1970-01-01 00:00 UTC. Only of use where [`needs_clock`](super::needs_clock) says so.
+    /// The host's clock in milliseconds since the Unix epoch. Used only if
+    /// [`needs_clock`](super::needs_clock) is true.
     pub now_ms: u64,
     /// Every logical unit that this nexus may see, for REPORT LUNS.
     pub luns: &'a [Lun],
@@ -43,26 +45,26 @@ pub struct Command<'a> {
 /// What must happen next for a task.
 #[derive(Debug)]
 pub enum Step {
-    /// The command takes this many bytes from the initiator. The transport moves the smaller of this and `expected_out`
-    /// and calls `LogicalUnit::data_out`; the difference is the residual.
+    /// The command needs this many bytes from the initiator. The transport transfers the smaller of this and
+    /// `expected_out`, then calls `LogicalUnit::data_out`. The difference is the residual.
     DataOut(u64),
     /// Run this on the medium, then call `LogicalUnit::media_done`.
     Media(MediaOp),
-    /// Wait for the medium, then call `LogicalUnit::fence_drained`.
+    /// Drain the listed tasks, then call `LogicalUnit::fence_drained`.
     Fence(Box<Fence>),
-    /// Make a change of reservations durable, then call `LogicalUnit::recorded`.
+    /// Persist a reservation change, then call `LogicalUnit::recorded`.
     Record(Box<Recorded>),
-    /// Carry this out beside the tasks, then call `LogicalUnit::erase_begun` and `LogicalUnit::erase_done`. The task may have been
-    /// answered, or be gone, before it ends.
+    /// Run this erasure in the background, calling `LogicalUnit::erase_begun` and `LogicalUnit::erase_done`.
+    /// The erasure may outlive its task.
     Erase(Box<Erase>),
-    /// Carry out this copy, leg by leg, then call `LogicalUnit::copy_done`.
+    /// Run this copy, one read or write at a time, then call `LogicalUnit::copy_done`.
     Copy(Box<Copy>),
-    /// Nothing now: another change of reservations comes first, and what becomes of this one comes out of `fence_drained`, `recorded` or
+    /// The task is queued. Its next step is returned by `resume`, `fence_drained`, `recorded` or
     /// `after_abort`.
     Waiting,
-    /// The task ended with this.
+    /// The task is complete.
     Done(Completion),
-    /// The task was aborted while it was on the medium; it is over now and has no status to send.
+    /// The task was aborted during its I/O. It has now ended, with no status to send.
     Aborted,
 }
 
@@ -73,9 +75,9 @@ pub struct Completion {
     pub status: Status,
     /// Sense data, with CHECK CONDITION.
     pub sense: Option<Sense>,
-    /// How the sense data is laid out: D_SENSE of the control mode page (SPC-4 §7.5.8).
+    /// The sense data format: D_SENSE of the control mode page (SPC-4 §7.5.8).
     pub sense_format: SenseFormat,
-    /// All bytes for the initiator, before they are cut to its expected length (the difference is the residual).
+    /// The data for the initiator, before truncation to its expected length. The difference is the residual.
     pub data_in: Bytes,
 }
 
@@ -109,7 +111,7 @@ impl Completion {
         }
     }
 
-    /// A status with nothing else.
+    /// A status without data or sense data.
     #[must_use]
     pub const fn without_data(status: Status) -> Self {
         Self { status, sense: None, sense_format: SenseFormat::Fixed, data_in: Bytes::new() }

@@ -1,4 +1,4 @@
-//! Which task may run before which: SIMPLE, ORDERED and HEAD OF QUEUE (SAM-5 §8.6).
+//! Task ordering by attribute: SIMPLE, ORDERED and HEAD OF QUEUE (SAM-5 §8.6).
 //!
 //! There is one task set for all nexuses (TST 000b of the control mode page):
 //!
@@ -6,14 +6,15 @@
 //! * an ORDERED task waits for every HEAD OF QUEUE task, and for every task that is older;
 //! * a HEAD OF QUEUE task waits for none.
 //!
-//! A task that waits is dormant: its CDB is not looked at before its turn. SIMPLE tasks have no order among themselves, which is
-//! what QUEUE ALGORITHM MODIFIER 1 says.
+//! A waiting task is dormant: its CDB is not parsed until it is enabled. SIMPLE tasks may be reordered among
+//! themselves (QUEUE ALGORITHM MODIFIER 1).
 //!
-//! One thing is done differently on purpose. A task that waits for its initiator, or that is behind such a task of its own nexus,
-//! holds up only its own nexus: otherwise an initiator that begins an ORDERED write and never sends the data, or that asks for more
-//! than it takes, would stop the disk for everyone. In the order of its own nexus it stays where it is.
+//! There is one deliberate deviation. A task that waits for its initiator, or is queued behind such a task of
+//! the same nexus, blocks only that nexus. Otherwise an initiator that never sends the data of an ORDERED
+//! write, or never reads its responses, would stall the LUN for all others. The order within its nexus is
+//! kept.
 //!
-//! Deliberately not here: what a task does, and how it is aborted.
+//! Executing and aborting tasks is handled elsewhere.
 
 use std::collections::HashSet;
 
@@ -23,25 +24,29 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::step::{NexusId, TaskId};
 
-/// Whether a command waits for others and holds others up.
+/// Whether a command is subject to task ordering. The exceptions are:
 ///
-/// What only tells who is there and what is wrong is processed at once, as if it were HEAD OF QUEUE (SAM-5 §8.2). So is what decides
-/// who has access: a node that takes over must not wait for a task of the node that hangs. It has an order of its own,
-/// [`fence`](super::fence). SANITIZE is processed as if it were HEAD OF QUEUE (SBC-4), and while it erases, the others are refused
-/// and do not wait (SBC-3 §4.11.2). A task with the ACA attribute is refused at once.
-pub(super) fn takes_part(opcode: u8, attribute: TaskAttribute) -> bool {
-    attribute != TaskAttribute::Aca && !AT_ONCE.contains(opcode) && !DECIDES_ACCESS.contains(opcode)
+/// * INQUIRY, REPORT LUNS and REQUEST SENSE, which are implicitly HEAD OF QUEUE (SAM-5 §8.2).
+/// * Reservation commands, so that a takeover never waits for a hung node's task. They have their own queue
+///   in [`fence`](super::fence).
+/// * SANITIZE, which is implicitly HEAD OF QUEUE (SBC-4). While it runs, other commands are rejected rather
+///   than queued (SBC-3 §4.11.2).
+/// * Tasks with the ACA attribute, which are rejected at once.
+pub(super) fn obeys_ordering(opcode: u8, attribute: TaskAttribute) -> bool {
+    attribute != TaskAttribute::Aca
+        && !IMPLICIT_HEAD_OF_QUEUE.contains(opcode)
+        && !RESERVATION_COMMANDS.contains(opcode)
 }
 
-const AT_ONCE: OpcodeSet = OpcodeSet::of(&[
+const IMPLICIT_HEAD_OF_QUEUE: OpcodeSet = OpcodeSet::of(&[
     Operation::Inquiry,
     Operation::ReportLuns,
     Operation::RequestSense,
     Operation::SanitizeBlockErase,
 ]);
 
-/// Commands that decide who has access.
-pub(super) const DECIDES_ACCESS: OpcodeSet = OpcodeSet::of(&[
+/// The reservation commands.
+pub(super) const RESERVATION_COMMANDS: OpcodeSet = OpcodeSet::of(&[
     Operation::PersistentReserveInReadKeys,
     Operation::PersistentReserveOutRegister,
     Operation::Reserve6,
@@ -50,14 +55,13 @@ pub(super) const DECIDES_ACCESS: OpcodeSet = OpcodeSet::of(&[
     Operation::Release10,
 ]);
 
-/// What a task does now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
-    /// Waits for its turn.
+enum TaskState {
+    /// Blocked by other tasks.
     Dormant,
-    /// Has had its turn and waits for its initiator: for data, or until that takes what it was sent before.
+    /// Enabled, but waiting for the initiator to send data or to read earlier responses.
     AwaitsInitiator,
-    /// Has had its turn.
+    /// Running.
     Enabled,
 }
 
@@ -65,39 +69,40 @@ enum Standing {
 struct Member {
     nexus: NexusId,
     attribute: TaskAttribute,
-    standing: Standing,
-    /// Its neighbours in the order in which they came.
+    state: TaskState,
+    /// Links of the list in arrival order.
     before: Option<TaskId>,
     after: Option<TaskId>,
 }
 
-/// The tasks that take part: a chain in the order in which they came. Few commands ask for that order, and all come and go.
+/// The tasks subject to ordering, as a linked list in arrival order. Every task is inserted and removed, but
+/// few need a traversal.
 #[derive(Debug, Default)]
 pub(super) struct TaskOrder {
     members: FxHashMap<TaskId, Member>,
     first: Option<TaskId>,
     last: Option<TaskId>,
     dormant: usize,
-    /// Count of ORDERED ones.
+    /// Number of ORDERED tasks.
     ordered: usize,
-    /// HEAD OF QUEUE ones.
+    /// The HEAD OF QUEUE tasks.
     heads: FxHashSet<TaskId>,
 }
 
-/// What a task meets that comes after some others.
+/// Summary of the tasks that precede a position in the list.
 #[derive(Default)]
-struct Before {
-    /// Someone is there who holds everyone up.
+struct Predecessors {
+    /// A preceding task blocks the ORDERED tasks of all nexuses.
     any: bool,
-    /// An ORDERED task is there that holds everyone up.
+    /// A preceding ORDERED task blocks all nexuses.
     ordered: bool,
-    /// Nexuses with a task that holds up its own nexus only, and those with an ORDERED one.
+    /// Nexuses with a preceding task that blocks only that nexus, and the subset in which it is ORDERED.
     stalled: HashSet<NexusId>,
     stalled_ordered: HashSet<NexusId>,
 }
 
-impl Before {
-    fn holds_up(&self, member: &Member) -> bool {
+impl Predecessors {
+    fn blocks(&self, member: &Member) -> bool {
         match member.attribute {
             TaskAttribute::HeadOfQueue => false,
             TaskAttribute::Ordered => self.any || self.stalled.contains(&member.nexus),
@@ -105,7 +110,7 @@ impl Before {
         }
     }
 
-    /// Whether the task is behind one of its own nexus that waits for its initiator.
+    /// Whether the task is queued behind one of its own nexus that waits for the initiator.
     fn stalls(&self, member: &Member) -> bool {
         match member.attribute {
             TaskAttribute::HeadOfQueue => false,
@@ -129,7 +134,8 @@ impl Before {
 }
 
 impl TaskOrder {
-    /// A task comes. True when it is its turn at once; otherwise it is dormant until [`TaskOrder::enable`] names it.
+    /// Adds a task and returns whether it may run now. If not, it is dormant until [`TaskOrder::enable`]
+    /// returns it.
     pub(super) fn enter(&mut self, task: TaskId, nexus: NexusId, attribute: TaskAttribute) -> bool {
         match attribute {
             TaskAttribute::HeadOfQueue => drop(self.heads.insert(task)),
@@ -138,9 +144,9 @@ impl TaskOrder {
         }
         let plain = self.ordered == 0 && self.heads.is_empty();
         let turn = plain || attribute == TaskAttribute::HeadOfQueue;
-        let standing = if turn { Standing::Enabled } else { Standing::Dormant };
+        let state = if turn { TaskState::Enabled } else { TaskState::Dormant };
         let before = self.last.replace(task);
-        self.members.insert(task, Member { nexus, attribute, standing, before, after: None });
+        self.members.insert(task, Member { nexus, attribute, state, before, after: None });
         match before.and_then(|before| self.members.get_mut(&before)) {
             Some(before) => before.after = Some(task),
             None => self.first = Some(task),
@@ -156,9 +162,9 @@ impl TaskOrder {
         turn
     }
 
-    /// The task is over.
+    /// Removes a task that has ended.
     pub(super) fn leave(&mut self, task: TaskId) {
-        let Some(Member { attribute, standing, before, after, .. }) = self.members.remove(&task) else {
+        let Some(Member { attribute, state, before, after, .. }) = self.members.remove(&task) else {
             return;
         };
         match before.and_then(|before| self.members.get_mut(&before)) {
@@ -169,7 +175,7 @@ impl TaskOrder {
             Some(after) => after.before = before,
             None => self.last = before,
         }
-        self.dormant -= usize::from(standing == Standing::Dormant);
+        self.dormant -= usize::from(state == TaskState::Dormant);
         match attribute {
             TaskAttribute::HeadOfQueue => drop(self.heads.remove(&task)),
             TaskAttribute::Ordered => self.ordered -= 1,
@@ -177,14 +183,14 @@ impl TaskOrder {
         }
     }
 
-    /// A task that has had its turn begins, or has ceased, to wait for its initiator.
+    /// Sets whether an enabled task is waiting for its initiator.
     pub(super) fn awaits_initiator(&mut self, task: TaskId, awaits: bool) {
         if let Some(member) = self.members.get_mut(&task) {
-            member.standing = if awaits { Standing::AwaitsInitiator } else { Standing::Enabled };
+            member.state = if awaits { TaskState::AwaitsInitiator } else { TaskState::Enabled };
         }
     }
 
-    /// The tasks whose turn it is now, in the order in which they came.
+    /// Enables the tasks that are no longer blocked, and returns them in arrival order.
     pub(super) fn enable(&mut self) -> Vec<TaskId> {
         if self.dormant == 0 {
             return Vec::new();
@@ -194,55 +200,55 @@ impl TaskOrder {
         tasks
     }
 
-    /// Whether a task waits for its turn.
+    /// Whether any task is dormant.
     pub(super) const fn has_dormant(&self) -> bool {
         self.dormant > 0
     }
 
     fn turn(&mut self, task: TaskId) {
         if let Some(member) = self.members.get_mut(&task) {
-            member.standing = Standing::Enabled;
+            member.state = TaskState::Enabled;
             self.dormant -= 1;
         }
     }
 
-    /// Every task, in the order in which they came.
+    /// All tasks in arrival order.
     fn in_order(&self) -> impl Iterator<Item = (TaskId, &Member)> {
         let with_member = |task: TaskId| Some((task, self.members.get(&task)?));
         let first = self.first.and_then(with_member);
         std::iter::successors(first, move |(_, member)| member.after.and_then(with_member))
     }
 
-    /// The dormant tasks that nothing holds up.
+    /// The dormant tasks that are no longer blocked.
     fn unblocked(&self) -> Vec<TaskId> {
         let (mut head, mut stalled_heads) = (false, HashSet::new());
         for member in self.heads.iter().filter_map(|task| self.members.get(task)) {
-            if member.standing == Standing::AwaitsInitiator {
+            if member.state == TaskState::AwaitsInitiator {
                 stalled_heads.insert(member.nexus);
             } else {
                 head = true;
             }
         }
         if head {
-            // Everyone else waits.
+            // A running HEAD OF QUEUE task blocks all others.
             return Vec::new();
         }
-        let (mut before, mut found) = (Before::default(), Vec::new());
+        let (mut before, mut found) = (Predecessors::default(), Vec::new());
         for (task, member) in self.in_order() {
             let behind_head =
                 member.attribute != TaskAttribute::HeadOfQueue && stalled_heads.contains(&member.nexus);
-            let blocked = before.holds_up(member) || behind_head;
-            let dormant = member.standing == Standing::Dormant;
+            let blocked = before.blocks(member) || behind_head;
+            let dormant = member.state == TaskState::Dormant;
             if dormant && !blocked {
                 found.push(task);
             }
-            let stalled = match member.standing {
-                Standing::AwaitsInitiator => true,
-                Standing::Dormant => behind_head || before.stalls(member),
-                Standing::Enabled => false,
+            let stalled = match member.state {
+                TaskState::AwaitsInitiator => true,
+                TaskState::Dormant => behind_head || before.stalls(member),
+                TaskState::Enabled => false,
             };
             before.add(member, stalled);
-            // Behind it only what came to the head of the queue had its turn, and that when it came.
+            // Only HEAD OF QUEUE tasks can pass an ORDERED task, and they were enabled on arrival.
             if before.ordered {
                 break;
             }

@@ -1,8 +1,8 @@
-//! The tasks of a logical unit, what each waits for, and how they are aborted (SAM-5 §5, §7).
+//! The task set of a logical unit: the phase of each task, and aborts (SAM-5 §5, §7).
 //!
-//! A task is here from `begin` until a [`Step::Done`](super::Step::Done) or [`Step::Aborted`](super::Step::Aborted) came out.
-//! One that is aborted while the medium works for it stays until the medium has answered, so that a task management
-//! function or a fence can be answered only after the last write has landed.
+//! A task is in the set from `begin` until [`Step::Done`](super::Step::Done) or
+//! [`Step::Aborted`](super::Step::Aborted). A task aborted with I/O in flight stays until the I/O completes,
+//! so that a task management function or a fence completes only after the last write has landed.
 
 use std::ops::Range;
 
@@ -12,35 +12,35 @@ use lunkeep_common::scsi::opcode_table::ReservationRule;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 use rustc_hash::FxHashMap;
 
-use super::commands::DataOutOf;
+use super::commands::PendingDataOut;
 use super::config::TaskLimits;
 use super::media::{MediaFailure, MediaOp};
 use super::state::Change;
 use super::step::{NexusId, TaskId};
 use crate::limits::TASKS_PER_NEXUS_SURE;
 
-/// Whose the tasks are that carry out what other gateways decided: no session's, and no abort's.
+/// Pseudo nexus for tasks that apply changes from other gateways. They have no session and cannot be aborted.
 pub(super) const GATEWAY: NexusId = NexusId(0);
 
-/// What to do when the medium has answered.
+/// The continuation to run when a task's I/O completes.
 #[derive(Debug)]
 pub(super) enum Then {
     /// The command is complete.
     Complete,
     /// SYNCHRONIZE CACHE is complete.
     Synchronized,
-    /// The bytes that were read are the command's data.
+    /// Return the bytes that were read.
     ReturnData,
-    /// Go on with this operation.
+    /// Run another operation.
     Run(Box<(MediaOp, Then)>),
-    /// A difference that was found is at this byte of the medium plus what the medium says.
+    /// Report a miscompare as the LBA at `offset` plus the position of the difference.
     Compared {
         /// First byte of the range.
         offset: u64,
     },
-    /// A difference that was found is this many bytes into the data that came (COMPARE AND WRITE).
+    /// Report a miscompare as an offset into the initiator's data (COMPARE AND WRITE).
     ComparedData,
-    /// The parts of a range that begins with this block are the command's data (GET LBA STATUS).
+    /// Return the extents as GET LBA STATUS data.
     ReturnStatus {
         /// First block of the range.
         lba: u64,
@@ -51,15 +51,14 @@ pub(super) enum Then {
     SelfTested,
     /// The command is complete with this status.
     Status(Status),
-    /// This changes about the unit, and the command is complete.
+    /// Apply this change and complete the command.
     Apply(Change),
-    /// The same, after a [`MediaOp::Save`]: what was saved is in force, whether or not the command was aborted.
+    /// Like `Apply`, after a [`MediaOp::Save`]. A saved change is applied even if the command was aborted.
     Saved(Change),
 }
 
 impl Then {
-    /// The sense data of a command whose operation on the medium failed. A failed self-test is an error of the hardware, whatever it was
-    /// that failed (SPC-4 §6.42).
+    /// The sense data for a failed operation. A failed self-test is always a HARDWARE ERROR (SPC-4 §6.42).
     pub(super) fn failed(&self, failure: MediaFailure) -> Sense {
         match self {
             Self::Run(next) => next.1.failed(failure),
@@ -72,21 +71,21 @@ impl Then {
 /// What a task waits for.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Nothing: what it waited for has come, and its next step is being found. No task is left so by a method of the logical unit.
+    /// Nothing: the next step is being computed. No `LogicalUnit` method returns with a task in this phase.
     Stepping,
     /// Data from the initiator.
-    DataOut(DataOutOf),
-    /// The changes of reservations of other commands.
+    DataOut(PendingDataOut),
+    /// Earlier reservation commands.
     Queued,
-    /// Operations on the medium of others, whom its own change of reservations would shut out.
+    /// The I/O of the nexuses that its reservation change excludes.
     Fence,
-    /// Its turn ([`task_order`](super::task_order)).
-    Dormant(Held),
-    /// Nothing: it was lost, by a fault that was injected, and ends when it is aborted.
+    /// Other tasks ([`task_order`](super::task_order)).
+    Dormant(DormantCommand),
+    /// An abort: the command was dropped by fault injection.
     Lost,
-    /// An erasure, or its beginning. The erasure does not wait for the task.
+    /// The start or the end of an erasure. The erasure continues if the task is aborted.
     Erase,
-    /// The medium, or the record of its own change of reservations.
+    /// Its I/O, or the write of its reservation record.
     Medium {
         changes_medium: bool,
         /// The bytes that may change.
@@ -96,16 +95,16 @@ pub(super) enum Phase {
     },
 }
 
-/// A command whose turn has not come.
+/// A command that is blocked by task ordering.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct DormantCommand {
     pub(super) cdb: Vec<u8>,
     pub(super) attribute: TaskAttribute,
     pub(super) expected_in: u32,
     pub(super) expected_out: u32,
-    /// How much its nexus had been told when it came, if its sender had seen that.
+    /// The nexus's unit attention report count on arrival, if the initiator had seen the last report.
     pub(super) knows: Option<u64>,
-    /// When it came.
+    /// The arrival time.
     pub(super) now_ms: u64,
 }
 
@@ -114,32 +113,32 @@ struct Task {
     nexus: NexusId,
     rule: ReservationRule,
     phase: Phase,
-    /// What it ends with when it is aborted on the medium.
+    /// The status to send if the task is aborted with I/O in flight.
     status: Option<Status>,
 }
 
 /// A task that a task management function or a loss of nexus has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbortedTask {
-    /// The task.
+    /// The task's ID.
     pub task: TaskId,
-    /// Whose it was.
+    /// The nexus that owned it.
     pub nexus: NexusId,
-    /// The status to send once the task is gone: TASK ABORTED for a task that another nexus aborted while TAS is one, else
-    /// nothing (SAM-5 §5.3.1).
+    /// The status to send once the task has ended: TASK ABORTED if another nexus aborted it and TAS is set,
+    /// otherwise none (SAM-5 §5.3.1).
     pub status: Option<Status>,
 }
 
-/// Tasks that ended, and those that are about to.
+/// The tasks affected by an abort.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Aborted {
-    /// Over now. The medium did not work for them and never will.
+    /// Tasks that ended immediately, because they had no I/O in flight.
     pub gone: Vec<AbortedTask>,
-    /// The medium is changing something for them: [`Step::Aborted`](super::Step::Aborted) comes out of `media_done` when each is
-    /// over. A task management function must not be answered before that.
+    /// Tasks with writes in flight. `media_done` returns [`Step::Aborted`](super::Step::Aborted) as each
+    /// ends. A task management function must not complete before then.
     pub draining: Vec<AbortedTask>,
-    /// The medium is reading for them, or making things stable. They come out of `media_done` as `Step::Aborted` too, but nothing
-    /// has to wait for them.
+    /// Tasks with a read or flush in flight. `media_done` returns `Step::Aborted` for them too, but the abort
+    /// need not wait for them.
     pub reading: Vec<AbortedTask>,
 }
 
@@ -149,7 +148,7 @@ impl Aborted {
         self.gone.iter().chain(&self.draining).chain(&self.reading)
     }
 
-    /// Whether there is no task at all.
+    /// Whether no task was affected.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.gone.is_empty() && self.draining.is_empty() && self.reading.is_empty()
@@ -169,14 +168,14 @@ impl TaskSet {
         Self { limits, tasks: FxHashMap::default(), per_nexus: FxHashMap::default() }
     }
 
-    /// Whether there is no room for another task of this nexus. It has some here then, for whose end it can wait: the status is TASK SET
-    /// FULL and never BUSY (SAM-5 §5.3.1).
+    /// Whether this nexus has reached its task limit. The nexus then always has tasks outstanding, so the
+    /// status is TASK SET FULL and never BUSY (SAM-5 §5.3.1).
     pub(super) fn is_full_for(&self, nexus: NexusId) -> bool {
         let own = self.per_nexus.get(&nexus).copied().unwrap_or(0);
         own >= self.limits.per_nexus || own >= TASKS_PER_NEXUS_SURE && self.tasks.len() >= self.limits.total
     }
 
-    /// The task now waits for this.
+    /// Adds a task, or moves it to a new phase.
     pub(super) fn insert(&mut self, task: TaskId, nexus: NexusId, rule: ReservationRule, phase: Phase) {
         let new = Task { nexus, rule, phase, status: None };
         match self.tasks.get_mut(&task) {
@@ -188,9 +187,12 @@ impl TaskSet {
         }
     }
 
-    /// What a task was to do with its data, which has come; `None` when no such task waits for data, that is, when it was aborted. The task
-    /// must be inserted anew, or [end](TaskSet::end_step).
-    pub(super) fn take_data_out(&mut self, task: TaskId) -> Option<(NexusId, ReservationRule, DataOutOf)> {
+    /// Takes the continuation of a task whose data has arrived, or returns `None` if the task was aborted.
+    /// The caller must then reinsert or [end](TaskSet::end_step) the task.
+    pub(super) fn take_data_out(
+        &mut self,
+        task: TaskId,
+    ) -> Option<(NexusId, ReservationRule, PendingDataOut)> {
         let task = self.tasks.get_mut(&task)?;
         match std::mem::replace(&mut task.phase, Phase::Stepping) {
             Phase::DataOut(of) => Some((task.nexus, task.rule, of)),
@@ -201,14 +203,14 @@ impl TaskSet {
         }
     }
 
-    /// Takes out a task that has come to its end, if it has not been inserted anew.
+    /// Removes a finished task, unless it was reinserted with a new phase.
     pub(super) fn end_step(&mut self, task: TaskId) {
         if self.tasks.get(&task).is_some_and(|task| matches!(task.phase, Phase::Stepping)) {
             self.remove(task);
         }
     }
 
-    /// Takes a task that waits for the fences of others; `None` when it was aborted.
+    /// Removes a queued reservation command; `None` if it was aborted.
     pub(super) fn take_queued(&mut self, task: TaskId) -> Option<(NexusId, ReservationRule)> {
         if !matches!(self.tasks.get(&task)?.phase, Phase::Queued) {
             return None;
@@ -216,8 +218,8 @@ impl TaskSet {
         self.remove(task).map(|task| (task.nexus, task.rule))
     }
 
-    /// Takes a task that waits for its turn; `None` when it was aborted.
-    pub(super) fn take_dormant(&mut self, task: TaskId) -> Option<(NexusId, Held)> {
+    /// Removes a dormant task; `None` if it was aborted.
+    pub(super) fn take_dormant(&mut self, task: TaskId) -> Option<(NexusId, DormantCommand)> {
         if !matches!(self.tasks.get(&task)?.phase, Phase::Dormant(_)) {
             return None;
         }
@@ -227,24 +229,24 @@ impl TaskSet {
         }
     }
 
-    /// Whether a task waits for the fences of others.
+    /// Whether the task is a queued reservation command.
     pub(super) fn is_queued(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(|task| matches!(task.phase, Phase::Queued))
     }
 
-    /// Whether a task waits for those whom it shuts out.
+    /// Whether the task is waiting for its fence to drain.
     pub(super) fn is_fencing(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(|task| matches!(task.phase, Phase::Fence))
     }
 
-    /// Ends a task that waits for those whom it shuts out.
+    /// Removes the task if it is waiting for its fence to drain.
     pub(super) fn end_fence(&mut self, task: TaskId) {
         if self.is_fencing(task) {
             self.remove(task);
         }
     }
 
-    /// Takes a task that waits for an erasure; `None` when it was aborted.
+    /// Removes a task that waits for an erasure; `None` if it was aborted.
     pub(super) fn take_erase(&mut self, task: TaskId) -> Option<NexusId> {
         if !matches!(self.tasks.get(&task)?.phase, Phase::Erase) {
             return None;
@@ -252,8 +254,8 @@ impl TaskSet {
         self.remove(task).map(|task| task.nexus)
     }
 
-    /// What a task was to do when the medium has answered, which it has, and whether it was aborted meanwhile. The task must be inserted anew,
-    /// or [end](TaskSet::end_step).
+    /// Takes the continuation and the aborted flag of a task whose I/O has completed. The caller must then
+    /// reinsert or [end](TaskSet::end_step) the task.
     pub(super) fn take_medium(&mut self, task: TaskId) -> Option<(NexusId, ReservationRule, Then, bool)> {
         let task = self.tasks.get_mut(&task)?;
         match std::mem::replace(&mut task.phase, Phase::Stepping) {
@@ -270,14 +272,14 @@ impl TaskSet {
         matches!(self.tasks.get(&task), Some(Task { phase: Phase::Medium { touches, .. }, .. }) if !touches.is_empty())
     }
 
-    /// Ends a task whose medium has answered, and says whether it was aborted meanwhile.
+    /// Removes a task whose I/O has completed, and returns whether it was aborted.
     pub(super) fn end_medium(&mut self, task: TaskId) -> Option<bool> {
         let (.., aborted) = self.take_medium(task)?;
         self.end_step(task);
         Some(aborted)
     }
 
-    /// Tasks that are changing the medium, aborted ones too, in the order of their numbers.
+    /// The tasks with writes in flight, including aborted ones, sorted by ID.
     pub(super) fn changing(&self) -> Vec<(TaskId, NexusId, ReservationRule)> {
         let changing = |task: &Task| matches!(task.phase, Phase::Medium { changes_medium: true, .. });
         let mut all: Vec<_> = self
@@ -290,20 +292,20 @@ impl TaskSet {
         all
     }
 
-    /// Whose a task is that is on the medium, and its rule; `None` when there is none, or it was aborted.
+    /// The nexus and reservation rule of a task with I/O in flight; `None` if it has none or was aborted.
     pub(super) fn on_medium(&self, task: TaskId) -> Option<(NexusId, ReservationRule)> {
         let task = self.tasks.get(&task)?;
         matches!(task.phase, Phase::Medium { aborted: false, .. }).then_some((task.nexus, task.rule))
     }
 
-    /// Whether a task that is on the medium can change one now.
+    /// Sets whether a task's I/O in flight can modify a medium.
     pub(super) fn set_changing(&mut self, task: TaskId, changes: bool) {
         if let Some(Task { phase: Phase::Medium { changes_medium, .. }, .. }) = self.tasks.get_mut(&task) {
             *changes_medium = changes;
         }
     }
 
-    /// Tasks that are changing bytes, aborted ones too, and which.
+    /// The tasks with writes in flight, including aborted ones, and their byte ranges.
     pub(super) fn touched(&self) -> impl Iterator<Item = (TaskId, Range<u64>)> {
         self.tasks.iter().filter_map(|(id, task)| match &task.phase {
             Phase::Medium { touches, .. } if !touches.is_empty() => Some((*id, touches.clone())),
@@ -322,8 +324,8 @@ impl TaskSet {
         Some(removed)
     }
 
-    /// Aborts every task that `which` names. Tasks that are aborted already are reported again while they drain: a second
-    /// function must wait for them too.
+    /// Aborts every task that matches `which`. Already aborted tasks that are still draining are returned
+    /// again, because this abort must wait for them too.
     pub(super) fn abort(
         &mut self,
         which: impl Fn(TaskId, NexusId) -> bool,
@@ -353,7 +355,8 @@ impl TaskSet {
                 }
                 Phase::Medium { changes_medium, aborted: already, .. } => {
                     if std::mem::replace(already, true) {
-                        // Whoever aborted it first decided whether it has a status. Any of them may be the one who ends it.
+                        // Any of the aborts may end the task, so a later one must not add a status that the
+                        // first withheld.
                         entry.status = entry.status.and(task.status);
                     } else {
                         task.status = entry.status;
@@ -366,17 +369,18 @@ impl TaskSet {
         aborted
     }
 
-    /// Ends the tasks of these nexuses that do not change the medium, and names those that do.
+    /// Ends the tasks of these nexuses, except those with writes in flight. Returns both groups.
     pub(super) fn withdraw(&mut self, nexuses: &[NexusId]) -> (Vec<AbortedTask>, Vec<TaskId>) {
         self.interrupt(|task| nexuses.contains(&task.nexus))
     }
 
-    /// Ends the tasks that wait for data for the medium, or read it, and names those that change it.
+    /// Ends the tasks that read the medium or wait for data to write. Returns them and the tasks with writes
+    /// in flight.
     pub(super) fn clear_medium(&mut self) -> (Vec<AbortedTask>, Vec<TaskId>) {
         self.interrupt(|task| match &task.phase {
             Phase::DataOut(of) => of.is_for_medium(),
             Phase::Medium { .. } => true,
-            // One whose turn has not come meets what there is then.
+            // A dormant task is checked against the new state when it is enabled.
             Phase::Stepping
             | Phase::Queued
             | Phase::Dormant(_)
@@ -386,7 +390,7 @@ impl TaskSet {
         })
     }
 
-    /// Ends the tasks that wait for data or read the medium, and names those that change it. Changes of reservations go on.
+    /// Like `clear_medium`, but ends all tasks that wait for data. Reservation changes are not affected.
     pub(super) fn clear_data_commands(&mut self) -> (Vec<AbortedTask>, Vec<TaskId>) {
         self.interrupt(|task| {
             matches!(task.phase, Phase::DataOut(_) | Phase::Medium { .. })
@@ -406,7 +410,7 @@ impl TaskSet {
             match &mut task.phase {
                 Phase::Medium { changes_medium: true, .. } => finishing.push(id),
                 Phase::Medium { aborted, .. } => {
-                    // What it brings is dropped when it comes. One that was aborted before has no answer.
+                    // The result of the read is discarded. A task that was already aborted gets no response.
                     if !std::mem::replace(aborted, true) {
                         refused.push(entry);
                     }
@@ -426,13 +430,13 @@ impl TaskSet {
         (refused, finishing)
     }
 
-    /// How many tasks there are, those that drain included.
+    /// Number of tasks, including those that are draining.
     pub(super) fn len(&self) -> usize {
         self.tasks.len()
     }
 }
 
-/// Length of data that came in pieces.
+/// Total length of the buffers.
 pub(super) fn total_len(data: &[Bytes]) -> u64 {
     data.iter().map(|piece| piece.len() as u64).sum()
 }

@@ -1,4 +1,4 @@
-//! The logical unit: nexuses, task set, unit attentions, and the way of a command through them.
+//! The logical unit, and the path of a command through its task set, unit attentions and reservations.
 
 use std::sync::Arc;
 
@@ -23,19 +23,19 @@ use super::nexus::Nexus;
 use super::reservation::{Record, Refusal};
 use super::state::{MediumState, State};
 use super::step::{Command, Completion, NexusId, Step, TaskId};
-use super::task_order::{DECIDES_ACCESS, TaskOrder, takes_part};
-use super::task_set::{Aborted, GATEWAY, Held, Phase, TaskSet, Then};
+use super::task_order::{RESERVATION_COMMANDS, TaskOrder, obeys_ordering};
+use super::task_set::{Aborted, DormantCommand, GATEWAY, Phase, TaskSet, Then};
 
 mod lost_writes;
 
-/// What resets a logical unit (SAM-5 §6.3).
+/// The kind of a reset (SAM-5 §6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reset {
     /// LOGICAL UNIT RESET.
     LogicalUnit,
     /// TARGET WARM RESET: a hard reset of every logical unit (RFC 7143 §11.5.1).
     TargetWarm,
-    /// TARGET COLD RESET: as after power on; the engine ends the sessions besides (RFC 7143 §11.5.1).
+    /// TARGET COLD RESET: equivalent to power-on. The caller also closes the sessions (RFC 7143 §11.5.1).
     TargetCold,
 }
 
@@ -49,14 +49,14 @@ impl Reset {
     }
 }
 
-/// A nexus that is attached.
+/// An attached nexus.
 #[derive(Clone, Debug)]
 pub(super) struct Attached {
     pub(super) nexus: Arc<Nexus>,
     pub(super) slot: Slot,
-    /// The unit is leaving its view.
+    /// The LUN is being withdrawn from this nexus.
     pub(super) leaving: bool,
-    /// Which abort of its tasks as a whole was the last, or which attachment; see `copy`.
+    /// The abort generation at its attach or its last task set abort; see `copy`.
     pub(super) aborts: u64,
 }
 
@@ -72,7 +72,7 @@ pub struct LogicalUnit {
     lost: lost_writes::LostWrites,
     pub(super) reservations: Reservations,
     pub(super) copies: CopyRecords,
-    /// Aborts and attachments so far.
+    /// The abort generation, incremented by each attach and task set abort.
     pub(super) aborts: u64,
     pub(super) tokens: Tokens,
     pub(super) access: AccessState,
@@ -81,10 +81,10 @@ pub struct LogicalUnit {
 }
 
 impl LogicalUnit {
-    /// A logical unit that has just been powered on.
+    /// Creates a logical unit in its power-on state.
     ///
     /// # Errors
-    /// [`InvalidShape`] when no block device can have the medium's shape.
+    /// Returns [`InvalidShape`] if the medium's size or block sizes are invalid.
     pub fn new(config: LogicalUnitConfig) -> Result<Self, InvalidShape> {
         config.medium.checked()?;
         let (tasks, state) = (TaskSet::new(config.tasks), State::new(&config));
@@ -106,7 +106,7 @@ impl LogicalUnit {
         })
     }
 
-    /// A nexus comes into being: a session logged in whose target has this logical unit.
+    /// Attaches the nexus of a session that has logged in.
     pub fn attach(&mut self, id: NexusId, mut nexus: Nexus) {
         nexus.relative_target_port =
             self.groups.number_of(&nexus.target).unwrap_or(nexus.relative_target_port);
@@ -117,7 +117,8 @@ impl LogicalUnit {
             .insert(id, Attached { nexus: Arc::new(nexus), slot, leaving: false, aborts: self.aborts });
     }
 
-    /// I_T nexus loss (SAM-5 §6.3.4): its tasks are aborted, and when it comes back it is told so.
+    /// Handles I_T nexus loss (SAM-5 §6.3.4): aborts its tasks and queues a unit attention for its next
+    /// login.
     pub fn detach(&mut self, id: NexusId) -> Aborted {
         let aborted = self.abort(|_, nexus| nexus == id, |_| None);
         if let Some(attached) = self.nexuses.remove(&id) {
@@ -129,33 +130,33 @@ impl LogicalUnit {
         aborted
     }
 
-    /// A command arrives. A command of a nexus that is not attached (any more) is [`Step::Aborted`]; one whose turn has not come is
-    /// [`Step::Waiting`] until [`LogicalUnit::resume`] names it.
+    /// Starts a command. Returns [`Step::Aborted`] if its nexus is not attached. If task ordering blocks it,
+    /// returns [`Step::Waiting`], and [`LogicalUnit::resume`] returns its next step later.
     pub fn begin(&mut self, command: Command<'_>) -> Step {
         let Some(attached) = self.nexuses.get(&command.nexus).cloned() else { return Step::Aborted };
         if attached.leaving {
-            return self.stamped(Step::Done(Self::not_here()));
+            return self.with_sense_format(Step::Done(Self::not_here()));
         }
         let opcode = command.cdb.first().copied().unwrap_or(0);
-        // What ends a fight over the medium must not be kept out by a full task set: Windows gives the owner of a disk about three seconds to
-        // defend it. The session's window bounds these.
-        if !DECIDES_ACCESS.contains(opcode) && self.tasks.is_full_for(command.nexus) {
+        // Reservation commands are exempt from TASK SET FULL, because Windows gives a disk's owner only about
+        // three seconds to defend it. The session's command window bounds them.
+        if !RESERVATION_COMMANDS.contains(opcode) && self.tasks.is_full_for(command.nexus) {
             return Step::Done(Completion::without_data(Status::TaskSetFull));
         }
         let Command { nexus, task, attribute, expected_in, expected_out, knows_unit, now_ms, .. } = command;
-        if takes_part(opcode, attribute) && !self.order.enter(task, nexus, attribute) {
+        if obeys_ordering(opcode, attribute) && !self.order.enter(task, nexus, attribute) {
             let cdb = command.cdb.to_vec();
             let knows = knows_unit.then(|| self.attentions.reports(attached.slot));
-            let held = Held { cdb, attribute, expected_in, expected_out, knows, now_ms };
-            // What reservations say is asked when its turn comes.
+            let held = DormantCommand { cdb, attribute, expected_in, expected_out, knows, now_ms };
+            // The rule is a placeholder: reservations are checked when the task is enabled.
             self.tasks.insert(task, nexus, ReservationRule::Write, Phase::Dormant(held));
             return Step::Waiting;
         }
         self.begin_in_turn(&attached, &command)
     }
 
-    /// Tasks whose turn came with what the last call ended, aborted or made wait for data. To be called after every other method
-    /// that a task can end with.
+    /// Starts the dormant tasks that are no longer blocked. Call it after every method that can end or abort
+    /// a task, or make it wait for data.
     #[must_use]
     pub fn resume(&mut self) -> Vec<Resumed> {
         let mut resumed = Vec::new();
@@ -170,12 +171,12 @@ impl LogicalUnit {
                     continue;
                 };
                 let Some(attached) = self.nexuses.get(&nexus).cloned() else {
-                    let step = self.settled(task, Step::Aborted);
+                    let step = self.track_step(task, Step::Aborted);
                     resumed.push(Resumed { nexus, task, step });
                     continue;
                 };
-                let Held { cdb, attribute, expected_in, expected_out, knows, now_ms } = held;
-                // REPORT LUNS, which has a use for the inventory, never waits.
+                let DormantCommand { cdb, attribute, expected_in, expected_out, knows, now_ms } = held;
+                // Only REPORT LUNS needs the inventory, and it is never dormant.
                 let luns = &[];
                 let command = Command {
                     nexus,
@@ -194,23 +195,23 @@ impl LogicalUnit {
         }
     }
 
-    /// Whether a task waits for its turn.
+    /// Whether any task is blocked by task ordering.
     #[must_use]
     pub fn has_dormant(&self) -> bool {
         self.order.has_dormant()
     }
 
-    /// A command whose turn it is.
+    /// Starts a command that task ordering has enabled.
     fn begin_in_turn(&mut self, attached: &Attached, command: &Command<'_>) -> Step {
         let mut rule = ReservationRule::Write;
         let outcome = self.process(attached, command, &mut rule);
         let step = self.advance(command.task, command.nexus, rule, outcome);
-        let step = self.stamped(step);
-        self.settled(command.task, step)
+        let step = self.with_sense_format(step);
+        self.track_step(command.task, step)
     }
 
-    /// Notes where the step leaves the task among the others.
-    pub(super) fn settled(&mut self, task: TaskId, step: Step) -> Step {
+    /// Updates the task set and the task order for the task's new step.
+    pub(super) fn track_step(&mut self, task: TaskId, step: Step) -> Step {
         match step {
             Step::Done(_) | Step::Aborted => {
                 self.tasks.end_step(task);
@@ -229,48 +230,48 @@ impl LogicalUnit {
         step
     }
 
-    /// A task with [`Step::Media`] begins, or has ceased, to wait until its initiator takes what it was sent before. Meanwhile it holds up
-    /// nobody else.
+    /// Sets whether a task at [`Step::Media`] is waiting for its initiator to read earlier responses. While
+    /// it is, it blocks no other nexus.
     pub fn awaits_initiator(&mut self, task: TaskId, awaits: bool) {
         self.order.awaits_initiator(task, awaits);
     }
 
-    /// The task ended without a step.
-    pub(super) fn left(&mut self, task: TaskId) {
+    /// Removes a task that ended without a step from the task order.
+    pub(super) fn leave_order(&mut self, task: TaskId) {
         self.order.leave(task);
     }
 
-    /// Aborts every task that `which` names.
+    /// Aborts every task that matches `which`.
     pub(super) fn abort(
         &mut self,
         which: impl Fn(TaskId, NexusId) -> bool,
         status: impl Fn(NexusId) -> Option<Status>,
     ) -> Aborted {
         let aborted = self.tasks.abort(which, status);
-        // Those that change the medium hold others up until they have left it. What a read brings is of no use any more; and that of a copy may be of
-        // another medium, which hangs.
+        // Aborted writes keep blocking other tasks until they drain. Aborted reads do not: their data is
+        // discarded, and a copy may be reading from another LUN that hangs.
         aborted.gone.iter().chain(&aborted.reading).for_each(|over| self.order.leave(over.task));
         aborted
     }
 
-    /// The data that [`Step::DataOut`] asked for, all of it that will come: the smaller of what was asked for and of what the
-    /// initiator was ready to send. [`Step::Aborted`] when the task was aborted meanwhile.
+    /// Delivers the data for [`Step::DataOut`]: the smaller of the requested length and the initiator's
+    /// expected length. Returns [`Step::Aborted`] if the task was aborted meanwhile.
     pub fn data_out(&mut self, task: TaskId, data: Vec<Bytes>) -> Step {
         let Some((nexus, rule, of)) = self.tasks.take_data_out(task) else { return Step::Aborted };
-        // The data may have taken a while to come: the medium may be erased by now, or ejected, or protected.
+        // Check again: the medium may have been erased, ejected or write-protected during the transfer.
         let outcome = match self.state.refusal(&self.config, of.operation().info()) {
             Some(sense) => Err(sense),
             None => of.received(&self.config, &self.state, data),
         };
         let step = self.advance(task, nexus, rule, outcome);
-        let step = self.stamped(step);
-        self.settled(task, step)
+        let step = self.with_sense_format(step);
+        self.track_step(task, step)
     }
 
-    /// The medium has answered to [`Step::Media`]. This must be called for aborted tasks too: they are over with it.
+    /// Delivers the result of [`Step::Media`]. This must also be called for aborted tasks, to end them.
     pub fn media_done(&mut self, task: TaskId, result: Result<MediaReply, MediaFailure>) -> Step {
         let step = self.after_media(task, result);
-        self.settled(task, step)
+        self.track_step(task, step)
     }
 
     fn after_media(&mut self, task: TaskId, result: Result<MediaReply, MediaFailure>) -> Step {
@@ -283,7 +284,7 @@ impl LogicalUnit {
         if saves {
             self.state.saving = false;
         }
-        // What was saved is in force, also when nobody waits for the answer any more.
+        // A completed save takes effect even if its command was aborted.
         if aborted && !(saves && matches!(result, Ok(MediaReply::Done))) {
             return Step::Aborted;
         }
@@ -297,33 +298,34 @@ impl LogicalUnit {
             Err(failure) => Err(self.not_served(failure).unwrap_or_else(|| then.failed(failure))),
         };
         let step = self.advance(task, nexus, rule, outcome);
-        if aborted { Step::Aborted } else { self.stamped(step) }
+        if aborted { Step::Aborted } else { self.with_sense_format(step) }
     }
 
-    /// ABORT TASK (SAM-5 §7.2): a task of this nexus. Nothing is aborted when there is no such task, or it is another nexus's.
+    /// ABORT TASK (SAM-5 §7.2). Does nothing if the task does not exist or belongs to another nexus.
     pub fn abort_task(&mut self, nexus: NexusId, task: TaskId) -> Aborted {
         self.abort(|id, owner| id == task && owner == nexus, |_| None)
     }
 
-    /// ABORT TASK SET (SAM-5 §7.3): every task of this nexus.
+    /// ABORT TASK SET (SAM-5 §7.3): aborts every task of this nexus.
     pub fn abort_task_set(&mut self, nexus: NexusId) -> Aborted {
         self.end_copies_of(|id| id == nexus);
         self.abort(|_, owner| owner == nexus, |_| None)
     }
 
-    /// CLEAR TASK SET (SAM-5 §7.5): every task. The other nexuses whose tasks were cleared are told.
+    /// CLEAR TASK SET (SAM-5 §7.5): aborts every task, and notifies the other nexuses that had tasks.
     pub fn clear_task_set(&mut self, nexus: NexusId) -> Aborted {
         self.end_copies_of(|_| true);
         let status = self.status_for_others(nexus);
         let aborted = self.abort(|_, _| true, status);
         if !self.state.mode.task_aborted_status {
-            self.tell_cleared(nexus, &aborted);
+            self.notify_cleared(nexus, &aborted);
         }
         aborted
     }
 
-    /// A reset (SAM-5 §6.3) that a nexus asked for: every task is aborted and every nexus is told. With TAS the tasks of others end with
-    /// TASK ABORTED (SPC-4 §7.5.8), but not where their sessions end too. `Reset::TargetCold` starts the medium.
+    /// Resets the LUN (SAM-5 §6.3): aborts every task and raises a unit attention for every nexus. With TAS,
+    /// the tasks of other nexuses end with TASK ABORTED (SPC-4 §7.5.8), except in a cold reset, which closes
+    /// their sessions. A cold reset also starts a stopped medium.
     pub fn reset(&mut self, kind: Reset, by: NexusId) -> Aborted {
         self.end_copies_of(|_| true);
         let status = self.status_for_others(by);
@@ -337,8 +339,8 @@ impl LogicalUnit {
         aborted
     }
 
-    /// The power came back after it failed. `reservations`: what is left of them, when that is less than what the settings keep. No session is
-    /// there.
+    /// Simulates power-on after a power failure. If given, `reservations` replaces the record, to lose more
+    /// than the persistence settings would. No session may be attached.
     pub fn power_on(&mut self, reservations: Option<Record>) -> Aborted {
         if let Some(record) = reservations {
             self.reservations.replace(record);
@@ -346,19 +348,19 @@ impl LogicalUnit {
         self.reset(Reset::TargetCold, GATEWAY)
     }
 
-    /// Something changed that every nexus must be told of, except the one that caused it.
+    /// Raises a unit attention for every nexus but `except`.
     pub fn establish_unit_attention(&mut self, asc: Asc, except: Option<NexusId>) {
         let except = except.and_then(|id| self.nexuses.get(&id)).map(|attached| attached.slot);
         self.attentions.establish(asc, |slot| Some(slot) != except);
     }
 
-    /// How many tasks there are, those that drain included.
+    /// Number of tasks, including those that are draining.
     #[must_use]
     pub fn task_count(&self) -> usize {
         self.tasks.len()
     }
 
-    /// What it was made from.
+    /// The current configuration.
     #[must_use]
     pub const fn config(&self) -> &LogicalUnitConfig {
         &self.config
@@ -370,20 +372,20 @@ impl LogicalUnit {
         move |owner| (tas && owner != nexus).then_some(Status::TaskAborted)
     }
 
-    fn tell_cleared(&mut self, by: NexusId, aborted: &Aborted) {
+    fn notify_cleared(&mut self, by: NexusId, aborted: &Aborted) {
         let cleared = self.slots_of_others(by, aborted);
         self.attentions.establish(Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, |slot| cleared.contains(&slot));
     }
 
-    /// Where the unit attentions are of the nexuses, other than `by`, whose tasks were aborted.
+    /// The unit attention slots of the nexuses, other than `by`, whose tasks were aborted.
     pub(super) fn slots_of_others(&self, by: NexusId, aborted: &Aborted) -> Vec<Slot> {
         let others = aborted.all().filter(|task| task.nexus != by);
         others.filter_map(|task| self.nexuses.get(&task.nexus)).map(|attached| attached.slot).collect()
     }
 
-    /// From a command to what comes next, in the order of SAM-5 §5.3.2: unit attentions before anything of the CDB.
+    /// Validates and dispatches a command. Unit attentions take precedence over CDB errors (SAM-5 §5.3.2).
     ///
-    /// The rule of its row that holds for reservations is left in `rule`.
+    /// Stores the command's reservation rule in `rule`.
     fn process(
         &mut self,
         Attached { nexus, slot, .. }: &Attached,
@@ -397,7 +399,7 @@ impl LogicalUnit {
             return Err(Sense::unit_attention(asc));
         }
         if command.attribute == TaskAttribute::Aca {
-            // There is never an auto contingent allegiance here: NACA is not supported (SAM-5 §8.6).
+            // NACA is not supported, so there is never an ACA condition (SAM-5 §8.6).
             return Err(Sense::illegal_request(Asc::INVALID_MESSAGE));
         }
         let (info, cdb) = Cdb::parse(command.cdb)
@@ -411,19 +413,20 @@ impl LogicalUnit {
             }
             _ => info.reservation,
         };
-        if let Some(sense) = self.access_refuses(info) {
+        if let Some(sense) = self.check_access(info) {
             return Err(sense);
         }
         if let Some(refusal) = self.reservations.refuses(command.nexus, nexus, *rule) {
             return refusal.into();
         }
-        // Multipath software needs the states of the gateways to keep any path, even one for repairing a failed erasure.
+        // Multipath software needs the port group states to keep any path, even to repair a failed erasure.
         let finds_path = info.operation == Operation::ReportTargetPortGroups && !self.groups.is_empty();
         if let Some(sense) = self.state.refusal(&self.config, info).filter(|_| !finds_path) {
             return Err(sense);
         }
         let attention = match cdb {
-            // REQUEST SENSE reports and clears it; REPORT LUNS clears the one that asks for it (SPC-4 §6.39, §6.33).
+            // REQUEST SENSE reports and clears the next unit attention. REPORT LUNS clears only REPORTED LUNS
+            // DATA HAS CHANGED (SPC-4 §6.39, §6.33).
             Cdb::RequestSense { .. } => self.attentions.take(*slot, command.knows_unit),
             Cdb::ReportLuns { .. } => {
                 self.attentions.clear(*slot, Asc::REPORTED_LUNS_CHANGED);
@@ -451,14 +454,14 @@ impl LogicalUnit {
         };
         let outcome = commands::dispatch(&context, cdb);
         if let Cdb::ReceiveCopyStatus { list_identifier, .. } = cdb {
-            self.copies.status_told(command.nexus, list_identifier);
+            self.copies.status_reported(command.nexus, list_identifier);
         }
         outcome
     }
 
     fn after_medium(&mut self, then: Then, reply: MediaReply) -> Outcome {
         match (then, reply) {
-            // An aborted command does not come here.
+            // Aborted commands never get here, so a reservation cancelled the I/O.
             (_, MediaReply::GivenUp) => Refusal::Conflict.into(),
             (
                 Then::Complete | Then::Synchronized | Then::Compared { .. } | Then::SelfTested,
@@ -480,11 +483,12 @@ impl LogicalUnit {
                 Err(Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY).with_information(at))
             }
             (Then::ReturnStatus { lba, allocation_length }, MediaReply::Status(parts)) => {
-                lba_status::told(&self.config.medium, lba, allocation_length, &parts).map(Next::Done)
+                lba_status::encode_extents(&self.config.medium, lba, allocation_length, &parts)
+                    .map(Next::Done)
             }
             (Then::Status(status), MediaReply::Done) => Ok(Next::Done(Completion::without_data(status))),
             (Then::Apply(change) | Then::Saved(change), MediaReply::Done) => Ok(Next::Change(change)),
-            // The engine answered a question that was not asked: nothing may be claimed about the medium.
+            // The reply does not match the operation, so the state of the medium is unknown.
             _ => Err(Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE)),
         }
     }
@@ -514,15 +518,16 @@ impl LogicalUnit {
                 Step::DataOut(len)
             }
             Ok(Next::Media { op, then }) => {
-                // Its data may have taken a while to come, or an operation before this one to run: the gate is looked at again, and
-                // in one step with the entry into the set that a fence looks at, so that neither can miss the other.
-                if let Some(refusal) = self.refused_now(nexus, rule) {
+                // Reservations may have changed while the task waited for data or earlier I/O. Check them
+                // again, in the same call that inserts the task, so that a fence either rejects the task or
+                // drains it.
+                if let Some(refusal) = self.check_reservations(nexus, rule) {
                     return Step::Done(refusal.completion());
                 }
                 if let Some(sense) = self.access_refusal() {
                     return Step::Done(Completion::check_condition(sense));
                 }
-                // The same holds for a medium that is being changed.
+                // Likewise for a medium change.
                 let on_medium = !matches!(op, MediaOp::Save(_));
                 if let Some(sense) = self.state.exchange.refusal().filter(|_| on_medium) {
                     return Step::Done(Completion::check_condition(sense));
@@ -533,7 +538,8 @@ impl LogicalUnit {
                 {
                     return Step::Done(Completion::check_condition(sense));
                 }
-                let (op, then) = if self.state.mode.write_cache { (op, then) } else { stable(op, then) };
+                let (op, then) =
+                    if self.state.mode.write_cache { (op, then) } else { write_through(op, then) };
                 self.state.count(&op);
                 self.state.saving |= matches!(op, MediaOp::Save(_));
                 let (changes_medium, touches) = (op.changes_medium(), op.touches());
@@ -547,7 +553,7 @@ impl LogicalUnit {
 }
 
 impl LogicalUnit {
-    /// What an operation is about to change is not any more what a token stands for.
+    /// Revokes the tokens for the blocks that `op` will modify.
     fn revoke_tokens(&mut self, op: &MediaOp) {
         if self.tokens.is_empty() {
             return;
@@ -563,8 +569,8 @@ impl LogicalUnit {
     }
 }
 
-/// Without a write cache a command is answered when what it wrote is stable (SBC-3 §6.4.5).
-fn stable(mut op: MediaOp, then: Then) -> (MediaOp, Then) {
+/// Makes a write durable before it completes, as required when the write cache is off (SBC-3 §6.4.5).
+fn write_through(mut op: MediaOp, then: Then) -> (MediaOp, Then) {
     match &mut op {
         MediaOp::Write { force_unit_access, .. }
         | MediaOp::CompareAndWrite { force_unit_access, .. }
@@ -577,7 +583,7 @@ fn stable(mut op: MediaOp, then: Then) -> (MediaOp, Then) {
     (op, then)
 }
 
-/// Commands that are processed while a unit attention is pending, and leave it pending or report it in their own way
+/// Commands that run despite a pending unit attention, and either leave it pending or report it as data
 /// (SAM-5 §5.14).
 const PASSES_UNIT_ATTENTION: OpcodeSet =
     OpcodeSet::of(&[Operation::Inquiry, Operation::ReportLuns, Operation::RequestSense]);

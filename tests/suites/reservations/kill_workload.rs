@@ -13,8 +13,8 @@ use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::{INITIATOR, opcode};
 use lunkeep_tests::{programs, report};
 
-use super::history::{Call, Outcome, State, explained};
-use super::rules::{Ask, Model, NODES};
+use super::history::{Call, Outcome, State, is_linearizable};
+use super::rules::{Model, ModelCommand, NODES};
 use super::*;
 
 /// Commands of one node in one life of the process: the search has a bit for each of all nodes.
@@ -51,14 +51,14 @@ fn found(peer: &mut Peer) -> State {
 }
 
 /// A command that has a chance to succeed: keys are mostly those that the node gave itself last, or one of the others.
-fn any_ask(random: &mut Random, from: u8) -> Ask {
+fn any_ask(random: &mut Random, from: u8) -> ModelCommand {
     let action = [0, 0, 6, 6, 6, 1, 1, 2, 3, 4, 4, 5, 5, 7][pick(random, 14)];
     let kind = [1, 3, 5, 5, 6, 7, 8][pick(random, 7)];
     // Few keys, so that two nodes often have the same.
     let key = u64::try_from(pick(random, 4)).unwrap();
     let other = u64::try_from(pick(random, 4)).unwrap();
     let unregister = action == REGISTER_AND_MOVE && random.below(2) == 0;
-    Ask { from, action, kind, key, other, to: (from + 1) % NODES, unregister }
+    ModelCommand { from, action, kind, key, other, to: (from + 1) % NODES, unregister }
 }
 
 fn pick(random: &mut Random, below: u64) -> usize {
@@ -66,7 +66,7 @@ fn pick(random: &mut Random, below: u64) -> usize {
 }
 
 /// CDB and parameter list.
-fn encoded(ask: Ask) -> ([u8; 10], Vec<u8>) {
+fn encoded(ask: ModelCommand) -> ([u8; 10], Vec<u8>) {
     let (mut cdb, mut list) = basic(ask.action, ask.kind, ask.key, ask.other);
     if ask.action == REGISTER_AND_MOVE {
         let mut id = format!("{INITIATOR},i,0x80000000000{}", ask.to + 1).into_bytes();
@@ -162,7 +162,7 @@ fn whatever_three_initiators_did_before_a_kill_the_record_is_what_some_order_of_
         let calls = life(&folder, &mut random, &before);
         let after = state_after(&folder);
         assert!(
-            explained(&before, &calls, &after),
+            is_linearizable(&before, &calls, &after),
             "round {round}: from {before:?} to {after:?} by {calls:#?}"
         );
         let unanswered: Vec<_> = calls.iter().filter(|call| call.answered.is_none()).collect();
@@ -171,7 +171,7 @@ fn whatever_three_initiators_did_before_a_kill_the_record_is_what_some_order_of_
         // Of those, the ones without which the record cannot be explained.
         if !unanswered.is_empty() {
             let told: Vec<_> = calls.iter().filter(|call| call.answered.is_some()).cloned().collect();
-            kept += usize::from(!explained(&before, &told, &after));
+            kept += usize::from(!is_linearizable(&before, &told, &after));
         }
         before = after;
     }
@@ -187,15 +187,16 @@ fn whatever_three_initiators_did_before_a_kill_the_record_is_what_some_order_of_
 /// What the check is worth: an answered command that is missing from the record, and one in it that nobody sent, are noticed.
 #[test]
 fn control_a_command_that_is_lost_and_one_that_nobody_sent_are_noticed() {
-    let ask = |from, action, other| Ask { from, action, kind: 5, key: 0, other, to: 0, unregister: false };
+    let ask =
+        |from, action, other| ModelCommand { from, action, kind: 5, key: 0, other, to: 0, unregister: false };
     let call = |sent, ask, answered| Call { ask, sent, answered };
     let good = |at| Some((at, Outcome::Good));
     let calls = [call(0, ask(0, 0, 1), good(1)), call(2, ask(1, 6, 2), good(3)), call(4, ask(2, 0, 3), None)];
     let state = |keys, generation| (Model { keys, held: None }, generation);
     let start = state([0, 0, 0], 0);
-    assert!(explained(&start, &calls, &state([1, 2, 0], 2)), "the unanswered one is lost");
-    assert!(explained(&start, &calls, &state([1, 2, 3], 3)), "or it is kept");
-    assert!(!explained(&start, &calls, &state([1, 0, 0], 1)), "an answered one is lost");
-    assert!(!explained(&start, &calls, &state([1, 2, 2], 3)), "nobody sent this");
-    assert!(!explained(&start, &calls, &state([1, 2, 0], 3)), "something happened that cannot be seen");
+    assert!(is_linearizable(&start, &calls, &state([1, 2, 0], 2)), "the unanswered one is lost");
+    assert!(is_linearizable(&start, &calls, &state([1, 2, 3], 3)), "or it is kept");
+    assert!(!is_linearizable(&start, &calls, &state([1, 0, 0], 1)), "an answered one is lost");
+    assert!(!is_linearizable(&start, &calls, &state([1, 2, 2], 3)), "nobody sent this");
+    assert!(!is_linearizable(&start, &calls, &state([1, 2, 0], 3)), "something happened that cannot be seen");
 }

@@ -10,7 +10,7 @@ use super::super::step::Completion;
 use super::super::task_set::{Then, total_len};
 use super::cache::after_flush;
 use super::{
-    Context, DataOutOf, Extent, Next, Outcome, extent, invalid_block_count, invalid_data_length,
+    Context, Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length,
     metadata_extent,
 };
 
@@ -23,7 +23,7 @@ pub(in super::super) struct PendingWrite {
 
 pub(super) fn read(context: &Context<'_>, cdb: Transfer) -> Outcome {
     let config = context.config;
-    // Only READ(16) has addresses that large.
+    // Only READ(16) can address the metadata area.
     let metadata = metadata_extent(context, cdb.lba, cdb.blocks);
     let extent = metadata.map_or_else(|| extent(&config.medium, cdb.lba, cdb.blocks), Ok)?;
     let len = transfer_len(config, cdb, extent)?;
@@ -32,7 +32,7 @@ pub(super) fn read(context: &Context<'_>, cdb: Transfer) -> Outcome {
     }
     let op = MediaOp::Read { offset: extent.offset, len };
     Ok(if cdb.force_unit_access && metadata.is_none() {
-        // What is returned must be on the medium, so what the cache holds goes there first (SBC-3 §4.15.2).
+        // FUA reads must come from the medium, so flush the cache first (SBC-3 §4.15.2).
         after_flush(&config.medium, op, Then::ReturnData)
     } else {
         Next::Media { op, then: Then::ReturnData }
@@ -46,10 +46,10 @@ pub(super) fn write(config: &LogicalUnitConfig, cdb: Transfer) -> Outcome {
         return Ok(Next::Done(Completion::good()));
     }
     let pending = PendingWrite { extent, force_unit_access: cdb.force_unit_access };
-    Ok(Next::DataOut { len: len.into(), of: DataOutOf::Write(pending) })
+    Ok(Next::DataOut { len: len.into(), of: PendingDataOut::Write(pending) })
 }
 
-/// The length in 32 bits: MAXIMUM TRANSFER LENGTH holds (SBC-3 §6.5.3).
+/// Checks the length against MAXIMUM TRANSFER LENGTH (SBC-3 §6.5.3).
 fn transfer_len(config: &LogicalUnitConfig, cdb: Transfer, extent: Extent) -> Result<u32, Sense> {
     match u32::try_from(extent.len) {
         Ok(len) if len <= config.commands.transfer => Ok(len),
@@ -58,8 +58,8 @@ fn transfer_len(config: &LogicalUnitConfig, cdb: Transfer, extent: Extent) -> Re
 }
 
 impl PendingWrite {
-    /// An initiator may announce less than the CDB says: the blocks that came are written and the transport reports the
-    /// rest as residual overflow (RFC 7143 §11.4.5.1). Part of a block cannot be written, so then nothing is.
+    /// The initiator may send less data than the CDB specifies. The blocks received are written, and the
+    /// transport reports a residual overflow (RFC 7143 §11.4.5.1). A partial block fails the whole command.
     pub(super) fn received(self, medium: &MediumShape, data: Vec<Bytes>) -> Outcome {
         let len = total_len(&data);
         if len > self.extent.len || !len.is_multiple_of(medium.logical_block.into()) {

@@ -1,4 +1,4 @@
-//! SYNCHRONIZE CACHE (SBC-3 §5.26, §5.27), and flushing before something that must see the medium.
+//! SYNCHRONIZE CACHE (SBC-3 §5.26, §5.27), and the implicit flush before commands that bypass the cache.
 
 use lunkeep_common::scsi::cdb::SynchronizeCache;
 
@@ -8,8 +8,8 @@ use super::super::step::Completion;
 use super::super::task_set::Then;
 use super::{Next, Outcome, extent};
 
-/// Everything is made stable, whatever range was asked for. With IMMED it may be answered at once; it is answered when it is
-/// true. A medium that takes no writes has nothing to make stable.
+/// Flushes the whole medium, whatever the range. IMMED is ignored: the command completes after the flush. A
+/// read-only medium needs no flush.
 pub(super) fn synchronize(medium: &MediumShape, cdb: SynchronizeCache) -> Outcome {
     extent(medium, cdb.lba, cdb.blocks)?;
     Ok(if medium.read_only {
@@ -19,7 +19,7 @@ pub(super) fn synchronize(medium: &MediumShape, cdb: SynchronizeCache) -> Outcom
     })
 }
 
-/// `op` on a medium where everything that was written before is stable.
+/// Flushes the medium, then runs `op`.
 pub(super) fn after_flush(medium: &MediumShape, op: MediaOp, then: Then) -> Next {
     if medium.read_only {
         Next::Media { op, then }

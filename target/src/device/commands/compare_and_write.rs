@@ -1,4 +1,4 @@
-//! COMPARE AND WRITE and ORWRITE: read, decide, write, with no other write in between (SBC-3 §5.2, §5.6).
+//! COMPARE AND WRITE and ORWRITE, the atomic read-modify-write commands (SBC-3 §5.2, §5.6).
 
 use bytes::Bytes;
 use lunkeep_common::scsi::Sense;
@@ -9,11 +9,11 @@ use super::super::media::MediaOp;
 use super::super::step::Completion;
 use super::super::task_set::{Then, total_len};
 use super::{
-    Context, DataOutOf, Extent, Next, Outcome, extent, invalid_block_count, invalid_data_length,
+    Context, Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length,
     metadata_extent,
 };
 
-/// A COMPARE AND WRITE that waits for its two halves.
+/// A COMPARE AND WRITE that waits for its compare data and write data.
 #[derive(Debug)]
 pub(in super::super) struct PendingCompare {
     extent: Extent,
@@ -27,7 +27,8 @@ pub(in super::super) struct PendingOr {
     force_unit_access: bool,
 }
 
-/// What comes must be twice what the CDB counts, to the byte: a count of 256, which the field cannot hold, would look like zero.
+/// The expected transfer length must be exactly twice the CDB's length. Otherwise a count of 256, which
+/// overflows the field, would succeed as a no-op.
 pub(super) fn compare_and_write(context: &Context<'_>, cdb: CompareAndWrite) -> Outcome {
     let Context { config, command, .. } = context;
     let metadata = metadata_extent(context, cdb.lba, cdb.blocks.into());
@@ -44,7 +45,7 @@ pub(super) fn compare_and_write(context: &Context<'_>, cdb: CompareAndWrite) -> 
         return Err(invalid_data_length());
     }
     let pending = PendingCompare { extent, force_unit_access: cdb.force_unit_access || metadata.is_some() };
-    Ok(Next::DataOut { len: extent.len * 2, of: DataOutOf::CompareAndWrite(pending) })
+    Ok(Next::DataOut { len: extent.len * 2, of: PendingDataOut::CompareAndWrite(pending) })
 }
 
 pub(super) fn or_write(config: &LogicalUnitConfig, cdb: Transfer) -> Outcome {
@@ -56,11 +57,11 @@ pub(super) fn or_write(config: &LogicalUnitConfig, cdb: Transfer) -> Outcome {
         return Ok(Next::Done(Completion::good()));
     }
     let pending = PendingOr { extent, force_unit_access: cdb.force_unit_access };
-    Ok(Next::DataOut { len: extent.len, of: DataOutOf::OrWrite(pending) })
+    Ok(Next::DataOut { len: extent.len, of: PendingDataOut::OrWrite(pending) })
 }
 
 impl PendingCompare {
-    /// Half a comparison decides nothing: all of both halves must be there.
+    /// Requires all of the compare data and the write data.
     pub(super) fn received(self, data: Vec<Bytes>) -> Outcome {
         let Extent { offset, len } = self.extent;
         if total_len(&data) != len * 2 {

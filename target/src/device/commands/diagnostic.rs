@@ -1,4 +1,4 @@
-//! SEND DIAGNOSTIC (SPC-4 §6.42) with the default self-test, which SBC-3 asks every disk for.
+//! SEND DIAGNOSTIC (SPC-4 §6.42) with the default self-test, which SBC-3 requires.
 
 use super::super::config::MediumShape;
 use super::super::media::MediaOp;
@@ -7,7 +7,7 @@ use super::super::task_set::Then;
 use super::cache::after_flush;
 use super::{Next, Outcome};
 
-/// What was written can be made stable, and the first and the last block can be read from the medium.
+/// The self-test flushes the cache, then reads the first and the last block.
 pub(super) fn send(medium: &MediumShape, self_test: bool) -> Outcome {
     let len = u64::from(medium.logical_block);
     if !self_test || medium.size < len {

@@ -1,4 +1,4 @@
-//! SANITIZE and FORMAT UNIT (SBC-3 §5.24, §5.3). CRYPTO ERASE is not there: nothing is encrypted.
+//! SANITIZE and FORMAT UNIT (SBC-3 §5.24, §5.3). CRYPTO ERASE is not supported, because nothing is encrypted.
 
 use bytes::Bytes;
 use lunkeep_common::scsi::cdb::{FormatUnit, Sanitize, SanitizeAction};
@@ -12,7 +12,7 @@ use super::super::parameters::{EraseKind, SavedParameters};
 use super::super::state::{Change, State};
 use super::super::step::Completion;
 use super::super::task_set::Then;
-use super::{DataOutOf, Next, Outcome};
+use super::{Next, Outcome, PendingDataOut};
 
 /// An OVERWRITE or a FORMAT UNIT that waits for its parameter list.
 #[derive(Debug)]
@@ -32,16 +32,16 @@ pub(super) fn sanitize(config: &LogicalUnitConfig, state: &State, cdb: Sanitize)
             if len < 5 || len > u64::from(config.medium.logical_block) + 4 {
                 return Err(Sense::invalid_field_in_cdb(7, None));
             }
-            let of = DataOutOf::Erase(PendingErase::Overwrite { kind, immediate, len });
+            let of = PendingDataOut::Erase(PendingErase::Overwrite { kind, immediate, len });
             Ok(Next::DataOut { len, of })
         }
         SanitizeAction::ExitFailureMode => match state.erase {
             EraseState::Failed(EraseKind::Sanitize { unrestricted_exit: true }) => {
                 let saved = SavedParameters { erasing: None, ..state.saved.clone() };
                 let op = MediaOp::Save(Box::new(saved.clone()));
-                Ok(Next::Media { op, then: Then::Saved(Change::EraseFailureLeft(Box::new(saved))) })
+                Ok(Next::Media { op, then: Then::Saved(Change::ClearEraseFailure(Box::new(saved))) })
             }
-            // A restricted failure is left only by a SANITIZE that succeeds (SBC-3 §4.11.4).
+            // Only a successful SANITIZE clears a restricted failure (SBC-3 §4.11.4).
             EraseState::Failed(_) => Err(Sense::invalid_field_in_cdb(1, Some(4))),
             EraseState::Idle | EraseState::Running { .. } => Ok(Next::Done(Completion::good())),
         },
@@ -50,14 +50,14 @@ pub(super) fn sanitize(config: &LogicalUnitConfig, state: &State, cdb: Sanitize)
 
 pub(super) fn format_unit(cdb: FormatUnit) -> Outcome {
     if !cdb.format_data {
-        // LONGLIST and CMPLST speak of a parameter list that is not there.
+        // LONGLIST and CMPLST require a parameter list.
         if cdb.long_list || cdb.complete_list {
             return Err(Sense::invalid_field_in_cdb(1, Some(if cdb.long_list { 5 } else { 3 })));
         }
         return Ok(Next::Erase { kind: EraseKind::Format, pattern: None, immediate: false });
     }
     let pending = PendingErase::Format { long_list: cdb.long_list };
-    Ok(Next::DataOut { len: header_len(cdb.long_list), of: DataOutOf::Erase(pending) })
+    Ok(Next::DataOut { len: header_len(cdb.long_list), of: PendingDataOut::Erase(pending) })
 }
 
 const fn header_len(long_list: bool) -> u64 {
@@ -91,7 +91,7 @@ impl PendingErase {
     }
 }
 
-/// `None` when the list is cut.
+/// Parses the OVERWRITE parameter list; `None` if it is truncated.
 fn overwrite_pattern(medium: &MediumShape, list: &[u8], len: u64) -> Option<Result<OverwritePattern, Sense>> {
     let (&[flags, _, high, low], pattern) = list.split_first_chunk()?;
     let wrong = |byte, bit| Some(Err(Sense::invalid_field_in_parameter_list(byte, bit)));
@@ -115,8 +115,8 @@ fn overwrite_pattern(medium: &MediumShape, list: &[u8], len: u64) -> Option<Resu
     Some(Ok(OverwritePattern { block: block.into(), passes, invert: flags & 0x80 != 0 }))
 }
 
-/// Checks the parameter list header (SBC-3 §5.3.2.2) and says whether IMMED is one. There is no defect list, no protection
-/// information, and no initialization pattern.
+/// Validates the parameter list header (SBC-3 §5.3.2.2) and returns its IMMED bit. Defect lists, protection
+/// information and initialization patterns are not supported.
 fn format_header(list: &[u8], long_list: bool) -> Result<bool, Sense> {
     let wrong = |byte, bit| Err(Sense::invalid_field_in_parameter_list(byte, bit));
     let (Some(&usage), Some(&flags)) = (list.first(), list.get(1)) else { return wrong(0, None) };

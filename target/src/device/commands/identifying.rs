@@ -8,17 +8,17 @@ use super::super::parameters::SavedParameters;
 use super::super::state::{Change, State};
 use super::super::step::Completion;
 use super::super::task_set::Then;
-use super::{DataOutOf, Next, Outcome, data_in};
+use super::{Next, Outcome, PendingDataOut, data_in};
 use crate::limits::{IDENTIFYING_LEN_MAX, IDENTIFYING_TEXT_LEN_MAX};
 
 /// IDENTIFYING INFORMATION TYPE: logical unit identifying information.
 const LOGICAL_UNIT: u8 = 0;
 /// IDENTIFYING INFORMATION TYPE: text of the logical unit.
 const TEXT: u8 = 2;
-/// IDENTIFYING INFORMATION TYPE: which types there are.
+/// IDENTIFYING INFORMATION TYPE: the list of supported types.
 const SUPPORTED: u8 = 0x7f;
 
-/// IDENTIFYING INFORMATION TYPE stands in bits 7 to 1.
+/// Points at IDENTIFYING INFORMATION TYPE, bits 7 to 1.
 const UNKNOWN_TYPE: Sense = Sense::invalid_field_in_cdb(10, Some(7));
 
 /// A SET IDENTIFYING INFORMATION that waits for its information.
@@ -46,7 +46,7 @@ pub(super) fn report(saved: &SavedParameters, kind: u8, allocation_length: u32) 
     Ok(Next::Done(data_in(data, allocation_length)))
 }
 
-/// A length of zero takes the information away.
+/// A length of zero clears the information.
 pub(super) fn set(state: &State, kind: u8, parameter_list_length: u32) -> Outcome {
     let max = match kind {
         LOGICAL_UNIT => IDENTIFYING_LEN_MAX,
@@ -61,7 +61,7 @@ pub(super) fn set(state: &State, kind: u8, parameter_list_length: u32) -> Outcom
     if len == 0 {
         return pending.received(state, &[]);
     }
-    Ok(Next::DataOut { len: len as u64, of: DataOutOf::Identifying(pending) })
+    Ok(Next::DataOut { len: len as u64, of: PendingDataOut::Identifying(pending) })
 }
 
 impl PendingIdentifying {
@@ -70,7 +70,7 @@ impl PendingIdentifying {
         if information.len() != self.len {
             return Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR));
         }
-        // Text is UTF-8 that a zero ends (SPC-4 §4.3.2).
+        // Text must be NUL-terminated UTF-8 (SPC-4 §4.3.2).
         if self.text && !information.is_empty() {
             let ended = information.iter().position(|&byte| byte == 0) == Some(information.len() - 1);
             if !ended || std::str::from_utf8(&information).is_err() {

@@ -23,7 +23,7 @@ pub(super) const PAGES: &[(u8, Body)] = &[
     (vpd::SUPPORTED_PAGES, |context| pages(context).map(|(code, _)| *code).collect()),
     (vpd::UNIT_SERIAL_NUMBER, |context| context.config.identity.serial.clone().into_bytes()),
     (vpd::DEVICE_IDENTIFICATION, |context| vpd::encode_designations(&designations(context))),
-    // None is known to the logical unit: an empty list.
+    // The logical unit knows no management address.
     (vpd::MANAGEMENT_NETWORK_ADDRESSES, |_| Vec::new()),
     (vpd::EXTENDED_INQUIRY, |_| EXTENDED_INQUIRY.encode().to_vec()),
     // Every page and subpage is shared by all initiators.
@@ -84,7 +84,8 @@ fn standard(context: &Context<'_>) -> StandardInquiry {
         multi_port: context.ports.len() > 1,
         third_party_copy: true,
         protection: false,
-        // Only implicit with gateways. A single group accepts SET TARGET PORT GROUPS for the state that it has.
+        // With gateways, ALUA is implicit only. A single group accepts SET TARGET PORT GROUPS for its current
+        // state.
         target_port_groups: if context.groups.is_empty() { 0b11 } else { 0b01 },
         vendor: identity.vendor.clone(),
         product: identity.product.clone(),
@@ -93,7 +94,7 @@ fn standard(context: &Context<'_>) -> StandardInquiry {
     }
 }
 
-/// The names of the logical unit, of the port that the command came through, and of the target device (SPC-4 §7.8.6.2).
+/// The designators of the logical unit, the receiving target port and the target device (SPC-4 §7.8.6.2).
 fn designations(context: &Context<'_>) -> Vec<Designation> {
     use Association::{TargetDevice, TargetPort};
     let (identity, nexus) = (&context.config.identity, context.nexus);
@@ -104,24 +105,24 @@ fn designations(context: &Context<'_>) -> Vec<Designation> {
         (TargetDevice, Designator::ScsiName(nexus.target.name.to_string())),
     ];
     let ports = ports.into_iter().map(|(association, designator)| Designation { association, designator });
-    names_of_unit(identity).chain(ports).collect()
+    designators(identity).chain(ports).collect()
 }
 
-/// The NAA name of the logical unit.
-pub(super) fn naa_of_unit(identity: &Identity) -> Designation {
+/// The logical unit's NAA designator.
+pub(super) fn naa_designator(identity: &Identity) -> Designation {
     let designator = Designator::Naa(identity.naa.clone());
     Designation { association: Association::LogicalUnit, designator }
 }
 
-/// The names of the logical unit.
-pub(super) fn names_of_unit(identity: &Identity) -> impl Iterator<Item = Designation> {
+/// All designators of the logical unit.
+pub(super) fn designators(identity: &Identity) -> impl Iterator<Item = Designation> {
     let association = Association::LogicalUnit;
     let naa_name = identity.naa.iter().fold(String::from("naa."), |mut name, byte| {
         // Writing to a string cannot fail.
         let _ = write!(name, "{byte:02X}");
         name
     });
-    // The product keeps serial numbers of different products of a vendor apart (SPC-4 §7.8.6.4).
+    // The product name makes the serial number unique across a vendor's products (SPC-4 §7.8.6.4).
     let vendor_specific = [&ascii_field::<16>(&identity.product), identity.serial.as_bytes()].concat();
     let vendor = identity.vendor.clone();
     [
@@ -129,7 +130,7 @@ pub(super) fn names_of_unit(identity: &Identity) -> impl Iterator<Item = Designa
             association,
             designator: Designator::T10VendorId { vendor, identifier: vendor_specific },
         },
-        naa_of_unit(identity),
+        naa_designator(identity),
         Designation { association, designator: Designator::ScsiName(naa_name) },
     ]
     .into_iter()

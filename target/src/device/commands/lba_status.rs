@@ -1,4 +1,4 @@
-//! GET LBA STATUS (SBC-3 §5.4): which units of the unmap granularity hold data.
+//! GET LBA STATUS (SBC-3 §5.4), reported in units of the unmap granularity.
 
 use lunkeep_common::scsi::Sense;
 use lunkeep_common::scsi::lba_status::{DESCRIPTOR_LEN, HEADER_LEN, LbaStatus, ProvisioningStatus, encode};
@@ -10,7 +10,7 @@ use super::super::task_set::Then;
 use super::{Next, Outcome, data_in, extent};
 use crate::limits::LBA_STATUS_DESCRIPTORS_MAX;
 
-/// As many descriptors as fit, from the asked block on; at least one is looked up even where none fits.
+/// Queries as many extents from `lba` as the allocation length holds, but at least one.
 pub(super) fn get_lba_status(medium: &MediumShape, lba: u64, allocation_length: u32) -> Outcome {
     let first = extent(medium, lba, 1)?;
     let room = usize::try_from(allocation_length).unwrap_or(usize::MAX).saturating_sub(HEADER_LEN);
@@ -19,8 +19,8 @@ pub(super) fn get_lba_status(medium: &MediumShape, lba: u64, allocation_length: 
     Ok(Next::Media { op, then: Then::ReturnStatus { lba, allocation_length } })
 }
 
-/// The parts that the medium told, as descriptors.
-pub(in super::super) fn told(
+/// Encodes the medium's extents as LBA status descriptors.
+pub(in super::super) fn encode_extents(
     medium: &MediumShape,
     mut lba: u64,
     allocation_length: u32,
@@ -29,7 +29,7 @@ pub(in super::super) fn told(
     let granularity = u64::from(medium.unmap_granularity());
     let mut descriptors = Vec::with_capacity(parts.len());
     for (end, mapped) in whole_units(medium, lba, parts) {
-        // A run that is longer than a descriptor can count ends the list.
+        // A run too long for one descriptor ends the list.
         let last = end.min((lba + u64::from(u32::MAX)) / granularity * granularity);
         let status = if mapped { ProvisioningStatus::Mapped } else { ProvisioningStatus::Deallocated };
         descriptors.push(LbaStatus { lba, blocks: u32::try_from(last - lba).unwrap_or(u32::MAX), status });
@@ -41,8 +41,9 @@ pub(in super::super) fn told(
     Ok(data_in(encode(&descriptors), allocation_length))
 }
 
-/// Runs of one status from `lba` on, each with the block behind it. They end at multiples of the unmap granularity or with the medium, because
-/// Windows rounds a descriptor up to that. A unit is deallocated only if all of it is known to be; "mapped" includes "unknown" (SBC-3 §5.4.2.2).
+/// Merges the extents from `lba` into runs of (end LBA, mapped). Runs end at multiples of the unmap
+/// granularity or at the end of the medium, because Windows rounds descriptors up to that. A unit counts as
+/// deallocated only if all of it is; "mapped" includes "unknown" (SBC-3 §5.4.2.2).
 fn whole_units(medium: &MediumShape, lba: u64, parts: &[(u64, bool)]) -> Vec<(u64, bool)> {
     let block = u64::from(medium.logical_block);
     let unit = u64::from(medium.unmap_granularity()) * block;

@@ -1,4 +1,4 @@
-//! LOG SENSE (SPC-4 §6.8): only pages whose values are known to be true.
+//! LOG SENSE (SPC-4 §6.8). Only pages with real values are supported.
 
 use lunkeep_common::scsi::Sense;
 use lunkeep_common::scsi::cdb::LogSense;
@@ -14,9 +14,9 @@ type Parameters = fn(&Counters) -> Vec<Parameter>;
 pub(super) const PAGES: &[(u8, Parameters)] = &[
     (log::WRITE_ERROR_COUNTERS, |c| errors(c.written_bytes, c.write_errors)),
     (log::READ_ERROR_COUNTERS, |c| errors(c.read_bytes, c.read_errors)),
-    // A verify operation that cannot read counts as a read that failed.
+    // Read errors during VERIFY are counted on the read page.
     (log::VERIFY_ERROR_COUNTERS, |c| vec![Parameter::counter(log::TOTAL_BYTES_PROCESSED, c.verified_bytes)]),
-    // No informational exception, and no temperature is known (FFh).
+    // No informational exception; temperature unknown (FFh).
     (log::INFORMATIONAL_EXCEPTIONS, |_| {
         vec![Parameter { code: 0, format: 0b11, value: vec![0, 0, 0xff, 0] }]
     }),
@@ -30,7 +30,7 @@ fn errors(bytes: u64, errors: u64) -> Vec<Parameter> {
 }
 
 pub(super) fn log_sense(counters: &Counters, cdb: LogSense) -> Outcome {
-    // Thresholds cannot be set, so neither they nor their defaults are there: cumulative values only (SPC-4 §6.8).
+    // Thresholds are not supported, so only current cumulative values can be requested (SPC-4 §6.8).
     if cdb.page_control != 0b01 {
         return Err(Sense::invalid_field_in_cdb(2, Some(7)));
     }

@@ -1,4 +1,4 @@
-//! Dispatch: from a parsed CDB to the function of its family, and what all families share.
+//! Dispatches a parsed CDB to its command family, and holds the helpers that the families share.
 
 mod block_io;
 mod cache;
@@ -52,14 +52,14 @@ use third_party_copy::PendingCopy;
 
 pub(super) use report::report_luns;
 
-/// The names of a logical unit that stand in its Device Identification page.
-pub(super) fn names_of_unit(identity: &Identity) -> impl Iterator<Item = Designation> {
-    inquiry::names_of_unit(identity)
+/// The logical unit's designators, as in its Device Identification page.
+pub(super) fn designators(identity: &Identity) -> impl Iterator<Item = Designation> {
+    inquiry::designators(identity)
 }
 
-/// The name of a logical unit that fits into every descriptor.
-pub(super) fn naa_of_unit(identity: &Identity) -> Designation {
-    inquiry::naa_of_unit(identity)
+/// The logical unit's NAA designator, which is short enough for every descriptor.
+pub(super) fn naa_designator(identity: &Identity) -> Designation {
+    inquiry::naa_designator(identity)
 }
 
 /// Codes of the VPD pages.
@@ -74,61 +74,60 @@ pub(super) fn log_page_codes() -> impl Iterator<Item = u8> {
     log_sense::PAGES.iter().map(|(code, _)| *code)
 }
 
-/// What a command sees of its surroundings.
+/// The read-only state available to command handlers.
 pub(super) struct Context<'a> {
     pub(super) config: &'a LogicalUnitConfig,
     pub(super) nexus: &'a Nexus,
     pub(super) command: &'a Command<'a>,
-    /// What changes about the unit.
     pub(super) state: &'a State,
-    /// The target ports that lead to the unit.
+    /// The LUN's target ports.
     pub(super) ports: &'a [ExportPort],
-    /// Whether they serve it.
+    /// The access state of this process's ports.
     pub(super) access: AccessState,
     pub(super) groups: &'a PortGroups,
     /// For REQUEST SENSE: the unit attention to report.
     pub(super) attention: Option<Asc>,
-    /// For PERSISTENT RESERVE IN: registrations and reservation, and what is told besides.
+    /// For PERSISTENT RESERVE IN.
     pub(super) record: &'a Record,
     pub(super) reported: Reported,
-    /// For RECEIVE COPY: the copies that were asked for here.
+    /// For RECEIVE COPY: the status of this LUN's copies.
     pub(super) copies: &'a CopyRecords,
     pub(super) claims: &'a Claims,
 }
 
-/// What comes next for a command that has met no error.
+/// The next action of a command that has not failed.
 pub(super) enum Next {
     Done(Completion),
-    /// This many bytes, at least one, are wanted from the initiator.
+    /// Receive `len` bytes, at least one, from the initiator.
     DataOut {
         len: u64,
-        of: DataOutOf,
+        of: PendingDataOut,
     },
     Media {
         op: MediaOp,
         then: Then,
     },
-    /// A change of who has access.
+    /// Change the reservations.
     Reservation(Request),
     /// A third-party copy.
     Copy(copy::Request),
-    /// GOOD, and this changes about the unit.
+    /// Apply this change and complete with GOOD.
     Change(Change),
     /// Erase the whole medium.
     Erase {
         kind: EraseKind,
         pattern: Option<OverwritePattern>,
-        /// IMMED: answer when it has begun.
+        /// IMMED: complete as soon as the erasure has started.
         immediate: bool,
     },
 }
 
-/// What comes next, or the sense data of a CHECK CONDITION.
+/// The next action, or the sense data for CHECK CONDITION.
 pub(super) type Outcome = Result<Next, Sense>;
 
 /// A command that waits for its data.
 #[derive(Debug)]
-pub(super) enum DataOutOf {
+pub(super) enum PendingDataOut {
     Write(block_io::PendingWrite),
     Verify(verify::PendingVerify),
     WriteSame(write_same::PendingWriteSame),
@@ -145,8 +144,8 @@ pub(super) enum DataOutOf {
     Copy(third_party_copy::PendingCopy),
 }
 
-impl DataOutOf {
-    /// The command. Of its forms, which are refused alike, any.
+impl PendingDataOut {
+    /// The command's operation. One CDB size stands for all, because the state checks treat them alike.
     pub(super) const fn operation(&self) -> Operation {
         match self {
             Self::Write(_) => Operation::Write16,
@@ -166,7 +165,7 @@ impl DataOutOf {
         }
     }
 
-    /// Whether the data is for the medium, or about it.
+    /// Whether the command accesses the medium.
     pub(super) const fn is_for_medium(&self) -> bool {
         !matches!(
             self,
@@ -178,7 +177,7 @@ impl DataOutOf {
         )
     }
 
-    /// All the data that will come has come.
+    /// Continues the command once its data transfer has ended.
     pub(super) fn received(self, config: &LogicalUnitConfig, state: &State, data: Vec<Bytes>) -> Outcome {
         match self {
             Self::Write(pending) => pending.received(&config.medium, data),
@@ -199,15 +198,15 @@ impl DataOutOf {
     }
 }
 
-/// Whether this logical unit has the command. The table has more than a unit that is not thin, or not
-/// removable.
+/// Whether this LUN supports the command. Some commands in the table need a thin or removable LUN, or one
+/// without gateways.
 pub(super) fn supported(config: &LogicalUnitConfig, groups: &PortGroups, info: &OperationInfo) -> bool {
     match info.operation {
         Operation::Unmap => config.medium.thin,
         Operation::PreventAllowMediumRemoval => config.removable,
         // The gateways choose the owner.
         Operation::SetTargetPortGroups => groups.is_empty(),
-        // Such a reservation belongs to a session, so it would end unnoticed when the owner changes.
+        // An SPC-2 reservation belongs to a session, so it would be lost silently when the owner changes.
         Operation::Reserve6 | Operation::Reserve10 => groups.all.len() < 2,
         _ => true,
     }
@@ -224,7 +223,7 @@ pub(super) fn dispatch(context: &Context<'_>, cdb: Cdb) -> Outcome {
             inquiry::inquiry(context, vital_product_data, page_code, allocation_length)
         }
         Cdb::ModeSense(cdb) => mode_sense::mode_sense(config, state, cdb),
-        // IMMED: the answer may come before the work is done; it comes after.
+        // IMMED is ignored: the command completes after the work is done.
         Cdb::StartStopUnit { immediate: _, load_eject, no_flush, start } => {
             start_stop::start_stop(config, state, start, load_eject, no_flush)
         }
@@ -303,7 +302,7 @@ pub(super) fn dispatch(context: &Context<'_>, cdb: Cdb) -> Outcome {
             service_action,
             allocation_length,
         } => {
-            let asked = report::Asked { timeouts, reporting_options, opcode, service_action };
+            let asked = report::OpcodeQuery { timeouts, reporting_options, opcode, service_action };
             report::operation_codes(context, &asked, allocation_length)
         }
         Cdb::ReportSupportedTaskManagementFunctions { extended, allocation_length } => {
@@ -312,7 +311,7 @@ pub(super) fn dispatch(context: &Context<'_>, cdb: Cdb) -> Outcome {
     }
 }
 
-/// GOOD with data, cut to the CDB's ALLOCATION LENGTH (SPC-4 §4.3.5.6). A length of zero is no error.
+/// GOOD with data, truncated to the CDB's ALLOCATION LENGTH (SPC-4 §4.3.5.6), which may be zero.
 pub(super) fn data_in(mut data: Vec<u8>, allocation_length: u32) -> Completion {
     data.truncate(usize::try_from(allocation_length).unwrap_or(usize::MAX));
     if data.is_empty() { Completion::good() } else { Completion::data(data) }
@@ -325,8 +324,9 @@ struct Extent {
     len: u64,
 }
 
-/// The bytes of `blocks` blocks from `lba`; LOGICAL BLOCK ADDRESS OUT OF RANGE when they are not all there, with the first that is
-/// not as INFORMATION (SBC-3 §4.18.1). Zero blocks just behind the last are there, further on they are not.
+/// Converts a block range to bytes. A range beyond the medium gives LOGICAL BLOCK ADDRESS OUT OF RANGE, with
+/// the first invalid LBA as INFORMATION (SBC-3 §4.18.1). An empty range may start right after the last block,
+/// but no later.
 fn extent(medium: &MediumShape, lba: u64, blocks: u32) -> Result<Extent, Sense> {
     let there = lba.checked_add(blocks.into()).is_some_and(|end| end <= medium.blocks());
     if !there {
@@ -347,7 +347,7 @@ fn metadata_extent(context: &Context<'_>, lba: u64, blocks: u32) -> Option<Exten
     (is_inside && context.claims.has_area(medium)).then_some(Extent { offset, len })
 }
 
-/// INVALID FIELD IN CDB that points at the TRANSFER LENGTH, or what stands in its place.
+/// INVALID FIELD IN CDB, pointing at the TRANSFER LENGTH or its equivalent.
 const fn invalid_block_count(form: Form) -> Sense {
     let byte = match form {
         Form::Six => 4,
@@ -358,8 +358,8 @@ const fn invalid_block_count(form: Form) -> Sense {
     Sense::invalid_field_in_cdb(byte, None)
 }
 
-/// What the transport announced, or sent, does not fit the command. FCP-4 §9.4.2 has this code for it, and iSCSI initiators know
-/// it; RFC 7143 has none of its own.
+/// The expected or actual data length does not match the CDB. RFC 7143 has no code for this, but iSCSI
+/// initiators know the one from FCP-4 §9.4.2.
 const fn invalid_data_length() -> Sense {
     Sense::illegal_request(Asc::INVALID_FIELD_IN_INFORMATION_UNIT)
 }

@@ -12,7 +12,7 @@ use super::super::state::{Change, State};
 use super::super::step::Completion;
 use super::super::task_set::Then;
 use super::mode_sense::pages;
-use super::{DataOutOf, Next, Outcome};
+use super::{Next, Outcome, PendingDataOut};
 
 /// A MODE SELECT that waits for its parameter list.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(in super::super) struct PendingModeSelect {
 
 pub(super) fn mode_select(cdb: ModeSelect) -> Outcome {
     if !cdb.page_format && cdb.parameter_list_length != 0 {
-        // Parameters in a vendor's own format.
+        // Vendor-specific parameter formats are not supported.
         return Err(Sense::invalid_field_in_cdb(1, Some(4)));
     }
     let len = usize::from(cdb.parameter_list_length);
@@ -33,7 +33,7 @@ pub(super) fn mode_select(cdb: ModeSelect) -> Outcome {
     match cdb.parameter_list_length {
         0 => Ok(Next::Done(Completion::good())),
         len if len < header => Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR)),
-        len => Ok(Next::DataOut { len: len.into(), of: DataOutOf::ModeSelect(pending) }),
+        len => Ok(Next::DataOut { len: len.into(), of: PendingDataOut::ModeSelect(pending) }),
     }
 }
 
@@ -41,7 +41,7 @@ impl PendingModeSelect {
     pub(super) fn received(self, config: &LogicalUnitConfig, state: &State, data: &[Bytes]) -> Outcome {
         let list = data.concat();
         let cut = || Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR);
-        // An initiator that announced less than the CDB says meant pages that did not come.
+        // The initiator sent less than the CDB specifies, so pages are missing.
         if list.len() != self.len {
             return Err(cut());
         }
@@ -50,7 +50,7 @@ impl PendingModeSelect {
         let header_len = if self.form == Form::Six { 4 } else { 8 };
         if let Some(descriptor) = header.block_descriptor {
             let medium = &config.medium;
-            // Zero and all ones leave the capacity as it is (SBC-3 §6.4.2); it is not changed here.
+            // The capacity cannot be changed. Zero and all ones mean "unchanged" (SBC-3 §6.4.2).
             let same = [0, medium.blocks(), if descriptor.long { u64::MAX } else { u32::MAX.into() }];
             if !same.contains(&descriptor.blocks) {
                 return Err(Sense::invalid_field_in_parameter_list(header_len, None));
@@ -85,7 +85,7 @@ fn check_descriptor_len(form: Form, list: &[u8]) -> Result<(), Sense> {
     if len == 0 || len == one { Ok(()) } else { Err(Sense::invalid_field_in_parameter_list(at, None)) }
 }
 
-/// The values that the pages ask for. `at` is where they begin in the parameter list.
+/// Validates the pages and returns the new values. `at` is their offset in the parameter list.
 fn read_pages(state: &State, mut at: usize, mut rest: &[u8]) -> Result<ModeParameters, Sense> {
     let wrong =
         |at: usize, bit| Sense::invalid_field_in_parameter_list(u16::try_from(at).unwrap_or(u16::MAX), bit);

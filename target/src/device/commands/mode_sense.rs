@@ -26,12 +26,13 @@ pub(super) fn mode_sense(config: &LogicalUnitConfig, state: &State, cdb: ModeSen
         }
         bytes
     };
-    let pages: Vec<u8> = pages(&values).iter().filter(|page| asked(&cdb, page)).flat_map(encode).collect();
+    let pages: Vec<u8> =
+        pages(&values).iter().filter(|page| is_selected(&cdb, page)).flat_map(encode).collect();
     if pages.is_empty() {
         return Err(unknown_page(&values, &cdb));
     }
     let medium = &config.medium;
-    // The long form only when it is accepted; a host that accepts it expects it.
+    // Use the long descriptor exactly when LLBAA is set, because hosts that set it expect that form.
     let long = cdb.form == Form::Ten && cdb.long_lba_accepted;
     let descriptor = BlockDescriptor { blocks: medium.blocks(), block_len: medium.logical_block, long };
     let header = ModeHeader {
@@ -57,18 +58,18 @@ pub(super) fn pages(values: &ModeParameters) -> [Page; 5] {
     ]
 }
 
-/// Whether a page is among those asked for (SPC-4 §6.13.1.1).
-fn asked(cdb: &ModeSense, page: &Page) -> bool {
+/// Whether the CDB selects this page (SPC-4 §6.13.1.1).
+fn is_selected(cdb: &ModeSense, page: &Page) -> bool {
     let (code, subpage) = page.code();
-    let code_asked = cdb.page == ALL_PAGES || cdb.page == code;
+    let code_matches = cdb.page == ALL_PAGES || cdb.page == code;
     match cdb.subpage {
-        ALL_SUBPAGES => code_asked,
-        0 => code_asked && subpage == 0,
+        ALL_SUBPAGES => code_matches,
+        0 => code_matches && subpage == 0,
         other => cdb.page == code && subpage == other,
     }
 }
 
-/// Points at SUBPAGE CODE when the page is there, or all were asked for, but not this subpage; else at PAGE CODE.
+/// Points at SUBPAGE CODE if the page code is valid, otherwise at PAGE CODE.
 fn unknown_page(values: &ModeParameters, cdb: &ModeSense) -> Sense {
     let known = cdb.page == ALL_PAGES || pages(values).iter().any(|page| page.code().0 == cdb.page);
     if known { Sense::invalid_field_in_cdb(3, None) } else { Sense::invalid_field_in_cdb(2, Some(5)) }

@@ -1,5 +1,5 @@
-//! REPORT and SET TARGET PORT GROUPS (SPC-4 §5.15, §6.37, §6.45). Each gateway is a group. Without gateways there is one group with every
-//! target port of this process.
+//! REPORT and SET TARGET PORT GROUPS (SPC-4 §5.15, §6.37, §6.45). Each gateway is a group. Without gateways,
+//! one group contains every target port of this process.
 
 use bytes::Bytes;
 use lunkeep_common::scsi::target_port_groups::AccessState as GroupState;
@@ -7,7 +7,7 @@ use lunkeep_common::scsi::{Asc, Sense};
 
 use super::super::access_state::AccessState;
 use super::super::step::Completion;
-use super::{Context, DataOutOf, Next, Outcome, data_in};
+use super::{Context, Next, Outcome, PendingDataOut, data_in};
 
 /// The one group of a unit without gateways.
 const TARGET_PORT_GROUP: u16 = 0;
@@ -19,7 +19,7 @@ const ACTIVE_SUPPORTED: u8 = 0x01;
 const GATEWAY_SUPPORTED: u8 = 0x8d;
 /// IMPLICIT TRANSITION TIME: how long initiators wait for a takeover before they give up a path.
 const TRANSITION_SECONDS: u8 = 60;
-/// Bytes before the descriptors of SET TARGET PORT GROUPS, and of each descriptor.
+/// Length in bytes of the SET TARGET PORT GROUPS header, and of each descriptor.
 const SET_UNIT: usize = 4;
 
 /// The group of the ports of this process.
@@ -44,7 +44,7 @@ pub(super) fn report(context: &Context<'_>, extended: bool, allocation_length: u
         ));
     }
     for group in &groups.all {
-        // A gateway that has lost the unit may be cut off from the record that would say so.
+        // A gateway that has lost the LUN may be unable to read the shared record, so its local state wins.
         let is_outdated = group.id == groups.own
             && match access {
                 AccessState::Active => false,
@@ -83,13 +83,13 @@ pub(super) fn set(parameter_list_length: u32) -> Outcome {
     match usize::try_from(parameter_list_length).unwrap_or(usize::MAX) {
         0 => Ok(Next::Done(Completion::good())),
         len if len < SET_UNIT => Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR)),
-        // One group: more descriptors than that would be the same one again.
+        // There is only one group, so further descriptors would be duplicates.
         len if len > SET_UNIT * 2 => Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR)),
-        len => Ok(Next::DataOut { len: len as u64, of: DataOutOf::PortGroups { len } }),
+        len => Ok(Next::DataOut { len: len as u64, of: PendingDataOut::PortGroups { len } }),
     }
 }
 
-/// Asking for what is already so is no error; every other state is one that the group cannot be in.
+/// Accepts only a request for the group's current state, active/optimized.
 pub(super) fn set_received(len: usize, data: &[Bytes]) -> Outcome {
     let list = data.concat();
     if list.len() != len || !len.is_multiple_of(SET_UNIT) {

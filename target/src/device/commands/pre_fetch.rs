@@ -10,8 +10,8 @@ use super::super::task_set::Then;
 use super::{Next, Outcome, extent};
 use crate::limits::PRE_FETCH_LEN_MAX;
 
-/// CONDITION MET when the whole range was brought into the host's cache; GOOD when it is longer than what is brought at once. With
-/// IMMED it may be answered at once; it is answered when it is true. A length of zero means up to the last block.
+/// Returns CONDITION MET if the whole range was loaded into the host's cache, or GOOD if it exceeds the
+/// limit. IMMED is ignored. A length of zero means up to the last block.
 pub(super) fn pre_fetch(medium: &MediumShape, cdb: SynchronizeCache) -> Outcome {
     let extent = extent(medium, cdb.lba, cdb.blocks)?;
     let whole = if cdb.blocks == 0 { medium.size - extent.offset } else { extent.len };

@@ -13,7 +13,7 @@ use super::super::step::Completion;
 use super::{Context, Next, Outcome, data_in, supported};
 use crate::limits::{ERASE_PASSES_MAX, ERASE_RATE_NOMINAL, ERASE_RATE_SLOWEST};
 
-/// REPORT LUNS over an inventory, for any logical unit, the well-known one and LUN 0 when nothing is there.
+/// REPORT LUNS for an inventory. Also serves the well-known logical unit and an unused LUN 0.
 pub(in super::super) fn report_luns(
     luns: &[Lun],
     select_report: u8,
@@ -29,25 +29,26 @@ pub(in super::super) fn report_luns(
     Ok(data_in(data, allocation_length))
 }
 
-/// What REPORT SUPPORTED OPERATION CODES asks for.
-pub(super) struct Asked {
+/// The CDB fields of REPORT SUPPORTED OPERATION CODES.
+pub(super) struct OpcodeQuery {
     pub(super) timeouts: bool,
     pub(super) reporting_options: u8,
     pub(super) opcode: u8,
     pub(super) service_action: u16,
 }
 
-pub(super) fn operation_codes(context: &Context<'_>, asked: &Asked, allocation_length: u32) -> Outcome {
+pub(super) fn operation_codes(context: &Context<'_>, query: &OpcodeQuery, allocation_length: u32) -> Outcome {
     let config = context.config;
     let commands = || TABLE.iter().filter(|info| supported(config, context.groups, info));
-    let of_code = || commands().filter(|info| info.opcode == asked.opcode);
+    let of_code = || commands().filter(|info| info.opcode == query.opcode);
     let has_actions = of_code().any(|info| info.service_action.is_some());
     let action = |info: &OperationInfo| info.service_action.map_or(0, u16::from);
-    let exact = || of_code().find(|info| action(info) == asked.service_action);
-    let timeouts = |info: &OperationInfo| asked.timeouts.then(|| timeouts(config, info));
-    // REPORTING OPTIONS (SPC-4 §6.35.1). One kind of command asked for as the other is an error, not "not supported".
+    let exact = || of_code().find(|info| action(info) == query.service_action);
+    let timeouts = |info: &OperationInfo| query.timeouts.then(|| timeouts(config, info));
+    // REPORTING OPTIONS (SPC-4 §6.35.1). An option that does not match whether the opcode has service actions
+    // is an error, rather than "not supported".
     let wrong_kind = Sense::invalid_field_in_cdb(2, Some(2));
-    let found = match asked.reporting_options {
+    let found = match query.reporting_options {
         0b000 => {
             let all = commands().map(|info| (info, timeouts(info)));
             return Ok(Next::Done(data_in(encode_all(all), allocation_length)));
@@ -65,8 +66,8 @@ pub(super) fn operation_codes(context: &Context<'_>, asked: &Asked, allocation_l
     Ok(Next::Done(data_in(data, allocation_length)))
 }
 
-/// How long a command may take (RCTD). Only what goes over the whole medium says so: everything else takes as long as the host's disk
-/// takes for it, and of that nothing is known.
+/// The command timeouts descriptor (RCTD). Only whole-medium commands have one; the duration of the others
+/// depends on the host's disk and is unknown.
 fn timeouts(config: &LogicalUnitConfig, info: &OperationInfo) -> CommandTimeouts {
     let passes = match info.operation {
         Operation::SanitizeOverwrite => ERASE_PASSES_MAX,
@@ -80,8 +81,8 @@ fn timeouts(config: &LogicalUnitConfig, info: &OperationInfo) -> CommandTimeouts
     CommandTimeouts { nominal: seconds(ERASE_RATE_NOMINAL), recommended: seconds(ERASE_RATE_SLOWEST) }
 }
 
-/// The usage map as it holds for this unit: without provisioning WRITE SAME has no UNMAP bit, and what cannot be
-/// removed no LOEJ bit.
+/// The CDB usage map for this LUN. WRITE SAME has the UNMAP bit only if the LUN is thin, and START STOP UNIT
+/// the LOEJ bit only if it is removable.
 fn usage(config: &LogicalUnitConfig, info: &OperationInfo) -> Vec<u8> {
     let mut usage = info.usage.to_vec();
     let write_same = matches!(info.operation, Operation::WriteSame10 | Operation::WriteSame16);
@@ -95,7 +96,7 @@ fn usage(config: &LogicalUnitConfig, info: &OperationInfo) -> Vec<u8> {
     usage
 }
 
-/// What [`LogicalUnit`](super::super::LogicalUnit) has methods for.
+/// The functions that [`LogicalUnit`](super::super::LogicalUnit) implements.
 const TASK_MANAGEMENT: TaskManagementFunctions = TaskManagementFunctions {
     abort_task: true,
     abort_task_set: true,

@@ -1,4 +1,4 @@
-//! PERSISTENT RESERVE IN and OUT up to the point where the record is asked (SPC-4 §6.15, §6.16).
+//! Data transfer and decoding for PERSISTENT RESERVE IN and OUT (SPC-4 §6.15, §6.16).
 
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::{InAction, OutAction};
@@ -6,7 +6,7 @@ use lunkeep_common::scsi::{Asc, Sense};
 
 use super::super::fence::Request;
 use super::super::reservation::{self, PrOut};
-use super::{Context, DataOutOf, Next, Outcome, data_in};
+use super::{Context, Next, Outcome, PendingDataOut, data_in};
 use crate::limits::RESERVATION_LIST_LEN_MAX;
 
 /// A PERSISTENT RESERVE OUT that waits for its parameter list.
@@ -27,7 +27,8 @@ pub(super) fn persistent_out(action: OutAction, scope: u8, kind: u8, parameter_l
     if !(1..=RESERVATION_LIST_LEN_MAX).contains(&parameter_list_length) {
         return Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR));
     }
-    let of = DataOutOf::PersistentReserve(PendingOut { action, scope, kind, len: parameter_list_length });
+    let of =
+        PendingDataOut::PersistentReserve(PendingOut { action, scope, kind, len: parameter_list_length });
     Ok(Next::DataOut { len: parameter_list_length.into(), of })
 }
 

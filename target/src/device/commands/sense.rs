@@ -1,12 +1,12 @@
-//! REQUEST SENSE (SPC-4 §6.39): sense data as data, with GOOD.
+//! REQUEST SENSE (SPC-4 §6.39), which returns sense data as data-in with GOOD status.
 
 use lunkeep_common::scsi::{Asc, Sense, SenseFormat, SenseKey};
 
 use super::super::state::MediumState;
 use super::{Context, Next, data_in};
 
-/// A pending unit attention first, then why the unit is not ready, else NO SENSE. The sense data of earlier commands went with
-/// their status (SAM-5 §5.13).
+/// Reports a pending unit attention, else the reason why the LUN is not ready, else NO SENSE. The sense data
+/// of earlier commands was delivered with their status (SAM-5 §5.13).
 pub(super) fn request_sense(context: &Context<'_>, descriptor: bool, allocation_length: u8) -> Next {
     let not_ready = |asc| Sense::new(SenseKey::NotReady, asc);
     let sense = match (context.attention, context.state.erase.refusal(), context.state.medium) {

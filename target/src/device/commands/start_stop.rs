@@ -1,5 +1,5 @@
-//! START STOP UNIT without power conditions, and PREVENT ALLOW MEDIUM REMOVAL (SBC-3 §5.25, §5.10). POWER CONDITION is refused by
-//! the opcode table: the unit has no power condition page.
+//! START STOP UNIT and PREVENT ALLOW MEDIUM REMOVAL (SBC-3 §5.25, §5.10). The opcode table rejects POWER
+//! CONDITION, because there is no power condition page.
 
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 
@@ -9,8 +9,8 @@ use super::super::state::{Change, MediumState, State};
 use super::super::task_set::Then;
 use super::{Next, Outcome};
 
-/// Stopping and ejecting write the cache first; stopping may be told not to with NO_FLUSH. Neither is done when that fails. A fixed medium
-/// stays ready.
+/// Stopping (unless NO_FLUSH is set) and ejecting flush the cache first, and have no effect if the flush
+/// fails. A fixed medium always stays ready.
 pub(super) fn start_stop(
     config: &LogicalUnitConfig,
     state: &State,
@@ -25,7 +25,7 @@ pub(super) fn start_stop(
         return Err(sense);
     }
     let next = match (start, load_eject) {
-        // SBC-3 does not say; a drive that is locked while it is empty stays so.
+        // SBC-3 leaves this open. An empty drive that is locked stays empty.
         (true, true) if state.medium == MediumState::Absent && !state.preventing.is_empty() => {
             return Err(Sense::illegal_request(Asc::MEDIUM_REMOVAL_PREVENTED));
         }

@@ -1,8 +1,8 @@
-//! EXTENDED COPY(LID1), POPULATE TOKEN, WRITE USING TOKEN and the RECEIVE COPY commands (SPC-4 §6.5, §6.22 to §6.28; SBC-3 §5.7,
-//! §5.46), and the VPD page that tells of them.
+//! EXTENDED COPY(LID1), POPULATE TOKEN, WRITE USING TOKEN, the RECEIVE COPY commands and their VPD page
+//! (SPC-4 §6.5, §6.22 to §6.28; SBC-3 §5.7, §5.46).
 //!
-//! Everything that can be said of a parameter list without another logical unit is checked here, before anything is copied. IMMED of
-//! the token commands asks for an answer before the work is done; the answer comes after.
+//! All parameter list checks that involve no other LUN are made here, before anything is copied. The token
+//! commands accept IMMED, but complete only after the work is done.
 
 use bytes::Bytes;
 use lunkeep_common::scsi::opcode_table::{Operation, TABLE};
@@ -21,20 +21,20 @@ use super::super::config::MediumShape;
 use super::super::copy::records::ListId;
 use super::super::copy::{Copy, Request};
 use super::super::step::Completion;
-use super::{Context, DataOutOf, Next, Outcome, data_in, extent};
+use super::{Context, Next, Outcome, PendingDataOut, data_in, extent};
 use crate::limits::{
     COPIES_MAX, COPY_CSCDS_MAX, COPY_DESCRIPTORS_LEN_MAX, COPY_SEGMENTS_MAX, TOKEN_INACTIVITY_DEFAULT,
     TOKEN_INACTIVITY_MAX, TOKEN_RANGES_MAX, TOKEN_TRANSFER_LEN_MAX, TOKEN_TRANSFER_LEN_OPTIMAL,
 };
 
-/// Bounds on the list of an EXTENDED COPY.
+/// Limits on the parameter list of an EXTENDED COPY.
 const LIMITS: ListLimits = ListLimits {
     cscds: COPY_CSCDS_MAX,
     segments: COPY_SEGMENTS_MAX,
     descriptors_len: COPY_DESCRIPTORS_LEN_MAX,
 };
 
-/// Types of descriptors that an EXTENDED COPY may have.
+/// The supported descriptor types.
 const DESCRIPTORS: [u8; 2] = [BLOCK_TO_BLOCK, IDENTIFICATION_CSCD];
 
 /// A command that waits for its list.
@@ -48,19 +48,19 @@ pub(in super::super) enum PendingCopy {
 pub(super) fn extended_copy(parameter_list_length: u32) -> Outcome {
     match parameter_list_length {
         0 => Ok(Next::Done(Completion::good())),
-        // Whatever its header says, a longer one has more descriptors than there may be.
+        // A longer list exceeds the descriptor limit, whatever its header says.
         len if u64::from(len) > HEADER_LEN as u64 + u64::from(COPY_DESCRIPTORS_LEN_MAX) => {
             Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR))
         }
-        len => Ok(Next::DataOut { len: len.into(), of: DataOutOf::Copy(PendingCopy::Segments) }),
+        len => Ok(Next::DataOut { len: len.into(), of: PendingDataOut::Copy(PendingCopy::Segments) }),
     }
 }
 
 pub(super) fn token_command(pending: PendingCopy, parameter_list_length: u32) -> Outcome {
     match u16::try_from(parameter_list_length) {
         Ok(0) => Ok(Next::Done(Completion::good())),
-        Ok(len) => Ok(Next::DataOut { len: len.into(), of: DataOutOf::Copy(pending) }),
-        // The list says its length in 16 bits.
+        Ok(len) => Ok(Next::DataOut { len: len.into(), of: PendingDataOut::Copy(pending) }),
+        // The list's own length field has only 16 bits.
         Err(_) => Err(Sense::invalid_field_in_cdb(10, None)),
     }
 }
@@ -111,8 +111,8 @@ impl PendingCopy {
     }
 }
 
-/// All ranges lie within the medium, and together they are no longer than MAXIMUM TOKEN TRANSFER SIZE; the first stands at byte `at` of
-/// the list.
+/// Checks that all ranges lie within the medium and total at most MAXIMUM TOKEN TRANSFER SIZE. `at` is the
+/// offset of the first range in the parameter list.
 fn check_ranges(medium: &MediumShape, ranges: &[BlockRange], at: u16) -> Result<(), Sense> {
     let mut bytes = 0;
     for range in ranges {

@@ -5,7 +5,7 @@ use lunkeep_common::scsi::{Asc, Sense};
 
 use super::super::state::{Change, Clock};
 use super::super::step::Completion;
-use super::{DataOutOf, Next, Outcome, data_in};
+use super::{Next, Outcome, PendingDataOut, data_in};
 
 /// Timestamps wrap here.
 const MASK: u64 = (1 << 48) - 1;
@@ -34,7 +34,7 @@ pub(super) fn set(now_ms: u64, parameter_list_length: u32) -> Outcome {
     match parameter_list_length {
         0 => Ok(Next::Done(Completion::good())),
         LIST_LEN => {
-            let of = DataOutOf::Timestamp(PendingTimestamp { now_ms });
+            let of = PendingDataOut::Timestamp(PendingTimestamp { now_ms });
             Ok(Next::DataOut { len: LIST_LEN.into(), of })
         }
         _ => Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR)),

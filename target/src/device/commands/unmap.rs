@@ -8,7 +8,7 @@ use super::super::config::LogicalUnitConfig;
 use super::super::media::MediaOp;
 use super::super::step::Completion;
 use super::super::task_set::Then;
-use super::{DataOutOf, Next, Outcome, extent};
+use super::{Next, Outcome, PendingDataOut, extent};
 
 pub(super) fn unmap(parameter_list_length: u16) -> Outcome {
     match usize::from(parameter_list_length) {
@@ -16,7 +16,7 @@ pub(super) fn unmap(parameter_list_length: u16) -> Outcome {
         len if len < HEADER_LEN => Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR)),
         _ => Ok(Next::DataOut {
             len: parameter_list_length.into(),
-            of: DataOutOf::Unmap { len: parameter_list_length.into() },
+            of: PendingDataOut::Unmap { len: parameter_list_length.into() },
         }),
     }
 }
@@ -24,7 +24,7 @@ pub(super) fn unmap(parameter_list_length: u16) -> Outcome {
 /// Everything is checked before anything is unmapped.
 pub(super) fn received(config: &LogicalUnitConfig, len: usize, data: &[Bytes]) -> Outcome {
     let list = data.concat();
-    // An initiator that announced less than the CDB says meant descriptors that did not come.
+    // The initiator sent less than the CDB specifies, so descriptors are missing.
     if list.len() != len {
         return Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR));
     }
@@ -32,7 +32,7 @@ pub(super) fn received(config: &LogicalUnitConfig, len: usize, data: &[Bytes]) -
         decode(&list).map_err(|_short| Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR))?;
     let limits = &config.commands;
     if descriptors.len() as u64 > limits.unmap_descriptors.into() {
-        // At UNMAP BLOCK DESCRIPTOR DATA LENGTH.
+        // Points at UNMAP BLOCK DESCRIPTOR DATA LENGTH.
         return Err(Sense::invalid_field_in_parameter_list(2, None));
     }
     let mut ranges = Vec::with_capacity(descriptors.len());
@@ -41,7 +41,7 @@ pub(super) fn received(config: &LogicalUnitConfig, len: usize, data: &[Bytes]) -
         let extent = extent(&config.medium, lba, count)?;
         blocks += u64::from(count);
         if blocks > limits.unmap_blocks.into() {
-            // At the NUMBER OF LOGICAL BLOCKS that was too many.
+            // Points at the NUMBER OF LOGICAL BLOCKS that exceeded the limit.
             let byte = u16::try_from(HEADER_LEN + at * DESCRIPTOR_LEN + 8).unwrap_or(u16::MAX);
             return Err(Sense::invalid_field_in_parameter_list(byte, None));
         }

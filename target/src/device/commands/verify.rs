@@ -9,13 +9,13 @@ use super::super::media::MediaOp;
 use super::super::step::Completion;
 use super::super::task_set::{Then, total_len};
 use super::cache::after_flush;
-use super::{DataOutOf, Extent, Next, Outcome, extent, invalid_block_count, invalid_data_length};
+use super::{Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length};
 
 /// A VERIFY that waits for the bytes to compare with.
 #[derive(Debug)]
 pub(in super::super) struct PendingVerify {
     extent: Extent,
-    /// Bytes that come.
+    /// Length of the compare data in bytes.
     len: u64,
 }
 
@@ -25,7 +25,7 @@ pub(super) fn verify(config: &LogicalUnitConfig, cdb: Verify) -> Outcome {
     if extent.len > config.commands.transfer.into() {
         return Err(invalid_block_count(cdb.form));
     }
-    // BYTCHK: how many bytes come.
+    // BYTCHK determines the length of the compare data.
     let len = match cdb.byte_check {
         0b00 => 0,
         0b01 => extent.len,
@@ -39,11 +39,11 @@ pub(super) fn verify(config: &LogicalUnitConfig, cdb: Verify) -> Outcome {
     if len == 0 {
         return Ok(run(medium, extent, None));
     }
-    Ok(Next::DataOut { len, of: DataOutOf::Verify(PendingVerify { extent, len }) })
+    Ok(Next::DataOut { len, of: PendingDataOut::Verify(PendingVerify { extent, len }) })
 }
 
 impl PendingVerify {
-    /// With fewer bytes than the comparison needs, GOOD would claim blocks that nobody looked at.
+    /// Rejects short data, because GOOD would vouch for blocks that were not compared.
     pub(super) fn received(self, medium: &MediumShape, data: Vec<Bytes>) -> Outcome {
         if total_len(&data) != self.len {
             return Err(invalid_data_length());
@@ -52,7 +52,7 @@ impl PendingVerify {
     }
 }
 
-/// A verify operation looks at the medium, so what the cache holds goes there first (SBC-3 §4.15.2).
+/// VERIFY checks the medium, so the cache is flushed first (SBC-3 §4.15.2).
 fn run(medium: &MediumShape, Extent { offset, len }: Extent, compare: Option<Vec<Bytes>>) -> Next {
     after_flush(medium, MediaOp::Verify { offset, len, compare }, Then::Compared { offset })
 }

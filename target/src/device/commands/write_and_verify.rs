@@ -7,7 +7,7 @@ use super::super::config::{LogicalUnitConfig, MediumShape};
 use super::super::media::MediaOp;
 use super::super::step::Completion;
 use super::super::task_set::{Then, total_len};
-use super::{DataOutOf, Extent, Next, Outcome, extent, invalid_block_count, invalid_data_length};
+use super::{Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length};
 
 /// A WRITE AND VERIFY that waits for its data.
 #[derive(Debug)]
@@ -16,7 +16,7 @@ pub(in super::super) struct PendingWriteAndVerify {
     compare: bool,
 }
 
-/// BYTCHK has one bit here: the opcode table refuses the other.
+/// Only the low bit of BYTCHK can be set here; the opcode table rejects the other.
 pub(super) fn write_and_verify(config: &LogicalUnitConfig, cdb: Verify) -> Outcome {
     let extent = extent(&config.medium, cdb.lba, cdb.blocks)?;
     if extent.len > config.commands.transfer.into() {
@@ -26,11 +26,11 @@ pub(super) fn write_and_verify(config: &LogicalUnitConfig, cdb: Verify) -> Outco
         return Ok(Next::Done(Completion::good()));
     }
     let pending = PendingWriteAndVerify { extent, compare: cdb.byte_check != 0 };
-    Ok(Next::DataOut { len: extent.len, of: DataOutOf::WriteAndVerify(pending) })
+    Ok(Next::DataOut { len: extent.len, of: PendingDataOut::WriteAndVerify(pending) })
 }
 
 impl PendingWriteAndVerify {
-    /// As with WRITE, the blocks that came are written and verified.
+    /// As with WRITE, short data is accepted: the blocks received are written and verified.
     pub(super) fn received(self, medium: &MediumShape, data: Vec<Bytes>) -> Outcome {
         let len = total_len(&data);
         if len > self.extent.len || !len.is_multiple_of(medium.logical_block.into()) {

@@ -8,7 +8,7 @@ use super::super::config::{LogicalUnitConfig, MediumShape};
 use super::super::media::MediaOp;
 use super::super::step::Command;
 use super::super::task_set::{Then, total_len};
-use super::{DataOutOf, Extent, Next, Outcome, extent, invalid_block_count, invalid_data_length};
+use super::{Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length};
 
 /// A WRITE SAME that waits for its block.
 #[derive(Debug)]
@@ -19,26 +19,26 @@ pub(in super::super) struct PendingWriteSame {
 
 pub(super) fn write_same(config: &LogicalUnitConfig, command: &Command<'_>, cdb: WriteSame) -> Outcome {
     let medium = &config.medium;
-    // UNMAP on a unit without logical block provisioning (SBC-3 §5.43).
+    // The UNMAP bit requires logical block provisioning (SBC-3 §5.43).
     if cdb.unmap && !medium.thin {
         return Err(Sense::invalid_field_in_cdb(1, Some(3)));
     }
     let extent = extent(medium, cdb.lba, cdb.blocks)?;
-    // WSNZ: zero would mean "up to the last block"; and MAXIMUM WRITE SAME LENGTH (SBC-3 §6.5.3).
+    // WSNZ forbids a count of zero, and MAXIMUM WRITE SAME LENGTH applies (SBC-3 §6.5.3).
     if extent.len == 0 || extent.len > config.commands.write_same.into() {
         return Err(invalid_block_count(cdb.form));
     }
     let pending = PendingWriteSame { extent, unmap: cdb.unmap };
     let block = medium.logical_block;
     if cdb.no_data_out {
-        // NDOB: as if a block of zeros had come.
+        // NDOB: the pattern is a block of zeros.
         return Ok(pending.run(BytesMut::zeroed(usize::try_from(block).unwrap_or(0)).freeze()));
     }
-    // Neither half a block nor two can be what the initiator means to write everywhere.
+    // The pattern must be exactly one block.
     if command.expected_out != block {
         return Err(invalid_data_length());
     }
-    Ok(Next::DataOut { len: block.into(), of: DataOutOf::WriteSame(pending) })
+    Ok(Next::DataOut { len: block.into(), of: PendingDataOut::WriteSame(pending) })
 }
 
 impl PendingWriteSame {

@@ -1,19 +1,19 @@
-//! Third-party copy as a logical unit sees it: the command that asks for one, and the reads and writes that come of it.
+//! The logical unit's part in third-party copies: the copy command and the reads and writes that it causes.
 //!
-//! A command that copies becomes a [`enum@Copy`], which the engine's copy manager carries out. What the copy does to a medium is a *leg*: a
-//! read or a write that enters the task set of its logical unit, for the nexus of the command, in the same step in which it passes the
-//! gate of that unit's reservations. So a fence waits for the legs that passed, and shuts out those that come later, and whoever aborts
-//! commands finds them.
+//! A copy command yields a [`enum@Copy`] for the caller's copy manager to run. Each read or write of the copy
+//! is a [`Leg`]. It passes the reservation check of the LUN that it accesses and enters that LUN's task set
+//! atomically, under the command's nexus. So fences and aborts treat it like any other I/O.
 //!
-//! Between its legs a copy is no task of the unit that it reads or writes. What aborts the tasks of its nexus there must end it all the
-//! same: a [`CopyPass`] notes the last such abort, and a leg with an old pass is [`Step::Aborted`].
+//! Between legs, the copy has no task on its source or destination, yet aborting its nexus's tasks there must
+//! stop it. A [`CopyPass`] therefore records the nexus's abort generation, and a leg with an outdated pass
+//! gets [`Step::Aborted`].
 //!
-//! The command's own task stays in the task set of the unit that got it for as long as the copy runs, as if on the medium. Before each
-//! leg the copy manager asks whether it goes on: [`LogicalUnit::copy_reads`], [`LogicalUnit::copy_writes`]. While it writes, its task is one
-//! that changes a medium, whichever that is: its abort, and a fence of its unit, wait until the copy has stopped. While it reads nothing has
-//! to wait for it, so a source that stalls holds up neither.
+//! The command's own task stays in the receiving LUN's task set until the copy ends. Before each leg the copy
+//! manager calls [`LogicalUnit::copy_reads`] or [`LogicalUnit::copy_writes`]. During a write to any LUN, the
+//! task counts as a write in flight, so an abort or a fence waits for it. During a read it does not, so a
+//! stalled source blocks neither.
 //!
-//! Deliberately not here: which logical units a nexus can see. The engine finds sources and destinations among those of the session.
+//! LUN visibility is left to the caller, which resolves sources and destinations among the session's LUNs.
 
 pub mod pieces;
 pub(super) mod records;
@@ -36,22 +36,22 @@ use super::task_set::{Phase, Then};
 use super::unit::{Attached, LogicalUnit};
 use records::ListId;
 
-/// A third-party copy that was asked for.
+/// A third-party copy for the caller to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Copy {
     /// EXTENDED COPY.
     Segments(ExtendedCopyList),
-    /// POPULATE TOKEN: give 40 bytes that nobody can guess to `LogicalUnit::make_token`.
+    /// POPULATE TOKEN: pass 40 unpredictable bytes to `LogicalUnit::make_token`.
     MakeToken(PopulateTokenList),
     /// WRITE USING TOKEN: the destination is the logical unit itself.
     UseToken(Box<WriteUsingTokenList>),
 }
 
-/// A command that copies, with what is kept of it.
+/// A validated copy command.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) copy: Copy,
-    /// Under which its status is kept.
+    /// The list identifier under which its status is kept.
     pub(super) list: Option<ListId>,
 }
 
@@ -62,35 +62,35 @@ impl Request {
     }
 }
 
-/// What lets one copy into one logical unit.
+/// Grants one copy access to one logical unit, until the tasks of its nexus are aborted there.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyPass {
     nexus: NexusId,
     aborts: u64,
-    /// The medium.
+    /// The geometry of that logical unit.
     pub medium: MediumShape,
 }
 
 /// A read or a write of a copy. Offsets and lengths are in bytes and multiples of the logical block.
 #[derive(Clone, Debug)]
 pub enum Leg {
-    /// Read from here as data or as a hole; see [`MediaOp::ReadForCopy`].
+    /// Read data or find a hole; see [`MediaOp::ReadForCopy`].
     Read {
         /// First byte.
         offset: u64,
         /// Count of bytes, at least one.
         len: u64,
-        /// What comes is a multiple of this many bytes.
+        /// The result's length is a multiple of this.
         granule: u32,
     },
     /// Write.
     Write {
         /// First byte.
         offset: u64,
-        /// What to write.
+        /// The data.
         data: Bytes,
     },
-    /// Make a hole, or write zeros where there can be none.
+    /// Deallocate the range, or write zeros if the medium is not thin.
     Zero {
         /// First byte.
         offset: u64,
@@ -110,7 +110,7 @@ impl Leg {
     }
 }
 
-/// How far a copy is.
+/// The progress of a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyTotals {
     /// Segments that are complete.
@@ -126,24 +126,25 @@ pub const fn copy_aborted(asc: Asc, segment: u16) -> Completion {
 }
 
 impl LogicalUnit {
-    /// Whether this is a name of the logical unit.
+    /// Whether the designator identifies this logical unit.
     #[must_use]
     pub fn is_named(&self, name: &Designation) -> bool {
         match (name.association, &name.designator) {
             (Association::LogicalUnit, Designator::Naa(naa)) => *naa == self.config.identity.naa,
-            _ => commands::names_of_unit(&self.config.identity).any(|own| own == *name),
+            _ => commands::designators(&self.config.identity).any(|own| own == *name),
         }
     }
 
-    /// Lets a copy of this nexus in; `None` when the nexus is not attached, or is about to lose the unit.
+    /// Admits a copy of this nexus; `None` if the nexus is not attached or the LUN is being withdrawn from
+    /// it.
     #[must_use]
     pub fn join_copy(&self, nexus: NexusId) -> Option<CopyPass> {
         let attached = self.nexuses.get(&nexus).filter(|attached| !attached.leaving)?;
         Some(CopyPass { nexus, aborts: attached.aborts, medium: self.config.medium })
     }
 
-    /// A leg of a copy, as the task `task` that no session knows. It gives [`Step::Media`], after which `media_done` is to be called as
-    /// for every other task, [`Step::Done`] with why the unit refuses it, or [`Step::Aborted`].
+    /// Starts one read or write of a copy as the internal task `task`. Returns [`Step::Media`], to be
+    /// followed by `media_done` as usual, [`Step::Done`] with an error, or [`Step::Aborted`].
     pub fn begin_leg(&mut self, task: TaskId, pass: &CopyPass, leg: Leg) -> Step {
         let passes = |attached: &Attached| attached.aborts == pass.aborts && !attached.leaving;
         if !self.nexuses.get(&pass.nexus).is_some_and(passes) {
@@ -173,7 +174,7 @@ impl LogicalUnit {
         self.advance(task, pass.nexus, info.reservation, Ok(Next::Media { op, then: Then::Complete }))
     }
 
-    /// A command that copies passed every check of its own.
+    /// Starts a validated copy command.
     pub(super) fn begin_copy(
         &mut self,
         task: TaskId,
@@ -181,7 +182,7 @@ impl LogicalUnit {
         rule: ReservationRule,
         request: Request,
     ) -> Step {
-        if let Some(refusal) = self.refused_now(nexus, rule) {
+        if let Some(refusal) = self.check_reservations(nexus, rule) {
             return Step::Done(refusal.completion());
         }
         if let Some(sense) = self.access_refusal().or(self.state.exchange.refusal()) {
@@ -196,7 +197,7 @@ impl LogicalUnit {
         if let Some(list) = list
             && !self.copies.begin(nexus, list, task, action.info().service_action.unwrap_or(0))
         {
-            // SPC-4 §6.4.3.2: the list identifier is one of a copy that runs.
+            // SPC-4 §6.4.3.2: a running copy already uses this list identifier.
             let sense = Sense::illegal_request(Asc::OPERATION_IN_PROGRESS);
             return Step::Done(Completion::check_condition(sense));
         }
@@ -206,15 +207,16 @@ impl LogicalUnit {
         Step::Copy(Box::new(copy))
     }
 
-    /// Whether a copy may read on: its command was neither aborted nor shut out meanwhile, and the unit is still there with its
-    /// medium. Notes how far it is.
+    /// Records progress and returns whether the copy may do its next read: its command was neither aborted
+    /// nor fenced, and the LUN and its medium are still present.
     pub fn copy_reads(&mut self, task: TaskId, totals: CopyTotals) -> bool {
         self.copies.progress(task, totals);
         self.tasks.set_changing(task, false);
         self.copy_goes_on(task)
     }
 
-    /// The same of its next write. From here to the next call, or to [`LogicalUnit::copy_done`], who aborts it must wait.
+    /// Returns whether the copy may do its next write. If so, an abort must wait until the next call or
+    /// [`LogicalUnit::copy_done`].
     pub fn copy_writes(&mut self, task: TaskId) -> bool {
         let goes_on = self.copy_goes_on(task);
         self.tasks.set_changing(task, goes_on);
@@ -223,21 +225,21 @@ impl LogicalUnit {
 
     fn copy_goes_on(&mut self, task: TaskId) -> bool {
         let Some((nexus, rule)) = self.tasks.on_medium(task) else { return false };
-        // Nobody waits for all of a copy: neither a fence, nor a change of the medium, nor the removal of the unit.
+        // Stop early, so that a fence, a medium change or a LUN removal need not wait for the whole copy.
         let leaving = self.nexuses.get(&nexus).is_none_or(|attached| attached.leaving);
-        !leaving && self.state.exchange.refusal().is_none() && self.refused_now(nexus, rule).is_none()
+        !leaving && self.state.exchange.refusal().is_none() && self.check_reservations(nexus, rule).is_none()
     }
 
-    /// A copy ended: with everything copied, or with why it was not. Gives the end of its command.
+    /// Reports the end of a copy and returns the last step of its command.
     pub fn copy_done(&mut self, task: TaskId, totals: CopyTotals, result: Result<(), Completion>) -> Step {
         self.copies.progress(task, totals);
-        // The initiator repeats it on the new owner.
+        // After a loss of ownership, report the access state, so that the initiator retries on the new owner.
         let result =
             result.map_err(|failed| self.access_refusal().map_or(failed, Completion::check_condition));
         self.end_copy(task, result, None)
     }
 
-    /// The bytes for a token are there: 40 that nobody can guess. `now_ms` is the host's clock.
+    /// Completes POPULATE TOKEN, given 40 unpredictable bytes and the host's clock.
     pub fn make_token(
         &mut self,
         task: TaskId,
@@ -248,7 +250,7 @@ impl LogicalUnit {
         let Some((nexus, _)) = self.tasks.on_medium(task) else {
             return self.end_copy(task, Err(Completion::good()), None);
         };
-        // A write that is under way may land now or later. A token that is made meanwhile would stand for either.
+        // With an overlapping write in flight, the token could represent either the old or the new data.
         let medium = &self.config.medium;
         let ranges = tokens::byte_ranges(medium, &list.ranges);
         let overlaps = |touched| ranges.iter().any(|range| tokens::overlap(range, &touched));
@@ -267,29 +269,30 @@ impl LogicalUnit {
         }
     }
 
-    /// What a token of this unit stands for, as ranges of bytes; `None` when it is not of this unit. Counts as a use of the token.
+    /// The byte ranges that a token represents, or `None` if this LUN did not issue it. Restarts the token's
+    /// inactivity timer.
     ///
     /// # Errors
-    /// The sense to send when the token is of no use any more.
+    /// Returns the sense data for a token that has expired or was revoked or deleted.
     pub fn token_ranges(&mut self, token: &RodToken, now_ms: u64) -> Option<Result<Vec<(u64, u64)>, Sense>> {
         self.tokens.ranges(token, now_ms)
     }
 
-    /// Whether what was read for a token is still what the token stands for.
+    /// Checks that a token is still valid, and thus that the data read for it is current.
     ///
     /// # Errors
-    /// The sense to send when it is not.
+    /// Returns the sense data for a token that is unknown, has expired or was revoked or deleted.
     pub fn check_token(&mut self, token: &RodToken, now_ms: u64) -> Result<(), Sense> {
         let unknown = Err(Sense::illegal_request(Asc::TOKEN_UNKNOWN));
         self.tokens.ranges(token, now_ms).unwrap_or(unknown).map(|_ranges| ())
     }
 
-    /// The initiator wants no more of a token.
+    /// Deletes a token at the initiator's request.
     pub fn delete_token(&mut self, token: &RodToken) {
         self.tokens.delete(token);
     }
 
-    /// Copies of these nexuses end before their next leg.
+    /// Stops the copies of the matching nexuses before their next read or write.
     pub(super) fn end_copies_of(&mut self, which: impl Fn(NexusId) -> bool) {
         self.aborts += 1;
         let all = self.nexuses.iter_mut().filter(|(id, _)| which(**id));
@@ -298,7 +301,7 @@ impl LogicalUnit {
 
     fn end_copy(&mut self, task: TaskId, result: Result<(), Completion>, token: Option<RodToken>) -> Step {
         let step = self.copy_ended(task, result, token);
-        self.settled(task, step)
+        self.track_step(task, step)
     }
 
     fn copy_ended(&mut self, task: TaskId, result: Result<(), Completion>, token: Option<RodToken>) -> Step {
@@ -307,22 +310,22 @@ impl LogicalUnit {
             Ok(()) => Completion::good(),
             Err(completion) => completion,
         };
-        let step = self.stamped(if aborted { Step::Aborted } else { Step::Done(completion) });
+        let step = self.with_sense_format(if aborted { Step::Aborted } else { Step::Done(completion) });
         let (status, completion) = match &step {
             Step::Done(completion) if completion.status == Status::Good => {
                 (CopyStatus::Completed, completion)
             }
             Step::Done(completion) => (CopyStatus::Failed, completion),
             _ => {
-                // Nobody is told that an aborted copy copied anything.
+                // An aborted copy is never reported as completed.
                 let failed = Completion::without_data(Status::TaskAborted);
                 self.copies.end(task, CopyStatus::Failed, failed.status, Vec::new(), None);
                 return step;
             }
         };
         if completion.status == Status::Busy {
-            // It never began.
-            self.copies.never_begun(task);
+            // The copy never started.
+            self.copies.discard(task);
             return step;
         }
         let sense = completion.sense.as_ref().map(|sense| sense.encode(completion.sense_format));

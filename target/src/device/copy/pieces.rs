@@ -1,11 +1,11 @@
-//! From what a list says in blocks to what is to be copied in bytes.
+//! Converts the block ranges of copy parameter lists into byte ranges to copy.
 
 use lunkeep_common::scsi::Asc;
 use lunkeep_common::scsi::third_party_copy::{BlockRange, Segment};
 
 use super::super::config::MediumShape;
 
-/// A run of bytes to copy from one medium to one.
+/// A contiguous byte range to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// First byte at the source.
@@ -16,11 +16,11 @@ pub struct Piece {
     pub len: u64,
 }
 
-/// What a segment copies; `None` when it copies nothing.
+/// The bytes that a segment copies; `None` if it is empty.
 ///
 /// # Errors
-/// The code for COPY ABORTED: the segment is not whole blocks of both, or a part of it is not there. The standard names no code for
-/// the latter; this one is LIO's.
+/// Returns the additional sense code for COPY ABORTED if the segment is not a whole number of blocks on both
+/// media, or is out of range. The standard has no code for the latter, so LIO's is used.
 pub fn of_segment(segment: &Segment, from: &MediumShape, to: &MediumShape) -> Result<Option<Piece>, Asc> {
     let counted = if segment.counts_destination { to } else { from };
     let len = u64::from(segment.blocks) * u64::from(counted.logical_block);
@@ -37,7 +37,7 @@ pub fn of_segment(segment: &Segment, from: &MediumShape, to: &MediumShape) -> Re
     }
 }
 
-/// Ranges of blocks, which lie within the medium, as first bytes and lengths.
+/// Converts validated block ranges to byte offsets and lengths.
 #[must_use]
 pub fn of_ranges(medium: &MediumShape, ranges: &[BlockRange]) -> Vec<(u64, u64)> {
     let block = u64::from(medium.logical_block);
@@ -45,8 +45,8 @@ pub fn of_ranges(medium: &MediumShape, ranges: &[BlockRange]) -> Vec<(u64, u64)>
     ranges.iter().map(bytes).filter(|(_, len)| *len > 0).collect()
 }
 
-/// What goes where when the bytes of `from`, one range after another and without the first `skip`, fill the ranges of `to`. Ends with
-/// the shorter of the two.
+/// Maps the concatenated ranges of `from`, less the first `skip` bytes, onto the ranges of `to`. Stops when
+/// either side is exhausted.
 #[must_use]
 pub fn of_rod(from: &[(u64, u64)], skip: u64, to: &[(u64, u64)]) -> Vec<Piece> {
     let (mut skip, mut pieces) = (skip, Vec::new());
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_counts_the_blocks_of_one_side_and_fits_both() {
+    fn segment_must_fit_both_media() {
         let (small, large) = (medium(65536, 512), medium(65536, 4096));
         let piece = |from, to, len| Ok(Some(Piece { from, to, len }));
         assert_eq!(of_segment(&segment(8, 1, 2, false), &small, &large), piece(512, 8192, 4096));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_of_a_rod_fill_ranges_of_a_destination_in_order() {
+    fn token_ranges_fill_destination_in_order() {
         let rod = [(100, 10), (300, 20), (50, 5)];
         let pieces = |skip, to: &[(u64, u64)]| {
             let all = of_rod(&rod, skip, to);

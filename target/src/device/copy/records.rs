@@ -1,7 +1,8 @@
-//! What is kept of copies under their list identifiers, for the RECEIVE COPY commands (SPC-4 §5.16.4).
+//! Copy status by list identifier, for the RECEIVE COPY commands (SPC-4 §5.16.4).
 //!
-//! A list identifier belongs to the nexus that used it. What is kept of a copy that ended goes when its status was told (LID1), when the
-//! identifier is used again, when the nexus is lost, and when there are too many. One that runs is never forgotten.
+//! List identifiers are scoped to a nexus. The record of a finished copy is dropped when its status has been
+//! reported (LID1), the identifier is reused, the nexus is lost, or the table is full. A running copy is
+//! never evicted.
 
 use std::collections::VecDeque;
 
@@ -12,7 +13,7 @@ use super::super::step::{NexusId, TaskId};
 use super::CopyTotals;
 use crate::limits::COPY_RECORDS_MAX;
 
-/// A list identifier of one of the two lengths, which have nothing to do with each other.
+/// A list identifier. One-byte and four-byte identifiers are separate namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) enum ListId {
     /// EXTENDED COPY(LID1).
@@ -25,7 +26,7 @@ pub(in super::super) enum ListId {
 struct Record {
     nexus: NexusId,
     list: ListId,
-    /// While it runs.
+    /// Set while the copy is running.
     task: Option<TaskId>,
     service_action: u8,
     totals: CopyTotals,
@@ -33,8 +34,8 @@ struct Record {
     completion: Status,
     sense: Vec<u8>,
     token: Option<Box<RodToken>>,
-    /// RECEIVE COPY STATUS(LID1) has told the end.
-    told: bool,
+    /// RECEIVE COPY STATUS(LID1) has reported the final status.
+    reported: bool,
 }
 
 /// The records of a logical unit, oldest first.
@@ -44,7 +45,7 @@ pub(in super::super) struct CopyRecords {
 }
 
 impl CopyRecords {
-    /// A copy begins; false when one runs under the same list identifier.
+    /// Records a new copy. Returns false if a running copy has the same list identifier.
     pub(super) fn begin(&mut self, nexus: NexusId, list: ListId, task: TaskId, service_action: u8) -> bool {
         let same = |record: &Record| (record.nexus, record.list) == (nexus, list);
         if self.records.iter().any(|record| same(record) && record.task.is_some()) {
@@ -66,7 +67,7 @@ impl CopyRecords {
             completion: Status::Good,
             sense: Vec::new(),
             token: None,
-            told: false,
+            reported: false,
         });
         true
     }
@@ -92,8 +93,8 @@ impl CopyRecords {
         }
     }
 
-    /// The copy was refused before anything of it was done.
-    pub(super) fn never_begun(&mut self, task: TaskId) {
+    /// Drops the record of a copy that was rejected before it started.
+    pub(super) fn discard(&mut self, task: TaskId) {
         self.records.retain(|record| record.task != Some(task));
     }
 
@@ -105,29 +106,30 @@ impl CopyRecords {
         self.records.iter().find(|record| (record.nexus, record.list) == (nexus, list))
     }
 
-    /// A nexus is lost. Copies of it that still run are on their way to their end.
+    /// Drops the records of a lost nexus. Its running copies are already being aborted.
     pub(in super::super) fn forget(&mut self, nexus: NexusId) {
         self.records.retain(|record| record.nexus != nexus);
     }
 
     /// For RECEIVE COPY STATUS(LID1).
     pub(in super::super) fn status(&self, nexus: NexusId, list: u8) -> Option<TransferCount> {
-        let record = self.find(nexus, ListId::One(list)).filter(|record| !record.told)?;
+        let record = self.find(nexus, ListId::One(list)).filter(|record| !record.reported)?;
         Some(TransferCount { status: record.status, ..record.totals.into() })
     }
 
-    /// The status was told: when it was the end, it is told once (SPC-4 §6.25). What failed is told until it was asked for.
-    pub(in super::super) fn status_told(&mut self, nexus: NexusId, list: u8) {
+    /// Notes that the status was reported. A final status is reported only once (SPC-4 §6.25), but the
+    /// details of a failure remain available.
+    pub(in super::super) fn status_reported(&mut self, nexus: NexusId, list: u8) {
         let list = ListId::One(list);
         let ended = |record: &Record| (record.nexus, record.list) == (nexus, list) && record.task.is_none();
         if let Some(record) = self.records.iter_mut().find(|record| ended(record)) {
-            record.told = true;
+            record.reported = true;
         }
         self.records.retain(|record| !(ended(record) && record.status == CopyStatus::Completed));
     }
 
-    /// For RECEIVE COPY FAILURE DETAILS(LID1): the sense data of a copy that failed, nothing of one that did not; `None` when there is
-    /// no such copy, or it runs.
+    /// For RECEIVE COPY FAILURE DETAILS(LID1): the sense data of a failed copy, `Some(None)` for a successful
+    /// one, or `None` if the copy is unknown or still running.
     pub(in super::super) fn failure(&self, nexus: NexusId, list: u8) -> Option<Option<&[u8]>> {
         let record = self.find(nexus, ListId::One(list)).filter(|record| record.task.is_none())?;
         Some((record.status == CopyStatus::Failed).then_some(record.sense.as_slice()))
@@ -159,7 +161,7 @@ mod tests {
     const ONE: NexusId = NexusId(1);
 
     #[test]
-    fn an_identifier_is_busy_while_its_copy_runs_and_belongs_to_its_nexus() {
+    fn list_identifier_is_exclusive_per_nexus() {
         let mut records = CopyRecords::default();
         assert!(records.begin(ONE, ListId::One(7), TaskId(1), 0));
         assert!(!records.begin(ONE, ListId::One(7), TaskId(2), 0));
@@ -173,22 +175,22 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_told_once_and_a_failure_until_it_is_replaced() {
+    fn final_status_is_reported_once() {
         let mut records = CopyRecords::default();
         for (task, status, sense) in [(1, CopyStatus::Completed, vec![]), (2, CopyStatus::Failed, vec![9])] {
             assert!(records.begin(ONE, ListId::One(7), TaskId(task), 0));
             assert_eq!(records.failure(ONE, 7), None, "it runs");
-            records.status_told(ONE, 7);
+            records.status_reported(ONE, 7);
             records.end(TaskId(task), status, Status::Good, sense, None);
             assert_eq!(records.status(ONE, 7).unwrap().status, status);
-            records.status_told(ONE, 7);
+            records.status_reported(ONE, 7);
             assert_eq!(records.status(ONE, 7), None);
         }
         assert_eq!(records.failure(ONE, 7), Some(Some([9].as_slice())));
     }
 
     #[test]
-    fn the_oldest_that_ended_goes_when_there_are_too_many() {
+    fn oldest_finished_record_is_evicted() {
         let mut records = CopyRecords::default();
         for id in 0..COPY_RECORDS_MAX as u64 + 1 {
             let list = ListId::Four(u32::try_from(id).unwrap());
@@ -198,7 +200,7 @@ mod tests {
             }
         }
         assert_eq!(records.records.len(), COPY_RECORDS_MAX);
-        let told = |id| records.token_information(ONE, id, 512).is_some();
-        assert_eq!((told(0), told(1), told(2)), (true, false, true), "the first one still runs");
+        let reported = |id| records.token_information(ONE, id, 512).is_some();
+        assert_eq!((reported(0), reported(1), reported(2)), (true, false, true), "the first one still runs");
     }
 }

@@ -1,10 +1,10 @@
-//! The ROD tokens of a logical unit: point in time copies that are *change vulnerable* (SPC-4 §5.16.6.2).
+//! The ROD tokens of a logical unit: *change vulnerable* point-in-time copies (SPC-4 §5.16.6.2).
 //!
-//! A token stands for the bytes that its ranges held when it was made. Nothing is kept of them, so the token is revoked as soon as a
-//! write of any of them is let in, whoever writes, and WRITE USING TOKEN then ends with TOKEN REVOKED: its sender copies in another way.
-//! A token is never used for anything but what it was made from.
+//! A token represents the contents of its ranges when it was created. No data is preserved, so the token is
+//! revoked as soon as any write to those ranges is admitted. WRITE USING TOKEN then fails with TOKEN REVOKED,
+//! and the initiator falls back to an ordinary copy. A token never yields newer data.
 //!
-//! Tokens that are of no use any more are remembered for a while, to tell why they are not.
+//! Invalid tokens are kept for a while, so that the error can give the reason.
 
 use std::ops::Range;
 
@@ -13,14 +13,13 @@ use lunkeep_common::scsi::third_party_copy::rod::{TokenFacts, rod_type};
 use lunkeep_common::scsi::third_party_copy::{BlockRange, RodToken};
 use lunkeep_common::scsi::{Asc, Sense};
 
-use super::super::commands::naa_of_unit;
+use super::super::commands::naa_designator;
 use super::super::config::{LogicalUnitConfig, MediumShape};
 use super::super::step::NexusId;
 use crate::limits::{TOKEN_INACTIVITY_DEFAULT, TOKENS_PER_NEXUS_MAX, TOKENS_PER_UNIT_MAX};
 
-/// What became of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Validity {
     Valid,
     Revoked,
     Deleted,
@@ -29,21 +28,21 @@ enum Fate {
 #[derive(Debug)]
 struct Token {
     token: Box<RodToken>,
-    /// Who made it: for its share of the tokens, not for who may use it.
+    /// The creator, for the per-nexus quota. Any nexus may use the token.
     nexus: NexusId,
     ranges: Vec<Range<u64>>,
     timeout_ms: u64,
     expires_ms: u64,
-    fate: Fate,
+    validity: Validity,
 }
 
 impl Token {
     fn state(&self, now_ms: u64) -> Result<(), Asc> {
-        match self.fate {
-            Fate::Valid if now_ms < self.expires_ms => Ok(()),
-            Fate::Valid => Err(Asc::TOKEN_EXPIRED),
-            Fate::Revoked => Err(Asc::TOKEN_REVOKED),
-            Fate::Deleted => Err(Asc::TOKEN_DELETED),
+        match self.validity {
+            Validity::Valid if now_ms < self.expires_ms => Ok(()),
+            Validity::Valid => Err(Asc::TOKEN_EXPIRED),
+            Validity::Revoked => Err(Asc::TOKEN_REVOKED),
+            Validity::Deleted => Err(Asc::TOKEN_DELETED),
         }
     }
 }
@@ -55,10 +54,10 @@ pub(in super::super) struct Tokens {
 }
 
 impl Tokens {
-    /// Keeps a token. Its `timeout` is in seconds, zero for the default.
+    /// Stores a token. `timeout` is in seconds; zero selects the default.
     ///
     /// # Errors
-    /// The sense to send when there are too many.
+    /// Returns the sense data to send if the table is full of valid tokens.
     pub(super) fn add(
         &mut self,
         nexus: NexusId,
@@ -69,13 +68,13 @@ impl Tokens {
     ) -> Result<(), Sense> {
         let own = self.tokens.iter().filter(|token| token.nexus == nexus).count();
         if own >= TOKENS_PER_NEXUS_MAX {
-            self.drop_first(
+            self.evict(
                 |token| token.nexus == nexus && token.state(now_ms).is_err(),
                 |token| token.nexus == nexus,
             );
         }
         if self.tokens.len() >= TOKENS_PER_UNIT_MAX {
-            self.drop_first(|token| token.state(now_ms).is_err(), |_| false);
+            self.evict(|token| token.state(now_ms).is_err(), |_| false);
         }
         if self.tokens.len() >= TOKENS_PER_UNIT_MAX {
             return Err(Sense::illegal_request(Asc::INSUFFICIENT_RESOURCES_TO_CREATE_ROD_TOKEN));
@@ -84,12 +83,12 @@ impl Tokens {
         let timeout_ms = u64::from(timeout) * 1000;
         let expires_ms = now_ms.saturating_add(timeout_ms);
         let token = Box::new(token);
-        self.tokens.push(Token { token, nexus, ranges, timeout_ms, expires_ms, fate: Fate::Valid });
+        self.tokens.push(Token { token, nexus, ranges, timeout_ms, expires_ms, validity: Validity::Valid });
         Ok(())
     }
 
-    /// Forgets the oldest that is `best` to lose, or else the oldest that is `good` enough.
-    fn drop_first(&mut self, best: impl Fn(&Token) -> bool, good: impl Fn(&Token) -> bool) {
+    /// Evicts the oldest token that matches `best`, or else the oldest that matches `good`.
+    fn evict(&mut self, best: impl Fn(&Token) -> bool, good: impl Fn(&Token) -> bool) {
         let at = self.tokens.iter().position(best).or_else(|| self.tokens.iter().position(good));
         if let Some(at) = at {
             self.tokens.remove(at);
@@ -112,22 +111,22 @@ impl Tokens {
 
     pub(super) fn delete(&mut self, token: &RodToken) {
         if let Some(token) = self.find(token)
-            && token.fate == Fate::Valid
+            && token.validity == Validity::Valid
         {
-            token.fate = Fate::Deleted;
+            token.validity = Validity::Deleted;
         }
     }
 
-    /// Whether there is anything that a change could revoke.
+    /// Whether there are no tokens.
     pub(in super::super) const fn is_empty(&self) -> bool {
         self.tokens.is_empty()
     }
 
-    /// These bytes are about to change.
+    /// Revokes the tokens that overlap a range that is about to change.
     pub(in super::super) fn changed(&mut self, changed: &Range<u64>) {
         for token in &mut self.tokens {
-            if token.fate == Fate::Valid && token.ranges.iter().any(|range| overlap(range, changed)) {
-                token.fate = Fate::Revoked;
+            if token.validity == Validity::Valid && token.ranges.iter().any(|range| overlap(range, changed)) {
+                token.validity = Validity::Revoked;
             }
         }
     }
@@ -138,19 +137,19 @@ pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
     a.start.max(b.start) < a.end.min(b.end)
 }
 
-/// The bytes of ranges of blocks that lie within the medium; empty ones are left out.
+/// Converts validated block ranges to byte ranges, skipping empty ones.
 pub(super) fn byte_ranges(medium: &MediumShape, ranges: &[BlockRange]) -> Vec<Range<u64>> {
     let block = u64::from(medium.logical_block);
     let bytes = |range: &BlockRange| range.lba * block..(range.lba + u64::from(range.blocks)) * block;
     ranges.iter().filter(|range| range.blocks != 0).map(bytes).collect()
 }
 
-/// A token for this many blocks. The first 8 of the bytes that nobody can guess are its identifier.
+/// Builds a token for this many blocks. The first 8 random bytes become its identifier.
 pub(super) fn new_token(config: &LogicalUnitConfig, blocks: u64, random: &[u8; 40]) -> RodToken {
     let (identifier, secret) = random.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
     let mut creator = [0; 32];
     creator[0] = IDENTIFICATION_CSCD;
-    let name = naa_of_unit(&config.identity).encode();
+    let name = naa_designator(&config.identity).encode();
     creator[4..28].iter_mut().zip(name).for_each(|(to, from)| *to = from);
     creator[29..].copy_from_slice(&config.medium.logical_block.to_be_bytes()[1..]);
     let mut capacity = [0; 24];
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_when_it_is_not_used_for_its_time() {
+    fn unused_token_expires() {
         let mut tokens = Tokens::default();
         tokens.add(ONE, token(1), one(512..1024), 2, 0).unwrap();
         for now in [0, 1999, 3998] {
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_one_byte_revokes_and_one_beside_it_does_not() {
+    fn only_overlapping_writes_revoke_token() {
         let mut tokens = Tokens::default();
         tokens.add(ONE, token(1), vec![512..1024, 4096..8192], 1, 0).unwrap();
         for beside in [0..512, 1024..4096, 8192..9000, 600..600] {
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_token_is_told_as_deleted() {
+    fn deleted_token_reports_token_deleted() {
         let mut tokens = Tokens::default();
         tokens.add(ONE, token(1), one(0..1), 1, 0).unwrap();
         tokens.delete(&token(1));
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nexus_loses_its_own_oldest_token_and_never_anothers() {
+    fn quota_evicts_only_own_tokens() {
         let mut tokens = Tokens::default();
         let numbered = |number: usize| {
             let mut token = RodToken::zero();

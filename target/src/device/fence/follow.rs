@@ -1,7 +1,8 @@
-//! Changes of reservations where several gateways share the record.
+//! Reservation changes when several gateways share the record.
 //!
-//! A record that was written is visible to the others, so it is in force here at once, and only the answer waits until they have
-//! confirmed it. Meanwhile this gateway follows their changes: otherwise it would be fenced for waiting on a third one.
+//! Other gateways can see a record as soon as it is written, so it takes effect here at once. Only the
+//! response waits for their confirmation. Meanwhile this gateway keeps applying their changes; otherwise it
+//! would be fenced while waiting for a third gateway.
 
 use std::sync::Arc;
 
@@ -14,12 +15,12 @@ use super::gate::Waiting;
 use super::request::{Origin, Request};
 use super::{FenceFailure, Followed, Resumed};
 
-/// How often a command is decided again because another gateway wrote first. Then it ends with BUSY.
+/// Maximum number of retries after another gateway wrote the record first. The command then ends with BUSY.
 const RETRIES_MAX: u32 = 16;
 
 impl LogicalUnit {
-    /// Another gateway made a change: it comes into force here like a command of this one, after those whom it shuts out have left the
-    /// medium, after earlier such changes, and before commands that wait. The step's task is no session's.
+    /// Applies another gateway's change like a local command, including the drain. It runs after earlier
+    /// remote changes and before queued local commands. Its task belongs to no session.
     pub fn follow(&mut self, task: TaskId, followed: Followed) -> Step {
         let nexus = Arc::new(followed.event.nexus.clone());
         let origin = Origin { task, id: GATEWAY, nexus, rule: ReservationRule::Always, retries: 0 };
@@ -37,35 +38,35 @@ impl LogicalUnit {
         self.reservations.publishing.push((task, recording.command.origin.id));
         self.tasks.set_changing(task, false);
         let cleared = std::mem::take(&mut recording.cleared);
-        self.put_in_force(recording);
-        self.tell_cleared_slots(&cleared);
-        let steps = self.decide_again().into_iter().collect();
-        self.go_on(steps)
+        self.activate(recording);
+        self.notify_cleared_slots(&cleared);
+        let steps = self.reevaluate_fence().into_iter().collect();
+        self.run_queue(steps)
     }
 
-    /// Answers a command that was [committed](Self::committed).
+    /// Completes a command that was [committed](Self::committed).
     pub(super) fn published(&mut self, task: TaskId, outcome: Result<(), FenceFailure>) -> Vec<Resumed> {
         let publishing = &mut self.reservations.publishing;
         let Some((_, nexus)) = publishing.extract_if(.., |(own, _)| *own == task).next() else {
             return Vec::new();
         };
-        // A repeated command changes nothing here, but must still wait for the other gateways.
+        // A retry of the command would change nothing locally, but must still wait for the other gateways.
         self.reservations.suspect |= outcome.is_err();
         let alive = self.tasks.end_medium(task).is_some_and(|aborted| !aborted);
         let step = self.answer(alive, outcome);
-        self.go_on(vec![Resumed { nexus, task, step }])
+        self.run_queue(vec![Resumed { nexus, task, step }])
     }
 
-    /// Whether the record that came first has arrived.
+    /// Whether the conflicting remote change has arrived and the command has retries left.
     pub(super) fn may_retry(&self, command: &Waiting) -> bool {
         self.reservations.is_behind() && command.origin.retries < RETRIES_MAX
     }
 
-    /// Decides a command again, after the changes of other gateways.
+    /// Requeues a command behind the pending remote changes.
     pub(super) fn retry(&mut self, mut command: Waiting) -> Vec<Resumed> {
         command.origin.retries += 1;
         self.queue_first(command);
-        self.go_on(Vec::new())
+        self.run_queue(Vec::new())
     }
 
     fn queue_first(&mut self, command: Waiting) {

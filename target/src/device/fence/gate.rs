@@ -1,4 +1,4 @@
-//! The rules that commands are held to, and the changes of them that are under way.
+//! Reservation checks for commands, and the state of reservation changes in progress.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,30 +20,30 @@ use super::super::step::{Completion, NexusId, TaskId};
 use super::request::{Decided, Origin, Request};
 use super::{FENCE_ROUNDS_OVERTAKEN_MAX, ReservationSetup};
 
-/// The rules that commands are held to.
+/// The reservation state that commands are checked against.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gate {
     pub(super) record: Arc<Record>,
-    /// Who holds the RESERVE of SPC-2: a session, since it ends with that.
+    /// The holder of the SPC-2 reservation, which ends with its session.
     pub(super) reserved: Option<NexusId>,
 }
 
-/// A command that waits until those whom it shuts out have left the medium.
+/// A reservation command that is waiting for the I/O of the excluded nexuses to drain.
 #[derive(Debug)]
 pub(super) struct Fencing {
     pub(super) origin: Origin,
     pub(super) request: Request,
-    /// What it would make of the record in force.
+    /// The state that the command would produce from the current record.
     pub(super) next: Gate,
-    /// Who has a registration or a reservation to lose by it.
+    /// The nexuses that would lose their registration or the reservation.
     losers: Vec<Nexus>,
-    /// Who is told that its commands were cleared.
+    /// The nexuses that get COMMANDS CLEARED BY ANOTHER INITIATOR.
     pub(super) cleared: Vec<Slot>,
-    /// Commands that it aborted.
+    /// Number of commands aborted so far.
     pub(super) aborted: usize,
-    /// How often it began to wait.
+    /// Number of drains started.
     pub(super) rounds: u32,
-    /// What it waited for has left the medium.
+    /// The current drain has finished.
     pub(super) drained: bool,
 }
 
@@ -53,12 +53,12 @@ pub(super) struct Recording {
     pub(super) command: Waiting,
     pub(super) next: Gate,
     pub(super) attentions: Vec<(Nexus, Asc)>,
-    /// Who is told that its commands were cleared.
+    /// The nexuses that get COMMANDS CLEARED BY ANOTHER INITIATOR.
     pub(super) cleared: Vec<Slot>,
     pub(super) persists: bool,
 }
 
-/// A command that waits for others.
+/// A queued reservation command.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) origin: Origin,
@@ -73,36 +73,35 @@ pub(in super::super) struct Reservations {
     pub(super) gate: Gate,
     pub(super) fencing: Option<Fencing>,
     pub(super) recording: Option<Recording>,
-    /// Commands whose change is in force here, and whose answer waits for the other gateways.
+    /// Commands that have taken effect locally and await confirmation from the other gateways.
     pub(super) publishing: Vec<(TaskId, NexusId)>,
-    /// In the order of arrival, but the changes of other gateways first.
+    /// Remote changes first, then local commands in arrival order.
     pub(super) waiting: VecDeque<Waiting>,
-    /// A write of the record failed: which one is on the disk is not known.
+    /// A write of the record failed, so the disk may hold either version.
     pub(super) suspect: bool,
-    /// A write of the record outlasted its command and has not ended. No other may begin.
+    /// A write of the record timed out and is still running. No other may start.
     pub(super) overdue: bool,
     /// No other gateway reports PRGENERATION of this unit, so a heartbeat need not go through the store.
     pub(super) sole_gateway: bool,
-    known: KnownRelations,
+    known: RelationCache,
 }
 
-/// How nexuses stand to a record, as far as it was asked. A record is searched by names, which is long for something that every command
-/// asks.
+/// Caches each nexus's relation to the record. Every command needs it, and a lookup compares port names.
 #[derive(Default)]
-struct KnownRelations {
-    /// A record behind an `Arc` never changes, and this one keeps another from coming to its place.
+struct RelationCache {
+    /// The record that the cache is valid for. Holding the `Arc` keeps it immutable and its address unique.
     of: Arc<Record>,
     relations: FxHashMap<NexusId, (Arc<Nexus>, Relation)>,
 }
 
-/// Nothing: it is no state, only an answer that was given before.
-impl fmt::Debug for KnownRelations {
+/// Omits the contents, which are only a cache.
+impl fmt::Debug for RelationCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("KnownRelations")
+        f.write_str("RelationCache")
     }
 }
 
-impl KnownRelations {
+impl RelationCache {
     fn relation(&mut self, record: &Arc<Record>, id: NexusId, nexus: &Arc<Nexus>) -> Relation {
         if !Arc::ptr_eq(&self.of, record) {
             *self = Self { of: record.clone(), relations: FxHashMap::default() };
@@ -119,7 +118,7 @@ impl KnownRelations {
 }
 
 impl Gate {
-    /// Why it refuses a command of nexus `id`, which stands to a record as `relation` says.
+    /// Checks a command of nexus `id`. `relation` looks up that nexus's relation to the record.
     pub(super) fn refuses(
         &self,
         id: NexusId,
@@ -159,12 +158,12 @@ impl Fencing {
             rounds: 0,
             drained: false,
         };
-        fencing.aims_at(record, next);
+        fencing.set_next(record, next);
         fencing
     }
 
-    /// It would now make `next` of `record`.
-    pub(super) fn aims_at(&mut self, record: &Record, next: Gate) {
+    /// Sets the pending state to `next`, and recomputes which nexuses lose by it compared with `record`.
+    pub(super) fn set_next(&mut self, record: &Record, next: Gate) {
         let loses = |nexus: &Nexus| {
             next.record.key_of(nexus) != record.key_of(nexus)
                 || record.holds(nexus) && !next.record.holds(nexus)
@@ -173,7 +172,7 @@ impl Fencing {
         self.next = next;
     }
 
-    /// Whether it is this nexus's own command, or takes something from it.
+    /// Whether the nexus sent this command or would lose by it.
     pub(super) fn concerns(&self, nexus: &Nexus) -> bool {
         *self.origin.nexus == *nexus || self.losers.contains(nexus)
     }
@@ -201,7 +200,8 @@ impl Reservations {
         Self { ports, force_persist, gate, ..Self::default() }
     }
 
-    /// Why a command may not pass now; while a change is under way, neither the old nor the new rules may refuse it.
+    /// Checks a command against the reservations. During a change it must pass both the old and the new
+    /// state.
     pub(in super::super) fn refuses(
         &mut self,
         id: NexusId,
@@ -210,7 +210,7 @@ impl Reservations {
     ) -> Option<Refusal> {
         let known = &mut self.known;
         let refusal = self.gate.refuses(id, rule, |_| known.relation(&self.gate.record, id, nexus));
-        // What a RESERVE and a service action mean is decided when their turn comes.
+        // Reservation commands are evaluated when they leave the queue.
         let decided_later = matches!(
             rule,
             ReservationRule::PersistentIn
@@ -226,7 +226,7 @@ impl Reservations {
         under_way.find_map(|next| next.refuses(id, rule, |record| record.relation(nexus)))
     }
 
-    /// Whether these are others than before.
+    /// Sets the target ports and returns whether they changed.
     pub(in super::super) fn set_ports(&mut self, ports: Vec<ExportPort>) -> bool {
         let changed = self.ports != ports;
         self.ports = ports;
@@ -241,24 +241,24 @@ impl Reservations {
         &self.ports
     }
 
-    /// Puts another record in force. Nobody is logged in who could be shut out by it, or let in too early.
+    /// Replaces the record without a fence. The caller ensures that no logged-in nexus gains or loses access.
     pub(in super::super) fn replace(&mut self, record: Record) {
         self.gate.record = Arc::new(record);
     }
 
-    /// Whether a change is under way.
+    /// Whether a change is in progress.
     pub(in super::super) const fn is_changing(&self) -> bool {
         self.fencing.is_some() || self.recording.is_some()
     }
 
-    /// Whether a change of another gateway has arrived that is not in force yet.
+    /// Whether a remote change has arrived but not yet taken effect.
     pub(super) fn is_behind(&self) -> bool {
         let first = self.waiting.front().map(|waiting| &waiting.request);
         let fencing = self.fencing.as_ref().map(|fencing| &fencing.request);
         first.into_iter().chain(fencing).any(Request::is_follow)
     }
 
-    /// Queues a command behind the changes of other gateways, and before all else.
+    /// Queues a command behind the remote changes and ahead of all local commands.
     pub(super) fn queue_first(&mut self, command: Waiting) {
         let at = self.waiting.iter().take_while(|other| other.request.is_follow()).count();
         self.waiting.insert(at, command);
@@ -276,7 +276,7 @@ impl Reservations {
         self.force_persist || record.activate_persist
     }
 
-    /// A session ended: its RESERVE ends with it (SPC-2 §5.5.1).
+    /// Releases the SPC-2 reservation of a session that ended (SPC-2 §5.5.1).
     pub(in super::super) fn nexus_lost(&mut self, id: NexusId) {
         self.known.relations.remove(&id);
         if self.gate.reserved == Some(id) {
@@ -284,7 +284,8 @@ impl Reservations {
         }
     }
 
-    /// A reset ends a RESERVE; one that counts as power-on also what does not survive a loss of power (RFC 7143 §11.5.1).
+    /// Releases the SPC-2 reservation. A power-on also drops non-persistent registrations and reservations
+    /// (RFC 7143 §11.5.1).
     pub(in super::super) fn reset(&mut self, power_on: bool) {
         self.gate.reserved = None;
         if !power_on {
@@ -302,8 +303,9 @@ impl Reservations {
         }
     }
 
-    /// Carries out a heartbeat: a REGISTER of a claim's heartbeat key that changes only PRGENERATION. It is not stored or logged, and it
-    /// waits for no other change. Returns false for any other command: other software may rely on a PRGENERATION that survives restarts.
+    /// Handles a heartbeat: a REGISTER of a claim's heartbeat key that changes only PRGENERATION. It is not
+    /// stored, logged or queued. Returns false for any other command, because other software may rely on
+    /// PRGENERATION surviving restarts.
     pub(super) fn heartbeat(&mut self, nexus: &Nexus, request: &Request) -> bool {
         let Request::Out(out) = request else { return false };
         let same_key = KeyFlags::of(out.key()).heartbeat && out.key() == out.service_action_key();
@@ -318,7 +320,8 @@ impl Reservations {
             return false;
         }
         self.gate.record = Arc::new(Record { generation, ..record });
-        // The change that is being written takes effect after this command. One that still drains is decided again.
+        // The change being written takes effect after this heartbeat. One that is still draining is
+        // re-evaluated anyway.
         if let Some(recording) = &mut self.recording {
             let next = Arc::make_mut(&mut recording.next.record);
             next.generation = next.generation.wrapping_add(1);
@@ -326,7 +329,7 @@ impl Reservations {
         true
     }
 
-    /// What a change comes to; nothing when nothing changes.
+    /// Turns a change into the actions to take, or `None` if it has no effect.
     pub(super) fn decided(&self, out: &PrOut, change: Change) -> Option<Decided> {
         let old = &self.gate.record;
         let persists = self.persists(&change.record);
@@ -351,14 +354,15 @@ impl Reservations {
         })
     }
 
-    /// Whether a change may be made before that of the fence that waits, given that it shuts nobody out: service actions that take
-    /// nothing from others, and CLEAR, which takes everything from all but keeps nobody from the medium. The fence is then decided
-    /// anew; after some rounds of waiting nothing passes it any more, so that it ends.
+    /// Whether a change that excludes no I/O may overtake the draining fence. This is allowed for service
+    /// actions that leave the fence's sender and losers unchanged, and for CLEAR, which blocks no access. The
+    /// fence is then re-evaluated. To guarantee progress, it cannot be overtaken after a limited number of
+    /// rounds.
     pub(super) fn overtakes(&self, request: &Request, decided: &Decided) -> bool {
         let Some(fencing) = &self.fencing else { return true };
         let out = match request {
             Request::Out(out) => out,
-            // It is in force elsewhere already.
+            // It has already taken effect on another gateway.
             Request::Follow(_) => return decided.abort.is_empty(),
             Request::Reserve | Request::Release => return false,
         };
@@ -394,7 +398,7 @@ mod tests {
         })
     }
 
-    /// Node 1 holds it, node 2 is registered.
+    /// Node 1 holds the reservation, and node 2 is registered.
     fn record() -> Record {
         let registration = |key| Registration { key: Key(key), all_target_ports: false };
         Record {
@@ -405,8 +409,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_of_a_nexus_holds_for_one_record_and_for_one_nexus() {
-        let mut known = KnownRelations::default();
+    fn relation_cache_tracks_record_and_nexus() {
+        let mut known = RelationCache::default();
         let (first, other) = (nexus(2), nexus(3));
         let registered = Arc::new(record());
         for _ in 0..2 {
@@ -425,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_of_a_nexus_that_is_gone() {
+    fn nexus_loss_clears_relation_cache() {
         let mut reservations =
             Reservations::new(ReservationSetup { record: record(), ..ReservationSetup::default() });
         for id in 0..100 {

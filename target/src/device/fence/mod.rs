@@ -1,29 +1,29 @@
-//! The gate that commands pass, and the fence that closes it: how a change of reservations becomes true.
+//! Sequencing of reservation changes. The *gate* is the reservation check that every command passes.
 //!
-//! A command that may take access away goes through these steps, and is answered only after the last:
+//! A command that may revoke access completes only after these steps:
 //!
-//! 1. it is decided by the record in force what it would change, and the gate closes to the union of the old and the new rules;
-//! 2. PREEMPT AND ABORT aborts every command of the preempted nexuses;
-//! 3. every operation on the medium that the new rules would not let through is waited for, those of aborted commands and of
-//!    nexuses that are gone included ([`super::Step::Fence`]);
-//! 4. it is decided again, by the record in force now. When that shuts out someone who has operations on the medium, it goes on with
-//!    step 2;
-//! 5. the record is made durable, when it is to survive a loss of power ([`super::Step::Record`]);
-//! 6. the new rules become the rules, and the unit attentions are established.
+//! 1. Evaluate it against the current record. From now on, commands must pass both the old and the new rules.
+//! 2. For PREEMPT AND ABORT, abort every command of the preempted nexuses.
+//! 3. Drain the writes in flight that the new rules would reject, including those of aborted commands and
+//!    lost nexuses ([`super::Step::Fence`]).
+//! 4. Evaluate it again. If it now excludes a nexus with writes in flight, return to step 2.
+//! 5. Make the record durable, if it must survive a power failure ([`super::Step::Record`]).
+//! 6. Activate the new rules and establish the unit attentions.
 //!
-//! When step 3 or 5 fails the old rules are in force again and the command ends with INTERNAL TARGET FAILURE. A command enters the task
-//! set in the same step in which it passes the gate, so one that passed before is seen in step 3, and one that comes later meets the
-//! closed gate.
+//! If step 3 or 5 fails, the old rules are restored and the command ends with INTERNAL TARGET FAILURE. An I/O
+//! command passes the gate and enters the task set atomically, so it is either drained in step 3 or rejected.
 //!
-//! One command at a time is in steps 1 to 4, and one in step 5; the others wait in the order of their arrival. What shuts nobody
-//! out passes a command that waits in step 3 (`Reservations::overtakes`): a node that registers, or defends what it has, must not
-//! wait for the writes of another. A change takes effect at step 6, so what passed it came before it; that is why it is decided twice.
-//! Those whom the waiting command shuts out, and its own sender, pass nothing: nobody escapes a fence that has begun by being quick.
-//! PERSISTENT RESERVE IN never waits: it tells the record in force. Nor does a heartbeat (`Reservations::heartbeat`).
+//! At most one command is in steps 1 to 4, and one in step 5. The others queue in arrival order. A command
+//! that excludes no I/O may overtake one that waits in step 3 (`Reservations::overtakes`), so that a node
+//! that registers or defends its reservation does not wait for another node's writes. A change takes effect
+//! at step 6, after any command that overtook it; that is why it is evaluated twice. The fence's sender and
+//! the nexuses that it excludes cannot overtake it, so they cannot escape a fence that has started.
+//! PERSISTENT RESERVE IN never waits and reports the current record. Heartbeats do not wait either
+//! (`Reservations::heartbeat`).
 //!
 //! With a store that gateways share, the steps after a successful write differ: see `follow`.
 //!
-//! A command that is aborted before step 5 is given up, and nothing has changed.
+//! A command that is aborted before step 5 leaves the record unchanged.
 
 mod follow;
 mod gate;
@@ -50,101 +50,101 @@ use super::task_set::{Aborted, Phase, Then};
 use super::unit::LogicalUnit;
 use crate::limits::{FENCE_ROUNDS_OVERTAKEN_MAX, RESERVATION_COMMANDS_WAITING_MAX};
 
-/// What must leave the medium before a change of reservations may be made.
+/// The I/O to drain before a reservation change can take effect.
 #[derive(Debug)]
 pub struct Fence {
-    /// Wait until each of these tasks has left the medium.
+    /// Tasks whose I/O must finish.
     pub drain: Vec<TaskId>,
     /// Tasks that PREEMPT AND ABORT ended. Those that drain must be waited for too.
     pub aborted: Aborted,
-    /// What it would change, for the audit trail when it fails.
+    /// The intended change, for the audit log if the drain fails.
     pub event: ReservationEvent,
 }
 
-/// A change of reservations that nothing stands in the way of any more.
+/// A reservation change whose drain is complete.
 #[derive(Debug)]
 pub struct Recorded {
-    /// Make this durable first.
+    /// The record to make durable, if any.
     pub persist: Option<Record>,
-    /// Tasks that PREEMPT AND ABORT ended. None of them changes the medium.
+    /// Tasks that PREEMPT AND ABORT ended. None has a write in flight.
     pub aborted: Aborted,
-    /// For the audit trail.
+    /// The change, for the audit log.
     pub event: ReservationEvent,
-    /// For the other gateways: unit attentions with who must be told.
+    /// The unit attentions for other gateways to raise.
     pub attentions: Vec<(Nexus, Asc)>,
-    /// For the other gateways: whose commands are aborted.
+    /// The nexuses whose commands other gateways must abort.
     pub abort: Vec<Nexus>,
 }
 
-/// A change that another gateway made, and that is to be in force here.
+/// A reservation change from another gateway, to apply locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Followed {
     /// The change.
     pub event: ReservationEvent,
-    /// Unit attentions with who must be told.
+    /// The unit attentions to raise.
     pub attentions: Vec<(Nexus, Asc)>,
-    /// Whose commands are aborted.
+    /// The nexuses whose commands must be aborted.
     pub abort: Vec<Nexus>,
 }
 
-/// Why a change of reservations was not made.
+/// Why a reservation change failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceFailure {
-    /// An operation on the medium took too long.
+    /// The drain timed out.
     DrainTimeout,
-    /// The command was aborted, or refused because of another that was decided first, while it waited for the medium.
+    /// During the drain, the command was aborted or was invalidated by a command that overtook it.
     GivenUp,
-    /// The record could not be made durable, and it is unknown whether the old or the new one will be found.
+    /// The record could not be made durable. The store may hold the old or the new version.
     Persist,
     /// Another gateway changed the record first. Nothing was written.
     Replaced,
-    /// This gateway has no part in the unit any more. Nothing was written.
+    /// This gateway has left the LUN's gateway group. Nothing was written.
     NotMember,
 }
 
-/// A change of reservations, as an audit trail and other gateways are told of it.
+/// A reservation change, as reported to the audit log and to other gateways.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReservationEvent {
     /// The service action, or RESERVE.
     pub action: &'static str,
-    /// Who.
+    /// The sender.
     pub nexus: Nexus,
     /// RESERVATION KEY.
     pub key: Key,
     /// SERVICE ACTION RESERVATION KEY.
     pub service_action_key: Key,
-    /// Registrations that it ended, other than the sender's, with their keys.
+    /// The registrations that it removed, other than the sender's, with their keys.
     pub removed: Vec<(Nexus, Key)>,
-    /// Commands of others and of its own that it aborted.
+    /// Number of commands aborted, including the sender's own.
     pub aborted: usize,
-    /// The record that it makes.
+    /// The resulting record.
     pub record: Arc<Record>,
 }
 
-/// What a logical unit is told of reservations before its first command.
+/// The initial reservation state of a logical unit.
 #[derive(Clone, Debug, Default)]
 pub struct ReservationSetup {
-    /// The target ports that lead to it.
+    /// The LUN's target ports.
     pub ports: Vec<ExportPort>,
-    /// The record survives a loss of power whatever APTPL says.
+    /// Persist the record regardless of APTPL.
     pub force_persist: bool,
-    /// What survived.
+    /// The record loaded from the store.
     pub record: Record,
 }
 
-/// A command that goes on, or ends, because a fence is over.
+/// The next step of a task that was waiting.
 #[derive(Debug)]
 pub struct Resumed {
-    /// Whose it is.
+    /// The task's nexus.
     pub nexus: NexusId,
-    /// The task.
+    /// The task's ID.
     pub task: TaskId,
-    /// What comes next.
+    /// Its next step.
     pub step: Step,
 }
 
 impl LogicalUnit {
-    /// Tells it what is known of reservations. To be called before its first command.
+    /// Sets the initial reservation state. Call it before the first command.
     #[must_use]
     pub fn with_reservations(mut self, setup: ReservationSetup) -> Self {
         self.reservations = Reservations::new(setup);
@@ -157,13 +157,13 @@ impl LogicalUnit {
         self
     }
 
-    /// Registrations and reservation as they are in force.
+    /// The current registrations and reservation.
     #[must_use]
     pub fn reservation_record(&self) -> &Record {
         self.reservations.record()
     }
 
-    /// Whether a change of reservations is under way.
+    /// Whether a reservation change is in progress.
     #[must_use]
     pub const fn is_changing_reservations(&self) -> bool {
         self.reservations.is_changing()
@@ -171,7 +171,7 @@ impl LogicalUnit {
             || !self.reservations.publishing.is_empty()
     }
 
-    /// How a nexus stands to the persistent reservations; `None` where nobody is registered.
+    /// The nexus's relation to the persistent reservation; `None` if there are no registrations.
     #[must_use]
     pub fn standing(&self, id: NexusId) -> Option<(Relation, Option<Reservation>)> {
         let (record, attached) = (self.reservations.record(), self.nexuses.get(&id)?);
@@ -179,7 +179,7 @@ impl LogicalUnit {
         (!record.registrations.is_empty()).then(relation)
     }
 
-    /// Whether a power-on that this nexus causes takes no reservation away that is not its own (TARGET COLD RESET).
+    /// Whether a TARGET COLD RESET from this nexus would leave the reservations of other nexuses intact.
     #[must_use]
     pub fn power_on_is_harmless(&self, id: NexusId) -> bool {
         let record = self.reservations.record();
@@ -188,8 +188,8 @@ impl LogicalUnit {
         self.reservations.persists(record) || empty || holds
     }
 
-    /// Nothing that [`Step::Fence`] of `task` named is on the medium any more, or it took too long. Gives what comes next for this
-    /// task and for those that waited for it; nothing when the task is not waited for any more.
+    /// Reports that the drain for [`Step::Fence`] of `task` finished or failed. Returns the next steps of
+    /// this task and of those queued behind it, or nothing if the fence was already cancelled.
     pub fn fence_drained(&mut self, task: TaskId, outcome: Result<(), FenceFailure>) -> Vec<Resumed> {
         let Some(fencing) = self.reservations.fencing.as_mut().filter(|fencing| fencing.origin.task == task)
         else {
@@ -197,48 +197,49 @@ impl LogicalUnit {
         };
         fencing.drained = true;
         match outcome {
-            Ok(()) => self.go_on(Vec::new()),
+            Ok(()) => self.run_queue(Vec::new()),
             Err(failure) => {
                 let steps = self.end_fencing(Step::Done(failed(failure))).into_iter().collect();
-                self.go_on(steps)
+                self.run_queue(steps)
             }
         }
     }
 
-    /// Whether it is for this command that a fence waits; not any more when it was aborted, or refused because of another.
+    /// Whether this task's fence is still draining. False once the command was aborted or invalidated by
+    /// another.
     #[must_use]
     pub fn waits_with(&self, task: TaskId) -> bool {
         self.reservations.fencing.as_ref().is_some_and(|fencing| fencing.origin.task == task)
     }
 
-    /// The engine has carried out [`Step::Record`] of `task`, or could not. Gives what comes next for this task and for those that
-    /// waited for it.
+    /// Reports the result of [`Step::Record`] of `task`. Returns the next steps of this task and of those
+    /// queued behind it.
     pub fn recorded(&mut self, task: TaskId, outcome: Result<(), FenceFailure>) -> Vec<Resumed> {
         let Some(mut recording) = self.take_recording(task) else { return self.published(task, outcome) };
         let alive = self.tasks.end_medium(task).is_some_and(|aborted| !aborted);
         let (nexus, cleared) = (recording.command.origin.id, std::mem::take(&mut recording.cleared));
         match outcome {
-            // A RESERVE whose session or command is gone would be held by nobody. A PERSISTENT RESERVE OUT may be durable
-            // already, and its nexus lives on.
-            Ok(()) if alive || recording.next.reserved.is_none() => self.put_in_force(recording),
+            // Drop an SPC-2 RESERVE whose command or session is gone, since it would have no holder. Keep a
+            // PERSISTENT RESERVE OUT: it may be durable already, and its nexus outlives the session.
+            Ok(()) if alive || recording.next.reserved.is_none() => self.activate(recording),
             Err(FenceFailure::Persist) => self.reservations.suspect = true,
             Err(FenceFailure::Replaced) if alive && self.may_retry(&recording.command) => {
-                self.tell_cleared_slots(&cleared);
+                self.notify_cleared_slots(&cleared);
                 return self.retry(recording.command);
             }
             Ok(()) | Err(_) => {}
         }
-        self.tell_cleared_slots(&cleared);
+        self.notify_cleared_slots(&cleared);
         let mut steps = vec![Resumed { nexus, task, step: self.answer(alive, outcome) }];
-        steps.extend(self.decide_again());
-        self.go_on(steps)
+        steps.extend(self.reevaluate_fence());
+        self.run_queue(steps)
     }
 
     fn take_recording(&mut self, task: TaskId) -> Option<Recording> {
         self.reservations.recording.take_if(|recording| recording.command.origin.task == task)
     }
 
-    fn put_in_force(&mut self, recording: Recording) {
+    fn activate(&mut self, recording: Recording) {
         self.reservations.gate = recording.next;
         self.reservations.suspect &= !recording.persists;
         for (nexus, asc) in recording.attentions {
@@ -247,15 +248,15 @@ impl LogicalUnit {
     }
 
     fn answer(&self, alive: bool, outcome: Result<(), FenceFailure>) -> Step {
-        self.stamped(match outcome {
+        self.with_sense_format(match outcome {
             _ if !alive => Step::Aborted,
             Ok(()) => Step::Done(Completion::good()),
             Err(failure) => Step::Done(failed(failure)),
         })
     }
 
-    /// [`Step::Record`] of `task` takes too long. The command fails, and so does every change that needs the store until
-    /// [`Self::overdue_record_ended`].
+    /// Reports that [`Step::Record`] of `task` timed out. The command fails, and so does every change that
+    /// needs the store until [`Self::overdue_record_ended`].
     pub(crate) fn record_overdue(&mut self, task: TaskId) -> Vec<Resumed> {
         self.reservations.overdue = true;
         self.recorded(task, Err(FenceFailure::Persist))
@@ -266,37 +267,37 @@ impl LogicalUnit {
         self.reservations.overdue = false;
     }
 
-    /// Gives up a fence whose command was aborted, and goes on with those that waited for it. To be called after every abort, reset
-    /// and detachment.
+    /// Cancels a fence whose command was aborted, and resumes the commands queued behind it. Call it after
+    /// every abort, reset and detach.
     pub fn after_abort(&mut self) -> Vec<Resumed> {
-        let given_up = |fencing: &Fencing| !self.tasks.is_fencing(fencing.origin.task);
-        let ended = self.reservations.fencing.as_ref().is_some_and(given_up);
+        let is_aborted = |fencing: &Fencing| !self.tasks.is_fencing(fencing.origin.task);
+        let ended = self.reservations.fencing.as_ref().is_some_and(is_aborted);
         let steps = if ended { self.end_fencing(Step::Aborted) } else { None };
-        self.go_on(steps.into_iter().collect())
+        self.run_queue(steps.into_iter().collect())
     }
 
-    /// Why a command of this nexus may not go on now.
-    pub(super) fn refused_now(&mut self, id: NexusId, rule: ReservationRule) -> Option<Refusal> {
+    /// Checks a command of this nexus against the current reservations.
+    pub(super) fn check_reservations(&mut self, id: NexusId, rule: ReservationRule) -> Option<Refusal> {
         let Some(attached) = self.nexuses.get(&id) else { return Some(Refusal::Conflict) };
         self.reservations.refuses(id, &attached.nexus, rule)
     }
 
-    /// Whether the medium may begin to work for a task, which may have waited for its turn there since [`Step::Media`]: the command was
-    /// neither aborted nor shut out meanwhile. When not, [`MediaReply::GivenUp`](super::MediaReply::GivenUp) is the answer, and a nexus
-    /// cannot put its fence off with what it has queued.
+    /// Whether a task's I/O may start, that is, the command was neither aborted nor fenced since
+    /// [`Step::Media`]. If not, reply with [`MediaReply::GivenUp`](super::MediaReply::GivenUp). This keeps a
+    /// nexus from delaying its fence with queued I/O.
     pub fn may_begin(&mut self, task: TaskId) -> bool {
         let admitted = self.tasks.on_medium(task);
-        admitted.is_some_and(|(nexus, rule)| self.refused_now(nexus, rule).is_none())
+        admitted.is_some_and(|(nexus, rule)| self.check_reservations(nexus, rule).is_none())
     }
 
-    /// Whether the medium may go on with what it has begun for a task. Only an abort ends that half way: a command that is shut out has an
-    /// answer, and none says that a part was done.
+    /// Whether a task's started I/O may continue. Only an abort stops it midway: a fenced command gets a
+    /// status, and no status can express partial completion.
     #[must_use]
     pub fn may_go_on(&self, task: TaskId) -> bool {
         self.tasks.on_medium(task).is_some()
     }
 
-    /// A command that may change who has access arrives, with all its data.
+    /// Starts or queues a reservation command whose data has arrived.
     pub(super) fn request(
         &mut self,
         task: TaskId,
@@ -335,16 +336,16 @@ impl LogicalUnit {
         Step::Waiting
     }
 
-    /// Begins a command, unless it has to wait for others.
+    /// Starts a reservation command, or returns it if it must wait.
     fn start(&mut self, waiting: Waiting) -> Result<Step, Box<Waiting>> {
-        // What is being written decides what this one means.
+        // This command must be evaluated against the record that is being written.
         if self.reservations.recording.is_some() {
             return Err(waiting.into());
         }
         let fencing = self.reservations.fencing.as_ref();
-        let of_gateway = waiting.request.is_follow();
-        // The changes of other gateways take effect in order, and a change of this one could not be written before them.
-        let is_early = if of_gateway {
+        let is_remote = waiting.request.is_follow();
+        // Remote changes take effect in order, and a local change cannot be written until they have.
+        let is_early = if is_remote {
             fencing.is_some_and(|fencing| fencing.request.is_follow())
         } else {
             self.reservations.is_behind() || !self.reservations.publishing.is_empty()
@@ -352,7 +353,7 @@ impl LogicalUnit {
         if is_early {
             return Err(waiting.into());
         }
-        if !of_gateway && fencing.is_some_and(|fencing| fencing.concerns(&waiting.origin.nexus)) {
+        if !is_remote && fencing.is_some_and(|fencing| fencing.concerns(&waiting.origin.nexus)) {
             return Err(waiting.into());
         }
         let is_fencing = fencing.is_some();
@@ -367,7 +368,7 @@ impl LogicalUnit {
         };
         if is_fencing
             && !(self.reservations.overtakes(&waiting.request, &decided)
-                && self.shut_out(&decided.next).is_empty())
+                && self.excluded_tasks(&decided.next).is_empty())
         {
             return Err(waiting.into());
         }
@@ -379,7 +380,7 @@ impl LogicalUnit {
         Ok(self.fence_or_record(fencing, decided))
     }
 
-    /// Aborts and waits for what `decided` shuts out; when there is nothing to wait for, it can be recorded.
+    /// Aborts and drains the tasks that `decided` excludes. If there is nothing to drain, records the change.
     fn fence_or_record(&mut self, mut fencing: Fencing, decided: Decided) -> Step {
         let Origin { task, id, rule, .. } = fencing.origin;
         let aborted = self.abort_of(task, id, &decided.abort);
@@ -387,7 +388,7 @@ impl LogicalUnit {
             fencing.cleared.extend(self.slots_of_others(id, &aborted));
         }
         fencing.aborted += aborted.all().count();
-        let mut drain = self.shut_out(&decided.next);
+        let mut drain = self.excluded_tasks(&decided.next);
         if let EraseState::Running { by: (id, nexus), progress, .. } = &self.state.erase
             && (decided.abort.contains(nexus)
                 || decided
@@ -425,24 +426,24 @@ impl LogicalUnit {
         let event = decided.event(&command.origin, aborted_count);
         let Decided { next, attentions, abort, persist, .. } = decided;
         let Origin { task, id, rule, .. } = command.origin;
-        let told = attentions.clone();
+        let for_gateways = attentions.clone();
         self.reservations.recording =
             Some(Recording { command, next, attentions, cleared, persists: persist.is_some() });
-        // As if on the medium: whoever aborts it must wait, because it may change who has access until it is over.
+        // Treat it as a write in flight. It may still change access, so an abort must wait for it.
         let phase =
             Phase::Medium { changes_medium: true, touches: 0..0, then: Then::Complete, aborted: false };
         self.tasks.insert(task, id, rule, phase);
-        Step::Record(Box::new(Recorded { persist, aborted, event, attentions: told, abort }))
+        Step::Record(Box::new(Recorded { persist, aborted, event, attentions: for_gateways, abort }))
     }
 
-    /// The fence that waits, when the record has changed under it: the gate closes to what it would make of that.
-    fn decide_again(&mut self) -> Option<Resumed> {
+    /// Re-evaluates the draining fence after the record changed, and updates the pending rules.
+    fn reevaluate_fence(&mut self) -> Option<Resumed> {
         let fencing = self.reservations.fencing.as_ref()?;
         match self.decide(&fencing.origin, &fencing.request) {
             Ok(decided) => {
                 let record = self.reservations.gate.record.clone();
                 if let Some(fencing) = &mut self.reservations.fencing {
-                    fencing.aims_at(&record, decided.next);
+                    fencing.set_next(&record, decided.next);
                 }
                 None
             }
@@ -450,18 +451,18 @@ impl LogicalUnit {
         }
     }
 
-    /// The fence that waits is over, without a change.
+    /// Ends the draining fence without changing the record.
     fn end_fencing(&mut self, step: Step) -> Option<Resumed> {
         let fencing = self.reservations.fencing.take()?;
         let Origin { task, id: nexus, .. } = fencing.origin;
         self.tasks.end_fence(task);
-        self.tell_cleared_slots(&fencing.cleared);
-        let step = self.stamped(step);
+        self.notify_cleared_slots(&fencing.cleared);
+        let step = self.with_sense_format(step);
         Some(Resumed { nexus, task, step })
     }
 
-    /// Goes on with the fence, when nothing holds it up any more, and with what waits.
-    fn go_on(&mut self, mut steps: Vec<Resumed>) -> Vec<Resumed> {
+    /// Advances the fence if it has drained, then starts the queued commands that can run.
+    fn run_queue(&mut self, mut steps: Vec<Resumed>) -> Vec<Resumed> {
         if self.reservations.recording.is_none()
             && let Some(fencing) = self.reservations.fencing.take_if(|fencing| fencing.drained)
         {
@@ -469,7 +470,7 @@ impl LogicalUnit {
             match self.decide(&fencing.origin, &fencing.request) {
                 Ok(decided) => {
                     let mut fencing = fencing;
-                    fencing.aims_at(&self.reservations.gate.record, decided.next.clone());
+                    fencing.set_next(&self.reservations.gate.record, decided.next.clone());
                     let step = self.fence_or_record(fencing, decided);
                     steps.push(Resumed { nexus, task, step });
                 }
@@ -493,11 +494,11 @@ impl LogicalUnit {
                     self.reservations.waiting.push_back(*waiting);
                 }
                 Ok(step) => {
-                    // What goes on has entered the task set anew.
+                    // A command that continues has already been reinserted into the task set.
                     if matches!(step, Step::Done(_) | Step::Aborted) {
                         self.tasks.take_queued(task);
                     }
-                    let step = self.stamped(step);
+                    let step = self.with_sense_format(step);
                     steps.push(Resumed { nexus: id, task, step });
                 }
             }
@@ -505,11 +506,12 @@ impl LogicalUnit {
         steps
     }
 
-    fn tell_cleared_slots(&mut self, cleared: &[Slot]) {
+    fn notify_cleared_slots(&mut self, cleared: &[Slot]) {
         self.attentions.establish(Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, |slot| cleared.contains(&slot));
     }
 
-    /// What a command would change by the record in force, or how it ends without changing it.
+    /// Evaluates a command against the current record. Returns its completion as `Err` if there is nothing to
+    /// record.
     fn decide(&self, origin: &Origin, request: &Request) -> Result<Decided, Completion> {
         let Origin { id, nexus, rule, .. } = origin;
         let gate = &self.reservations.gate;
@@ -531,7 +533,8 @@ impl LogicalUnit {
                 if self.reservations.overdue { Err(failed(FenceFailure::Persist)) } else { Ok(decided) }
             }
             Request::Reserve | Request::Release => {
-                // SPC-4 §5.13.3: with registrations these do nothing, and say so only to whom it is the truth.
+                // SPC-4 §5.13.3: with registrations these are no-ops, and return GOOD only to nexuses that
+                // the reservation gives access.
                 if !gate.record.registrations.is_empty() {
                     let kind = gate.record.reservation.as_ref().map(|reservation| reservation.kind);
                     let good = kind.is_some_and(|kind| match gate.record.relation(nexus) {
@@ -549,9 +552,9 @@ impl LogicalUnit {
         }
     }
 
-    /// Tasks that are changing the medium and that `next` would not let through. What a nexus that is gone had begun cannot be
-    /// asked any more who it was, and is waited for too.
-    fn shut_out(&self, next: &Gate) -> Vec<TaskId> {
+    /// The tasks with writes in flight that `next` would reject. Writes of detached nexuses are included,
+    /// because their identity is no longer known.
+    fn excluded_tasks(&self, next: &Gate) -> Vec<TaskId> {
         let stays = |id: NexusId, rule: ReservationRule| {
             let attached = self.nexuses.get(&id);
             attached.is_some_and(|attached| {
@@ -578,7 +581,7 @@ impl LogicalUnit {
     }
 }
 
-/// How a command ends whose change was not made.
+/// The completion for a failed reservation change.
 const fn failed(failure: FenceFailure) -> Completion {
     match failure {
         FenceFailure::Replaced => Completion::without_data(Status::Busy),
@@ -592,7 +595,7 @@ const fn failed(failure: FenceFailure) -> Completion {
     }
 }
 
-/// Whether a TransportID without an ISID is among those of the command.
+/// Whether the command has a TransportID without an ISID.
 fn names_device(out: &PrOut) -> bool {
     let Parameters::Basic(list) = &out.parameters else { return false };
     out.action == OutAction::Register

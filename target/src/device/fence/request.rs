@@ -1,4 +1,4 @@
-//! Commands that may change who has access: what came, and what it would change.
+//! Reservation commands and the result of evaluating them.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::super::step::{NexusId, TaskId};
 use super::gate::Gate;
 use super::{Followed, ReservationEvent};
 
-/// A command that may change who has access.
+/// A command that may change the reservations.
 #[derive(Debug)]
 pub(in super::super) enum Request {
     /// PERSISTENT RESERVE OUT.
@@ -21,7 +21,7 @@ pub(in super::super) enum Request {
     Reserve,
     /// RELEASE of SPC-2.
     Release,
-    /// What another gateway made of the record.
+    /// A change from another gateway.
     Follow(Box<Followed>),
 }
 
@@ -31,7 +31,7 @@ impl Request {
     }
 }
 
-/// Where a command came from.
+/// The task and sender of a reservation command.
 #[derive(Clone, Debug)]
 pub(super) struct Origin {
     pub(super) task: TaskId,
@@ -42,14 +42,14 @@ pub(super) struct Origin {
     pub(super) retries: u32,
 }
 
-/// What a command would change.
+/// The effects of a reservation command.
 #[derive(Debug)]
 pub(super) struct Decided {
     pub(super) next: Gate,
     pub(super) attentions: Vec<(Nexus, Asc)>,
-    /// Whose commands are aborted.
+    /// The nexuses whose commands are aborted.
     pub(super) abort: Vec<Nexus>,
-    /// To be made durable.
+    /// The record to make durable, if any.
     pub(super) persist: Option<Record>,
     pub(super) action: &'static str,
     pub(super) key: Key,
@@ -72,11 +72,11 @@ impl Decided {
         }
     }
 
-    /// What another gateway decided. It keeps its record itself.
+    /// A change from another gateway, which has already persisted it.
     pub(super) fn follow(followed: &Followed) -> Self {
         let Followed { event, attentions, abort } = followed.clone();
         Self {
-            // With registrations there is no RESERVE of SPC-2, and it changes nothing else.
+            // An SPC-2 reservation cannot coexist with registrations.
             next: Gate { record: event.record, reserved: None },
             attentions,
             abort,
@@ -88,7 +88,7 @@ impl Decided {
         }
     }
 
-    /// For the audit trail.
+    /// Describes the change for the audit log.
     pub(super) fn event(&self, origin: &Origin, aborted: usize) -> ReservationEvent {
         ReservationEvent {
             action: self.action,

@@ -1,29 +1,29 @@
-//! The conflict matrix: which commands pass whose reservation (SPC-4 §5.13.1 tables 65 and 66, SBC-3 table 11, SPC-2 §5.5.1).
+//! The reservation conflict matrix (SPC-4 §5.13.1 tables 65 and 66, SBC-3 table 11, SPC-2 §5.5.1).
 //!
-//! Each command's row in the opcode table names a [`ReservationRule`]; what the rule means for each type of reservation and each
-//! kind of sender is here. Nothing depends on the direction of data.
+//! The opcode table assigns each command a [`ReservationRule`]. This module evaluates the rule for each
+//! reservation type and kind of sender. The data direction plays no part.
 
 use lunkeep_common::scsi::opcode_table::ReservationRule;
 use lunkeep_common::scsi::persistent::ReservationType;
 
-/// What a nexus is to a reservation.
+/// The relation of a nexus to the reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Relation {
-    /// It holds it.
+    /// Holds the reservation.
     Holder,
-    /// It is registered.
+    /// Registered, but not a holder.
     Registrant,
-    /// It is not.
+    /// Not registered.
     Stranger,
 }
 
 impl Relation {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 3] = [Self::Holder, Self::Registrant, Self::Stranger];
 }
 
-/// Whether a command passes a persistent reservation of another nexus or of its own. `starts` counts for START STOP UNIT.
-/// PERSISTENT RESERVE OUT, RESERVE and RELEASE have conditions of their own besides.
+/// Whether a persistent reservation allows a command. `starts` is the START bit of START STOP UNIT.
+/// PERSISTENT RESERVE OUT, RESERVE and RELEASE have further checks elsewhere.
 #[must_use]
 pub fn passes(rule: ReservationRule, starts: bool, kind: ReservationType, relation: Relation) -> bool {
     let has_access = match relation {
@@ -44,13 +44,13 @@ pub fn passes(rule: ReservationRule, starts: bool, kind: ReservationType, relati
     }
 }
 
-/// Whether a command passes a RESERVE of SPC-2; `own` when its sender holds that.
+/// Whether an SPC-2 reservation allows a command. `own` is true if the sender holds it.
 #[must_use]
 pub const fn passes_reserved(rule: ReservationRule, own: bool) -> bool {
     match rule {
-        // RELEASE of a stranger does nothing and ends GOOD (SPC-2 §7.17.2).
+        // RELEASE from a non-holder is a no-op and returns GOOD (SPC-2 §7.17.2).
         ReservationRule::Always | ReservationRule::Release => true,
-        // The two kinds of reservation never meet (SPC-4 §5.13.3).
+        // SPC-2 and persistent reservations are mutually exclusive (SPC-4 §5.13.3).
         ReservationRule::PersistentIn | ReservationRule::PersistentOut => false,
         ReservationRule::Allowed
         | ReservationRule::Read

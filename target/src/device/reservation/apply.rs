@@ -12,25 +12,25 @@ use super::record::{Holder, Record, Registration, Reservation};
 use super::request::{Parameters, PrOut};
 use crate::limits::REGISTRATIONS_MAX;
 
-/// What a command sees besides the record.
+/// The context, besides the record, in which a command is evaluated.
 #[derive(Clone, Copy, Debug)]
 pub struct World<'a> {
-    /// The target ports of the logical unit: what ALL_TG_PT and RELATIVE TARGET PORT IDENTIFIER mean.
+    /// The LUN's target ports, to resolve ALL_TG_PT and RELATIVE TARGET PORT IDENTIFIER.
     pub ports: &'a [ExportPort],
-    /// Initiator ports that are or were logged in: what a TransportID without an ISID means.
+    /// Initiator ports that are or were logged in, to resolve a TransportID without an ISID.
     pub known: &'a [InitiatorPort],
 }
 
-/// What a command changes, and what follows.
+/// The new record and the side effects of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// The next record.
     pub record: Record,
-    /// Unit attention conditions, with who must be told.
+    /// The unit attentions to raise.
     pub attentions: Vec<(Nexus, Asc)>,
-    /// PREEMPT AND ABORT: whose commands are aborted, all but the command itself.
+    /// For PREEMPT AND ABORT, the nexuses whose commands are aborted. The command itself is exempt.
     pub abort: Vec<Nexus>,
-    /// Whose registrations another nexus ended.
+    /// The nexuses, other than the sender, whose registrations were removed.
     pub removed: Vec<Nexus>,
 }
 
@@ -39,12 +39,12 @@ impl Change {
         Self { record, attentions: Vec::new(), abort: Vec::new(), removed: Vec::new() }
     }
 
-    pub(super) fn tell<'a>(&mut self, who: impl Iterator<Item = &'a Nexus>, asc: Asc) {
+    pub(super) fn notify<'a>(&mut self, who: impl Iterator<Item = &'a Nexus>, asc: Asc) {
         self.attentions.extend(who.map(|nexus| (nexus.clone(), asc)));
     }
 }
 
-/// Why a command is not carried out. Nothing has changed.
+/// Why a command was rejected. The record is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// RESERVATION CONFLICT.
@@ -64,10 +64,11 @@ pub(super) type Outcome = Result<Change, Refusal>;
 /// INVALID FIELD IN PARAMETER LIST at SERVICE ACTION RESERVATION KEY.
 pub(super) const BAD_SERVICE_ACTION_KEY: Sense = Sense::invalid_field_in_parameter_list(8, None);
 
-/// Carries out a PERSISTENT RESERVE OUT that `nexus` sent.
+/// Evaluates a PERSISTENT RESERVE OUT from `nexus`.
 ///
 /// # Errors
-/// [`Refusal`].
+/// Returns [`Refusal::Conflict`] if the sender's key or relation does not permit the action. Returns
+/// [`Refusal::Sense`] for an invalid field or release, a lost record, or too many registrations.
 pub fn apply(record: &Record, world: World<'_>, nexus: &Nexus, out: &PrOut) -> Result<Change, Refusal> {
     use OutAction::*;
     out.check_fields()?;
@@ -95,12 +96,12 @@ pub fn apply(record: &Record, world: World<'_>, nexus: &Nexus, out: &PrOut) -> R
                 Clear => Ok(clear(record, nexus)),
                 Preempt => preempt(record, nexus, out, false),
                 PreemptAndAbort => preempt(record, nexus, out, true),
-                // The list of another service action: the decoder does not make such a pair.
+                // The parameter list does not match the service action. The decoder never produces this.
                 _ => Err(Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE).into()),
             }
         }
     }?;
-    // SPC-4 §6.15.2: every service action that succeeds, once whatever it did.
+    // SPC-4 §6.15.2: PRGENERATION advances once per successful command, even if nothing else changed.
     match out.action {
         Reserve | Release => {}
         ReplaceLostReservation => change.record.generation = 0,
@@ -114,7 +115,7 @@ pub fn apply(record: &Record, world: World<'_>, nexus: &Nexus, out: &PrOut) -> R
     Ok(change)
 }
 
-/// REGISTER and REGISTER AND IGNORE EXISTING KEY once the key is right (SPC-4 §5.13.7).
+/// REGISTER and REGISTER AND IGNORE EXISTING KEY, after the key check (SPC-4 §5.13.7).
 fn register(record: &Record, world: World<'_>, nexus: &Nexus, list: &BasicList) -> Outcome {
     let registered = record.registrations.contains_key(nexus);
     if registered && list.initiator_ports.is_some() {
@@ -123,14 +124,14 @@ fn register(record: &Record, world: World<'_>, nexus: &Nexus, list: &BasicList) 
     let mut change = Change::to(record.clone());
     let own = on_ports(world, &nexus.initiator, nexus, list.all_target_ports);
     if list.service_action_key.is_zero() && !own.iter().any(|own| record.registrations.contains_key(own)) {
-        // Who gives nothing up has no say in APTPL either.
+        // Unregistering without a registration is a no-op, and leaves APTPL unchanged too.
         return Ok(change);
     }
     change.record.activate_persist = list.activate_persist;
     let Some(key) = Some(list.service_action_key).filter(|key| !key.is_zero()) else {
         own.iter().for_each(|nexus| unregister(&mut change, nexus));
-        // A nexus that unregisters itself through all ports needs no word of it.
-        change.attentions.retain(|(told, _)| !own.contains(told));
+        // The sender gets no unit attention on its own ports.
+        change.attentions.retain(|(recipient, _)| !own.contains(recipient));
         return Ok(change);
     };
     let registration = Registration { key, all_target_ports: list.all_target_ports };
@@ -139,14 +140,14 @@ fn register(record: &Record, world: World<'_>, nexus: &Nexus, list: &BasicList) 
     }
     for id in list.initiator_ports.iter().flatten() {
         for other in named(world, id, nexus, list.all_target_ports)? {
-            // Whoever is registered already has said so itself: nobody else changes its key.
+            // Existing registrations keep their keys; only their owners may change them.
             change.record.registrations.entry(other).or_insert(registration);
         }
     }
     Ok(change)
 }
 
-/// The nexuses of an initiator port: with the target port of `nexus`, or with each.
+/// The nexuses of `initiator` through the target port of `nexus`, or through `all` target ports.
 fn on_ports(world: World<'_>, initiator: &InitiatorPort, nexus: &Nexus, all: bool) -> Vec<Nexus> {
     let mut found = vec![Nexus { initiator: initiator.clone(), ..nexus.clone() }];
     if all {
@@ -164,8 +165,8 @@ fn on_ports(world: World<'_>, initiator: &InitiatorPort, nexus: &Nexus, all: boo
     found
 }
 
-/// The nexuses that a TransportID of SPEC_I_PT names. One without an ISID names every port of that node that is known
-/// (SPC-4 §7.6.4.6).
+/// Resolves a TransportID of SPEC_I_PT. One without an ISID matches every known port of that node (SPC-4
+/// §7.6.4.6).
 fn named(world: World<'_>, id: &TransportId, nexus: &Nexus, all: bool) -> Result<Vec<Nexus>, Sense> {
     match id {
         TransportId::Port(port) => Ok(on_ports(world, port, nexus, all)),
@@ -177,7 +178,7 @@ fn named(world: World<'_>, id: &TransportId, nexus: &Nexus, all: bool) -> Result
     }
 }
 
-/// Ends a registration that its own nexus gives up (SPC-4 §5.13.11.2.3).
+/// Removes a registration at its owner's request (SPC-4 §5.13.11.2.3).
 fn unregister(change: &mut Change, nexus: &Nexus) {
     let held = change.record.holds(nexus);
     if change.record.registrations.remove(nexus).is_none() || !held {
@@ -185,13 +186,13 @@ fn unregister(change: &mut Change, nexus: &Nexus) {
     }
     let last = change.record.registrations.is_empty();
     match change.record.reservation.as_ref().map(|reservation| (&reservation.holder, reservation.kind)) {
-        // Every other registrant goes on holding it.
+        // The remaining registrants still hold the reservation.
         Some((Holder::AllRegistrants, _)) if !last => {}
         Some((_, kind)) => {
             change.record.reservation = None;
             if kind.admits_registrants() {
                 let others: Vec<Nexus> = change.record.registrations.keys().cloned().collect();
-                change.tell(others.iter(), Asc::RESERVATIONS_RELEASED);
+                change.notify(others.iter(), Asc::RESERVATIONS_RELEASED);
             }
         }
         None => {}
@@ -224,7 +225,7 @@ fn release(record: &Record, nexus: &Nexus, kind: u8) -> Outcome {
     }
     change.record.reservation = None;
     if reservation.kind.admits_registrants() {
-        change.tell(record.others(nexus), Asc::RESERVATIONS_RELEASED);
+        change.notify(record.others(nexus), Asc::RESERVATIONS_RELEASED);
     }
     Ok(change)
 }
@@ -235,7 +236,7 @@ fn clear(record: &Record, nexus: &Nexus) -> Change {
     change.record.reservation = None;
     change.record.registrations.clear();
     change.removed = record.others(nexus).cloned().collect();
-    change.tell(record.others(nexus), Asc::RESERVATIONS_PREEMPTED);
+    change.notify(record.others(nexus), Asc::RESERVATIONS_PREEMPTED);
     change
 }
 

@@ -1,17 +1,18 @@
-//! Persistent reservations as a pure function, and the matrix of what they let through.
+//! Persistent reservation semantics as pure functions.
 //!
-//! [`apply`] takes a [`Record`], who asks and what for, and answers with the next record and what follows from it
-//! ([`Change`]), or with a refusal that changes nothing. [`passes`] says which commands a reservation lets through. Whoever
-//! owns the record (the logical unit here, several gateways elsewhere) decides when it becomes true: after the commands that it
-//! shuts out are over, and after it is durable.
+//! [`apply`] takes a [`Record`], a sender and a command, and returns the next record with its side effects
+//! ([`Change`]), or an error. [`passes`] is the conflict matrix. The owner of the record, either the logical
+//! unit or a gateway group, activates a change after the excluded commands have drained and the record is
+//! durable.
 //!
 //! Invariants:
-//! * registrations belong to an I_T nexus as a value, so a nexus that logs in again finds its own, and no other does;
-//! * with an all-registrants type every registrant holds the reservation: there is no "first" one ([`Holder`]);
-//! * the holder of a reservation is always registered, and no registration has the key zero;
-//! * a refused command changes nothing, also when only the last of several TransportIDs was wrong.
+//! * Registrations are keyed by I_T nexus identity, so they survive a new login and no other nexus inherits
+//!   them.
+//! * With an all-registrants type, every registrant is an equal holder ([`Holder`]).
+//! * The holder of a reservation is always registered, and no registration has key zero.
+//! * A rejected command changes nothing, even if only the last of several TransportIDs was invalid.
 //!
-//! Deliberately not here: the order of fence, disk and answer (`device::unit`), files (`store`).
+//! Draining and sequencing are in `device::fence`, and persistence is in `store`.
 
 mod access;
 mod apply;

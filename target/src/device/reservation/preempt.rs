@@ -8,16 +8,16 @@ use super::apply::{BAD_SERVICE_ACTION_KEY, Change, Outcome, Refusal};
 use super::record::{Holder, Record, Reservation};
 use super::request::PrOut;
 
-/// What a PREEMPT does, by the reservation and the key that it names.
+/// The effect of a PREEMPT, which depends on the reservation and on the service action key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Plan {
-    /// Ends the registrations with the key, the sender's own among them. The reservation stays what it is.
+    /// Remove the registrations with the key, including the sender's. The reservation is unchanged.
     RemoveMatching,
-    /// As above, but the sender stays: with an all-registrants type it is a holder.
+    /// Like `RemoveMatching`, but keep the sender, which is a holder of an all-registrants reservation.
     RemoveMatchingOthers,
-    /// Ends the registrations with the key but the sender's, and takes the reservation over.
+    /// Remove the registrations with the key, except the sender's, and take over the reservation.
     TakeOver,
-    /// Ends every registration but the sender's, and takes the reservation over.
+    /// Remove all registrations except the sender's, and take over the reservation.
     TakeOverFromAll,
 }
 
@@ -31,18 +31,18 @@ pub(super) fn preempt(record: &Record, nexus: &Nexus, out: &PrOut, abort: bool) 
     let mut change = Change::to(record.clone());
     change.record.registrations.retain(|other, _| !matches(other) || keeps_own && other == nexus);
     let removed: Vec<Nexus> = record.others(nexus).filter(|other| matches(other)).cloned().collect();
-    change.tell(removed.iter(), Asc::REGISTRATIONS_PREEMPTED);
+    change.notify(removed.iter(), Asc::REGISTRATIONS_PREEMPTED);
     if matches!(plan, Plan::TakeOver | Plan::TakeOverFromAll) {
         let kind = out.reservation_type()?;
         let changed = record.reservation.as_ref().is_none_or(|old| old.kind != kind);
         change.record.reservation = Some(Reservation::new(kind, nexus));
         if changed {
             let remaining: Vec<Nexus> = change.record.others(nexus).cloned().collect();
-            change.tell(remaining.iter(), Asc::RESERVATIONS_RELEASED);
+            change.notify(remaining.iter(), Asc::RESERVATIONS_RELEASED);
         }
     }
     if abort {
-        // Holders or not; the sender's own commands too when it names its own key.
+        // Abort holders and non-holders alike, and also the sender's commands if it names its own key.
         let own = (!everyone && matches(nexus)).then(|| nexus.clone());
         change.abort = removed.iter().cloned().chain(own).collect();
     }
@@ -54,12 +54,13 @@ fn plan(record: &Record, victim: Key) -> Result<Plan, Refusal> {
     let holder = record.reservation.as_ref().map(|reservation| &reservation.holder);
     match holder {
         Some(Holder::AllRegistrants) if victim.is_zero() => return Ok(Plan::TakeOverFromAll),
-        // SPC-4 §5.13.11.2.4: a key of zero names nobody.
+        // SPC-4 §5.13.11.2.4: key zero is otherwise invalid.
         _ if victim.is_zero() => return Err(BAD_SERVICE_ACTION_KEY.into()),
         Some(Holder::One(holder)) if record.key_of(holder) == Some(victim) => return Ok(Plan::TakeOver),
         _ => {}
     }
-    // A key that nobody has: whoever was to be preempted is gone or has another key, and someone else won.
+    // No registration has the key: the victim has unregistered or changed its key, or another node won the
+    // race.
     if record.registrations.values().all(|registration| registration.key != victim) {
         return Err(Refusal::Conflict);
     }

@@ -8,20 +8,21 @@ use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 
 use super::record::{Holder, Record};
 
-/// ALLOW COMMANDS 001b: TEST UNIT READY passes the exclusive types, and nothing is said of the rest (SPC-4 table 218).
+/// ALLOW COMMANDS 001b: TEST UNIT READY is allowed under exclusive types; other commands are unspecified
+/// (SPC-4 table 218).
 const ALLOW_COMMANDS: u8 = 0b001;
 
-/// What is told besides the record.
+/// Reported state that is not part of the record.
 #[derive(Clone, Copy, Debug)]
 pub struct Reported {
-    /// Whether the record survives a loss of power now.
+    /// Whether the record currently survives a power failure.
     pub persists: bool,
 }
 
-/// The parameter data of a service action, uncut.
+/// The parameter data of a service action, before truncation to the allocation length.
 ///
 /// # Errors
-/// PERSISTENT RESERVATION INFORMATION LOST for all that would have to be told from a record that is lost.
+/// Returns PERSISTENT RESERVATION INFORMATION LOST if the record is lost, except for REPORT CAPABILITIES.
 pub fn read(record: &Record, reported: Reported, action: InAction) -> Result<Vec<u8>, Sense> {
     if action == InAction::ReportCapabilities {
         return Ok(capabilities(reported).encode());
@@ -54,7 +55,7 @@ fn capabilities(reported: Reported) -> Capabilities {
     }
 }
 
-/// The key is zero where every registrant is a holder (SPC-4 §6.15.3.2).
+/// All-registrants types report key zero (SPC-4 §6.15.3.2).
 fn held(record: &Record) -> Option<Held> {
     let reservation = record.reservation.as_ref()?;
     let key = match &reservation.holder {

@@ -1,4 +1,4 @@
-//! What is known of a logical unit's registrations and of its reservation.
+//! The registrations and the reservation of a logical unit.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use lunkeep_common::scsi::persistent::{Key, ReservationType};
 use super::super::nexus::Nexus;
 use super::access::Relation;
 
-/// A registration: its nexus is the key that [`Record`] finds it by.
+/// A registration. [`Record`] indexes them by nexus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Registration {
     /// Its key, not zero.
@@ -17,12 +17,12 @@ pub struct Registration {
     pub all_target_ports: bool,
 }
 
-/// Who holds a reservation.
+/// The holder of a reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
     /// One nexus, which is registered.
     One(Nexus),
-    /// Everyone who is registered, and at least one is.
+    /// All registrants. There is at least one.
     AllRegistrants,
 }
 
@@ -31,12 +31,12 @@ pub enum Holder {
 pub struct Reservation {
     /// Its type.
     pub kind: ReservationType,
-    /// Who holds it; [`Holder::AllRegistrants`] exactly when the type says so.
+    /// The holder. It is [`Holder::AllRegistrants`] exactly for the all-registrants types.
     pub holder: Holder,
 }
 
 impl Reservation {
-    /// A reservation that `nexus` makes.
+    /// Creates a reservation held by `nexus`.
     #[must_use]
     pub fn new(kind: ReservationType, nexus: &Nexus) -> Self {
         let holder =
@@ -45,23 +45,23 @@ impl Reservation {
     }
 }
 
-/// Everything that persistent reservations know of a logical unit.
+/// The complete persistent reservation state of a logical unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// PRGENERATION; it wraps.
     pub generation: u32,
-    /// APTPL of the last registration, whoever made it.
+    /// APTPL of the most recent registration by any nexus.
     pub activate_persist: bool,
     /// The registrations.
     pub registrations: BTreeMap<Nexus, Registration>,
     /// The reservation.
     pub reservation: Option<Reservation>,
-    /// What was here once cannot be known any more (SPC-5 §5.14.5.4): nothing else of this record counts.
+    /// The reservation information was lost (SPC-5 §5.14.5.4). The other fields are then meaningless.
     pub lost: bool,
 }
 
 impl Record {
-    /// A record of which nothing is known any more.
+    /// A record in the "information lost" state.
     #[must_use]
     pub fn lost() -> Self {
         Self { lost: true, ..Self::default() }
@@ -79,7 +79,7 @@ impl Record {
         self.relation(nexus) == Relation::Holder
     }
 
-    /// What a nexus is to the reservation.
+    /// The relation of a nexus to the reservation.
     #[must_use]
     pub fn relation(&self, nexus: &Nexus) -> Relation {
         let registered = self.registrations.contains_key(nexus);
@@ -96,7 +96,8 @@ impl Record {
         self.registrations.keys().filter(move |other| *other != nexus)
     }
 
-    /// The same record where target ports have these relative target port identifiers. A port without one keeps what it has.
+    /// Returns a copy with new relative target port identifiers. Ports for which `number_of` returns `None`
+    /// keep theirs.
     #[must_use]
     pub fn with_port_numbers(&self, number_of: impl Fn(&TargetPort) -> Option<u16>) -> Self {
         let renumbered = |nexus: &Nexus| {
@@ -114,7 +115,8 @@ impl Record {
         Self { registrations: registrations.collect(), reservation, ..self.clone() }
     }
 
-    /// What is kept through a loss of power. What is lost stays lost, until it is replaced (SPC-5 §5.14.5.4).
+    /// The record that remains after a power failure. A lost record stays lost until it is replaced (SPC-5
+    /// §5.14.5.4).
     #[must_use]
     pub fn survivor(&self, persists: bool) -> Self {
         if persists || self.lost {
@@ -130,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_that_is_lost_stays_lost_when_the_power_fails() {
+    fn lost_state_survives_power_failure() {
         assert!(Record::lost().survivor(false).lost && Record::lost().survivor(true).lost);
         assert!(!Record::default().survivor(false).lost);
     }

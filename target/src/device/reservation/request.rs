@@ -1,4 +1,4 @@
-//! A PERSISTENT RESERVE OUT as it reaches [`apply`](super::apply): its CDB and its parameter list, well formed.
+//! A decoded PERSISTENT RESERVE OUT, the input of [`apply`](super::apply).
 
 use lunkeep_common::scsi::persistent::{
     BasicList, Key, ListError, OutAction, RegisterAndMoveList, ReservationType, SCOPE_LOGICAL_UNIT,
@@ -21,17 +21,17 @@ pub struct PrOut {
 /// The parameter list of a PERSISTENT RESERVE OUT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Parameters {
-    /// Of REGISTER AND MOVE.
+    /// For REGISTER AND MOVE.
     Move(RegisterAndMoveList),
-    /// Of every other service action.
+    /// For all other service actions.
     Basic(BasicList),
 }
 
 impl PrOut {
-    /// Reads a parameter list.
+    /// Decodes a parameter list.
     ///
     /// # Errors
-    /// The sense for a list that is not one.
+    /// Returns the sense data for a list with a wrong length or an invalid TransportID.
     pub fn decode(action: OutAction, scope: u8, kind: u8, list: &[u8]) -> Result<Self, Sense> {
         let parameters = if action == OutAction::RegisterAndMove {
             RegisterAndMoveList::decode(list).map(Parameters::Move)
@@ -63,7 +63,7 @@ impl PrOut {
         }
     }
 
-    /// The type of the reservation that it makes.
+    /// Validates SCOPE and TYPE, and returns the reservation type.
     pub(super) fn reservation_type(&self) -> Result<ReservationType, Sense> {
         self.check_scope()?;
         ReservationType::from_bits(self.kind).ok_or_else(|| Sense::invalid_field_in_cdb(2, Some(3)))
@@ -73,12 +73,12 @@ impl PrOut {
         if self.scope == SCOPE_LOGICAL_UNIT { Ok(()) } else { Err(Sense::invalid_field_in_cdb(2, Some(7))) }
     }
 
-    /// What can be wrong with a command whatever the state is (SPC-4 tables 220 and 222).
+    /// The checks that do not depend on the record (SPC-4 tables 220 and 222).
     pub(super) fn check_fields(&self) -> Result<(), Sense> {
         use OutAction::*;
         match self.action {
             Release => self.check_scope()?,
-            // PREEMPT has a type only when it makes a reservation (SPC-4 §5.13.11.2.5).
+            // PREEMPT checks the type later, and only if it creates a reservation (SPC-4 §5.13.11.2.5).
             Reserve | ReplaceLostReservation => drop(self.reservation_type()?),
             _ => {}
         }

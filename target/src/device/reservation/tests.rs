@@ -1,4 +1,4 @@
-//! The state machine against an independent model, and the matrix as a table.
+//! Tests the state machine against an independent model, and snapshots the conflict matrix.
 
 pub(in super::super) mod history;
 mod matrix;
@@ -55,7 +55,7 @@ fn move_to(to: u8, key: u64, service_action_key: u64, unregister: bool) -> PrOut
 }
 
 #[test]
-fn a_record_takes_over_other_port_numbers_and_keeps_all_else() {
+fn renumbering_changes_only_port_numbers() {
     let record = |number: u16, holder: Holder| {
         let mut record = Record { generation: 9, activate_persist: true, ..Record::default() };
         for (node, group) in [(0, 1), (0, 2), (1, 2)] {
@@ -76,7 +76,7 @@ fn a_record_takes_over_other_port_numbers_and_keeps_all_else() {
 }
 
 #[test]
-fn who_is_not_registered_and_registers_no_key_leaves_what_aptpl_was() {
+fn noop_unregister_keeps_aptpl() {
     let mut record = Record { activate_persist: true, ..Record::default() };
     record.registrations.insert(nexus(0), Registration { key: Key(1), all_target_ports: false });
     let ports = ports();

@@ -1,21 +1,21 @@
-//! The order against the words of SAM-5, task by task: a model that is too slow to use and too plain to be wrong.
+//! Compares `TaskOrder` with a naive model that follows the text of SAM-5.
 
 use TaskAttribute::{HeadOfQueue, Ordered, Simple};
 use proptest::prelude::*;
 
 use super::*;
 
-/// What happens to the task set.
+/// An event in the task set.
 #[derive(Clone, Copy, Debug)]
-enum Happening {
+enum Event {
     Comes(u64, TaskAttribute),
-    /// The task at this place among those there are (modulo their number) ends, aborted or not.
+    /// The task at this index (modulo the task count) ends or is aborted.
     Ends(usize),
-    /// It begins, or ceases, to wait for data, when it has had its turn.
+    /// The task at this index starts or stops waiting for data, if it is enabled.
     Awaits(usize, bool),
 }
 
-/// What is left out of the order, to see that the model finds it.
+/// A rule to omit, to show that the model detects its absence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     None,
@@ -25,7 +25,7 @@ enum Fault {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct ModelTask {
     task: TaskId,
     nexus: u64,
     attribute: TaskAttribute,
@@ -33,9 +33,9 @@ struct Known {
     awaits: bool,
 }
 
-/// In the order in which they came.
+/// The tasks in arrival order.
 #[derive(Default)]
-struct Model(Vec<Known>);
+struct Model(Vec<ModelTask>);
 
 impl Model {
     /// Whether `b` may not begin before `a` has ended.
@@ -48,7 +48,7 @@ impl Model {
         }
     }
 
-    /// Whether an initiator that owes data is why `a` goes no further.
+    /// Whether `a` is stalled by an initiator that has not sent its data.
     fn stalled(&self, a: usize) -> bool {
         let own = |c: usize| c != a && self.0[c].nexus == self.0[a].nexus;
         self.0[a].awaits
@@ -71,22 +71,22 @@ impl Model {
     }
 }
 
-/// Plays what happens on the order and on the model; an error tells where they part.
-fn play(happenings: &[Happening], fault: Fault) -> Result<(), String> {
+/// Runs the events on both the implementation and the model. The error describes the first divergence.
+fn play(events: &[Event], fault: Fault) -> Result<(), String> {
     let (mut order, mut model, mut last) = (TaskOrder::default(), Model::default(), 0);
-    for (at, &happening) in happenings.iter().enumerate() {
+    for (at, &event) in events.iter().enumerate() {
         let differs = |what: &str, found: String, expected: String| {
-            Err(format!("{at}: {happening:?}: {what}: {found}, not {expected}"))
+            Err(format!("{at}: {event:?}: {what}: {found}, not {expected}"))
         };
-        match happening {
-            Happening::Comes(nexus, attribute) => {
+        match event {
+            Event::Comes(nexus, attribute) => {
                 last += 1;
                 let task = TaskId(last);
                 let told = match (fault, attribute) {
                     (Fault::OrderedIsSimple, Ordered) | (Fault::HeadIsSimple, HeadOfQueue) => Simple,
                     _ => attribute,
                 };
-                model.0.push(Known { task, nexus, attribute, dormant: true, awaits: false });
+                model.0.push(ModelTask { task, nexus, attribute, dormant: true, awaits: false });
                 let expected = !model.blocked(model.0.len() - 1);
                 let found = order.enter(task, NexusId(nexus), told);
                 if found != expected {
@@ -96,11 +96,11 @@ fn play(happenings: &[Happening], fault: Fault) -> Result<(), String> {
                     model.turn(&[task]);
                 }
             }
-            Happening::Ends(which) if !model.0.is_empty() => {
+            Event::Ends(which) if !model.0.is_empty() => {
                 let which = which % model.0.len();
                 order.leave(model.0.remove(which).task);
             }
-            Happening::Awaits(which, awaits) if !model.0.is_empty() => {
+            Event::Awaits(which, awaits) if !model.0.is_empty() => {
                 let which = which % model.0.len();
                 let known = &mut model.0[which];
                 if !known.dormant {
@@ -108,7 +108,7 @@ fn play(happenings: &[Happening], fault: Fault) -> Result<(), String> {
                     order.awaits_initiator(known.task, awaits && fault != Fault::DataIsForgotten);
                 }
             }
-            Happening::Ends(_) | Happening::Awaits(..) => {}
+            Event::Ends(_) | Event::Awaits(..) => {}
         }
         let (found, expected) = (order.enable(), model.unblocked());
         if found != expected {
@@ -122,12 +122,12 @@ fn play(happenings: &[Happening], fault: Fault) -> Result<(), String> {
     Ok(())
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn event() -> impl Strategy<Value = Event> {
     let attribute = prop_oneof![4 => Just(Simple), 2 => Just(Ordered), 1 => Just(HeadOfQueue)];
     prop_oneof![
-        4 => (1..4u64, attribute).prop_map(|(nexus, attribute)| Happening::Comes(nexus, attribute)),
-        3 => (0..16usize).prop_map(Happening::Ends),
-        2 => ((0..16usize), any::<bool>()).prop_map(|(which, awaits)| Happening::Awaits(which, awaits)),
+        4 => (1..4u64, attribute).prop_map(|(nexus, attribute)| Event::Comes(nexus, attribute)),
+        3 => (0..16usize).prop_map(Event::Ends),
+        2 => ((0..16usize), any::<bool>()).prop_map(|(which, awaits)| Event::Awaits(which, awaits)),
     ]
 }
 
@@ -135,19 +135,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn every_task_has_its_turn_when_the_standard_says(happenings in prop::collection::vec(happening(), 1..60)) {
-        prop_assert_eq!(play(&happenings, Fault::None), Ok(()));
+    fn task_order_matches_model(events in prop::collection::vec(event(), 1..60)) {
+        prop_assert_eq!(play(&events, Fault::None), Ok(()));
     }
 }
 
-/// The control: an order that leaves out one rule does not pass for one that keeps them all.
+/// Control: omitting any one rule is detected.
 #[test]
-fn an_order_that_leaves_out_a_rule_is_told_from_one_that_does_not() {
-    let comes = Happening::Comes;
-    let scripts: [(Fault, &[Happening]); 3] = [
+fn control_detects_omitted_rule() {
+    let comes = Event::Comes;
+    let scripts: [(Fault, &[Event]); 3] = [
         (Fault::OrderedIsSimple, &[comes(1, Simple), comes(2, Ordered)]),
         (Fault::HeadIsSimple, &[comes(1, Ordered), comes(1, HeadOfQueue)]),
-        (Fault::DataIsForgotten, &[comes(1, Ordered), Happening::Awaits(0, true), comes(2, Simple)]),
+        (Fault::DataIsForgotten, &[comes(1, Ordered), Event::Awaits(0, true), comes(2, Simple)]),
     ];
     for (fault, script) in scripts {
         assert_eq!(play(script, Fault::None), Ok(()), "{fault:?}");
@@ -156,7 +156,7 @@ fn an_order_that_leaves_out_a_rule_is_told_from_one_that_does_not() {
 }
 
 #[test]
-fn what_tells_and_what_decides_who_has_access_takes_no_part() {
+fn queries_and_reservations_bypass_ordering() {
     for (opcode, part) in [
         (0x28, true),
         (0x2a, true),
@@ -170,15 +170,15 @@ fn what_tells_and_what_decides_who_has_access_takes_no_part() {
         (0x57, false),
         (0x48, false),
     ] {
-        assert_eq!(takes_part(opcode, Simple), part, "{opcode:02x}h");
+        assert_eq!(obeys_ordering(opcode, Simple), part, "{opcode:02x}h");
     }
-    assert!(!takes_part(0x28, TaskAttribute::Aca));
-    assert!(takes_part(0xee, Ordered), "one that is not there is refused in its turn");
+    assert!(!obeys_ordering(0x28, TaskAttribute::Aca));
+    assert!(obeys_ordering(0xee, Ordered), "one that is not there is refused in its turn");
 }
 
-/// Without a limit on the walk, a nexus that fills the task set with ORDERED tasks makes every end of a task expensive.
+/// Without the early exit, a task set full of ORDERED tasks would make every completion expensive.
 #[test]
-fn the_walk_ends_at_the_first_task_that_holds_up_everyone() {
+fn scan_stops_at_first_ordered_task() {
     let mut order = TaskOrder::default();
     assert!(order.enter(TaskId(0), NexusId(1), Simple));
     for task in 1..200_000 {

@@ -16,7 +16,7 @@ fn ask(lun: Lun, cdb: &[u8]) -> Completion {
 }
 
 #[test]
-fn inquiry_says_that_nothing_can_be_here() {
+fn inquiry_reports_no_device() {
     let data = good(ask(UNUSED, &[0x12, 0, 0, 0, 0xff, 0]));
     assert_eq!((data[0], data.len()), (0x7f, 96));
     assert_eq!(good(ask(UNUSED, &[0x12, 0, 0, 0, 5, 0])), data[..5]);
@@ -26,7 +26,7 @@ fn inquiry_says_that_nothing_can_be_here() {
 }
 
 #[test]
-fn request_sense_says_so_in_its_data() {
+fn request_sense_reports_unsupported_lun() {
     for descriptor in [0, 1] {
         let data = good(ask(UNUSED, &[0x03, descriptor, 0, 0, 0xff, 0]));
         assert_eq!(Sense::decode(&data), Some(illegal(Asc::LOGICAL_UNIT_NOT_SUPPORTED)));
@@ -34,7 +34,7 @@ fn request_sense_says_so_in_its_data() {
 }
 
 #[test]
-fn report_luns_is_answered_everywhere() {
+fn report_luns_works_on_any_lun() {
     for lun in [Lun(0), UNUSED, Lun::REPORT_LUNS_WELL_KNOWN] {
         let data = good(ask(lun, &[0xa0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0, 0]));
         assert_eq!(data, [0, 0, 0, 8, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
@@ -42,7 +42,7 @@ fn report_luns_is_answered_everywhere() {
 }
 
 #[test]
-fn everything_else_is_refused() {
+fn other_commands_are_rejected() {
     for opcode in 0..=0xff {
         if ![0x03, 0x12, 0xa0].contains(&opcode) {
             let expected = illegal(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
@@ -53,7 +53,7 @@ fn everything_else_is_refused() {
 }
 
 #[test]
-fn the_well_known_unit_has_its_four_commands() {
+fn well_known_lun_supports_four_commands() {
     let lun = Lun::REPORT_LUNS_WELL_KNOWN;
     assert_eq!(good(ask(lun, &[0x12, 0, 0, 0, 0xff, 0]))[0], 0x1e);
     good(ask(lun, &[0x00]));

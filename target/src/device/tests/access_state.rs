@@ -1,10 +1,10 @@
-//! A process that does not serve the unit: what it answers all the same, and that nothing of the rest reaches the medium.
+//! Standby and unavailable ports: which commands still work, and that no others reach the medium.
 
 use lunkeep_common::scsi::opcode_table::TABLE;
 
 use super::*;
 
-/// Names of the commands that do not end as those of the medium do.
+/// The names of the commands that are not rejected with `asc`.
 fn passed(access: AccessState, asc: Asc) -> Vec<&'static str> {
     let mut bench = Bench::with(|config| config.removable = true);
     bench.unit.set_access(access);
@@ -21,7 +21,7 @@ fn passed(access: AccessState, asc: Asc) -> Vec<&'static str> {
 }
 
 #[test]
-fn in_standby_reservations_and_what_tells_of_the_unit_are_processed() {
+fn standby_allows_reservations_and_queries() {
     let found = passed(AccessState::Standby, Asc::TARGET_PORT_IN_STANDBY_STATE);
     let other: Vec<_> =
         found.iter().filter(|name| !name.starts_with("PERSISTENT RESERVE")).copied().collect();
@@ -46,7 +46,7 @@ fn in_standby_reservations_and_what_tells_of_the_unit_are_processed() {
 }
 
 #[test]
-fn unavailable_it_tells_that_and_no_more() {
+fn unavailable_allows_only_basic_queries() {
     let found = passed(AccessState::Unavailable, Asc::TARGET_PORT_IN_UNAVAILABLE_STATE);
     assert_eq!(
         found,
@@ -55,7 +55,7 @@ fn unavailable_it_tells_that_and_no_more() {
 }
 
 #[test]
-fn a_write_whose_data_comes_after_the_loss_reaches_no_medium() {
+fn late_write_fails_after_ownership_loss() {
     let mut bench = Bench::new();
     let (task, step) = bench.begin(&write_cdb(Form::Ten, 0, 1)[..10], 512);
     assert!(matches!(step, Step::DataOut(512)));
@@ -66,7 +66,7 @@ fn a_write_whose_data_comes_after_the_loss_reaches_no_medium() {
 }
 
 #[test]
-fn an_operation_that_was_not_begun_says_why() {
+fn unserved_io_reports_access_state() {
     let mut bench = Bench::new();
     for (access, asc) in [
         (AccessState::Standby, Asc::TARGET_PORT_IN_STANDBY_STATE),
@@ -82,7 +82,7 @@ fn an_operation_that_was_not_begun_says_why() {
 }
 
 #[test]
-fn no_erasure_begins_where_the_unit_is_not_served() {
+fn erase_requires_ownership() {
     let mut bench = Bench::new();
     bench.unit.set_access(AccessState::Standby);
     let done = bench.run(&[0x48, 0x02, 0, 0, 0, 0, 0, 0, 0, 0]);

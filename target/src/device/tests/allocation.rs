@@ -1,8 +1,8 @@
-//! ALLOCATION LENGTH cuts every kind of data-in and changes nothing else (SPC-4 §4.3.5.6).
+//! ALLOCATION LENGTH truncates every kind of data-in and changes nothing else (SPC-4 §4.3.5.6).
 
 use super::*;
 
-/// A CDB and where its ALLOCATION LENGTH is: first byte and count of bytes.
+/// Each CDB, with the offset and width of its ALLOCATION LENGTH.
 const COMMANDS: &[(&[u8], usize, usize)] = &[
     (&[0x03, 0, 0, 0, 0, 0], 4, 1),
     (&[0x03, 1, 0, 0, 0, 0], 4, 1),
@@ -46,7 +46,7 @@ fn with_length(&(cdb, at, width): &(&[u8], usize, usize), length: usize) -> Vec<
 }
 
 #[test]
-fn data_is_cut_to_the_allocation_length_and_is_otherwise_the_same() {
+fn allocation_length_only_truncates() {
     let mut bench = Bench::new();
     for command in COMMANDS {
         let whole = good(bench.run(&with_length(command, (1 << (8 * command.2)) - 1)));
@@ -59,7 +59,7 @@ fn data_is_cut_to_the_allocation_length_and_is_otherwise_the_same() {
 }
 
 #[test]
-fn every_command_with_an_allocation_length_is_tested() {
+fn all_allocation_lengths_are_covered() {
     use lunkeep_common::scsi::opcode_table::TABLE;
     // Commands that return something other than medium data and have a length field.
     let expected: Vec<u8> = TABLE

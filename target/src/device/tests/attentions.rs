@@ -1,11 +1,11 @@
-//! Unit attentions as commands meet them (SAM-5 §5.14).
+//! How commands report and clear unit attentions (SAM-5 §5.14).
 
 use super::*;
 
 const REQUEST_SENSE: [u8; 6] = [0x03, 0, 0, 0, 0xff, 0];
 
 #[test]
-fn a_new_nexus_is_told_of_the_power_on_once() {
+fn new_nexus_gets_power_on_once() {
     let mut bench = Bench::new();
     bench.unit.attach(NexusId(2), nexus(2));
     assert_eq!(bench.take_attentions(2), [Asc::POWER_ON_RESET]);
@@ -13,7 +13,7 @@ fn a_new_nexus_is_told_of_the_power_on_once() {
 }
 
 #[test]
-fn inquiry_and_report_luns_pass_and_leave_it_pending() {
+fn inquiry_and_report_luns_keep_attention() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::CAPACITY_DATA_CHANGED, None);
     good(bench.run(&[0x12, 0, 0, 0, 0xff, 0]));
@@ -23,7 +23,7 @@ fn inquiry_and_report_luns_pass_and_leave_it_pending() {
 }
 
 #[test]
-fn request_sense_reports_and_clears_it() {
+fn request_sense_reports_and_clears_attention() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::CAPACITY_DATA_CHANGED, None);
     let data = good(bench.run(&REQUEST_SENSE));
@@ -33,7 +33,7 @@ fn request_sense_reports_and_clears_it() {
 }
 
 #[test]
-fn a_malformed_request_sense_does_not_lose_it() {
+fn malformed_request_sense_keeps_attention() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::CAPACITY_DATA_CHANGED, None);
     assert_eq!(sense(bench.run(&[0x03, 2, 0, 0, 0xff, 0])).asc, Asc::INVALID_FIELD_IN_CDB);
@@ -41,7 +41,7 @@ fn a_malformed_request_sense_does_not_lose_it() {
 }
 
 #[test]
-fn report_luns_clears_only_the_condition_that_asks_for_it() {
+fn report_luns_clears_only_inventory_attention() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::REPORTED_LUNS_CHANGED, None);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
@@ -50,7 +50,7 @@ fn report_luns_clears_only_the_condition_that_asks_for_it() {
 }
 
 #[test]
-fn it_comes_before_any_fault_of_the_cdb() {
+fn attention_precedes_cdb_errors() {
     let mut bench = Bench::new();
     for cdb in [[0xee; 16], read_cdb(Form::Ten, u32::MAX.into(), 1)] {
         bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
@@ -60,7 +60,7 @@ fn it_comes_before_any_fault_of_the_cdb() {
 }
 
 #[test]
-fn the_nexus_that_caused_it_is_left_out() {
+fn originator_gets_no_attention() {
     let mut bench = Bench::new();
     bench.attach(2);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, Some(NexusId(1)));
@@ -69,7 +69,7 @@ fn the_nexus_that_caused_it_is_left_out() {
 }
 
 #[test]
-fn a_nexus_that_returns_under_another_number_is_told_what_it_missed() {
+fn attentions_survive_relogin() {
     let mut bench = Bench::new();
     bench.attach(2);
     bench.unit.detach(NexusId(2));
@@ -79,7 +79,7 @@ fn a_nexus_that_returns_under_another_number_is_told_what_it_missed() {
 }
 
 #[test]
-fn resets_are_told_to_everyone() {
+fn resets_notify_all_nexuses() {
     for (kind, asc) in [
         (Reset::LogicalUnit, Asc::BUS_DEVICE_RESET),
         (Reset::TargetWarm, Asc::SCSI_BUS_RESET),
@@ -93,7 +93,7 @@ fn resets_are_told_to_everyone() {
 }
 
 #[test]
-fn who_has_not_seen_the_last_one_is_told_it_again() {
+fn unseen_attention_is_repeated() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::REPORTED_LUNS_CHANGED, None);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);

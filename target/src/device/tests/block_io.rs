@@ -8,7 +8,7 @@ fn with_flags(mut cdb: [u8; 16], flags: u8) -> [u8; 16] {
 }
 
 #[test]
-fn what_is_written_in_any_form_is_read_in_any_form() {
+fn all_cdb_sizes_round_trip() {
     for (block, forms) in [(512, FORMS), (4096, FORMS)] {
         let mut bench = Bench::with(|config| config.medium.logical_block = block);
         let block = usize::try_from(block).unwrap();
@@ -23,7 +23,7 @@ fn what_is_written_in_any_form_is_read_in_any_form() {
 }
 
 #[test]
-fn offsets_are_lba_times_block_length_and_fua_reaches_the_medium() {
+fn offset_and_fua_reach_medium() {
     let mut bench = Bench::with(|config| config.medium.logical_block = 4096);
     let cdb = with_flags(write_cdb(Form::Ten, 3, 1), 0x08);
     good(bench.run_out(&cdb, &[7; 4096]));
@@ -36,7 +36,7 @@ fn offsets_are_lba_times_block_length_and_fua_reaches_the_medium() {
 }
 
 #[test]
-fn a_read_with_fua_makes_what_it_reads_stable_first() {
+fn fua_read_flushes_first() {
     let read = MediaOp::Read { offset: 512, len: 512 };
     let cdb = with_flags(read_cdb(Form::Twelve, 1, 1), 0x08);
     let mut bench = Bench::new();
@@ -48,7 +48,7 @@ fn a_read_with_fua_makes_what_it_reads_stable_first() {
 }
 
 #[test]
-fn a_length_of_zero_moves_nothing_but_in_six_bytes_it_is_256() {
+fn zero_length_depends_on_cdb_size() {
     let mut bench = Bench::new();
     for form in LONG_FORMS {
         assert!(good(bench.run(&read_cdb(form, 5, 0))).is_empty());
@@ -62,7 +62,7 @@ fn a_length_of_zero_moves_nothing_but_in_six_bytes_it_is_256() {
 }
 
 #[test]
-fn every_range_beyond_the_end_is_out_of_range_with_its_first_block() {
+fn out_of_range_reports_first_invalid_lba() {
     let mut bench = Bench::new();
     let cases = [
         (BLOCKS, 1, BLOCKS),
@@ -88,7 +88,7 @@ fn every_range_beyond_the_end_is_out_of_range_with_its_first_block() {
 }
 
 #[test]
-fn the_maximum_transfer_length_is_allowed_and_one_more_block_is_not() {
+fn maximum_transfer_length_is_enforced() {
     let mut bench = Bench::new();
     for (form, byte) in [(Form::Ten, 7), (Form::Twelve, 6), (Form::Sixteen, 10)] {
         assert_eq!(good(bench.run(&read_cdb(form, 0, 1024))).len(), 1024 * 512);
@@ -106,7 +106,7 @@ fn the_maximum_transfer_length_is_allowed_and_one_more_block_is_not() {
 }
 
 #[test]
-fn a_write_that_announces_less_writes_the_blocks_that_come() {
+fn short_write_stores_received_blocks() {
     let mut bench = Bench::new();
     let data = pattern(1024);
     good(bench.run_out(&write_cdb(Form::Ten, 8, 3), &data));
@@ -118,7 +118,7 @@ fn a_write_that_announces_less_writes_the_blocks_that_come() {
 }
 
 #[test]
-fn a_write_that_announces_part_of_a_block_writes_nothing() {
+fn partial_block_writes_nothing() {
     let mut bench = Bench::new();
     for len in [1, 200, 511, 513, 1023] {
         let completion = bench.run_out(&write_cdb(Form::Sixteen, 8, 2), &vec![1; len]);
@@ -128,7 +128,7 @@ fn a_write_that_announces_part_of_a_block_writes_nothing() {
 }
 
 #[test]
-fn more_data_than_was_asked_for_writes_nothing() {
+fn excess_data_writes_nothing() {
     let mut bench = Bench::new();
     let (task, step) = bench.begin(&write_cdb(Form::Ten, 0, 1), 1024);
     assert!(matches!(step, Step::DataOut(512)));
@@ -139,7 +139,7 @@ fn more_data_than_was_asked_for_writes_nothing() {
 }
 
 #[test]
-fn a_read_only_disk_refuses_every_write_before_it_takes_data() {
+fn read_only_rejects_writes_before_transfer() {
     let mut bench = Bench::with(|config| config.medium.read_only = true);
     let protected = Sense::new(SenseKey::DataProtect, Asc::WRITE_PROTECTED);
     let mut cdbs: Vec<Vec<u8>> = FORMS.map(|form| write_cdb(form, 0, 1).to_vec()).to_vec();
@@ -156,7 +156,7 @@ fn a_read_only_disk_refuses_every_write_before_it_takes_data() {
 }
 
 #[test]
-fn a_failure_of_the_medium_becomes_sense() {
+fn media_failure_maps_to_sense() {
     let cases = [
         (MediaFailure::Read, "03/11/00 UNRECOVERED READ ERROR"),
         (MediaFailure::Write, "03/0c/00 WRITE ERROR"),
@@ -175,7 +175,7 @@ fn a_failure_of_the_medium_becomes_sense() {
 }
 
 #[test]
-fn an_answer_of_the_medium_that_does_not_fit_is_never_good() {
+fn mismatched_media_reply_fails_command() {
     let mut bench = Bench::new();
     let (task, _) = bench.begin(&read_cdb(Form::Ten, 0, 1), 0);
     let Step::Done(completion) = bench.unit.media_done(task, Ok(MediaReply::Done)) else {

@@ -16,7 +16,7 @@ fn not_ready() -> Sense {
 }
 
 #[test]
-fn synchronize_cache_is_good_only_after_the_flush() {
+fn synchronize_cache_waits_for_flush() {
     for form in [Form::Ten, Form::Sixteen] {
         for immediate in [false, true] {
             let mut bench = Bench::new();
@@ -36,7 +36,7 @@ fn synchronize_cache_is_good_only_after_the_flush() {
 }
 
 #[test]
-fn synchronize_cache_checks_its_range_which_may_be_as_large_as_the_disk() {
+fn synchronize_cache_checks_range() {
     let mut bench = Bench::new();
     for form in [Form::Ten, Form::Sixteen] {
         good(bench.run(&sync(form, 0, 4096, false)));
@@ -47,7 +47,7 @@ fn synchronize_cache_checks_its_range_which_may_be_as_large_as_the_disk() {
 }
 
 #[test]
-fn a_read_only_disk_has_nothing_to_make_stable() {
+fn read_only_disk_skips_flush() {
     let mut bench = Bench::with(|config| config.medium.read_only = true);
     good(bench.run(&sync(Form::Ten, 0, 0, false)));
     good(bench.run(&STOP));
@@ -55,7 +55,7 @@ fn a_read_only_disk_has_nothing_to_make_stable() {
 }
 
 #[test]
-fn stopping_a_fixed_disk_writes_the_cache_and_leaves_it_ready() {
+fn stopping_fixed_disk_only_flushes() {
     let mut bench = Bench::new();
     bench.attach(2);
     // With IMMED, as Windows sends it at shutdown.
@@ -68,7 +68,7 @@ fn stopping_a_fixed_disk_writes_the_cache_and_leaves_it_ready() {
 }
 
 #[test]
-fn a_stopped_disk_is_not_ready_until_it_is_started() {
+fn stopped_disk_is_not_ready() {
     use lunkeep_common::scsi::opcode_table::{MediumAccess, TABLE};
     let mut bench = Bench::with(|config| config.removable = true);
     bench.attach(2);
@@ -94,7 +94,7 @@ fn a_stopped_disk_is_not_ready_until_it_is_started() {
 }
 
 #[test]
-fn a_disk_whose_cache_cannot_be_written_does_not_stop() {
+fn failed_flush_prevents_stop() {
     let mut bench = Bench::with(|config| config.removable = true);
     let (task, _) = bench.begin(&STOP, 0);
     let Step::Done(completion) = bench.unit.media_done(task, Err(MediaFailure::Write)) else {
@@ -105,7 +105,7 @@ fn a_disk_whose_cache_cannot_be_written_does_not_stop() {
 }
 
 #[test]
-fn no_flush_stops_without_writing_the_cache() {
+fn no_flush_stop_skips_flush() {
     let mut bench = Bench::with(|config| config.removable = true);
     good(bench.run(&[0x1b, 0, 0, 0, 4, 0]));
     assert_eq!(bench.ops, []);
@@ -113,7 +113,7 @@ fn no_flush_stops_without_writing_the_cache() {
 }
 
 #[test]
-fn ejecting_and_power_conditions_are_refused() {
+fn eject_and_power_conditions_are_rejected() {
     let mut bench = Bench::new();
     for (byte, value, bit) in [(4, 0x02, 1), (4, 0x03, 1), (4, 0x10, 7), (4, 0xb0, 7), (3, 0x01, 3)] {
         let mut cdb = [0x1b, 0, 0, 0, 0, 0];

@@ -6,7 +6,7 @@ const RC10: [u8; 10] = [0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 const RC16: [u8; 16] = [0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0, 0];
 
 #[test]
-fn capacity_is_the_last_block_and_the_block_length() {
+fn reports_last_lba_and_block_length() {
     let mut bench = Bench::new();
     assert_eq!(good(bench.run(&RC10)), [0, 0, 0x0f, 0xff, 0, 0, 2, 0]);
     insta::assert_snapshot!("thin_512e", hex(&good(bench.run(&RC16))));
@@ -19,7 +19,7 @@ fn capacity_is_the_last_block_and_the_block_length() {
 }
 
 #[test]
-fn a_disk_beyond_32_bits_sends_readers_of_ten_bytes_to_sixteen() {
+fn read_capacity_10_saturates() {
     for (blocks, expected) in
         [(1 << 32, 0xffff_ffff_u32), ((1 << 32) - 1, 0xffff_fffe), (1 << 33, 0xffff_ffff)]
     {
@@ -30,7 +30,7 @@ fn a_disk_beyond_32_bits_sends_readers_of_ten_bytes_to_sixteen() {
 }
 
 #[test]
-fn the_block_address_of_sbc_2_is_refused_and_pmi_alone_is_ignored() {
+fn lba_is_rejected_and_pmi_ignored() {
     let mut bench = Bench::new();
     let (mut address, mut pmi) = (RC10, RC10);
     address[5] = 1;
@@ -41,7 +41,7 @@ fn the_block_address_of_sbc_2_is_refused_and_pmi_alone_is_ignored() {
 
 /// QEMU aborts if READ CAPACITY has it; the `interop` suite shows that.
 #[test]
-fn a_thin_disk_of_4096_byte_blocks_reports_lbprz_only_in_its_vpd_page() {
+fn lbprz_only_in_vpd_for_4k_blocks() {
     let mut bench = Bench::with(|config| config.medium.logical_block = 4096);
     assert_eq!(good(bench.run(&RC16))[14] & 0xc0, 0x80);
     assert_eq!(good(bench.run(&[0x12, 1, 0xb2, 0, 0xff, 0]))[5] & 0x04, 0x04);

@@ -24,7 +24,7 @@ fn page(bench: &mut Bench, code: u8) -> Completion {
 }
 
 #[test]
-fn the_page_and_the_area_exist_only_when_switched_on() {
+fn page_and_area_require_claim_support() {
     let mut bench = Bench::new();
     assert!(!good(page(&mut bench, 0))[4..].contains(&ClaimSupport::PAGE));
     assert_eq!(sense(page(&mut bench, ClaimSupport::PAGE)), Sense::invalid_field_in_cdb(2, None));
@@ -38,7 +38,7 @@ fn the_page_and_the_area_exist_only_when_switched_on() {
 }
 
 #[test]
-fn only_reads_and_comparisons_wholly_inside_reach_the_area() {
+fn area_allows_only_read_and_compare_and_write() {
     let mut bench = with_area(|_| {});
     for (lba, blocks) in [(FIRST - 1, 1), (FIRST - 1, 2), (END - 1, 2), (END, 1), (END, 0), (u64::MAX, 1)] {
         for opcode in [0x88, 0x89] {
@@ -64,7 +64,7 @@ fn only_reads_and_comparisons_wholly_inside_reach_the_area() {
 }
 
 #[test]
-fn the_area_has_the_same_byte_address_with_large_blocks() {
+fn area_offset_is_independent_of_block_size() {
     let mut bench = with_area(|config| config.medium.logical_block = 4096);
     let (_, step) = bench.begin(&cdb(0x88, FIRST / 8, 1), 0);
     assert!(matches!(step, Step::Media(MediaOp::Read { offset: Layout::METADATA_OFFSET, len: 4096 })));
@@ -72,7 +72,7 @@ fn the_area_has_the_same_byte_address_with_large_blocks() {
 }
 
 #[test]
-fn a_medium_that_reaches_the_area_has_none() {
+fn overlapping_medium_has_no_area() {
     let mut bench = with_area(|config| config.medium.size = Layout::METADATA_OFFSET + 512);
     assert!(!ClaimSupport::decode(&good(page(&mut bench, ClaimSupport::PAGE))[4..]).unwrap().metadata_area);
     assert!(!bench.unit.is_metadata(Layout::METADATA_OFFSET));
@@ -93,7 +93,7 @@ fn write_status(bench: &mut Bench) -> Status {
 }
 
 #[test]
-fn new_content_rejects_the_writes_of_claims_only() {
+fn new_content_rejects_only_claim_writes() {
     for (key, content_id, expected) in [
         (claim_key(KeyKind::Exclusive), 8, Status::ReservationConflict),
         (claim_key(KeyKind::Shared), 8, Status::ReservationConflict),
@@ -114,7 +114,7 @@ fn new_content_rejects_the_writes_of_claims_only() {
 }
 
 #[test]
-fn a_new_claim_on_the_same_session_writes_to_new_content() {
+fn new_claim_may_write_new_content() {
     let key = claim_key(KeyKind::Shared);
     let mut bench = with_area(|_| {});
     register(&mut bench, key);

@@ -18,7 +18,7 @@ fn long(opcode: u8, lba: u32, blocks: u32) -> [u8; 16] {
 }
 
 #[test]
-fn the_second_half_is_written_when_the_first_is_what_is_there() {
+fn writes_only_on_match() {
     let mut bench = Bench::new();
     let (old, new) = (pattern(16 * 512), vec![0x5a; 16 * 512]);
     bench.medium[8 * 512..24 * 512].copy_from_slice(&old);
@@ -31,7 +31,7 @@ fn the_second_half_is_written_when_the_first_is_what_is_there() {
 }
 
 #[test]
-fn the_place_of_a_miscompare_is_counted_in_bytes_of_the_data() {
+fn miscompare_reports_data_offset() {
     let mut bench = Bench::new();
     let mut expected = vec![0; 2 * 512];
     expected[700] = 1;
@@ -41,7 +41,7 @@ fn the_place_of_a_miscompare_is_counted_in_bytes_of_the_data() {
 }
 
 #[test]
-fn what_is_announced_must_be_both_halves() {
+fn transfer_length_must_cover_both_buffers() {
     let mut bench = Bench::new();
     for len in [0, 512, 1536, 4 * 512] {
         let refused = sense(bench.run_out(&compare(0, 1), &vec![0; len]));
@@ -54,7 +54,7 @@ fn what_is_announced_must_be_both_halves() {
 }
 
 #[test]
-fn or_write_sets_bits_and_clears_none() {
+fn or_write_only_sets_bits() {
     let mut bench = Bench::new();
     bench.medium[..1024].fill(0x0f);
     good(bench.run_out(&long(0x8b, 1, 1), &[0xa0; 512]));
@@ -62,7 +62,7 @@ fn or_write_sets_bits_and_clears_none() {
 }
 
 #[test]
-fn write_and_verify_says_whether_it_compares() {
+fn write_and_verify_honours_bytchk() {
     for (byte_check, expected) in [(0, false), (2, true)] {
         let mut bench = Bench::new();
         let mut cdb = long(0x8e, 3, 2);
@@ -74,7 +74,7 @@ fn write_and_verify_says_whether_it_compares() {
 }
 
 #[test]
-fn without_a_write_cache_every_write_is_stable_when_it_is_answered() {
+fn disabled_cache_makes_writes_durable() {
     let mut bench = Bench::new();
     let off = [0, 0, 0, 0, 0x08, 0x12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     good(bench.run_out(&[0x15, 0x10, 0, 0, 24, 0], &off));

@@ -1,5 +1,5 @@
-//! What commands cost where many are registered, counted in comparisons and copies of nexuses: a command of the medium hardly notices,
-//! and a change of reservations costs no more than in proportion.
+//! The cost of commands with many registrants, counted in nexus comparisons and clones. It must be
+//! logarithmic for I/O and about linear for reservation changes.
 
 use lunkeep_common::scsi::persistent::{BasicList, Key, OutAction, ReservationType};
 
@@ -7,7 +7,7 @@ use super::super::nexus::counts;
 use super::*;
 use crate::device::reservation::{Record, Registration, Reservation};
 
-/// A unit with this many registrants, of which the first one holds; nexus 1 is one of them.
+/// A LUN with `count` registrants, including nexus 1. The first holds the reservation.
 fn with_registrants(count: u16) -> Bench {
     let mut bench = Bench::with(|config| config.tasks = TaskLimits::default());
     let mut record = Record::default();
@@ -33,7 +33,7 @@ fn out(bench: &mut Bench, action: OutAction, key: u64, other: u64) {
     good(bench.run_out(&[0x5f, action as u8, kind, 0, 0, 0, 0, 0, 24, 0], &list.encode()));
 }
 
-/// Counts of each kind of command.
+/// The cost of each kind of command.
 fn costs(count: u16) -> Vec<(&'static str, u64)> {
     type Work = fn(&mut Bench);
     let works: [(&'static str, Work); 9] = [
@@ -57,15 +57,15 @@ fn costs(count: u16) -> Vec<(&'static str, u64)> {
 }
 
 #[test]
-fn a_command_of_the_medium_compares_a_logarithm_and_a_change_costs_in_proportion() {
-    // Every kind of command at the least number that all need, and at far more than a cluster has.
+fn cost_scales_with_registrants() {
+    // Compare the smallest count that all commands need with far more than any cluster has.
     let (few, many) = (costs(16), costs(1024));
     for ((name, few), (_, many)) in few.into_iter().zip(many) {
         if matches!(name, "READ" | "WRITE") {
-            // A search of the registrations for each look at the gate; a node of the tree has up to 11 of them.
+            // One B-tree search per reservation check, with up to 11 keys per tree node.
             assert!(many <= few + 3 * 3 * 11, "{name}: {few} with 16, {many} with 1024");
         } else {
-            // A search for each registration at most: were it one for each pair, this would be 64 times as many again.
+            // At most one search per registration. Quadratic cost would be another 64 times higher.
             assert!(many <= few * (1024 / 16) * 3, "{name}: {few} with 16, {many} with 1024");
         }
     }

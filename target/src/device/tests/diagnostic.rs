@@ -10,7 +10,7 @@ fn send(flags: u8) -> [u8; 6] {
 }
 
 #[test]
-fn the_self_test_makes_what_was_written_stable_and_reads_both_ends_of_the_medium() {
+fn self_test_flushes_and_reads_both_ends() {
     let mut bench = Bench::new();
     good(bench.run(&send(0)));
     assert!(bench.ops.is_empty(), "nothing was asked for");
@@ -25,7 +25,7 @@ fn the_self_test_makes_what_was_written_stable_and_reads_both_ends_of_the_medium
 }
 
 #[test]
-fn a_self_test_that_fails_at_any_step_is_an_error_of_the_hardware() {
+fn failed_self_test_is_hardware_error() {
     for fails in 0..3 {
         let mut bench = Bench::new();
         let (task, mut step) = bench.begin(&send(SELF_TEST), 0);
@@ -41,7 +41,7 @@ fn a_self_test_that_fails_at_any_step_is_an_error_of_the_hardware() {
 }
 
 #[test]
-fn other_tests_and_diagnostic_pages_are_refused() {
+fn other_diagnostics_are_rejected() {
     let mut bench = Bench::new();
     for code in 1..8 {
         assert_eq!(sense(bench.run(&send(code << 5))), Sense::invalid_field_in_cdb(1, Some(7)));

@@ -1,4 +1,4 @@
-//! SANITIZE and FORMAT UNIT: what is processed meanwhile, how they end, and what they refuse.
+//! SANITIZE and FORMAT UNIT: concurrent commands, completion, failure and invalid parameters.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn sense_of(completion: Completion) -> Sense {
 }
 
 #[test]
-fn while_it_runs_only_what_looks_at_no_medium_is_processed_and_progress_is_told() {
+fn erase_rejects_media_commands_with_progress() {
     use lunkeep_common::scsi::opcode_table::TABLE;
     let cases: [(&[u8], Asc); 2] =
         [(&BLOCK_ERASE, Asc::SANITIZE_IN_PROGRESS), (&[0x04, 0, 0, 0, 0, 0], Asc::FORMAT_IN_PROGRESS)];
@@ -34,7 +34,7 @@ fn while_it_runs_only_what_looks_at_no_medium_is_processed_and_progress_is_told(
             (cdb[0], cdb[1]) = (info.opcode, info.service_action.unwrap_or(0));
             match bench.run(&cdb).sense {
                 Some(sense) if sense == busy => {
-                    // Nor does it matter what else is wrong with it.
+                    // The erasure takes precedence over CDB errors.
                     *cdb.last_mut().unwrap() |= 0x04;
                     assert_eq!(sense_of(bench.run(&cdb)), busy, "{info:?} with NACA");
                 }
@@ -62,7 +62,7 @@ fn while_it_runs_only_what_looks_at_no_medium_is_processed_and_progress_is_told(
 }
 
 #[test]
-fn a_change_of_reservations_whose_list_comes_while_it_runs_changes_nothing() {
+fn erase_rejects_late_reservation_change() {
     let mut bench = Bench::new();
     let (register, step) = bench.begin(&[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], 24);
     assert!(matches!(step, Step::DataOut(24)));
@@ -77,7 +77,7 @@ fn a_change_of_reservations_whose_list_comes_while_it_runs_changes_nothing() {
 }
 
 #[test]
-fn with_immed_it_is_answered_when_its_beginning_is_durable() {
+fn immed_completes_once_marker_is_durable() {
     let mut bench = Bench::new();
     let mut cdb = BLOCK_ERASE;
     cdb[1] |= 0x80;
@@ -89,7 +89,7 @@ fn with_immed_it_is_answered_when_its_beginning_is_durable() {
 }
 
 #[test]
-fn no_task_management_function_ends_it() {
+fn task_management_cannot_stop_erase() {
     let mut bench = Bench::new();
     let (task, erase) = begin(&mut bench, &BLOCK_ERASE);
     let aborted = bench.unit.abort_task(NexusId(1), task);
@@ -103,7 +103,7 @@ fn no_task_management_function_ends_it() {
 }
 
 #[test]
-fn a_failure_shuts_the_medium_until_an_erasure_succeeds() {
+fn failed_erase_blocks_medium_until_retried() {
     let mut bench = Bench::new();
     let (task, _) = begin(&mut bench, &BLOCK_ERASE);
     let (answered, completion) = bench.unit.erase_done(Err(MediaFailure::Write)).unwrap();
@@ -117,7 +117,7 @@ fn a_failure_shuts_the_medium_until_an_erasure_succeeds() {
 }
 
 #[test]
-fn an_unrestricted_failure_can_be_left_and_that_is_made_durable() {
+fn exit_failure_mode_is_persisted() {
     let mut bench = Bench::new();
     good(bench.run(&EXIT));
     let mut cdb = BLOCK_ERASE;
@@ -130,7 +130,7 @@ fn an_unrestricted_failure_can_be_left_and_that_is_made_durable() {
 }
 
 #[test]
-fn one_that_never_began_leaves_the_unit_as_it_was() {
+fn unstarted_erase_changes_nothing() {
     let mut bench = Bench::new();
     let (task, erase) = begin(&mut bench, &BLOCK_ERASE);
     let (answered, completion) = bench.unit.erase_never_begun().unwrap();
@@ -146,7 +146,7 @@ fn one_that_never_began_leaves_the_unit_as_it_was() {
 }
 
 #[test]
-fn one_that_was_cut_off_by_a_restart_has_failed() {
+fn restart_fails_interrupted_erase() {
     let mut bench = Bench::new();
     let (_, erase) = begin(&mut bench, &BLOCK_ERASE);
     let mut restarted = Bench::with(|config| config.saved = Some(erase.before.clone()));
@@ -156,7 +156,7 @@ fn one_that_was_cut_off_by_a_restart_has_failed() {
 }
 
 #[test]
-fn write_protection_keeps_it_out() {
+fn write_protection_rejects_erase() {
     let mut bench = Bench::with(|config| config.medium.read_only = true);
     for cdb in [&BLOCK_ERASE[..], &[0x04, 0, 0, 0, 0, 0]] {
         assert_eq!(sense(bench.run(cdb)).asc, Asc::WRITE_PROTECTED);
@@ -164,7 +164,7 @@ fn write_protection_keeps_it_out() {
 }
 
 #[test]
-fn overwrite_repeats_its_pattern_in_every_block_and_inverts_every_second_pass() {
+fn overwrite_repeats_and_inverts_pattern() {
     for (flags, expected) in [(0x01, [1, 2, 3, 1]), (0x82, [0xfe, 0xfd, 0xfc, 0xfe]), (0x83, [1, 2, 3, 1])] {
         let mut bench = Bench::new();
         good(bench.run_out(&[0x48, 1, 0, 0, 0, 0, 0, 0, 7, 0], &[flags, 0, 0, 3, 1, 2, 3]));
@@ -174,7 +174,7 @@ fn overwrite_repeats_its_pattern_in_every_block_and_inverts_every_second_pass() 
 }
 
 #[test]
-fn parameter_lists_that_say_something_else_are_refused() {
+fn invalid_parameter_lists_are_rejected() {
     let mut bench = Bench::new();
     let length = |len: u16| {
         let [high, low] = len.to_be_bytes();

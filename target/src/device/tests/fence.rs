@@ -1,8 +1,7 @@
-//! The fence at the medium: what a nexus that was shut out had under way, and when it lands.
+//! Checks that no write of a fenced nexus lands after the fence completes.
 //!
-//! Every write is tagged with its nexus and a number. The medium holds writes back as long as it can; only what the fence says
-//! must be waited for goes through before the answer. A write of a nexus that is shut out must not land after it. The controls
-//! leave out one safeguard each, and must be seen to fail.
+//! Every write is tagged with its nexus and a number. The medium delays writes as long as it can: only those
+//! that the fence drains complete before its response. Each control omits one safeguard and must fail.
 
 use lunkeep_common::scsi::opcode_table::ReservationRule;
 use lunkeep_common::scsi::persistent::{BasicList, Key, OutAction, RegisterAndMoveList, TransportId};
@@ -10,23 +9,23 @@ use lunkeep_common::scsi::persistent::{BasicList, Key, OutAction, RegisterAndMov
 use super::*;
 use crate::device::reservation::{Parameters, PrOut};
 
-/// What the driver does right, or leaves out.
+/// The correct driver, or one that omits a safeguard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variant {
     Right,
-    /// The answer does not wait for the medium.
+    /// The fence completes without draining.
     NoDrain,
     /// A command passes the gate first and enters the task set later.
     CheckBeforeEntering,
-    /// PREEMPT AND ABORT leaves the commands of those alone who only were registered.
+    /// PREEMPT AND ABORT does not abort the commands of registrants that are not holders.
     OnlyHolders,
 }
 
-/// A unit with a medium that holds writes back.
+/// A LUN whose medium stalls writes.
 struct Stalling {
     bench: Bench,
     variant: Variant,
-    /// Commands at the medium: task, nexus, number.
+    /// Stalled writes: task, nexus and number.
     held: Vec<(TaskId, u64, u32)>,
     /// Commands that passed the gate and are not in the task set yet.
     late: Vec<(u64, u32)>,
@@ -48,11 +47,11 @@ impl Stalling {
         Self { bench, variant, held: Vec::new(), late: Vec::new(), landed: Vec::new(), number: 0 }
     }
 
-    /// A write that reaches the medium and stays there.
+    /// Starts a write that stalls at the medium.
     fn write(&mut self, nexus: u64) -> u32 {
         self.number += 1;
         if self.variant == Variant::CheckBeforeEntering {
-            assert!(self.bench.unit.refused_now(NexusId(nexus), ReservationRule::Write).is_none());
+            assert!(self.bench.unit.check_reservations(NexusId(nexus), ReservationRule::Write).is_none());
             self.late.push((nexus, self.number));
             return self.number;
         }
@@ -64,7 +63,7 @@ impl Stalling {
         self.number
     }
 
-    /// The medium finishes what it holds of these tasks.
+    /// Completes the stalled writes of these tasks.
     fn land(&mut self, which: impl Fn(TaskId) -> bool) {
         let (now, later) = std::mem::take(&mut self.held).into_iter().partition(|(task, ..)| which(*task));
         self.held = later;
@@ -76,7 +75,7 @@ impl Stalling {
         }
     }
 
-    /// The device is told that these tasks are over, although the medium still holds their writes.
+    /// Reports these tasks as done although their writes are still stalled.
     fn forget(&mut self, which: impl Fn(TaskId) -> bool) {
         let (now, later) = std::mem::take(&mut self.held).into_iter().partition(|(task, ..)| which(*task));
         self.held = later;
@@ -87,7 +86,7 @@ impl Stalling {
         }
     }
 
-    /// Runs a command that shuts others out to its answer.
+    /// Runs a fencing command to completion.
     fn answer(&mut self, task: TaskId, mut step: Step, holders: &[u64]) -> Status {
         loop {
             step = match step {
@@ -159,16 +158,16 @@ impl Stalling {
     }
 }
 
-/// A way to shut nexuses out: what is set up, who then has writes under way, who sends what.
-struct Way {
+/// A fencing scenario: the setup, the nexuses with writes in flight, and the fencing command.
+struct Scenario {
     name: &'static str,
     victims: &'static [u64],
     setup: fn(&mut Stalling),
     shut_out: fn(&mut Stalling),
 }
 
-const WAYS: &[Way] = &[
-    Way {
+const SCENARIOS: &[Scenario] = &[
+    Scenario {
         name: "PREEMPT of the holder",
         victims: &[1],
         setup: |unit| {
@@ -177,7 +176,7 @@ const WAYS: &[Way] = &[
         },
         shut_out: |unit| unit.out(2, OutAction::Preempt, 1, 2, 1),
     },
-    Way {
+    Scenario {
         name: "PREEMPT of a registrant",
         victims: &[3],
         setup: |unit| {
@@ -186,7 +185,7 @@ const WAYS: &[Way] = &[
         },
         shut_out: |unit| unit.out(2, OutAction::Preempt, 5, 2, 3),
     },
-    Way {
+    Scenario {
         name: "PREEMPT AND ABORT of the holder",
         victims: &[1],
         setup: |unit| {
@@ -195,7 +194,7 @@ const WAYS: &[Way] = &[
         },
         shut_out: |unit| unit.out(2, OutAction::PreemptAndAbort, 3, 2, 1),
     },
-    Way {
+    Scenario {
         name: "PREEMPT AND ABORT of a registrant",
         victims: &[3],
         setup: |unit| {
@@ -204,13 +203,13 @@ const WAYS: &[Way] = &[
         },
         shut_out: |unit| unit.out(2, OutAction::PreemptAndAbort, 5, 2, 3),
     },
-    Way {
+    Scenario {
         name: "RESERVE of a unit that was free",
         victims: &[2, 3],
         setup: |unit| unit.out(1, OutAction::Register, 0, 0, 1),
         shut_out: |unit| unit.out(1, OutAction::Reserve, 1, 1, 0),
     },
-    Way {
+    Scenario {
         name: "REGISTER AND MOVE",
         victims: &[1],
         setup: |unit| {
@@ -235,7 +234,7 @@ const WAYS: &[Way] = &[
             assert_eq!(unit.persistent(1, &out), Status::Good);
         },
     },
-    Way {
+    Scenario {
         name: "unregistration of a registrant",
         victims: &[3],
         setup: |unit| {
@@ -244,7 +243,7 @@ const WAYS: &[Way] = &[
         },
         shut_out: |unit| unit.out(3, OutAction::Register, 0, 3, 0),
     },
-    Way {
+    Scenario {
         name: "unregistration under an all-registrants type",
         victims: &[3],
         setup: |unit| {
@@ -253,64 +252,69 @@ const WAYS: &[Way] = &[
         },
         shut_out: |unit| unit.out(3, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 0),
     },
-    Way { name: "RESERVE(6)", victims: &[2, 3], setup: |_| {}, shut_out: |unit| unit.reserve6(1) },
+    Scenario { name: "RESERVE(6)", victims: &[2, 3], setup: |_| {}, shut_out: |unit| unit.reserve6(1) },
 ];
 
-/// What landed after the answer although its nexus was shut out.
-fn faults(way: &Way, variant: Variant) -> Vec<(u64, u32)> {
+/// The writes of fenced nexuses that landed after the response.
+fn faults(scenario: &Scenario, variant: Variant) -> Vec<(u64, u32)> {
     let mut unit = Stalling::new(Variant::Right);
-    (way.setup)(&mut unit);
+    (scenario.setup)(&mut unit);
     unit.variant = variant;
     for round in 0..3 {
-        for &victim in way.victims {
+        for &victim in scenario.victims {
             unit.write(victim);
             let _ = round;
         }
     }
-    (way.shut_out)(&mut unit);
+    (scenario.shut_out)(&mut unit);
     let answered = unit.landed.len();
     unit.land(|_| true);
     let late = std::mem::take(&mut unit.late);
     unit.landed.extend(late);
-    for &victim in way.victims {
+    for &victim in scenario.victims {
         assert!(
-            unit.bench.unit.refused_now(NexusId(victim), ReservationRule::Write).is_some(),
+            unit.bench.unit.check_reservations(NexusId(victim), ReservationRule::Write).is_some(),
             "{}: {victim} is shut out",
-            way.name
+            scenario.name
         );
     }
-    unit.landed.split_off(answered).into_iter().filter(|(nexus, _)| way.victims.contains(nexus)).collect()
+    unit.landed
+        .split_off(answered)
+        .into_iter()
+        .filter(|(nexus, _)| scenario.victims.contains(nexus))
+        .collect()
 }
 
 #[test]
-fn nothing_of_a_nexus_that_was_shut_out_lands_after_the_answer() {
-    for way in WAYS {
-        assert_eq!(faults(way, Variant::Right), [], "{}", way.name);
+fn no_write_lands_after_fence() {
+    for scenario in SCENARIOS {
+        assert_eq!(faults(scenario, Variant::Right), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn control_without_waiting_for_the_medium_every_way_leaks() {
-    for way in WAYS {
-        assert_ne!(faults(way, Variant::NoDrain), [], "{}", way.name);
+fn control_leaks_without_drain() {
+    for scenario in SCENARIOS {
+        assert_ne!(faults(scenario, Variant::NoDrain), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn control_passing_the_gate_before_entering_the_task_set_leaks() {
-    for way in WAYS {
-        assert_ne!(faults(way, Variant::CheckBeforeEntering), [], "{}", way.name);
+fn control_leaks_with_non_atomic_admission() {
+    for scenario in SCENARIOS {
+        assert_ne!(faults(scenario, Variant::CheckBeforeEntering), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn control_aborting_the_commands_of_holders_only_leaks() {
-    let way = WAYS.iter().find(|way| way.name == "PREEMPT AND ABORT of a registrant").unwrap();
-    assert_ne!(faults(way, Variant::OnlyHolders), []);
+fn control_leaks_if_only_holders_are_aborted() {
+    let scenario =
+        SCENARIOS.iter().find(|scenario| scenario.name == "PREEMPT AND ABORT of a registrant").unwrap();
+    assert_ne!(faults(scenario, Variant::OnlyHolders), []);
 }
 
 #[test]
-fn writes_of_a_session_that_is_gone_are_waited_for() {
+fn fence_drains_writes_of_closed_sessions() {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
     unit.out(1, OutAction::Reserve, 1, 1, 0);
@@ -321,7 +325,7 @@ fn writes_of_a_session_that_is_gone_are_waited_for() {
 }
 
 #[test]
-fn writes_of_those_who_keep_their_access_are_not_waited_for() {
+fn fence_ignores_permitted_writes() {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
     unit.out(1, OutAction::Reserve, 5, 1, 0);
@@ -331,7 +335,7 @@ fn writes_of_those_who_keep_their_access_are_not_waited_for() {
     assert_eq!((unit.landed.len(), unit.held.len()), (0, 2));
 }
 
-/// A unit in which 2 preempts 1, whose write is at the medium.
+/// A LUN on which nexus 2 is preempting nexus 1, whose write is stalled.
 fn half_fenced() -> (Stalling, TaskId) {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
@@ -356,7 +360,7 @@ fn status_of(unit: &mut Stalling, nexus: u64, cdb: &[u8]) -> Status {
 const WRITE: [u8; 10] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 
 #[test]
-fn while_a_fence_runs_neither_the_old_nor_the_new_rules_may_refuse() {
+fn fence_applies_old_and_new_rules() {
     let (mut unit, task) = half_fenced();
     for nexus in 1..=3 {
         assert_eq!(status_of(&mut unit, nexus, &WRITE), Status::ReservationConflict, "{nexus}");
@@ -371,7 +375,7 @@ fn while_a_fence_runs_neither_the_old_nor_the_new_rules_may_refuse() {
     assert_eq!(status_of(&mut unit, 2, &WRITE), Status::Good);
 }
 
-/// What comes of a change that nothing stands in the way of.
+/// Completes the record step of a drained change.
 fn recorded(unit: &mut Stalling, task: TaskId, outcome: Result<(), FenceFailure>) -> Vec<Resumed> {
     let resumed = unit.bench.unit.fence_drained(task, Ok(()));
     let [Resumed { step: Step::Record(_), .. }] = &resumed[..] else { panic!("{resumed:?}") };
@@ -379,7 +383,7 @@ fn recorded(unit: &mut Stalling, task: TaskId, outcome: Result<(), FenceFailure>
 }
 
 #[test]
-fn a_fence_that_fails_leaves_the_old_rules_and_says_so() {
+fn failed_fence_restores_old_rules() {
     for failure in [FenceFailure::DrainTimeout, FenceFailure::Persist, FenceFailure::Replaced] {
         let (mut unit, task) = half_fenced();
         let before = unit.bench.unit.reservation_record().clone();
@@ -403,7 +407,7 @@ fn a_fence_that_fails_leaves_the_old_rules_and_says_so() {
 }
 
 #[test]
-fn after_a_write_of_the_record_failed_the_next_command_writes_it_again_though_it_changes_nothing() {
+fn noop_rewrites_record_after_failed_write() {
     let (mut unit, task) = half_fenced();
     unit.land(|_| true);
     recorded(&mut unit, task, Err(FenceFailure::Persist));
@@ -414,14 +418,14 @@ fn after_a_write_of_the_record_failed_the_next_command_writes_it_again_though_it
 }
 
 #[test]
-fn an_engine_that_does_not_wait_is_told_again_to_wait() {
+fn premature_drain_repeats_fence() {
     let (mut unit, task) = half_fenced();
     let resumed = unit.bench.unit.fence_drained(task, Ok(())).remove(0);
     assert!(matches!(&resumed.step, Step::Fence(fence) if fence.drain.len() == 1), "{resumed:?}");
 }
 
 #[test]
-fn a_write_whose_data_comes_after_the_fence_meets_the_new_rules() {
+fn late_write_data_is_fenced() {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
     let (write, step) = unit.bench.begin_as(1, &WRITE, 512);
@@ -435,7 +439,7 @@ fn a_write_whose_data_comes_after_the_fence_meets_the_new_rules() {
 }
 
 #[test]
-fn changes_of_reservations_take_their_turn_and_the_loser_of_a_race_learns_it() {
+fn racing_preempts_are_serialized() {
     let (mut unit, task) = half_fenced();
     let list = BasicList { key: Key(3), service_action_key: Key(1), ..Default::default() };
     let (second, _) = unit.bench.begin_as(3, &[0x5f, 4, 1, 0, 0, 0, 0, 0, 24, 0], 24);
@@ -454,7 +458,7 @@ fn changes_of_reservations_take_their_turn_and_the_loser_of_a_race_learns_it() {
 }
 
 #[test]
-fn a_full_task_set_keeps_no_change_of_reservations_out() {
+fn full_task_set_admits_reservation_commands() {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
     unit.out(1, OutAction::Reserve, 5, 1, 0);
@@ -464,7 +468,7 @@ fn a_full_task_set_keeps_no_change_of_reservations_out() {
 }
 
 #[test]
-fn a_reset_while_reserve_waits_leaves_nobody_reserved() {
+fn reset_cancels_pending_reserve() {
     let mut unit = Stalling::new(Variant::Right);
     unit.write(2);
     let (task, step) = unit.bench.begin_as(1, &[0x16, 0, 0, 0, 0, 0], 0);
@@ -480,7 +484,7 @@ fn a_reset_while_reserve_waits_leaves_nobody_reserved() {
 }
 
 #[test]
-fn commands_that_preempt_and_abort_ended_are_told_of_by_status_or_by_attention() {
+fn aborted_commands_get_status_or_attention() {
     for tas in [false, true] {
         let mut unit = Stalling::new(Variant::Right);
         unit.bench.unit.state.mode.task_aborted_status = tas;

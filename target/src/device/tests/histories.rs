@@ -1,24 +1,24 @@
-//! Changes of reservations that run into one another: whatever the schedule, the answers are those of some order in which the commands
-//! could have come one after another.
+//! Checks that concurrent reservation changes are linearizable under any schedule.
 //!
-//! Three nodes send commands, and writes that the medium holds back; records, fences, aborts and failures come when the schedule says
-//! so. The history of calls and answers must have [an order that the independent model explains](explained), answers and final state. And at every answer, nothing is
-//! on the medium of a node that the record in force shuts out.
+//! Three nodes send reservation commands and writes that stall. The schedule decides when records, fences,
+//! aborts and failures happen. The responses and the final state must match [a serial run of the independent
+//! model](explained). In addition, at each response no node that the current record excludes may have a write
+//! in flight.
 
 use std::collections::HashMap;
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::device::reservation::tests::history::{Call, Outcome, State, explained};
+use crate::device::reservation::tests::history::{Call, Outcome, State, is_linearizable};
 use crate::device::reservation::tests::model::{request, seen};
-use crate::device::reservation::tests::rules::{Ask, Model, NODES};
+use crate::device::reservation::tests::rules::{Model, ModelCommand, NODES};
 use crate::device::reservation::tests::{nexus, ports};
 use crate::device::reservation::{Parameters, Record};
 
-/// Commands that are under way at a time.
+/// Maximum number of concurrent commands.
 const CONCURRENT: usize = 4;
-/// Commands in all: the search is exponential in what is concurrent, not in this.
+/// Total number of commands. The search is exponential only in the concurrency.
 const COMMANDS: usize = 14;
 
 /// What a command waits for.
@@ -29,19 +29,19 @@ enum Stage {
     Record,
 }
 
-struct Lab {
+struct Simulation {
     bench: Bench,
     calls: Vec<Call>,
     of: HashMap<TaskId, usize>,
     stages: HashMap<TaskId, Stage>,
-    /// Writes that the medium holds back, with their nodes.
+    /// Stalled writes, with their nodes.
     held: Vec<(TaskId, u8)>,
     time: usize,
-    /// The record that each fence would have made when it began.
+    /// The record that each fence would have produced when it started.
     first_decided: HashMap<usize, Record>,
 }
 
-impl Lab {
+impl Simulation {
     fn new() -> Self {
         let mut bench = Bench::with(|config| config.tasks = TaskLimits { per_nexus: 64, total: 256 });
         let setup = ReservationSetup { ports: ports(), force_persist: true, ..Default::default() };
@@ -49,7 +49,7 @@ impl Lab {
         for node in 0..NODES {
             bench.unit.attach(NexusId(node.into()), nexus(node));
         }
-        let mut lab = Self {
+        let mut sim = Self {
             bench,
             calls: Vec::new(),
             of: HashMap::new(),
@@ -58,17 +58,17 @@ impl Lab {
             time: 0,
             first_decided: HashMap::new(),
         };
-        (0..NODES).for_each(|node| lab.clear_attentions(node));
-        lab
+        (0..NODES).for_each(|node| sim.clear_attentions(node));
+        sim
     }
 
-    /// Unit attentions are not what this is about, and would keep commands from being decided.
+    /// Clears unit attentions, which would otherwise fail the commands under test.
     fn clear_attentions(&mut self, node: u8) {
         self.bench.nexus = NexusId(node.into());
         while good(self.bench.run(&[0x03, 0, 0, 0, 252, 0]))[2] & 0x0f == 6 {}
     }
 
-    fn send(&mut self, ask: Ask) {
+    fn send(&mut self, ask: ModelCommand) {
         self.clear_attentions(ask.from);
         let out = request(ask);
         let list = match &out.parameters {
@@ -136,7 +136,7 @@ impl Lab {
         }
     }
 
-    /// Tasks that a PREEMPT AND ABORT ended.
+    /// Handles the tasks that a PREEMPT AND ABORT ended.
     fn dropped(&mut self, aborted: &Aborted) {
         for task in aborted.gone.iter().chain(&aborted.draining).map(|aborted| aborted.task) {
             if !matches!(self.stages.get(&task), Some(Stage::Record)) {
@@ -173,12 +173,12 @@ impl Lab {
         self.bench.unit.media_done(task, Ok(MediaReply::Done));
     }
 
-    /// Ends the wait of a fence: as it must when nothing is left to wait for, and else as a failure.
+    /// Ends a fence's drain: successfully if no write is left, otherwise with a failure.
     fn end_wait(&mut self, task: TaskId) {
         let Some(Stage::Fence(waits)) = self.stages.get(&task) else { return };
         let quiet = self.held.iter().all(|(held, _)| !waits.contains(held));
         let outcome = if quiet { Ok(()) } else { Err(FenceFailure::DrainTimeout) };
-        // Until the device says otherwise it waits for nothing it could be asked about again.
+        // Treat it as queued until the device returns its next step.
         self.stages.insert(task, Stage::Queued);
         let resumed = self.bench.unit.fence_drained(task, outcome);
         self.resumed(resumed);
@@ -196,7 +196,7 @@ impl Lab {
         let pick = |of: &[TaskId]| of.get(usize::from(a) % of.len().max(1)).copied();
         match what % 16 {
             0..=5 if self.calls.len() < COMMANDS && self.stages.len() < CONCURRENT => {
-                let ask = any_ask(self.bench.unit.reservation_record(), a, b, c);
+                let ask = any_command(self.bench.unit.reservation_record(), a, b, c);
                 self.send(ask);
             }
             6..=8 => self.write(a % NODES),
@@ -206,7 +206,7 @@ impl Lab {
                     let failure = if b < 16 { FenceFailure::Persist } else { FenceFailure::Replaced };
                     let outcome = if b < 24 { Err(failure) } else { Ok(()) };
                     if outcome == Err(FenceFailure::Replaced) {
-                        // BUSY is no answer of the model's.
+                        // The model has no BUSY status.
                         return;
                     }
                     self.record(task, outcome);
@@ -234,7 +234,7 @@ impl Lab {
         }
     }
 
-    /// Everything that is under way comes to its end.
+    /// Runs all outstanding commands to completion.
     fn finish(&mut self) {
         while !self.stages.is_empty() {
             self.time += 1;
@@ -259,8 +259,8 @@ fn may_write(state: &Model, node: u8) -> bool {
     }
 }
 
-/// A command that has a chance to succeed: its key is mostly the right one.
-fn any_ask(record: &Record, a: u8, b: u8, c: u8) -> Ask {
+/// A random command that usually has the right key, so that it can succeed.
+fn any_command(record: &Record, a: u8, b: u8, c: u8) -> ModelCommand {
     let state = seen(record);
     let from = a % NODES;
     let action = [0, 0, 6, 6, 1, 1, 2, 3, 4, 4, 5, 5, 5, 7][usize::from(b) % 14];
@@ -272,37 +272,37 @@ fn any_ask(record: &Record, a: u8, b: u8, c: u8) -> Ask {
     };
     let kind = [1, 3, 5, 5, 6, 7, 8][usize::from(a / NODES) % 7];
     let to = (from + 1) % NODES;
-    Ask { from, action, kind, key, other, to, unregister: action == 7 && c & 16 != 0 }
+    ModelCommand { from, action, kind, key, other, to, unregister: action == 7 && c & 16 != 0 }
 }
 
-/// Before the first call.
+/// The initial state.
 fn start() -> State {
     (Model::default(), 0)
 }
 
-fn run(schedule: &[u32]) -> Lab {
-    let mut lab = Lab::new();
-    schedule.iter().for_each(|&choice| lab.step(choice));
-    lab.finish();
-    lab
+fn run(schedule: &[u32]) -> Simulation {
+    let mut sim = Simulation::new();
+    schedule.iter().for_each(|&choice| sim.step(choice));
+    sim.finish();
+    sim
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
     #[test]
-    fn every_history_is_one_of_commands_that_came_one_after_another(
+    fn histories_are_linearizable(
         schedule in prop::collection::vec(any::<u32>(), 0..160)
     ) {
-        let lab = run(&schedule);
-        let record = lab.bench.unit.reservation_record();
+        let sim = run(&schedule);
+        let record = sim.bench.unit.reservation_record();
         prop_assert!(
-            explained(&start(), &lab.calls, &(seen(record), record.generation)),
-            "{record:?}\n{:#?}", lab.calls
+            is_linearizable(&start(), &sim.calls, &(seen(record), record.generation)),
+            "{record:?}\n{:#?}", sim.calls
         );
     }
 }
 
-/// A schedule is drawn from this; each of the controls counts over as many.
+/// A fixed set of schedules, shared by the controls.
 fn schedules() -> impl Iterator<Item = Vec<u32>> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     std::iter::repeat_with(move || {
@@ -318,17 +318,17 @@ fn schedules() -> impl Iterator<Item = Vec<u32>> {
 }
 
 #[test]
-fn the_schedules_make_fences_that_others_pass_and_that_fail_and_that_are_given_up() {
+fn schedules_cover_overtaken_failed_and_aborted_fences() {
     let (mut fences, mut passed, mut failed, mut given_up) = (0, 0, 0, 0);
     for schedule in schedules() {
-        let lab = run(&schedule);
-        for &call in lab.first_decided.keys() {
-            let Call { sent, answered, .. } = lab.calls[call];
+        let sim = run(&schedule);
+        for &call in sim.first_decided.keys() {
+            let Call { sent, answered, .. } = sim.calls[call];
             let (end, outcome) = answered.unwrap();
             fences += 1;
             failed += usize::from(outcome == Outcome::Failed);
             given_up += usize::from(outcome == Outcome::Unknown);
-            let others = lab.calls.iter().enumerate().filter(|(at, _)| *at != call);
+            let others = sim.calls.iter().enumerate().filter(|(at, _)| *at != call);
             let during = |other: &Call| {
                 other.sent > sent && other.answered.is_some_and(|(t, o)| t < end && o == Outcome::Good)
             };
@@ -339,11 +339,11 @@ fn the_schedules_make_fences_that_others_pass_and_that_fail_and_that_are_given_u
 }
 
 #[test]
-fn control_a_fence_that_makes_what_was_decided_when_it_began_is_found() {
+fn control_detects_stale_fence_decision() {
     let mut found = 0;
     for schedule in schedules() {
-        let lab = run(&schedule);
-        let last = lab
+        let sim = run(&schedule);
+        let last = sim
             .calls
             .iter()
             .enumerate()
@@ -351,25 +351,25 @@ fn control_a_fence_that_makes_what_was_decided_when_it_began_is_found() {
         let Some((at, _)) = last.max_by_key(|(_, call)| call.answered.map(|(time, _)| time)) else {
             continue;
         };
-        let Some(stale) = lab.first_decided.get(&at) else { continue };
-        found += usize::from(!explained(&start(), &lab.calls, &(seen(stale), stale.generation)));
+        let Some(stale) = sim.first_decided.get(&at) else { continue };
+        found += usize::from(!is_linearizable(&start(), &sim.calls, &(seen(stale), stale.generation)));
     }
     assert!(found > 0);
 }
 
 #[test]
-fn control_an_answer_that_no_order_explains_is_found() {
+fn control_detects_impossible_response() {
     let mut found = 0;
     for schedule in schedules() {
-        let mut lab = run(&schedule);
-        let record = lab.bench.unit.reservation_record().clone();
+        let mut sim = run(&schedule);
+        let record = sim.bench.unit.reservation_record().clone();
         let Some(call) =
-            lab.calls.iter_mut().rev().find(|call| matches!(call.answered, Some((_, Outcome::Conflict))))
+            sim.calls.iter_mut().rev().find(|call| matches!(call.answered, Some((_, Outcome::Conflict))))
         else {
             continue;
         };
         call.answered = call.answered.map(|(time, _)| (time, Outcome::Good));
-        found += usize::from(!explained(&start(), &lab.calls, &(seen(&record), record.generation)));
+        found += usize::from(!is_linearizable(&start(), &sim.calls, &(seen(&record), record.generation)));
     }
     assert!(found > 50, "{found}");
 }

@@ -14,7 +14,7 @@ fn set(kind: u8, len: u16) -> [u8; 12] {
 }
 
 #[test]
-fn information_is_saved_reported_and_told_to_the_others() {
+fn information_is_saved_and_raises_attention() {
     let mut bench = Bench::new();
     bench.attach(2);
     assert_eq!(good(bench.run(&report(0))), [0, 0, 0, 0]);
@@ -33,7 +33,7 @@ fn information_is_saved_reported_and_told_to_the_others() {
 }
 
 #[test]
-fn information_that_is_too_long_or_no_text_is_refused() {
+fn invalid_information_is_rejected() {
     let mut bench = Bench::new();
     assert_eq!(sense(bench.run(&set(0, 65))), Sense::invalid_field_in_cdb(6, None));
     assert_eq!(sense(bench.run(&set(2, 257))), Sense::invalid_field_in_cdb(6, None));
@@ -51,7 +51,7 @@ fn information_that_is_too_long_or_no_text_is_refused() {
 }
 
 #[test]
-fn the_timestamp_is_the_hosts_until_it_is_set_and_again_after_a_hard_reset() {
+fn hard_reset_restores_host_timestamp() {
     let mut bench = Bench::new();
     bench.attach(2);
     let host = good(bench.run(&REPORT_TIMESTAMP));
@@ -72,7 +72,7 @@ fn the_timestamp_is_the_hosts_until_it_is_set_and_again_after_a_hard_reset() {
 }
 
 #[test]
-fn every_port_is_in_the_one_group_which_is_always_active() {
+fn all_ports_share_one_active_group() {
     let mut bench = Bench::new();
     let groups = good(bench.run(&[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0, 0xff, 0, 0]));
     assert_eq!(groups, [0, 0, 0, 16, 0, 1, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 2]);
@@ -92,7 +92,7 @@ fn every_port_is_in_the_one_group_which_is_always_active() {
 }
 
 #[test]
-fn counters_tell_what_was_moved_and_what_failed() {
+fn log_pages_count_bytes_and_errors() {
     let mut bench = Bench::new();
     let log = |page: u8| [0x4d, 0, 0x40 | page, 0, 0, 0, 0, 0, 0xff, 0];
     good(bench.run_out(&write_cdb(Form::Ten, 0, 2), &[1; 1024]));
@@ -121,7 +121,7 @@ fn counters_tell_what_was_moved_and_what_failed() {
 }
 
 #[test]
-fn defect_lists_are_there_and_empty_and_blocks_of_the_image_have_a_status() {
+fn defect_data_and_lba_status_are_reported() {
     let mut bench = Bench::new();
     assert_eq!(good(bench.run(&[0x37, 0, 0x1d, 0, 0, 0, 0, 0, 0xff, 0])), [0, 0x1d, 0, 0]);
     assert_eq!(good(bench.run(&[0xb7, 0x0b, 0, 0, 0, 0, 0, 0, 0, 0xff, 0, 0])), [0, 0x0b, 0, 0, 0, 0, 0, 0]);

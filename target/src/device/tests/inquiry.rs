@@ -7,12 +7,12 @@ fn page(bench: &mut Bench, code: u8) -> String {
 }
 
 #[test]
-fn standard_data_names_the_device_and_its_standards() {
+fn standard_data_matches_snapshot() {
     insta::assert_snapshot!("standard", hex(&good(Bench::new().run(&[0x12, 0, 0, 0xff, 0xff, 0]))));
 }
 
 #[test]
-fn vital_product_data_of_a_thin_disk() {
+fn thin_vpd_pages_match_snapshots() {
     let mut bench = Bench::new();
     for code in [0x00, 0x80, 0x83, 0x8f, 0xb0, 0xb1, 0xb2] {
         insta::assert_snapshot!(format!("thin_{code:02x}"), page(&mut bench, code));
@@ -20,7 +20,7 @@ fn vital_product_data_of_a_thin_disk() {
 }
 
 #[test]
-fn vital_product_data_of_a_disk_that_is_not_thin_claims_no_unmap() {
+fn thick_vpd_pages_omit_unmap() {
     let mut bench = Bench::with(|config| {
         config.medium.thin = false;
         config.medium.logical_block = 4096;
@@ -31,7 +31,7 @@ fn vital_product_data_of_a_disk_that_is_not_thin_claims_no_unmap() {
 }
 
 #[test]
-fn the_unmap_granularity_stays_small_enough_for_file_systems_to_trim_and_for_write_same_10_to_count() {
+fn unmap_granularity_is_capped() {
     for (allocation_unit, reported) in
         [(64 << 10, 128), (1 << 20, 2048), (2 << 20, 2048), (32 << 20, 2048), (256 << 20, 2048)]
     {
@@ -42,7 +42,7 @@ fn the_unmap_granularity_stays_small_enough_for_file_systems_to_trim_and_for_wri
 }
 
 #[test]
-fn every_thin_disk_reports_an_unmap_granularity() {
+fn thin_disks_report_unmap_granularity() {
     for (block, allocation_unit, blocks) in
         [(512, 512, 1_u32), (4096, 512, 1), (4096, 4096, 1), (4096, 32 << 20, 256)]
     {
@@ -58,7 +58,7 @@ fn every_thin_disk_reports_an_unmap_granularity() {
 }
 
 #[test]
-fn the_list_of_pages_names_exactly_the_pages_that_are_there() {
+fn supported_pages_list_is_exact() {
     let mut bench = Bench::new();
     let listed = good(bench.run(&[0x12, 1, 0, 0xff, 0xff, 0]))[4..].to_vec();
     for code in 0..=0xff {
@@ -74,13 +74,13 @@ fn the_list_of_pages_names_exactly_the_pages_that_are_there() {
 }
 
 #[test]
-fn a_page_code_without_evpd_is_refused() {
+fn page_code_requires_evpd() {
     let expected = Sense::invalid_field_in_cdb(2, None);
     assert_eq!(sense(Bench::new().run(&[0x12, 0, 0x80, 0, 0xff, 0])), expected);
 }
 
 #[test]
-fn a_sixteen_byte_naa_designator_is_told_whole() {
+fn long_naa_designator_is_not_truncated() {
     let naa: Vec<u8> = (0x60..0x70).collect();
     let mut bench = Bench::with(|config| config.identity.naa = naa.clone());
     let data = good(bench.run(&[0x12, 1, 0x83, 0xff, 0xff, 0]));

@@ -4,7 +4,7 @@ use lunkeep_common::scsi::lba_status::{ProvisioningStatus, decode};
 
 use super::*;
 
-/// The answer for `lba` when the image reports these parts, in blocks: each descriptor's block count and whether it is mapped.
+/// The descriptors (block count, mapped) for `lba` when the image reports these extents, given in blocks.
 fn descriptors(bench: &mut Bench, lba: u64, parts: &[(u64, bool)]) -> Vec<(u64, bool)> {
     let cdb = [&[0x9e, 0x12][..], &lba.to_be_bytes(), &[0, 0, 0x10, 0, 0, 0]].concat();
     let (task, _) = bench.begin(&cdb, 0);
@@ -23,7 +23,7 @@ fn descriptors(bench: &mut Bench, lba: u64, parts: &[(u64, bool)]) -> Vec<(u64, 
 }
 
 #[test]
-fn a_unit_of_the_unmap_granularity_is_mapped_if_any_block_of_it_is() {
+fn partly_mapped_granule_counts_as_mapped() {
     const UNIT: u64 = 3;
     const BLOCKS: u64 = 10;
     let mut bench =
@@ -48,7 +48,7 @@ fn a_unit_of_the_unmap_granularity_is_mapped_if_any_block_of_it_is() {
 }
 
 #[test]
-fn a_run_beyond_32_bits_is_cut_at_a_unit() {
+fn long_run_is_cut_at_granule() {
     let mut bench = Bench::with(|config| config.medium.size = 4 << 40);
     let parts = [(1 << 32, false), (1 << 32, true)];
     assert_eq!(descriptors(&mut bench, 0, &parts), [((1 << 32) - 2048, false)]);

@@ -65,7 +65,7 @@ fn config() -> LogicalUnitConfig {
             thin: true,
             read_only: false,
         },
-        // Small enough that the medium reaches beyond every limit.
+        // Small limits, so that commands can exceed each of them within the medium.
         commands: CommandLimits {
             transfer: 1024 * 512,
             write_same: 2048 * 512,
@@ -90,18 +90,18 @@ fn nexus(number: u8) -> Nexus {
     }
 }
 
-/// A logical unit over a medium in memory, with one nexus that has taken its power-on unit attention.
+/// An in-memory LUN with one nexus, whose power-on unit attention is already cleared.
 struct Bench {
     unit: LogicalUnit,
     medium: Vec<u8>,
-    /// What was done to the medium, in order.
+    /// The operations run on the medium, in order.
     ops: Vec<MediaOp>,
     nexus: NexusId,
     last_task: u64,
     luns: Vec<Lun>,
-    /// Copies that were asked for.
+    /// The copies that were requested.
     copies: Vec<Copy>,
-    /// The next token's.
+    /// The random bytes for the next token.
     random: [u8; 40],
 }
 
@@ -144,7 +144,7 @@ impl Bench {
         self.take_attentions(number);
     }
 
-    /// Unit attentions of a nexus, as TEST UNIT READY brings them.
+    /// Drains a nexus's unit attentions with TEST UNIT READY.
     fn take_attentions(&mut self, number: u8) -> Vec<Asc> {
         let own = std::mem::replace(&mut self.nexus, NexusId(number.into()));
         let mut all = Vec::new();
@@ -158,7 +158,7 @@ impl Bench {
         all
     }
 
-    /// Begins a command from `nexus` that announces this much data.
+    /// Starts a command from `nexus` with this expected data-out length.
     fn begin_as(&mut self, nexus: u64, cdb: &[u8], expected_out: usize) -> (TaskId, Step) {
         let mut padded = cdb.to_vec();
         padded.resize(cdb.len().max(16), 0);
@@ -182,13 +182,13 @@ impl Bench {
         self.begin_as(self.nexus.0, cdb, expected_out)
     }
 
-    /// Runs a command without data for the target to its end.
+    /// Runs a command without data-out to completion.
     fn run(&mut self, cdb: &[u8]) -> Completion {
         self.run_out(cdb, &[])
     }
 
-    /// Runs a command with `data` for the target to its end, as a transport does: it moves the smaller of what is wanted and of
-    /// what there is, in two pieces.
+    /// Runs a command with data-out to completion. Like a transport, it delivers the smaller of the requested
+    /// and the available length, here in two buffers.
     fn run_out(&mut self, cdb: &[u8], data: &[u8]) -> Completion {
         let (task, mut step) = self.begin(cdb, data.len());
         loop {
@@ -222,7 +222,7 @@ impl Bench {
         }
     }
 
-    /// Erases as the engine does, at once, and gives what the task was answered.
+    /// Runs an erasure synchronously and returns the task's completion.
     fn erase(&mut self, task: TaskId, erase: &Erase) -> Option<Completion> {
         assert!(erase.before.erasing.is_some() && erase.after.erasing.is_none());
         let begun = self.unit.erase_begun();
@@ -341,7 +341,7 @@ fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|i| u8::try_from((i % 251) ^ (i / 512 % 256)).unwrap()).collect()
 }
 
-/// Sixteen bytes to a line.
+/// A hex dump with sixteen bytes per line.
 fn hex(bytes: &[u8]) -> String {
     let line = |line: &[u8]| line.iter().map(|b| format!("{b:02x}")).collect::<Vec<_>>().join(" ");
     bytes.chunks(16).map(line).collect::<Vec<_>>().join("\n")

@@ -1,4 +1,4 @@
-//! MODE SELECT: what changes, what is saved, who is told, and what is refused without a change.
+//! MODE SELECT: changing and saving values, unit attentions, and invalid lists.
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn page(bench: &mut Bench, control: u8, code: u8) -> Vec<u8> {
     page
 }
 
-/// The control page with these bits of bytes 2, 4 and 5 turned over.
+/// The control page with these bits of bytes 2, 4 and 5 flipped.
 fn control(bench: &mut Bench, flips: [u8; 3]) -> Vec<u8> {
     let mut page = page(bench, 0, 0x0a);
     for (at, flip) in [2, 4, 5].into_iter().zip(flips) {
@@ -27,7 +27,7 @@ const D_SENSE: [u8; 3] = [0x04, 0, 0];
 const SWP: [u8; 3] = [0, 0x08, 0];
 
 #[test]
-fn a_change_is_in_force_at_once_and_the_others_are_told() {
+fn change_applies_and_notifies_others() {
     let mut bench = Bench::new();
     bench.attach(2);
     let changed = control(&mut bench, SWP);
@@ -54,7 +54,7 @@ fn sense_data_follows_d_sense() {
 }
 
 #[test]
-fn only_what_was_saved_survives_a_reset_and_a_restart() {
+fn only_saved_values_survive_reset() {
     let mut bench = Bench::new();
     let saved = control(&mut bench, D_SENSE);
     good(select(&mut bench, true, &saved));
@@ -73,7 +73,7 @@ fn only_what_was_saved_survives_a_reset_and_a_restart() {
 }
 
 #[test]
-fn a_save_that_fails_changes_nothing() {
+fn failed_save_changes_nothing() {
     let mut bench = Bench::new();
     let before = page(&mut bench, 0, 0x0a);
     let list = [&[0, 0, 0, 0], control(&mut bench, SWP).as_slice()].concat();
@@ -85,7 +85,7 @@ fn a_save_that_fails_changes_nothing() {
 }
 
 #[test]
-fn a_save_that_landed_is_in_force_although_it_was_aborted_and_a_second_waits_for_it() {
+fn completed_save_applies_despite_abort() {
     let mut bench = Bench::new();
     bench.attach(2);
     let changed = control(&mut bench, D_SENSE);
@@ -102,7 +102,7 @@ fn a_save_that_landed_is_in_force_although_it_was_aborted_and_a_second_waits_for
 }
 
 #[test]
-fn a_save_that_was_aborted_before_it_began_changes_nothing_and_holds_up_no_other() {
+fn cancelled_save_has_no_effect() {
     let mut bench = Bench::new();
     let before = page(&mut bench, 0, 0x0a);
     let changed = control(&mut bench, D_SENSE);
@@ -116,7 +116,7 @@ fn a_save_that_was_aborted_before_it_began_changes_nothing_and_holds_up_no_other
 }
 
 #[test]
-fn what_cannot_be_changed_is_refused_with_a_pointer_and_nothing_changes() {
+fn unchangeable_fields_are_rejected() {
     let mut bench = Bench::new();
     let before: Vec<_> = [1, 8, 0x0a, 0x1c].map(|code| page(&mut bench, 0, code)).to_vec();
     let wrong = Sense::invalid_field_in_parameter_list;

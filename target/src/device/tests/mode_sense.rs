@@ -1,9 +1,9 @@
-//! MODE SENSE: pages byte by byte, and which are asked for.
+//! MODE SENSE: page contents and page selection.
 
 use super::*;
 
 #[test]
-fn all_pages_in_six_and_ten_bytes() {
+fn all_pages_match_snapshots() {
     let mut bench = Bench::new();
     insta::assert_snapshot!("six", hex(&good(bench.run(&[0x1a, 0, 0x3f, 0xff, 0xff, 0]))));
     insta::assert_snapshot!("ten", hex(&good(bench.run(&[0x5a, 0, 0x3f, 0xff, 0, 0, 0, 1, 0, 0]))));
@@ -11,7 +11,7 @@ fn all_pages_in_six_and_ten_bytes() {
 }
 
 #[test]
-fn defaults_and_saved_values_are_the_current_ones_at_first() {
+fn default_and_saved_values_start_as_current() {
     let mut bench = Bench::new();
     let values =
         |bench: &mut Bench, control: u8| good(bench.run(&[0x1a, 8, control << 6 | 0x3f, 0xff, 0xff, 0]));
@@ -33,7 +33,7 @@ fn codes(bench: &mut Bench, page: u8, subpage: u8) -> Result<Vec<(u8, u8)>, Sens
 }
 
 #[test]
-fn page_and_subpage_codes_choose_the_pages() {
+fn page_and_subpage_codes_select_pages() {
     let mut bench = Bench::new();
     type Codes = &'static [(u8, u8)];
     let cases: [(u8, u8, Codes); 6] = [
@@ -53,14 +53,14 @@ fn page_and_subpage_codes_choose_the_pages() {
 }
 
 #[test]
-fn a_read_only_disk_says_so() {
+fn read_only_disk_reports_write_protect() {
     let mut bench = Bench::with(|config| config.medium.read_only = true);
     assert_eq!(good(bench.run(&[0x1a, 0, 0x08, 0, 4, 0]))[2], 0x90, "WP and DPOFUA");
     assert_eq!(good(Bench::new().run(&[0x1a, 0, 0x08, 0, 4, 0]))[2], 0x10, "DPOFUA only");
 }
 
 #[test]
-fn block_descriptors_tell_the_size_unless_they_are_disabled() {
+fn block_descriptors_report_size_unless_disabled() {
     let mut bench = Bench::with(|config| config.medium.size = (1 << 32) * 512);
     let six = good(bench.run(&[0x1a, 0, 0x08, 0, 0xff, 0]));
     assert_eq!((six[3], &six[4..12]), (8, &[0xff, 0xff, 0xff, 0xff, 0, 0, 2, 0][..]), "more than 32 bits");

@@ -4,7 +4,7 @@ use lunkeep_common::scsi::opcode_table::{Operation, OperationInfo, ReservationRu
 
 use super::*;
 
-/// The plainest CDB of a command that is processed.
+/// The simplest valid CDB of a command.
 fn plain(info: &OperationInfo) -> Vec<u8> {
     let mut cdb = vec![0; info.usage.len()];
     cdb[0] = info.opcode;
@@ -21,24 +21,24 @@ fn plain(info: &OperationInfo) -> Vec<u8> {
     cdb
 }
 
-/// Bytes that the plainest CDB moves to the target.
+/// The data-out for that CDB.
 fn data(info: &OperationInfo) -> &'static [u8] {
     match info.operation {
         Operation::WriteSame10 | Operation::WriteSame16 => &[0x5a; 512],
         Operation::SanitizeOverwrite => &[1, 0, 0, 1, 0x77],
-        // A length of zero in six bytes is 256 blocks.
+        // In WRITE(6), a length of zero means 256 blocks.
         Operation::Write6 => &[0xa5; 256 * 512],
         _ => &[],
     }
 }
 
 #[test]
-fn every_command_of_the_table_is_dispatched() {
+fn all_table_commands_are_dispatched() {
     let mut bench = Bench::with(|config| config.removable = true);
     for info in TABLE {
         let completion = bench.run_out(&plain(info), data(info));
         match info.reservation {
-            // Refused for what they say, not for what they are.
+            // These fail because of their parameters, not their opcode.
             ReservationRule::PersistentOut => {
                 assert_eq!(sense(completion), illegal(Asc::PARAMETER_LIST_LENGTH_ERROR), "{info:?}");
             }
@@ -58,7 +58,7 @@ fn every_command_of_the_table_is_dispatched() {
 }
 
 #[test]
-fn every_other_operation_code_is_refused() {
+fn unknown_opcodes_are_rejected() {
     let mut bench = Bench::new();
     for opcode in (0..=0xff).filter(|&code| TABLE.iter().all(|info| info.opcode != code)) {
         let mut cdb = [0; 16];
@@ -68,7 +68,7 @@ fn every_other_operation_code_is_refused() {
 }
 
 #[test]
-fn other_service_actions_of_a_known_operation_code_are_an_invalid_field() {
+fn unknown_service_actions_are_rejected() {
     let mut bench = Bench::new();
     for opcode in [0x48, 0x5e, 0x5f, 0x83, 0x84, 0x9e, 0xa3, 0xa4] {
         for action in 0..0x20 {
@@ -83,7 +83,7 @@ fn other_service_actions_of_a_known_operation_code_are_an_invalid_field() {
 }
 
 #[test]
-fn protection_information_and_naca_are_refused_at_the_beginning_of_the_field() {
+fn protection_and_naca_are_rejected() {
     let mut bench = Bench::new();
     let one = read_cdb(Form::Ten, 0, 1);
     for (byte, value, bit) in [(1, 0x20, 7), (1, 0xe0, 7), (9, 0x04, 2)] {
@@ -95,7 +95,7 @@ fn protection_information_and_naca_are_refused_at_the_beginning_of_the_field() {
 }
 
 #[test]
-fn a_cdb_that_is_cut_is_refused() {
+fn truncated_cdb_is_rejected() {
     let mut bench = Bench::new();
     for cdb in [&[][..], &[0x28], &[0x28, 0, 0, 0, 0, 0, 0, 0, 1]] {
         let step = bench.unit.begin(Command {
@@ -115,7 +115,7 @@ fn a_cdb_that_is_cut_is_refused() {
 }
 
 #[test]
-fn a_task_with_the_aca_attribute_is_refused() {
+fn aca_attribute_is_rejected() {
     let mut bench = Bench::new();
     let step = bench.unit.begin(Command {
         nexus: NexusId(1),

@@ -1,4 +1,4 @@
-//! What passes a fence that waits for the medium, what waits for it, and what the fence then comes to.
+//! Which reservation commands may overtake a draining fence, and how that affects the fence.
 
 use lunkeep_common::scsi::persistent::{BasicList, Key, OutAction};
 
@@ -9,17 +9,17 @@ const WRITE: [u8; 10] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 const WRITE_EXCLUSIVE: u8 = 1;
 const REGISTRANTS_ONLY: u8 = 5;
 
-/// Nodes 1 to 5; those up to 3 are registered, each with its number for a key, and 1 holds the reservation.
+/// Five nodes. Nodes 1 to 3 are registered with their numbers as keys, and node 1 holds the reservation.
 struct Waiting {
     bench: Bench,
-    /// Writes at the medium.
+    /// Stalled writes.
     held: Vec<TaskId>,
-    /// 2 preempts 3, whose write is at the medium.
+    /// Node 2's PREEMPT of node 3, whose write is stalled.
     fence: TaskId,
 }
 
 impl Waiting {
-    /// A PREEMPT waits for the writes of 3.
+    /// Starts a PREEMPT that waits for node 3's writes.
     fn new(kind: u8, abort: bool) -> Self {
         let mut bench = Bench::with(|config| config.tasks = TaskLimits::default());
         for number in 1..=5 {
@@ -50,7 +50,7 @@ impl Waiting {
         }
     }
 
-    /// The status of a command that is answered at once, but for its record.
+    /// The status of a command that must not be queued.
     #[track_caller]
     fn at_once(&mut self, from: u64, action: OutAction, kind: u8, key: u64, other: u64) -> Status {
         let (task, step) = self.out(from, action, kind, key, other);
@@ -79,7 +79,7 @@ impl Waiting {
         task
     }
 
-    /// A write that reaches the medium and stays there.
+    /// Starts a write that stalls at the medium.
     #[track_caller]
     fn write(&mut self, from: u64) {
         let (task, step) = self.bench.begin_as(from, &WRITE, 512);
@@ -100,7 +100,7 @@ impl Waiting {
         }
     }
 
-    /// Everything lands; the statuses of the fence and of all that waited for it, in the order in which they are answered.
+    /// Completes all writes. Returns the statuses of the fence and the queued commands in completion order.
     fn end(&mut self) -> Vec<(u64, Status)> {
         self.land();
         let mut answers = Vec::new();
@@ -138,7 +138,7 @@ impl Waiting {
 }
 
 #[test]
-fn a_node_registers_while_a_fence_waits_and_writes_at_once() {
+fn register_overtakes_draining_fence() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     assert!(unit.is_refused(4));
     unit.good(4, OutAction::Register, 0, 0, 4);
@@ -151,7 +151,7 @@ fn a_node_registers_while_a_fence_waits_and_writes_at_once() {
 }
 
 #[test]
-fn what_a_fence_shuts_out_does_not_begin_any_more_and_only_an_abort_ends_what_has_begun() {
+fn fence_cancels_only_unstarted_io() {
     for abort in [false, true] {
         let mut unit = Waiting::new(REGISTRANTS_ONLY, abort);
         unit.write(1);
@@ -170,7 +170,7 @@ fn what_a_fence_shuts_out_does_not_begin_any_more_and_only_an_abort_ends_what_ha
 }
 
 #[test]
-fn the_owner_defends_itself_while_a_fence_waits() {
+fn owner_defends_during_fence() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(1, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 0x11);
     unit.good(1, OutAction::Reserve, 5, 0x11, 0);
@@ -186,7 +186,7 @@ fn the_owner_defends_itself_while_a_fence_waits() {
 }
 
 #[test]
-fn a_node_that_registers_with_the_preempted_key_is_shut_out_too_and_its_writes_are_waited_for() {
+fn late_registrant_with_preempted_key_is_fenced() {
     for abort in [false, true] {
         let mut unit = Waiting::new(REGISTRANTS_ONLY, abort);
         unit.land();
@@ -200,9 +200,10 @@ fn a_node_that_registers_with_the_preempted_key_is_shut_out_too_and_its_writes_a
     }
 }
 
-/// 4 writes before there is a reservation, so its write is at the medium when it joins those whom the fence shuts out.
+/// Node 4 writes before there is a reservation, so its write is in flight when it registers the preempted
+/// key.
 #[test]
-fn writes_that_were_under_way_before_a_node_joined_the_preempted_are_waited_for_in_a_second_round() {
+fn late_victim_causes_second_drain() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.write(4);
@@ -217,9 +218,9 @@ fn writes_that_were_under_way_before_a_node_joined_the_preempted_are_waited_for_
     assert_eq!(unit.keys(), [1, 2]);
 }
 
-/// Every node that comes has a write under way, and takes the preempted key.
+/// Each new node has a write in flight and registers the preempted key.
 #[test]
-fn after_some_rounds_of_waiting_nobody_passes_a_fence_any_more() {
+fn overtaking_is_limited_in_rounds() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     for round in 1..FENCE_ROUNDS_OVERTAKEN_MAX {
         let node = u64::from(round) + 5;
@@ -238,9 +239,9 @@ fn after_some_rounds_of_waiting_nobody_passes_a_fence_any_more() {
 }
 
 #[test]
-fn those_whom_a_fence_shuts_out_do_not_pass_it() {
+fn victims_cannot_overtake_fence() {
     let mut unit = Waiting::new(WRITE_EXCLUSIVE, false);
-    // The holder tries to slip away under another key, to give the reservation up, and to clear everything.
+    // The holder tries to escape by changing its key, releasing the reservation and clearing.
     unit.waits(1, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 9);
     unit.waits(1, OutAction::Release, 1, 1, 0);
     unit.waits(1, OutAction::Clear, 0, 1, 0);
@@ -258,7 +259,7 @@ fn those_whom_a_fence_shuts_out_do_not_pass_it() {
 }
 
 #[test]
-fn commands_of_the_fencing_node_take_their_turn() {
+fn sender_cannot_overtake_own_fence() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.waits(2, OutAction::Register, 0, 2, 0);
     unit.waits(2, OutAction::Release, 5, 2, 0);
@@ -274,7 +275,7 @@ fn commands_of_the_fencing_node_take_their_turn() {
 }
 
 #[test]
-fn a_clear_that_comes_while_a_fence_waits_comes_first_and_the_fence_finds_nobody_to_preempt() {
+fn clear_overtakes_and_invalidates_fence() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     let (task, step) = unit.out(1, OutAction::Clear, 0, 1, 0);
     assert!(matches!(step, Step::Record(_)), "{step:?}");
@@ -292,7 +293,7 @@ fn a_clear_that_comes_while_a_fence_waits_comes_first_and_the_fence_finds_nobody
 }
 
 #[test]
-fn two_fences_keep_their_order_and_what_passes_the_first_passes_the_second_too() {
+fn overtaking_keeps_order_of_two_fences() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.waits(4, OutAction::Preempt, 5, 4, 2);
@@ -310,7 +311,7 @@ fn two_fences_keep_their_order_and_what_passes_the_first_passes_the_second_too()
 }
 
 #[test]
-fn a_fence_that_takes_too_long_leaves_what_passed_it() {
+fn fence_timeout_keeps_overtaking_changes() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(4, OutAction::Register, 0, 0, 4);
     let resumed = unit.bench.unit.fence_drained(unit.fence, Err(FenceFailure::DrainTimeout)).remove(0);
@@ -320,7 +321,7 @@ fn a_fence_that_takes_too_long_leaves_what_passed_it() {
 }
 
 #[test]
-fn a_fence_that_was_given_up_lets_the_next_begin() {
+fn aborted_fence_unblocks_next() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     let second = unit.waits(1, OutAction::Preempt, 5, 1, 2);
     let aborted = unit.bench.unit.abort_task(NexusId(2), unit.fence);
@@ -341,7 +342,7 @@ fn a_fence_that_was_given_up_lets_the_next_begin() {
 }
 
 #[test]
-fn while_a_record_is_written_what_comes_waits_for_it() {
+fn commands_queue_during_record_write() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     let (register, step) = unit.out(4, OutAction::Register, 0, 0, 4);
     assert!(matches!(step, Step::Record(_)));
@@ -356,7 +357,7 @@ fn while_a_record_is_written_what_comes_waits_for_it() {
 }
 
 #[test]
-fn registering_is_answered_while_reserve_of_spc2_waits_and_that_then_conflicts() {
+fn register_overtakes_spc2_reserve() {
     let mut bench = Bench::with(|config| config.tasks = TaskLimits::default());
     (1..=5).for_each(|number| bench.attach(number));
     let mut unit = Waiting { bench, held: Vec::new(), fence: TaskId(0) };

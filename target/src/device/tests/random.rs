@@ -1,4 +1,4 @@
-//! Any bytes as a CDB: nothing panics, and what reaches the medium lies within it.
+//! Random CDBs cause no panic and no I/O outside the medium.
 
 use lunkeep_common::scsi::opcode_table::TABLE;
 use proptest::prelude::*;
@@ -57,7 +57,7 @@ fn within(op: &MediaOp, size: u64, block: u64) -> bool {
 
 proptest! {
     #[test]
-    fn operations_on_the_medium_lie_within_it(
+    fn io_stays_within_medium(
         cdb in any_cdb(),
         data in prop_oneof![Just(0usize), Just(512), Just(8), 0usize..5000],
         fill in any::<u8>(),
@@ -78,7 +78,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_answered_where_there_is_no_unit(cdb in prop::collection::vec(any::<u8>(), 0..32), lun: u64) {
+    fn unused_lun_handles_any_cdb(cdb in prop::collection::vec(any::<u8>(), 0..32), lun: u64) {
         let completion = crate::device::absent::answer(Lun(lun), &cdb, &[]);
         prop_assert_eq!(completion.status == Status::CheckCondition, completion.sense.is_some());
     }

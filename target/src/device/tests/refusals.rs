@@ -1,9 +1,9 @@
-//! What is refused: every bit of every CDB of the opcode table, and every parameter list, with the exact sense data.
+//! Checks the exact sense data for every invalid CDB bit and parameter list.
 //!
-//! [`rows`] says for each command which of its fields take any value, and for every other field what is wrong with some value of
-//! it. A bit of the usage map that is in neither is a hole, and fails the test; so does a command without a row, which does
-//! not even compile. After every refused command the medium, the state of the unit and its reservations are what they were, and
-//! nothing was asked of the medium.
+//! For each command, [`rows`] lists the fields that accept any value and gives an invalid value for every
+//! other field. A bit of the usage map that is in neither list fails the test, and a command without a row
+//! does not compile. A rejected command must do no I/O and leave the medium, the LUN state and the
+//! reservations unchanged.
 
 mod blocks;
 mod copies;
@@ -16,19 +16,19 @@ use lunkeep_common::scsi::opcode_table::{MediumAccess, Operation, OperationInfo,
 
 use super::*;
 
-/// Blocks of the medium that is compared.
+/// Size of the test medium in blocks.
 const SMALL: u64 = 64;
-/// Blocks in one READ, WRITE or VERIFY; in one WRITE SAME; in one COMPARE AND WRITE; in one UNMAP; descriptors of an UNMAP.
+/// Block limits for transfers, WRITE SAME, COMPARE AND WRITE and UNMAP, then the UNMAP descriptor limit.
 const TRANSFER_MAX: u32 = 16;
 const WRITE_SAME_MAX: u32 = 32;
 const COMPARE_MAX: u8 = 4;
 const UNMAP_MAX: u32 = 48;
 const DESCRIPTORS_MAX: u32 = 2;
-/// The key that the nexus is registered with where a command needs one, and that of the other nexus.
+/// The reservation keys of the sender and of the other nexus.
 const KEY: u64 = 0x11;
 const OTHER_KEY: u64 = 0x22;
 
-/// What the initiator sends, and the sense that it gets.
+/// An invalid command and its expected sense data.
 struct Case {
     what: String,
     cdb: Vec<u8>,
@@ -38,20 +38,20 @@ struct Case {
     expected: Sense,
 }
 
-/// One command.
+/// The cases for one command.
 struct Row {
-    /// As it is accepted.
+    /// A valid CDB.
     cdb: Vec<u8>,
     data: Vec<u8>,
-    /// Fields of which every value is accepted: first byte, count of bytes, bits.
+    /// Fields that accept any value: offset, length and bit mask.
     free: Vec<(usize, usize, u8)>,
-    /// What is accepted besides.
+    /// Further valid variants.
     accepted: Vec<(String, Vec<u8>, Vec<u8>)>,
     cases: Vec<Case>,
 }
 
 impl Row {
-    /// The command as it is accepted: bytes of the CDB that are not zero, and what the initiator sends.
+    /// Starts from a valid command, given its nonzero CDB bytes and its data-out.
     fn new(operation: Operation, patches: &[(usize, &[u8])], data: Vec<u8>) -> Self {
         let info = operation.info();
         let mut cdb = vec![0; info.usage.len()];
@@ -66,27 +66,27 @@ impl Row {
         self
     }
 
-    /// A wrong field of the CDB.
+    /// Adds a case with an invalid CDB field.
     fn refuse(self, what: &str, patches: &[(usize, &[u8])], expected: Sense) -> Self {
         let data = self.data.clone();
         self.refuse_with(what, patches, data, expected)
     }
 
-    /// A wrong parameter list, or other data that does not fit the CDB.
+    /// Adds a case with an invalid parameter list, or data that does not match the CDB.
     fn refuse_with(mut self, what: &str, patches: &[(usize, &[u8])], data: Vec<u8>, expected: Sense) -> Self {
         let cdb = patched(&self.cdb, patches);
         self.cases.push(Case { what: what.to_owned(), cdb, data, plain_unit: false, expected });
         self
     }
 
-    /// What only a unit that is thin, or removable, takes.
+    /// Adds a case that only a thin or removable LUN accepts.
     fn refuse_on_plain_unit(mut self, what: &str, patches: &[(usize, &[u8])], expected: Sense) -> Self {
         let (cdb, data) = (patched(&self.cdb, patches), self.data.clone());
         self.cases.push(Case { what: what.to_owned(), cdb, data, plain_unit: true, expected });
         self
     }
 
-    /// The last value before what is refused.
+    /// Adds a valid boundary case.
     fn accept(mut self, what: &str, patches: &[(usize, &[u8])], data: Vec<u8>) -> Self {
         let cdb = patched(&self.cdb, patches);
         self.accepted.push((what.to_owned(), cdb, data));
@@ -114,7 +114,7 @@ const fn in_list(byte: u16, bit: Option<u8>) -> Sense {
     Sense::invalid_field_in_parameter_list(byte, bit)
 }
 
-/// A small unit whose medium is full of bytes, and on which the row's command is accepted.
+/// A small, filled LUN in a state that accepts the row's command.
 fn bench(operation: Operation, plain_unit: bool) -> Bench {
     let mut bench = Bench::with(|config| {
         config.medium.size = SMALL * 512;
@@ -135,7 +135,7 @@ fn bench(operation: Operation, plain_unit: bool) -> Bench {
     bench
 }
 
-/// Everything that a refused command must leave as it is.
+/// The state that a rejected command must not change.
 fn everything(bench: &Bench) -> (Vec<u8>, String) {
     let unit = &bench.unit;
     (bench.medium.clone(), format!("{:?} {:?} {:?}", unit.state, unit.reservations, unit.attentions))
@@ -149,7 +149,7 @@ fn assert_refused(bench: &mut Bench, (cdb, data): (&[u8], &[u8]), expected: &Sen
     assert_eq!((&bench.ops[..], bench.unit.task_count()), (&[][..], 0), "{what}: {cdb:02x?}");
 }
 
-/// Whether a bit of the CDB is evaluated, other than those that say which command it is.
+/// Whether the target evaluates this CDB bit, apart from the opcode and service action.
 fn is_evaluated(info: &OperationInfo, byte: usize, bit: u8) -> bool {
     info.usage[byte] >> bit & 1 != 0 && !is_service_action(info, byte, bit)
 }
@@ -159,7 +159,7 @@ fn is_service_action(info: &OperationInfo, byte: usize, bit: u8) -> bool {
 }
 
 #[test]
-fn each_wrong_field_and_each_wrong_list_is_refused_with_its_own_sense_and_changes_nothing() {
+fn invalid_commands_fail_without_side_effects() {
     for info in TABLE {
         let row = rows::row(info.operation);
         let mut benches = [bench(info.operation, false), bench(info.operation, true)];
@@ -171,7 +171,7 @@ fn each_wrong_field_and_each_wrong_list_is_refused_with_its_own_sense_and_change
 }
 
 #[test]
-fn each_command_is_accepted_without_what_is_refused() {
+fn valid_variants_are_accepted() {
     for info in TABLE {
         let row = rows::row(info.operation);
         let whole = [("as it is".to_owned(), row.cdb.clone(), row.data.clone())];
@@ -192,7 +192,7 @@ fn each_command_is_accepted_without_what_is_refused() {
 }
 
 #[test]
-fn each_bit_that_is_evaluated_takes_every_value_or_has_a_case() {
+fn all_evaluated_bits_are_covered() {
     for info in TABLE {
         let row = rows::row(info.operation);
         for byte in 1..info.usage.len() {
@@ -209,7 +209,7 @@ fn each_bit_that_is_evaluated_takes_every_value_or_has_a_case() {
 }
 
 #[test]
-fn each_other_bit_is_refused_or_ignored_as_the_table_says() {
+fn other_bits_are_rejected_or_ignored() {
     for info in TABLE {
         let row = rows::row(info.operation);
         let mut bench_of_refused = bench(info.operation, false);
@@ -234,7 +234,7 @@ fn each_other_bit_is_refused_or_ignored_as_the_table_says() {
 }
 
 #[test]
-fn each_cdb_that_is_cut_is_refused_and_changes_nothing() {
+fn truncated_cdbs_fail_without_side_effects() {
     for info in TABLE {
         let row = rows::row(info.operation);
         let mut bench = bench(info.operation, false);
@@ -258,7 +258,7 @@ fn each_cdb_that_is_cut_is_refused_and_changes_nothing() {
     }
 }
 
-/// What becomes of a command for whose data the unit waited until something happened to its medium; `None` for one without data.
+/// Runs `happens` while a command waits for its data, and returns the completion; `None` if it takes no data.
 fn overtaken(operation: Operation, happens: impl FnOnce(&mut Bench)) -> Option<Completion> {
     let (row, mut bench) = (rows::row(operation), bench(operation, false));
     let (task, Step::DataOut(_)) = bench.begin(&row.cdb, row.data.len()) else { return None };
@@ -275,13 +275,13 @@ fn overtaken(operation: Operation, happens: impl FnOnce(&mut Bench)) -> Option<C
 }
 
 #[test]
-fn what_would_be_refused_when_its_data_comes_is_refused_then() {
+fn state_is_rechecked_after_data_transfer() {
     let mut with_data = 0;
-    // Where reservations are lost nobody may erase.
+    // A LUN with lost reservations cannot be erased.
     let lost = Operation::PersistentReserveOutReplaceLostReservation;
     for info in TABLE.iter().filter(|info| info.operation != lost) {
         let erased = overtaken(info.operation, |bench| {
-            // By whoever may, where the command needs a reservation.
+            // Start the erasure from whichever nexus the reservation permits.
             let begins = |nexus| {
                 matches!(bench.begin_as(nexus, &[0x48, 2, 0, 0, 0, 0, 0, 0, 0, 0], 0).1, Step::Erase(_))
             };
@@ -298,10 +298,10 @@ fn what_would_be_refused_when_its_data_comes_is_refused_then() {
     assert!(with_data > 20, "{with_data}");
 }
 
-/// A control: the comparison does see a byte that changes, and the state that a command changes.
+/// Control: the comparison detects changes to both the medium and the LUN state.
 #[test]
 #[should_panic(expected = "changed something")]
-fn a_command_that_writes_before_it_is_refused_would_be_seen() {
+fn control_detects_side_effects() {
     let mut bench = bench(Operation::Write10, false);
     let before = everything(&bench);
     bench.medium[512] ^= 1;

@@ -18,7 +18,7 @@ const fn absent() -> Sense {
 }
 
 #[test]
-fn an_ejected_medium_is_not_present_until_it_is_loaded_and_then_the_others_are_told() {
+fn eject_and_load_notify_other_nexuses() {
     let mut bench = removable();
     good(bench.run(&EJECT));
     assert_eq!(bench.ops, [MediaOp::Flush]);
@@ -35,7 +35,7 @@ fn an_ejected_medium_is_not_present_until_it_is_loaded_and_then_the_others_are_t
 }
 
 #[test]
-fn a_medium_whose_removal_any_nexus_prevents_stays() {
+fn any_nexus_can_prevent_eject() {
     let mut bench = removable();
     good(bench.run(&PREVENT));
     bench.nexus = NexusId(2);
@@ -48,7 +48,7 @@ fn a_medium_whose_removal_any_nexus_prevents_stays() {
 }
 
 #[test]
-fn no_medium_is_loaded_while_removal_is_prevented() {
+fn prevent_blocks_load() {
     let mut bench = removable();
     good(bench.run(&EJECT));
     bench.nexus = NexusId(2);
@@ -64,7 +64,7 @@ fn no_medium_is_loaded_while_removal_is_prevented() {
 }
 
 #[test]
-fn a_reset_allows_removal_again() {
+fn reset_clears_prevent() {
     for kind in [Reset::LogicalUnit, Reset::TargetWarm, Reset::TargetCold] {
         let mut bench = removable();
         good(bench.run(&PREVENT));
@@ -75,7 +75,7 @@ fn a_reset_allows_removal_again() {
 }
 
 #[test]
-fn who_is_preempted_and_aborted_prevents_removal_no_more() {
+fn preempt_and_abort_clears_prevent() {
     for (service_action, removable_again) in [(4, false), (5, true)] {
         let mut bench = removable();
         good(bench.run_out(&[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &registration(1)));
@@ -91,7 +91,7 @@ fn who_is_preempted_and_aborted_prevents_removal_no_more() {
     }
 }
 
-/// The parameter list that registers a key, or names it.
+/// A PERSISTENT RESERVE OUT parameter list with this key.
 fn registration(key: u8) -> Vec<u8> {
     let mut list = vec![0; 24];
     list[15] = key;
@@ -99,7 +99,7 @@ fn registration(key: u8) -> Vec<u8> {
 }
 
 #[test]
-fn a_medium_that_is_not_removable_is_neither_ejected_nor_prevented() {
+fn fixed_medium_rejects_eject_and_prevent() {
     let mut bench = Bench::new();
     assert_eq!(sense(bench.run(&EJECT)), Sense::invalid_field_in_cdb(4, Some(1)));
     assert_eq!(sense(bench.run(&PREVENT)), illegal(Asc::INVALID_OPERATION_CODE));

@@ -14,7 +14,7 @@ fn codes(options: u8, opcode: u8, action: u8) -> [u8; 12] {
 }
 
 #[test]
-fn report_luns_selects_what_is_asked_for() {
+fn report_luns_honours_select_report() {
     let mut bench = Bench::new();
     let first = [0, 0, 0, 0, 0, 0, 0, 0];
     let second = [0x41, 0x2c, 0, 0, 0, 0, 0, 0];
@@ -31,7 +31,7 @@ fn report_luns_selects_what_is_asked_for() {
 }
 
 #[test]
-fn all_commands_are_those_of_the_table_and_each_can_be_asked_for() {
+fn reported_commands_match_table() {
     let mut bench = Bench::with(|config| config.removable = true);
     let all = decode_all(&good(bench.run(&codes(0, 0, 0)))).unwrap();
     assert_eq!(all.len(), TABLE.len());
@@ -49,7 +49,7 @@ fn all_commands_are_those_of_the_table_and_each_can_be_asked_for() {
 }
 
 #[test]
-fn commands_that_are_not_there_are_reported_as_not_supported() {
+fn unknown_commands_are_reported_unsupported() {
     let mut bench = Bench::new();
     for (options, opcode, action) in
         [(1, 0x4c, 0), (2, 0x5f, 9), (2, 0xa3, 0x1f), (3, 0x28, 1), (3, 0x9e, 0x13)]
@@ -63,7 +63,7 @@ fn commands_that_are_not_there_are_reported_as_not_supported() {
 }
 
 #[test]
-fn timeouts_descriptors_come_when_they_are_asked_for() {
+fn rctd_adds_timeout_descriptors() {
     let mut bench = Bench::with(|config| config.removable = true);
     let all = good(bench.run(&codes(0x80, 0, 0)));
     assert_eq!(all.len(), 4 + 20 * TABLE.len());
@@ -74,7 +74,7 @@ fn timeouts_descriptors_come_when_they_are_asked_for() {
 }
 
 #[test]
-fn what_goes_over_the_whole_medium_says_how_long_it_may_take() {
+fn erase_commands_report_timeouts() {
     let mut bench = Bench::with(|config| config.medium.size = 1 << 40);
     // 1 TiB at 128 MiB/s and at 8 MiB/s; OVERWRITE up to 31 times.
     for (opcode, action, passes) in [(0x04, 0, 1), (0x48, 2, 1), (0x48, 1, 31)] {
@@ -89,7 +89,7 @@ fn what_goes_over_the_whole_medium_says_how_long_it_may_take() {
 }
 
 #[test]
-fn a_disk_that_is_not_thin_reports_neither_unmap_nor_its_bit_in_write_same() {
+fn thick_disk_reports_no_unmap() {
     let mut bench = Bench::with(|config| config.medium.thin = false);
     let all = decode_all(&good(bench.run(&codes(0, 0, 0)))).unwrap();
     assert!(all.iter().all(|command| command.opcode != 0x42));
@@ -99,7 +99,7 @@ fn a_disk_that_is_not_thin_reports_neither_unmap_nor_its_bit_in_write_same() {
 }
 
 #[test]
-fn only_a_removable_disk_reports_prevention_and_ejecting() {
+fn only_removable_disk_reports_eject() {
     for (removable, prevent, bits) in [(false, 1, 0x05), (true, 3, 0x07)] {
         let mut bench = Bench::with(|config| config.removable = removable);
         assert_eq!(good(bench.run(&codes(1, 0x1e, 0)))[1], prevent);
@@ -108,7 +108,7 @@ fn only_a_removable_disk_reports_prevention_and_ejecting() {
 }
 
 #[test]
-fn task_management_functions_are_those_that_there_are() {
+fn reports_supported_task_management_functions() {
     let mut bench = Bench::new();
     let cdb = |extended| [0xa3, 0x0d, extended, 0, 0, 0, 0, 0, 0, 0xff, 0, 0];
     assert_eq!(good(bench.run(&cdb(0))), [0xd8, 0, 0, 0]);

@@ -1,6 +1,6 @@
-//! Reservations as initiators see them: case files in a small language, and the mistakes of other targets by name.
+//! Scripted reservation cases, including regressions known from other targets.
 //!
-//! fixtures/reservations/README.md has the language.
+//! fixtures/reservations/README.md describes the script language.
 
 mod bugs;
 mod script;
@@ -17,16 +17,16 @@ macro_rules! files {
 }
 
 files! {
-    a_windows_cluster_validates_and_fails_over: "windows.txt";
+    windows_cluster_validation_and_failover: "windows.txt";
     pacemaker_fences_with_fence_scsi: "fence_scsi.txt";
-    multipath_moves_a_reservation_between_its_paths: "mpathpersist.txt";
+    multipath_moves_reservation_between_paths: "mpathpersist.txt";
     vmware_reserves_for_metadata_with_spc2: "vmware.txt";
-    coordinator_disks_are_registered_and_never_reserved: "coordinator.txt";
-    registrations_survive_what_they_must: "survival.txt";
+    coordinator_disks_use_only_registrations: "coordinator.txt";
+    registrations_survive_resets_and_logouts: "survival.txt";
     lost_records_are_replaced: "lost.txt";
-    both_ways_to_reserve_keep_out_of_each_others_way: "compatible.txt";
-    ports_are_registered_for_others: "ports.txt";
-    who_is_preempted_without_a_reservation_needs_no_type: "preempt.txt";
+    spc2_and_persistent_reservations_exclude_each_other: "compatible.txt";
+    registers_other_ports: "ports.txt";
+    preempt_without_reservation_ignores_type: "preempt.txt";
 }
 
 /// Every file is in the list above.
@@ -41,7 +41,7 @@ fn every_case_file_is_run() {
 }
 
 #[test]
-fn sixteen_nodes_share_a_unit_and_each_can_fence_each() {
+fn sixteen_nodes_can_fence_each_other() {
     let mut text = String::new();
     let nodes: Vec<char> = ('a'..='p').collect();
     for (number, node) in (1..).zip(&nodes) {

@@ -1,4 +1,4 @@
-//! Task attributes as commands have them (SAM-5 §8.6). `task_order` has the order itself; here is what it does to commands.
+//! The effect of task attributes on commands (SAM-5 §8.6). `task_order` tests the ordering itself.
 
 use lunkeep_common::scsi::persistent::{BasicList, Key};
 
@@ -29,14 +29,14 @@ fn begin(bench: &mut Bench, nexus: u64, attribute: TaskAttribute, cdb: &[u8], ou
     (task, step)
 }
 
-/// A read that is on the medium.
+/// Starts a read that reaches the medium.
 fn reading(bench: &mut Bench, nexus: u64, attribute: TaskAttribute) -> TaskId {
     let (task, step) = begin(bench, nexus, attribute, &read_cdb(Form::Ten, 0, 1), 0);
     assert!(matches!(step, Step::Media(MediaOp::Read { .. })), "{step:?}");
     task
 }
 
-/// A read whose turn has not come.
+/// Starts a read that must be blocked.
 fn dormant(bench: &mut Bench, nexus: u64, attribute: TaskAttribute) -> TaskId {
     let (task, step) = begin(bench, nexus, attribute, &read_cdb(Form::Ten, 1, 1), 0);
     assert!(matches!(step, Step::Waiting), "{step:?}");
@@ -48,7 +48,7 @@ fn finish(bench: &mut Bench, task: TaskId) {
     assert!(matches!(step, Step::Done(_) | Step::Aborted), "{step:?}");
 }
 
-/// The tasks that go on, all of which must be reads that go to the medium.
+/// The resumed tasks, all of which must be reads that reach the medium.
 fn resumed(bench: &mut Bench) -> Vec<TaskId> {
     let on_medium = |resumed: Resumed| {
         assert!(matches!(resumed.step, Step::Media(MediaOp::Read { .. })), "{:?}", resumed.step);
@@ -58,7 +58,7 @@ fn resumed(bench: &mut Bench) -> Vec<TaskId> {
 }
 
 #[test]
-fn an_ordered_task_waits_for_older_ones_of_every_nexus_and_holds_younger_ones() {
+fn ordered_task_is_barrier_across_nexuses() {
     let mut bench = bench();
     let older =
         [reading(&mut bench, 1, TaskAttribute::Simple), reading(&mut bench, 2, TaskAttribute::Untagged)];
@@ -74,7 +74,7 @@ fn an_ordered_task_waits_for_older_ones_of_every_nexus_and_holds_younger_ones() 
 }
 
 #[test]
-fn a_read_whose_data_is_sent_from_where_it_lies_is_older_until_it_has_left() {
+fn read_blocks_ordered_task_until_sent() {
     let mut bench = bench();
     let older = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 2, TaskAttribute::Ordered);
@@ -85,7 +85,7 @@ fn a_read_whose_data_is_sent_from_where_it_lies_is_older_until_it_has_left() {
 }
 
 #[test]
-fn a_head_of_queue_task_passes_all_and_the_others_wait_for_it() {
+fn head_of_queue_overtakes_and_blocks() {
     let mut bench = bench();
     let older = reading(&mut bench, 1, TaskAttribute::Ordered);
     let younger = dormant(&mut bench, 1, TaskAttribute::Simple);
@@ -97,7 +97,7 @@ fn a_head_of_queue_task_passes_all_and_the_others_wait_for_it() {
 }
 
 #[test]
-fn simple_tasks_wait_for_nobody_among_themselves() {
+fn simple_tasks_run_concurrently() {
     let mut bench = bench();
     let tasks = [1, 2, 1].map(|nexus| reading(&mut bench, nexus, TaskAttribute::Simple));
     tasks.into_iter().rev().for_each(|task| finish(&mut bench, task));
@@ -105,10 +105,10 @@ fn simple_tasks_wait_for_nobody_among_themselves() {
 }
 
 #[test]
-fn a_command_is_judged_when_its_turn_comes() {
+fn dormant_command_is_validated_when_enabled() {
     let mut bench = bench();
     let ordered = reading(&mut bench, 1, TaskAttribute::Ordered);
-    // Neither the wrong CDB nor a unit attention is told before.
+    // Neither the CDB error nor the unit attention is reported while the task is dormant.
     let (wrong, step) = begin(&mut bench, 1, TaskAttribute::Simple, &read_cdb(Form::Ten, BLOCKS, 1), 0);
     assert!(matches!(step, Step::Waiting));
     let unknown = begin(&mut bench, 2, TaskAttribute::Simple, &[0xee], 0).0;
@@ -129,7 +129,7 @@ fn a_command_is_judged_when_its_turn_comes() {
 }
 
 #[test]
-fn a_dormant_task_counts_as_a_task_and_can_be_aborted() {
+fn dormant_task_is_counted_and_abortable() {
     let mut bench = bench();
     let first = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 1, TaskAttribute::Ordered);
@@ -144,7 +144,7 @@ fn a_dormant_task_counts_as_a_task_and_can_be_aborted() {
 }
 
 #[test]
-fn every_way_to_lose_the_tasks_of_one_nexus_lets_the_others_go_on() {
+fn all_aborts_unblock_other_nexuses() {
     let ways: [fn(&mut LogicalUnit) -> Aborted; 3] = [
         |unit| unit.abort_task_set(NexusId(1)),
         |unit| unit.detach(NexusId(1)),
@@ -157,7 +157,7 @@ fn every_way_to_lose_the_tasks_of_one_nexus_lets_the_others_go_on() {
         assert!(matches!(step, Step::Media(MediaOp::Write { .. })), "{step:?}");
         let other = dormant(&mut bench, 2, TaskAttribute::Simple);
         drop(way(&mut bench.unit));
-        // An aborted write holds the others up until it has left the medium.
+        // An aborted write blocks the others until it has drained.
         assert_eq!(resumed(&mut bench), []);
         finish(&mut bench, ordered);
         assert_eq!(resumed(&mut bench), [other], "{number}");
@@ -165,7 +165,7 @@ fn every_way_to_lose_the_tasks_of_one_nexus_lets_the_others_go_on() {
 }
 
 #[test]
-fn an_aborted_read_holds_up_nobody_also_when_it_never_ends() {
+fn hung_aborted_read_blocks_nothing() {
     let mut bench = bench();
     reading(&mut bench, 1, TaskAttribute::Ordered);
     let other = dormant(&mut bench, 2, TaskAttribute::Simple);
@@ -174,7 +174,7 @@ fn an_aborted_read_holds_up_nobody_also_when_it_never_ends() {
 }
 
 #[test]
-fn a_reset_and_clear_task_set_end_dormant_tasks_too() {
+fn reset_and_clear_end_dormant_tasks() {
     let ways: [fn(&mut LogicalUnit) -> Aborted; 2] =
         [|unit| unit.reset(Reset::LogicalUnit, NexusId(1)), |unit| unit.clear_task_set(NexusId(1))];
     for way in ways {
@@ -189,7 +189,7 @@ fn a_reset_and_clear_task_set_end_dormant_tasks_too() {
 }
 
 #[test]
-fn an_initiator_that_owes_data_holds_up_only_its_own_nexus() {
+fn stalled_initiator_blocks_only_itself() {
     let mut bench = bench();
     let (write, step) = begin(&mut bench, 1, TaskAttribute::Ordered, &write_cdb(Form::Ten, 0, 1), 512);
     assert!(matches!(step, Step::DataOut(512)));
@@ -199,7 +199,7 @@ fn an_initiator_that_owes_data_holds_up_only_its_own_nexus() {
     finish(&mut bench, other);
     assert_eq!(resumed(&mut bench), [other_ordered]);
     finish(&mut bench, other_ordered);
-    // Once it has paid, everyone waits for it.
+    // Once its data has arrived, the write blocks all nexuses.
     assert!(matches!(bench.unit.data_out(write, vec![Bytes::from_static(&[1; 512])]), Step::Media(_)));
     let late = dormant(&mut bench, 2, TaskAttribute::Simple);
     assert!(matches!(bench.unit.media_done(write, Ok(MediaReply::Done)), Step::Done(_)));
@@ -207,7 +207,7 @@ fn an_initiator_that_owes_data_holds_up_only_its_own_nexus() {
 }
 
 #[test]
-fn a_change_of_who_has_access_waits_for_no_order_and_keeps_nobody_waiting() {
+fn reservation_commands_bypass_ordering() {
     for attribute in [TaskAttribute::Simple, TaskAttribute::Ordered, TaskAttribute::HeadOfQueue] {
         let mut bench = bench();
         let stuck = reading(&mut bench, 1, TaskAttribute::Ordered);
@@ -216,7 +216,7 @@ fn a_change_of_who_has_access_waits_for_no_order_and_keeps_nobody_waiting() {
         let (task, step) = begin(&mut bench, 2, attribute, &register, 24);
         assert!(matches!(step, Step::DataOut(24)), "{step:?}");
         assert!(matches!(bench.unit.data_out(task, vec![list.into()]), Step::Record(_)));
-        // While its fence runs, a task that comes to the head of the queue, and what is told, pass.
+        // HEAD OF QUEUE tasks and queries still run during the fence.
         let head = reading(&mut bench, 1, TaskAttribute::HeadOfQueue);
         finish(&mut bench, head);
         assert!(matches!(
@@ -232,7 +232,7 @@ fn a_change_of_who_has_access_waits_for_no_order_and_keeps_nobody_waiting() {
 }
 
 #[test]
-fn format_unit_holds_an_ordered_task_until_it_is_answered_but_sanitize_refuses_it() {
+fn format_delays_but_sanitize_rejects_ordered_task() {
     for (cdb, waits) in [([0x04, 0], true), ([0x48, 0x02], false)] {
         let mut bench = bench();
         let (erasing, step) = begin(&mut bench, 1, TaskAttribute::Simple, &cdb, 0);
@@ -252,7 +252,7 @@ fn format_unit_holds_an_ordered_task_until_it_is_answered_but_sanitize_refuses_i
 }
 
 #[test]
-fn the_pages_say_what_is_so() {
+fn pages_report_task_ordering_support() {
     let mut bench = bench();
     let inquiry = good(bench.run(&[0x12, 0, 0, 0, 0xff, 0]));
     assert_eq!(inquiry[7] & 0x02, 0x02, "CMDQUE");
@@ -263,7 +263,7 @@ fn the_pages_say_what_is_so() {
 }
 
 #[test]
-fn a_task_whose_turn_has_not_come_is_answered_when_its_nexus_leaves_and_holds_nobody_up() {
+fn withdrawal_ends_dormant_tasks() {
     let mut bench = bench();
     let first = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 2, TaskAttribute::Ordered);
@@ -277,7 +277,7 @@ fn a_task_whose_turn_has_not_come_is_answered_when_its_nexus_leaves_and_holds_no
 }
 
 #[test]
-fn who_sent_what_waits_for_its_turn_did_not_know_what_was_reported_meanwhile() {
+fn dormant_command_repeats_newer_attention() {
     let mut bench = bench();
     let older = reading(&mut bench, 2, TaskAttribute::Ordered);
     for _ in 0..3 {

@@ -7,7 +7,7 @@ fn entry(task: TaskId, nexus: u64) -> AbortedTask {
     AbortedTask { task, nexus: NexusId(nexus), status: None }
 }
 
-/// A bench with two nexuses and, of nexus `owner`, a task that waits for data, one that writes and one that reads.
+/// Two nexuses, of which `owner` has a task waiting for data, a write and a read.
 fn busy(owner: u64) -> (Bench, [TaskId; 3]) {
     let mut bench = Bench::with(|config| config.tasks = TaskLimits { per_nexus: 8, total: 16 });
     bench.attach(2);
@@ -31,7 +31,7 @@ fn writing(bench: &mut Bench, owner: u64) -> TaskId {
     task
 }
 
-/// What every way of aborting all three tasks must lead to.
+/// Asserts the result that every way of aborting all three tasks must have.
 fn assert_all_aborted(
     mut bench: Bench,
     [waiting, writing, reading]: [TaskId; 3],
@@ -50,7 +50,7 @@ fn assert_all_aborted(
 }
 
 #[test]
-fn abort_task_set_aborts_every_phase_of_its_own_nexus() {
+fn abort_task_set_covers_all_phases() {
     let (mut bench, tasks) = busy(1);
     let other = waiting(&mut bench, 2);
     let aborted = bench.unit.abort_task_set(NexusId(1));
@@ -60,7 +60,7 @@ fn abort_task_set_aborts_every_phase_of_its_own_nexus() {
 }
 
 #[test]
-fn a_logical_unit_reset_aborts_every_phase_of_every_nexus() {
+fn lun_reset_aborts_all_nexuses() {
     for owner in [1, 2] {
         let (mut bench, tasks) = busy(owner);
         let aborted = bench.unit.reset(Reset::LogicalUnit, NexusId(1));
@@ -69,7 +69,7 @@ fn a_logical_unit_reset_aborts_every_phase_of_every_nexus() {
 }
 
 #[test]
-fn nexus_loss_aborts_every_phase_and_no_new_command_is_taken() {
+fn nexus_loss_aborts_all_tasks() {
     let (mut bench, tasks) = busy(1);
     let aborted = bench.unit.detach(NexusId(1));
     assert!(matches!(bench.begin_as(1, &[0; 6], 0).1, Step::Aborted));
@@ -77,7 +77,7 @@ fn nexus_loss_aborts_every_phase_and_no_new_command_is_taken() {
 }
 
 #[test]
-fn clear_task_set_tells_the_other_nexuses_whose_tasks_it_cleared() {
+fn clear_task_set_notifies_affected_nexuses() {
     let (mut bench, tasks) = busy(2);
     bench.attach(3);
     let own = waiting(&mut bench, 1);
@@ -90,7 +90,7 @@ fn clear_task_set_tells_the_other_nexuses_whose_tasks_it_cleared() {
 }
 
 #[test]
-fn with_tas_cleared_tasks_of_others_end_with_task_aborted_instead_of_a_unit_attention() {
+fn clear_with_tas_returns_task_aborted() {
     let mut bench = Bench::with(|config| config.task_aborted_status = true);
     bench.attach(2);
     let (own, other) = (waiting(&mut bench, 1), writing(&mut bench, 2));
@@ -103,7 +103,7 @@ fn with_tas_cleared_tasks_of_others_end_with_task_aborted_instead_of_a_unit_atte
 }
 
 #[test]
-fn with_tas_a_reset_ends_tasks_of_others_with_task_aborted_unless_it_ends_their_sessions() {
+fn reset_with_tas_returns_task_aborted() {
     for (kind, told) in [(Reset::LogicalUnit, true), (Reset::TargetWarm, true), (Reset::TargetCold, false)] {
         let mut bench = Bench::with(|config| config.task_aborted_status = true);
         bench.attach(2);
@@ -116,7 +116,7 @@ fn with_tas_a_reset_ends_tasks_of_others_with_task_aborted_unless_it_ends_their_
 }
 
 #[test]
-fn abort_task_finds_only_a_task_of_its_own_nexus() {
+fn abort_task_ignores_other_nexuses() {
     let (mut bench, [waiting, writing, reading]) = busy(1);
     assert!(bench.unit.abort_task(NexusId(2), waiting).is_empty(), "not its own");
     assert!(bench.unit.abort_task(NexusId(1), TaskId(999)).is_empty(), "no such task");
@@ -127,7 +127,7 @@ fn abort_task_finds_only_a_task_of_its_own_nexus() {
 }
 
 #[test]
-fn a_second_function_waits_for_what_still_drains_but_gives_no_second_status() {
+fn second_abort_waits_without_second_status() {
     let mut bench = Bench::with(|config| config.task_aborted_status = true);
     bench.attach(2);
     let task = writing(&mut bench, 2);
@@ -138,7 +138,7 @@ fn a_second_function_waits_for_what_still_drains_but_gives_no_second_status() {
 }
 
 #[test]
-fn a_task_that_is_aborted_between_two_operations_does_not_reach_the_second() {
+fn abort_skips_remaining_operations() {
     let mut bench = Bench::new();
     let mut cdb = read_cdb(Form::Ten, 0, 1);
     cdb[1] |= 8;
@@ -149,7 +149,7 @@ fn a_task_that_is_aborted_between_two_operations_does_not_reach_the_second() {
 }
 
 #[test]
-fn an_aborted_stop_does_not_stop() {
+fn aborted_stop_has_no_effect() {
     let mut bench = Bench::with(|config| config.removable = true);
     let (task, _) = bench.begin(&[0x1b, 0, 0, 0, 0, 0], 0);
     bench.unit.abort_task(NexusId(1), task);
@@ -158,7 +158,7 @@ fn an_aborted_stop_does_not_stop() {
 }
 
 #[test]
-fn calls_for_the_wrong_phase_change_nothing() {
+fn out_of_phase_calls_are_ignored() {
     let (mut bench, [waiting, writing, _]) = busy(1);
     assert!(matches!(bench.unit.media_done(waiting, Ok(MediaReply::Done)), Step::Aborted));
     assert!(matches!(bench.unit.data_out(writing, vec![]), Step::Aborted));
@@ -166,7 +166,7 @@ fn calls_for_the_wrong_phase_change_nothing() {
 }
 
 #[test]
-fn one_task_more_than_the_nexus_may_have_ends_with_task_set_full() {
+fn nexus_limit_returns_task_set_full() {
     let mut bench = Bench::new();
     let tasks: Vec<_> = (0..3).map(|_| waiting(&mut bench, 1)).collect();
     let completion = bench.run(&[0; 6]);
@@ -176,7 +176,7 @@ fn one_task_more_than_the_nexus_may_have_ends_with_task_set_full() {
 }
 
 #[test]
-fn a_nexus_that_fills_the_task_set_leaves_the_others_a_few_tasks_each() {
+fn full_task_set_keeps_per_nexus_minimum() {
     let mut bench = Bench::with(|config| config.tasks = TaskLimits { per_nexus: 16, total: 16 });
     bench.attach(2);
     bench.attach(3);
@@ -195,7 +195,7 @@ fn a_nexus_that_fills_the_task_set_leaves_the_others_a_few_tasks_each() {
 }
 
 #[test]
-fn a_full_task_set_takes_no_unit_attention_with_it() {
+fn task_set_full_keeps_unit_attention() {
     let mut bench = Bench::new();
     let tasks: Vec<_> = (0..3).map(|_| waiting(&mut bench, 1)).collect();
     bench.unit.establish_unit_attention(Asc::CAPACITY_DATA_CHANGED, None);

@@ -1,4 +1,4 @@
-//! EXTENDED COPY, the token commands and RECEIVE COPY: what is refused before anything is copied, and how a copy meets aborts, fences,
+//! EXTENDED COPY, the token commands and RECEIVE COPY: validation, and the interaction with aborts, fences
 //! and writes.
 
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
@@ -78,7 +78,7 @@ fn state_of(bench: &mut Bench, token: &RodToken) -> Option<Asc> {
 }
 
 #[test]
-fn a_list_that_is_right_becomes_a_copy_whose_status_is_told_once() {
+fn valid_copy_reports_status_once() {
     let mut bench = Bench::new();
     assert_eq!(sense(bench.run(&cdb(0x84, 0, 7, 1024))), Sense::invalid_field_in_cdb(2, None));
     good(extended_copy(&mut bench, &copy_list(7).encode()));
@@ -91,7 +91,7 @@ fn a_list_that_is_right_becomes_a_copy_whose_status_is_told_once() {
 }
 
 #[test]
-fn without_a_list_identifier_nothing_is_kept_and_without_segments_nothing_is_done() {
+fn list_identifier_and_segments_are_optional() {
     let mut bench = Bench::new();
     let list = ExtendedCopyList { usage: ListIdUsage::None, ..copy_list(0) };
     good(extended_copy(&mut bench, &list.encode()));
@@ -102,7 +102,7 @@ fn without_a_list_identifier_nothing_is_kept_and_without_segments_nothing_is_don
 }
 
 #[test]
-fn operating_parameters_are_the_limits_that_hold() {
+fn operating_parameters_report_limits() {
     let mut bench = Bench::new();
     let told = OperatingParameters::decode(&good(bench.run(&cdb(0x84, 3, 0, 1024)))).unwrap();
     assert_eq!((told.cscds, told.segments), (COPY_CSCDS_MAX, COPY_SEGMENTS_MAX));
@@ -122,7 +122,7 @@ fn operating_parameters_are_the_limits_that_hold() {
 }
 
 #[test]
-fn a_failure_is_told_with_its_sense_data_as_often_as_it_is_asked_for() {
+fn failure_details_can_be_read_repeatedly() {
     let mut bench = Bench::new();
     let list = copy_list(3).encode();
     let (task, step) = bench.begin(&cdb(0x83, 0, 0, list.len()), list.len());
@@ -150,7 +150,7 @@ fn a_failure_is_told_with_its_sense_data_as_often_as_it_is_asked_for() {
 }
 
 #[test]
-fn a_list_identifier_is_busy_while_its_copy_runs() {
+fn running_copy_reserves_list_identifier() {
     let mut bench = Bench::new();
     let list = copy_list(3).encode();
     let (task, _) = bench.begin(&cdb(0x83, 0, 0, list.len()), list.len());
@@ -163,7 +163,7 @@ fn a_list_identifier_is_busy_while_its_copy_runs() {
 }
 
 #[test]
-fn what_a_token_command_may_not_say_is_refused_and_pointed_at() {
+fn invalid_token_parameters_are_rejected() {
     let mut bench = Bench::new();
     let field = |byte| Sense::invalid_field_in_parameter_list(byte, None);
     let base = one_range(0, 8);
@@ -189,7 +189,7 @@ fn what_a_token_command_may_not_say_is_refused_and_pointed_at() {
 }
 
 #[test]
-fn more_than_the_largest_token_transfer_is_refused() {
+fn oversized_token_transfer_is_rejected() {
     let mut bench = Bench::with(|config| config.medium.size = 1 << 30);
     good(populate(&mut bench, 1, &one_range(0, 512 << 10)));
     let refused = sense(populate(&mut bench, 1, &one_range(0, (512 << 10) + 1)));
@@ -197,7 +197,7 @@ fn more_than_the_largest_token_transfer_is_refused() {
 }
 
 #[test]
-fn write_using_token_takes_two_types_of_tokens_and_checks_its_ranges() {
+fn write_using_token_checks_type_and_ranges() {
     let mut bench = Bench::new();
     let write = |bench: &mut Bench, token: RodToken, lba: u64, blocks: u32| {
         let ranges = vec![BlockRange { lba, blocks }];
@@ -221,7 +221,7 @@ fn write_using_token_takes_two_types_of_tokens_and_checks_its_ranges() {
 }
 
 #[test]
-fn a_token_is_revoked_by_whatever_changes_its_blocks_and_by_nothing_else() {
+fn only_overlapping_changes_revoke_token() {
     let mut bench = Bench::new();
     let beside: [(Vec<u8>, Vec<u8>); 3] = [
         (write_cdb(Form::Ten, 7, 1).to_vec(), vec![1; 512]),
@@ -255,7 +255,7 @@ fn a_token_is_revoked_by_whatever_changes_its_blocks_and_by_nothing_else() {
         (vec![0x42, 0, 0, 0, 0, 0, 0, 0, 40, 0], within),
         (or.to_vec(), vec![1; 512]),
         (verify.to_vec(), vec![1; 512]),
-        // It may change them: what comes of it is not known when it is let in.
+        // This revokes the token even if it miscompares, because the outcome is unknown at admission.
         (compare.to_vec(), vec![9; 1024]),
         (vec![0x48, 2, 0, 0, 0, 0, 0, 0, 0, 0], vec![]),
     ];
@@ -269,7 +269,7 @@ fn a_token_is_revoked_by_whatever_changes_its_blocks_and_by_nothing_else() {
 }
 
 #[test]
-fn no_token_is_made_while_a_write_of_its_blocks_is_under_way() {
+fn write_in_flight_prevents_token() {
     let mut bench = Bench::new();
     let (task, _) = bench.begin(&write_cdb(Form::Ten, 8, 2), 1024);
     let Step::Media(op) = bench.unit.data_out(task, vec![vec![1; 1024].into()]) else { panic!() };
@@ -281,7 +281,7 @@ fn no_token_is_made_while_a_write_of_its_blocks_is_under_way() {
     good(populate(&mut bench, 1, &one_range(9, 4)));
 }
 
-/// A copy that runs, and a pass into its unit.
+/// Starts a copy, and returns its task and its pass for the LUN.
 fn running_copy(bench: &mut Bench) -> (TaskId, CopyPass) {
     let list = copy_list(1).encode();
     let (task, _) = bench.begin(&cdb(0x83, 0, 0, list.len()), list.len());
@@ -294,7 +294,7 @@ fn write_leg() -> Leg {
 }
 
 #[test]
-fn a_unit_is_known_by_each_of_its_own_names_and_by_no_other() {
+fn lun_matches_only_own_designators() {
     let bench = Bench::new();
     let name = |association, designator| bench.unit.is_named(&Designation { association, designator });
     let naa = config().identity.naa;
@@ -310,7 +310,7 @@ fn a_unit_is_known_by_each_of_its_own_names_and_by_no_other() {
     assert!(!name(Association::TargetPort, Designator::RelativeTargetPort(1)));
 }
 
-/// What the fence waited for is gone.
+/// Completes a fence whose writes have drained.
 fn end_fence(bench: &mut Bench, task: TaskId) {
     let mut step = bench.unit.fence_drained(task, Ok(())).remove(0).step;
     while let Step::Record(_) = step {
@@ -320,7 +320,7 @@ fn end_fence(bench: &mut Bench, task: TaskId) {
 }
 
 #[test]
-fn a_leg_is_a_task_of_its_unit_until_the_medium_has_answered() {
+fn copy_io_stays_in_task_set_until_done() {
     let mut bench = Bench::new();
     let (task, pass) = running_copy(&mut bench);
     for leg in
@@ -340,7 +340,7 @@ fn a_leg_is_a_task_of_its_unit_until_the_medium_has_answered() {
 }
 
 #[test]
-fn every_way_to_abort_ends_the_copy_and_shuts_its_legs_out() {
+fn all_aborts_stop_copy() {
     type Abort = fn(&mut LogicalUnit, TaskId) -> Aborted;
     let all: [(&str, Abort, bool); 6] = [
         ("ABORT TASK", |unit, task| unit.abort_task(NexusId(1), task), false),
@@ -374,7 +374,7 @@ fn every_way_to_abort_ends_the_copy_and_shuts_its_legs_out() {
 }
 
 #[test]
-fn a_fence_waits_for_the_leg_that_passed_and_shuts_the_next_one_out() {
+fn fence_drains_and_rejects_copy_io() {
     let mut bench = Bench::new();
     bench.attach(2);
     let pass = bench.unit.join_copy(NexusId(1)).unwrap();
@@ -407,7 +407,7 @@ fn a_fence_waits_for_the_leg_that_passed_and_shuts_the_next_one_out() {
 }
 
 #[test]
-fn a_copy_is_shut_out_of_the_unit_that_got_it_and_waited_for_while_it_writes() {
+fn fence_on_receiving_lun_stops_copy() {
     for writes in [false, true] {
         let mut bench = Bench::new();
         bench.attach(2);
@@ -433,11 +433,11 @@ fn a_copy_is_shut_out_of_the_unit_that_got_it_and_waited_for_while_it_writes() {
     }
 }
 
-/// What the operator does to the unit, or to its nexus 1.
+/// An administrative change to the LUN or to nexus 1.
 type Change = fn(&mut LogicalUnit);
 
 #[test]
-fn a_copy_ends_when_its_unit_leaves_or_its_medium_is_changed() {
+fn removal_or_medium_change_stops_copy() {
     let all: [(&str, Change); 3] = [
         ("withdrawn", |unit| drop(unit.begin_withdrawal(&[NexusId(1)]).unwrap())),
         ("replaced", |unit| drop(unit.begin_change(MediumChange::Replaced { force: false }).unwrap())),
@@ -458,7 +458,7 @@ fn a_copy_ends_when_its_unit_leaves_or_its_medium_is_changed() {
 }
 
 #[test]
-fn a_token_ends_with_the_content_that_it_stands_for() {
+fn content_change_revokes_token() {
     let shape = |size: u64| MediumShape { size, ..config().medium };
     let mut bench = Bench::with(|config| config.removable = true);
     let (first, second) = (token(&mut bench, 0, 8), {
@@ -477,7 +477,7 @@ fn a_token_ends_with_the_content_that_it_stands_for() {
 }
 
 #[test]
-fn without_a_write_cache_what_a_copy_writes_is_stable() {
+fn disabled_cache_makes_copies_durable() {
     let mut bench = Bench::new();
     let pass = bench.unit.join_copy(NexusId(1)).unwrap();
     bench.unit.state.mode.write_cache = false;

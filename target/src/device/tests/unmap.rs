@@ -20,7 +20,7 @@ fn unmap(bench: &mut Bench, ranges: &[(u64, u32)]) -> Completion {
 }
 
 #[test]
-fn every_range_is_unmapped_in_order() {
+fn ranges_are_unmapped_in_order() {
     let mut bench = Bench::new();
     bench.medium.fill(1);
     good(unmap(&mut bench, &[(8, 2), (0, 1), (100, 0), (BLOCKS - 1, 1)]));
@@ -30,7 +30,7 @@ fn every_range_is_unmapped_in_order() {
 }
 
 #[test]
-fn nothing_to_unmap_is_no_error() {
+fn empty_unmap_succeeds() {
     let mut bench = Bench::new();
     good(bench.run(&cdb(0)));
     good(unmap(&mut bench, &[]));
@@ -39,7 +39,7 @@ fn nothing_to_unmap_is_no_error() {
 }
 
 #[test]
-fn a_list_shorter_than_its_header_is_a_length_error() {
+fn short_header_is_length_error() {
     let mut bench = Bench::new();
     for len in 1..8 {
         let completion = bench.run_out(&cdb(len), &list(&[(0, 1)])[..len.into()]);
@@ -50,7 +50,7 @@ fn a_list_shorter_than_its_header_is_a_length_error() {
 }
 
 #[test]
-fn a_descriptor_that_is_cut_is_ignored_but_not_one_that_did_not_come() {
+fn partial_descriptor_is_ignored_but_short_data_fails() {
     let mut bench = Bench::new();
     let whole = list(&[(1, 1), (2, 1)]);
     good(bench.run_out(&cdb(39), &whole[..39]));
@@ -61,7 +61,7 @@ fn a_descriptor_that_is_cut_is_ignored_but_not_one_that_did_not_come() {
 }
 
 #[test]
-fn one_bad_range_stops_all() {
+fn invalid_range_fails_whole_command() {
     let mut bench = Bench::new();
     let cases = [
         (BLOCKS, 1, BLOCKS),
@@ -79,7 +79,7 @@ fn one_bad_range_stops_all() {
 }
 
 #[test]
-fn the_limits_hold_and_point_at_what_was_too_much() {
+fn limit_errors_point_at_field() {
     let mut bench = Bench::new();
     good(unmap(&mut bench, &[(0, 1); 4]));
     assert_eq!(
@@ -93,13 +93,13 @@ fn the_limits_hold_and_point_at_what_was_too_much() {
 }
 
 #[test]
-fn a_disk_that_is_not_thin_has_no_such_command() {
+fn thick_disk_rejects_unmap() {
     let mut bench = Bench::with(|config| config.medium.thin = false);
     assert_eq!(sense(bench.run(&cdb(24))), illegal(Asc::INVALID_OPERATION_CODE));
 }
 
 #[test]
-fn the_anchor_bit_is_refused() {
+fn anchor_bit_is_rejected() {
     let mut cdb = cdb(24);
     cdb[1] = 1;
     assert_eq!(sense(Bench::new().run(&cdb)), Sense::invalid_field_in_cdb(1, Some(0)));

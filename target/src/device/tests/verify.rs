@@ -20,11 +20,11 @@ fn filled() -> Bench {
 }
 
 #[test]
-fn without_byte_check_the_medium_is_read_and_no_data_is_taken() {
+fn bytchk_zero_reads_without_data_out() {
     let mut bench = filled();
     for form in LONG_FORMS {
         bench.ops.clear();
-        // Data that an initiator announces all the same is not asked for.
+        // Data that the initiator offers anyway is not requested.
         good(bench.run_out(&verify(form, 4, 2, 0), &[0; 1024]));
         let read = MediaOp::Verify { offset: 4 * 512, len: 1024, compare: None };
         assert_eq!(bench.ops, [MediaOp::Flush, read], "the medium, not the cache");
@@ -60,7 +60,7 @@ fn byte_check_two_is_reserved() {
 }
 
 #[test]
-fn too_few_bytes_are_not_a_verification() {
+fn short_compare_data_is_rejected() {
     let mut bench = filled();
     for (byte_check, len) in [(1, 0), (1, 512), (1, 1023), (3, 0), (3, 511)] {
         let data = bench.medium[..len].to_vec();
@@ -70,7 +70,7 @@ fn too_few_bytes_are_not_a_verification() {
 }
 
 #[test]
-fn a_length_of_zero_verifies_nothing_and_still_looks_at_the_address() {
+fn zero_length_still_checks_lba() {
     let mut bench = Bench::new();
     for form in LONG_FORMS {
         for byte_check in [0, 1, 3] {

@@ -12,7 +12,7 @@ fn bytes(command: WriteSame) -> [u8; 16] {
 }
 
 #[test]
-fn one_block_is_written_over_the_range_and_no_further() {
+fn pattern_fills_exactly_the_range() {
     for command in [TEN, SIXTEEN] {
         let mut bench = Bench::new();
         let block = pattern(512);
@@ -23,7 +23,7 @@ fn one_block_is_written_over_the_range_and_no_further() {
 }
 
 #[test]
-fn unmap_reaches_the_medium_with_its_pattern() {
+fn unmap_bit_and_pattern_reach_medium() {
     let mut bench = Bench::new();
     for unmap in [false, true] {
         good(bench.run_out(&bytes(WriteSame { unmap, blocks: 2, ..SIXTEEN }), &[0; 512]));
@@ -41,7 +41,7 @@ fn ndob_writes_zeros_without_data() {
     assert!(matches!(step, Step::Media(_)), "no data is asked for");
     good(bench.run(&bytes(WriteSame { no_data_out: true, blocks: 2, ..SIXTEEN })));
     assert_eq!((bench.medium[0], bench.medium[1023], bench.medium[1024]), (0, 0, 1));
-    // Ten bytes have no NDOB; the bit was RELADR there and is ignored.
+    // WRITE SAME(10) has no NDOB. That bit was RELADR and is ignored.
     let mut ten = bytes(TEN);
     ten[1] |= 1;
     assert_eq!(sense(bench.run(&ten)), illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT), "a block must come");
@@ -58,7 +58,7 @@ fn anchor_is_refused() {
 }
 
 #[test]
-fn unmap_is_refused_where_there_is_no_provisioning() {
+fn unmap_bit_requires_thin_disk() {
     let mut bench = Bench::with(|config| config.medium.thin = false);
     for command in [TEN, SIXTEEN] {
         good(bench.run_out(&bytes(command), &[0; 512]));
@@ -68,7 +68,7 @@ fn unmap_is_refused_where_there_is_no_provisioning() {
 }
 
 #[test]
-fn zero_blocks_and_more_than_the_maximum_are_refused() {
+fn zero_and_oversized_counts_are_rejected() {
     let mut bench = Bench::new();
     for (command, byte) in [(TEN, 7), (SIXTEEN, 10)] {
         for blocks in [0, 2049] {
@@ -80,7 +80,7 @@ fn zero_blocks_and_more_than_the_maximum_are_refused() {
 }
 
 #[test]
-fn a_range_beyond_the_end_is_refused() {
+fn out_of_range_is_rejected() {
     let mut bench = Bench::new();
     for (lba, blocks, first) in [(BLOCKS, 1, BLOCKS), (BLOCKS - 1, 2, BLOCKS), (BLOCKS + 1, 0, BLOCKS + 1)] {
         for command in [TEN, SIXTEEN] {
@@ -91,7 +91,7 @@ fn a_range_beyond_the_end_is_refused() {
 }
 
 #[test]
-fn anything_but_one_block_of_data_is_refused() {
+fn data_must_be_one_block() {
     let mut bench = Bench::new();
     for len in [0, 256, 511, 513, 1024] {
         let completion = bench.run_out(&bytes(SIXTEEN), &vec![1; len]);

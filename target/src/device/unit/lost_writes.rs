@@ -1,7 +1,8 @@
 //! Keeps SYNCHRONIZE CACHE from reporting writes as stable that were lost when a failed image was reopened.
 //!
-//! One error is not enough: initiators retry a failed flush, and the retry would succeed. So an initiator's flushes fail until it has seen
-//! one fail and has written again. Initiators are told apart by name, because with multipath a flush covers writes on other paths.
+//! One error is not enough: initiators retry a failed flush, and the retry would succeed. So an initiator's
+//! flushes fail until it has seen one fail and has written again. Initiators are identified by name, because
+//! with multipath a flush covers writes on other paths.
 
 use std::collections::HashSet;
 

@@ -1,10 +1,10 @@
-//! Calls and answers of several nodes, and whether some order of the calls explains them (Wing and Gong).
+//! A linearizability checker for concurrent reservation commands (Wing and Gong).
 
 use std::collections::HashSet;
 
-use super::rules::{Ask, Model, Verdict};
+use super::rules::{Model, ModelCommand, Verdict};
 
-/// What the model knows, and PRGENERATION.
+/// The model's state and PRGENERATION.
 pub(crate) type State = (Model, u32);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,21 +14,21 @@ pub(crate) enum Outcome {
     Check(u16),
     /// It failed, and changed nothing.
     Failed,
-    /// It was aborted: nobody was told whether it changed anything.
+    /// It was aborted, so its effect is unknown.
     Unknown,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
-    pub(crate) ask: Ask,
+    pub(crate) ask: ModelCommand,
     pub(crate) sent: usize,
-    /// When, and how; nothing when it never was.
+    /// The time and outcome of the response, if there was one.
     pub(crate) answered: Option<(usize, Outcome)>,
 }
 
-/// Whether some order of the calls, in which none comes before one that was answered before it was sent, leads from `start` to `last` and
-/// explains every answer. States are those of the model with PRGENERATION.
-pub(crate) fn explained(start: &State, calls: &[Call], last: &State) -> bool {
+/// Whether the calls are linearizable: some order that respects real time leads the model from `start` to
+/// `last` and produces every response.
+pub(crate) fn is_linearizable(start: &State, calls: &[Call], last: &State) -> bool {
     assert!(calls.len() <= 128, "one bit for each call");
     search(calls, 0, start, last, &mut HashSet::new())
 }
@@ -53,8 +53,8 @@ fn search(calls: &[Call], done: u128, now: &State, last: &State, dead: &mut Hash
             return true;
         }
         let next = match (now.0.answer(call.ask), outcome) {
-            (Verdict::Good(says), Outcome::Good | Outcome::Unknown) => {
-                (says.next, now.1 + u32::from(says.counts))
+            (Verdict::Good(effects), Outcome::Good | Outcome::Unknown) => {
+                (effects.next, now.1 + u32::from(effects.counts))
             }
             (Verdict::Conflict, Outcome::Conflict) => now.clone(),
             (Verdict::Check(code), Outcome::Check(told)) if code == told => now.clone(),

@@ -7,9 +7,10 @@ use lunkeep_common::scsi::persistent::ReservationType;
 
 use super::*;
 
-/// One line for each command: what holder, registrant and stranger may do under each type, and under a RESERVE of SPC-2.
+/// One line per command: its result for holder, registrant and unregistered nexus under each type, and under
+/// an SPC-2 reservation.
 #[test]
-fn every_command_against_every_type_for_holder_registrant_and_stranger() {
+fn conflict_matrix_matches_snapshot() {
     let mut text = String::from(
         "A passes, C conflicts; h holder, r registrant, s stranger; PR OUT, RESERVE and RELEASE have conditions of their own\n",
     );
@@ -43,7 +44,7 @@ fn every_command_against_every_type_for_holder_registrant_and_stranger() {
 }
 
 #[test]
-fn what_can_change_the_medium_conflicts_for_everyone_without_access() {
+fn writes_conflict_without_access() {
     use lunkeep_common::scsi::opcode_table::MediumAccess;
     for info in TABLE
         .iter()

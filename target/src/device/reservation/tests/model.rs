@@ -1,21 +1,22 @@
-//! The independent model of the reservation rules in a walk through every state that three nexuses with two keys can reach.
+//! Explores every state that three nexuses with two keys can reach.
 //!
-//! Whatever the [model](super::rules) says of a command must be what [`apply`] says: status, next state, generation, unit attentions with their recipients, and whose commands are aborted.
+//! For each command, [`apply`] must agree with the [model](super::rules) on status, next state, generation,
+//! unit attentions and aborted nexuses.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::LazyLock;
 
 use lunkeep_common::scsi::Asc;
 
-use super::rules::{Ask, Model, NODES, Says, Verdict};
+use super::rules::{Effects, Model, ModelCommand, NODES, Verdict};
 use super::*;
 
 const KEYS: u64 = 2;
 const TYPES: [u8; 6] = [1, 3, 5, 6, 7, 8];
-/// Commands from the first state on. The whole space is closed long before: the test asserts it.
+/// Maximum search depth. The test asserts that the state space is exhausted earlier.
 const DEPTH: usize = 12;
 
-fn commands() -> Vec<Ask> {
+fn commands() -> Vec<ModelCommand> {
     let mut all = Vec::new();
     for from in 0..NODES {
         for action in 0..=7 {
@@ -29,7 +30,7 @@ fn commands() -> Vec<Ask> {
                                 if unregister && action != 7 {
                                     continue;
                                 }
-                                all.push(Ask { from, action, kind, key, other, to, unregister });
+                                all.push(ModelCommand { from, action, kind, key, other, to, unregister });
                             }
                         }
                     }
@@ -40,7 +41,7 @@ fn commands() -> Vec<Ask> {
     all
 }
 
-pub(in crate::device) fn request(ask: Ask) -> PrOut {
+pub(in crate::device) fn request(ask: ModelCommand) -> PrOut {
     let action = OutAction::from_bits(ask.action).unwrap();
     if action == OutAction::RegisterAndMove {
         return move_to(ask.to, ask.key, ask.other, ask.unregister);
@@ -49,7 +50,7 @@ pub(in crate::device) fn request(ask: Ask) -> PrOut {
 }
 
 fn number(nexus: &Nexus) -> u8 {
-    // The last letter of the name tells them apart.
+    // The last letter of the name identifies the node.
     nexus.initiator.name.as_str().bytes().last().unwrap() - b'a'
 }
 
@@ -72,7 +73,7 @@ pub(in crate::device) fn seen(record: &Record) -> Model {
     model
 }
 
-fn verdict(record: &Record, ask: Ask) -> (Verdict, Option<Record>) {
+fn verdict(record: &Record, ask: ModelCommand) -> (Verdict, Option<Record>) {
     static NEXUSES: LazyLock<Vec<Nexus>> = LazyLock::new(|| (0..NODES).map(nexus).collect());
     static PORTS: LazyLock<Vec<ExportPort>> = LazyLock::new(ports);
     let world = World { ports: &PORTS, known: &[] };
@@ -82,20 +83,20 @@ fn verdict(record: &Record, ask: Ask) -> (Verdict, Option<Record>) {
         Ok(change) => {
             let told: Vec<_> =
                 change.attentions.iter().map(|(nexus, asc)| (number(nexus), code(*asc))).collect();
-            let says = Says {
+            let effects = Effects {
                 next: seen(&change.record),
                 counts: change.record.generation != record.generation,
                 told: told.iter().copied().collect(),
                 aborted: change.abort.iter().map(number).collect(),
             };
-            assert_eq!(says.told.len(), told.len(), "told twice: {told:?}");
-            (Verdict::Good(says), Some(change.record))
+            assert_eq!(effects.told.len(), told.len(), "told twice: {told:?}");
+            (Verdict::Good(effects), Some(change.record))
         }
     }
 }
 
-/// Every state that can be reached, with the number of steps to it.
-fn explore(mut visit: impl FnMut(&Record, Ask, &(Verdict, Option<Record>))) -> (usize, usize) {
+/// Visits every reachable state. Returns their number and the search depth.
+fn explore(mut visit: impl FnMut(&Record, ModelCommand, &(Verdict, Option<Record>))) -> (usize, usize) {
     let commands = commands();
     let mut reached: HashSet<Model> = HashSet::from([Model::default()]);
     let mut frontier = vec![Record::default()];
@@ -121,7 +122,7 @@ fn explore(mut visit: impl FnMut(&Record, Ask, &(Verdict, Option<Record>))) -> (
 }
 
 #[test]
-fn every_command_in_every_reachable_state_does_what_the_model_says() {
+fn all_reachable_states_match_model() {
     let mut compared = 0;
     let (states, depth) = explore(|record, ask, answer| {
         let state = seen(record);
@@ -135,7 +136,8 @@ fn every_command_in_every_reachable_state_does_what_the_model_says() {
             None => {}
         }
     });
-    // 27 ways to be registered; with n registered each of 4 types can be held by n, and each of 2 by all.
+    // There are 27 registration states. With n registrants, 4 types have n possible holders and 2 types are
+    // held by all.
     let by_count: BTreeMap<u32, u32> = [(0, 1), (1, 6), (2, 12), (3, 8)].into();
     let expected: u32 =
         by_count.iter().map(|(n, ways)| ways * (1 + 4 * n + if *n > 0 { 2 } else { 0 })).sum();
@@ -143,20 +145,20 @@ fn every_command_in_every_reachable_state_does_what_the_model_says() {
 }
 
 #[test]
-fn control_a_preempt_that_takes_any_key_for_the_holders_is_noticed() {
+fn control_detects_preempt_with_stale_key() {
     let mut record = Record::default();
     for ask in [(0, 0, 0, 1), (1, 0, 0, 2), (0, 1, 1, 0)] {
         let (from, action, key, other) = ask;
         let kind = action;
-        let ask = Ask { from, action, kind, key, other, to: 0, unregister: false };
+        let ask = ModelCommand { from, action, kind, key, other, to: 0, unregister: false };
         record = verdict(&record, ask).1.unwrap();
     }
-    // The key of an owner who was preempted before, by someone who was faster.
-    let stale = Ask { from: 1, action: 4, kind: 1, key: 2, other: 3, to: 0, unregister: false };
+    // The stale key of an owner that another node has already preempted.
+    let stale = ModelCommand { from: 1, action: 4, kind: 1, key: 2, other: 3, to: 0, unregister: false };
     let model = seen(&record).answer(stale);
     assert_eq!(model, Verdict::Conflict);
     assert_eq!(verdict(&record, stale).0, model);
     let holder = seen(&record).held.unwrap().1.unwrap();
-    let blind = Ask { other: seen(&record).key(holder), ..stale };
+    let blind = ModelCommand { other: seen(&record).key(holder), ..stale };
     assert_ne!(verdict(&record, blind).0, model, "two owners, each with the answer GOOD");
 }

@@ -1,41 +1,42 @@
-//! The rules of persistent reservations as an independent model.
+//! An independent model of the persistent reservation rules.
 //!
-//! Written from the tables of SPC-4 §5.13, it shares no code and no shape with the implementation: nexuses are numbers, keys are small
-//! numbers, a reservation is a type and its holder. It names nothing of any crate, since two of them judge by it.
+//! It was written from the tables of SPC-4 §5.13 and shares no code or structure with the implementation:
+//! nexuses and keys are small numbers, and a reservation is a type and a holder. It imports nothing from the
+//! workspace, because the tests of two crates include it.
 
 use std::collections::BTreeSet;
 
-/// Nodes that there are.
+/// Number of nodes.
 pub(crate) const NODES: u8 = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Model {
-    /// By node; zero where it is not registered.
+    /// The key of each node; zero if it is not registered.
     pub(crate) keys: [u64; NODES as usize],
-    /// Type, and the holder, or none for the types that all registrants hold.
+    /// The type and the holder, which is `None` for all-registrants types.
     pub(crate) held: Option<(u8, Option<u8>)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Says {
+pub(crate) struct Effects {
     pub(crate) next: Model,
     pub(crate) counts: bool,
     /// Unit attentions.
     pub(crate) told: BTreeSet<(u8, u16)>,
-    /// Whose commands are aborted.
+    /// The nodes whose commands are aborted.
     pub(crate) aborted: BTreeSet<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    Good(Says),
+    Good(Effects),
     Conflict,
     /// Additional sense code and qualifier.
     Check(u16),
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ask {
+pub(crate) struct ModelCommand {
     pub(crate) from: u8,
     pub(crate) action: u8,
     pub(crate) kind: u8,
@@ -67,11 +68,11 @@ impl Model {
         self.held = Some((kind, if kind < 7 { Some(node) } else { None }));
     }
 
-    pub(crate) fn answer(&self, ask: Ask) -> Verdict {
+    pub(crate) fn answer(&self, ask: ModelCommand) -> Verdict {
         let me = ask.from;
         let mine = self.key(me);
-        let mut says =
-            Says { next: self.clone(), counts: true, told: BTreeSet::new(), aborted: BTreeSet::new() };
+        let mut effects =
+            Effects { next: self.clone(), counts: true, told: BTreeSet::new(), aborted: BTreeSet::new() };
         let others: Vec<u8> = self.registered().into_iter().filter(|&node| node != me).collect();
         // Table "REGISTER": an unregistered nexus must give 0, a registered one its key. Other service actions, but for
         // REGISTER AND IGNORE EXISTING KEY, need a registration and its key.
@@ -85,45 +86,45 @@ impl Model {
         }
         match ask.action {
             0 | 6 => {
-                says.next.keys[usize::from(me)] = ask.other;
+                effects.next.keys[usize::from(me)] = ask.other;
                 if ask.other == 0 && mine != 0 {
                     match self.held {
                         Some((kind, Some(holder))) if holder == me => {
-                            says.next.held = None;
+                            effects.next.held = None;
                             if kind >= 5 {
-                                says.told = others.iter().map(|&node| (node, 0x2a04)).collect();
+                                effects.told = others.iter().map(|&node| (node, 0x2a04)).collect();
                             }
                         }
-                        Some((_, None)) if others.is_empty() => says.next.held = None,
+                        Some((_, None)) if others.is_empty() => effects.next.held = None,
                         _ => {}
                     }
                 }
             }
             1 => {
-                says.counts = false;
+                effects.counts = false;
                 match self.held {
-                    None => says.next.set(ask.kind, me),
+                    None => effects.next.set(ask.kind, me),
                     Some((kind, _)) if kind == ask.kind && self.holder(me) => {}
                     Some(_) => return Verdict::Conflict,
                 }
             }
             2 => {
-                says.counts = false;
+                effects.counts = false;
                 if let Some((kind, _)) = self.held.filter(|_| self.holder(me)) {
                     if kind != ask.kind {
                         return Verdict::Check(0x2604);
                     }
-                    says.next.held = None;
+                    effects.next.held = None;
                     if kind >= 5 {
-                        says.told = others.iter().map(|&node| (node, 0x2a04)).collect();
+                        effects.told = others.iter().map(|&node| (node, 0x2a04)).collect();
                     }
                 }
             }
             3 => {
-                says.next = Model::default();
-                says.told = others.iter().map(|&node| (node, 0x2a03)).collect();
+                effects.next = Model::default();
+                effects.told = others.iter().map(|&node| (node, 0x2a03)).collect();
             }
-            4 | 5 => return self.preempt(ask, says),
+            4 | 5 => return self.preempt(ask, effects),
             7 => {
                 if ask.other == 0 {
                     return Verdict::Check(0x2600);
@@ -135,22 +136,22 @@ impl Model {
                 if ask.to == me {
                     return Verdict::Check(0x2600);
                 }
-                says.next.keys[usize::from(ask.to)] = ask.other;
-                says.next.held = Some((kind, Some(ask.to)));
+                effects.next.keys[usize::from(ask.to)] = ask.other;
+                effects.next.held = Some((kind, Some(ask.to)));
                 if ask.unregister {
-                    says.next.keys[usize::from(me)] = 0;
+                    effects.next.keys[usize::from(me)] = 0;
                 }
             }
             _ => unreachable!(),
         }
-        Verdict::Good(says)
+        Verdict::Good(effects)
     }
 
-    fn preempt(&self, ask: Ask, mut says: Says) -> Verdict {
+    fn preempt(&self, ask: ModelCommand, mut effects: Effects) -> Verdict {
         let me = ask.from;
         let with_key: Vec<u8> =
             self.registered().into_iter().filter(|&node| self.key(node) == ask.other).collect();
-        // (whose registrations end, whose commands a PREEMPT AND ABORT ends, whether the sender becomes the holder)
+        // (removed registrations, nodes that PREEMPT AND ABORT aborts, whether the sender becomes the holder)
         let (gone, victims, takes): (Vec<u8>, Vec<u8>, bool) = match self.held {
             Some((_, None)) if ask.other == 0 => {
                 let all: Vec<u8> = self.registered().into_iter().filter(|&node| node != me).collect();
@@ -167,22 +168,22 @@ impl Model {
             _ => (with_key.clone(), with_key, false),
         };
         for &node in &gone {
-            says.next.keys[usize::from(node)] = 0;
+            effects.next.keys[usize::from(node)] = 0;
             if node != me {
-                says.told.insert((node, 0x2a05));
+                effects.told.insert((node, 0x2a05));
             }
         }
         if takes {
             let old = self.held.map(|(kind, _)| kind);
-            says.next.set(ask.kind, me);
+            effects.next.set(ask.kind, me);
             if old != Some(ask.kind) {
-                let rest = says.next.registered().into_iter().filter(|&node| node != me);
-                says.told.extend(rest.map(|node| (node, 0x2a04)));
+                let rest = effects.next.registered().into_iter().filter(|&node| node != me);
+                effects.told.extend(rest.map(|node| (node, 0x2a04)));
             }
         }
         if ask.action == 5 {
-            says.aborted = victims.into_iter().collect();
+            effects.aborted = victims.into_iter().collect();
         }
-        Verdict::Good(says)
+        Verdict::Good(effects)
     }
 }

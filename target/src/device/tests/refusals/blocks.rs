@@ -1,11 +1,11 @@
-//! Commands with a range of blocks (SBC-3 §4.5, §5): where it begins, how long it is, and whether the data fits.
+//! Invalid addresses, counts and data lengths of block commands (SBC-3 §4.5, §5).
 
 use lunkeep_common::scsi::opcode_table::Operation;
 
 use super::super::*;
 use super::{COMPARE_MAX, Row, SMALL, TRANSFER_MAX, WRITE_SAME_MAX, in_cdb};
 
-/// Which way the blocks go.
+/// The data direction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Data {
     In,
@@ -13,7 +13,7 @@ pub(super) enum Data {
     None,
 }
 
-/// Where address and count stand: first byte and count of bytes of each.
+/// The offset and width of the LBA and count fields.
 fn places(len: usize) -> [(usize, usize); 2] {
     match len {
         6 => [(1, 3), (4, 1)],
@@ -50,7 +50,7 @@ fn one(operation: Operation, data: Vec<u8>) -> Row {
     Row::new(operation, &patches(&one), data)
 }
 
-/// Ranges that begin or end beyond the medium, with the first block that is not there.
+/// Adds out-of-range cases, each with its first invalid LBA.
 fn beyond(mut row: Row, lbas_only: bool) -> Row {
     let all = |shift: u32| u64::MAX >> shift;
     let ranges = [
@@ -60,7 +60,7 @@ fn beyond(mut row: Row, lbas_only: bool) -> Row {
         (all(43), 1, all(43)),
         (all(32), 1, all(32)),
         (all(0), 1, all(0)),
-        // An offset in bytes, and an end, that have no place in 64 bits.
+        // These overflow 64 bits, as a byte offset and as an end LBA.
         (1 << 55, 1, 1 << 55),
         (all(0) - 1, u32::MAX, all(0) - 1),
         (0, u32::MAX, SMALL),
@@ -75,7 +75,7 @@ fn beyond(mut row: Row, lbas_only: bool) -> Row {
             row = row.refuse(&format!("{count} from {lba:#x}"), &patches(&range), out_of_range(first));
         }
     }
-    // Of no blocks at all: beyond the medium is beyond it (SBC-3 §4.5). In six bytes zero is 256.
+    // An empty range beyond the medium is invalid too (SBC-3 §4.5). In a 6-byte CDB, zero means 256.
     for lba in [SMALL + 1, all(32), all(0)] {
         if let Some(range) = range(row.cdb.len(), lba, 0).filter(|_| !lbas_only) {
             row = row.refuse(&format!("none from {lba:#x}"), &patches(&range), out_of_range(lba));
@@ -84,7 +84,7 @@ fn beyond(mut row: Row, lbas_only: bool) -> Row {
     row
 }
 
-/// A command whose count is bounded by MAXIMUM TRANSFER LENGTH when blocks move.
+/// The row of a command that is subject to MAXIMUM TRANSFER LENGTH if it transfers data.
 pub(super) fn row(operation: Operation, data: Data) -> Row {
     let len = cdb_len(operation);
     let out = if data == Data::Out { vec![0x5a; 512] } else { Vec::new() };
@@ -105,7 +105,7 @@ pub(super) fn row(operation: Operation, data: Data) -> Row {
     row.accept("the last block", &patches(&last), data)
 }
 
-/// At most `max` blocks; at the limit `blocks` of them come.
+/// Adds the cases around a limit of `max` blocks. The valid one sends `blocks` blocks of data.
 fn bounded(row: Row, max: u32, blocks: u32) -> Row {
     let len = row.cdb.len();
     let [_, (count_at, _)] = places(len);
@@ -145,7 +145,7 @@ pub(super) fn write_same(operation: Operation) -> Row {
     }
     row = row.free(1, 1, 0x08);
     if len == 16 {
-        // NDOB: no block comes.
+        // With NDOB there is no data-out.
         row = row.free(1, 1, 0x01).accept("NDOB", &[(1, &[0x01])], Vec::new());
     }
     row

@@ -1,4 +1,5 @@
-//! Third-party copy: lists that are cut, at odds with themselves, or name what there is not; and RECEIVE COPY of what was never copied.
+//! Third-party copy: truncated or inconsistent lists, unknown references, and RECEIVE COPY for unknown
+//! copies.
 
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
 use lunkeep_common::scsi::opcode_table::Operation;
@@ -44,7 +45,7 @@ fn len(list: &[u8]) -> [u8; 4] {
     u32::try_from(list.len()).unwrap().to_be_bytes()
 }
 
-/// Copies something, so that there is a copy to be asked for.
+/// Runs a copy, so that RECEIVE COPY has one to report.
 pub(super) fn prepare(bench: &mut Bench, operation: Operation) {
     use Operation::{ReceiveCopyFailureDetailsLid1, ReceiveCopyStatusLid1, ReceiveRodTokenInformation};
     let asked = match operation {
@@ -99,7 +100,7 @@ pub(super) fn extended_copy(operation: Operation) -> Row {
     row
 }
 
-/// What the lists of the two token commands have in common; the ranges begin at `header`.
+/// The cases that both token commands share. The ranges start at offset `header`.
 fn token_row(operation: Operation, header: u16, encode: impl Fn(&[(u64, u32)]) -> Vec<u8>) -> Row {
     let whole = encode(&[(1, 2), (8, 1)]);
     let at = usize::from(header);
@@ -168,7 +169,7 @@ pub(super) fn write_using_token(operation: Operation) -> Row {
     row
 }
 
-/// A RECEIVE COPY, whose list identifier is 0 when something was copied under it.
+/// The row of a RECEIVE COPY command. Only list identifier 0 exists.
 pub(super) fn receive(operation: Operation) -> Row {
     let row = Row::new(operation, &[], Vec::new()).free(10, 4, 0xff);
     match operation {

@@ -1,7 +1,7 @@
-//! Commands with a parameter list: too short, too long, cut, at odds with itself, and with values that there are not.
+//! Parameter lists that are too short, too long, truncated or inconsistent, or have invalid values.
 //!
-//! A list that is shorter than the CDB says, because the initiator announced less, is never processed in part. Reserved bits of a
-//! list are ignored, reserved values of a field are not.
+//! A list shorter than the CDB specifies is never partly applied. Reserved bits are ignored, but reserved
+//! field values are rejected.
 
 use lunkeep_common::scsi::opcode_table::Operation;
 
@@ -61,7 +61,7 @@ pub(super) fn overwrite(operation: Operation) -> Row {
 /// First block and count of blocks.
 type Descriptor = (u64, u32);
 
-/// A list of UNMAP: its length fields as they should be, then these descriptors.
+/// An UNMAP parameter list with correct length fields.
 fn unmap_list(descriptors: &[Descriptor]) -> Vec<u8> {
     let body = u16::try_from(descriptors.len() * 16).unwrap();
     let mut list = [(body + 6).to_be_bytes(), body.to_be_bytes(), [0; 2], [0; 2]].concat();
@@ -144,7 +144,7 @@ pub(super) fn mode_select(operation: Operation) -> Row {
     for len in [1, header.len() - 1] {
         row = row.refuse("a header that is cut", &[(at, &length(len))], length_error());
     }
-    // Bits that nobody gave a name to, and lengths that only grow by the list.
+    // The largest length that the CDB can hold, without the data to match.
     let all = if six { vec![0xff] } else { vec![0xff, 0xff] };
     row = row.refuse("a length that nobody announced", &[(at, &all)], length_error());
     let exceptions: &[u8] = &[0x1c, 0x0a, 0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0];

@@ -1,5 +1,5 @@
-//! Commands that only tell something, and START STOP UNIT: pages, formats and options that there are not. No ALLOCATION LENGTH is
-//! ever wrong (SPC-4 §4.3.5.6).
+//! Unsupported pages, formats and options of query commands and START STOP UNIT. Every ALLOCATION LENGTH is
+//! valid (SPC-4 §4.3.5.6).
 
 use lunkeep_common::scsi::opcode_table::Operation;
 
@@ -59,7 +59,7 @@ pub(super) fn read_defect_data(operation: Operation) -> Row {
     let (byte, row) = if operation == Operation::ReadDefectData10 {
         (2, Row::new(operation, &[], Vec::new()).free(7, 2, 0xff))
     } else {
-        // ADDRESS DESCRIPTOR INDEX: the list is empty from wherever it is read.
+        // Any ADDRESS DESCRIPTOR INDEX is valid, because the list is empty.
         (1, Row::new(operation, &[], Vec::new()).free(2, 4, 0xff).free(6, 4, 0xff))
     };
     let at = byte.into();

@@ -1,4 +1,5 @@
-//! PERSISTENT RESERVE OUT (SPC-4 §6.16): scope, type and parameter list. What a right one does is `device::reservation`'s to test.
+//! Invalid scopes, types and parameter lists of PERSISTENT RESERVE OUT (SPC-4 §6.16). `device::reservation`
+//! tests the valid commands.
 
 use lunkeep_common::scsi::opcode_table::Operation;
 use lunkeep_common::scsi::persistent::{BasicList, Key, RegisterAndMoveList, TransportId};
@@ -58,7 +59,7 @@ pub(super) fn row(operation: Operation) -> Row {
     };
     let right = list(key, service_action_key);
     let mut row = lengths(Row::new(operation, &[(2, &[KIND]), (5, &[0, 0, 0, 24])], right.clone()));
-    // A registrant that holds nothing is preempted here: SCOPE and TYPE mean nothing then (SPC-4 §5.13.11.2.5).
+    // The preempted registrant is not a holder, so SCOPE and TYPE are ignored (SPC-4 §5.13.11.2.5).
     let scoped = matches!(
         operation,
         PersistentReserveOutReserve
@@ -102,7 +103,7 @@ pub(super) fn row(operation: Operation) -> Row {
 }
 
 impl Row {
-    /// SPEC_I_PT where it has no meaning.
+    /// Adds a case with SPEC_I_PT for service actions that do not allow it.
     fn maybe_initiator_ports(self, meaningless: bool, right: &[u8]) -> Self {
         if !meaningless {
             return self;
@@ -113,7 +114,7 @@ impl Row {
     }
 }
 
-/// PARAMETER LIST LENGTH, and lists that do not have it.
+/// Adds the cases with a wrong PARAMETER LIST LENGTH.
 fn lengths(mut row: Row) -> Row {
     let right = row.data.clone();
     for len in [0, 23, 25, RESERVATION_LIST_LEN_MAX + 1, u32::MAX] {

@@ -1,4 +1,4 @@
-//! Which commands refuse what. The match has no wildcard: a new row of the opcode table must say what it refuses.
+//! The invalid cases of each command. The match has no wildcard, so a new command must add its cases.
 
 use Operation::*;
 use lunkeep_common::scsi::opcode_table::Operation;
@@ -9,7 +9,7 @@ use super::{Row, copies, lists, queries, reservations};
 
 pub(super) fn row(operation: Operation) -> Row {
     match operation {
-        // Nothing in these CDBs has a value that could be wrong.
+        // These CDBs have no field with invalid values.
         TestUnitReady | ReadCapacity10 | Reserve6 | Release6 | Reserve10 | Release10 => {
             Row::new(operation, &[], Vec::new())
         }

@@ -1,9 +1,9 @@
-//! Mistakes that other targets made, each as a case that must not repeat it. What needs a stalled medium is in
-//! [`fence`](super::super::fence), what needs a file in `store`.
+//! Regression cases for bugs found in other targets. Those that need a stalled medium are in
+//! [`fence`](super::super::fence), and those that need files are in `store`.
 
 use super::run;
 
-macro_rules! forbid {
+macro_rules! regressions {
     ($($name:ident: $case:literal;)*) => {$(
         #[test]
         fn $name() {
@@ -12,8 +12,8 @@ macro_rules! forbid {
     )*};
 }
 
-forbid! {
-    preempt_and_abort_of_a_key_that_is_not_the_holders_takes_its_registrations_away: "
+regressions! {
+    preempt_and_abort_removes_non_holder: "
         a register 0 1 -> good
         b register 0 2 -> good
         c register 0 3 -> good
@@ -23,7 +23,7 @@ forbid! {
         c write -> conflict
         a keys -> 1 2
         a held -> 5 1";
-    unregistering_one_of_all_registrants_keeps_the_reservation: "
+    unregister_keeps_all_registrants_reservation: "
         a register 0 1 -> good
         b register 0 2 -> good
         a reserve 1 8 -> good
@@ -33,7 +33,7 @@ forbid! {
         a read -> conflict
         b register 2 0 -> good
         a read -> good";
-    reserve_of_a_holder_and_of_a_registrant_ends_good_where_it_does_nothing: "
+    compatible_spc2_reserve_returns_good: "
         a register 0 1 -> good
         b register 0 2 -> good
         a reserve 1 5 -> good
@@ -43,7 +43,7 @@ forbid! {
         c reserve6 -> conflict
         c release6 -> conflict
         a held -> 5 1";
-    a_move_keeps_the_type_and_replaces_the_key_of_a_destination_that_is_registered: "
+    move_keeps_type_and_replaces_key: "
         a register 0 1 -> good
         b register 0 2 -> good
         a reserve 1 3 -> good
@@ -51,7 +51,7 @@ forbid! {
         b held -> 3 9
         b status -> b1:9*
         a read -> conflict";
-    generation_counts_unregistrations_and_counts_all_target_ports_once: "
+    generation_advances_once_per_command: "
         a generation -> 0
         a register 0 1 alltg -> good
         a generation -> 1
@@ -64,7 +64,7 @@ forbid! {
         a generation -> 3
         a register 7 7 -> conflict
         a generation -> 3";
-    release_with_another_type_is_an_invalid_release_and_strangers_conflict: "
+    release_with_wrong_type_is_invalid: "
         a register 0 1 -> good
         a reserve 1 5 -> good
         a release 1 6 -> 5/2604
@@ -75,7 +75,7 @@ forbid! {
         a release 1 5 -> good
         b reserve 2 1 -> conflict
         b clear 2 -> conflict";
-    write_exclusive_stops_commands_without_data_too: "
+    write_exclusive_blocks_non_data_commands: "
         a register 0 1 -> good
         a reserve 1 1 -> good
         b sync -> conflict
@@ -83,7 +83,7 @@ forbid! {
         b unmap -> conflict
         b read -> good
         b start -> good";
-    attentions_go_to_the_nexus_and_not_to_every_port_of_its_name: "
+    attentions_are_per_nexus: "
         a login
         a2 login
         a register 0 1 -> good
@@ -91,19 +91,19 @@ forbid! {
         b clear 2 -> good
         a ua -> 2a03
         a2 ua -> none";
-    persistence_can_be_forced_against_initiators_that_do_not_ask: "
+    forced_persistence_overrides_aptpl: "
         force_aptpl
         a register 0 1 -> good
         a reserve 1 1 -> good
         power cut
         b write -> conflict
         a held -> 1 1";
-    full_status_lists_the_last_registrant_and_all_target_ports: "
+    full_status_is_complete: "
         a register 0 1 alltg -> good
         b register 0 2 -> good
         b reserve 2 5 -> good
         b status -> a1:1+ a2:1+ b1:2*";
-    one_registration_without_aptpl_takes_persistence_away_only_where_that_is_not_forced: "
+    clearing_aptpl_keeps_forced_persistence: "
         a register 0 1 aptpl -> good
         a reserve 1 1 -> good
         b register 0 2 -> good
@@ -116,20 +116,20 @@ forbid! {
         power cut
         a keys -> 1 2
         a held -> 1 1";
-    attentions_wait_for_registrants_that_are_away: "
+    logged_out_registrants_get_attentions: "
         a register 0 1 -> good
         b register 0 2 -> good
         b logout
         a preempt 1 2 1 -> good
         b ua -> 2a05";
-    strangers_hold_nothing_under_all_registrants: "
+    all_registrants_type_excludes_unregistered: "
         a register 0 1 -> good
         a reserve 1 7 -> good
         b write -> conflict
         b release 0 7 -> conflict
         a reserve 1 7 -> good
         b read -> good";
-    release_under_all_registrants_releases_for_all: "
+    all_registrants_release_ends_reservation: "
         a register 0 1 -> good
         b register 0 2 -> good
         a reserve 1 7 -> good
@@ -137,13 +137,13 @@ forbid! {
         a ua -> 2a04
         a held -> none
         c write -> good";
-    a_changed_key_is_what_is_read: "
+    read_reservation_shows_changed_key: "
         a register 0 1 -> good
         a reserve 1 1 -> good
         a register 1 fedcba9876543210 -> good
         a held -> 1 fedcba9876543210
         a status -> a1:fedcba9876543210*";
-    a_registration_is_the_nexus_and_outlives_its_session: "
+    registration_outlives_session: "
         a register 0 1 -> good
         a reserve 1 1 -> good
         a logout
@@ -152,7 +152,7 @@ forbid! {
         a ua -> none
         a write -> good
         a keys -> 1";
-    preempt_with_a_key_that_nobody_has_is_a_conflict: "
+    preempt_of_unknown_key_conflicts: "
         a register 0 1 -> good
         b register 0 2 -> good
         a reserve 1 1 -> good
@@ -160,13 +160,13 @@ forbid! {
         b abort 2 9 1 -> conflict
         b preempt 2 0 1 -> 5/2600
         a held -> 1 1";
-    registrants_may_verify_where_they_may_read: "
+    verify_is_allowed_like_read: "
         a register 0 1 -> good
         b register 0 2 -> good
         a reserve 1 6 -> good
         b verify -> good
         c verify -> conflict";
-    release_tells_the_others_under_the_types_that_admit_them_and_preempt_says_registrations: "
+    release_and_preempt_raise_correct_attentions: "
         a register 0 1 -> good
         b register 0 2 -> good
         a reserve 1 1 -> good
@@ -178,17 +178,17 @@ forbid! {
         a ua -> none
         a preempt 1 2 1 -> good
         b ua -> 2a05";
-    a_move_without_a_reservation_is_refused: "
+    move_requires_reservation: "
         a register 0 1 -> good
         a move 1 9 @b -> 5/2400
         b move 1 9 @a -> 5/2400
         a keys -> 1";
-    a_fenced_node_may_start_the_unit_and_not_stop_it: "
+    fenced_node_cannot_stop_unit: "
         a register 0 1 -> good
         a reserve 1 3 -> good
         b start -> good
         b stop -> conflict";
-    each_path_keeps_a_registration_of_its_own: "
+    each_path_has_own_registration: "
         a register 0 1 -> good
         a2 register 0 1 -> good
         b register 0 2 -> good

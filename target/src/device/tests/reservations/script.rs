@@ -1,4 +1,4 @@
-//! The language of the case files: one command and its result on a line.
+//! Interprets the case files, which have one command and its expected result per line.
 
 use std::collections::HashSet;
 
@@ -10,26 +10,26 @@ use lunkeep_common::scsi::persistent::{
 use super::super::*;
 use crate::device::reservation::{Parameters, Record};
 
-/// A unit, and what would be found after a power cut.
-struct World {
+/// A LUN, and the record that would survive a power failure.
+struct Interpreter {
     bench: Bench,
     force: bool,
     durable: Record,
-    /// Who has logged in before.
+    /// The nodes that have logged in before.
     seen: HashSet<u64>,
 }
 
-/// Runs a case; a line that does not end as it says fails the test with its place.
+/// Runs a case. A mismatch fails the test with its line number.
 #[track_caller]
 pub(super) fn run(name: &str, text: &str) {
-    let mut world = World::new(false, Record::default());
+    let mut interpreter = Interpreter::new(false, Record::default());
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.split('#').next().unwrap_or("").trim();
         if line.is_empty() {
             continue;
         }
         let (command, expected) = line.split_once("->").map_or((line, "ok"), |(c, e)| (c.trim(), e.trim()));
-        let found = world.line(command);
+        let found = interpreter.line(command);
         assert_eq!(found, expected, "{name}:{number}: {line}");
     }
 }
@@ -38,7 +38,7 @@ fn number(word: &str) -> u64 {
     u64::from_str_radix(word, 16).unwrap_or_else(|_| panic!("{word} is not a number"))
 }
 
-/// `a` is a node, `a2` the same node's port with target port 2.
+/// Parses a nexus name: `a` is a node, and `a2` is the same node through target port 2.
 fn identity(word: &str) -> (u64, Nexus) {
     let (node, port) = word.split_at(1);
     let letter = node.as_bytes()[0];
@@ -49,7 +49,7 @@ fn identity(word: &str) -> (u64, Nexus) {
     (u64::from(letter) | u64::from(port) << 8, nexus)
 }
 
-impl World {
+impl Interpreter {
     fn new(force: bool, record: Record) -> Self {
         let mut bench = Bench::with(|config| config.tasks = TaskLimits::default());
         let export = |relative: u16| {
@@ -88,7 +88,7 @@ impl World {
         "ok".into()
     }
 
-    /// Takes the unit attentions of a reset from everybody: they are not what the case is about.
+    /// Clears the reset unit attentions of all nexuses, which the cases do not test.
     fn attentions(&mut self) {
         let ids: Vec<NexusId> = self.bench.unit.nexuses.keys().copied().collect();
         for id in ids {
@@ -113,7 +113,8 @@ impl World {
             let new = self.seen.insert(id);
             self.bench.unit.attach(NexusId(id), nexus);
             self.bench.nexus = NexusId(id);
-            // A node's first login finds the power-on; later ones what the case is about, but for the loss of nexus.
+            // Discard the power-on unit attention of a node's first login. Later logins keep all but the
+            // nexus loss.
             while new && self.take_attention().is_some() {}
         }
         self.bench.nexus = NexusId(id);
@@ -128,7 +129,7 @@ impl World {
             ["login"] => "ok".into(),
             ["keys"] => {
                 let completion = self.bench.run(&[0x5e, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0]);
-                self.told(completion, |data| {
+                self.describe(completion, |data| {
                     let keys = ReadKeys::decode(data).unwrap().keys;
                     let mut keys: Vec<_> = keys.iter().map(|key| key.0).collect();
                     keys.sort_unstable();
@@ -140,18 +141,18 @@ impl World {
             }
             ["generation"] => {
                 let completion = self.bench.run(&[0x5e, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0]);
-                self.told(completion, |data| ReadKeys::decode(data).unwrap().generation.to_string())
+                self.describe(completion, |data| ReadKeys::decode(data).unwrap().generation.to_string())
             }
             ["held"] => {
                 let completion = self.bench.run(&[0x5e, 1, 0, 0, 0, 0, 0, 0xff, 0xff, 0]);
-                self.told(completion, |data| match ReadReservation::decode(data).unwrap().held {
+                self.describe(completion, |data| match ReadReservation::decode(data).unwrap().held {
                     None => "none".into(),
                     Some(held) => format!("{} {:x}", held.kind as u8, held.key.0),
                 })
             }
             ["status"] => {
                 let completion = self.bench.run(&[0x5e, 3, 0, 0, 0, 0, 0, 0xff, 0xff, 0]);
-                self.told(completion, |data| {
+                self.describe(completion, |data| {
                     let status = FullStatus::decode(data).unwrap();
                     let one = |registrant: &lunkeep_common::scsi::persistent::Registrant| {
                         let AnyTransportId::Iscsi(TransportId::Port(port)) = &registrant.transport_id else {
@@ -237,7 +238,7 @@ impl World {
             parameter_list_length: list.len().try_into().unwrap(),
         };
         let cdb = cdb.encode().unwrap();
-        // As Bench::run_out, but the record is kept as the engine keeps it.
+        // Like `Bench::run_out`, but also keeps the persisted record.
         let (task, mut step) = self.bench.begin(&cdb[..10], list.len());
         loop {
             step = match step {
@@ -259,9 +260,9 @@ impl World {
         outcome(&self.bench.run_out(cdb, &vec![0; len]))
     }
 
-    fn told(&self, completion: Completion, tell: impl Fn(&[u8]) -> String) -> String {
+    fn describe(&self, completion: Completion, format_data: impl Fn(&[u8]) -> String) -> String {
         match completion.status {
-            Status::Good => tell(&completion.data_in),
+            Status::Good => format_data(&completion.data_in),
             _ => outcome(&completion),
         }
     }
@@ -275,7 +276,7 @@ fn is_node(word: &str) -> bool {
     word.len() == 2 && word.starts_with('@')
 }
 
-/// `@b` is a node's port, `*b` the node without a port.
+/// Parses a TransportID: `@b` is a node's port, and `*b` is the node without an ISID.
 fn transport_id(word: &str) -> TransportId {
     let (_, nexus) = identity(word.trim_start_matches(['@', '*']));
     if word.starts_with('*') {
