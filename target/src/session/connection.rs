@@ -1,4 +1,4 @@
-//! One connection of a session: its send queue, its status numbers, what may have to be sent again, its signs of life.
+//! Per-connection state: the send queue, StatSN, retained statuses and liveness pings.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,17 +25,17 @@ struct Ping {
     tries: u32,
 }
 
-/// The logout that ends a connection, while it is under way.
+/// A logout in progress that closes this connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Leaving {
-    /// Its tag, which tells its repetition.
+pub(super) struct PendingLogout {
+    /// The request's tag, to recognise a retry.
     pub(super) itt: InitiatorTaskTag,
     pub(super) reason: LogoutReason,
-    /// It came on this connection, so that what comes after it was sent after it.
-    pub(super) asked_here: bool,
+    /// The logout arrived on this connection, so any later request here was sent after it.
+    pub(super) arrived_here: bool,
 }
 
-/// A PDU that took a status number, kept until the initiator has acknowledged it.
+/// A PDU that consumed a StatSN, retained until the initiator acknowledges it.
 #[derive(Debug)]
 pub(super) struct Retained {
     pub(super) stat_sn: StatSn,
@@ -50,21 +50,21 @@ pub(super) struct Connection {
     pub(super) stat_sn: StatSn,
     /// The initiator's ExpStatSN: every status before it has arrived.
     pub(super) acknowledged: StatSn,
-    /// In the order of their numbers; empty at error recovery level 0.
+    /// In StatSN order; empty at error recovery level 0.
     pub(super) retained: VecDeque<Retained>,
     pub(super) queue: VecDeque<Item>,
     pub(super) text: TextExchange,
     pub(super) directory: Arc<dyn Directory>,
-    /// A logout that ends this connection is under way.
-    pub(super) leaving: Option<Leaving>,
-    /// The initiator was asked to log out.
+    /// The logout in progress, if any.
+    pub(super) leaving: Option<PendingLogout>,
+    /// The target has requested a logout.
     pub(super) logout_requested: bool,
-    /// The logout response has left: nothing may follow it.
+    /// The logout response was sent. No PDU may follow it.
     pub(super) finished: bool,
-    last_heard: Instant,
+    last_activity: Instant,
     ping: Option<Ping>,
-    /// When a NOP-In is to tell the initiator our numbers, so that it finds out what it has missed.
-    reveal_at: Option<Instant>,
+    /// When to send a NOP-In with the current sequence numbers, so that the initiator can detect lost PDUs.
+    resync_at: Option<Instant>,
 }
 
 impl Connection {
@@ -81,9 +81,9 @@ impl Connection {
             leaving: None,
             logout_requested: false,
             finished: false,
-            last_heard: now,
+            last_activity: now,
             ping: None,
-            reveal_at: None,
+            resync_at: None,
         }
     }
 
@@ -96,12 +96,13 @@ impl Connection {
         self.queue.push_front(item);
     }
 
-    /// Whether all items that wait are so.
-    pub(super) fn holds_only(&self, so: impl Fn(&Item) -> bool) -> bool {
-        self.queue.iter().all(so)
+    /// Whether all queued items match the predicate.
+    pub(super) fn all_queued(&self, predicate: impl Fn(&Item) -> bool) -> bool {
+        self.queue.iter().all(predicate)
     }
 
-    /// The next item that may leave: once as many statuses are unacknowledged as are kept, only what has none.
+    /// Dequeues the next item. While the retained statuses are at their limit, skips items that consume a
+    /// StatSN.
     pub(super) fn next_item(&mut self) -> Option<Item> {
         if self.retained.len() < limits::STATUSES_RETAINED_MAX {
             return self.queue.pop_front();
@@ -110,13 +111,13 @@ impl Connection {
         self.queue.remove(free)
     }
 
-    /// Whether [`Connection::next_item`] has one.
+    /// Whether [`Connection::next_item`] would return an item.
     pub(super) fn has_item(&self) -> bool {
         let may_any = self.retained.len() < limits::STATUSES_RETAINED_MAX;
         self.queue.iter().any(|item| may_any || !item.takes_status())
     }
 
-    /// Items that wait until the initiator acknowledges a status.
+    /// Number of items that wait for the initiator to acknowledge a status.
     pub(super) fn held_back(&self) -> usize {
         if self.retained.len() < limits::STATUSES_RETAINED_MAX { 0 } else { self.queue.len() }
     }
@@ -131,11 +132,11 @@ impl Connection {
         self.queue.iter().any(Item::takes_status)
     }
 
-    /// Takes an ExpStatSN. Numbers that go back or were not given yet say nothing.
+    /// Processes an ExpStatSN. Stale values and values not yet issued are ignored.
     pub(super) fn acknowledge(&mut self, exp_stat_sn: StatSn) {
         if exp_stat_sn > self.acknowledged && exp_stat_sn <= self.stat_sn {
             self.acknowledged = exp_stat_sn;
-            self.reveal_at = None;
+            self.resync_at = None;
             while self.retained.front().is_some_and(|first| first.stat_sn < exp_stat_sn) {
                 self.retained.pop_front();
             }
@@ -147,15 +148,16 @@ impl Connection {
         self.retained.iter_mut().find(|kept| kept.stat_sn == stat_sn).map(|kept| &mut kept.pdu)
     }
 
-    /// Something arrived: the peer lives. Only the answer itself ends a ping, so that its tag cannot be answered twice.
-    pub(super) fn heard(&mut self, now: Instant) {
-        self.last_heard = now;
+    /// Records activity from the peer. This extends a pending ping; only the matching NOP-Out ends it, so
+    /// that its tag is answered once.
+    pub(super) fn record_activity(&mut self, now: Instant) {
+        self.last_activity = now;
         if let Some(ping) = &mut self.ping {
             ping.sent = now;
         }
     }
 
-    /// Takes the answer to a NOP-In; false when no NOP-In with that tag is waiting.
+    /// Processes a ping response. Returns false if no NOP-In has that tag.
     pub(super) fn pong(&mut self, ttt: TargetTransferTag) -> bool {
         self.ping.take_if(|ping| ping.ttt == ttt).is_some()
     }
@@ -163,27 +165,22 @@ impl Connection {
     fn liveness_timeout(&self, settings: &SessionSettings) -> Instant {
         match &self.ping {
             Some(ping) => ping.sent + settings.ping_timeout,
-            None => self.last_heard + settings.ping_interval,
+            None => self.last_activity + settings.ping_interval,
         }
     }
 
-    /// When to look after this connection. `reveals`: the initiator may have missed something.
-    pub(super) fn next_timeout(
-        &mut self,
-        settings: &SessionSettings,
-        reveals: bool,
-        now: Instant,
-    ) -> Instant {
+    /// The connection's next deadline. `resync` is true if the initiator may have missed a PDU.
+    pub(super) fn next_timeout(&mut self, settings: &SessionSettings, resync: bool, now: Instant) -> Instant {
         let alive = self.liveness_timeout(settings);
-        if !reveals {
-            self.reveal_at = None;
-        } else if self.reveal_at.is_none() {
-            self.reveal_at = Some(now + settings.recovery_interval);
+        if !resync {
+            self.resync_at = None;
+        } else if self.resync_at.is_none() {
+            self.resync_at = Some(now + settings.recovery_interval);
         }
-        self.reveal_at.map_or(alive, |reveal| reveal.min(alive))
+        self.resync_at.map_or(alive, |resync_due| resync_due.min(alive))
     }
 
-    /// `recovers`: a NOP-In or its answer may have been lost without the connection, so that one silence proves nothing.
+    /// With `recovers`, a NOP-In or its response can be lost on a live connection, so the ping is retried.
     pub(super) fn handle_timeout(
         &mut self,
         settings: &SessionSettings,
@@ -192,12 +189,12 @@ impl Connection {
         now: Instant,
     ) -> Result<(), ConnectionFault> {
         let lapsed = now >= self.liveness_timeout(settings);
-        let reveal = self.reveal_at.is_some_and(|at| at <= now);
-        if !lapsed && !reveal {
+        let resync_due = self.resync_at.is_some_and(|at| at <= now);
+        if !lapsed && !resync_due {
             return Ok(());
         }
-        if reveal {
-            self.reveal_at = Some(now + settings.recovery_interval);
+        if resync_due {
+            self.resync_at = Some(now + settings.recovery_interval);
         }
         let tries_max = if recovers { limits::PINGS_MAX } else { 1 };
         match &mut self.ping {

@@ -1,5 +1,4 @@
-//! Cutting a command's data for the initiator into Data-In PDUs (RFC 7143 §11.7), and finding pieces again that the initiator
-//! asks for a second time (§11.16).
+//! Splits a command's data into Data-In PDUs (RFC 7143 §11.7), and retransmits them on SNACK (§11.16).
 
 use lunkeep_common::pdu::scsi_response::Residual;
 use lunkeep_common::pdu::{Data, Segment, TargetTransferTag};
@@ -15,11 +14,11 @@ pub(super) struct DataInPiece {
     pub(super) is_final: bool,
     /// Nothing follows this piece.
     pub(super) is_last: bool,
-    /// A bit: the tag under which the initiator is to acknowledge everything up to here.
+    /// A bit: the tag with which the initiator must acknowledge all data up to here.
     pub(super) acknowledge: Option<TargetTransferTag>,
 }
 
-/// Where a piece that was sent lies.
+/// The position and flags of a piece that was sent.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     offset: usize,
@@ -28,7 +27,7 @@ struct Sent {
     acknowledge: Option<TargetTransferTag>,
 }
 
-/// The data of one command on its way out.
+/// The Data-In state of one command.
 #[derive(Debug)]
 pub(super) struct DataInTransfer {
     data: Segment,
@@ -36,7 +35,7 @@ pub(super) struct DataInTransfer {
     next_data_sn: DataSn,
     /// Bytes of the present sequence that were sent.
     in_burst: usize,
-    /// Every piece that was sent; empty where nothing can be asked for again.
+    /// The pieces sent so far. Empty at error recovery level 0.
     history: Vec<Sent>,
     keeps_history: bool,
     /// The data acknowledgment reference number: the first DataSN that the initiator has not acknowledged (RFC 7143 §11.5.6).
@@ -44,7 +43,7 @@ pub(super) struct DataInTransfer {
 }
 
 impl DataInTransfer {
-    /// A transfer of what the device server returned, cut to the length that the initiator expects.
+    /// Starts a transfer of the device server's data, truncated to the initiator's expected length.
     pub(super) fn new(mut data: Segment, expected: u32) -> Self {
         data.truncate(expected as usize);
         Self {
@@ -58,12 +57,12 @@ impl DataInTransfer {
         }
     }
 
-    /// Notes from now on what is sent, so that it can be sent again (error recovery level 1 and above).
+    /// Enables the history for retransmission (error recovery level 1 and above).
     pub(super) fn keep_history(&mut self) {
         self.keeps_history = true;
     }
 
-    /// Whether there is nothing to send, or nothing more.
+    /// Whether all data has been sent.
     pub(super) fn is_done(&self) -> bool {
         self.sent == self.data.len()
     }
@@ -78,8 +77,9 @@ impl DataInTransfer {
         self.next_data_sn
     }
 
-    /// The next piece, at most `segment_max` bytes and within a sequence of `burst_max` bytes; `None` when all is sent. At the
-    /// end of a sequence that is not the last one an acknowledgment is asked for, as often as RFC 7143 §11.7.2 lets a target.
+    /// The next piece, of at most `segment_max` bytes and within a sequence of `burst_max` bytes; `None` when
+    /// all is sent. If the history is enabled, each sequence but the last requests an acknowledgement, which
+    /// is as often as RFC 7143 §11.7.2 allows.
     pub(super) fn next_piece(
         &mut self,
         segment_max: u32,
@@ -108,7 +108,7 @@ impl DataInTransfer {
         Some(DataInPiece { data, buffer_offset, data_sn, is_final, is_last, acknowledge })
     }
 
-    /// A piece that was sent and not acknowledged, exactly as it was (RFC 7143 §11.16.1).
+    /// An exact copy of an unacknowledged piece (RFC 7143 §11.16.1).
     pub(super) fn replica(&self, data_sn: DataSn) -> Option<DataInPiece> {
         if data_sn < self.acknowledged {
             return None;
@@ -124,14 +124,14 @@ impl DataInTransfer {
         })
     }
 
-    /// Which pieces a Data SNACK names; `None` when it names one that was not sent or was acknowledged.
+    /// The DataSN range of a Data SNACK; `None` if it includes an unsent or acknowledged piece.
     pub(super) fn run(&self, beg_run: u32, run_length: u32) -> Option<std::ops::Range<u32>> {
         let sent = self.next_data_sn.0;
         let end = if run_length == 0 { sent } else { beg_run.checked_add(run_length)? };
         (beg_run >= self.acknowledged.0 && beg_run < end && end <= sent).then_some(beg_run..end)
     }
 
-    /// Takes an acknowledgment of every piece before `data_sn`; false when that cannot be.
+    /// Acknowledges every piece before `data_sn`. Returns false if the number is out of range.
     pub(super) fn acknowledge(&mut self, data_sn: DataSn) -> bool {
         let plausible = data_sn.0 >= self.acknowledged.0 && data_sn.0 <= self.next_data_sn.0;
         if plausible {
@@ -140,12 +140,12 @@ impl DataInTransfer {
         plausible
     }
 
-    /// Whether the initiator acknowledges under this tag.
+    /// Whether a piece requested an acknowledgement with this tag.
     pub(super) fn awaits_acknowledgment(&self, ttt: TargetTransferTag) -> bool {
         self.history.iter().any(|sent| sent.acknowledge == Some(ttt))
     }
 
-    /// Goes back to the first piece that was not acknowledged: all that follows is cut and sent anew.
+    /// Rewinds to the first unacknowledged piece, so that the rest is segmented and sent again.
     pub(super) fn rewind(&mut self) {
         let keep = self.acknowledged.0 as usize;
         self.history.truncate(keep);
@@ -156,7 +156,7 @@ impl DataInTransfer {
     }
 }
 
-/// Residual between what the initiator expected and what the command would move (RFC 7143 §11.4.5).
+/// The residual between the expected and the actual transfer length (RFC 7143 §11.4.5).
 pub(super) fn residual(expected: u32, actual: u64) -> Residual {
     let clamp = |difference: u64| u32::try_from(difference).unwrap_or(u32::MAX);
     let expected = u64::from(expected);
@@ -176,7 +176,7 @@ mod tests {
     const TAG: TargetTransferTag = TargetTransferTag(7);
 
     #[test]
-    fn what_was_sent_is_found_again_until_it_is_acknowledged() {
+    fn pieces_are_retained_until_acknowledged() {
         let mut transfer = DataInTransfer::new(Bytes::from_iter(0..100).into(), 100);
         transfer.keep_history();
         let sent: Vec<_> = std::iter::from_fn(|| transfer.next_piece(30, 40, || TAG)).collect();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn going_back_cuts_what_is_not_acknowledged_anew() {
+    fn rewind_resegments_unacknowledged_data() {
         let mut transfer = DataInTransfer::new(Bytes::from_iter(0..100).into(), 100);
         transfer.keep_history();
         while transfer.next_piece(30, 40, || TAG).is_some() {}
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_cut_to_what_the_initiator_expects() {
+    fn data_is_truncated_to_expected_length() {
         let mut transfer = DataInTransfer::new(Bytes::from_static(b"abcdefg").into(), 5);
         let piece = transfer.next_piece(512, 512, || TAG).unwrap();
         assert_eq!(piece.data.bytes(), Some(&b"abcde"[..]));
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn residuals_say_which_side_was_short() {
+    fn residual_reports_overflow_and_underflow() {
         assert_eq!(residual(512, 512), Residual::None);
         assert_eq!(residual(512, 1024), Residual::Overflow(512));
         assert_eq!(residual(1024, 0), Residual::Underflow(1024));

@@ -1,10 +1,10 @@
-//! Taking a command's data from the initiator: immediate, unsolicited and solicited (RFC 7143 §4.2.5.2, §11.7, §11.8).
+//! Receives a command's immediate, unsolicited and solicited data (RFC 7143 §4.2.5.2, §11.7, §11.8).
 //!
-//! Above error recovery level 0 a hole does not end the command: the rest of the sequence is dropped, and what is missing is
-//! asked for again with an R2T of its own, the recovery R2T (§7.8, §7.9).
+//! Above error recovery level 0, a gap does not fail the command. The rest of the sequence is dropped, and a
+//! recovery R2T requests the missing data (§7.8, §7.9).
 //!
-//! DataPDUInOrder and DataSequenceInOrder are always Yes here (we offer Yes, and the result function is OR), so that data
-//! arrives in the order of its offsets, and R2Ts are answered in the order in which they were sent.
+//! DataPDUInOrder and DataSequenceInOrder are always Yes, because the target offers Yes and the result
+//! function is OR. So data arrives in offset order, and R2Ts are answered in the order sent.
 
 use std::collections::VecDeque;
 
@@ -30,34 +30,34 @@ pub(super) struct BurstLimits {
 #[derive(Clone, Copy, Debug)]
 struct OutstandingR2t {
     ttt: TargetTransferTag,
-    /// First byte that was asked for.
+    /// Offset of the requested range.
     offset: u32,
-    /// Bytes asked for.
+    /// Length of the requested range.
     length: u32,
-    /// Bytes of them that arrived.
+    /// Bytes of it received so far.
     received: u32,
     next_data_sn: DataSn,
-    /// The R2T was sent a second time because nothing came for it.
+    /// The R2T was retransmitted after a timeout.
     repeated: bool,
 }
 
-/// What became of a Data-Out PDU above error recovery level 0.
+/// The outcome of a Data-Out PDU above error recovery level 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Taken {
-    /// It is part of the data.
+    /// Accepted.
     Data,
-    /// It came twice, or after a hole: dropped.
+    /// Dropped, as a duplicate or because it follows a gap.
     Dropped,
-    /// It ends a sequence with a hole: time for [`DataOutTransfer::recover`].
+    /// It ends a sequence that has a gap. Call [`DataOutTransfer::recover`].
     SequenceLost,
 }
 
-/// What to do about data that does not come.
+/// How to recover missing data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Recovery {
-    /// Send this R2T again: perhaps it was lost.
+    /// Retransmit this R2T, which may have been lost.
     Repeat(R2tRequest),
-    /// What was asked for is asked for no more; it will be by new R2Ts.
+    /// The outstanding R2Ts were cancelled. Request the data with new ones.
     Renew,
 }
 
@@ -70,8 +70,8 @@ pub(super) struct R2tRequest {
     pub(super) length: u32,
 }
 
-/// Why a Data-Out PDU cannot belong to the transfer. Each ends the task with CHECK CONDITION (RFC 7143 §7.8, §7.9: at
-/// error recovery level 0 missing data cannot be asked for again).
+/// An invalid Data-Out PDU. It ends the task with CHECK CONDITION (RFC 7143 §7.8, §7.9: error recovery level
+/// 0 cannot request missing data again).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DataOutError {
     #[error("unsolicited data that was not announced, or beyond FirstBurstLength")]
@@ -89,7 +89,7 @@ pub(super) enum DataOutError {
 }
 
 impl DataOutError {
-    /// What the initiator is told (RFC 7143 §11.4.7.2, SPC-4 table D.2).
+    /// The sense data to report (RFC 7143 §11.4.7.2, SPC-4 table D.2).
     pub(super) const fn sense(self) -> Sense {
         let asc = match self {
             Self::UnexpectedUnsolicited => Asc::WRITE_ERROR_UNEXPECTED_UNSOLICITED_DATA,
@@ -103,7 +103,7 @@ impl DataOutError {
     }
 }
 
-/// The data of one command on its way in.
+/// The Data-Out state of one command.
 #[derive(Debug)]
 pub(super) struct DataOutTransfer {
     /// Expected Data Transfer Length: no more than this ever arrives.
@@ -113,26 +113,26 @@ pub(super) struct DataOutTransfer {
     next_unsolicited_sn: DataSn,
     /// Bytes that arrived, in order.
     received: u32,
-    /// Bytes that arrived or were asked for.
+    /// Bytes received or requested.
     requested: u32,
-    /// Bytes that the device server takes; `None` until it said so.
+    /// Bytes that the device server needs; `None` until it has reported that.
     wanted: Option<u32>,
     outstanding: VecDeque<OutstandingR2t>,
     next_r2t_sn: R2tSn,
     segments: Vec<Bytes>,
-    /// Short segments since the last long one, together.
+    /// The short segments since the last long one, coalesced.
     short: BytesMut,
-    /// The segments are with who asks the device server for what it wants.
+    /// The immediate data was passed to the caller with the command.
     handed_over: bool,
-    /// Nothing more is taken.
+    /// All further data is dropped.
     abandoned: bool,
-    /// The sequence that is coming has a hole: what else comes of it is dropped.
+    /// The current sequence has a gap, so the rest of it is dropped.
     broken: bool,
-    /// Unsolicited data that was announced is not waited for any more.
-    unsolicited_given_up: bool,
+    /// The announced unsolicited data is no longer awaited.
+    unsolicited_cancelled: bool,
     /// R2Ts that were sent, by R2TSN.
     history: Vec<R2tRequest>,
-    /// Recoveries since data last came.
+    /// Recovery attempts since data last arrived.
     recoveries: u32,
 }
 
@@ -155,13 +155,14 @@ impl DataOutTransfer {
             handed_over: false,
             abandoned: false,
             broken: false,
-            unsolicited_given_up: false,
+            unsolicited_cancelled: false,
             history: Vec::new(),
             recoveries: 0,
         }
     }
 
-    /// The device server takes `wanted` bytes; what exceeds the expected length is a residual and never asked for.
+    /// Sets the length that the device server needs. Any excess over the expected length is a residual and is
+    /// never requested.
     pub(super) fn want(&mut self, wanted: u64) {
         if self.abandoned {
             return;
@@ -169,14 +170,14 @@ impl DataOutTransfer {
         self.wanted = Some(u32::try_from(wanted).unwrap_or(u32::MAX).min(self.expected));
     }
 
-    /// Whether the initiator still owes data: until then neither data nor status may move on.
-    pub(super) fn is_quiet(&self) -> bool {
+    /// Whether no data is outstanding. Until then, the data is not delivered and no status is sent.
+    pub(super) fn is_idle(&self) -> bool {
         !self.unsolicited_open && self.outstanding.is_empty()
     }
 
-    /// Whether all the data that the device server takes is here.
+    /// Whether all data that the device server needs has arrived.
     pub(super) fn is_complete(&self) -> bool {
-        self.is_quiet() && !self.handed_over && self.wanted.is_some_and(|wanted| self.received >= wanted)
+        self.is_idle() && !self.handed_over && self.wanted.is_some_and(|wanted| self.received >= wanted)
     }
 
     /// Tags of R2Ts that the initiator may still answer.
@@ -184,7 +185,7 @@ impl DataOutTransfer {
         self.outstanding.iter().map(|r2t| r2t.ttt)
     }
 
-    /// Bytes that have neither arrived nor been asked for; none while unsolicited data may still come.
+    /// Bytes neither received nor requested. Zero while unsolicited data may still arrive.
     pub(super) fn left_to_request(&self) -> u32 {
         let wanted = self.wanted.filter(|_| !self.unsolicited_open);
         wanted.map_or(0, |wanted| wanted.saturating_sub(self.requested))
@@ -219,14 +220,14 @@ impl DataOutTransfer {
         Some(request)
     }
 
-    /// Takes a Data-Out PDU where data can be asked for again: duplicates are dropped, and so is what follows a hole.
+    /// Receives a Data-Out PDU above error recovery level 0. Duplicates and PDUs after a gap are dropped.
     pub(super) fn receive_or_recover(
         &mut self,
         header: &DataOut,
         data: Bytes,
         limits: &BurstLimits,
     ) -> Result<Taken, DataOutError> {
-        if let Some(early) = self.judge_order(header) {
+        if let Some(early) = self.check_order(header) {
             return Ok(early);
         }
         self.receive(header, data, limits)?;
@@ -234,20 +235,20 @@ impl DataOutTransfer {
         Ok(Taken::Data)
     }
 
-    /// A Data-Out PDU whose data was damaged; its header is sound.
+    /// Receives a Data-Out PDU with a valid header but a data digest error.
     pub(super) fn receive_damaged(&mut self, header: &DataOut) -> Taken {
-        if let Some(early) = self.judge_order(header) {
+        if let Some(early) = self.check_order(header) {
             return early;
         }
         self.broken = true;
         if header.is_final { Taken::SequenceLost } else { Taken::Dropped }
     }
 
-    /// What the order of the PDUs says about one; `None` when it is the next of its sequence.
-    fn judge_order(&mut self, header: &DataOut) -> Option<Taken> {
+    /// Checks the PDU's DataSN. Returns `None` if it is the next in its sequence.
+    fn check_order(&mut self, header: &DataOut) -> Option<Taken> {
         let expected = if header.ttt == TargetTransferTag::RESERVED {
-            // A command that was sent twice has its data sent twice.
-            if self.unsolicited_given_up || header.data_sn < self.next_unsolicited_sn {
+            // A retried command resends its unsolicited data.
+            if self.unsolicited_cancelled || header.data_sn < self.next_unsolicited_sn {
                 return Some(Taken::Dropped);
             }
             self.unsolicited_open.then_some(self.next_unsolicited_sn)
@@ -262,10 +263,10 @@ impl DataOutTransfer {
         self.broken.then_some(if header.is_final { Taken::SequenceLost } else { Taken::Dropped })
     }
 
-    /// Data is missing, because its sequence ended with a hole or because nothing came in time. The tags that are given up
-    /// must be taken with [`DataOutTransfer::outstanding_tags`] before.
+    /// Starts recovery after a gap or a timeout. This may cancel the outstanding R2Ts, so save
+    /// [`DataOutTransfer::outstanding_tags`] first.
     pub(super) fn recover(&mut self, timed_out: bool) -> Option<Recovery> {
-        if self.is_quiet() {
+        if self.is_idle() {
             return None;
         }
         self.recoveries += 1;
@@ -280,37 +281,37 @@ impl DataOutTransfer {
             let sent = self.history.iter().rev().find(|request| request.ttt == ttt)?;
             return Some(Recovery::Repeat(*sent));
         }
-        self.give_up_requests();
+        self.cancel_requests();
         Some(Recovery::Renew)
     }
 
-    /// Waits for nothing that was asked for or announced; it will be asked for anew.
-    pub(super) fn give_up_requests(&mut self) {
+    /// Cancels all outstanding R2Ts and announced unsolicited data, so that the data is requested again.
+    pub(super) fn cancel_requests(&mut self) {
         self.outstanding.clear();
-        self.unsolicited_given_up |= self.unsolicited_open;
+        self.unsolicited_cancelled |= self.unsolicited_open;
         self.unsolicited_open = false;
         self.broken = false;
         self.requested = self.received;
     }
 
-    /// Recoveries without any data since.
+    /// Recovery attempts since data last arrived.
     pub(super) fn recoveries(&self) -> u32 {
         self.recoveries
     }
 
-    /// The R2T with this number, if it was sent: for an initiator that has not got it.
+    /// The R2T that was sent with this R2TSN, for retransmission.
     pub(super) fn replica(&self, r2t_sn: u32) -> Option<R2tRequest> {
         self.history.get(r2t_sn as usize).copied()
     }
 
-    /// Which R2Ts a SNACK names; `None` when it names one that was not sent.
+    /// The R2TSN range of a SNACK; `None` if it includes an unsent R2T.
     pub(super) fn run(&self, beg_run: u32, run_length: u32) -> Option<std::ops::Range<u32>> {
         let sent = self.next_r2t_sn.0;
         let end = if run_length == 0 { sent } else { beg_run.checked_add(run_length)? };
         (beg_run < end && end <= sent).then_some(beg_run..end)
     }
 
-    /// Takes a Data-Out PDU.
+    /// Validates and stores a Data-Out PDU.
     pub(super) fn receive(
         &mut self,
         header: &DataOut,
@@ -329,7 +330,7 @@ impl DataOutTransfer {
         Ok(())
     }
 
-    /// A segment keeps the whole buffer alive that it came in: short ones are copied together.
+    /// Stores a segment. Short ones are copied, because a segment pins its whole receive buffer.
     fn keep(&mut self, data: Bytes) {
         if data.len() <= DATA_OUT_COPIED_MAX {
             self.short.extend_from_slice(&data);
@@ -390,7 +391,7 @@ impl DataOutTransfer {
         Ok(())
     }
 
-    /// The initiator will send nothing more for this task that is of use (the task is being ended).
+    /// Discards the task's data, including any that still arrives.
     pub(super) fn abandon(&mut self) {
         self.segments.clear();
         self.short = BytesMut::new();
@@ -405,13 +406,14 @@ impl DataOutTransfer {
         self.abandoned
     }
 
-    /// All the data, if there is some and it came with the command. The transfer is not complete then before [`DataOutTransfer::put_back`].
+    /// Takes the data if all of it came as immediate data. The transfer is then incomplete until
+    /// [`DataOutTransfer::put_back`].
     pub(super) fn hand_over(&mut self) -> Option<Vec<Bytes>> {
-        self.handed_over = self.is_quiet() && self.received == self.expected && self.received > 0;
+        self.handed_over = self.is_idle() && self.received == self.expected && self.received > 0;
         self.handed_over.then(|| std::mem::take(&mut self.segments))
     }
 
-    /// What was handed over comes back.
+    /// Returns the data taken by `hand_over`.
     pub(super) fn put_back(&mut self, data: Vec<Bytes>) {
         self.handed_over = false;
         if !self.abandoned {
@@ -419,7 +421,7 @@ impl DataOutTransfer {
         }
     }
 
-    /// Everything that the device server wanted, and no more.
+    /// Takes the data, truncated to the length that the device server needs.
     pub(super) fn take_data(&mut self) -> Vec<Bytes> {
         let mut room = self.wanted.unwrap_or(0) as usize;
         self.end_short();
@@ -462,7 +464,7 @@ mod tests {
     const UNSOLICITED: u32 = u32::MAX;
 
     #[test]
-    fn immediate_then_unsolicited_then_solicited_data_adds_up() {
+    fn combines_immediate_unsolicited_and_solicited_data() {
         let mut transfer = DataOutTransfer::new(2500, bytes(100), true);
         transfer.want(2500);
         assert_eq!(
@@ -485,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn data_beyond_what_the_device_takes_is_received_and_cut() {
+    fn excess_data_is_truncated() {
         let mut transfer = DataOutTransfer::new(600, bytes(600), false);
         transfer.want(512);
         assert!(transfer.is_complete());
@@ -493,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_the_expected_length_is_asked_for() {
+    fn r2t_stops_at_expected_length() {
         let mut transfer = DataOutTransfer::new(512, Bytes::new(), false);
         transfer.want(1 << 40);
         assert_eq!(transfer.next_r2t(&LIMITS, || TargetTransferTag(1)).unwrap().length, 512);
@@ -501,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn each_breach_of_order_is_named() {
+    fn each_sequence_error_is_identified() {
         let fresh = || {
             let mut transfer = DataOutTransfer::new(2000, Bytes::new(), false);
             transfer.want(2000);

@@ -1,4 +1,4 @@
-//! What a session asks the engine to do.
+//! The actions that a session requests from its caller.
 
 use bytes::Bytes;
 use lunkeep_common::name::Cid;
@@ -12,10 +12,10 @@ use smallvec::SmallVec;
 
 use super::TaskHandle;
 
-/// A SCSI command that is due in command order.
+/// A SCSI command, delivered in CmdSN order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScsiRequest {
-    /// The task it became.
+    /// The new task.
     pub task: TaskHandle,
     /// Logical unit.
     pub lun: Lun,
@@ -27,8 +27,8 @@ pub struct ScsiRequest {
     pub expected_in: u32,
     /// Bytes that the initiator is ready to send.
     pub expected_out: u32,
-    /// All that the initiator sends for it, where that came with the command. If the device takes it at once [`Session::took_data`] is to be called,
-    /// else it goes back with [`Session::keep_data`].
+    /// The command's data, if all of it came as immediate data. Call [`Session::took_data`] if the device
+    /// consumes it at once, and otherwise return it with [`Session::keep_data`].
     ///
     /// [`Session::took_data`]: super::Session::took_data
     /// [`Session::keep_data`]: super::Session::keep_data
@@ -37,15 +37,16 @@ pub struct ScsiRequest {
     pub cid: Cid,
     /// CmdSN.
     pub cmd_sn: CmdSn,
-    /// ExpStatSN: the answers on its connection that its sender had seen.
+    /// ExpStatSN: the initiator had received all earlier statuses on this connection.
     pub exp_stat_sn: StatSn,
-    /// Whether its sender had seen what was last reported of the logical unit. Known when its turn comes: [`Session::poll_event`] says it.
+    /// Whether the initiator had seen the LUN's last reported unit attention when it sent the command. Filled
+    /// in by [`Session::poll_event`].
     ///
     /// [`Session::poll_event`]: super::Session::poll_event
     pub knows_unit: bool,
 }
 
-/// What a task management function is about.
+/// The scope of a task management function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ManagementScope {
     /// One task of this session.
@@ -61,12 +62,12 @@ pub enum ManagementScope {
     Target,
 }
 
-/// What must happen next.
+/// An action for the session's caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Hand a command to the device; then `solicit`, `complete` or wait for the medium.
+    /// Pass a command to the device; then call `solicit` or `complete`, or wait for its I/O.
     Command(ScsiRequest),
-    /// All the data that the device wanted for a task.
+    /// The solicited data of a task has arrived.
     DataOut {
         /// The task.
         task: TaskHandle,
@@ -75,42 +76,42 @@ pub enum Event {
         /// Its data in order.
         data: Vec<Bytes>,
     },
-    /// The initiator broke a task by what it sent: have the device forget it, then `complete` it with CHECK CONDITION.
+    /// The task received invalid data. Abort it in the device, then `complete` it with CHECK CONDITION.
     Abandon {
         /// The task.
         task: TaskHandle,
         /// Its logical unit.
         lun: Lun,
-        /// What was wrong.
+        /// The sense data to report.
         sense: Sense,
     },
-    /// Carry out a task management function and call `task_management_done`.
+    /// Run a task management function and call `task_management_done`.
     TaskManagement {
-        /// Where the answer goes.
+        /// The connection for the response.
         cid: Cid,
         /// Tag of the request.
         itt: InitiatorTaskTag,
         /// The function.
         function: TaskManagementFunction,
-        /// What it is about.
+        /// Its scope.
         scope: ManagementScope,
     },
-    /// The initiator logs out: end the tasks of the session or connection, or with `RemoveForRecovery` only the connection, then
-    /// call `logout_done`.
+    /// The initiator is logging out. End the tasks of the session or connection (for `RemoveForRecovery`,
+    /// only close the connection), then call `logout_done`.
     Logout {
-        /// The connection that asks.
+        /// The connection that sent the request.
         cid: Cid,
         /// Tag of the request.
         itt: InitiatorTaskTag,
         /// Session or connection.
         reason: LogoutReason,
-        /// The connection that it is about; with `CloseSession` the one that asks.
+        /// The connection to close. For `CloseSession`, this equals `cid`.
         subject: Cid,
     },
 }
 
 impl Event {
-    /// The task that is to go on with it.
+    /// The task that the event refers to, if any.
     pub(super) const fn task(&self) -> Option<TaskHandle> {
         match self {
             Self::Command(request) => Some(request.task),

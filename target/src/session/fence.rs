@@ -1,8 +1,7 @@
-//! Response fences (RFC 7143 §4.2.2.3.3): on a session of several connections a response that must be seen after all earlier
-//! ones, and before all later ones, waits until the earlier ones are acknowledged, and holds the later ones until it is
-//! acknowledged itself.
+//! Response fences (RFC 7143 §4.2.2.3.3), which order responses across the connections of a session.
 //!
-//! On a session of one connection the order of status numbers does the same.
+//! A fenced response is sent only after all earlier responses are acknowledged, and later responses wait
+//! until it is acknowledged itself. With a single connection, StatSN order gives the same guarantee.
 
 use std::collections::VecDeque;
 
@@ -13,11 +12,11 @@ use lunkeep_common::serial::StatSn;
 use super::Session;
 use super::transmit::Item;
 
-/// What waits for a fence, and the fence.
+/// The active response fence, and the responses queued behind it.
 #[derive(Debug, Default)]
 pub(super) struct Fences {
-    standing: Option<Fence>,
-    behind: VecDeque<Behind>,
+    active: Option<Fence>,
+    deferred: VecDeque<Deferred>,
 }
 
 #[derive(Debug)]
@@ -30,66 +29,70 @@ struct Fence {
 enum State {
     /// Earlier responses are not all acknowledged.
     Waiting(Box<Item>),
-    /// Sent with this number.
+    /// Sent with this StatSN.
     Sent(StatSn),
 }
 
 /// A response that came after a fence.
 #[derive(Debug)]
-struct Behind {
+struct Deferred {
     cid: Cid,
     item: Item,
     fenced: bool,
 }
 
 impl Fences {
-    pub(super) fn is_standing(&self) -> bool {
-        self.standing.is_some()
+    pub(super) fn is_active(&self) -> bool {
+        self.active.is_some()
     }
 
-    /// Responses that wait behind a fence.
+    /// Number of responses queued behind the fence.
     pub(super) fn held_back(&self) -> usize {
-        self.behind.len()
+        self.deferred.len()
     }
 }
 
 impl Session {
-    /// Queues an item on its connection, or behind the fence that stands.
+    /// Queues an item on its connection, or behind the active fence.
     pub(super) fn push(&mut self, cid: Cid, item: Item) {
-        if self.fences.is_standing() && item.takes_status() {
-            self.fences.behind.push_back(Behind { cid, item, fenced: false });
+        if self.fences.is_active() && item.takes_status() {
+            self.fences.deferred.push_back(Deferred { cid, item, fenced: false });
         } else {
             self.requeue(cid, item);
         }
     }
 
-    /// Queues an item on its connection whatever fence stands: it has begun already, or is no response.
+    /// Queues an item on its connection, bypassing any fence. For responses already in progress, and for
+    /// other PDUs.
     pub(super) fn requeue(&mut self, cid: Cid, item: Item) {
         if let Some(connection) = self.connection_mut(cid) {
             connection.push(item);
         }
     }
 
-    /// Queues a response that is fenced, where that was agreed and has a meaning.
+    /// Queues a fenced response. The fence applies only if it was negotiated and the session can have several
+    /// connections.
     pub(super) fn push_fenced(&mut self, cid: Cid, item: Item) {
         let fences =
             self.parameters.task_reporting != TaskReporting::Rfc3720 && self.parameters.max_connections > 1;
         if !fences {
             return self.push(cid, item);
         }
-        self.fences.behind.push_back(Behind { cid, item, fenced: true });
+        self.fences.deferred.push_back(Deferred { cid, item, fenced: true });
         self.advance_fences();
     }
 
-    /// Moves fences on after an acknowledgment, a transmission, or the loss of a connection.
+    /// Advances the fences after an acknowledgement, a transmission or the loss of a connection.
     pub(super) fn advance_fences(&mut self) {
         loop {
-            match self.fences.standing.take() {
+            match self.fences.active.take() {
                 None => {
-                    let Some(Behind { cid, item, fenced }) = self.fences.behind.pop_front() else { return };
+                    let Some(Deferred { cid, item, fenced }) = self.fences.deferred.pop_front() else {
+                        return;
+                    };
                     if fenced {
                         let state = State::Waiting(Box::new(item));
-                        self.fences.standing = Some(Fence { cid, state });
+                        self.fences.active = Some(Fence { cid, state });
                     } else {
                         self.requeue(cid, item);
                     }
@@ -100,17 +103,17 @@ impl Session {
                         !connection.has_status_queued() && !connection.is_unacknowledged()
                     };
                     if !self.connections.iter().all(clear) {
-                        self.fences.standing = Some(Fence { cid, state: State::Waiting(item) });
+                        self.fences.active = Some(Fence { cid, state: State::Waiting(item) });
                         return;
                     }
                     self.requeue(cid, *item);
-                    self.fences.standing = Some(Fence { cid, state: State::Sent(own) });
+                    self.fences.active = Some(Fence { cid, state: State::Sent(own) });
                 }
                 Some(Fence { cid, state: State::Sent(stat_sn) }) => {
                     let passed =
                         self.connection(cid).is_none_or(|connection| connection.acknowledged > stat_sn);
                     if !passed {
-                        self.fences.standing = Some(Fence { cid, state: State::Sent(stat_sn) });
+                        self.fences.active = Some(Fence { cid, state: State::Sent(stat_sn) });
                         return;
                     }
                 }

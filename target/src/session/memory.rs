@@ -1,8 +1,9 @@
-//! Write data in the server's memory budget.
+//! Accounts for write data in the server's memory budget.
 //!
-//! Solicited data is held back by delaying the R2T. Unsolicited data cannot be held back: the command window that permits it cannot be closed again (RFC
-//! 7143 §4.2.2.1), and not reading the socket would also stop task management. A command whose unsolicited data finds no room therefore ends with TASK
-//! SET FULL (SAM-5 §5.3.1), and the initiator repeats it.
+//! Solicited data is throttled by delaying the R2T. Unsolicited data cannot be throttled: the command window
+//! cannot shrink (RFC 7143 §4.2.2.1), and not reading the socket would also stop task management. So a
+//! command whose unsolicited data exceeds the budget ends with TASK SET FULL (SAM-5 §5.3.1), and the
+//! initiator retries it.
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -16,7 +17,7 @@ use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation};
 use crate::budget::{Account, Lease};
 use crate::limits::RESERVATION_LIST_LEN_MAX;
 
-/// A session's account, and whom to wake when a lease is granted.
+/// A session's account, and the waker for granted leases.
 #[derive(Debug)]
 pub(super) struct Memory {
     pub(super) account: Arc<Account>,
@@ -64,7 +65,8 @@ impl Memory {
     }
 }
 
-/// PERSISTENT RESERVE OUT never waits for memory: a fence must get through when data commands have taken all of it.
+/// PERSISTENT RESERVE OUT never waits for memory, so that a fence succeeds even if I/O has exhausted the
+/// budget.
 pub(super) fn is_exempt(command: &ScsiCommand) -> bool {
     const RESERVE_OUT: OpcodeSet = OpcodeSet::of(&[Operation::PersistentReserveOutRegister]);
     RESERVE_OUT.contains(command.cdb[0]) && command.expected_data_transfer_length <= RESERVATION_LIST_LEN_MAX

@@ -1,19 +1,23 @@
 //! An iSCSI session as a state machine (RFC 7143 §4.2, §7): PDUs in, events and PDUs out. No I/O, no clock.
 //!
-//! A [`Session`] begins where login ends. Its methods are of four kinds:
+//! A [`Session`] starts when login completes. It has four kinds of methods:
 //!
-//! * `handle_*` take what came from outside: a PDU, a timeout;
-//! * `poll_event` gives what the engine must do next ([`Event`]), `poll_transmit` the next PDU of a connection;
-//! * `solicit`, `complete`, `abort_task`, `task_management_done`, `logout_done` bring what came of an event;
+//! * `handle_*` take input, such as a PDU or a timeout;
+//! * `poll_event` returns the next action for the caller ([`Event`]), and `poll_transmit` a connection's next
+//!   PDU;
+//! * `solicit`, `complete`, `abort_task`, `task_management_done` and `logout_done` report the result of an
+//!   event;
 //! * the rest are getters.
 //!
-//! After each `handle_*` or result the caller drains `poll_event` until `None`, then `poll_transmit`.
+//! After each input or result, the caller drains `poll_event` and then `poll_transmit`.
 //!
-//! Invariants: sequence numbers are given at the moment of transmission, so their order is the wire's order; a command ends in
-//! exactly one response, or in none when it was aborted; a task tag is free again when its response has left; data that a peer
-//! may still owe for a task is awaited before its response, so that late data never meets a reused tag.
+//! Invariants:
+//! * Sequence numbers are assigned at transmission, so they match the order on the wire.
+//! * A command gets exactly one response, or none if it was aborted.
+//! * A task tag is free once its response has been sent.
+//! * A response waits for the task's outstanding Data-Out, so that late data never matches a reused tag.
 //!
-//! Deliberately not here: what a SCSI command means (the device), which LUNs exist (the engine), login (`common`).
+//! SCSI semantics are in `device`, login is in `common`, and the caller resolves LUNs.
 
 mod connection;
 mod data_in;
@@ -71,19 +75,19 @@ pub use transmit::LogoutEnds;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct TaskHandle(pub u64);
 
-/// Hands out [`TaskHandle`]s; shared by all sessions of the process.
+/// Allocates [`TaskHandle`]s. Shared by all sessions of the process.
 #[derive(Clone, Debug, Default)]
 pub struct TaskNumbers(Arc<AtomicU64>);
 
 impl TaskNumbers {
-    /// A number that no other task has.
+    /// Returns a new, unique handle.
     #[must_use]
     pub fn next(&self) -> TaskHandle {
         TaskHandle(self.0.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// Whether the session reaches logical units (RFC 7143 §4.3).
+/// The session type (RFC 7143 §4.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionKind {
     /// SCSI commands are served.
@@ -92,29 +96,29 @@ pub enum SessionKind {
     Discovery,
 }
 
-/// What the operator may set for sessions.
+/// The configurable session settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionSettings {
     /// Commands that may be outstanding at once; the command window's size.
     pub queue_depth: u32,
-    /// Bytes of write data above which no further command of the session asks for its data, until others are done: what waits for a slow
-    /// medium counts as what is on its way. Only a LUN that has none may still ask for that of one command, up to half as much again. One that began
-    /// below asks for all of its data, so that the session has at most the data of one command more.
+    /// Bytes of solicited write data, in transit or waiting for the medium, above which further commands get
+    /// no R2T. A LUN that holds none may still start one command, up to 1.5 times this limit. A command that
+    /// starts below the limit solicits all of its data, so the session can exceed it by one command.
     pub solicited_bytes_max: u64,
-    /// Quiet time on a connection after which the target asks for a sign of life with NOP-In.
+    /// Idle time after which the target pings a connection with NOP-In.
     pub ping_interval: Duration,
-    /// How long an answer to that may take before the connection is given up.
+    /// Time to wait for the ping's response before closing the connection.
     pub ping_timeout: Duration,
-    /// Above error recovery level 0: how long data that was asked for may take before it is asked for again, and how long a status
-    /// may stay unacknowledged before the initiator is told our numbers by NOP-In.
+    /// Above error recovery level 0: the timeout for requesting missing data again, and for sending a NOP-In
+    /// with the current sequence numbers when a status stays unacknowledged.
     pub recovery_interval: Duration,
 }
 
-/// Why a connection cannot go on. The peer is at fault in all of them; the engine closes the connection once what is queued
-/// has left.
+/// A fatal connection error, always caused by the peer. The caller sends the queued PDUs and closes the
+/// connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionFault {
-    /// No answer to NOP-In in time.
+    /// A NOP-In timed out.
     #[error("no answer to NOP-In within {0:?}")]
     PingTimeout(Duration),
     /// At error recovery level 0 a damaged PDU that is not Data-Out cannot be recovered (RFC 7143 §7.8).
@@ -126,77 +130,77 @@ pub enum ConnectionFault {
     /// A login request after the login phase.
     #[error("login request in full feature phase")]
     LoginInFullFeature,
-    /// It asks for more and more without acknowledging what it got.
+    /// The initiator keeps sending requests without acknowledging responses.
     #[error("{0} responses are waiting for the initiator to acknowledge earlier ones")]
     Unacknowledged(usize),
 }
 
 /// A session in full feature phase. See the [module](self) for how to drive it.
 ///
-/// Every map of it has a bound in [`limits`](crate::limits), or the command window. So a peer that chooses tags and numbers which collide makes its
-/// own commands slower, by as much as that many comparisons, and those of nobody else.
+/// Every map is bounded by [`limits`](crate::limits) or by the command window. So a peer that provokes hash
+/// collisions slows only its own commands, and only by that many comparisons.
 #[derive(Debug)]
 pub struct Session {
     kind: SessionKind,
     parameters: SessionParameters,
-    /// What is offered when the initiator negotiates again.
+    /// The target's offer for renegotiation in full feature phase.
     offer: ValidOffer,
     bursts: BurstLimits,
     settings: SessionSettings,
     window: CommandWindow,
-    /// Numbers of requests that were rejected, the youngest last.
+    /// The CmdSNs of rejected requests, oldest first.
     rejected: VecDeque<CmdSn>,
-    /// MaxCmdSN of the last PDU that left.
-    told_max_cmd_sn: CmdSn,
+    /// MaxCmdSN of the last PDU sent.
+    advertised_max_cmd_sn: CmdSn,
     /// Commands that arrived ahead of a hole in the CmdSN sequence.
     held: FxHashMap<CmdSn, (Cid, Bhs, InitiatorPdu, Admission)>,
     /// Their unsolicited data.
     early_data: FxHashMap<InitiatorTaskTag, Vec<(DataOut, Bytes)>>,
     connections: Vec<Connection>,
-    /// Boxed, as all that is moved and long.
+    /// Boxed, because tasks are large and move between maps.
     tasks: FxHashMap<TaskHandle, Box<Task>>,
     by_itt: FxHashMap<InitiatorTaskTag, TaskHandle>,
-    /// Requests other than SCSI commands whose answer is still to come.
+    /// Outstanding requests other than SCSI commands.
     requests: FxHashMap<InitiatorTaskTag, PendingRequest>,
     events: VecDeque<Event>,
     numbers: TaskNumbers,
     next_ttt: u32,
-    /// Tags of R2Ts whose task was aborted: data for them is dropped without a word.
+    /// Transfer tags of R2Ts whose task was aborted. Data for them is dropped silently.
     stale_tags: VecDeque<TargetTransferTag>,
-    /// Tasks that wait for room in `solicited_bytes_max`.
-    waiting_for_room: VecDeque<TaskHandle>,
+    /// Tasks that wait for quota under `solicited_bytes_max`.
+    waiting_for_quota: VecDeque<TaskHandle>,
     solicited_bytes: u64,
     /// `None`: there is no server-wide limit.
     memory: Option<Memory>,
     /// Tasks whose response was sent and is not acknowledged; only above error recovery level 0.
     answered: FxHashMap<TaskHandle, Box<Task>>,
     answered_by_itt: FxHashMap<InitiatorTaskTag, TaskHandle>,
-    /// Lost connections whose tasks are kept, and until when.
+    /// Lost connections whose tasks are retained, with the expiry time.
     lost: Vec<(Cid, Instant)>,
-    /// Tasks that were given a new connection in this very PDU.
+    /// Tasks that the current PDU has reassigned to a new connection.
     reassigned: Vec<TaskHandle>,
     fences: Fences,
     unseen: Vec<Unseen>,
     /// Task management requests whose response is fenced.
     fenced: FxHashSet<InitiatorTaskTag>,
-    /// Functions that came before commands which they end.
+    /// Task management functions that overtook commands which they must abort.
     cutoffs: Vec<Cutoff>,
-    /// The initiator logs the session out.
+    /// The session is being closed.
     ending: bool,
-    /// Mistakes of the initiator that were logged.
-    mistakes_logged: u32,
+    /// Number of protocol errors so far, to limit logging.
+    protocol_errors: u32,
 }
 
-/// A request other than a SCSI command whose answer is still to come.
+/// An outstanding request other than a SCSI command.
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
-    /// The connection that the answer goes to.
+    /// The connection for the response.
     cid: Cid,
-    /// The connection that a logout is about.
+    /// For a logout, the connection to close.
     logs_out: Option<Cid>,
 }
 
-/// What login hands over to a new connection of a session.
+/// The result of a login, for adding the connection to a session.
 #[derive(Debug)]
 pub struct NewConnection {
     /// Connection ID.
@@ -205,7 +209,7 @@ pub struct NewConnection {
     pub parameters: ConnectionParameters,
     /// First StatSN of full feature phase.
     pub stat_sn: StatSn,
-    /// What this connection's portal tells in discovery.
+    /// Answers SendTargets for this connection's portal.
     pub directory: Arc<dyn Directory>,
 }
 
@@ -238,7 +242,7 @@ impl Session {
             bursts,
             settings,
             rejected: VecDeque::new(),
-            told_max_cmd_sn: window.max_cmd_sn(),
+            advertised_max_cmd_sn: window.max_cmd_sn(),
             window,
             held: FxHashMap::default(),
             early_data: FxHashMap::default(),
@@ -250,7 +254,7 @@ impl Session {
             numbers,
             next_ttt: 0,
             stale_tags: VecDeque::new(),
-            waiting_for_room: VecDeque::new(),
+            waiting_for_quota: VecDeque::new(),
             solicited_bytes: 0,
             memory: None,
             answered: FxHashMap::default(),
@@ -262,7 +266,7 @@ impl Session {
             fenced: FxHashSet::default(),
             cutoffs: Vec::new(),
             ending: false,
-            mistakes_logged: 0,
+            protocol_errors: 0,
         }
     }
 
@@ -271,7 +275,7 @@ impl Session {
         self.memory = Some(Memory { account, waker });
     }
 
-    /// Asks for the data of tasks whose memory has been granted.
+    /// Sends R2Ts for the tasks whose memory has been granted.
     pub(crate) fn handle_memory(&mut self) {
         let waits = |task: &Task| task.leases.solicited.as_ref().is_some_and(|lease| !lease.is_granted());
         let mut waiting: Vec<_> =
@@ -286,7 +290,8 @@ impl Session {
         self.connections.push(Connection::new(connection, now));
     }
 
-    /// Whether one more connection may log in: one with a new CID, or in place of one that is there (RFC 7143 §6.3.4).
+    /// Whether a connection may log in with this CID, as a new connection or a reinstatement (RFC 7143
+    /// §6.3.4).
     #[must_use]
     pub fn admits(&self, cid: Cid) -> bool {
         let taken = self.connections.iter().filter(|connection| connection.cid != cid).count();
@@ -295,14 +300,14 @@ impl Session {
             && taken < usize::from(self.parameters.max_connections)
     }
 
-    /// Whether this connection is there.
+    /// Whether the session has this connection.
     #[must_use]
     pub fn has_connection(&self, cid: Cid) -> bool {
         self.connection(cid).is_some()
     }
 
-    /// Whether an initiator that does not take what it asked for may ask for more. It must be able to abort that; its commands are bounded by the
-    /// command window, and this bounds the answers to all else.
+    /// Whether to keep reading requests from an initiator that is not reading its responses. It must be able
+    /// to abort its commands, which the command window bounds. This check bounds all other responses.
     #[must_use]
     pub fn takes_requests(&self, cid: Cid) -> bool {
         let queue = self.connection(cid).map(|connection| connection.queue.iter());
@@ -310,25 +315,26 @@ impl Session {
         others.count() < crate::limits::ANSWERS_UNTAKEN_MAX
     }
 
-    /// Whether nothing is left that an initiator could come back for.
+    /// Whether the session has no connections and no state left to recover.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.state() == SessionState::Free
     }
 
-    /// Connections that have something to send. All of them, when there is something to do that any of them can bring about.
+    /// The connections that have PDUs to send. Returns all of them if an event or a window update is pending,
+    /// since any connection can handle those.
     pub fn ready(&self) -> impl Iterator<Item = Cid> {
-        let all = self.has_untold_window() || self.has_events();
+        let all = self.has_window_update() || self.has_events();
         self.connections.iter().filter(move |own| all || own.has_item()).map(|ready| ready.cid)
     }
 
-    /// Whether there is something for the engine to do.
+    /// Whether [`Session::poll_event`] has an event.
     #[must_use]
     pub fn has_events(&self) -> bool {
         !self.events.is_empty()
     }
 
-    /// The next thing for the engine to do.
+    /// Returns the next action for the caller.
     pub fn poll_event(&mut self) -> Option<Event> {
         let mut event = self.events.pop_front()?;
         if let Event::Command(request) = &mut event {
@@ -337,23 +343,22 @@ impl Session {
         Some(event)
     }
 
-    /// When [`Session::handle_timeout`] wants to be called for a connection.
+    /// The time at which to call [`Session::handle_timeout`] for a connection.
     pub fn poll_timeout(&mut self, cid: Cid, now: Instant) -> Option<Instant> {
         let settings = self.settings;
         let gap = !self.held.is_empty() && self.recovers();
-        let watches = self.recovers() || self.fences.is_standing();
+        let watches = self.recovers() || self.fences.is_active();
         let overdue = self.next_overdue(cid, now);
         let connection = self.connection_mut(cid)?;
-        let reveals = gap || watches && connection.is_unacknowledged();
-        let timeout = connection.next_timeout(&settings, reveals, now);
+        let resync = gap || watches && connection.is_unacknowledged();
+        let timeout = connection.next_timeout(&settings, resync, now);
         Some(overdue.map_or(timeout, |overdue| overdue.min(timeout)))
     }
 
-    /// Sends a NOP-In after a quiet time, and gives the connection up when that is not answered. Asks again for data that does
-    /// not come, where that was agreed.
+    /// Pings an idle connection with NOP-In. Above error recovery level 0, also requests overdue data again.
     ///
     /// # Errors
-    /// [`ConnectionFault::PingTimeout`].
+    /// Returns [`ConnectionFault::PingTimeout`] if the ping was not answered in time.
     pub fn handle_timeout(&mut self, cid: Cid, now: Instant) -> Result<(), ConnectionFault> {
         self.recover_overdue(cid, now);
         let (settings, recovers) = (self.settings, self.recovers());
@@ -364,15 +369,15 @@ impl Session {
         }
     }
 
-    /// The peer has acknowledged data that waited for it. On a slow link that is long its only sign of life: the answer to a NOP-In comes after all
-    /// that was sent before that.
+    /// Records that the peer acknowledged queued data, which counts as a sign of life. On a slow link it may
+    /// be the only one for a long time, because a NOP-In queues behind that data.
     pub fn handle_progress(&mut self, cid: Cid, now: Instant) {
         if let Some(connection) = self.connection_mut(cid) {
-            connection.heard(now);
+            connection.record_activity(now);
         }
     }
 
-    /// The device server takes `wanted` bytes for a task: moves what is there, asks for the rest.
+    /// The device server needs `wanted` bytes for a task. Sends R2Ts for the part that has not arrived.
     pub fn solicit(&mut self, handle: TaskHandle, wanted: u64) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.out.want(wanted);
@@ -381,7 +386,7 @@ impl Session {
         }
     }
 
-    /// The device server takes `wanted` bytes for a task, and was given all that came with the command.
+    /// The device server needs `wanted` bytes for a task, and has consumed the command's immediate data.
     pub fn took_data(&mut self, handle: TaskHandle, wanted: u64) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.out_length = wanted;
@@ -389,7 +394,8 @@ impl Session {
         }
     }
 
-    /// The device server has not taken the data that came with a command. When it asks for it, which it may have done by now, it gets it as any other.
+    /// Takes back immediate data that the device server did not consume. It is delivered through
+    /// [`Event::DataOut`] once solicited, which may already have happened.
     pub fn keep_data(&mut self, handle: TaskHandle, data: Vec<Bytes>) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.out.put_back(data);
@@ -397,7 +403,7 @@ impl Session {
         }
     }
 
-    /// The device server ended a task. The response leaves once the initiator owes no more data for it.
+    /// Completes a task. The response is sent once no Data-Out is outstanding for it.
     pub fn complete(&mut self, handle: TaskHandle, result: TaskResult) {
         let recovers = self.recovers();
         let Some(task) = self.tasks.get_mut(&handle) else { return };
@@ -407,7 +413,7 @@ impl Session {
             answer.data_in.keep_history();
         }
         if let Some((lun, sense)) = reported {
-            self.report_unit(lun, &sense);
+            self.note_reported(lun, &sense);
         }
         self.progress(handle);
     }
@@ -417,50 +423,51 @@ impl Session {
         self.forget_task(handle);
     }
 
-    /// The engine has ended what a logout asked to end. From here on nothing can join a session that ends with it.
+    /// Reports that the caller has processed a logout. After a session logout, no connection can join.
     pub fn logout_done(&mut self, cid: Cid, itt: InitiatorTaskTag, response: LogoutResult, ends: LogoutEnds) {
         self.ending |= ends == LogoutEnds::Session;
         if let Some(request) = self.requests.remove(&itt) {
             if response != LogoutResult::Closed {
-                self.stay(request);
+                self.cancel_logout(request);
             }
             self.push(cid, Item::LogoutResponse { itt, response, ends });
         }
     }
 
-    /// The stream of a connection cannot be followed any further. Rejects the PDU at fault, if its header could be read.
+    /// Handles a framing error, after which the stream cannot be parsed. Rejects the PDU if its header was
+    /// readable.
     pub fn handle_frame_error(&mut self, cid: Cid, error: &FrameError) {
         if let FrameError::DataTooLong { bhs, .. } | FrameError::AhsTooLong { bhs, .. } = error {
             self.reject(cid, RejectReason::InvalidPduField, **bhs);
         }
     }
 
-    /// The target ends the session: nothing can join it any more, and nothing of it is kept.
+    /// Closes the session from the target side. No connection can join it, and no state is retained.
     pub fn end(&mut self) {
         self.ending = true;
         self.lost.clear();
     }
 
-    /// Whether either side ends the session.
+    /// Whether either side is closing the session.
     #[must_use]
     pub const fn is_ending(&self) -> bool {
         self.ending
     }
 
-    /// Whether nothing would be left of the session without this connection.
+    /// Whether this is the only connection, counting lost ones that can still be recovered.
     #[must_use]
     pub fn is_last(&self, cid: Cid) -> bool {
         self.lost.is_empty() && self.connections.iter().all(|connection| connection.cid == cid)
     }
 
-    /// Tells the initiator on a connection that the target ends the session (RFC 7143 §11.9.1, event 3).
+    /// Announces on a connection that the target is dropping the session (RFC 7143 §11.9.1, event 3).
     pub fn announce_drop(&mut self, cid: Cid) {
         let parameters = [0, self.parameters.default_time2wait, self.parameters.default_time2retain];
         self.requeue(cid, Item::Message(Message { parameters, ..Message::new(AsyncEvent::SessionDropped) }));
     }
 
-    /// Tells the initiator that the target drops a connection (RFC 7143 §11.9.1, event 2): on that connection, for as far as it still
-    /// carries anything, and on another one, from which it knows even when that one carries nothing any more.
+    /// Announces that the target is dropping a connection (RFC 7143 §11.9.1, event 2). The message goes out
+    /// on that connection and, in case it is dead, on one other.
     pub fn announce_connection_drop(&mut self, dropped: Cid) {
         let SessionParameters { default_time2wait, default_time2retain, .. } = self.parameters;
         let parameters = [dropped.0, default_time2wait, default_time2retain];
@@ -473,7 +480,7 @@ impl Session {
             .for_each(|cid| self.requeue(cid, Item::Message(message)));
     }
 
-    /// Asks the initiator on each connection to log out within so many seconds (RFC 7143 §11.9.1, event 1).
+    /// Requests a logout within `seconds` on each connection (RFC 7143 §11.9.1, event 1).
     pub fn request_logout(&mut self, seconds: u16) {
         let message = Message { parameters: [0, 0, seconds], ..Message::new(AsyncEvent::LogoutRequested) };
         for connection in &mut self.connections {
@@ -482,13 +489,13 @@ impl Session {
         }
     }
 
-    /// Whether the connection has sent everything it will ever send, a logout response last.
+    /// Whether the connection has sent its final PDU, the logout response.
     #[must_use]
     pub fn is_finished(&self, cid: Cid) -> bool {
         !self.connection_state(cid).is_open()
     }
 
-    /// Whether the initiator has asked for the end of the connection.
+    /// Whether the initiator has requested a logout of the connection.
     #[must_use]
     pub fn has_logged_out(&self, cid: Cid) -> bool {
         self.connection(cid).is_some_and(|connection| connection.leaving.is_some() || connection.finished)
@@ -500,7 +507,7 @@ impl Session {
         &self.window
     }
 
-    /// Tasks that have not been answered.
+    /// Number of tasks whose response has not been sent.
     #[must_use]
     pub fn task_count(&self) -> usize {
         self.tasks.len()
@@ -514,7 +521,7 @@ impl Session {
         self.connections.iter_mut().find(|connection| connection.cid == cid)
     }
 
-    /// A target transfer tag that is not in use: they wrap after 2^32 - 1, far beyond what can be outstanding.
+    /// Allocates a target transfer tag. Tags wrap after 2^32 - 1, far more than can be outstanding.
     fn allocate_ttt(&mut self) -> TargetTransferTag {
         let tag = TargetTransferTag(self.next_ttt);
         self.next_ttt = self.next_ttt.wrapping_add(1);
@@ -524,9 +531,10 @@ impl Session {
         tag
     }
 
-    /// Ends a task with CHECK CONDITION because of what the initiator sent for it; the device must drop it too.
+    /// Fails a task with CHECK CONDITION because of invalid or missing Data-Out.
     ///
-    /// The response waits for that: the data may be complete and on its way to the medium when more comes that nobody asked for.
+    /// The response waits until the device has aborted the task, because excess data can arrive after the
+    /// write has started.
     fn fail_task(&mut self, handle: TaskHandle, sense: Sense) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             self.stale_tags.extend(task.out.outstanding_tags());
@@ -537,17 +545,17 @@ impl Session {
         }
     }
 
-    /// Whether one more mistake of the initiator is worth a line in the log.
-    fn logs_mistake(&mut self) -> bool {
+    /// Counts a protocol error, and returns whether it should be logged.
+    fn should_log_error(&mut self) -> bool {
         let max = crate::limits::MISTAKES_LOGGED_MAX;
-        self.mistakes_logged = self.mistakes_logged.saturating_add(1);
-        if self.mistakes_logged == max {
+        self.protocol_errors = self.protocol_errors.saturating_add(1);
+        if self.protocol_errors == max {
             tracing::warn!("further protocol errors in this session are not logged");
         }
-        self.mistakes_logged < max
+        self.protocol_errors < max
     }
 
-    /// Whether so many answers wait for acknowledgments that the initiator cannot be meant well.
+    /// Fails if too many responses are waiting for the initiator's acknowledgements.
     fn check_backlog(&self, cid: Cid) -> Result<(), ConnectionFault> {
         let held_back = self.connection(cid).map_or(0, Connection::held_back) + self.fences.held_back();
         if held_back > crate::limits::ANSWERS_HELD_BACK_MAX {
@@ -560,17 +568,17 @@ impl Session {
         self.end_task(handle);
     }
 
-    /// Takes a task out, and gives back what it held.
+    /// Removes a task, and releases its tag, quota and command window slot.
     fn end_task(&mut self, handle: TaskHandle) -> Option<Box<Task>> {
         let task = self.tasks.remove(&handle)?;
         self.by_itt.remove(&task.itt);
-        if !task.out.is_quiet() {
+        if !task.out.is_idle() {
             self.stale_tags.extend(task.out.outstanding_tags());
             self.trim_stale_tags();
         }
-        self.waiting_for_room.retain(|waiting| *waiting != handle);
-        self.release_room(task.solicited);
-        if task.takes_place {
+        self.waiting_for_quota.retain(|waiting| *waiting != handle);
+        self.release_quota(task.solicited);
+        if task.holds_window_slot {
             self.window.reopen();
         }
         Some(task)
@@ -581,15 +589,16 @@ impl Session {
         self.stale_tags.drain(..excess);
     }
 
-    /// Moves a task on after something about it changed.
+    /// Advances a task after its state changed.
     fn progress(&mut self, handle: TaskHandle) {
         let Some(task) = self.tasks.get_mut(&handle) else { return };
         if task.has_result() {
-            // RFC 7143 §4.2.5.2 lets a target answer early; we wait for the data it owes, so that the tag is clean.
-            if task.out.is_quiet() && !task.answering && task.suspended_until.is_none() {
+            // RFC 7143 §4.2.5.2 allows an early response, but waiting for outstanding data makes the tag safe
+            // to reuse.
+            if task.out.is_idle() && !task.answering && task.suspended_until.is_none() {
                 task.answering = true;
                 let (cid, solicited) = (task.cid, std::mem::take(&mut task.solicited));
-                self.release_room(solicited);
+                self.release_quota(solicited);
                 self.push(cid, Item::Answer(handle));
             }
         } else if task.out.is_complete() && !task.delivered {
@@ -602,9 +611,9 @@ impl Session {
         }
     }
 
-    /// Sends as many R2Ts for a task as MaxOutstandingR2T allows, once it has its room.
+    /// Sends as many R2Ts for a task as MaxOutstandingR2T allows, once it has quota and memory.
     fn send_r2ts(&mut self, handle: TaskHandle) {
-        if !self.takes_room(handle) || !self.has_memory(handle) {
+        if !self.reserve_quota(handle) || !self.has_memory(handle) {
             return;
         }
         loop {
@@ -617,9 +626,9 @@ impl Session {
         }
     }
 
-    /// Whether a task may ask for data. The first time it takes room for all of it: one that had a part of its data, and waited for room for the
-    /// rest, would hold up others that wait in the same way for it. Without room it waits for its turn.
-    fn takes_room(&mut self, handle: TaskHandle) -> bool {
+    /// Reserves session quota for all of a task's data, or queues the task and returns false. Reserving it in
+    /// parts could deadlock, with each task holding some and waiting for more.
+    fn reserve_quota(&mut self, handle: TaskHandle) -> bool {
         let Some(task) = self.tasks.get(&handle).filter(|task| task.suspended_until.is_none()) else {
             return false;
         };
@@ -627,8 +636,8 @@ impl Session {
         if task.solicited > 0 || wanted == 0 || task.is_exempt {
             return true;
         }
-        if self.first_with_room([&handle]).is_none() {
-            self.waiting_for_room.push_back(handle);
+        if self.first_within_quota([&handle]).is_none() {
+            self.waiting_for_quota.push_back(handle);
             return false;
         }
         if let Some(task) = self.tasks.get_mut(&handle) {
@@ -640,15 +649,15 @@ impl Session {
         true
     }
 
-    /// Whether the server's budget has room for the data that a task asks for.
+    /// Whether the server's memory budget has granted the task's lease.
     fn has_memory(&mut self, handle: TaskHandle) -> bool {
         let lease = self.tasks.get_mut(&handle).and_then(|task| task.leases.solicited.as_mut());
         lease.zip(self.memory.as_ref()).is_none_or(|(lease, memory)| memory.is_granted(lease))
     }
 
-    /// Which of several tasks is the first that may ask for its data. Without room it is one whose LUN has none on its way: a disk that hangs keeps what
-    /// it has, and the others must go on.
-    fn first_with_room<'a>(&self, tasks: impl IntoIterator<Item = &'a TaskHandle>) -> Option<usize> {
+    /// The index of the first task that may solicit data. Over the quota, that is one whose LUN holds none,
+    /// so that a hung LUN cannot starve the others.
+    fn first_within_quota<'a>(&self, tasks: impl IntoIterator<Item = &'a TaskHandle>) -> Option<usize> {
         let (max, mut tasks) = (self.settings.solicited_bytes_max, tasks.into_iter());
         if self.solicited_bytes < max {
             return tasks.next().map(|_| 0);
@@ -661,13 +670,13 @@ impl Session {
         tasks.position(|task| self.tasks.get(task).is_some_and(|task| !holders.contains(&task.lun)))
     }
 
-    fn release_room(&mut self, bytes: u64) {
+    fn release_quota(&mut self, bytes: u64) {
         if bytes == 0 {
             return;
         }
         self.solicited_bytes -= bytes;
-        while let Some(next) = self.first_with_room(&self.waiting_for_room)
-            && let Some(handle) = self.waiting_for_room.remove(next)
+        while let Some(next) = self.first_within_quota(&self.waiting_for_quota)
+            && let Some(handle) = self.waiting_for_quota.remove(next)
         {
             self.send_r2ts(handle);
         }

@@ -1,4 +1,4 @@
-//! PDUs from the initiator: order of commands, and what each PDU does (RFC 7143 §4.2.2.1, §11).
+//! Receives PDUs from the initiator: CmdSN ordering and dispatch (RFC 7143 §4.2.2.1, §11).
 
 use std::time::Instant;
 
@@ -36,32 +36,33 @@ const LOGIN_REQUEST: u8 = 0x03;
 const DATA_OUT: u8 = 0x05;
 const SNACK: u8 = 0x10;
 
-/// How a PDU takes part in the command sequence.
+/// A PDU's CmdSN and immediate flag.
 struct Numbering {
     cmd_sn: CmdSn,
     immediate: bool,
 }
 
 impl Session {
-    /// Takes a whole PDU from a connection.
+    /// Processes a complete PDU from a connection.
     ///
     /// # Errors
-    /// A [`ConnectionFault`] that ends the connection once its queue has left.
+    /// Fails on a login request, or if too many responses are unacknowledged. The caller must then send the
+    /// queued PDUs and close the connection.
     pub fn handle_pdu(&mut self, cid: Cid, raw: RawPdu, now: Instant) -> Result<(), ConnectionFault> {
         match self.connection_mut(cid) {
-            Some(connection) if !connection.finished => connection.heard(now),
+            Some(connection) if !connection.finished => connection.record_activity(now),
             _ => return Ok(()),
         }
         let bhs = raw.bhs;
         let pdu = match InitiatorPdu::decode(raw) {
             Ok(pdu) => pdu,
             Err(error) => {
-                if self.logs_mistake() {
+                if self.should_log_error() {
                     tracing::warn!(cid = cid.0, %error, "rejected a PDU");
                 }
                 self.reject(cid, error.reject_reason(), bhs);
                 self.check_backlog(cid)?;
-                return self.pass_over(&bhs);
+                return self.skip_rejected(&bhs);
             }
         };
         if !matches!(pdu.header, InitiatorHeader::LoginRequest(_)) {
@@ -86,13 +87,13 @@ impl Session {
                 Ok(())
             }
             Arrival::Duplicate if self.take_rejected(cmd_sn) => self.replace_rejected(cid, cmd_sn, bhs, pdu),
-            // RFC 7143 §4.2.2.1: ignored without a word.
+            // RFC 7143 §4.2.2.1: silently ignored.
             Arrival::Duplicate | Arrival::OutOfWindow => Ok(()),
         }
     }
 
-    /// A request that was rejected for what its header says has had its turn: what comes after it does not wait for it.
-    fn pass_over(&mut self, bhs: &Bhs) -> Result<(), ConnectionFault> {
+    /// Consumes the CmdSN of a request with an invalid header, so that later requests do not wait for it.
+    fn skip_rejected(&mut self, bhs: &Bhs) -> Result<(), ConnectionFault> {
         let numbered = !matches!(bhs[0] & OPCODE_MASK, LOGIN_REQUEST | DATA_OUT | SNACK);
         if !numbered || bhs[0] & IMMEDIATE != 0 {
             return Ok(());
@@ -105,7 +106,7 @@ impl Session {
         self.skip(arrival)
     }
 
-    /// Carries out nothing for a number that has come. What waited for it goes on.
+    /// Skips a request that will not be executed, and delivers those that waited for it.
     fn skip(&mut self, arrival: Arrival) -> Result<(), ConnectionFault> {
         if arrival == Arrival::Deliver {
             self.window.reopen();
@@ -114,8 +115,9 @@ impl Session {
         Ok(())
     }
 
-    /// By RFC 7143 §7.3 a rejected request was never received, and its initiator sends something in its place under the same CmdSN. Few do, so
-    /// nobody waits for that; but when it comes it is carried out.
+    /// Remembers a rejected CmdSN. By RFC 7143 §7.3 the request counts as not received, and the initiator
+    /// should reuse the number. Few do, so the session does not wait for a replacement, but executes one if
+    /// it arrives.
     fn keep_rejected(&mut self, cmd_sn: CmdSn) {
         if self.rejected.len() == limits::REJECTED_KEPT_MAX {
             self.rejected.pop_front();
@@ -131,7 +133,7 @@ impl Session {
         pdu: InitiatorPdu,
     ) -> Result<(), ConnectionFault> {
         if cmd_sn >= self.window.exp_cmd_sn() {
-            // The turn of its number is still to come.
+            // Earlier CmdSNs are still missing.
             self.hold(cmd_sn, cid, bhs, pdu);
             return Ok(());
         }
@@ -144,10 +146,10 @@ impl Session {
         found.and_then(|at| self.rejected.remove(at)).is_some()
     }
 
-    /// A PDU whose data digest was wrong; its header was sound.
+    /// Handles a PDU with a valid header and a data digest error.
     ///
     /// # Errors
-    /// [`ConnectionFault::DataDigest`] when the PDU cannot be done without at error recovery level 0.
+    /// Returns [`ConnectionFault::DataDigest`] at error recovery level 0, unless the PDU is a Data-Out.
     pub fn handle_data_digest_error(
         &mut self,
         cid: Cid,
@@ -155,7 +157,7 @@ impl Session {
         now: Instant,
     ) -> Result<(), ConnectionFault> {
         match self.connection_mut(cid) {
-            Some(connection) if !connection.finished => connection.heard(now),
+            Some(connection) if !connection.finished => connection.record_activity(now),
             _ => return Ok(()),
         }
         self.acknowledge_status(cid, exp_stat_sn(&bhs));
@@ -166,19 +168,19 @@ impl Session {
         } else if !self.recovers() {
             return Err(ConnectionFault::DataDigest { opcode });
         }
-        // A request comes again under its CmdSN (RFC 7143 §7.2.1).
+        // The initiator retries the request with the same CmdSN (RFC 7143 §7.2.1).
         Ok(())
     }
 
-    /// A PDU whose header was damaged, and of which nothing is known (RFC 7143 §7.7). Its absence shows later: by a number that
-    /// is missing, or by time.
+    /// Handles a PDU that was discarded for a header digest error (RFC 7143 §7.7). The loss is detected
+    /// later, by a sequence gap or a timeout.
     pub fn handle_lost_pdu(&mut self, cid: Cid, now: Instant) {
         if let Some(connection) = self.connection_mut(cid) {
-            connection.heard(now);
+            connection.record_activity(now);
         }
     }
 
-    /// RFC 7143 §7.8: the target asks for the data again, or ends the task with CHECK CONDITION.
+    /// Handles a damaged Data-Out: requests the data again, or fails the task (RFC 7143 §7.8).
     fn lose_data(&mut self, header: &DataOut) {
         let Some(&handle) = self.by_itt.get(&header.itt) else { return };
         if self.is_stale(header.ttt) {
@@ -198,30 +200,31 @@ impl Session {
     fn deliver_held(&mut self) -> Result<(), ConnectionFault> {
         while let Some(cmd_sn) = self.window.release() {
             match self.held.remove(&cmd_sn) {
-                // It was sent before the logout, or the function, which ends it without an answer (RFC 7143 §11.14, §4.2.3.3).
+                // A later logout or task management function has aborted it silently (RFC 7143 §11.14,
+                // §4.2.3.3).
                 Some((cid, _, pdu, _)) if self.is_ended_by_logout(cid) || self.is_cut_off(&pdu.header) => {
                     if let InitiatorHeader::ScsiCommand(command) = &pdu.header {
                         self.early_data.remove(&command.itt);
                     }
                     self.window.reopen();
                 }
-                Some((cid, bhs, pdu, admission)) => self.carry_out(cid, bhs, pdu, None, admission)?,
-                // It was rejected, or aborted before its turn.
+                Some((cid, bhs, pdu, admission)) => self.execute(cid, bhs, pdu, None, admission)?,
+                // It was rejected, or aborted while it was held.
                 None => self.window.reopen(),
             }
         }
         Ok(())
     }
 
-    /// Takes a PDU whose turn it is as it arrives.
+    /// Executes a PDU that arrived in order.
     fn deliver(&mut self, cid: Cid, bhs: Bhs, mut pdu: InitiatorPdu) -> Result<(), ConnectionFault> {
         let after_logout = self.after_logout(cid, &pdu.header);
         let is_command = matches!(pdu.header, InitiatorHeader::ScsiCommand(_));
         let admission = if is_command { self.admit(&mut pdu) } else { Admission::Kept(None) };
-        self.carry_out(cid, bhs, pdu, after_logout, admission)
+        self.execute(cid, bhs, pdu, after_logout, admission)
     }
 
-    /// Keeps a PDU that arrived ahead of its turn.
+    /// Holds a PDU that arrived ahead of a CmdSN gap.
     fn hold(&mut self, cmd_sn: CmdSn, cid: Cid, bhs: Bhs, mut pdu: InitiatorPdu) {
         let admission = self.admit(&mut pdu);
         self.held.insert(cmd_sn, (cid, bhs, pdu, admission));
@@ -232,7 +235,7 @@ impl Session {
         self.memory.as_ref().map_or(Admission::Kept(None), |memory| memory.admit(pdu, first_burst_length))
     }
 
-    fn carry_out(
+    fn execute(
         &mut self,
         cid: Cid,
         bhs: Bhs,
@@ -275,7 +278,7 @@ impl Session {
             // RFC 7143 §4.3: a discovery session serves text and logout.
             _ => Err(RejectReason::CommandNotSupported),
         };
-        // A task gives its place in the command window back when it is answered; everything else does at once.
+        // A task keeps its command window slot until its response. Other requests release theirs at once.
         if let Some(Numbering { cmd_sn, .. }) = place
             && !(becomes_task && outcome.is_ok())
         {
@@ -285,7 +288,7 @@ impl Session {
             }
         }
         if let Err(reason) = outcome {
-            if self.logs_mistake() {
+            if self.should_log_error() {
                 tracing::warn!(cid = cid.0, opcode = bhs[0] & OPCODE_MASK, ?reason, "rejected a PDU");
             }
             self.reject(cid, reason, bhs);
@@ -303,7 +306,7 @@ impl Session {
             tracing::debug!(cid = cid.0, ttt = nop.ttt.0, "NOP-Out answers no NOP-In");
         }
         if nop.itt != InitiatorTaskTag::RESERVED {
-            // RFC 7143 §11.19.3: the ping's data comes back, cut to what the initiator takes.
+            // RFC 7143 §11.19.3: echo the data, truncated to the initiator's MaxRecvDataSegmentLength.
             let segment_max = connection.parameters.peer_max_recv_data_segment_length as usize;
             let data = data.slice(..data.len().min(segment_max));
             connection.push(Item::NopIn { answer_to: Some(nop.itt), ttt: TargetTransferTag::RESERVED, data });
@@ -330,13 +333,13 @@ impl Session {
             let session = logout.reason == LogoutReason::CloseSession;
             self.ending |= session;
             let subject = if session { cid } else { logout.cid };
-            self.leave(cid, logout);
+            self.begin_logout(cid, logout);
             self.events.push_back(Event::Logout { cid, itt: logout.itt, reason: logout.reason, subject });
         }
         Ok(())
     }
 
-    /// Notes a request other than a SCSI command, so that its tag is not used twice and their number stays bounded.
+    /// Registers a request other than a SCSI command. Rejects duplicate tags and excess requests.
     pub(super) fn begin_request(&mut self, cid: Cid, itt: InitiatorTaskTag) -> Result<(), RejectReason> {
         if itt == InitiatorTaskTag::RESERVED {
             return Err(RejectReason::InvalidPduField);
@@ -359,10 +362,11 @@ impl Session {
         immediate: Bytes,
         admission: Admission,
     ) -> Result<(), RejectReason> {
-        // It goes with its command, also when that is rejected: the next one with this tag has data of its own.
+        // Remove the early data even if the command is rejected, so that the next command with this tag does
+        // not get it.
         let early_data = self.early_data.remove(&command.itt).unwrap_or_default();
-        // RFC 7143 §4.2.2.1: a target bounds the immediate commands that it takes; others are bounded by the window.
-        let immediate_tasks = self.tasks.values().filter(|task| !task.takes_place);
+        // RFC 7143 §4.2.2.1: the window does not cover immediate commands, so the target limits them itself.
+        let immediate_tasks = self.tasks.values().filter(|task| !task.holds_window_slot);
         if command.immediate && immediate_tasks.count() >= limits::IMMEDIATE_COMMANDS_MAX {
             return Err(RejectReason::ImmediateCommandReject);
         }
@@ -404,7 +408,7 @@ impl Session {
                 solicited: 0,
                 leases,
                 is_exempt: memory::is_exempt(&command),
-                takes_place: !command.immediate,
+                holds_window_slot: !command.immediate,
                 answer: None,
                 answering: false,
                 answered: None,
@@ -412,7 +416,7 @@ impl Session {
                 data_deadline: None,
             }),
         );
-        // The initiator uses a tag again only when it has all that it wanted of the old task.
+        // Reusing a tag shows that the initiator is done with the old task.
         if let Some(old) = self.answered_by_itt.get(&itt).copied() {
             self.forget_answered(old);
         }
@@ -448,7 +452,7 @@ impl Session {
         Ok(())
     }
 
-    /// What ImmediateData, InitialR2T and FirstBurstLength allow (RFC 7143 §11.3.1, §13.10, §13.11, §13.14).
+    /// Enforces ImmediateData, InitialR2T and FirstBurstLength (RFC 7143 §11.3.1, §13.10, §13.11, §13.14).
     fn check_unsolicited(
         &self,
         command: &ScsiCommand,
@@ -477,7 +481,7 @@ impl Session {
             return Ok(());
         }
         let (bursts, recovers) = (self.bursts, self.recovers());
-        // What comes over another connection than its command is for one that had the tag before (RFC 7143 §4.2.2.1).
+        // Data on another connection belongs to an earlier command with this tag (RFC 7143 §4.2.2.1).
         let takes = |task: &&mut Box<Task>| task.cid == cid && !task.out.is_abandoned();
         let Some(task) = self.tasks.get_mut(&handle).filter(takes) else { return Ok(()) };
         let taken = if recovers {
@@ -493,7 +497,7 @@ impl Session {
             Ok(Taken::Dropped) => {}
             Ok(Taken::SequenceLost) => self.recover_data(handle, false),
             Err(error) => {
-                if self.logs_mistake() {
+                if self.should_log_error() {
                     tracing::warn!(itt = header.itt.0, %error, "command terminated because of invalid Data-Out");
                 }
                 self.fail_task(handle, error.sense());
@@ -502,7 +506,8 @@ impl Session {
         Ok(())
     }
 
-    /// Unsolicited data of a command that waits for its turn: what the turn depends on may come on another connection, after it.
+    /// Buffers the unsolicited data of a held command. The missing CmdSN may arrive later, on another
+    /// connection.
     fn keep_early_data(&mut self, cid: Cid, header: &DataOut, data: Bytes) {
         // Only what the command announced has been counted in the memory budget.
         let announced =
@@ -523,7 +528,7 @@ impl Session {
         }
     }
 
-    /// Data for a task that was aborted is dropped; data that nobody asked for is refused.
+    /// Drops data for an aborted task, and rejects data that was never solicited.
     fn receive_stale_data(&self, header: &DataOut) -> Result<(), RejectReason> {
         if header.ttt == TargetTransferTag::RESERVED || self.is_stale(header.ttt) {
             return Ok(());
@@ -536,7 +541,7 @@ impl Session {
     }
 }
 
-/// ExpStatSN, which stands at one place in every request of the full feature phase (RFC 7143 §11.3).
+/// ExpStatSN, which has the same offset in every full feature phase request (RFC 7143 §11.3).
 fn exp_stat_sn(bhs: &Bhs) -> StatSn {
     StatSn(u32::from_be_bytes([bhs[28], bhs[29], bhs[30], bhs[31]]))
 }
@@ -556,7 +561,7 @@ fn numbering(header: &InitiatorHeader) -> Option<Numbering> {
     Some(Numbering { cmd_sn, immediate })
 }
 
-/// What the initiator expects to receive and to send (RFC 7143 §11.3.4, §11.2.2.4).
+/// The initiator's expected read and write lengths (RFC 7143 §11.3.4, §11.2.2.4).
 fn expected_lengths(command: &ScsiCommand, ahs: &[Ahs]) -> (u32, u32) {
     let length = command.expected_data_transfer_length;
     let read_half = ahs.iter().find_map(|segment| match segment {

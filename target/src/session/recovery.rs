@@ -1,14 +1,13 @@
-//! Recovery within a connection and across connections: SNACK, data that does not come, tasks that wait for a new connection
-//! (RFC 7143 §7.2, §7.8, §7.9, §11.16).
+//! Error recovery: SNACK, missing Data-Out, and task reassignment (RFC 7143 §7.2, §7.8, §7.9, §11.16).
 //!
-//! | error recovery level | what is kept | what is recovered |
+//! | Level | Retained | Recovered |
 //! |---|---|---|
-//! | 0 | nothing | nothing: a damaged PDU ends its command or its connection |
-//! | 1 | statuses, and data of answered reads, until ExpStatSN passes them | Data-In, R2T and status by SNACK, Data-Out by recovery R2T |
-//! | 2 | also the tasks of a lost connection, for Time2Wait + Time2Retain | tasks, by TASK REASSIGN on another connection |
+//! | 0 | Nothing | Nothing: a damaged PDU fails its command or its connection |
+//! | 1 | Unacknowledged statuses and read data | Data-In, R2T and status by SNACK; Data-Out by recovery R2T |
+//! | 2 | Also a lost connection's tasks, for Time2Wait + Time2Retain | Also tasks, by TASK REASSIGN |
 //!
-//! Memory is bounded: statuses by [`STATUSES_RETAINED_MAX`](crate::limits::STATUSES_RETAINED_MAX) per connection, and each keeps
-//! the data of one read at most, which stays counted in the session's buffers.
+//! Each connection retains at most [`STATUSES_RETAINED_MAX`](crate::limits::STATUSES_RETAINED_MAX) statuses.
+//! Each keeps the data of at most one read, which stays counted in the session's buffers.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +26,7 @@ use super::transmit::Item;
 use super::{Session, SessionKind, TaskHandle};
 use crate::limits;
 
-/// In bytes.
+/// The largest logical block size in bytes.
 const LOGICAL_BLOCK_MAX: u32 = 4096;
 
 /// A task that ended with its connection; the device must abort it.
@@ -40,8 +39,8 @@ pub struct LostTask {
 }
 
 impl Session {
-    /// Whether the data of answers may lie in lent pages. Since these change, it must not have to be sent again, no digest may be due, and no PDU
-    /// may end within a logical block, whose other half would leave later.
+    /// Whether read data may be sent from mapped pages. Those can change, so this requires that there are no
+    /// retransmissions, no data digests, and no PDU boundary within a logical block, which could tear it.
     #[must_use]
     pub fn may_lend(&self) -> bool {
         let [connection] = self.connections.as_slice() else { return false };
@@ -80,7 +79,7 @@ impl Session {
         }
     }
 
-    /// RFC 7143 §11.16.1: what was not sent, or was acknowledged, must not be asked for.
+    /// Handles a Status SNACK. It must not name unsent or acknowledged statuses (RFC 7143 §11.16.1).
     fn repeat_status(&mut self, cid: Cid, snack: &SnackRequest) -> Result<(), RejectReason> {
         let connection = self.connection(cid).ok_or(RejectReason::ProtocolError)?;
         let from = StatSn(snack.beg_run);
@@ -108,17 +107,19 @@ impl Session {
         Ok(())
     }
 
-    /// DataACK names its Data-In by the tag, not by the task (RFC 7143 §11.16.4).
+    /// Handles a DataACK, which identifies the Data-In by transfer tag rather than by task (RFC 7143
+    /// §11.16.4).
     fn acknowledge_data(&mut self, snack: &SnackRequest) -> Result<(), RejectReason> {
         let tasks = self.tasks.values_mut().chain(self.answered.values_mut());
         let mut transfers = tasks.filter_map(|task| task.answer.as_mut()).map(|answer| &mut answer.data_in);
         let transfer = transfers.find(|data| data.awaits_acknowledgment(snack.ttt));
-        // Its task may have ended since: then there is nothing left to acknowledge.
+        // The task may have ended since, leaving nothing to acknowledge.
         let plausible = transfer.is_none_or(|transfer| transfer.acknowledge(DataSn(snack.beg_run)));
         plausible.then_some(()).ok_or(RejectReason::InvalidDataAck)
     }
 
-    /// R-Data: all that is not acknowledged comes again, in pieces of the present length (RFC 7143 §11.16.3).
+    /// Handles an R-Data SNACK: resends all unacknowledged data with the current segment length (RFC 7143
+    /// §11.16.3).
     fn resegment(&mut self, cid: Cid, snack: &SnackRequest) -> Result<(), RejectReason> {
         let handle = self.find_task(cid, snack.itt).ok_or(RejectReason::ProtocolError)?;
         if snack.ttt.0 == 0 || snack.beg_run != 0 || snack.run_length != 0 {
@@ -148,11 +149,11 @@ impl Session {
         task.map(Box::as_mut)
     }
 
-    /// Keeps a task that was answered, and so has ended, until its status is acknowledged.
+    /// Retains a completed task until its status is acknowledged.
     pub(super) fn keep_answered(&mut self, mut task: Box<Task>, stat_sn: StatSn) {
         let handle = task.handle;
         task.answered = Some(stat_sn);
-        task.takes_place = false;
+        task.holds_window_slot = false;
         if let Some(earlier) = self.answered_by_itt.insert(task.itt, handle) {
             self.answered.remove(&earlier);
         }
@@ -167,7 +168,7 @@ impl Session {
         }
     }
 
-    /// Takes the ExpStatSN of a PDU: what is before it needs no keeping.
+    /// Processes a PDU's ExpStatSN, and releases the statuses and tasks that it acknowledges.
     pub(super) fn acknowledge_status(&mut self, cid: Cid, exp_stat_sn: StatSn) {
         let Some(connection) = self.connection_mut(cid) else { return };
         connection.acknowledge(exp_stat_sn);
@@ -185,13 +186,13 @@ impl Session {
         self.advance_fences();
     }
 
-    /// Asks again for data that a task misses: its sequence ended with a hole, or nothing came in time.
+    /// Requests a task's missing data again, after a gap or a timeout.
     pub(super) fn recover_data(&mut self, handle: TaskHandle, timed_out: bool) {
         let Some(task) = self.tasks.get_mut(&handle) else { return };
         task.data_deadline = None;
         if task.out.recoveries() >= limits::RECOVERIES_MAX {
             let itt = task.itt.0;
-            if self.logs_mistake() {
+            if self.should_log_error() {
                 tracing::warn!(itt, "command terminated: timed out waiting for its data");
             }
             return self
@@ -210,7 +211,7 @@ impl Session {
         }
     }
 
-    /// Tasks of a connection whose data is overdue.
+    /// Starts recovery for the connection's tasks whose data is overdue.
     pub(super) fn recover_overdue(&mut self, cid: Cid, now: Instant) {
         if !self.recovers() {
             return;
@@ -224,7 +225,7 @@ impl Session {
         overdue.into_iter().for_each(|handle| self.recover_data(handle, true));
     }
 
-    /// The first time at which data of a connection's tasks is overdue.
+    /// The earliest Data-Out deadline among the connection's tasks.
     pub(super) fn next_overdue(&mut self, cid: Cid, now: Instant) -> Option<Instant> {
         if !self.recovers() {
             return None;
@@ -234,8 +235,8 @@ impl Session {
         waiting.map(|task| *task.data_deadline.get_or_insert(deadline)).min()
     }
 
-    /// A connection is gone: closed by either side, cut, or replaced. What was logged out before has no tasks any more; else they
-    /// wait for TASK REASSIGN where that was agreed, or end. Returns those that ended, for the device to abort.
+    /// Removes a connection that was closed, lost or reinstated. Its tasks wait for TASK REASSIGN if that was
+    /// negotiated, and end otherwise. Returns the ended tasks, for the device to abort.
     pub fn remove_connection(&mut self, cid: Cid, now: Instant) -> Vec<LostTask> {
         let Some(at) = self.connections.iter().position(|connection| connection.cid == cid) else {
             return Vec::new();
@@ -248,7 +249,7 @@ impl Session {
                 self.suspend_tasks(cid, now + retention);
                 Vec::new()
             }
-            // It asked for this itself, by logout for recovery.
+            // A logout for recovery has already suspended its tasks.
             _ if self.lost.iter().any(|&(lost, _)| lost == cid) && !self.ending => Vec::new(),
             _ => self.end_tasks_of(cid),
         };
@@ -266,7 +267,8 @@ impl Session {
         lost
     }
 
-    /// Readies the tasks of a connection for another one ("remove the connection for recovery"). False when that was not agreed.
+    /// Suspends a connection's tasks for reassignment ("remove the connection for recovery"). Returns false
+    /// if recovery was not negotiated.
     pub fn suspend_connection(&mut self, cid: Cid, now: Instant) -> bool {
         let Some(retention) = self.retention() else { return false };
         self.drop_held_of(cid);
@@ -277,7 +279,7 @@ impl Session {
     fn suspend_tasks(&mut self, cid: Cid, until: Instant) {
         self.lost.retain(|&(lost, _)| lost != cid);
         self.lost.push((cid, until));
-        // What was kept for an earlier connection of that name, and not taken up again, has the time that it had.
+        // Tasks still suspended from an earlier connection with this CID keep their original deadline.
         for task in self.answered.values_mut().filter(|task| task.cid == cid) {
             task.suspended_until.get_or_insert(until);
         }
@@ -288,21 +290,21 @@ impl Session {
             task.suspended_until.get_or_insert(until);
             task.answering = false;
             let tags: Vec<_> = task.out.outstanding_tags().collect();
-            task.out.give_up_requests();
+            task.out.cancel_requests();
             self.stale_tags.extend(tags);
             self.progress(handle);
         }
         self.trim_stale_tags();
     }
 
-    /// Commands that wait for their turn and came on a connection that is gone: the initiator sends them again.
+    /// Drops the held commands of a lost connection. The initiator will resend them.
     fn drop_held_of(&mut self, cid: Cid) {
         for cmd_sn in self.drop_held(|owner, _| owner == cid) {
             self.window.forget(cmd_sn);
         }
     }
 
-    /// Drops requests that wait for their turn, and the data that came for them. Returns their numbers, whose turn comes all the same.
+    /// Drops the matching held requests and their data. Returns their CmdSNs, which still count as received.
     pub(super) fn drop_held(&mut self, drops: impl Fn(Cid, &InitiatorHeader) -> bool) -> Vec<CmdSn> {
         let dropped = self.held.extract_if(|_, (cid, _, pdu, _)| drops(*cid, &pdu.header));
         dropped
@@ -315,14 +317,14 @@ impl Session {
             .collect()
     }
 
-    /// When [`Session::handle_retention`] wants to be called.
+    /// The time at which to call [`Session::handle_retention`].
     #[must_use]
     pub fn poll_retention(&self) -> Option<Instant> {
         let tasks = self.tasks.values().chain(self.answered.values()).filter_map(|task| task.suspended_until);
         tasks.chain(self.lost.iter().map(|&(_, until)| until)).min()
     }
 
-    /// Ends what nobody came for in time. Returns the tasks, for the device to abort.
+    /// Ends the suspended tasks whose retention time has expired. Returns them, for the device to abort.
     pub fn handle_retention(&mut self, now: Instant) -> Vec<LostTask> {
         self.lost.retain(|&(_, until)| until > now);
         let over = |task: &&Task| task.suspended_until.is_some_and(|until| until <= now);
@@ -332,8 +334,8 @@ impl Session {
         self.lose_tasks(|task| over(&task))
     }
 
-    /// Forgets tasks that nobody waits for any more, and what the engine was still to do for them: the device could begin one after it was told to
-    /// abort it.
+    /// Removes the matching tasks and their queued events. Otherwise the device could start a task after it
+    /// was told to abort it.
     fn lose_tasks(&mut self, is_lost: impl Fn(&Task) -> bool) -> Vec<LostTask> {
         let lost: Vec<_> = self
             .tasks
@@ -346,7 +348,7 @@ impl Session {
         lost
     }
 
-    /// TASK REASSIGN: the task goes on where the initiator says that it stopped (RFC 7143 §7.2.2, §11.5.6).
+    /// Handles TASK REASSIGN: the task resumes from the initiator's ExpDataSN (RFC 7143 §7.2.2, §11.5.6).
     pub(super) fn reassign(&mut self, cid: Cid, request: &TaskManagementRequest) -> TaskManagementResult {
         if self.parameters.error_recovery_level < 2 {
             return TaskManagementResult::ReassignmentNotSupported;
@@ -366,7 +368,7 @@ impl Session {
         task.answering = false;
         task.answered = None;
         if let Some(answer) = task.answer.as_mut() {
-            // RFC 7143 §11.5.6: 0 leaves the number as it is, and an impossible one is ignored.
+            // RFC 7143 §11.5.6: ExpDataSN 0 acknowledges nothing, and an invalid value is ignored.
             if request.exp_data_sn.0 != 0 {
                 answer.data_in.acknowledge(request.exp_data_sn);
             }
@@ -382,7 +384,7 @@ impl Session {
         TaskManagementResult::FunctionComplete
     }
 
-    /// Lets reassigned tasks go on, after the response that says so was queued.
+    /// Resumes the reassigned tasks, after the task management response was queued.
     pub(super) fn resume_reassigned(&mut self) {
         for handle in std::mem::take(&mut self.reassigned) {
             self.progress(handle);

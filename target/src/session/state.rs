@@ -1,23 +1,23 @@
-//! Which states of RFC 7143 §8 a session and its connections are in, and what may no longer come in them.
+//! The session and connection states of RFC 7143 §8, and the handling of requests during a logout.
 //!
-//! | transition | what makes it |
+//! | Transition | Trigger |
 //! |---|---|
-//! | T9, T10 | a Logout Request about the connection or the session |
+//! | T9, T10 | A Logout Request for the connection or the session |
 //! | T11, T12 | [`Session::request_logout`] |
-//! | T13, T18 | the Logout Response has left |
+//! | T13, T18 | The Logout Response was sent |
 //! | T15, T16, T17 | [`Session::remove_connection`] of a connection whose tasks are kept |
 //! | M1 | [`Session::handle_retention`], [`Session::add_connection`] with the same CID |
-//! | M2, M3, M4 | Logout "remove for recovery" and its answer |
-//! | N3, N5, N6 | the last connection goes, with and without tasks that are kept; their time is over |
+//! | M2, M3, M4 | Logout "remove for recovery" and its response |
+//! | N3, N5, N6 | The last connection closes, with or without retained tasks; their retention expires |
 //!
-//! What is not here: S3, S4, Q2 and Q5, in which the login runs and the session does not see the connection yet.
+//! S3, S4, Q2 and Q5 belong to login, before the session has the connection.
 
 use lunkeep_common::login::{ConnectionState, SessionState};
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::logout::LogoutReason;
 use lunkeep_common::pdu::{InitiatorHeader, LogoutRequest};
 
-use super::connection::Leaving;
+use super::connection::PendingLogout;
 use super::{PendingRequest, Session};
 
 impl Session {
@@ -54,16 +54,19 @@ impl Session {
         }
     }
 
-    /// A logout has come on a connection. What it is about takes no new requests any more.
+    /// Marks the connections that a logout closes, so that they accept no new requests.
     ///
-    /// A connection that another one logs out is not touched: what is still on its way there was sent before. It is ended, or kept for
-    /// recovery, by what follows.
-    pub(super) fn leave(&mut self, cid: Cid, logout: &LogoutRequest) {
+    /// A connection that is logged out from another one is not marked, because its requests in transit
+    /// predate the logout. The caller later closes it or suspends it for recovery.
+    pub(super) fn begin_logout(&mut self, cid: Cid, logout: &LogoutRequest) {
         let session = logout.reason == LogoutReason::CloseSession;
         for own in &mut self.connections {
             if session || own.cid == cid && own.cid == logout.cid {
-                own.leaving =
-                    Some(Leaving { itt: logout.itt, reason: logout.reason, asked_here: own.cid == cid });
+                own.leaving = Some(PendingLogout {
+                    itt: logout.itt,
+                    reason: logout.reason,
+                    arrived_here: own.cid == cid,
+                });
             }
         }
         if let Some(request) = self.requests.get_mut(&logout.itt) {
@@ -71,8 +74,8 @@ impl Session {
         }
     }
 
-    /// A logout came to nothing.
-    pub(super) fn stay(&mut self, request: PendingRequest) {
+    /// Undoes `begin_logout` after a logout failed.
+    pub(super) fn cancel_logout(&mut self, request: PendingRequest) {
         if !self.ending
             && let Some(subject) = request.logs_out
             && let Some(connection) = self.connection_mut(subject)
@@ -81,18 +84,18 @@ impl Session {
         }
     }
 
-    /// What becomes of a PDU that begins something on a connection whose logout is under way; `None` when it is to be carried out.
+    /// Checks a PDU against a logout in progress on its connection. Returns `None` if it may be executed.
     ///
-    /// After its Logout Request an initiator sends no new requests on a connection, and none on any after that of a session (RFC 7143
-    /// §11.14). What belongs to earlier requests may still come.
+    /// An initiator must send no new requests on a connection after logging it out, and none at all after a
+    /// session logout (RFC 7143 §11.14). PDUs of earlier requests may still arrive.
     pub(super) fn after_logout(&self, cid: Cid, header: &InitiatorHeader) -> Option<AfterLogout> {
         let begins = match header {
             InitiatorHeader::ScsiCommand(_)
             | InitiatorHeader::TaskManagementRequest(_)
             | InitiatorHeader::TextRequest(_) => true,
-            // The same logout again is told apart by its tag.
+            // A retry of the same logout is recognised by its tag.
             InitiatorHeader::LogoutRequest(logout) => !self.requests.contains_key(&logout.itt),
-            // A logout may wait long for the medium: whether we are there may be asked meanwhile.
+            // A logout can wait a long time for I/O, so pings must still work.
             InitiatorHeader::NopOut(_)
             | InitiatorHeader::DataOut(_)
             | InitiatorHeader::SnackRequest(_)
@@ -100,28 +103,28 @@ impl Session {
         };
         let leaving = self.connection(cid)?.leaving.filter(|_| begins)?;
         match header {
-            // The connection that the session's logout came on may be gone, and the answer with it: it is asked for here.
-            InitiatorHeader::LogoutRequest(_) if !leaving.asked_here => None,
+            // The connection with the session logout may have been lost with its response, so accept a retry
+            // here.
+            InitiatorHeader::LogoutRequest(_) if !leaving.arrived_here => None,
             InitiatorHeader::LogoutRequest(logout) if logout.itt == leaving.itt => Some(AfterLogout::Dropped),
-            _ if leaving.asked_here => Some(AfterLogout::Refused),
+            _ if leaving.arrived_here => Some(AfterLogout::Refused),
             _ => Some(AfterLogout::Dropped),
         }
     }
 
-    /// What becomes of a command that came before the logout of its connection and whose turn comes after it: the logout ends it
-    /// unanswered, unless it is for recovery, which keeps it.
+    /// Whether a logout silently aborts this connection's held commands. A logout for recovery keeps them.
     pub(super) fn is_ended_by_logout(&self, cid: Cid) -> bool {
         let leaving = self.connection(cid).and_then(|connection| connection.leaving);
         leaving.is_some_and(|leaving| leaving.reason != LogoutReason::RemoveForRecovery)
     }
 }
 
-/// What becomes of a request that comes while a logout is under way.
+/// The handling of a new request during a logout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AfterLogout {
-    /// It broke the rule: Reject, protocol error.
+    /// It violates the protocol and gets a Reject.
     Refused,
-    /// It may have been sent before the logout, which came on another connection, or is the logout once more, whose answer is about
-    /// to leave.
+    /// It is ignored, because it may predate a logout on another connection, or is a retry of the pending
+    /// logout.
     Dropped,
 }

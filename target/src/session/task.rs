@@ -22,9 +22,10 @@ pub struct TaskResult {
     pub status: Status,
     /// Sense data, with CHECK CONDITION.
     pub sense: Option<Sense>,
-    /// How it is laid out.
+    /// The format of the sense data.
     pub sense_format: SenseFormat,
-    /// Data for the initiator, before it is cut to its expected length. Pages may be lent only where [`Session::may_lend`] says so.
+    /// The data for the initiator, before truncation to its expected length. It may refer to mapped pages
+    /// only if [`Session::may_lend`] is true.
     ///
     /// [`Session::may_lend`]: super::Session::may_lend
     pub data_in: Segment,
@@ -42,20 +43,20 @@ impl TaskResult {
         }
     }
 
-    /// GOOD with the first `len` bytes of lent pages.
+    /// GOOD with the first `len` bytes of mapped pages.
     #[must_use]
     pub fn lent(pages: Arc<dyn Pages>, len: u32) -> Self {
         Self { data_in: Segment::lent(pages, len as usize), ..Self::without_data(Status::Good) }
     }
 
-    /// A status with nothing else.
+    /// A status without data or sense data.
     #[must_use]
     pub const fn without_data(status: Status) -> Self {
         Self { status, sense: None, sense_format: SenseFormat::Fixed, data_in: Segment::Bytes(Bytes::new()) }
     }
 }
 
-/// The response to come.
+/// A task's pending response.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: Status,
@@ -82,39 +83,39 @@ pub(super) struct Task {
     pub(super) expected_in: u32,
     pub(super) expected_out: u32,
     pub(super) out: DataOutTransfer,
-    /// Bytes that the device server would take.
+    /// Bytes that the device server needs.
     pub(super) out_length: u64,
-    /// The data went to the device server.
+    /// The data was delivered to the device server.
     pub(super) delivered: bool,
-    /// Bytes of the session's room that this task holds: all that it had to ask for when it began to.
+    /// Bytes of the session's solicitation quota that this task holds.
     pub(super) solicited: u64,
     pub(super) leases: Leases,
-    /// Its data counts against no limit.
+    /// Its data is exempt from the quota and the memory budget.
     pub(super) is_exempt: bool,
-    /// Commands that are not immediate take a place in the command window.
-    pub(super) takes_place: bool,
+    /// It holds a command window slot. Immediate commands do not.
+    pub(super) holds_window_slot: bool,
     pub(super) answer: Option<Answer>,
     /// The answer is queued for transmission.
     pub(super) answering: bool,
     /// StatSN of the response, once it was sent.
     pub(super) answered: Option<StatSn>,
-    /// The connection is gone; the task waits until then for a new one (RFC 7143 §7.2.2).
+    /// The connection was lost, and the task can be reassigned until this time (RFC 7143 §7.2.2).
     pub(super) suspended_until: Option<Instant>,
-    /// When data that the initiator owes is given up; `None` until it is known since when it owes.
+    /// The deadline for outstanding data. `None` until the next `poll_timeout` sets it.
     pub(super) data_deadline: Option<Instant>,
 }
 
 impl Task {
-    /// Whether data is on its way, or should be.
+    /// Whether the task is waiting for data from the initiator.
     pub(super) fn awaits_data(&self) -> bool {
-        self.suspended_until.is_none() && !self.out.is_quiet()
+        self.suspended_until.is_none() && !self.out.is_idle()
     }
 
     pub(super) fn has_result(&self) -> bool {
         self.answer.is_some()
     }
 
-    /// Keeps the first result; a task ends once.
+    /// Sets the result, unless the task already has one.
     pub(super) fn set_result(&mut self, result: TaskResult) {
         if self.answer.is_some() {
             return;
@@ -125,7 +126,8 @@ impl Task {
         let (residual, bidirectional_residual) = match (self.read, self.write) {
             (true, true) => (out_residual, in_residual),
             (_, true) => (out_residual, Residual::None),
-            // Neither bit: both expected lengths are zero, and whichever direction the command has overflows.
+            // Without R and W, both expected lengths are zero, so the command overflows in whichever
+            // direction it has.
             (false, false) if in_length == 0 => (out_residual, Residual::None),
             (_, false) => (in_residual, Residual::None),
         };

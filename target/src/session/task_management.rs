@@ -15,10 +15,10 @@ use super::transmit::{Item, Message};
 use super::{Session, TaskHandle};
 use crate::limits;
 
-/// What a function ends of the commands that come, or have their turn, after it: those that were sent before it on another connection.
+/// A task management function that overtook earlier commands on other connections, and must still abort them.
 ///
-/// By RFC 7143 §4.2.3.3 a target waits for all of them before it begins with the function. One that begins at once, and drops them when they
-/// come, leaves the initiator with the same, and answers also when one of them was lost for good.
+/// RFC 7143 §4.2.3.3 has the target wait for those commands first. Running the function at once and dropping
+/// them on arrival looks the same to the initiator, and also works if one of them never arrives.
 #[derive(Debug)]
 pub(super) struct Cutoff {
     /// The function's tag, until it is answered.
@@ -33,7 +33,7 @@ impl Cutoff {
         let InitiatorHeader::ScsiCommand(command) = header else { return false };
         let in_scope = match self.scope {
             ManagementScope::Task { .. } => false,
-            // One LUN can be written in two ways.
+            // A LUN has two possible encodings.
             ManagementScope::LogicalUnit(lun) => {
                 lun.number().ok_or(lun) == command.lun.number().ok_or(command.lun)
             }
@@ -87,13 +87,13 @@ impl Session {
         Ok(())
     }
 
-    /// The engine carried out a task management function.
+    /// Reports the result of a task management function.
     pub fn task_management_done(&mut self, cid: Cid, itt: InitiatorTaskTag, response: TaskManagementResult) {
         let fenced = self.fenced.remove(&itt);
         if self.requests.remove(&itt).is_none() {
             return;
         }
-        self.settle_cutoff(itt, response);
+        self.finish_cutoff(itt, response);
         let item = Item::TaskManagementResponse { itt, response };
         // RFC 7143 §4.2.2.3.4: the response to a function that ends several tasks is fenced.
         if fenced { self.push_fenced(cid, item) } else { self.push(cid, item) }
@@ -101,14 +101,15 @@ impl Session {
 
     fn cut_off(&mut self, request: &TaskManagementRequest, scope: ManagementScope) {
         let (due, last) = (self.window.exp_cmd_sn(), self.window.max_cmd_sn());
-        // Beyond the window no command can have been sent.
+        // No command can have been sent beyond the window.
         if request.cmd_sn > due && request.cmd_sn <= last.next() {
             self.cutoffs.push(Cutoff { request: Some(request.itt), scope, before: request.cmd_sn });
         }
     }
 
-    /// A function that was refused ends nothing. After the others the initiator may use the tags of what they ended.
-    fn settle_cutoff(&mut self, itt: InitiatorTaskTag, response: TaskManagementResult) {
+    /// Drops the cutoff of a failed function. A successful one discards its held commands, so that their tags
+    /// can be reused.
+    fn finish_cutoff(&mut self, itt: InitiatorTaskTag, response: TaskManagementResult) {
         let Some(at) = self.cutoffs.iter().position(|cutoff| cutoff.request == Some(itt)) else { return };
         let mut cutoff = self.cutoffs.remove(at);
         if response == TaskManagementResult::FunctionComplete {
@@ -118,19 +119,19 @@ impl Session {
         }
     }
 
-    /// Whether a function that was sent after a command, and came before it, has ended it.
+    /// Whether this command was aborted by a function that overtook it.
     pub(super) fn is_cut_off(&self, header: &InitiatorHeader) -> bool {
         self.cutoffs.iter().any(|cutoff| cutoff.ends(header))
     }
 
-    /// Forgets functions before which nothing is missing any more.
+    /// Drops the cutoffs whose earlier commands have all arrived.
     pub(super) fn forget_cutoffs(&mut self) {
         let due = self.window.exp_cmd_sn();
         self.cutoffs.retain(|cutoff| cutoff.before > due);
     }
 
-    /// Tells the initiator that another nexus ended its tasks on a logical unit, where FastAbort was agreed (RFC 7143 §4.2.3.4,
-    /// §11.9.1): on each connection that one of them was on.
+    /// If FastAbort was negotiated, reports on each of these connections that another nexus aborted tasks on
+    /// the LUN (RFC 7143 §4.2.3.4, §11.9.1).
     pub fn tasks_terminated(&mut self, lun: Lun, cids: &[Cid]) {
         if self.parameters.task_reporting == TaskReporting::FastAbort {
             for &cid in cids {
@@ -145,18 +146,19 @@ impl Session {
         self.tasks.get(&task).map(|task| (task.lun, task.cid))
     }
 
-    /// RFC 7143 §11.5.4, §11.6.1: a task that is not there was never seen, or is done.
+    /// Finds the task of an ABORT TASK. A missing task has either completed or not arrived yet (RFC 7143
+    /// §11.5.4, §11.6.1).
     fn referenced_task(
         &mut self,
         request: &TaskManagementRequest,
     ) -> Result<ManagementScope, TaskManagementResult> {
         let handle = self.by_itt.get(&request.referenced_task_tag);
         let Some(task) = handle.and_then(|handle| self.tasks.get(handle)) else {
-            // A command that is still to come, before this request in order, counts as received and aborted.
+            // An earlier command that has not been delivered yet counts as received and aborted.
             let missing = request.ref_cmd_sn;
             let due = missing >= self.window.exp_cmd_sn() && missing < request.cmd_sn;
             if due && self.window.arrive(missing, false) != Arrival::OutOfWindow {
-                // Its place is given back when its turn comes; when that is now, at once.
+                // Its window slot is released when its CmdSN becomes due, which may be now.
                 self.held.remove(&missing);
                 self.early_data.remove(&request.referenced_task_tag);
                 if self.window.exp_cmd_sn() > missing {

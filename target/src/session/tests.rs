@@ -1,4 +1,4 @@
-//! Drives a session by hand: PDUs in, events and PDUs out, a clock that moves only when told.
+//! Drives a session directly, with a simulated clock: PDUs in, events and PDUs out.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -184,7 +184,7 @@ impl Peer {
         std::iter::from_fn(|| self.session.poll_transmit(CID)).map(received).collect()
     }
 
-    /// The only PDU that is due.
+    /// Returns the next PDU, which must be the only one.
     fn sent_one(&mut self) -> TargetPdu {
         let mut sent = self.sent();
         assert_eq!(sent.len(), 1, "{sent:?}");
@@ -220,7 +220,7 @@ impl Peer {
     }
 }
 
-/// A PDU as the initiator gets it.
+/// Decodes a PDU as the initiator would.
 fn received(pdu: OutgoingPdu) -> TargetPdu {
     pdu.read().unwrap()
 }
@@ -241,7 +241,7 @@ fn delivered(peer: &mut Peer) -> Vec<u8> {
 }
 
 #[test]
-fn a_command_reaches_the_device_with_its_lengths() {
+fn command_event_carries_lengths() {
     let mut peer = Peer::normal();
     let command = ScsiCommand { read: true, ..peer.command(7, 4096) };
     peer.send(command, &[]);
@@ -252,7 +252,7 @@ fn a_command_reaches_the_device_with_its_lengths() {
 }
 
 #[test]
-fn good_status_rides_on_the_last_data_in() {
+fn last_data_in_carries_good_status() {
     let mut peer = Peer::normal();
     let task = peer.read(1, 2500);
     peer.good(task, &[5; 2500]);
@@ -274,7 +274,7 @@ fn good_status_rides_on_the_last_data_in() {
 }
 
 #[test]
-fn a_short_read_reports_underflow_and_a_long_one_overflow() {
+fn reads_report_underflow_and_overflow() {
     for (expected, actual, residual) in
         [(4096, 1000, Residual::Underflow(3096)), (500, 1000, Residual::Overflow(500))]
     {
@@ -289,7 +289,7 @@ fn a_short_read_reports_underflow_and_a_long_one_overflow() {
 }
 
 #[test]
-fn check_condition_carries_sense_in_a_response_of_its_own() {
+fn check_condition_uses_separate_response() {
     let mut peer = Peer::normal();
     let task = peer.read(1, 512);
     let sense = Sense::new(SenseKey::IllegalRequest, Asc::INVALID_FIELD_IN_CDB);
@@ -302,7 +302,7 @@ fn check_condition_carries_sense_in_a_response_of_its_own() {
 }
 
 #[test]
-fn a_write_asks_for_what_did_not_come_unasked() {
+fn write_solicits_remaining_data() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 5000, &[1; 200], false);
     peer.session.solicit(task, 5000);
@@ -324,7 +324,7 @@ fn a_write_asks_for_what_did_not_come_unasked() {
 }
 
 #[test]
-fn an_early_status_waits_for_data_that_is_on_its_way() {
+fn early_status_waits_for_outstanding_data() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 1024, &[], false);
     peer.session.complete(
@@ -339,7 +339,7 @@ fn an_early_status_waits_for_data_that_is_on_its_way() {
 }
 
 #[test]
-fn a_write_that_expects_more_than_the_device_takes_is_cut() {
+fn oversized_write_is_truncated() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 1000, &[9; 1000], true);
     peer.session.solicit(task, 512);
@@ -349,7 +349,7 @@ fn a_write_that_expects_more_than_the_device_takes_is_cut() {
     assert_eq!(response.residual, Residual::Underflow(488));
 }
 
-/// A write of so many bytes whose data comes with it.
+/// A write whose `len` bytes all come as immediate data.
 fn whole_write(peer: &mut Peer, len: u32) -> (TaskHandle, Vec<Bytes>) {
     let command = ScsiCommand { write: true, ..peer.command(1, len) };
     peer.send(command, &vec![9; len as usize]);
@@ -358,7 +358,7 @@ fn whole_write(peer: &mut Peer, len: u32) -> (TaskHandle, Vec<Bytes>) {
 }
 
 #[test]
-fn data_that_came_with_its_command_is_not_delivered_again() {
+fn consumed_immediate_data_is_not_redelivered() {
     let mut peer = Peer::normal();
     let (task, data) = whole_write(&mut peer, 1000);
     assert_eq!(data.concat(), [9; 1000]);
@@ -370,7 +370,7 @@ fn data_that_came_with_its_command_is_not_delivered_again() {
 }
 
 #[test]
-fn data_that_came_with_its_command_is_delivered_when_it_is_back_and_wanted_in_either_order() {
+fn returned_immediate_data_is_delivered() {
     for wanted_first in [false, true] {
         let mut peer = Peer::normal();
         let (task, data) = whole_write(&mut peer, 1000);
@@ -389,7 +389,7 @@ fn data_that_came_with_its_command_is_delivered_when_it_is_back_and_wanted_in_ei
 }
 
 #[test]
-fn breaking_the_order_of_data_ends_the_command_and_tells_the_device() {
+fn out_of_order_data_fails_command() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 2048, &[], true);
     peer.session.solicit(task, 2048);
@@ -411,7 +411,7 @@ fn breaking_the_order_of_data_ends_the_command_and_tells_the_device() {
 }
 
 #[test]
-fn unsolicited_data_that_was_not_agreed_is_refused() {
+fn unnegotiated_unsolicited_data_is_rejected() {
     let mut peer = Peer::new(SessionKind::Normal, |session, _, _| session.immediate_data = false);
     let command = ScsiCommand { write: true, ..peer.command(1, 512) };
     peer.send(command, &[1; 512]);
@@ -428,7 +428,7 @@ fn unsolicited_data_that_was_not_agreed_is_refused() {
 }
 
 #[test]
-fn a_tag_in_use_is_refused_and_the_first_task_is_unharmed() {
+fn duplicate_tag_is_rejected() {
     let mut peer = Peer::normal();
     let task = peer.read(1, 512);
     let again = ScsiCommand { read: true, ..peer.command(1, 512) };
@@ -451,7 +451,7 @@ fn commands_outside_the_window_are_ignored() {
 }
 
 #[test]
-fn a_command_ahead_of_a_hole_waits_for_the_hole() {
+fn command_waits_for_cmd_sn_gap() {
     let mut peer = Peer::normal();
     let first = ScsiCommand { read: true, ..peer.command(1, 512) };
     let second = ScsiCommand { read: true, ..peer.command(2, 512) };
@@ -468,7 +468,7 @@ fn a_command_ahead_of_a_hole_waits_for_the_hole() {
 }
 
 #[test]
-fn the_window_closes_as_tasks_pile_up_and_opens_as_they_end() {
+fn window_follows_outstanding_tasks() {
     let mut peer = Peer::normal();
     let tasks: Vec<_> = (0..4).map(|itt| peer.read(itt, 512)).collect();
     let fifth = ScsiCommand { read: true, ..peer.command(9, 512) };
@@ -482,7 +482,7 @@ fn the_window_closes_as_tasks_pile_up_and_opens_as_they_end() {
 }
 
 #[test]
-fn immediate_commands_have_a_limit_of_their_own() {
+fn immediate_commands_have_own_limit() {
     let mut peer = Peer::normal();
     let limit = u32::try_from(crate::limits::IMMEDIATE_COMMANDS_MAX).unwrap();
     for itt in 0..=limit {
@@ -496,7 +496,7 @@ fn immediate_commands_have_a_limit_of_their_own() {
 }
 
 #[test]
-fn an_aborted_task_gets_no_response_and_its_late_data_is_dropped() {
+fn aborted_task_drops_response_and_data() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 2048, &[], true);
     peer.session.solicit(task, 2048);
@@ -516,14 +516,14 @@ fn an_aborted_task_gets_no_response_and_its_late_data_is_dropped() {
 }
 
 #[test]
-fn data_that_nobody_asked_for_is_refused() {
+fn unknown_transfer_tag_is_rejected() {
     let mut peer = Peer::normal();
     peer.data_out(77, TargetTransferTag(1234), 0, 0, &[0; 4], true);
     assert_eq!(peer.rejected(), RejectReason::InvalidPduField);
 }
 
 #[test]
-fn functions_that_need_no_device_are_answered_at_once() {
+fn session_level_functions_complete_immediately() {
     use TaskManagementFunction as F;
     use TaskManagementResult as R;
     for (function, expected) in [
@@ -540,7 +540,7 @@ fn functions_that_need_no_device_are_answered_at_once() {
 }
 
 #[test]
-fn a_ping_is_echoed_and_uses_a_status_number() {
+fn ping_echo_consumes_stat_sn() {
     let mut peer = Peer::normal();
     peer.nop_out(8, TargetTransferTag::RESERVED, b"hello");
     let pdu = peer.sent_one();
@@ -552,7 +552,7 @@ fn a_ping_is_echoed_and_uses_a_status_number() {
 }
 
 #[test]
-fn a_quiet_connection_is_pinged_and_given_up_when_it_stays_quiet() {
+fn idle_connection_is_pinged_then_dropped() {
     let mut peer = Peer::normal();
     assert_eq!(peer.session.poll_timeout(CID, peer.now), Some(peer.now + Duration::from_secs(10)));
     peer.now += Duration::from_secs(10);
@@ -593,7 +593,7 @@ fn nothing_follows_a_logout_response() {
 }
 
 #[test]
-fn logging_out_a_connection_that_is_not_there_fails() {
+fn logout_of_unknown_connection_fails() {
     let mut peer = Peer::normal();
     for (reason, expected) in [
         (LogoutReason::CloseConnection, LogoutResult::CidNotFound),
@@ -609,7 +609,7 @@ fn logging_out_a_connection_that_is_not_there_fails() {
 }
 
 #[test]
-fn a_reject_carries_the_header_of_what_it_rejects() {
+fn reject_carries_rejected_header() {
     let mut peer = Peer::normal();
     let mut bhs = [0_u8; 48];
     bhs[0] = 0x1c;
@@ -637,7 +637,7 @@ fn snack_is_a_protocol_error_at_level_zero() {
 }
 
 #[test]
-fn a_discovery_session_takes_no_scsi_commands() {
+fn discovery_session_rejects_scsi_commands() {
     let mut peer = Peer::new(SessionKind::Discovery, |_, _, _| {});
     let command = peer.command(1, 0);
     peer.send(command, &[]);
@@ -661,7 +661,7 @@ fn ask(peer: &mut Peer, itt: u32, ttt: TargetTransferTag, text: &[u8]) -> Target
 }
 
 #[test]
-fn a_long_listing_spans_responses_and_ends() {
+fn long_listing_spans_several_responses() {
     let mut peer = Peer::new(SessionKind::Discovery, |_, _, _| {});
     let mut ttt = TargetTransferTag::RESERVED;
     let mut text = Vec::new();
@@ -684,7 +684,7 @@ fn a_long_listing_spans_responses_and_ends() {
 }
 
 #[test]
-fn who_may_ask_for_which_targets_follows_appendix_c() {
+fn send_targets_scope_follows_session_type() {
     for (kind, value, expected) in [
         (SessionKind::Normal, "All", "SendTargets=Reject\0"),
         (SessionKind::Discovery, "", "SendTargets=Reject\0"),
@@ -704,7 +704,7 @@ fn who_may_ask_for_which_targets_follows_appendix_c() {
 }
 
 #[test]
-fn a_text_request_with_a_tag_we_did_not_give_is_refused() {
+fn unknown_text_tag_is_rejected() {
     let mut peer = Peer::normal();
     let pdu = ask(&mut peer, 1, TargetTransferTag(77), b"");
     assert!(
@@ -713,7 +713,7 @@ fn a_text_request_with_a_tag_we_did_not_give_is_refused() {
 }
 
 #[test]
-fn a_damaged_data_out_ends_its_command_only() {
+fn damaged_data_out_fails_only_its_command() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 512, &[], true);
     peer.session.solicit(task, 512);
@@ -737,7 +737,7 @@ fn a_damaged_data_out_ends_its_command_only() {
 }
 
 #[test]
-fn a_damaged_command_ends_the_connection_at_level_zero() {
+fn damaged_command_closes_level_zero_connection() {
     let mut peer = Peer::normal();
     let command = peer.command(1, 512);
     let fault = peer.session.handle_data_digest_error(CID, command.to_bhs(), peer.now).unwrap_err();
@@ -746,7 +746,7 @@ fn a_damaged_command_ends_the_connection_at_level_zero() {
 }
 
 #[test]
-fn an_initiator_that_asks_on_and_on_without_acknowledging_loses_its_connection() {
+fn unacknowledged_backlog_closes_connection() {
     let mut peer = Peer::new(SessionKind::Normal, |session, _, _| session.error_recovery_level = 1);
     let mut ping = |n: u32| {
         let (itt, ttt, cmd_sn) = (InitiatorTaskTag(n), TargetTransferTag::RESERVED, peer.cmd_sn);
@@ -761,7 +761,7 @@ fn an_initiator_that_asks_on_and_on_without_acknowledging_loses_its_connection()
 }
 
 #[test]
-fn a_lost_connection_takes_its_tasks_along() {
+fn connection_loss_ends_its_tasks() {
     let mut peer = Peer::normal();
     let (first, second) = (peer.read(1, 512), peer.read(2, 512));
     let lost = peer.session.remove_connection(CID, peer.now);

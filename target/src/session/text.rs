@@ -22,13 +22,13 @@ pub enum SendTargets<'a> {
     All,
     /// The one named.
     Named(&'a IscsiName),
-    /// The target that the session is with.
+    /// The session's own target.
     Own,
 }
 
-/// What discovery tells on one connection. It answers for the initiator that logged in and the portal it came to.
+/// Answers SendTargets for one connection, given its initiator and portal.
 pub trait Directory: Send + Sync + fmt::Debug {
-    /// The targets that the initiator may know of; empty when there is none.
+    /// The matching targets that the initiator may discover.
     fn send_targets(&self, which: SendTargets<'_>) -> Vec<DiscoveredTarget>;
 }
 
@@ -37,7 +37,7 @@ pub trait Directory: Send + Sync + fmt::Debug {
 pub(super) struct TextExchange {
     receiver: TextReceiver,
     sender: TextSender,
-    /// Tag under which the initiator goes on; `None` when no exchange is open.
+    /// The transfer tag with which the initiator continues; `None` if no exchange is open.
     open: Option<TargetTransferTag>,
 }
 
@@ -55,7 +55,7 @@ impl Session {
         let Some(connection) = self.connection_mut(cid) else { return Ok(()) };
         let text = &mut connection.text;
         if request.ttt == TargetTransferTag::RESERVED {
-            // RFC 7143 §11.10.4: the reserved tag begins a new exchange and drops what was open.
+            // RFC 7143 §11.10.4: the reserved tag starts a new exchange and discards the open one.
             *text = TextExchange::default();
         } else if text.open != Some(request.ttt) {
             return Err(RejectReason::InvalidPduField);
@@ -64,13 +64,13 @@ impl Session {
             let received = match text.receiver.push(data, request.continues) {
                 Ok(received) => received,
                 Err(error) => {
-                    if self.logs_mistake() {
+                    if self.should_log_error() {
                         tracing::warn!(cid = cid.0, %error, "malformed text request");
                     }
                     return Err(RejectReason::ProtocolError);
                 }
             };
-            let Some(asked) = received else {
+            let Some(pairs) = received else {
                 text.open = Some(ttt);
                 let itt = request.itt;
                 connection.push(Item::Text {
@@ -82,7 +82,7 @@ impl Session {
                 });
                 return Ok(());
             };
-            let answer = self.answer_text(cid, &asked)?;
+            let answer = self.answer_text(cid, &pairs)?;
             let Some(connection) = self.connection_mut(cid) else { return Ok(()) };
             connection.text.sender.begin(&answer);
         }
@@ -90,22 +90,22 @@ impl Session {
         Ok(())
     }
 
-    /// Sends as much of the answer as one PDU holds; the initiator asks for the rest.
+    /// Sends as much of the response as fits in one PDU. The initiator requests the rest.
     fn send_text(&mut self, cid: Cid, request: &TextRequest, ttt: TargetTransferTag) {
         let Some(connection) = self.connection_mut(cid) else { return };
         let TextPiece { data, continues } =
             connection.text.sender.next_piece(connection.parameters.peer_max_recv_data_segment_length);
-        // RFC 7143 §11.11.1: the exchange ends when both sides say so.
+        // RFC 7143 §11.11.1: the exchange ends when both sides set the F bit.
         let is_final = !continues && request.is_final;
         connection.text.open = (!is_final).then_some(ttt);
         let ttt = if is_final { TargetTransferTag::RESERVED } else { ttt };
         connection.push(Item::Text { itt: request.itt, ttt, is_final, continues, data });
     }
 
-    fn answer_text(&mut self, cid: Cid, asked: &Pairs) -> Result<Pairs, RejectReason> {
+    fn answer_text(&mut self, cid: Cid, pairs: &Pairs) -> Result<Pairs, RejectReason> {
         let mut answer = Pairs::new();
         let mut rest = Pairs::new();
-        for pair in asked {
+        for pair in pairs {
             if Key::from_name(&pair.name) == Some(Key::SendTargets) {
                 answer.append(self.answer_send_targets(cid, &pair.value));
             } else {
@@ -119,7 +119,7 @@ impl Session {
         let received = match negotiation.receive(Phase::FullFeature, &rest) {
             Ok(received) => received,
             Err(error) => {
-                if self.logs_mistake() {
+                if self.should_log_error() {
                     tracing::warn!(cid = cid.0, %error, "invalid negotiation in a text request");
                 }
                 return Err(RejectReason::ProtocolError);

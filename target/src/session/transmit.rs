@@ -1,4 +1,4 @@
-//! PDUs to the initiator. Sequence numbers and the window are filled in at the moment a PDU leaves.
+//! Builds the PDUs for the initiator. Sequence numbers and the command window are filled in at transmission.
 
 use std::ops::Range;
 
@@ -23,7 +23,7 @@ use super::data_out::R2tRequest;
 use super::task::Task;
 use super::{Session, TaskHandle};
 
-/// Bytes of a Data-In PDU that is a long one.
+/// A Data-In PDU of at least this many bytes counts as long.
 const LONG_PIECE: usize = 64 * 1024;
 
 /// Something to send on a connection.
@@ -33,14 +33,14 @@ pub(super) enum Item {
         task: TaskHandle,
         request: R2tRequest,
     },
-    /// The data and status of a task. Comes back to the end of the queue after each Data-In PDU, so that a long
-    /// answer does not hold up short ones; see [`Session::go_on`].
+    /// The data and status of a task. It is requeued after each Data-In PDU, so that a long read does not
+    /// delay short ones; see [`Session::requeue_answer`].
     Answer(TaskHandle),
     TaskManagementResponse {
         itt: InitiatorTaskTag,
         response: TaskManagementResult,
     },
-    /// An answer to a NOP-Out, or a ping of our own.
+    /// A response to a NOP-Out, or a ping from the target.
     NopIn {
         answer_to: Option<InitiatorTaskTag>,
         ttt: TargetTransferTag,
@@ -64,27 +64,27 @@ pub(super) enum Item {
     },
     /// An asynchronous message.
     Message(Message),
-    /// Statuses that were sent and that the initiator missed.
+    /// Statuses to retransmit.
     StatusAgain {
         next: StatSn,
         until: StatSn,
     },
-    /// Data-In PDUs that were sent and that the initiator missed, by DataSN.
+    /// Data-In PDUs to retransmit, by DataSN.
     DataAgain {
         task: TaskHandle,
         run: Range<u32>,
     },
-    /// R2Ts that were sent and that the initiator missed, by R2TSN.
+    /// R2Ts to retransmit, by R2TSN.
     R2tAgain {
         task: TaskHandle,
         run: Range<u32>,
     },
-    /// The unacknowledged data of an answered task in new pieces, then its response.
+    /// The resegmented, unacknowledged data of a completed task, followed by its response.
     AnswerAgain(TaskHandle),
 }
 
 impl Item {
-    /// Whether it takes a status number when it leaves.
+    /// Whether sending it consumes a StatSN.
     pub(super) fn takes_status(&self) -> bool {
         match self {
             Self::R2t { .. } => false,
@@ -98,7 +98,7 @@ impl Item {
         matches!(self, Self::Answer(_) | Self::R2t { .. })
     }
 
-    /// Whether it was sent before.
+    /// Whether it is a retransmission.
     pub(super) const fn is_repetition(&self) -> bool {
         matches!(
             self,
@@ -107,7 +107,7 @@ impl Item {
     }
 }
 
-/// What an asynchronous message says (RFC 7143 §11.9).
+/// The contents of an asynchronous message (RFC 7143 §11.9).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Message {
     pub(super) event: AsyncEvent,
@@ -121,14 +121,14 @@ impl Message {
     }
 }
 
-/// Whose end a logout response announces.
+/// What a logout response closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogoutEnds {
-    /// The session's, and this connection with it.
+    /// The session, including this connection.
     Session,
-    /// This connection's.
+    /// This connection.
     Connection,
-    /// Another connection's.
+    /// Another connection.
     OtherConnection,
 }
 
@@ -143,19 +143,18 @@ impl Session {
     /// The next PDU for a connection; `None` when nothing is due.
     pub fn poll_transmit(&mut self, cid: Cid) -> Option<OutgoingPdu> {
         let pdu = self.next_queued(cid).or_else(|| self.window_update(cid))?;
-        self.told_max_cmd_sn = self.window.max_cmd_sn();
+        self.advertised_max_cmd_sn = self.window.max_cmd_sn();
         Some(pdu)
     }
 
-    /// Whether the initiator may send more than it knows: a command that gave its place back without an answer leaves nothing behind that
-    /// could tell it.
-    pub(super) fn has_untold_window(&self) -> bool {
-        self.told_max_cmd_sn != self.window.max_cmd_sn() && !self.ending
+    /// Whether MaxCmdSN has advanced since the last PDU. This happens when a command ends without a response.
+    pub(super) fn has_window_update(&self) -> bool {
+        self.advertised_max_cmd_sn != self.window.max_cmd_sn() && !self.ending
     }
 
-    /// RFC 7143 §11.4.11: where nothing else carries a new MaxCmdSN, a NOP-In must.
+    /// RFC 7143 §11.4.11: if no other PDU carries a new MaxCmdSN, a NOP-In must.
     fn window_update(&mut self, cid: Cid) -> Option<OutgoingPdu> {
-        let is_due = self.has_untold_window() && !self.connection(cid)?.finished;
+        let is_due = self.has_window_update() && !self.connection(cid)?.finished;
         let ttt = TargetTransferTag::RESERVED;
         is_due.then(|| self.encode(cid, Item::NopIn { answer_to: None, ttt, data: Bytes::new() })).flatten()
     }
@@ -175,7 +174,7 @@ impl Session {
         }
     }
 
-    /// Keeps what took a status number, where it can be asked for again.
+    /// Retains a PDU that consumed a StatSN, above error recovery level 0.
     fn retain(&mut self, cid: Cid, stat_sn: StatSn, pdu: &OutgoingPdu) {
         let recovers = self.recovers();
         if let Some(connection) = self.connection_mut(cid)
@@ -236,7 +235,7 @@ impl Session {
         let (mut time2wait, mut time2retain) =
             (self.parameters.default_time2wait, self.parameters.default_time2retain);
         if ends == LogoutEnds::Session {
-            // Nothing is kept for a session that logged out: at once is soon enough, and there is nothing to retain.
+            // A logged-out session retains nothing, and the initiator may log in again at once.
             (time2wait, time2retain) = (0, 0);
         }
         let Numbers { stat_sn, exp_cmd_sn, max_cmd_sn } = self.consume_stat_sn(cid)?;
@@ -290,8 +289,8 @@ impl Session {
         let (piece, itt) = self.next_piece(cid, handle)??;
         let task = self.tasks.get(&handle)?;
         let answer = task.answer.as_ref()?;
-        // RFC 7143 §11.7.3: status may ride on the last Data-In when there is no sense data. Where PDUs may be asked for again it
-        // does not: data and status have numbers of their own.
+        // RFC 7143 §11.7.3: the last Data-In may carry the status if there is no sense data. This is not used
+        // with error recovery, where data and status are retransmitted separately.
         let rides = piece.is_last && answer.status == Status::Good && !task.write && !recovers;
         let status = rides.then_some(DataInStatus { status: answer.status, residual: answer.residual });
         let lun = task.lun;
@@ -299,22 +298,23 @@ impl Session {
             self.forget_task(handle);
             self.consume_stat_sn(cid)?
         } else {
-            self.go_on(cid, handle, piece.data.len());
+            self.requeue_answer(cid, handle, piece.data.len());
             self.numbers(cid)?
         };
         Some(data_in(piece, itt, lun, status, &numbers))
     }
 
-    /// Queues the rest of an answer of which `sent` bytes have just left. Where all that waits is as long, it goes on at once: the initiator has
-    /// it sooner, and fills the same memory again and again instead of that of all its reads in turn.
-    fn go_on(&mut self, cid: Cid, handle: TaskHandle, sent: usize) {
+    /// Requeues the rest of a response after a PDU of `sent` bytes. If only long reads are waiting, it stays
+    /// at the front: the read completes sooner, and the initiator fills one buffer at a time instead of
+    /// interleaving all of them.
+    fn requeue_answer(&mut self, cid: Cid, handle: TaskHandle, sent: usize) {
         let as_long = |item: &Item| {
             let Item::Answer(other) = item else { return false };
             let answer = self.tasks.get(other).and_then(|task| task.answer.as_ref());
             answer.is_some_and(|answer| answer.data_in.left() > sent)
         };
-        // To look at all that waits costs nothing beside so many bytes.
-        if sent >= LONG_PIECE && self.connection(cid).is_some_and(|connection| connection.holds_only(as_long))
+        // Scanning the queue is cheap compared with sending a long PDU.
+        if sent >= LONG_PIECE && self.connection(cid).is_some_and(|connection| connection.all_queued(as_long))
         {
             if let Some(connection) = self.connection_mut(cid) {
                 connection.push_first(Item::Answer(handle));
@@ -346,7 +346,7 @@ impl Session {
             self.note_sent(lun, &sense, cid, stat_sn);
         }
         let task = self.end_task(handle)?;
-        // The place in the window that the task gave back is told at once.
+        // The task ends first, so that its response advertises the freed window slot.
         let numbers = self.consume_stat_sn(cid)?;
         let pdu = response(&task, &numbers);
         if self.recovers() {
@@ -360,7 +360,7 @@ impl Session {
         if next.next() < until {
             self.requeue(cid, Item::StatusAgain { next: next.next(), until });
         }
-        // What was acknowledged meanwhile is not there any more.
+        // The status is gone if it was acknowledged meanwhile.
         let mut pdu = self.connection_mut(cid)?.retained(next)?.clone();
         set_window(&mut pdu, exp_cmd_sn, max_cmd_sn);
         Some(pdu)
@@ -388,7 +388,7 @@ impl Session {
         self.encode_r2t(cid, handle, request)
     }
 
-    /// RFC 7143 §11.16.3: the response comes again under its number, with the SNACK Tag.
+    /// RFC 7143 §11.16.3: the response is resent with its original StatSN and the SNACK Tag.
     fn encode_answer_again(&mut self, cid: Cid, handle: TaskHandle) -> Option<OutgoingPdu> {
         let numbers = self.numbers(cid)?;
         if let Some((piece, itt)) = self.next_piece(cid, handle)? {
@@ -439,7 +439,7 @@ fn data_in(
     OutgoingPdu::with_data(TargetHeader::DataIn(header), piece.data)
 }
 
-/// The SCSI Response of a task that has its answer.
+/// The SCSI Response of a completed task.
 fn response(task: &Task, numbers: &Numbers) -> Option<OutgoingPdu> {
     let answer = task.answer.as_ref()?;
     let header = ScsiResponse {
@@ -460,7 +460,7 @@ fn response(task: &Task, numbers: &Numbers) -> Option<OutgoingPdu> {
     Some(OutgoingPdu::with_data(TargetHeader::ScsiResponse(header), data.into()))
 }
 
-/// Sets the present ExpCmdSN and MaxCmdSN of a PDU that carries a status.
+/// Updates ExpCmdSN and MaxCmdSN in a retained PDU.
 fn set_window(pdu: &mut OutgoingPdu, exp: CmdSn, max: CmdSn) {
     let (exp_cmd_sn, max_cmd_sn) = match &mut pdu.header {
         TargetHeader::NopIn(h) => (&mut h.exp_cmd_sn, &mut h.max_cmd_sn),

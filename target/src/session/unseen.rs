@@ -1,8 +1,8 @@
-//! Unit attentions after which a logical unit may be another one, for as long as the initiator may not have seen them.
+//! Tracks unit attentions that may signal a replaced disk, until the initiator has seen them.
 //!
-//! A device server reports a condition with one command (SAM-5 §5.14). When a LUN number gets another disk, the initiator may have more commands on
-//! their way by then, which are meant for the disk that was there before. They must not reach the new one, so the device learns with each command
-//! whether its sender can have known.
+//! A device server reports a condition on one command only (SAM-5 §5.14). When a LUN gets another disk,
+//! further commands for the old disk may already be in flight, and must not reach the new one. So each
+//! command tells the device whether it was sent after the initiator could have seen the report.
 
 use lunkeep_common::name::Cid;
 use lunkeep_common::scsi::{Asc, Lun, Sense, SenseKey};
@@ -10,48 +10,50 @@ use lunkeep_common::serial::{CmdSn, StatSn};
 
 use super::{ScsiRequest, Session};
 
-/// A report that was not acknowledged.
+/// A unit attention that the initiator has not acknowledged.
 #[derive(Debug)]
 pub(super) struct Unseen {
     lun: Lun,
     sent: Option<Sent>,
 }
 
-/// How it left.
+/// The transmission of the report.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     cid: Cid,
     stat_sn: StatSn,
-    /// The last command that can have been sent without it. An initiator that acknowledges nothing gets on after it.
+    /// The last CmdSN that can predate the report. Later commands pass even if the initiator never advances
+    /// ExpStatSN.
     last: CmdSn,
 }
 
-/// Whether the unit may be another one, or have another medium.
-fn tells_of_another_unit(sense: &Sense) -> bool {
+/// Whether the sense data signals that the LUN or its medium may have been replaced.
+fn signals_replacement(sense: &Sense) -> bool {
     sense.key == SenseKey::UnitAttention
         && [Asc::POWER_ON_RESET, Asc::REPORTED_LUNS_CHANGED, Asc::MEDIUM_MAY_HAVE_CHANGED]
             .contains(&sense.asc)
 }
 
 impl Session {
-    /// A command is answered with this.
-    pub(super) fn report_unit(&mut self, lun: Lun, sense: &Sense) {
-        if tells_of_another_unit(sense) && self.unseen.iter().all(|unseen| unseen.lun != lun) {
+    /// Records that a command completed with this sense data.
+    pub(super) fn note_reported(&mut self, lun: Lun, sense: &Sense) {
+        if signals_replacement(sense) && self.unseen.iter().all(|unseen| unseen.lun != lun) {
             self.unseen.push(Unseen { lun, sent: None });
         }
     }
 
-    /// The answer with this leaves.
+    /// Records that the response with this sense data is being sent.
     pub(super) fn note_sent(&mut self, lun: Lun, sense: &Sense, cid: Cid, stat_sn: StatSn) {
         let last = self.window.max_cmd_sn();
         let unseen = self.unseen.iter_mut().find(|unseen| unseen.lun == lun && unseen.sent.is_none());
-        if let Some(unseen) = unseen.filter(|_| tells_of_another_unit(sense)) {
+        if let Some(unseen) = unseen.filter(|_| signals_replacement(sense)) {
             unseen.sent = Some(Sent { cid, stat_sn, last });
         }
     }
 
-    /// Whether who sent this command had seen what was last reported of the unit. Only what the command itself acknowledges says so: by the time
-    /// of its turn, later ones may have acknowledged more. To be asked in command order, since those after one that knows the unit know it too.
+    /// Whether the initiator had seen the LUN's last report when it sent this command. Only the command's own
+    /// ExpStatSN counts, because later commands may have acknowledged more by now. Call this in CmdSN order:
+    /// once it is true, it stays true for later commands.
     pub(super) fn knows_unit(&mut self, request: &ScsiRequest) -> bool {
         let Some(at) = self.unseen.iter().position(|unseen| unseen.lun == request.lun) else { return true };
         let seen = self.unseen[at].sent.is_some_and(|Sent { cid, stat_sn, last }| {

@@ -5,7 +5,7 @@ use super::*;
 const LUN: Lun = Lun(3 << 48);
 const OTHER_LUN: Lun = Lun(4 << 48);
 
-/// The first bytes of the CDBs that the device is given.
+/// The first byte of each CDB delivered to the device.
 fn begun(peer: &mut Peer) -> Vec<u8> {
     std::iter::from_fn(|| peer.session.poll_event())
         .map(|event| match event {
@@ -15,8 +15,8 @@ fn begun(peer: &mut Peer) -> Vec<u8> {
         .collect()
 }
 
-/// Three writes of which the first is on its way and the others wait for it, the last of them for another unit; then a function, and its
-/// answer. Returns what the device is given when the first comes.
+/// Sends a function after three writes, of which the first is delayed and the last is for another LUN.
+/// Returns the commands delivered once the first write arrives.
 fn begun_after(function: TaskManagementFunction, result: TaskManagementResult) -> (Peer, Vec<u8>) {
     let mut peer = Peer::normal();
     let write = |peer: &mut Peer, itt, lun| {
@@ -40,7 +40,7 @@ fn begun_after(function: TaskManagementFunction, result: TaskManagementResult) -
 }
 
 #[test]
-fn commands_that_were_sent_before_a_function_and_come_after_it_are_ended_by_it() {
+fn function_aborts_commands_it_overtook() {
     use TaskManagementFunction as F;
     for (function, expected) in [
         (F::AbortTaskSet, vec![3]),
@@ -51,7 +51,7 @@ fn commands_that_were_sent_before_a_function_and_come_after_it_are_ended_by_it()
         let (mut peer, begun) = begun_after(function, TaskManagementResult::FunctionComplete);
         assert_eq!(begun, expected, "{function:?}");
         assert_eq!(peer.session.window.room() as usize, 4 - expected.len(), "{function:?}");
-        // What comes after it is carried out, with data of its own, under whatever tag.
+        // A later command runs with its own data, even if it reuses a tag.
         let task = peer.write(2, 512, &[], false);
         peer.session.solicit(task, 512);
         peer.data_out(2, TargetTransferTag::RESERVED, 0, 0, &[8; 512], true);
@@ -60,7 +60,7 @@ fn commands_that_were_sent_before_a_function_and_come_after_it_are_ended_by_it()
 }
 
 #[test]
-fn a_function_that_is_refused_ends_no_command() {
+fn failed_function_aborts_nothing() {
     let refused = TaskManagementResult::LunDoesNotExist;
     let (_, begun) = begun_after(TaskManagementFunction::LogicalUnitReset, refused);
     assert_eq!(begun, [1, 2, 3]);

@@ -1,6 +1,6 @@
-//! Every state of a connection and of its session by everything that can come from the initiator, from the network, from time and
-//! from ourselves. A change of behaviour shows as a changed line of the snapshot; a new PDU, function, reason or state does not
-//! compile, or fails, until the matrix has it.
+//! Applies every event (PDU, network failure, timeout, local action) in every connection and session state. A
+//! change of behaviour changes a line of the snapshot. A new PDU, function, reason or state fails to compile,
+//! or fails a test, until it is added here.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -11,18 +11,18 @@ use lunkeep_common::pdu::snack::SnackKind;
 
 use super::*;
 
-/// The connection that stays when the other one is lost.
+/// The connection that survives when the first one is lost.
 const OTHER: Cid = Cid(2);
-/// What everything that is sent about a task is about.
+/// The task tags that all task-related events refer to.
 const READ: u32 = 7;
 const WRITE: u32 = 8;
 
-/// A session that was brought into a state. Its first connection has a read that is answered and a write that waits for data, unless
-/// the state ends tasks.
+/// A session in a given state. Unless the state ends tasks, its first connection has a completed read and a
+/// write that waits for data.
 struct Case {
     name: &'static str,
     peer: Peer,
-    /// Where events come from: a connection that was lost cannot send.
+    /// The connection that sends the events. A lost connection cannot.
     from: Cid,
     ttt: TargetTransferTag,
 }
@@ -39,7 +39,7 @@ const STATES: [&str; 9] = [
     "R2 IN_CLEANUP, seen from another connection",
 ];
 
-/// The session states that no connection can see: only time and a new connection can change them.
+/// The session states without a connection. Only a timeout or a login can change them.
 const UNSEEN: [&str; 2] = ["Q4 FAILED, level 2", "Q1 FREE, level 0"];
 
 fn session(level: u8, kind: SessionKind) -> Peer {
@@ -126,11 +126,11 @@ fn state(name: &'static str) -> Case {
     Case { name, peer, from, ttt }
 }
 
-/// What comes.
-enum What {
+/// An input to the session.
+enum Input {
     Pdu(InitiatorHeader, &'static [u8]),
     Damaged(InitiatorHeader),
-    /// A header that no PDU has.
+    /// A header with an invalid opcode.
     Opcode(u8),
     /// Something other than a PDU.
     Act(fn(&mut Case)),
@@ -148,8 +148,8 @@ const FUNCTIONS: [TaskManagementFunction; 9] = [
     TaskManagementFunction::Other(14),
 ];
 
-/// Does not compile when a function, a kind, a reason or a PDU is new; then it belongs into [`events`] too. The tests hold the
-/// events against these numbers.
+/// Numbers each PDU variant. A new function, kind, reason or PDU breaks this match, and must also be added to
+/// [`events`]; a test compares the two.
 fn ordinal(header: &InitiatorHeader) -> (u8, u8) {
     use TaskManagementFunction as F;
     match header {
@@ -192,10 +192,10 @@ fn ordinal(header: &InitiatorHeader) -> (u8, u8) {
     }
 }
 
-/// How many of each [`ordinal`] there are.
+/// The number of variants of each PDU in [`ordinal`].
 const KINDS: [u8; 8] = [1, 1, 9, 1, 1, 1, 3, 4];
 
-fn events(case: &Case) -> Vec<(String, What)> {
+fn events(case: &Case) -> Vec<(String, Input)> {
     let (cmd_sn, exp_stat_sn, lun) = (case.peer.cmd_sn, StatSn(0), Lun(3 << 48));
     let none = TargetTransferTag::RESERVED;
     let tag = InitiatorTaskTag;
@@ -246,9 +246,9 @@ fn events(case: &Case) -> Vec<(String, What)> {
         cmd_sn,
         exp_stat_sn,
     };
-    let mut events: Vec<(String, What)> = Vec::new();
+    let mut events: Vec<(String, Input)> = Vec::new();
     let mut pdu = |name: &str, header: InitiatorHeader, data: &'static [u8]| {
-        events.push((name.to_owned(), What::Pdu(header, data)));
+        events.push((name.to_owned(), Input::Pdu(header, data)));
     };
     pdu("NOP-Out that asks", nop(tag(43), none).into(), b"x");
     pdu("NOP-Out that asks nothing", nop(InitiatorTaskTag::RESERVED, none).into(), &[]);
@@ -312,17 +312,17 @@ fn events(case: &Case) -> Vec<(String, What)> {
         pdu(name, SnackRequest { kind, lun, itt, ttt, exp_stat_sn, beg_run, run_length }.into(), &[]);
     }
     events.extend([
-        ("a damaged SCSI Command".into(), What::Damaged(command.into())),
-        ("a damaged Data-Out".into(), What::Damaged(data_out(WRITE, case.ttt).into())),
-        ("an opcode that there is not".into(), What::Opcode(0x1c)),
-        ("an opcode of a target".into(), What::Opcode(0x21)),
+        ("a damaged SCSI Command".into(), Input::Damaged(command.into())),
+        ("a damaged Data-Out".into(), Input::Damaged(data_out(WRITE, case.ttt).into())),
+        ("an opcode that there is not".into(), Input::Opcode(0x1c)),
+        ("an opcode of a target".into(), Input::Opcode(0x21)),
     ]);
     events.extend(silent_events());
     events
 }
 
-/// Events that need no connection to come on.
-fn silent_events() -> Vec<(String, What)> {
+/// Events that need no connection.
+fn silent_events() -> Vec<(String, Input)> {
     let lose = |case: &mut Case| {
         let lost = case.peer.session.remove_connection(case.from, case.peer.now);
         assert!(lost.len() <= 1);
@@ -336,19 +336,19 @@ fn silent_events() -> Vec<(String, What)> {
         }
     };
     vec![
-        ("the connection is lost".into(), What::Act(lose)),
-        ("another connection logs in".into(), What::Act(join)),
+        ("the connection is lost".into(), Input::Act(lose)),
+        ("another connection logs in".into(), Input::Act(join)),
         (
             "Time2Wait and Time2Retain are over".into(),
-            What::Act(|case| {
+            Input::Act(|case| {
                 case.peer.now += Duration::from_secs(60);
                 case.peer.session.handle_retention(case.peer.now);
             }),
         ),
-        ("the target asks for a logout".into(), What::Act(|case| case.peer.session.request_logout(5))),
+        ("the target asks for a logout".into(), Input::Act(|case| case.peer.session.request_logout(5))),
         (
             "a logout is done".into(),
-            What::Act(|case| {
+            Input::Act(|case| {
                 let (from, itt) = (case.from, InitiatorTaskTag(60));
                 let ends = if from == CID { LogoutEnds::Connection } else { LogoutEnds::OtherConnection };
                 case.peer.session.logout_done(from, itt, LogoutResult::Closed, ends);
@@ -356,32 +356,32 @@ fn silent_events() -> Vec<(String, What)> {
         ),
         (
             "a logout fails".into(),
-            What::Act(|case| {
+            Input::Act(|case| {
                 let (from, itt) = (case.from, InitiatorTaskTag(60));
                 case.peer.session.logout_done(from, itt, LogoutResult::CleanupFailed, LogoutEnds::Connection);
             }),
         ),
-        ("the target ends the session".into(), What::Act(|case| case.peer.session.end())),
+        ("the target ends the session".into(), Input::Act(|case| case.peer.session.end())),
     ]
 }
 
-/// What the session did: what it sends, what it asks for, how the connection ends, and what it ended up in.
-fn play(case: &mut Case, what: What) -> String {
+/// Applies an input and describes the result: the PDUs, the events, any connection error and the new state.
+fn play(case: &mut Case, what: Input) -> String {
     let before = states(case);
     let (from, now) = (case.from, case.peer.now);
     let session = &mut case.peer.session;
     let handled = match what {
-        What::Pdu(header, data) => {
+        Input::Pdu(header, data) => {
             let pdu = raw_of(&header, data);
             session.handle_pdu(from, pdu, now)
         }
-        What::Damaged(header) => session.handle_data_digest_error(from, raw_of(&header, &[]).bhs, now),
-        What::Opcode(opcode) => {
+        Input::Damaged(header) => session.handle_data_digest_error(from, raw_of(&header, &[]).bhs, now),
+        Input::Opcode(opcode) => {
             let mut bhs = [0; 48];
             bhs[0] = opcode;
             session.handle_pdu(from, RawPdu { bhs, ahs: Bytes::new(), data: Bytes::new() }, now)
         }
-        What::Act(act) => {
+        Input::Act(act) => {
             act(case);
             Ok(())
         }
@@ -474,12 +474,12 @@ fn every_state_answers_every_event() {
 }
 
 #[test]
-fn the_matrix_has_every_pdu_function_reason_and_kind_and_every_state() {
+fn matrix_covers_all_pdus_and_states() {
     let case = state(STATES[0]);
     let have: BTreeSet<_> = events(&case)
         .iter()
         .filter_map(|(_, what)| match what {
-            What::Pdu(header, _) => Some(ordinal(header)),
+            Input::Pdu(header, _) => Some(ordinal(header)),
             _ => None,
         })
         .collect();
@@ -501,29 +501,29 @@ fn the_matrix_has_every_pdu_function_reason_and_kind_and_every_state() {
     }
 }
 
-/// RFC 7143 §7.10, §11.14: after its logout nothing new begins, whatever it is, and it is told.
+/// RFC 7143 §7.10, §11.14: every new request after a logout gets a Reject.
 #[test]
-fn after_a_logout_every_new_request_is_a_protocol_error() {
+fn requests_after_logout_are_rejected() {
     for name in ["S6 IN_LOGOUT, close the connection", "S6 IN_LOGOUT, close the session"] {
         let numbers = events(&state(name)).len();
         for at in 0..numbers {
             let mut case = state(name);
             let (event, what) = events(&case).swap_remove(at);
-            let What::Pdu(header, data) = what else { continue };
+            let Input::Pdu(header, data) = what else { continue };
             let begins = case.peer.session.after_logout(CID, &header).is_some();
             if event.contains("behind the window") || event.contains("came before") || !begins {
                 continue;
             }
-            let answer = play(&mut case, What::Pdu(header, data));
+            let answer = play(&mut case, Input::Pdu(header, data));
             assert_eq!(answer, "Reject 04 ProtocolError", "{name}, {event}");
         }
     }
 }
 
-/// What is on its way on another connection was sent before the logout: commands of a connection that is removed for recovery must not
-/// be lost on it, and those of a session that ends are not mistakes.
+/// Requests in transit on another connection predate the logout. They must survive a logout for recovery, and
+/// are not protocol errors in a session logout.
 #[test]
-fn what_another_connection_logs_out_is_not_refused() {
+fn logout_elsewhere_does_not_reject_requests() {
     for (reason, begins) in [
         (LogoutReason::RemoveForRecovery, true),
         (LogoutReason::CloseConnection, true),

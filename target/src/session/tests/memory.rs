@@ -1,11 +1,11 @@
-//! What one session may have in memory.
+//! The per-session limits on write data.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
 #[test]
-fn data_on_order_stays_within_the_sessions_room() {
+fn solicited_data_stays_within_quota() {
     let mut peer = Peer::new(SessionKind::Normal, |_, _, settings| settings.solicited_bytes_max = 2048);
     let tasks: Vec<_> = (0..3).map(|itt| peer.write(itt, 2048, &[], true)).collect();
     tasks.iter().for_each(|&task| peer.session.solicit(task, 2048));
@@ -19,7 +19,7 @@ fn data_on_order_stays_within_the_sessions_room() {
 }
 
 #[test]
-fn a_command_that_asks_for_its_data_in_parts_has_room_for_all_of_it() {
+fn quota_is_reserved_for_whole_command() {
     let mut peer = Peer::new(SessionKind::Normal, |session, _, settings| {
         session.max_outstanding_r2t = 1;
         settings.solicited_bytes_max = 8192;
@@ -41,12 +41,12 @@ fn a_command_that_asks_for_its_data_in_parts_has_room_for_all_of_it() {
             break;
         }
     }
-    // The last part of each never comes, so none of them is done.
+    // The last burst of each command never arrives, so none completes.
     assert_eq!(asked, BTreeMap::from([(0, 6144), (1, 6144)]));
 }
 
 #[test]
-fn data_that_a_slow_medium_holds_counts_as_much_as_data_on_its_way() {
+fn delivered_data_still_counts_against_quota() {
     let mut peer = Peer::new(SessionKind::Normal, |_, _, settings| settings.solicited_bytes_max = 2048);
     let tasks: Vec<_> = (0..2).map(|itt| peer.write(itt, 2048, &[], true)).collect();
     tasks.iter().for_each(|&task| peer.session.solicit(task, 2048));
@@ -60,7 +60,7 @@ fn data_that_a_slow_medium_holds_counts_as_much_as_data_on_its_way() {
 }
 
 #[test]
-fn a_lun_whose_data_nobody_takes_leaves_room_to_the_others_one_command_at_a_time() {
+fn hung_lun_does_not_starve_others() {
     let mut peer = Peer::new(SessionKind::Normal, |_, _, settings| {
         (settings.solicited_bytes_max, settings.queue_depth) = (4096, 16);
     });
@@ -82,7 +82,7 @@ fn a_lun_whose_data_nobody_takes_leaves_room_to_the_others_one_command_at_a_time
         };
         peer.sent().into_iter().map(tag).collect()
     };
-    // The room has a bound: LUN 4 waits, although it has nothing on its way.
+    // The excess is bounded too: LUN 4 waits although it holds no quota.
     assert_eq!(asked(&mut peer), [0, 1, 2, 3, 6, 8]);
     peer.session.abort_task(others[0]);
     assert_eq!(asked(&mut peer), [7]);
@@ -93,7 +93,7 @@ fn a_lun_whose_data_nobody_takes_leaves_room_to_the_others_one_command_at_a_time
 }
 
 #[test]
-fn a_command_that_is_aborted_while_it_waits_for_room_leaves_the_line() {
+fn aborted_command_leaves_quota_queue() {
     let mut peer = Peer::new(SessionKind::Normal, |_, _, settings| settings.solicited_bytes_max = 2048);
     let first = peer.write(0, 2048, &[], true);
     peer.session.solicit(first, 2048);
@@ -102,11 +102,11 @@ fn a_command_that_is_aborted_while_it_waits_for_room_leaves_the_line() {
         peer.session.solicit(task, 2048);
         peer.session.abort_task(task);
     }
-    assert!(peer.session.waiting_for_room.is_empty());
+    assert!(peer.session.waiting_for_quota.is_empty());
 }
 
 #[test]
-fn data_in_tiny_pieces_takes_no_more_memory_than_data_in_large_ones() {
+fn tiny_segments_are_coalesced() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 2048, &[], true);
     peer.session.solicit(task, 2048);
@@ -123,7 +123,7 @@ fn data_in_tiny_pieces_takes_no_more_memory_than_data_in_large_ones() {
 }
 
 #[test]
-fn data_of_a_command_that_is_rejected_in_its_turn_is_dropped_with_it() {
+fn rejected_command_drops_early_data() {
     let mut peer = Peer::normal();
     let first = peer.command(1, 0);
     let second = ScsiCommand { write: true, is_final: false, ..peer.command(2, 512) };
@@ -132,7 +132,7 @@ fn data_of_a_command_that_is_rejected_in_its_turn_is_dropped_with_it() {
     peer.send(first, &[]);
     assert!(matches!(peer.session.poll_event(), Some(Event::Command(_))));
     assert_eq!(peer.rejected(), RejectReason::ProtocolError);
-    // The next command with its tag has data of its own.
+    // The next command with this tag gets only its own data.
     let task = peer.write(2, 512, &[], false);
     peer.session.solicit(task, 512);
     assert_eq!(peer.session.poll_event(), None);

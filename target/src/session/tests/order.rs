@@ -1,4 +1,4 @@
-//! Which answer goes out first.
+//! The transmission order of responses.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn tags(pdus: &[TargetPdu]) -> Vec<u32> {
 }
 
 #[test]
-fn long_answers_come_one_after_the_other_and_let_short_ones_pass() {
+fn long_reads_are_not_interleaved() {
     let mut peer = Peer::new(SessionKind::Normal, |session, connection, _| {
         session.max_burst_length = 1 << 18;
         connection.peer_max_recv_data_segment_length = 1 << 16;
@@ -31,7 +31,7 @@ fn long_answers_come_one_after_the_other_and_let_short_ones_pass() {
 }
 
 #[test]
-fn a_short_answer_does_not_wait_behind_a_long_one() {
+fn short_read_overtakes_long_read() {
     let mut peer = Peer::normal();
     let (long, short) = (peer.read(1, 10_240), peer.read(2, 16));
     peer.good(long, &[1; 10_240]);
@@ -41,7 +41,7 @@ fn a_short_answer_does_not_wait_behind_a_long_one() {
 }
 
 #[test]
-fn data_that_the_device_takes_late_is_something_to_do_for_any_connection() {
+fn pending_event_wakes_all_connections() {
     let mut peer = Peer::normal();
     let task = peer.write(7, 512, &[1; 512], true);
     assert_eq!(peer.session.ready().next(), None);

@@ -1,4 +1,4 @@
-//! What is sent again, what is asked for again, and what is held back (RFC 7143 §4.2.2.3, §7, §11.16).
+//! Retransmission, recovery R2Ts and response fences (RFC 7143 §4.2.2.3, §7, §11.16).
 
 use lunkeep_common::login::TaskReporting;
 use lunkeep_common::pdu::async_message::AsyncEvent;
@@ -9,7 +9,7 @@ use super::*;
 
 const OTHER: Cid = Cid(2);
 
-/// A session at a level, with segments of 512 bytes and sequences of 1024.
+/// A session at this error recovery level, with 512-byte segments and 1024-byte sequences.
 fn at_level(level: u8) -> Peer {
     Peer::new(SessionKind::Normal, |parameters, connection, _| {
         parameters.error_recovery_level = level;
@@ -41,7 +41,7 @@ fn data_ins(pdus: &[TargetPdu]) -> Vec<&DataIn> {
     pdus.iter().filter_map(data_in).collect()
 }
 
-/// The PDUs without the window, which is always the present one.
+/// Clears the command window fields, which a retransmission updates.
 fn windowless(mut pdus: Vec<TargetPdu>) -> Vec<TargetPdu> {
     for pdu in &mut pdus {
         match &mut pdu.header {
@@ -53,7 +53,7 @@ fn windowless(mut pdus: Vec<TargetPdu>) -> Vec<TargetPdu> {
     pdus
 }
 
-/// An answered read of 2048 bytes, and what was sent for it.
+/// Completes a read of 2048 bytes and returns its PDUs.
 fn answered_read(peer: &mut Peer) -> Vec<TargetPdu> {
     let task = peer.read(7, 2048);
     peer.good(task, &[9; 2048]);
@@ -61,7 +61,7 @@ fn answered_read(peer: &mut Peer) -> Vec<TargetPdu> {
 }
 
 #[test]
-fn data_and_status_are_sent_again_as_they_were_until_they_are_acknowledged() {
+fn snack_retransmits_until_acknowledged() {
     let mut peer = at_level(1);
     let sent = windowless(answered_read(&mut peer));
     assert_eq!(sent.len(), 5, "status has a PDU of its own");
@@ -79,7 +79,7 @@ fn data_and_status_are_sent_again_as_they_were_until_they_are_acknowledged() {
 }
 
 #[test]
-fn an_acknowledgment_of_data_is_asked_for_between_sequences_and_moves_the_start() {
+fn data_ack_releases_earlier_sequences() {
     let mut peer = at_level(1);
     let sent = answered_read(&mut peer);
     let asks: Vec<_> = data_ins(&sent).iter().map(|header| header.acknowledge).collect();
@@ -93,7 +93,7 @@ fn an_acknowledgment_of_data_is_asked_for_between_sequences_and_moves_the_start(
 }
 
 #[test]
-fn r_data_cuts_the_rest_anew_and_ends_with_the_response_under_its_number_and_the_snack_tag() {
+fn r_data_snack_resegments_and_resends_response() {
     let mut peer = at_level(1);
     let sent = answered_read(&mut peer);
     let ttt = data_ins(&sent)[1].ttt.0;
@@ -113,7 +113,7 @@ fn r_data_cuts_the_rest_anew_and_ends_with_the_response_under_its_number_and_the
 }
 
 #[test]
-fn an_r2t_is_sent_again_and_one_that_was_not_sent_cannot_be() {
+fn snack_retransmits_only_sent_r2ts() {
     let mut peer = at_level(1);
     let task = peer.write(7, 2048, &[], true);
     peer.session.solicit(task, 2048);
@@ -125,7 +125,7 @@ fn an_r2t_is_sent_again_and_one_that_was_not_sent_cannot_be() {
 }
 
 #[test]
-fn a_hole_in_a_sequence_is_asked_for_again_at_its_end_and_nothing_is_taken_twice() {
+fn sequence_gap_triggers_recovery_r2t() {
     let mut peer = at_level(1);
     let task = peer.write(7, 1024, &[], true);
     peer.session.solicit(task, 1024);
@@ -153,7 +153,7 @@ fn a_hole_in_a_sequence_is_asked_for_again_at_its_end_and_nothing_is_taken_twice
 }
 
 #[test]
-fn silence_repeats_the_r2t_once_and_then_asks_under_a_new_tag() {
+fn timeout_repeats_r2t_then_renews_tag() {
     let mut peer = at_level(1);
     let task = peer.write(7, 512, &[], true);
     peer.session.solicit(task, 512);
@@ -169,7 +169,7 @@ fn silence_repeats_the_r2t_once_and_then_asks_under_a_new_tag() {
 }
 
 #[test]
-fn a_command_whose_data_never_comes_is_given_up() {
+fn missing_data_eventually_fails_command() {
     let mut peer = Peer::new(SessionKind::Normal, |parameters, _, settings| {
         parameters.error_recovery_level = 1;
         settings.ping_timeout = Duration::from_secs(600);
@@ -184,7 +184,7 @@ fn a_command_whose_data_never_comes_is_given_up() {
 }
 
 #[test]
-fn an_unacknowledged_status_makes_the_target_tell_its_numbers() {
+fn unacknowledged_status_triggers_nop_in() {
     let mut peer = at_level(1);
     let task = peer.read(7, 0);
     peer.good(task, &[]);
@@ -198,7 +198,7 @@ fn an_unacknowledged_status_makes_the_target_tell_its_numbers() {
 }
 
 #[test]
-fn an_initiator_that_acknowledges_nothing_gets_nothing_more() {
+fn retention_limit_holds_back_responses() {
     let mut peer = Peer::new(SessionKind::Normal, |parameters, _, settings| {
         parameters.error_recovery_level = 1;
         settings.queue_depth = 2000;
@@ -226,7 +226,7 @@ fn with_two_connections(reporting: TaskReporting) -> Peer {
 }
 
 #[test]
-fn a_fenced_response_waits_for_what_is_before_it_and_holds_what_is_after_it() {
+fn fenced_response_orders_all_connections() {
     for (reporting, fences) in [(TaskReporting::Rfc3720, false), (TaskReporting::ResponseFence, true)] {
         let mut peer = with_two_connections(reporting);
         let before = peer.read(7, 0);
@@ -267,7 +267,7 @@ fn a_fenced_response_waits_for_what_is_before_it_and_holds_what_is_after_it() {
 }
 
 #[test]
-fn third_parties_hear_of_ended_tasks_where_fast_abort_was_agreed() {
+fn fast_abort_announces_terminated_tasks() {
     for (reporting, told) in [(TaskReporting::ResponseFence, false), (TaskReporting::FastAbort, true)] {
         let mut peer = with_two_connections(reporting);
         let task = peer.read(7, 512);
@@ -282,7 +282,7 @@ fn third_parties_hear_of_ended_tasks_where_fast_abort_was_agreed() {
 }
 
 #[test]
-fn unsolicited_data_may_come_before_the_turn_of_its_command() {
+fn held_command_keeps_unsolicited_data() {
     let mut peer = with_two_connections(TaskReporting::Rfc3720);
     let first = peer.command(7, 0);
     let second = ScsiCommand { write: true, is_final: false, ..peer.command(8, 512) };
@@ -298,7 +298,7 @@ fn unsolicited_data_may_come_before_the_turn_of_its_command() {
 }
 
 #[test]
-fn an_abort_of_a_command_that_is_still_to_come_takes_its_place() {
+fn abort_consumes_missing_cmd_sn() {
     let mut peer = Peer::normal();
     let missing = peer.command(7, 0);
     let next = peer.command(8, 0);
@@ -324,7 +324,7 @@ fn an_abort_of_a_command_that_is_still_to_come_takes_its_place() {
 }
 
 #[test]
-fn a_task_that_nobody_takes_up_again_is_kept_no_longer_because_its_connection_is_lost_again() {
+fn second_connection_loss_keeps_retention_deadline() {
     let mut peer = at_level(2);
     peer.read(7, 512);
     let start = peer.now;
@@ -342,7 +342,7 @@ fn a_task_that_nobody_takes_up_again_is_kept_no_longer_because_its_connection_is
 }
 
 #[test]
-fn data_that_comes_over_another_connection_than_its_command_is_not_that_commands() {
+fn data_on_wrong_connection_is_ignored() {
     let mut peer = with_two_connections(TaskReporting::Rfc3720);
     let task = peer.write(5, 512, &[], false);
     peer.session.solicit(task, 512);
@@ -363,7 +363,7 @@ fn data_that_comes_over_another_connection_than_its_command_is_not_that_commands
 }
 
 #[test]
-fn what_was_not_begun_when_its_connection_ended_never_begins() {
+fn connection_loss_drops_queued_events() {
     let end = |peer: &mut Peer| peer.session.end_tasks_of(CID);
     let over = |peer: &mut Peer| {
         peer.session.remove_connection(CID, peer.now);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What a text request is answered with: its text, or the reason of a Reject.
+/// The response to a text request: its text, or the reason of a Reject.
 fn answered(peer: &mut Peer, text: &str) -> String {
     let pdu = ask(peer, 1, TargetTransferTag::RESERVED, text.replace(' ', "\0").as_bytes());
     match pdu.header {
@@ -16,17 +16,17 @@ fn answered(peer: &mut Peer, text: &str) -> String {
 }
 
 #[test]
-fn each_key_is_answered_as_its_phase_and_its_kind_ask_for() {
+fn keys_follow_phase_and_kind_rules() {
     for (text, expected) in [
         ("", ""),
-        // Declared, and in force from here; our own value was declared in the login.
+        // A declaration takes effect at once. The target's own value was declared at login.
         ("MaxRecvDataSegmentLength=8192 ", ""),
         ("MaxRecvDataSegmentLength=511 ", "Reject ProtocolError"),
         ("MaxRecvDataSegmentLength=8192 MaxRecvDataSegmentLength=8192 ", "Reject ProtocolError"),
         ("InitiatorAlias=node ", ""),
         ("X-com.example.key=1 ", "X-com.example.key=NotUnderstood"),
         ("Nonsense=1 ", "Nonsense=NotUnderstood"),
-        // Keys of the login alone (§13: use LO, IO).
+        // Login-only keys (§13: use LO, IO).
         ("HeaderDigest=CRC32C ", "Reject ProtocolError"),
         ("MaxConnections=2 ", "Reject ProtocolError"),
         ("ErrorRecoveryLevel=1 ", "Reject ProtocolError"),
@@ -42,7 +42,7 @@ fn each_key_is_answered_as_its_phase_and_its_kind_ask_for() {
 }
 
 #[test]
-fn a_refused_negotiation_changes_nothing_and_the_next_one_is_served() {
+fn rejected_negotiation_changes_nothing() {
     let mut peer = Peer::normal();
     assert_eq!(
         answered(&mut peer, "MaxRecvDataSegmentLength=4096 MaxConnections=2 "),
@@ -61,7 +61,7 @@ fn a_refused_negotiation_changes_nothing_and_the_next_one_is_served() {
     );
 }
 
-/// One piece of a text request; gives the tag under which it goes on.
+/// Sends one part of a text request and returns the response.
 fn piece(peer: &mut Peer, ttt: TargetTransferTag, text: &[u8], continues: bool) -> TargetPdu {
     let header = TextRequest {
         immediate: true,
@@ -84,7 +84,7 @@ fn tag(pdu: &TargetPdu) -> TargetTransferTag {
 }
 
 #[test]
-fn a_request_in_pieces_is_one_request_wherever_it_is_cut() {
+fn request_can_be_split_anywhere() {
     let whole = b"X-com.example.first=1\0X-com.example.second=2\0";
     for cut in 1..whole.len() - 1 {
         let mut peer = Peer::normal();
@@ -99,7 +99,7 @@ fn a_request_in_pieces_is_one_request_wherever_it_is_cut() {
 }
 
 #[test]
-fn the_reserved_tag_begins_anew_and_what_was_open_is_gone() {
+fn reserved_tag_restarts_exchange() {
     let mut peer = Peer::normal();
     let first = piece(&mut peer, TargetTransferTag::RESERVED, b"X-com.example.first=", true);
     let open = tag(&first);

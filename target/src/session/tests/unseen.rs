@@ -1,8 +1,8 @@
-//! What an initiator can have known when it sent a command.
+//! Whether a command was sent before or after the initiator saw a unit attention.
 
 use super::*;
 
-/// Commands sent one behind the other, each with this ExpStatSN, and whether the device is told that their sender knows the unit.
+/// Sends `count` commands with this ExpStatSN. Returns their tasks and their `knows_unit` flags.
 fn known(peer: &mut Peer, first: u32, count: u32, exp_stat_sn: u32) -> (Vec<TaskHandle>, Vec<bool>) {
     let requests = (first..first + count).map(|itt| {
         let command = ScsiCommand { read: true, exp_stat_sn: StatSn(exp_stat_sn), ..peer.command(itt, 512) };
@@ -18,7 +18,7 @@ fn tell(peer: &mut Peer, task: TaskHandle, asc: Asc) {
 }
 
 #[test]
-fn who_has_not_seen_that_a_unit_may_be_another_one_does_not_know_it() {
+fn commands_before_attention_are_flagged() {
     let mut peer = Peer::normal();
     let (first, seen) = known(&mut peer, 1, 1, 100);
     assert_eq!(seen, [true]);
@@ -34,7 +34,7 @@ fn who_has_not_seen_that_a_unit_may_be_another_one_does_not_know_it() {
 }
 
 #[test]
-fn an_initiator_that_acknowledges_nothing_gets_on_once_it_had_its_window() {
+fn flag_clears_after_one_command_window() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::POWER_ON_RESET);
@@ -52,7 +52,7 @@ fn an_initiator_that_acknowledges_nothing_gets_on_once_it_had_its_window() {
 }
 
 #[test]
-fn other_conditions_are_told_once() {
+fn other_attentions_are_not_tracked() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::MODE_PARAMETERS_CHANGED);
@@ -60,7 +60,7 @@ fn other_conditions_are_told_once() {
 }
 
 #[test]
-fn what_a_later_command_acknowledges_was_not_known_to_the_one_before_it() {
+fn later_acknowledgement_does_not_clear_flag() {
     for cid in [CID, Cid(2)] {
         let mut peer = Peer::normal();
         let (parameters, directory) = (ConnectionParameters::default(), Arc::new(Listing(1)));
@@ -73,7 +73,7 @@ fn what_a_later_command_acknowledges_was_not_known_to_the_one_before_it() {
         let late = ScsiCommand { exp_stat_sn: StatSn(101), ..peer.command(3, 0) };
         let mut commands = [(cid, early), (CID, late)];
         if cid != CID {
-            // The later one overtakes it on its way.
+            // The later command overtakes the earlier one in transit.
             commands.reverse();
         }
         for (cid, command) in commands {

@@ -1,9 +1,9 @@
-//! The command window as the initiator is told of it.
+//! The command window that the session advertises.
 
 use super::*;
 
 #[test]
-fn a_command_that_ends_without_an_answer_gives_its_place_back_by_nop_in() {
+fn nop_in_advertises_freed_slot() {
     let mut peer = Peer::normal();
     let tasks: Vec<_> = (1..=4).map(|itt| peer.read(itt, 16)).collect();
     assert!(peer.sent().is_empty());
@@ -13,7 +13,7 @@ fn a_command_that_ends_without_an_answer_gives_its_place_back_by_nop_in() {
     assert_eq!((told.itt, told.ttt), (InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED));
     assert_eq!(told.max_cmd_sn, CmdSn(FIRST_CMD_SN).plus(5));
     assert_eq!(peer.session.ready().count(), 0);
-    // An answer tells it as well.
+    // A response advertises it too.
     peer.session.abort_task(tasks[2]);
     peer.good(tasks[3], &[0; 16]);
     let TargetHeader::DataIn(told) = peer.sent_one().header else { panic!() };
@@ -21,7 +21,7 @@ fn a_command_that_ends_without_an_answer_gives_its_place_back_by_nop_in() {
 }
 
 #[test]
-fn what_is_rejected_for_its_header_does_not_hold_up_what_comes_after_it() {
+fn rejected_header_does_not_block_window() {
     let mut peer = Peer::normal();
     let reserved_attribute = |peer: &mut Peer| {
         let mut bhs = peer.command(1, 0).to_bhs();
@@ -37,7 +37,7 @@ fn what_is_rejected_for_its_header_does_not_hold_up_what_comes_after_it() {
         let bhs = wrong(&mut peer);
         let next = peer.command(2, 0);
         let raw = RawPdu { bhs, ahs: Bytes::new(), data: Bytes::new() };
-        // In their order, and the other way round.
+        // Both in order and reversed.
         if bhs[0] == 0x1c {
             peer.send(next, &[]);
             assert_eq!(peer.session.poll_event(), None);
@@ -55,12 +55,12 @@ fn what_is_rejected_for_its_header_does_not_hold_up_what_comes_after_it() {
 }
 
 #[test]
-fn what_comes_in_place_of_a_rejected_command_is_carried_out_once() {
+fn replacement_command_runs_once() {
     let mut peer = Peer::normal();
     let right = peer.command(1, 0);
     let mut wrong = right.to_bhs();
     wrong[1] |= 0x07;
-    // One that is rejected for its header, and one that is for what it asks.
+    // One command is rejected for its header, and one for its contents.
     let too_much = ScsiCommand { write: true, ..peer.command(2, 16) };
     let raw = RawPdu { bhs: wrong, ahs: Bytes::new(), data: Bytes::new() };
     peer.session.handle_pdu(CID, raw, peer.now).unwrap();
@@ -75,7 +75,7 @@ fn what_comes_in_place_of_a_rejected_command_is_carried_out_once() {
 }
 
 #[test]
-fn what_comes_in_place_of_rejected_commands_takes_their_places_in_the_window() {
+fn replacement_commands_take_window_slots() {
     let mut peer = Peer::normal();
     let mut tasks = Vec::new();
     for itt in 0..100 {
@@ -89,7 +89,7 @@ fn what_comes_in_place_of_rejected_commands_takes_their_places_in_the_window() {
         }));
         peer.sent();
     }
-    // The first was let in for a place that the initiator had been given already.
+    // The first replacement used a slot that had already been released to the initiator.
     assert_eq!(tasks.len(), 4 + 1);
     tasks.into_iter().for_each(|task| peer.good(task, &[]));
     peer.sent();
@@ -97,7 +97,7 @@ fn what_comes_in_place_of_rejected_commands_takes_their_places_in_the_window() {
 }
 
 #[test]
-fn what_comes_in_place_of_a_rejected_command_waits_for_its_turn() {
+fn replacement_command_keeps_cmd_sn_order() {
     let mut peer = Peer::normal();
     let (first, second) = (peer.command(1, 0), peer.command(2, 0));
     let mut wrong = second.to_bhs();
