@@ -1,71 +1,76 @@
-//! Every bound of the target, with its reason.
+//! The target's resource limits, each with its rationale.
 
-/// Findings of one check that are kept and printed; beyond that they are only counted. A report a person can read.
+/// Findings that one image check keeps and prints. Further ones are only counted, to keep the report
+/// readable.
 pub const MAX_CHECK_FINDINGS: usize = 1000;
 
-/// Images whose state begins, or that are closed, at a time when the server starts or ends. Each image on a disk that hangs occupies one of these threads.
+/// Images that are initialised or closed in parallel at start-up and shutdown. Each image on a hung disk ties
+/// up one of these threads.
 pub const SIDE_BY_SIDE_MAX: usize = 64;
 
-/// Processes that the error about a locked image names: enough to find them all by and by.
+/// Lock holders named in the error for a locked image. Any others appear on a later attempt.
 pub const LOCK_HOLDERS_NAMED_MAX: usize = 4;
 
-/// Longest file of durable state in bytes. A reservation record of [`REGISTRATIONS_MAX`] registrations with the longest names is
-/// shorter; a longer file is not ours.
+/// Maximum size of a state file in bytes. A reservation record with [`REGISTRATIONS_MAX`] maximum-length
+/// names fits, so a larger file was not written by Lunkeep.
 pub const STATE_FILE_LEN_MAX: u64 = 2 << 20;
 
-/// Files in one chain of differencing disks. Each read may pass through all of them; labs have a handful.
+/// Files in one chain of differencing disks. A read may traverse all of them; typical chains have a handful.
 pub const MAX_CHAIN_DEPTH: usize = 64;
 
 /// Longest configuration file in bytes. Thousands of LUNs fit.
 pub const CONFIG_LEN_MAX: u64 = 4 * 1024 * 1024;
 
-/// Longest CHAP secret in bytes: what a hash takes does not depend on it, initiators allow 16 to 255.
+/// Longest CHAP secret in bytes. Initiators allow 16 to 255, and the hash imposes no limit.
 pub const CHAP_SECRET_LEN_MAX: usize = 255;
 
-/// Longest unit serial number in characters. SPC-4 sets no bound; 64 is more than initiators show.
+/// Longest unit serial number in characters. SPC-4 sets no limit; 64 is more than initiators display.
 pub const SERIAL_LEN_MAX: usize = 64;
 
-/// Blocks of one VHD disk. The largest disk of the format, 2040 GiB, has this many of 512 KiB, the smallest block that Hyper-V
-/// makes. The table takes 5 bytes of memory per block, so 20 MiB, and 8 more per block that has a place while it is opened.
+/// Blocks of one VHD disk: the format's maximum of 2040 GiB at 512 KiB, Hyper-V's smallest block size. The
+/// table takes 5 bytes of memory per block (20 MiB), plus 8 per allocated block while the image is being
+/// opened.
 pub const MAX_VHD_BLOCKS: u32 = 2040 * 2048;
 
-/// Bytes of blocks that are moved between two syncs when an image is compacted: enough that the syncs cost nothing.
+/// Bytes moved between two syncs during compaction. Large enough to make the cost of the syncs negligible.
 pub const PACK_BATCH_BYTES: u64 = 256 << 20;
 
-/// Blocks of a VHDX file that are moved when it is compacted, at 24 bytes each, and half as much again for gaps. A file of 16 TiB
-/// with blocks of 1 MiB has as many.
+/// Blocks that compaction of a VHDX file tracks, at 24 bytes each plus half as much for gaps. Enough for a 16
+/// TiB file with 1 MiB blocks.
 pub const MAX_VHDX_PACKED_BLOCKS: usize = 16 << 20;
 
-/// Places for blocks that one VHD disk remembers as free, at 16 bytes each. What is beyond stays unused in the file.
+/// Free block slots that one VHD disk tracks, at 16 bytes each. Further slots stay unused in the file.
 pub const MAX_VHD_FREE_SLOTS: usize = 65_536;
 
-/// Memory for sector bitmaps of one VHD disk whose blocks are partly written, in bytes. Those that a flush has to write come on
-/// top, at most as many as [`MAX_VHD_UNFLUSHED`].
+/// Bytes of cache for the sector bitmaps of one VHD disk's partly written blocks. Up to [`MAX_VHD_UNFLUSHED`]
+/// dirty bitmaps are kept in addition.
 pub const MAX_VHD_BITMAP_MEMORY: usize = 16 << 20;
 
-/// Changed table entries after which a VHD disk flushes by itself, so that the list of what is not durable stays small.
+/// Dirty table entries after which a VHD disk flushes itself, to keep the dirty list small.
 pub const MAX_VHD_UNFLUSHED: usize = 65_536;
 
-/// Bytes that one READ, WRITE or VERIFY may move. Such a command's data is in memory at once, within the session's buffers. Initiators
-/// send far less by default (Linux 1.25 MiB, Windows 1 MiB); 32 MiB is what `iscsi-test-cu` moves in one command.
+/// Bytes that one READ, WRITE or VERIFY may transfer. All of a command's data is held in the session's
+/// buffers. Initiators default to far less (Linux 1.25 MiB, Windows 1 MiB), but `iscsi-test-cu` sends 32 MiB.
 pub const TRANSFER_LEN_MAX: u32 = 32 << 20;
 
-/// Bytes that one WRITE SAME may write: a PREEMPT waits for it, so it must end soon on a slow disk.
+/// Bytes that one WRITE SAME may write. A PREEMPT waits for it, so it must finish quickly even on a slow
+/// disk.
 pub const WRITE_SAME_LEN_MAX: u32 = 64 << 20;
 
-/// Logical blocks of one COMPARE AND WRITE: all that its CDB can count. Both halves of its data are in memory at once.
+/// Logical blocks of one COMPARE AND WRITE: the maximum of its CDB field. All of its data is held in memory.
 pub const COMPARE_AND_WRITE_BLOCKS_MAX: u8 = 255;
 
-/// Bytes that one PRE-FETCH brings into the host's cache; of a longer range it brings the beginning and says so.
+/// Bytes that one PRE-FETCH loads into the host's cache. For a longer range it loads the start, and returns
+/// GOOD instead of CONDITION MET.
 pub const PRE_FETCH_LEN_MAX: u64 = 64 << 20;
 
-/// Descriptors that one GET LBA STATUS returns: each may be a look into the image's metadata.
+/// Descriptors that one GET LBA STATUS returns. Each may need a lookup in the image's metadata.
 pub const LBA_STATUS_DESCRIPTORS_MAX: usize = 1024;
 
 /// Longest logical unit identifying information in bytes (SPC-4 §6.43: 64 at least).
 pub const IDENTIFYING_LEN_MAX: usize = 64;
 
-/// Longest text identifying information in bytes, with the zero that ends it (SPC-4 §6.43: 256 at most).
+/// Longest text identifying information in bytes, including the terminating NUL (SPC-4 §6.43: 256 at most).
 pub const IDENTIFYING_TEXT_LEN_MAX: usize = 256;
 
 /// Logical blocks that one UNMAP may free, over all its descriptors: a PREEMPT waits for it.
@@ -74,25 +79,28 @@ pub const UNMAP_BLOCKS_MAX: u32 = 1 << 20;
 /// Descriptors in one UNMAP: each is at least one change of an image's metadata, and a PREEMPT waits for all of them.
 pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 
-/// Requests that one logical unit has in its backend at a time, and so the most threads of its pool. A fence waits for at most this many writes.
+/// Concurrent backend requests per LUN, and thus the size limit of its thread pool. A fence waits for at most
+/// this many writes.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
 
-/// I/O threads of the process beyond those that each unit has for itself.
+/// I/O threads shared by all LUNs, in addition to their guaranteed ones.
 pub const SHARED_THREADS: usize = 256;
 
-/// I/O threads that each unit may start whatever the others do.
+/// I/O threads guaranteed to each LUN.
 pub const UNIT_THREADS: usize = 2;
 
 /// Default memory budget for data in flight, over all sessions.
 pub const MEMORY_BUDGET_DEFAULT: u64 = 1 << 30;
 
-/// Smallest memory budget: the eighth of it that deep queues cannot take must hold one command of [`TRANSFER_LEN_MAX`].
+/// Smallest memory budget. The eighth that is kept from deep queues must hold one command of
+/// [`TRANSFER_LEN_MAX`].
 pub const MEMORY_BUDGET_MIN: u64 = 256 << 20;
 
-/// WRITE SAME commands of more than 1 MiB that run on one medium at a time. They need no memory, so nothing else bounds what a fence has to wait for.
+/// Concurrent WRITE SAME commands of more than 1 MiB per medium. They use no buffer memory, so nothing else
+/// limits how long they delay a fence.
 pub const LONG_WRITES_MAX: usize = 4;
 
-/// Buffers of at most 1 MiB that the server keeps for reads to come: what eight sessions with a queue depth of 4 use.
+/// Idle read buffers of up to 1 MiB kept for reuse. Enough for eight sessions with a queue depth of 4.
 pub const BUFFERS_KEPT_MAX: usize = 32;
 
 /// Unused; kept for compatibility.
@@ -103,130 +111,138 @@ pub const PAGE_WINDOWS_MAX: usize = 4096;
 #[doc(hidden)]
 pub const LANE_WRITE_MAX: usize = 256 << 10;
 
-/// Connections that have not finished their login; the oldest has to go when another comes. All nodes of a large cluster may come back
-/// at the same time, and peers that never say a word must neither use up the files of the process nor keep others out.
+/// Connections that have not finished logging in; a new one evicts the oldest. All nodes of a large cluster
+/// may reconnect at once, but silent peers must not exhaust file descriptors or lock others out.
 pub const LOGINS_MAX: usize = 512;
 
-/// Discovery sessions at one time; the oldest has to go when another comes. They last for milliseconds, and where discovery asks for no proof anybody can
-/// begin them.
+/// Concurrent discovery sessions; a new one evicts the oldest. They normally last milliseconds, and anyone
+/// can open one if discovery is unauthenticated.
 pub const DISCOVERY_SESSIONS_MAX: usize = 256;
 
-/// Tasks of one nexus in one logical unit; the next one ends with TASK SET FULL. Initiators keep 32 to 128.
+/// Tasks per nexus and LUN; further ones get TASK SET FULL. Initiators use queue depths of 32 to 128.
 pub const TASKS_PER_NEXUS_MAX: usize = 256;
 
 /// Tasks in one logical unit over all nexuses: 64 nodes with 64 tasks each.
 pub const TASKS_PER_UNIT_MAX: usize = 4096;
 
-/// Tasks that a nexus may have in a logical unit also when that has [`TASKS_PER_UNIT_MAX`]: few nodes, with commands whose data never comes, must not keep
-/// the others out. The number of sessions bounds what is added so.
+/// Tasks guaranteed to each nexus even when the LUN has [`TASKS_PER_UNIT_MAX`], so that a few nodes with
+/// stalled writes cannot starve the others. The session limit bounds the excess.
 pub const TASKS_PER_NEXUS_SURE: usize = 8;
 
-/// Nexuses whose unit attentions a logical unit keeps, those that are away included. An initiator that logs in again and again
-/// under new names must not fill the memory; 64 nodes with 16 paths each fit.
+/// Nexuses, logged in or not, whose unit attentions a LUN keeps. This bounds memory when an initiator keeps
+/// logging in under new names; 64 nodes with 16 paths each fit.
 pub const NEXUSES_REMEMBERED_MAX: usize = 1024;
 
-/// Rejected requests of a session in whose place another may come: as many as its command window has by default.
+/// Rejected requests per session whose CmdSN may be reused by a retry. Equals the default command window.
 pub const REJECTED_KEPT_MAX: usize = 128;
 
-/// Tags of aborted R2Ts that a session remembers, so that data still on its way for them is dropped and not refused. A peer
-/// has at most MaxOutstandingR2T of them per aborted task; older ones than this have long arrived.
+/// Transfer tags of aborted R2Ts that a session remembers, so that data still in flight for them is dropped
+/// rather than rejected. Each aborted task has at most MaxOutstandingR2T; data for older tags has long
+/// arrived.
 pub const STALE_TRANSFER_TAGS_MAX: usize = 1024;
 
-/// Task management, text and logout requests of one session that wait for their answer.
+/// Outstanding task management, text and logout requests per session.
 pub const REQUESTS_PER_SESSION_MAX: usize = 32;
 
-/// Statuses of one connection that are kept until the initiator acknowledges them (error recovery level 1 and above). With each the
-/// data of one read may be kept. An initiator acknowledges with every PDU that it sends, so an honest one stays far below.
+/// Unacknowledged statuses retained per connection (error recovery level 1 and above). Each may retain the
+/// data of one read. Every PDU from the initiator carries an acknowledgement, so a correct one stays far
+/// below this.
 pub const STATUSES_RETAINED_MAX: usize = 512;
 
-/// Answers that wait until the initiator acknowledges earlier ones, beyond [`STATUSES_RETAINED_MAX`] that it has got: those to all the
-/// commands of a window and some more. The next request ends the connection. Each may hold a NOP-Out's data.
+/// Responses held back while [`STATUSES_RETAINED_MAX`] statuses are unacknowledged: a full command window
+/// plus a margin. A further request closes the connection. Each may hold a NOP-Out's data.
 pub const ANSWERS_HELD_BACK_MAX: usize = 256;
 
-/// Answers to other requests than commands that wait for an initiator which takes nothing; what else it sends is not read then. Each may hold a
-/// NOP-Out's data.
+/// Responses to non-SCSI requests queued for an initiator that is not reading. At this limit the target stops
+/// reading from it. Each may hold a NOP-Out's data.
 pub const ANSWERS_UNTAKEN_MAX: usize = 16;
 
-/// Lines that the mistakes of one session may put into the log, so that a broken or hostile initiator cannot fill the disk with it.
+/// Protocol errors logged per session, so that a broken or hostile initiator cannot fill the disk.
 pub const MISTAKES_LOGGED_MAX: u32 = 50;
 
-/// Longest segment of write data that is copied together with its neighbours. A longer one is kept as it came, and keeps the receive
-/// buffer of some 64 KiB alive: data takes four times its length in memory at most.
+/// Longest write data segment that is coalesced by copying. A longer one is kept in place and pins its
+/// receive buffer of about 64 KiB, so data occupies at most four times its length.
 pub const DATA_OUT_COPIED_MAX: usize = 16 << 10;
 
-/// Repetitions that one connection may have asked for by SNACK and not got yet: each is small to ask for and long to answer.
+/// Pending SNACK retransmissions per connection. A small request can cause a large response.
 pub const REPETITIONS_QUEUED_MAX: usize = 64;
 
-/// Unsolicited data PDUs that are kept for one command that waits for its turn. FirstBurstLength bounds their bytes; in segments
-/// of 8 KiB it is reached long before this.
+/// Unsolicited Data-Out PDUs buffered for one command that has not started. FirstBurstLength limits their
+/// bytes, and is reached much earlier with 8 KiB segments.
 pub const EARLY_DATA_PDUS_MAX: usize = 2048;
 
-/// How often missing data of one command is asked for while none of it comes, before the command is given up.
+/// Recovery R2Ts without progress after which a command fails.
 pub const RECOVERIES_MAX: u32 = 32;
 
-/// How often a NOP-In is repeated where a PDU may be lost without its connection, before the connection is given up.
+/// NOP-In retries before a connection is dropped, if single PDUs can be lost on it.
 pub const PINGS_MAX: u32 = 3;
 
-/// Immediate SCSI commands of one session at a time: the command window does not bound them (RFC 7143 §4.2.2.1).
+/// Concurrent immediate SCSI commands per session. The command window does not limit them (RFC 7143
+/// §4.2.2.1).
 pub const IMMEDIATE_COMMANDS_MAX: usize = 16;
 
-/// Smallest memory for the data of one session: less would not hold one large command beside small ones.
+/// Smallest data memory of one session. Less would not hold one large command alongside small ones.
 pub const SESSION_MEMORY_MIN: u32 = 16 << 20;
 
-/// Longest VHDX file that is made or accepted when its log asks for a length: a disk of 64 TiB with all its tables needs
-/// little more than half of that.
+/// Longest VHDX file that is created, or accepted as the length that its log requires. A 64 TiB disk with all
+/// its tables needs a little over half of this.
 pub const MAX_VHDX_FILE_LEN: u64 = 128 << 40;
 
-/// Longest VHDX log that is replayed. Programs write logs of 1 MiB; a ring can be 4 GiB and would take that to read.
+/// Longest VHDX log that is replayed. Logs are normally 1 MiB, but the format allows 4 GiB, all of which
+/// would have to be read.
 pub const MAX_VHDX_LOG_LEN: u64 = 256 << 20;
 
-/// Pages of 4 KiB that a read-only open of a VHDX file holds in memory for a log that was not replayed: 64 MiB.
+/// 4 KiB pages (64 MiB) of an unreplayed log that a read-only VHDX open holds in memory.
 pub const MAX_VHDX_OVERLAY_PAGES: usize = 16 << 10;
 
 /// Clean pages of 4 KiB of a VHDX block allocation table that are kept in memory: 16 MiB, the whole table of a disk of
 /// 64 TiB with 32 MiB blocks.
 pub const MAX_VHDX_BAT_PAGES: usize = 4 << 10;
 
-/// Changed pages of a VHDX block allocation table at which a write flushes first: 4 MiB, and as much again for their images.
+/// Dirty pages of a VHDX block allocation table at which a write flushes first: 4 MiB, and as much again for
+/// their log copies.
 pub const MAX_VHDX_DIRTY_PAGES: usize = 1 << 10;
 
-/// Unmapped blocks of a VHDX file that wait to become free, at which an unmap flushes first.
+/// Unmapped VHDX blocks awaiting release at which an unmap flushes first.
 pub const MAX_VHDX_FREED: usize = 4 << 10;
 
-/// Free places of a VHDX file that are remembered for new blocks: 8 MiB. Places beyond that are given back to the host,
-/// but not used again before the image is compacted.
+/// Free block slots of a VHDX file that are tracked for reuse (8 MiB). Further slots are released to the
+/// host, but not reused until the image is compacted.
 pub const MAX_VHDX_FREE_PLACES: usize = 1 << 20;
 
-/// Longest block allocation table of a VHDX file that is read as a whole to find the end of the last block: that of a disk
-/// of 64 TiB with 32 MiB blocks. With a longer one, new blocks keep clear of the end of the file by almost one block.
+/// Longest VHDX block allocation table that is scanned to find the end of the last block: that of a 64 TiB
+/// disk with 32 MiB blocks. With a longer table, new blocks are placed almost one block past the end of the
+/// file.
 pub const MAX_VHDX_BAT_SCAN: u64 = 17 << 20;
 
-/// Largest OPTIMAL UNMAP GRANULARITY that is reported, in units of 512 bytes: 1 MiB. It is a hint, and what is smaller than
-/// a block of the image is given back to the host all the same. Two initiators take it for more. Linux trims nothing that is smaller:
-/// with the 32 MiB blocks of a VHDX, fstrim of a file system would do nothing. And QEMU 7.2 writes zeros in pieces of at most 65535 blocks, what
-/// WRITE SAME(10) can count, rounds these down to the granularity, and aborts when nothing is left.
+/// Largest reported OPTIMAL UNMAP GRANULARITY, in units of 512 bytes (1 MiB). It is only a hint, and ranges
+/// smaller than an image block are still released to the host. But two initiators treat it as a minimum:
+///
+/// * Linux trims nothing smaller, so with the 32 MiB blocks of a VHDX, fstrim would do nothing.
+/// * QEMU 7.2 splits zero writes at the 65535 blocks of WRITE SAME(10), rounds down to the granularity, and
+///   aborts if the result is zero.
 pub const UNMAP_GRANULARITY_REPORTED_MAX: u32 = 2048;
 
-/// Registrations of one logical unit: 64 nodes with 16 paths each. Its record is written as a whole at every change, and stays
-/// within [`STATE_FILE_LEN_MAX`].
+/// Registrations per LUN: 64 nodes with 16 paths each. The whole record is rewritten on every change, and
+/// stays within [`STATE_FILE_LEN_MAX`].
 pub const REGISTRATIONS_MAX: usize = 1024;
 
 /// Bytes of a PERSISTENT RESERVE OUT parameter list: TransportIDs of the longest names for 64 initiator ports.
 pub const RESERVATION_LIST_LEN_MAX: u32 = 16 << 10;
 
-/// PERSISTENT RESERVE OUT and RESERVE commands that wait in one logical unit for the one before them; the next one ends with BUSY.
-/// Each waits no longer than the fences before it, and 64 nodes with 4 paths each fit.
+/// Queued PERSISTENT RESERVE OUT and RESERVE commands per LUN; further ones get BUSY. Each waits only for the
+/// fences ahead of it, and 64 nodes with 4 paths each fit.
 pub const RESERVATION_COMMANDS_WAITING_MAX: usize = 256;
 
-/// How often a change of reservations that waits for the medium may find more to wait for, because others registered meanwhile, before
-/// it lets nobody pass any more.
+/// Drain rounds after which a fence can no longer be overtaken. Registrations that overtake it can add a
+/// round.
 pub const FENCE_ROUNDS_OVERTAKEN_MAX: u32 = 8;
 
-/// Length at which the audit trail of a logical unit begins anew; the one before is kept. Some 20,000 entries.
+/// Size in bytes at which a LUN's audit log is rotated, keeping one old file. About 20,000 entries.
 pub const AUDIT_FILE_LEN_MAX: u64 = 8 << 20;
 
-/// Names of removed targets that are remembered while the server runs, to tell initiators "removed" and not "never heard of": 256 bytes
-/// each at most.
+/// Names of removed targets that the running server remembers, so that logins get "target removed" instead of
+/// "not found". At most 256 bytes each.
 pub const TARGETS_REMOVED_REMEMBERED_MAX: usize = 1024;
 
 /// CSCD descriptors of one EXTENDED COPY; a copy has a source and a destination.
@@ -235,94 +251,100 @@ pub const COPY_CSCDS_MAX: u16 = 16;
 /// Segments of one EXTENDED COPY. ESXi sends one, others a few.
 pub const COPY_SEGMENTS_MAX: u16 = 64;
 
-/// Bytes of all descriptors of one EXTENDED COPY: more than [`COPY_CSCDS_MAX`] and [`COPY_SEGMENTS_MAX`] of them need, so that one too
-/// many is told as what it is.
+/// Bytes of all descriptors of one EXTENDED COPY. More than [`COPY_CSCDS_MAX`] and [`COPY_SEGMENTS_MAX`]
+/// need, so that one descriptor too many gets the specific error.
 pub const COPY_DESCRIPTORS_LEN_MAX: u32 = 4096;
 
-/// Bytes that a third-party copy holds in memory, and between two looks at whether it may go on.
+/// Buffer size of a third-party copy. Aborts and fences are checked between chunks.
 pub const COPY_CHUNK: u32 = 1 << 20;
 
-/// Third-party copies of the whole server at a time; the next one ends with BUSY. Each holds [`COPY_CHUNK`] of memory.
+/// Concurrent third-party copies per server; further ones get BUSY. Each holds [`COPY_CHUNK`] of memory.
 pub const COPIES_MAX: u16 = 64;
 
-/// Third-party copies of one session at a time; the next one ends with BUSY. Nobody may keep all of [`COPIES_MAX`] from the others.
+/// Concurrent third-party copies per session; further ones get BUSY. Keeps one session from using all of
+/// [`COPIES_MAX`].
 pub const COPIES_PER_SESSION_MAX: u16 = 16;
 
-/// Copies of one logical unit whose list identifiers are remembered; beyond that the oldest that has ended is forgotten.
+/// Copy status records per LUN. Beyond this, the oldest finished one is evicted.
 pub const COPY_RECORDS_MAX: usize = 1024;
 
-/// ROD tokens of one logical unit, each of some 600 bytes and its ranges; POPULATE TOKEN is refused beyond that.
+/// ROD tokens per LUN, at about 600 bytes each plus ranges. Beyond this, POPULATE TOKEN fails.
 pub const TOKENS_PER_UNIT_MAX: usize = 1024;
 
-/// ROD tokens that one nexus may have in one logical unit; beyond that its oldest goes. Windows has a few for each file that it copies.
+/// ROD tokens per nexus and LUN; a new one evicts the oldest. Windows uses a few per copied file.
 pub const TOKENS_PER_NEXUS_MAX: usize = 128;
 
-/// Ranges of one token, and of one WRITE USING TOKEN: fragments of a file.
+/// Ranges (file fragments) in one token, and in one WRITE USING TOKEN.
 pub const TOKEN_RANGES_MAX: u16 = 64;
 
-/// Bytes that one token stands for, and that one WRITE USING TOKEN writes. An initiator gives up a command after a while.
+/// Bytes that one token represents, and that one WRITE USING TOKEN writes. Limited by initiators' command
+/// timeouts.
 pub const TOKEN_TRANSFER_LEN_MAX: u64 = 256 << 20;
 
-/// Bytes of a token that a slow disk still copies within the four seconds that Windows asks for.
+/// Bytes that a slow disk can copy within the four seconds that Windows requires.
 pub const TOKEN_TRANSFER_LEN_OPTIMAL: u64 = 64 << 20;
 
-/// Longest time in seconds that a token is kept without being used.
+/// Maximum inactivity timeout of a token, in seconds.
 pub const TOKEN_INACTIVITY_MAX: u32 = 600;
 
-/// The same when POPULATE TOKEN asks for no time. Windows uses a token at once.
+/// Default inactivity timeout of a token, in seconds. Windows uses a token immediately.
 pub const TOKEN_INACTIVITY_DEFAULT: u32 = 60;
 
-/// Bytes in a second that an erasure is expected to write: an ordinary disk's rate. For the command timeouts that are reported.
+/// Expected erase rate in bytes per second, that of an ordinary disk. Used for the reported nominal timeout.
 pub const ERASE_RATE_NOMINAL: u64 = 128 << 20;
 
-/// Bytes in a second below which an erasure is taken for stuck: a busy disk's rate, shared with everything else that it does.
+/// Lowest plausible erase rate in bytes per second, that of a busy disk. Used for the reported recommended
+/// timeout.
 pub const ERASE_RATE_SLOWEST: u64 = 8 << 20;
 
 /// Passes of one SANITIZE OVERWRITE: OVERWRITE COUNT has five bits (SBC-3 §5.24.2.2).
 pub const ERASE_PASSES_MAX: u64 = 31;
 
-/// Longest question at the control socket in bytes: a target with hundreds of LUNs fits.
+/// Longest request body at the control socket in bytes. A target with hundreds of LUNs fits.
 pub const CONTROL_BODY_LEN_MAX: usize = 256 << 10;
 
-/// Connections at one time over which nobody has shown yet that he may ask, to the control socket and over TCP each.
+/// Concurrent unauthenticated control connections, counted separately for the Unix socket and for TCP.
 pub const CONTROL_STRANGERS_MAX: usize = 32;
 
-/// Connections at one time of those who may ask: a status page has four of them, and dozens of pages shut nobody out.
+/// Concurrent authenticated control connections. A status page uses four, so dozens of pages fit.
 pub const CONTROL_USERS_MAX: usize = 256;
 
-/// Longest answer that `ctl` takes from the control socket in bytes: the status of a server with tens of thousands of LUNs.
+/// Longest response that `ctl` accepts, in bytes. The status of tens of thousands of LUNs fits.
 pub const CONTROL_ANSWER_LEN_MAX: usize = 64 << 20;
 
-/// Seconds that initiators have to log out when they are asked to, unless the one who asks says otherwise: enough to finish what is under
-/// way. Those that can, do so at once.
+/// Default time in seconds that initiators get to obey a logout request. Enough to finish outstanding
+/// commands; initiators that support the request log out at once.
 pub const LOGOUT_SECONDS: u16 = 2;
 
-/// Events that the server remembers for `ctl events` and the status page, at some 500 bytes each: those of a bad night with many logins.
+/// Events kept for `ctl events` and the status page, at about 500 bytes each. Enough for a night of frequent
+/// reconnects.
 pub const EVENTS_KEPT_MAX: usize = 2048;
 
-/// LUNs that have series of their own in the metrics; with more of them only the sums of the server are there. Each has 15.
+/// LUNs with their own metric series (15 each). With more LUNs, only server totals are exported.
 pub const METRICS_LUNS_MAX: usize = 4096;
 
-/// Lines that one kind of trouble (connections that fail, operations on one medium that fail) may put into the log in a minute.
+/// Log lines per minute for one kind of error, such as failed connections or failed I/O on one medium.
 pub const LOG_LINES_PER_MINUTE_MAX: u32 = 60;
 
-/// Faults that a lab may have in force at one time: each command looks at all of them.
+/// Active injected faults. Each command is checked against all of them.
 pub const FAULTS_MAX: usize = 64;
 
-/// Commands whose delay is remembered until they reach the medium; beyond that the oldest is not delayed. All that 64 nodes have under way.
+/// Commands whose injected delay is tracked until they reach the medium; beyond this the oldest is not
+/// delayed. Covers all outstanding commands of 64 nodes.
 pub const FAULT_HOLDS_MAX: usize = 4096;
 
-/// Longest time in seconds that a fault may last or delay a command. Removing it ends both.
+/// Longest duration or delay of an injected fault, in seconds. Removing the fault ends both.
 pub const FAULT_SECONDS_MAX: u64 = 24 * 3600;
 
-/// Bytes of PDUs that the trace of one session keeps until somebody asks for them.
+/// Bytes of PDUs that a session trace buffers until they are fetched.
 pub const TRACE_LEN_MAX: usize = 16 << 20;
 
 /// Sessions that are traced at one time, with [`TRACE_LEN_MAX`] of memory each.
 pub const TRACES_MAX: usize = 8;
 
-/// Bytes of PDUs in one answer; a longer one alone. As text they take twice as much, far less than [`CONTROL_ANSWER_LEN_MAX`].
+/// Bytes of PDUs in one trace response; a longer PDU is returned alone. Their text form is twice as long,
+/// still far below [`CONTROL_ANSWER_LEN_MAX`].
 pub const TRACE_ANSWER_LEN: usize = 4 << 20;
 
-/// Longest time in seconds that a question for events may wait for one.
+/// Longest long-poll for events, in seconds.
 pub const EVENTS_WAIT_MAX: u64 = 60;
