@@ -1,46 +1,46 @@
-//! Busy polling: a connection that has answered everything polls its socket briefly before it sleeps.
+//! Busy polling: an idle connection polls its socket briefly before it sleeps.
 //!
-//! An initiator with one command at a time sends the next some microseconds after a response, and sleeping takes longer than that. Three rules keep the
-//! cost low:
+//! At queue depth 1, the next command arrives microseconds after a response, sooner than a sleeping task can
+//! wake. Three rules keep the cost low:
 //!
-//! * after an unsuccessful poll the connection sleeps at once the next 1, 2, 4 ... times, so an idle or distant peer costs nothing;
-//! * no connection polls while another one is active, since that may need the same thread;
-//! * after [`STRETCH`] the thread returns to the runtime.
+//! * After a miss, the connection skips the next 1, 2, 4 ... polls, so an idle or distant peer costs nothing.
+//! * No connection polls while another is active, since that one may need the same thread.
+//! * After [`MAX_SPIN`], the task yields to the runtime.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Longest look: an initiator on the same machine has sent its next command after 15 to 30 microseconds.
+/// Duration of one poll. A local initiator sends its next command within 15 to 30 microseconds.
 const POLL_TIME: Duration = Duration::from_micros(50);
 
-/// Time after which the runtime gets its thread back between two looks.
-const STRETCH: Duration = Duration::from_micros(200);
+/// Time spent in consecutive polls after which the task yields.
+const MAX_SPIN: Duration = Duration::from_micros(200);
 
-/// Looks in vain, one after another, after which the sleeps in between are not doubled any more.
-const VAIN_MAX: u32 = 10;
+/// Consecutive misses after which the backoff stops doubling.
+const MISSES_MAX: u32 = 10;
 
-/// What the connections of a server know of each other.
+/// Shared by a server's connections, so that each can detect whether it is the only active one.
 #[derive(Debug)]
-pub(super) struct Turns {
-    /// Goes up whenever one of them has been served.
+pub(super) struct Activity {
+    /// Incremented whenever any connection is served.
     count: AtomicU64,
     /// On a single CPU, polling would keep the initiator from sending its next command.
     may_poll: bool,
 }
 
-impl Turns {
-    /// For a runtime with so many threads.
+impl Activity {
+    /// Creates the state for a runtime with this many worker threads.
     pub(super) const fn new(threads: usize) -> Self {
         Self { count: AtomicU64::new(0), may_poll: threads > 1 }
     }
 }
 
-/// What a connection does that has nothing left to do.
+/// The next action of an idle connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Look at the socket until then, and call [`BusyPoll::polled`].
+    /// Poll the socket until this time, then call [`BusyPoll::polled`].
     Poll(Instant),
-    /// Let others have their turn, and then look again.
+    /// Yield to other tasks, then try again.
     Yield,
     Sleep,
 }
@@ -49,44 +49,44 @@ pub(super) enum Next {
 #[derive(Debug, Default)]
 pub(super) struct BusyPoll {
     turn: u64,
-    /// Sleeps that are left before the next look.
-    rests: u32,
-    /// Looks in vain since the last one that was not.
-    vain: u32,
-    /// When the looks began since the runtime had the thread.
+    /// Polls still to skip.
+    skips: u32,
+    /// Consecutive polls that found nothing.
+    misses: u32,
+    /// Start of the current run of polls without a yield.
     since: Option<Instant>,
 }
 
 impl BusyPoll {
-    /// The connection was served: what comes next. `is_idle` says whether everything is answered and sent.
-    pub(super) fn next(&mut self, turns: &Turns, is_idle: bool, now: Instant) -> Next {
-        let turn = turns.count.fetch_add(1, Ordering::Relaxed) + 1;
+    /// Chooses the next action after the connection was served. `is_idle` means that all responses are sent.
+    pub(super) fn next(&mut self, activity: &Activity, is_idle: bool, now: Instant) -> Next {
+        let turn = activity.count.fetch_add(1, Ordering::Relaxed) + 1;
         let is_alone = turn == self.turn + 1;
         self.turn = turn;
-        if !turns.may_poll || !is_idle || !is_alone {
+        if !activity.may_poll || !is_idle || !is_alone {
             self.since = None;
             return Next::Sleep;
         }
-        if self.rests > 0 {
-            self.rests -= 1;
+        if self.skips > 0 {
+            self.skips -= 1;
             return Next::Sleep;
         }
         let since = *self.since.get_or_insert(now);
-        if now.saturating_duration_since(since) < STRETCH {
+        if now.saturating_duration_since(since) < MAX_SPIN {
             return Next::Poll(now + POLL_TIME);
         }
         self.since = None;
         Next::Yield
     }
 
-    /// Whether a look found something.
+    /// Records whether a poll found data.
     pub(super) fn polled(&mut self, found: bool) {
         if found {
-            self.vain = 0;
+            self.misses = 0;
         } else {
             self.since = None;
-            self.rests = 1 << self.vain;
-            self.vain = (self.vain + 1).min(VAIN_MAX);
+            self.skips = 1 << self.misses;
+            self.misses = (self.misses + 1).min(MISSES_MAX);
         }
     }
 }
@@ -97,10 +97,10 @@ mod tests {
 
     const MICRO: Duration = Duration::from_micros(1);
 
-    /// What a connection does each time it has nothing left, when no look finds anything.
-    fn in_vain(busy_poll: &mut BusyPoll, turns: &Turns, times: usize) -> String {
+    /// The connection's successive actions when every poll misses.
+    fn all_misses(busy_poll: &mut BusyPoll, activity: &Activity, times: usize) -> String {
         let now = Instant::now();
-        let mut step = || match busy_poll.next(turns, true, now) {
+        let mut step = || match busy_poll.next(activity, true, now) {
             Next::Poll(_) => {
                 busy_poll.polled(false);
                 'L'
@@ -112,33 +112,33 @@ mod tests {
     }
 
     #[test]
-    fn who_looks_in_vain_looks_ever_more_rarely_until_a_look_finds_something() {
-        let (turns, mut busy_poll) = (Turns::new(2), BusyPoll::default());
-        assert_eq!(in_vain(&mut busy_poll, &turns, 18), "L.L..L....L.......");
-        let later = in_vain(&mut busy_poll, &turns, 100_000);
+    fn misses_back_off_until_a_hit() {
+        let (activity, mut busy_poll) = (Activity::new(2), BusyPoll::default());
+        assert_eq!(all_misses(&mut busy_poll, &activity, 18), "L.L..L....L.......");
+        let later = all_misses(&mut busy_poll, &activity, 100_000);
         assert!(later.ends_with('.') && later.matches('L').count() < 110);
-        while !matches!(busy_poll.next(&turns, true, Instant::now()), Next::Poll(_)) {}
+        while !matches!(busy_poll.next(&activity, true, Instant::now()), Next::Poll(_)) {}
         busy_poll.polled(true);
-        assert_eq!(in_vain(&mut busy_poll, &turns, 4), "L.L.");
+        assert_eq!(all_misses(&mut busy_poll, &activity, 4), "L.L.");
     }
 
     #[test]
-    fn nobody_looks_who_is_not_alone_or_has_something_to_do_or_only_one_processor() {
+    fn polls_only_when_idle_and_alone() {
         let now = Instant::now();
-        let (turns, mut one, mut other) = (Turns::new(2), BusyPoll::default(), BusyPoll::default());
-        assert_eq!(one.next(&turns, false, now), Next::Sleep);
-        assert_eq!(one.next(&turns, true, now), Next::Poll(now + POLL_TIME));
-        assert_eq!(other.next(&turns, true, now), Next::Sleep);
-        assert_eq!(one.next(&turns, true, now), Next::Sleep);
-        assert_eq!(one.next(&turns, true, now), Next::Poll(now + POLL_TIME));
-        assert_eq!(BusyPoll::default().next(&Turns::new(1), true, now), Next::Sleep);
+        let (activity, mut one, mut other) = (Activity::new(2), BusyPoll::default(), BusyPoll::default());
+        assert_eq!(one.next(&activity, false, now), Next::Sleep);
+        assert_eq!(one.next(&activity, true, now), Next::Poll(now + POLL_TIME));
+        assert_eq!(other.next(&activity, true, now), Next::Sleep);
+        assert_eq!(one.next(&activity, true, now), Next::Sleep);
+        assert_eq!(one.next(&activity, true, now), Next::Poll(now + POLL_TIME));
+        assert_eq!(BusyPoll::default().next(&Activity::new(1), true, now), Next::Sleep);
     }
 
     #[test]
-    fn the_runtime_gets_its_thread_back_however_much_is_found() {
-        let (turns, mut busy_poll, begin) = (Turns::new(2), BusyPoll::default(), Instant::now());
+    fn continuous_polling_yields_to_runtime() {
+        let (activity, mut busy_poll, begin) = (Activity::new(2), BusyPoll::default(), Instant::now());
         let mut found_until = |micros: u32| {
-            let next = busy_poll.next(&turns, true, begin + micros * MICRO);
+            let next = busy_poll.next(&activity, true, begin + micros * MICRO);
             busy_poll.polled(true);
             next
         };

@@ -7,10 +7,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::Lun;
 
-use super::faults::{Met, Struck};
+use super::faults::{IncomingCommand, Injected};
 use super::session::SessionHandle;
 use super::sessions::Sessions;
-use super::view::Seen;
+use super::view::ViewState;
 use crate::device::{
     self, AbortedTask, Command, Completion, CopyTotals, LogicalUnit, MediaFailure, MediaOp, MediaReply,
     NexusId, Resumed, Step, TaskId, absent,
@@ -27,7 +27,7 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     let operation = request.cdb.first();
     let _span = tracing::trace_span!("command", task = task.0, lun = %request.lun, ?operation).entered();
     let seen = session.view.now();
-    if session.faults.are_armed() && is_struck(session, &request, &seen) {
+    if session.faults.are_armed() && inject_fault(session, &request, &seen) {
         return;
     }
     if device::reports_luns(&request.cdb) {
@@ -37,12 +37,13 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
         return session.complete(task, absent::answer(request.lun, &request.cdb, &seen.inventory));
     };
     if operation == Some(&INQUIRY) {
-        // It changes at run time, for example after a failed sync.
+        // The cache identifier changes at run time, for example after a failed sync.
         let cache_id = unit.config.disk.cache_id();
         unit.lock().set_cache_id(cache_id);
     }
-    // Data that came with the command goes to the device at once, where that takes all of it. Not when another command could end this one
-    // before the session knows how much was taken: its answer would have a false residual.
+    // Pass immediate data straight to the device if it needs all of it. Reservation commands are excluded:
+    // another command could complete them before the session has recorded the length, giving a wrong
+    // residual.
     let at_once = !device::decides_access(&request.cdb);
     let (data, took) = (Cell::new(request.data.take()), Cell::new(None));
     let begin =
@@ -68,26 +69,27 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     });
 }
 
-/// Whether a fault that was injected took the command.
-fn is_struck(session: &Arc<SessionHandle>, request: &ScsiRequest, seen: &Seen) -> bool {
+/// Applies injected faults, and returns whether one consumed the command.
+fn inject_fault(session: &Arc<SessionHandle>, request: &ScsiRequest, seen: &ViewState) -> bool {
     let Some(unit) = seen.resolve(request.lun) else { return false };
     let task = TaskId(request.task.0);
     let target = session.target.as_ref().map(|port| &port.name);
-    let met = Met { task, initiator: &session.initiator.name, target, unit, cdb: &request.cdb };
-    match session.faults.meet(&met) {
+    let incoming =
+        IncomingCommand { task, initiator: &session.initiator.name, target, unit, cdb: &request.cdb };
+    match session.faults.apply_rules(&incoming) {
         None => return false,
-        Some(Struck::Answered(completion)) => {
+        Some(Injected::Answered(completion)) => {
             let sense = completion.sense.clone();
             let answer = sense.map(|sense| unit.lock().check_condition(sense));
             session.complete(task, answer.unwrap_or(completion));
         }
-        Some(Struck::Dropped) => unit.lock().lose(session.nexus, task),
+        Some(Injected::Dropped) => unit.lock().lose(session.nexus, task),
     }
     true
 }
 
-/// REPORT LUNS tells the whole inventory, so the nexus need not be told on any unit any more that it changed. A change that comes
-/// meanwhile waits, and is told of again.
+/// Runs REPORT LUNS, which clears REPORTED LUNS DATA HAS CHANGED on every LUN. Holding the view makes a
+/// concurrent change wait, and then raise the unit attention again.
 fn begin_report_luns(session: &Arc<SessionHandle>, request: &ScsiRequest, task: TaskId) {
     let seen = session.view.hold();
     seen.units.values().for_each(|unit| unit.lock().inventory_told(session.nexus));
@@ -122,7 +124,7 @@ fn command<'a>(session: &SessionHandle, request: &'a ScsiRequest, luns: &'a [Lun
 
 pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lun, data: Vec<Bytes>) {
     session.counters.received(data.iter().map(Bytes::len).sum());
-    // Without a unit the task was answered when that was taken out.
+    // If the LUN is gone, its removal has already completed the task.
     let seen = session.view.now();
     let Some(unit) = seen.resolve(lun) else { return };
     let task = TaskId(handle.0);
@@ -133,7 +135,7 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
     );
 }
 
-/// Does what the logical unit asks for next.
+/// Executes the step that the logical unit returned.
 fn take_step(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, step: Step, waits: Waits) {
     match step {
         Step::DataOut(wanted) => session.lock().solicit(TaskHandle(task.0), wanted),
@@ -163,7 +165,7 @@ fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, o
     session.executor.start(async move {
         let session = own;
         if let Some(hold) = hold {
-            // An injected delay counts as time on the medium: a fence waits for it.
+            // An injected delay counts as I/O in flight, so a fence waits for it.
             Box::pin(hold.over()).await;
         }
         let result =
@@ -204,11 +206,11 @@ impl Transport for Sessions {
         match (self.of_nexus(nexus), step) {
             (Some(session), step) => {
                 take_step(&session, unit, task, step, waits);
-                // A write may ask for its data now, which none of its connections knows.
+                // A write may have queued an R2T, so wake its connection.
                 session.wake();
             }
             (None, Step::Erase(erase)) => erase::start(nexus, unit, *erase, waits),
-            // The others were aborted when their session ended, and never run.
+            // All other tasks were aborted when their session ended, and must not run.
             (None, Step::Media(_)) => {
                 let end = |device: &mut LogicalUnit| device.media_done(task, Ok(MediaReply::GivenUp));
                 unit.step(task, end, |_, _| unit.left_medium(task));

@@ -18,15 +18,15 @@ use crate::session::SessionSettings;
 /// A portal: an address to listen on.
 #[derive(Clone, Debug)]
 pub struct PortalConfig {
-    /// Address and port; port 0 takes any that is free.
+    /// Address and port. Port 0 selects a free one.
     pub listen: SocketAddr,
-    /// What discovery tells in place of the address that the initiator came to: for NAT and guests.
+    /// The address that discovery reports instead of the local one, for NAT and virtual machines.
     pub announce: Option<Announce>,
     /// Portal group.
     pub group: PortalGroupTag,
 }
 
-/// An address to tell in place of the real one.
+/// An address that discovery reports instead of a portal's own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announce {
     /// Host name or address, IPv6 without brackets.
@@ -44,28 +44,28 @@ pub struct TargetConfig {
     pub alias: Option<String>,
     /// Its logical units.
     pub luns: Vec<LunConfig>,
-    /// Who must prove what.
+    /// The authentication that logins need.
     pub authentication: Authentication,
-    /// Who may log in and what they see.
+    /// The allowed initiators and their LUN masks.
     pub access: AccessList,
-    /// Where it can be reached.
+    /// The portal groups that serve the target.
     pub portal_groups: PortalGroups,
-    /// Where it is instead.
+    /// If set, new logins are redirected.
     pub redirect: Option<Redirect>,
 }
 
 /// The portal groups in which a target has a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PortalGroups {
-    /// Every one of the server.
+    /// All portal groups of the server.
     #[default]
     All,
-    /// These; portals of other groups do not know the target.
+    /// Only these. At other portals the target is not found.
     Only(BTreeSet<PortalGroupTag>),
 }
 
 impl PortalGroups {
-    /// Whether the target has a port there.
+    /// Whether the target has a port in this group.
     #[must_use]
     pub fn contains(&self, group: PortalGroupTag) -> bool {
         match self {
@@ -75,39 +75,39 @@ impl PortalGroups {
     }
 }
 
-/// Where initiators are sent that log in to a target. Sessions that are there already stay.
+/// A login redirection. Existing sessions are not affected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Redirect {
     /// The other portal, without a portal group (RFC 7143 §13.8).
     pub to: TargetAddress,
-    /// From now on (0102h), or this time (0101h).
+    /// Whether the target has moved permanently (0102h) or temporarily (0101h).
     pub permanent: bool,
 }
 
-/// A logical unit under a number of a target.
+/// One LUN of a target.
 #[derive(Clone, Debug)]
 pub struct LunConfig {
     /// LUN, 0 to 16383.
     pub number: u16,
-    /// The logical unit. Targets that hold the same `Arc` export the same unit: it has one task set, one set of reservations, and
-    /// its unit attentions go to nexuses of all of them.
+    /// The logical unit. Targets that hold the same `Arc` export the same unit, and share its task set,
+    /// reservations and unit attentions.
     pub unit: Arc<UnitConfig>,
 }
 
-/// What TARGET COLD RESET may do. It counts as power-on, and a power-on ends registrations and reservations that do not survive a
-/// loss of power: a nexus that was fenced could free itself with it.
+/// Who may send TARGET COLD RESET. It acts as a power-on, which drops non-persistent reservations, so a
+/// fenced initiator could use it to regain access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ColdResetPolicy {
-    /// Everybody may.
+    /// Any initiator.
     Everyone,
-    /// Refused when it would take reservations away that are not the sender's own.
+    /// Allowed unless it would drop another initiator's reservations.
     #[default]
     Harmless,
-    /// Nobody may.
+    /// No initiator.
     Nobody,
 }
 
-/// Who may log in to a target, and which LUNs each sees.
+/// The initiators that may log in to a target, and the LUNs that each sees.
 #[derive(Clone, Debug)]
 pub enum AccessList {
     /// Every initiator sees every LUN.
@@ -116,35 +116,35 @@ pub enum AccessList {
     Only(BTreeMap<IscsiName, Option<LunMap>>),
 }
 
-/// LUN as the initiator sees it, to LUN of the target.
+/// Maps the LUNs that an initiator sees to the target's LUNs.
 pub type LunMap = BTreeMap<u16, u16>;
 
 /// Settings of all sessions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Per session.
+    /// The settings of each session.
     pub session: SessionSettings,
-    /// What we offer and require at login.
+    /// The values that the target offers and requires at login.
     pub offer: Offer,
-    /// Sessions at one time, over all targets.
+    /// Maximum number of sessions over all targets.
     pub sessions_max: usize,
-    /// Connections that have not finished their login; the oldest has to go when another comes.
+    /// Maximum number of unfinished logins. A new connection evicts the oldest.
     pub logins_max: usize,
-    /// Time that a connection has to finish its login.
+    /// Time limit for a login.
     pub login_timeout: Duration,
-    /// Time that an abort, a reset or a change of reservations waits for operations on the medium before it fails. Shorter than
-    /// what initiators wait for these (Linux: 30 seconds for a command, 15 for an abort; pacemaker: 20 for a step of a fence), so that
-    /// they are told.
+    /// How long an abort, a reset or a reservation change waits for I/O before it fails. Keep it below the
+    /// initiators' timeouts, so that they receive the error (Linux: 30 seconds for a command and 15 for an
+    /// abort; Pacemaker: 20 for a fencing step).
     pub drain_timeout: Duration,
-    /// Bytes of data that one session reads and that may be in memory; half as much again where all of it is taken.
+    /// Bytes of read data that one session may buffer. Once that is used up, it may be exceeded by half.
     pub session_buffer_bytes: u32,
-    /// Keep registrations and reservations through restarts whatever APTPL says.
+    /// Keep registrations and reservations across restarts regardless of APTPL.
     pub force_aptpl: bool,
-    /// Who may reset a target as if its power had failed.
+    /// The policy for TARGET COLD RESET.
     pub cold_reset: ColdResetPolicy,
 }
 
-/// Every way of task reporting; which one holds is the initiator's choice, and RFC3720 when it says nothing.
+/// All TaskReporting values are offered. The initiator chooses, and the default is RFC3720.
 const TASK_REPORTING: [TaskReporting; 3] = TaskReporting::ALL;
 
 impl Default for Settings {

@@ -29,14 +29,14 @@ use super::wire::Wire;
 use super::{dispatch, lifecycle};
 use crate::session::ConnectionFault;
 
-/// Bytes that are taken from the session for a slow reader, several answers of the longest burst. What else is ready waits there, where it can
-/// still be aborted.
+/// Size limit of the transmit buffer, enough for several maximum bursts. Further responses stay in the
+/// session, where they can still be aborted.
 const TRANSMIT_HIGH_WATER: usize = 4 << 20;
 
-/// Time that the last PDUs of a connection (a logout response, a reject) have to leave.
+/// Time limit for sending a connection's last PDUs, such as a logout response or a Reject.
 const FLUSH_TIME: Duration = Duration::from_secs(2);
 
-/// Why a connection ended before its time.
+/// Why a connection ended abnormally.
 #[derive(Debug, thiserror::Error)]
 enum ConnectionError {
     #[error("{0}")]
@@ -55,7 +55,7 @@ enum ConnectionError {
     Cut,
 }
 
-/// Logs a connection in, and then serves it to its end.
+/// Logs a connection in, and serves it until it closes.
 pub(crate) async fn serve(
     shared: Arc<Shared>,
     portal: usize,
@@ -71,7 +71,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Says how a connection ended.
+/// Logs and counts the end of a connection.
 fn report(shared: &Shared, peer: SocketAddr, outcome: Result<(), ConnectionError>) {
     match outcome {
         Ok(()) => tracing::debug!(%peer, "connection closed"),
@@ -84,7 +84,7 @@ fn report(shared: &Shared, peer: SocketAddr, outcome: Result<(), ConnectionError
     }
 }
 
-/// The connection once it is in the full feature phase; `None` when the peer closed it in good order before, or the server ends.
+/// Runs the login phase. Returns `None` if the peer closed the connection without a request, or on shutdown.
 async fn log_in(
     shared: &Arc<Shared>,
     portal: usize,
@@ -110,7 +110,7 @@ async fn log_in(
         login = login => login.map_err(|_| ConnectionError::LoginTimeout(limit))??,
     };
     let Some(completed) = completed else { return Ok(None) };
-    // It makes the session and returns at once, or waits before there is one: either is safe to give up here.
+    // Cancel-safe: it awaits only before it creates the session.
     let established = tokio::select! {
         () = shared.stop.cancelled() => return Ok(None),
         () = place.displaced() => return Err(ConnectionError::Displaced),
@@ -147,7 +147,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Serves it until either side ends it.
+    /// Serves the connection until either side closes it.
     async fn serve(mut self) {
         let (tsih, cid, initiator) = (self.session.tsih.0, self.link.cid.0, &self.session.initiator);
         let span = tracing::debug_span!("session", tsih, cid, %initiator);
@@ -159,13 +159,13 @@ impl Connection {
     async fn full_feature(&mut self) -> Result<(), ConnectionError> {
         loop {
             self.receive().await?;
-            if self.answer().await?.is_break() {
+            if self.respond().await?.is_break() {
                 return Ok(());
             }
         }
     }
 
-    /// Takes the PDUs that have arrived, and carries them out.
+    /// Processes the PDUs that have arrived.
     async fn receive(&mut self) -> Result<(), ConnectionError> {
         let Self { shared, session, link, wire, .. } = self;
         while let Some(disturbance) = link.disturbed.now() {
@@ -178,7 +178,7 @@ impl Connection {
         }
         let received = receive(session, link.cid, wire);
         while dispatch::pump(session, shared) {
-            // Every event is carried out even if the socket has failed; `answer` meets that error again.
+            // Process every event even if the socket has failed. `respond` gets the same error again.
             wire.fill(&mut session.lock(), &session.tap, link.cid, TRANSMIT_HIGH_WATER);
             if wire.out.write_to(&wire.stream).unwrap_or(false) {
                 session.lock().handle_progress(link.cid, Instant::now());
@@ -187,11 +187,12 @@ impl Connection {
         received
     }
 
-    /// Sends what is ready and waits until there is something to do; breaks off when the connection is over.
-    async fn answer(&mut self) -> Result<ControlFlow<()>, ConnectionError> {
+    /// Sends the ready PDUs and waits for more work. Returns `Break` when the connection should close.
+    async fn respond(&mut self) -> Result<ControlFlow<()>, ConnectionError> {
         let Self { shared, session, link, wire, timer, busy_poll } = self;
         let cid = link.cid;
-        // Who woke us until here, this task itself among them, finds what it brought in the queue that is filled next, or among the events.
+        // Consume any pending wake-up. Its work is already in the queue or the events, which are checked
+        // next.
         tokio::select! { biased; () = link.wake.notified() => {} () = ready(()) => {} }
         let (more, has_events, reads, finished, busy, deadline) = {
             let mut machine = session.lock();
@@ -210,11 +211,11 @@ impl Connection {
             return Ok(ControlFlow::Break(()));
         }
         let is_idle = !busy && wire.out.is_empty() && wire.framer.buffered() == 0;
-        let next = busy_poll.next(&shared.turns, is_idle, Instant::now());
+        let next = busy_poll.next(&shared.activity, is_idle, Instant::now());
         if let Next::Poll(until) = next {
-            let came = wire.poll_until(until)?;
-            busy_poll.polled(came.is_some());
-            match came {
+            let received = wire.poll_until(until)?;
+            busy_poll.polled(received.is_some());
+            match received {
                 Some(0) => return Ok(ControlFlow::Break(())),
                 Some(_) => return Ok(ControlFlow::Continue(())),
                 None => {}
@@ -240,15 +241,15 @@ impl Connection {
             }
             () = session.memory_granted.0.notified() => session.lock().handle_memory(),
             ready = sender.writable(), if !out.is_empty() => ready?,
-            // A read that does not fill its buffer has emptied the socket, and tokio then knows without another one.
+            // After a short read, tokio knows that the socket is empty without another system call.
             read = async { receiver.read_buf(&mut framer.room()).await }, if reads => {
                 if read? == 0 {
                     return Ok(ControlFlow::Break(()));
                 }
             }
             () = link.wake.notified() => {}
-            // The socket took the whole queue at once, so nothing will tell that it can take the rest.
-            // Nor will anything tell of the events once more.
+            // Nothing else wakes this task if events are pending, or if the socket accepted the whole buffer
+            // and the session has more.
             () = yield_now(), if next == Next::Yield || has_events || more && out.is_empty() => {}
             () = &mut *timer => {
                 wire.framer.relax();
@@ -258,7 +259,7 @@ impl Connection {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Tells the peer of the end where that is possible, and takes what the connection had off the session.
+    /// Notifies the peer if possible, and removes the connection from its session.
     async fn end(self, mut outcome: Result<(), ConnectionError>) {
         let Self { shared, session, link, mut wire, .. } = self;
         if matches!(outcome, Err(ConnectionError::Frame(_) | ConnectionError::Fault(_))) {
@@ -266,14 +267,15 @@ impl Connection {
             session.wake_others();
         }
         if matches!(outcome, Err(ConnectionError::Io(_))) && session.lock().has_logged_out(link.cid) {
-            // Who has logged out may close before it has read the answer, as open-iscsi does after discovery.
+            // An initiator may close before it reads the logout response, as open-iscsi does after discovery.
             outcome = Ok(());
         }
         if matches!(outcome, Err(ConnectionError::Cut)) {
-            // The peer gets a reset, and nothing that was on its way.
+            // Send a TCP reset and discard unsent data.
             let _ = socket2::SockRef::from(&wire.stream).set_linger(Some(Duration::ZERO));
         } else {
-            // What is queued explains the end to the peer; a peer that does not read must not hold us.
+            // The queued PDUs give the peer the reason, but a peer that does not read must not block the
+            // close.
             let _ = tokio::time::timeout(FLUSH_TIME, flush_session(&mut wire, &session, link.cid)).await;
         }
         let peer = wire.route.initiator;
@@ -294,7 +296,8 @@ async fn flush_session(wire: &mut Wire, session: &SessionHandle, cid: Cid) -> io
     }
 }
 
-/// Hands every whole PDU that has arrived to the session. What follows is still to be carried out, also after an error.
+/// Passes every complete PDU to the session. The caller must process the resulting events, even after an
+/// error.
 fn receive(session: &Arc<SessionHandle>, cid: Cid, wire: &mut Wire) -> Result<(), ConnectionError> {
     let now = Instant::now();
     loop {

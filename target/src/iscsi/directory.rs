@@ -1,4 +1,4 @@
-//! What discovery tells: targets that an initiator may know, and their addresses (RFC 7143 appendix C).
+//! Answers SendTargets with the targets that an initiator may see, and their addresses (RFC 7143 appendix C).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -18,15 +18,15 @@ pub(super) struct ConnectionDirectory {
     pub(super) initiator: IscsiName,
     /// The target of a normal session.
     pub(super) own: Option<IscsiName>,
-    /// The address that the initiator came to.
+    /// The connection's local address.
     pub(super) local: SocketAddr,
-    /// The address that it came from.
+    /// The initiator's address.
     pub(super) peer: IpAddr,
 }
 
 impl Directory for ConnectionDirectory {
     fn send_targets(&self, which: SendTargets<'_>) -> Vec<DiscoveredTarget> {
-        // A reload does not end discovery sessions.
+        // Check again, because a reload does not close discovery sessions.
         if self.own.is_none() && !self.shared.admits_discovery(self.peer) {
             return Vec::new();
         }
@@ -62,8 +62,8 @@ impl ConnectionDirectory {
         addresses
     }
 
-    /// The address of a portal as the initiator can use it. A wildcard portal is known only by the address that the initiator
-    /// itself came to, and then only to initiators of its family.
+    /// The address to report for a portal. A wildcard portal is reported with the connection's local address,
+    /// and only within the same address family.
     fn address(&self, portal: &BoundPortal) -> Option<TargetAddress> {
         let portal_group = Some(portal.config.group);
         let port = portal.bound.port();

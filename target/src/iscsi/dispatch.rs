@@ -1,4 +1,4 @@
-//! Carries out the events of a session's state machine.
+//! Executes the events of a session's state machine.
 
 use std::sync::Arc;
 
@@ -12,11 +12,13 @@ use crate::device::{Completion, TaskId};
 use crate::lun::unit::Ended;
 use crate::session::{Event, TaskHandle};
 
-/// Most commands and bytes to read in one batch. Short batches let the initiator, the connection and the storage work at the same time.
+/// Limits on the commands and read bytes of one batch. Short batches let the initiator, the connection and
+/// the storage overlap.
 const BATCH_COMMANDS: usize = 16;
 const BATCH_READ_BYTES: usize = 256 << 10;
 
-/// Carries out one batch of the session's events, whose requests reach their backends together. Returns whether there may be more events.
+/// Executes one batch of the session's events, submitting their I/O together. Returns whether there may be
+/// more.
 #[must_use]
 pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) -> bool {
     let _batch = Batch::begin();
@@ -43,17 +45,17 @@ pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) -> bool {
     true
 }
 
-/// The initiator broke a task. It may be changing the medium already: then it is answered when that is over.
+/// Fails a task that received invalid data. If its write is already in flight, the response waits for that.
 fn abandon(session: &Arc<SessionHandle>, shared: &Arc<Shared>, handle: TaskHandle, lun: Lun, sense: Sense) {
     let task = TaskId(handle.0);
     let (seen, mut ended) = (session.view.now(), Ended::default());
     for unit in seen.resolve_task(lun) {
         ended.merge(unit.abort(|unit| unit.abort_task(session.nexus, task)));
     }
-    // It is answered here.
+    // Keep the task in the session, so that it can be completed below.
     ended.gone.clear();
     let draining = task_management::drop_gone(shared, ended);
-    // Also what the session found wrong is laid out as the unit's control mode page says (D_SENSE).
+    // Transport errors also use the LUN's sense format (D_SENSE).
     let completion = seen.resolve(lun).map_or_else(
         || Completion::check_condition(sense.clone()),
         |unit| unit.lock().check_condition(sense.clone()),

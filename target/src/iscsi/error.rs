@@ -20,16 +20,16 @@ pub enum StartError {
     Bind {
         /// The address.
         address: SocketAddr,
-        /// What the host said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Two targets have one name.
+    /// Two targets have the same name.
     #[error("target {name} is given twice")]
     DuplicateTarget {
         /// The name.
         name: IscsiName,
     },
-    /// Two LUNs of a target have one number.
+    /// Two LUNs of a target have the same number.
     #[error("target {name} has LUN {number} twice")]
     DuplicateLun {
         /// The target.
@@ -37,14 +37,14 @@ pub enum StartError {
         /// The LUN.
         number: u16,
     },
-    /// A target has one unit under two numbers: an initiator would take it for two.
+    /// A target exports one logical unit under two numbers, so initiators would see two disks.
     #[error("target {name} has one logical unit as LUN {first} and as LUN {second}")]
     UnitTwice {
         /// The target.
         name: IscsiName,
-        /// One number.
+        /// The first LUN.
         first: u16,
-        /// The other.
+        /// The second LUN.
         second: u16,
     },
     /// No portal is in any of the target's portal groups.
@@ -56,27 +56,27 @@ pub enum StartError {
     /// The targets have too many ports.
     #[error(transparent)]
     Ports(#[from] TooManyPorts),
-    /// No block device can have a LUN's shape.
+    /// A LUN's size or block sizes are invalid.
     #[error("target {name}, LUN {number}: {source}")]
     Shape {
         /// The target.
         name: IscsiName,
         /// The LUN.
         number: u16,
-        /// What is wrong with it.
+        /// The cause.
         source: InvalidShape,
     },
-    /// What is kept of a LUN's reservations cannot be read, or the LUN is not ours to serve.
+    /// A LUN's stored reservations cannot be read, or this process does not own the LUN.
     #[error("target {name}, LUN {number}: {source}")]
     Reservations {
         /// The target.
         name: IscsiName,
         /// The LUN.
         number: u16,
-        /// What is wrong.
+        /// The cause.
         source: LunStateError,
     },
-    /// An initiator is changing the reservations that the LUN had when it was served before.
+    /// A reservation change from before the LUN's removal is still in progress.
     #[error(
         "target {name}, LUN {number}: a reservation change from before its removal is still in progress; try again later"
     )]
@@ -86,17 +86,17 @@ pub enum StartError {
         /// The LUN.
         number: u16,
     },
-    /// What a LUN keeps cannot be understood.
+    /// A LUN's saved parameters cannot be loaded.
     #[error("target {name}, LUN {number}: {source}")]
     Parameters {
         /// The target.
         name: IscsiName,
         /// The LUN.
         number: u16,
-        /// What is wrong with it.
+        /// The cause.
         source: StoreError,
     },
-    /// The values to negotiate contradict each other.
+    /// The login parameters are inconsistent.
     #[error("login settings: {0}")]
     Offer(#[from] OfferError),
 }

@@ -1,11 +1,11 @@
-//! Faults that a lab asks for: rules that commands meet, and what is done to sessions and units at once.
+//! Fault injection: rules that match commands, and faults on connections.
 //!
-//! None of them weakens a fence. A command that is delayed is on the medium for the device, so that a fence, an abort and the end of its session
-//! wait for it; one that is dropped or answered with an error has done nothing and never will.
+//! No fault weakens a fence. A delayed command counts as I/O in flight, so fences, aborts and session
+//! teardown wait for it. A dropped or failed command never does any I/O.
 //!
-//! While no rule is in force a command pays for one look at a flag.
+//! Without rules, the cost per command is one flag check.
 //!
-//! Not here: whether faults may be injected at all (the daemon asks the operator first).
+//! The daemon decides whether fault injection is allowed at all.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,28 +23,28 @@ use crate::lun::unit::Unit;
 /// What a rule does to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FaultEffect {
-    /// Its first operation on the medium begins so much later. Copies and erasures are not delayed.
+    /// Delay its first I/O by this long. Copies and erasures are not delayed.
     Delay(Duration),
-    /// It is answered with this, and nothing is done.
+    /// Complete it with this result, without running it.
     Answer(Completion),
-    /// It is never answered, and nothing is done.
+    /// Neither run it nor respond.
     Drop,
 }
 
-/// Which commands a rule is for, beside LUN and initiator.
+/// The kind of command that a rule matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultOperation {
-    /// Those that read the medium.
+    /// Commands that read the medium.
     Read,
-    /// Those that change the medium.
+    /// Commands that modify the medium.
     Write,
-    /// Those that make earlier changes stable.
+    /// Commands that flush the cache.
     Flush,
-    /// Those about reservations.
+    /// Reservation commands.
     Reservation,
-    /// Those that do none of this.
+    /// All other commands.
     Other,
-    /// Those with this OPERATION CODE.
+    /// Commands with this OPERATION CODE.
     Opcode(u8),
 }
 
@@ -58,7 +58,7 @@ impl FaultOperation {
         ("other", Self::Other),
     ];
 
-    /// What a CDB asks for.
+    /// Classifies a CDB.
     fn of(cdb: &[u8]) -> Self {
         let byte = |at: usize| cdb.get(at).copied().unwrap_or(0);
         let Lookup::Found(info) = lookup(byte(0), byte(1) & 0x1f) else { return Self::Other };
@@ -77,7 +77,7 @@ impl FaultOperation {
         }
     }
 
-    /// Whether an operation on the medium, which can be delayed, comes of it.
+    /// Whether such commands do I/O that can be delayed.
     const fn is_on_medium(self) -> bool {
         matches!(self, Self::Read | Self::Write | Self::Flush)
     }
@@ -93,39 +93,39 @@ impl std::fmt::Display for FaultOperation {
     }
 }
 
-/// A rule: what is done to which commands, how often, and for how long.
+/// A fault injection rule: its effect, the commands that it matches, and its lifetime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// What is done.
+    /// The effect on matching commands.
     pub effect: FaultEffect,
-    /// The target and LUN that a command must be for; `None`: any.
+    /// The target and LUN to match; `None` matches all.
     pub lun: Option<(IscsiName, u16)>,
-    /// Who must have sent it; `None`: anyone.
+    /// The initiator to match; `None` matches all.
     pub initiator: Option<IscsiName>,
-    /// What it must be; `None`: anything that the effect can be had on.
+    /// The kind of command to match; `None` matches all that the effect applies to.
     pub operation: Option<FaultOperation>,
-    /// Commands that pass before the first is met.
+    /// Number of matching commands to skip first.
     pub after: u32,
-    /// Commands that are met at most; `None`: all.
+    /// Maximum number of commands to affect; `None` is unlimited.
     pub times: Option<u32>,
-    /// How long it is in force; `None`: until it is removed.
+    /// The rule's lifetime; `None` lasts until it is removed.
     pub lasts: Option<Duration>,
 }
 
-/// A rule and what became of it.
+/// A rule and its statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultStatus {
     /// Its number.
     pub number: u64,
     /// The rule.
     pub fault: Fault,
-    /// Commands that it met.
+    /// Number of commands affected so far.
     pub met: u32,
-    /// Whether it will meet any more.
+    /// Whether the rule has expired or reached its count.
     pub over: bool,
 }
 
-/// There are too many rules that are in force.
+/// The limit on active rules was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{FAULTS_MAX} faults are active already; remove one first")]
 pub struct TooManyFaults;
@@ -134,12 +134,12 @@ pub struct TooManyFaults;
 struct Rule {
     number: u64,
     fault: Fault,
-    /// The unit that the LUN was when the rule was made: initiators may see it under other numbers.
+    /// The logical unit, resolved when the rule was added. Initiators may see it under other numbers.
     unit: Option<Weak<Unit>>,
     passed: u32,
     met: u32,
     until: Option<Instant>,
-    /// Ends with the rule: what it holds up then goes on.
+    /// Cancelled when the rule is removed, which releases its delayed commands.
     released: CancellationToken,
 }
 
@@ -149,7 +149,7 @@ impl Rule {
             || self.until.is_some_and(|until| until <= now)
     }
 
-    fn is_for(&self, command: &Met<'_>, operation: FaultOperation) -> bool {
+    fn is_for(&self, command: &IncomingCommand<'_>, operation: FaultOperation) -> bool {
         let Fault { effect, lun, initiator, operation: wanted, .. } = &self.fault;
         let right_operation = match wanted {
             Some(FaultOperation::Opcode(code)) => command.cdb.first() == Some(code),
@@ -164,8 +164,8 @@ impl Rule {
     }
 }
 
-/// A command that may meet a rule.
-pub(crate) struct Met<'a> {
+/// A command to match against the rules.
+pub(crate) struct IncomingCommand<'a> {
     pub(crate) task: TaskId,
     pub(crate) initiator: &'a IscsiName,
     pub(crate) target: Option<&'a IscsiName>,
@@ -173,14 +173,14 @@ pub(crate) struct Met<'a> {
     pub(crate) cdb: &'a [u8],
 }
 
-/// What a command that met a rule comes to, other than being delayed.
+/// The outcome of a command that a rule failed or dropped.
 #[derive(Debug)]
-pub(crate) enum Struck {
+pub(crate) enum Injected {
     Answered(Completion),
     Dropped,
 }
 
-/// An operation that begins later.
+/// An injected delay before a command's I/O.
 #[derive(Debug)]
 pub(crate) struct Hold {
     delay: Duration,
@@ -188,23 +188,22 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    /// Ends with the time, or with the rule.
+    /// Waits until the delay expires or the rule is removed.
     pub(crate) async fn over(self) {
-        // Either is an end.
         let _ = tokio::time::timeout(self.delay, self.released.cancelled()).await;
     }
 }
 
-/// What is done to a connection.
+/// An injected connection fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disturbance {
-    /// It ends without a word.
+    /// Reset the connection without notice.
     Cut,
-    /// Nothing is read from it and nothing sent until then.
+    /// Neither read nor send until this time.
     Silent(Instant),
 }
 
-/// Whether a connection is disturbed: one look at a flag while it is not.
+/// A connection's injected fault. Costs one flag check while there is none.
 #[derive(Debug, Default)]
 pub(crate) struct Disturbed {
     flag: AtomicBool,
@@ -217,7 +216,7 @@ impl Disturbed {
         self.flag.store(true, Ordering::Release);
     }
 
-    /// What is done to it now.
+    /// The current fault, if any.
     pub(crate) fn now(&self) -> Option<Disturbance> {
         if !self.flag.load(Ordering::Acquire) {
             return None;
@@ -235,11 +234,11 @@ impl Disturbed {
 struct State {
     rules: Vec<Rule>,
     last: u64,
-    /// Commands whose operation on the medium has not begun.
+    /// The delays of commands whose I/O has not started.
     holds: BTreeMap<TaskId, Hold>,
 }
 
-/// The rules that are in force.
+/// The server's fault injection rules.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     armed: AtomicBool,
@@ -251,12 +250,12 @@ impl Faults {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether there is a rule at all.
+    /// Whether there are any rules.
     pub(crate) fn are_armed(&self) -> bool {
         self.armed.load(Ordering::Relaxed)
     }
 
-    /// Puts a rule in force. What it holds up goes on at the latest when `stop` is cancelled.
+    /// Adds a rule and returns its number. Cancelling `stop` releases its delayed commands.
     pub(crate) fn add(
         &self,
         fault: Fault,
@@ -266,7 +265,7 @@ impl Faults {
         let mut state = self.state();
         let now = Instant::now();
         if state.rules.len() >= FAULTS_MAX {
-            // Those that are over are kept for their counts only.
+            // Expired rules are kept only for their statistics, so evict one.
             let over = state.rules.iter().position(|rule| rule.is_over(now)).ok_or(TooManyFaults)?;
             state.rules.remove(over);
         }
@@ -278,7 +277,7 @@ impl Faults {
         Ok(number)
     }
 
-    /// Takes one rule, or all of them, away; what they held up goes on. Answers with how many they were.
+    /// Removes one rule or all of them, releasing their delayed commands. Returns the number removed.
     pub(crate) fn remove(&self, number: Option<u64>) -> usize {
         let mut state = self.state();
         let before = state.rules.len();
@@ -305,8 +304,8 @@ impl Faults {
         self.state().rules.iter().map(status).collect()
     }
 
-    /// A command arrives: the first rule that is for it counts.
-    pub(crate) fn meet(&self, command: &Met<'_>) -> Option<Struck> {
+    /// Applies the first active rule that matches a new command.
+    pub(crate) fn apply_rules(&self, command: &IncomingCommand<'_>) -> Option<Injected> {
         let (mut state, now) = (self.state(), Instant::now());
         let operation = FaultOperation::of(command.cdb);
         let State { rules, holds, .. } = &mut *state;
@@ -317,10 +316,10 @@ impl Faults {
         }
         rule.met += 1;
         match &rule.fault.effect {
-            FaultEffect::Answer(completion) => Some(Struck::Answered(completion.clone())),
-            FaultEffect::Drop => Some(Struck::Dropped),
+            FaultEffect::Answer(completion) => Some(Injected::Answered(completion.clone())),
+            FaultEffect::Drop => Some(Injected::Dropped),
             FaultEffect::Delay(delay) => {
-                // A command that comes to nothing before it reaches the medium leaves its hold behind.
+                // A command that ends before its I/O leaks its entry, so bound the map.
                 if holds.len() >= FAULT_HOLDS_MAX {
                     holds.pop_first();
                 }
@@ -330,7 +329,7 @@ impl Faults {
         }
     }
 
-    /// What the operation of a task must wait for before it begins.
+    /// Takes the delay to apply before a task's I/O.
     pub(crate) fn hold(&self, task: TaskId) -> Option<Hold> {
         self.state().holds.remove(&task)
     }
@@ -341,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_has_the_kind_that_its_row_says() {
+    fn commands_are_classified_by_opcode() {
         for (cdb, kind) in [
             (&[0x28][..], FaultOperation::Read),
             (&[0x2a], FaultOperation::Write),
@@ -366,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_is_over_gives_way_when_there_are_too_many() {
+    fn full_table_evicts_expired_rule() {
         let (faults, stop) = (Faults::default(), CancellationToken::new());
         assert!(!faults.are_armed());
         let over = faults.add(fault(Some(Duration::ZERO)), None, &stop).unwrap();
@@ -382,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_ends_by_itself_and_a_cut_does_not() {
+    fn freeze_expires_but_disconnect_does_not() {
         let disturbed = Disturbed::default();
         assert_eq!(disturbed.now(), None);
         disturbed.set(Disturbance::Silent(Instant::now()));

@@ -1,4 +1,4 @@
-//! How connections and sessions end: logout, the loss of a connection, and the wait for requests that outlive either.
+//! Connection and session teardown: logout, connection loss, and draining of their I/O.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,8 +16,8 @@ use crate::lun::unit::{Draining, Ended};
 use crate::session::{LogoutEnds, LostTask, Session};
 use crate::telemetry::events::EventKind;
 
-/// A login that is about to join a session, which does not end meanwhile for want of a connection: the login may have to replace the only
-/// one (RFC 7143 §6.3.4).
+/// Keeps a session open during a login that joins it. The login may be reinstating the session's only
+/// connection (RFC 7143 §6.3.4).
 #[derive(Debug)]
 pub(super) struct Joining {
     session: Arc<SessionHandle>,
@@ -34,7 +34,7 @@ impl Joining {
 impl Drop for Joining {
     fn drop(&mut self) {
         self.session.joining.fetch_sub(1, Ordering::SeqCst);
-        // It came to nothing.
+        // If the login failed, the session may have no connection left.
         if self.session.lock().is_over() {
             let (session, shared) = (self.session.clone(), self.shared.clone());
             self.shared.tasks.spawn(async move { close_if_over(&session, &shared).await });
@@ -42,7 +42,8 @@ impl Drop for Joining {
     }
 }
 
-/// The connection has no socket any more: ends or keeps its tasks, and the session with its last connection.
+/// Cleans up after a socket closed: ends or suspends the connection's tasks, and closes the session if
+/// nothing remains.
 pub(super) async fn disconnect(session: &Arc<SessionHandle>, shared: &Arc<Shared>, link: &Arc<Link>) {
     let ending = {
         let mut machine = session.lock();
@@ -52,7 +53,7 @@ pub(super) async fn disconnect(session: &Arc<SessionHandle>, shared: &Arc<Shared
         machine.is_ending()
     };
     let left = end_tasks(session, shared, |machine| machine.remove_connection(link.cid, Instant::now()));
-    outlast(session, shared, left).await;
+    await_drain(session, shared, left).await;
     session.links().retain(|other| !Arc::ptr_eq(other, link));
     link.closed.send_replace(true);
     if ending {
@@ -63,11 +64,11 @@ pub(super) async fn disconnect(session: &Arc<SessionHandle>, shared: &Arc<Shared
     }
     session.wake();
     if session.lock().poll_retention().is_some() {
-        shared.tasks.spawn(keep(session.clone(), shared.clone()));
+        shared.tasks.spawn(retain_tasks(session.clone(), shared.clone()));
     }
 }
 
-/// Ends the session when neither a connection is left nor anything to come back for.
+/// Closes the session if it has no connection and no state to recover. Returns whether it did.
 async fn close_if_over(session: &SessionHandle, shared: &Arc<Shared>) -> bool {
     {
         let mut machine = session.lock();
@@ -76,7 +77,7 @@ async fn close_if_over(session: &SessionHandle, shared: &Arc<Shared>) -> bool {
         }
         machine.end();
     }
-    outlast(session, shared, detach(session, shared)).await;
+    await_drain(session, shared, detach(session, shared)).await;
     shared.sessions.remove(session);
     if !session.closed.send_replace(true) {
         tracing::info!(initiator = %session.initiator, "session ended");
@@ -86,14 +87,14 @@ async fn close_if_over(session: &SessionHandle, shared: &Arc<Shared>) -> bool {
     true
 }
 
-/// Ends tasks that are lost with their connection. What remains can still touch a medium. No event is carried out meanwhile: the device would
-/// not find a command that is just about to begin, and nobody would wait for it.
+/// Aborts the tasks of a lost connection, and returns those with writes in flight. Event processing is paused
+/// meanwhile; otherwise a command that is about to start would be neither aborted nor drained.
 fn end_tasks(
     session: &Arc<SessionHandle>,
     shared: &Arc<Shared>,
     end: impl FnOnce(&mut Session) -> Vec<LostTask>,
 ) -> Draining {
-    let _none_begins = session.pumping();
+    let _paused = session.pumping();
     let lost = end(&mut session.lock());
     let mut ended = Ended::default();
     for LostTask { task, lun } in lost {
@@ -104,10 +105,10 @@ fn end_tasks(
     task_management::drop_gone(shared, ended)
 }
 
-/// Waits, however long it takes, until tasks have left the medium. While one has not, the initiator must not come back: what it
-/// writes then could be overwritten by what it wrote before.
-async fn outlast(session: &SessionHandle, shared: &Arc<Shared>, draining: Draining) {
-    let left = task_management::settled(shared, draining);
+/// Waits without a time limit for the tasks to drain. Until then the initiator must not log in again, or its
+/// old writes could overwrite its new ones.
+async fn await_drain(session: &SessionHandle, shared: &Arc<Shared>, draining: Draining) {
+    let left = task_management::drained_fully(shared, draining);
     tokio::pin!(left);
     if tokio::time::timeout(shared.settings.drain_timeout, &mut left).await.is_err() {
         tracing::error!(
@@ -130,10 +131,10 @@ pub(super) fn log_out(
     shared.clone().tasks.spawn(async move {
         let own = subject == cid;
         let drained = match reason {
-            LogoutReason::CloseSession => task_management::settle(&shared, detach(&session, &shared)).await,
+            LogoutReason::CloseSession => task_management::drain(&shared, detach(&session, &shared)).await,
             LogoutReason::CloseConnection => {
                 let left = end_tasks(&session, &shared, |machine| machine.end_tasks_of(subject));
-                task_management::settle(&shared, left).await
+                task_management::drain(&shared, left).await
             }
             LogoutReason::RemoveForRecovery => session.lock().suspend_connection(subject, Instant::now()),
         };
@@ -144,7 +145,7 @@ pub(super) fn log_out(
         }
         let response = if drained { LogoutResult::Closed } else { LogoutResult::CleanupFailed };
         let ends = {
-            // Whether it is the last is asked in one step with the end: nothing may join in between.
+            // Check and end under one lock, so that no connection joins in between.
             let mut machine = session.lock();
             let last = own && machine.is_last(cid);
             let ends = match reason {
@@ -158,7 +159,7 @@ pub(super) fn log_out(
         };
         session.wake();
         if !drained && reason != LogoutReason::RemoveForRecovery {
-            // Its tasks are aborted and never answered: there is no way on for what was to be logged out.
+            // The tasks were aborted without responses, so the connection or session cannot continue.
             match (ends, session.link(cid)) {
                 (LogoutEnds::Connection, Some(link)) => link.cancel.cancel(),
                 (LogoutEnds::Session, _) => session.cancel.cancel(),
@@ -168,7 +169,7 @@ pub(super) fn log_out(
     });
 }
 
-/// Takes the nexus off every unit. What remains can still touch a medium.
+/// Detaches the nexus from every LUN, and returns the tasks with writes in flight.
 fn detach(session: &SessionHandle, shared: &Arc<Shared>) -> Draining {
     let mut ended = Ended::default();
     for unit in session.view.end() {
@@ -177,8 +178,8 @@ fn detach(session: &SessionHandle, shared: &Arc<Shared>) -> Draining {
     task_management::drop_gone(shared, ended)
 }
 
-/// Waits for an initiator to come back for what its lost connections left, and ends what nobody comes back for.
-async fn keep(session: Arc<SessionHandle>, shared: Arc<Shared>) {
+/// Retains the tasks of lost connections for reassignment, and ends them when the retention time expires.
+async fn retain_tasks(session: Arc<SessionHandle>, shared: Arc<Shared>) {
     loop {
         let Some(until) = session.lock().poll_retention() else { return };
         tokio::select! {
@@ -186,7 +187,7 @@ async fn keep(session: Arc<SessionHandle>, shared: Arc<Shared>) {
             () = session.cancel.cancelled() => session.lock().end(),
         }
         let left = end_tasks(&session, &shared, |machine| machine.handle_retention(Instant::now()));
-        outlast(&session, &shared, left).await;
+        await_drain(&session, &shared, left).await;
         if close_if_over(&session, &shared).await || session.cancel.is_cancelled() {
             return;
         }

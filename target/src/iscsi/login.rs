@@ -1,4 +1,4 @@
-//! The login phase of a connection: who may, what must be proved, which session it becomes (RFC 7143 §6.3).
+//! The login phase: access control, authentication, and creating or joining a session (RFC 7143 §6.3).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -31,10 +31,10 @@ use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, SessionKind};
 use crate::telemetry::events::EventKind;
 
-/// Time that a session of the same nexus has to end before a new one is refused, beyond the time its operations may take.
+/// Time, beyond the drain timeout, that a reinstating login waits for the old session to close.
 const REINSTATEMENT_MARGIN: Duration = Duration::from_secs(5);
 
-/// Why a login came to nothing.
+/// Why a login failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LoginFailure {
     #[error("{error}{}", who(.initiator.as_deref()))]
@@ -58,10 +58,12 @@ pub(super) struct Established {
     pub(super) login: LoginOutcome,
 }
 
-/// Takes a connection through the exchange of login requests and responses, up to the last response. `None` when the peer went away before it began.
+/// Runs the login exchange, except for the final response. Returns `None` if the peer closed the connection
+/// before its first request.
 ///
 /// # Errors
-/// [`LoginFailure`]; the peer has been told what the protocol has words for.
+/// Fails if the login is rejected, a PDU is malformed, the socket fails, or no random bytes are available. A
+/// rejection is sent to the peer first.
 pub(super) async fn log_in(
     shared: &Arc<Shared>,
     portal: usize,
@@ -110,7 +112,7 @@ async fn next_pdu(wire: &mut Wire) -> Result<Option<RawPdu>, LoginFailure> {
     }
 }
 
-/// The Login Request that a PDU is, or why the login fails.
+/// Decodes a PDU, which must be a Login Request.
 fn login_request(
     login: &mut TargetLogin,
     raw: RawPdu,
@@ -138,7 +140,7 @@ fn queue(wire: &mut Wire, response: Pdu<LoginResponse>) {
     }
 }
 
-/// Tells the peer why, and returns the reason for the log.
+/// Sends the rejection to the peer, and returns the reason for the log.
 async fn refuse(
     wire: &mut Wire,
     failure: lunkeep_common::login::target_side::LoginFailure,
@@ -158,14 +160,15 @@ fn closed_early(login: &TargetLogin) -> LoginFailure {
     LoginFailure::Io(std::io::ErrorKind::UnexpectedEof.into())
 }
 
-/// Turns a login that is done into a session or a connection of one, after a session of the same nexus, or a connection with the
-/// same CID, has ended (RFC 7143 §6.3.4, §6.3.5). The last response, or a refusal, is queued and not sent.
+/// Creates or joins a session for a completed login. An old session of the same nexus, or a connection with
+/// the same CID, is closed first (RFC 7143 §6.3.4, §6.3.5). The final response is queued but not sent.
 ///
-/// Once the session is there nothing is waited for: a peer that does not take the response, or a shutdown, could otherwise leave it
-/// behind without anyone to close it.
+/// Nothing is awaited once the session exists. Otherwise a stalled peer or a shutdown could cancel this
+/// future and leak the session.
 ///
 /// # Errors
-/// [`LoginFailure::Refused`].
+/// Returns [`LoginFailure::Refused`] if a limit is reached, access was revoked meanwhile, the session to join
+/// is gone, or the old session or connection does not close in time.
 pub(super) async fn establish(
     shared: &Arc<Shared>,
     wire: &mut Wire,
@@ -216,7 +219,8 @@ async fn begin(
     let mut reinstates = false;
     loop {
         let admission = {
-            // Held until the session is among the others: a change of the target's LUNs comes before it, or finds it.
+            // Hold the lock until the session is registered, so that a LUN change either precedes it or sees
+            // it.
             let topology = shared.topology();
             if shared.draining.load(Ordering::SeqCst) {
                 return Err(LoginRefusal::ServiceUnavailable);
@@ -225,7 +229,7 @@ async fn begin(
                 None => LunView::new(),
                 Some(port) => {
                     let target = topology.target(&port.name)?;
-                    check_again(target, outcome, *source)?;
+                    recheck_access(target, outcome, *source)?;
                     target.view(&outcome.initiator.name)
                 }
             };
@@ -251,7 +255,7 @@ async fn begin(
                     initiator: outcome.initiator.clone(),
                     target: port.clone(),
                     luns: luns.clone(),
-                    proved: outcome.authenticated_as.clone(),
+                    credentials: outcome.authenticated_as.clone(),
                     peer: Arc::downgrade(&source),
                     machine,
                     cancel,
@@ -284,18 +288,18 @@ async fn begin(
     }
 }
 
-/// Whether the rules of now let in who logged in under those of a moment ago. One who may not is told to try again, and learns then what
-/// is in the way.
-fn check_again(target: &Target, outcome: &LoginOutcome, peer: IpAddr) -> Result<(), LoginRefusal> {
-    let proved = outcome.authenticated_as.as_ref();
-    if target.admits_from(&outcome.initiator.name, peer) && target.authentication.accepts(proved) {
+/// Checks a completed login against the current access rules, which may have changed during it. A failure
+/// asks the initiator to retry; the retry then gets the specific error.
+fn recheck_access(target: &Target, outcome: &LoginOutcome, peer: IpAddr) -> Result<(), LoginRefusal> {
+    let credentials = outcome.authenticated_as.as_ref();
+    if target.admits_from(&outcome.initiator.name, peer) && target.authentication.accepts(credentials) {
         Ok(())
     } else {
         Err(LoginRefusal::ServiceUnavailable)
     }
 }
 
-/// One more connection of a session, or one in place of its connection with the same CID.
+/// Adds a connection to a session, or reinstates the one with the same CID.
 async fn join(
     shared: &Arc<Shared>,
     wire: &Wire,
@@ -319,11 +323,12 @@ async fn join(
     }
     let source = Arc::new(wire.route.initiator.ip());
     {
-        // Held until the session has the proof and the address: a change of the target's rules comes before it, or finds it.
+        // Hold the lock until the credentials and address are recorded, so that a rule change either precedes
+        // this or sees them.
         let topology = shared.topology();
-        check_again(topology.target(target)?, outcome, *source)?;
+        recheck_access(topology.target(target)?, outcome, *source)?;
         session.add_peer(&source);
-        session.add_proof(outcome.authenticated_as.clone());
+        session.add_credentials(outcome.authenticated_as.clone());
     }
     let link = session.connect(new_connection(shared, wire, outcome)?, source)?;
     Ok((session, link))
@@ -355,7 +360,7 @@ fn new_connection(
     Ok(NewConnection { cid, parameters, stat_sn, directory })
 }
 
-/// Who may log in, and what must be proved.
+/// The access and authentication policy for one login.
 struct Policy<'a> {
     shared: &'a Shared,
     portal_group: PortalGroupTag,
@@ -392,7 +397,7 @@ impl TargetPolicy for Policy<'_> {
                 if !target.portal_groups.contains(self.portal_group) {
                     return Err(LoginRefusal::NotFound);
                 }
-                // Only who begins a session goes elsewhere: a connection belongs where its session is.
+                // Redirect only new sessions. An added connection must stay with its session.
                 if let Some(Redirect { to, permanent }) =
                     target.redirect.clone().filter(|_| numbers.is_none())
                 {

@@ -1,8 +1,8 @@
-//! Connections that have not finished their login, those of discovery sessions, and those of the control interface: a bounded number of each, of which the
-//! oldest gives way to the newest.
+//! A bounded set of connections in which a new one evicts the oldest. Used for unfinished logins, discovery
+//! sessions and the control interface.
 //!
-//! Refusing the newest would let a handful of silent peers keep everybody out for as long as they have to log in; an honest login
-//! or discovery takes milliseconds, so that it is over long before it is the oldest.
+//! Refusing new connections instead would let a few silent peers lock everyone out until the login timeout. A
+//! legitimate login or discovery takes milliseconds, so it finishes long before it is the oldest.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,12 +18,12 @@ pub(crate) struct Logins {
 
 #[derive(Debug, Default)]
 struct Places {
-    /// In the order in which they were taken.
+    /// In arrival order.
     taken: BTreeMap<u64, CancellationToken>,
     next: u64,
 }
 
-/// A place among them, given back when dropped.
+/// A connection's slot in the set, released on drop.
 #[derive(Debug)]
 pub(crate) struct LoginPlace {
     logins: Arc<Logins>,
@@ -32,7 +32,7 @@ pub(crate) struct LoginPlace {
 }
 
 impl Logins {
-    /// Room for `max` connections, at least one.
+    /// Creates a set for `max` connections, at least one.
     pub(crate) fn new(max: usize) -> Self {
         Self { places: Mutex::default(), max: max.max(1) }
     }
@@ -41,12 +41,12 @@ impl Logins {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a place, from the oldest connection when there is no other.
+    /// Takes a slot, evicting the oldest connection if the set is full.
     pub(crate) fn enter(self: &Arc<Self>) -> LoginPlace {
         self.enter_as(CancellationToken::new())
     }
 
-    /// Takes a place for a connection that ends with `displaced`.
+    /// Takes a slot whose eviction cancels `displaced`.
     pub(crate) fn enter_as(self: &Arc<Self>, displaced: CancellationToken) -> LoginPlace {
         let mut places = self.places();
         let number = places.next;
@@ -59,19 +59,19 @@ impl Logins {
         LoginPlace { logins: self.clone(), number, displaced }
     }
 
-    /// Ends the oldest connection. Returns false if there is none.
+    /// Evicts the oldest connection. Returns false if there is none.
     pub(crate) fn displace_oldest(&self) -> bool {
         self.places().taken.pop_first().inspect(|(_, oldest)| oldest.cancel()).is_some()
     }
 }
 
 impl LoginPlace {
-    /// Ends when a younger connection has taken the place.
+    /// Completes when a newer connection evicts this one.
     pub(crate) fn displaced(&self) -> WaitForCancellationFuture<'_> {
         self.displaced.cancelled()
     }
 
-    /// Gives the place back and keeps the connection.
+    /// Releases the slot without closing the connection.
     pub(crate) fn leave(&self) {
         self.logins.places().taken.remove(&self.number);
     }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_gives_way_and_a_place_given_back_is_free() {
+    fn full_set_evicts_oldest_connection() {
         let logins = Arc::new(Logins::new(2));
         let first = logins.enter();
         let second = logins.enter();

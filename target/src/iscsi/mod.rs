@@ -1,8 +1,9 @@
-//! The iSCSI transport: sockets, logins and sessions. It drives the protocol state machine (`session`) and passes SCSI commands to `lun`.
+//! The iSCSI transport: sockets, logins and sessions. It drives the protocol state machine (`session`) and
+//! passes SCSI commands to `lun`.
 //!
-//! One task serves each `connection`. It hands PDUs to its `session`, whose events `dispatch` carries out: `commands` go to their logical unit,
-//! `task_management` and `lifecycle` (logout, loss of a connection) have modules of their own. `topology` is what is served, `shared` what every
-//! connection can reach.
+//! One task serves each `connection` and feeds PDUs to its `session`. `dispatch` routes the resulting events
+//! to `commands`, `task_management` and `lifecycle` (logout and connection loss). `topology` holds the
+//! targets and LUNs, and `shared` the state common to all connections.
 
 mod busy_poll;
 mod commands;

@@ -27,7 +27,8 @@ use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, TaskHandle, TaskResult};
 use crate::telemetry::counters::SessionCounters;
 
-/// Notified when write data of the session has been granted memory. It takes no lock of the session, under which memory is also released.
+/// Notified when the session's write data is granted memory. It must not lock the session, because memory is
+/// released under that lock.
 #[derive(Debug, Default)]
 pub(super) struct MemoryGranted(pub(super) Notify);
 
@@ -37,7 +38,7 @@ impl Wake for MemoryGranted {
     }
 }
 
-/// A session as the engine holds it.
+/// The runtime state of a session.
 #[derive(Debug)]
 pub(crate) struct SessionHandle {
     pub(crate) nexus: NexusId,
@@ -46,34 +47,35 @@ pub(crate) struct SessionHandle {
     /// `None` in a discovery session.
     pub(crate) target: Option<TargetPort>,
     pub(crate) view: View,
-    /// What its connections proved when they logged in, each account once; `None` stands for nothing.
-    proved: Mutex<Vec<Option<ChapCredentials>>>,
-    /// The source addresses of its connections, and of those about to join. Unlike `links`, this can be locked under the topology.
+    /// The distinct credentials that its connections logged in with. `None` means unauthenticated.
+    credentials: Mutex<Vec<Option<ChapCredentials>>>,
+    /// The source addresses of its current and joining connections. Unlike `links`, this may be locked while
+    /// holding the topology lock.
     peers: Mutex<Vec<Weak<IpAddr>>>,
     machine: Mutex<Session>,
     links: Mutex<Vec<Arc<Link>>>,
-    /// Events are carried out one at a time, in their order, whichever connection brought them.
+    /// Serializes event processing across the session's connections.
     pumping: Mutex<()>,
-    /// The session's connections must end.
+    /// Cancelled to close all of the session's connections.
     pub(crate) cancel: CancellationToken,
-    /// Turns true when nothing of the session is left: its tasks are over, its nexus is gone from every unit.
+    /// Becomes true once all tasks have ended and the nexus is detached from every LUN.
     pub(crate) closed: watch::Sender<bool>,
     pub(super) account: Arc<Account>,
     pub(super) memory_granted: Arc<MemoryGranted>,
     pub(super) executor: Executor,
-    /// One for each third-party copy that it may run at a time.
+    /// Limits the session's concurrent third-party copies.
     pub(crate) copies: Arc<Semaphore>,
     pub(crate) counters: Arc<SessionCounters>,
     pub(crate) faults: Arc<Faults>,
     pub(crate) tap: Arc<Tap>,
     pub(crate) origin: Origin,
-    /// Logins that are about to join it.
+    /// Number of logins that are about to join the session.
     pub(super) joining: AtomicUsize,
-    /// Among the discovery sessions, if it is one.
+    /// A discovery session's slot.
     _place: Option<LoginPlace>,
 }
 
-/// Where a session came from.
+/// The source address and start time of a session.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin {
     /// The address of its first connection.
@@ -81,38 +83,39 @@ pub(crate) struct Origin {
     pub(crate) since: SystemTime,
 }
 
-/// A connection of a session, for the others.
+/// A handle through which other tasks signal a connection.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) cid: Cid,
-    /// Something is ready to be sent.
+    /// Notified when there is something to send.
     pub(crate) wake: Notify,
-    /// It goes on when its socket takes more, and not before: to be woken for what it cannot send would keep it from everything else.
+    /// The transmit buffer is full. The connection is then not woken for new PDUs, which would only make it
+    /// spin.
     pub(crate) is_full: AtomicBool,
-    /// This connection must end.
+    /// Cancelled to close the connection.
     pub(crate) cancel: CancellationToken,
-    /// Turns true when nothing of the connection is left that could touch a medium.
+    /// Becomes true once the connection is closed and its I/O has drained.
     pub(crate) closed: watch::Sender<bool>,
-    /// By a fault that was injected.
+    /// The injected fault, if any.
     pub(crate) disturbed: Disturbed,
     /// Keeps its entry in the session's `peers` alive.
     _peer: Arc<IpAddr>,
 }
 
-/// What a session is made of.
+/// The arguments of [`SessionHandle::new`].
 pub(crate) struct NewSession {
     pub(crate) nexus: NexusId,
     pub(crate) tsih: Tsih,
     pub(crate) initiator: InitiatorPort,
     pub(crate) target: Option<TargetPort>,
     pub(crate) luns: LunView,
-    /// What its first connection proved.
-    pub(crate) proved: Option<ChapCredentials>,
-    /// Where its first connection comes from.
+    /// The credentials of its first connection.
+    pub(crate) credentials: Option<ChapCredentials>,
+    /// The source address of its first connection.
     pub(crate) peer: Weak<IpAddr>,
     pub(crate) machine: Session,
     pub(crate) cancel: CancellationToken,
-    /// Among the discovery sessions; who takes it ends the session.
+    /// A discovery session's slot. Eviction closes the session.
     pub(crate) place: Option<LoginPlace>,
     pub(crate) account: Arc<Account>,
     pub(crate) counters: Arc<SessionCounters>,
@@ -130,7 +133,7 @@ impl SessionHandle {
             initiator: new.initiator,
             target: new.target,
             view: View::new(new.luns),
-            proved: Mutex::new(vec![new.proved]),
+            credentials: Mutex::new(vec![new.credentials]),
             peers: Mutex::new(vec![new.peer]),
             machine: Mutex::new(new.machine),
             links: Mutex::default(),
@@ -162,24 +165,24 @@ impl SessionHandle {
         self.pumping.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn proved(&self) -> MutexGuard<'_, Vec<Option<ChapCredentials>>> {
-        self.proved.lock().unwrap_or_else(PoisonError::into_inner)
+    fn credentials(&self) -> MutexGuard<'_, Vec<Option<ChapCredentials>>> {
+        self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One more connection is to join, which proved this.
-    pub(crate) fn add_proof(&self, proof: Option<ChapCredentials>) {
-        let mut proved = self.proved();
-        if !proved.contains(&proof) {
-            proved.push(proof);
+    /// Records the credentials of a joining connection.
+    pub(crate) fn add_credentials(&self, proof: Option<ChapCredentials>) {
+        let mut credentials = self.credentials();
+        if !credentials.contains(&proof) {
+            credentials.push(proof);
         }
     }
 
-    /// Whether all of its connections could log in where this is asked for.
+    /// Whether the credentials of all its connections satisfy this policy.
     pub(crate) fn satisfies(&self, authentication: &Authentication) -> bool {
-        self.proved().iter().all(|proof| authentication.accepts(proof.as_ref()))
+        self.credentials().iter().all(|proof| authentication.accepts(proof.as_ref()))
     }
 
-    /// One more connection is to join from `peer`, which counts as long as that lives.
+    /// Records the source address of a joining connection, for as long as `peer` is alive.
     pub(crate) fn add_peer(&self, peer: &Arc<IpAddr>) {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         peers.retain(|peer| peer.strong_count() > 0);
@@ -192,7 +195,7 @@ impl SessionHandle {
         peers.iter().filter_map(Weak::upgrade).all(|peer| sources.admits(*peer))
     }
 
-    /// Connections that are logged in.
+    /// Number of logged-in connections.
     pub(crate) fn connections(&self) -> usize {
         self.links().len()
     }
@@ -202,10 +205,11 @@ impl SessionHandle {
         self.links().iter().find(|link| link.cid == cid).cloned()
     }
 
-    /// Adds a connection, unless one with its CID is there or the session takes no more.
+    /// Adds a connection.
     ///
     /// # Errors
-    /// What the initiator is told.
+    /// Returns the login status to send if the session is closing, is at MaxConnections, or already has this
+    /// CID.
     pub(crate) fn connect(
         &self,
         connection: NewConnection,
@@ -222,7 +226,7 @@ impl SessionHandle {
         Ok(self.add(&mut links, &mut machine, connection, peer))
     }
 
-    /// The first connection of a session that was just made.
+    /// Adds the leading connection of a new session.
     pub(crate) fn lead(&self, connection: NewConnection, peer: Arc<IpAddr>) -> Arc<Link> {
         let mut links = self.links();
         self.add(&mut links, &mut self.lock(), connection, peer)
@@ -261,7 +265,7 @@ impl SessionHandle {
         self.links().iter().filter(sends).for_each(|link| link.wake.notify_one());
     }
 
-    /// Keeps a PDU that came, for who traces the session.
+    /// Records a received PDU in the session's trace.
     pub(crate) fn trace_received(&self, cid: Cid, route: Route, pdu: &RawPdu) {
         let is_command = pdu.bhs[0] & 0x3f == ScsiCommand::OPCODE;
         let lun = Lun(pdu.bhs[8..16].iter().fold(0, |sum, &byte| sum << 8 | u64::from(byte)));
@@ -273,7 +277,7 @@ impl SessionHandle {
         self.tap.received(cid, route, pdu, if is_command { standing() } else { None });
     }
 
-    /// Disturbs every connection.
+    /// Injects a fault into every connection.
     pub(crate) fn disturb(&self, disturbance: Disturbance) {
         for link in self.links().iter() {
             link.disturbed.set(disturbance);
@@ -281,14 +285,14 @@ impl SessionHandle {
         }
     }
 
-    /// Wakes the connections of a session with several.
+    /// Like `wake`, but only if the session has several connections.
     pub(crate) fn wake_others(&self) {
         if self.links().len() > 1 {
             self.wake();
         }
     }
 
-    /// Answers a task.
+    /// Completes a task and wakes its connection.
     pub(crate) fn complete(&self, task: TaskId, completion: Completion) {
         let Completion { status, sense, sense_format, data_in } = completion;
         tracing::trace!(task = task.0, ?status, "command answered");

@@ -10,7 +10,7 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 use super::session::SessionHandle;
 use crate::device::NexusId;
 
-/// An I_T nexus by value: what survives a reconnect.
+/// The identity of an I_T nexus, which is stable across logins.
 pub(crate) type NexusKey = (InitiatorPort, TargetPort);
 
 #[derive(Debug, Default)]
@@ -29,14 +29,15 @@ pub(crate) struct Sessions {
     max: usize,
 }
 
-/// What an attempt to add a session came to.
+/// The result of adding a session.
 #[derive(Debug)]
 pub(crate) enum Admission {
-    /// It is in.
+    /// The session was added.
     Added(Arc<SessionHandle>),
-    /// A session of the same nexus is in its place and must end first (RFC 7143 §6.3.5, session reinstatement).
+    /// The nexus already has this session, which must be closed first (session reinstatement, RFC 7143
+    /// §6.3.5).
     Occupied(Arc<SessionHandle>),
-    /// No room.
+    /// A session limit was reached.
     Full(LoginRefusal),
 }
 
@@ -49,8 +50,9 @@ impl Sessions {
         self.tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the session that `make` builds, unless its nexus has one already. `key` is `None` for discovery sessions, which
-    /// replace nobody and take no room of the others. `reinstates`: another one of the nexus has ended for it.
+    /// Adds the session that `make` builds, unless its nexus already has one. `key` is `None` for discovery
+    /// sessions, which replace no session and do not count against the limit. `reinstates` is set if the
+    /// nexus's old session was just closed for this one.
     pub(crate) fn add(
         &self,
         key: Option<NexusKey>,
@@ -99,8 +101,9 @@ impl Sessions {
 }
 
 impl Tables {
-    /// Whether an initiator may have one more of `max` sessions. The last quarter is for those that have less than half of all, so that none can keep the
-    /// others out. One that is reinstated is none more: after a cut an initiator gets back what it had.
+    /// Checks the session limit. The last quarter of `max` is reserved for initiators that have fewer than
+    /// half, so that none can lock the others out. Reinstatements are exempt from that rule, so that an
+    /// initiator can always reconnect.
     fn admit(&self, initiator: &IscsiName, reinstates: bool, max: usize) -> Result<(), LoginRefusal> {
         let taken = self.by_key.len();
         if taken >= max {
@@ -113,7 +116,7 @@ impl Tables {
         Ok(())
     }
 
-    /// A TSIH that is not in use; 0 means "new session" and is never given (RFC 7143 §11.12.6).
+    /// An unused TSIH. Zero means "new session" and is never assigned (RFC 7143 §11.12.6).
     fn free_tsih(&mut self) -> Option<Tsih> {
         for _ in 0..=u16::MAX {
             self.last_tsih = self.last_tsih.checked_add(1).unwrap_or(1);

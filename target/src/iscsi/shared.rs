@@ -1,4 +1,4 @@
-//! What every connection and session of a server can reach.
+//! The state shared by all connections and sessions of a server.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::busy_poll::Turns;
+use super::busy_poll::Activity;
 use super::config::{PortalConfig, Settings};
 use super::faults::Faults;
 use super::logins::Logins;
@@ -29,17 +29,16 @@ use crate::telemetry::counters::Counters;
 use crate::telemetry::events::Events;
 use crate::telemetry::log_limit::LogLimit;
 
-/// What every connection and session knows.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) portals: Vec<BoundPortal>,
-    /// What is served now.
+    /// The current targets and LUNs.
     pub(crate) topology: RwLock<Topology>,
     /// Held while the topology changes, but not while waiting for storage or for sessions to end.
     pub(crate) changes: tokio::sync::Mutex<()>,
     pub(crate) discovery_authentication: RwLock<Authentication>,
     pub(crate) discovery_sources: RwLock<Sources>,
-    /// Those that any login may use.
+    /// The CHAP algorithms that logins may use.
     pub(super) chap_algorithms: BTreeSet<ChapAlgorithm>,
     pub(crate) settings: Settings,
     pub(crate) offer: ValidOffer,
@@ -48,18 +47,18 @@ pub(crate) struct Shared {
     pub(crate) counters: Arc<Counters>,
     pub(crate) events: Arc<Events>,
     pub(crate) faults: Arc<Faults>,
-    /// For connections that end before their time.
+    /// Rate-limits the log of failed connections.
     pub(crate) failures: LogLimit,
     pub(crate) traces: Arc<Traces>,
     pub(crate) logins: Arc<Logins>,
     /// Discovery sessions.
     pub(crate) discoveries: Arc<Logins>,
-    pub(super) turns: Turns,
+    pub(super) activity: Activity,
     pub(crate) numbers: TaskNumbers,
-    /// Everything that runs for the server; shutdown waits for it.
+    /// All of the server's tasks. Shutdown waits for them.
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    /// Nobody may log in.
+    /// New sessions are refused.
     pub(crate) draining: AtomicBool,
 }
 
@@ -96,7 +95,7 @@ impl Shared {
             traces: Arc::default(),
             logins: Arc::new(Logins::new(settings.logins_max)),
             discoveries: Arc::new(Logins::new(DISCOVERY_SESSIONS_MAX)),
-            turns: Turns::new(Handle::current().metrics().num_workers()),
+            activity: Activity::new(Handle::current().metrics().num_workers()),
             settings,
             offer,
             numbers: TaskNumbers::default(),
@@ -114,12 +113,13 @@ impl Shared {
         Arc::<Sessions>::downgrade(&self.sessions)
     }
 
-    /// What is served now. A session may be locked when this is called, so none is locked while it is held.
+    /// Locks the topology for reading. Callers may hold a session lock, so no session may be locked while
+    /// this guard is held.
     pub(crate) fn topology(&self) -> RwLockReadGuard<'_, Topology> {
         self.topology.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The same, to be changed.
+    /// Locks the topology for writing. The same lock order applies.
     pub(crate) fn topology_mut(&self) -> RwLockWriteGuard<'_, Topology> {
         self.topology.write().unwrap_or_else(PoisonError::into_inner)
     }

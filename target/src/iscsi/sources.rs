@@ -16,7 +16,7 @@ impl FromStr for Network {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // The parser of `ipnet` takes leading zeros, which other programs read as octal.
+        // `ipnet` accepts leading zeros, which other programs read as octal, so validate the address first.
         let parsed = match text.split_once('/') {
             None => text.parse::<IpAddr>().ok().map(IpNet::from),
             Some((address, _)) => address.parse::<IpAddr>().ok().and_then(|_| text.parse().ok()),
@@ -100,7 +100,7 @@ mod tests {
         })]
 
         #[test]
-        fn a_network_reads_back_as_printed(address: IpAddr, prefix in 0u8..=128) {
+        fn network_round_trips_through_text(address: IpAddr, prefix in 0u8..=128) {
             let prefix = if address.is_ipv4() { prefix % 33 } else { prefix };
             let network: Network = format!("{address}/{prefix}").parse().unwrap();
             prop_assert_eq!(network.to_string().parse(), Ok(network));

@@ -1,6 +1,6 @@
 //! Loads the durable state of logical units that are about to be served.
 //!
-//! A state directory can hang, so this runs on a thread of its own and under no lock.
+//! A state directory can hang, so this runs on its own thread and holds no lock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use crate::telemetry::events::Events;
 /// A unit and where it is exported.
 pub(super) struct Export {
     pub(super) unit: Arc<UnitConfig>,
-    /// The place that errors name.
+    /// The target and LUN to name in errors.
     pub(super) first: (IscsiName, u16),
     /// The LUN that it has in each target.
     pub(super) places: BTreeMap<IscsiName, u16>,
 }
 
-/// Every unit once, in the order in which they are given.
+/// The distinct logical units of these targets, in configuration order.
 pub(super) fn exports<'a>(
     targets: impl IntoIterator<Item = (&'a IscsiName, &'a [LunConfig])>,
 ) -> Result<Vec<Export>, StartError> {
@@ -61,7 +61,7 @@ pub(crate) struct LoadPlan {
     pub(super) events: Arc<Events>,
 }
 
-/// What a [`LoadPlan`] found.
+/// The state that a [`LoadPlan`] loaded.
 pub(crate) struct Stored {
     pub(super) units: Vec<StoredUnit>,
     pub(super) departures: u64,

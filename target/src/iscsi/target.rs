@@ -1,4 +1,4 @@
-//! An iSCSI target: its name, who may log in, and its logical units.
+//! An iSCSI target: its name, access rules and logical units.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl Target {
         self.admits(initiator) && self.sources.admits(peer)
     }
 
-    /// The LUN under which it exports the unit that is made from `unit`.
+    /// The LUN under which the target exports the unit with this configuration.
     pub(crate) fn number_of(&self, unit: &Arc<UnitConfig>) -> Option<u16> {
         let mut luns = self.units.iter();
         luns.find(|(_, other)| Arc::ptr_eq(&other.config, unit)).map(|(number, _)| *number)

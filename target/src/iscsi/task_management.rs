@@ -18,8 +18,8 @@ use crate::lun::{gateway, reservations};
 use crate::session::{ManagementScope, TaskHandle};
 use crate::store::Abort;
 
-/// Begins a function: aborts what it is about now, in the order in which the request arrived, and answers when no task that
-/// it ended can touch the medium any more.
+/// Starts a task management function. It aborts the tasks immediately, to keep the request order, and
+/// responds once their writes have drained.
 pub(super) fn start(
     shared: &Arc<Shared>,
     session: &Arc<SessionHandle>,
@@ -36,7 +36,7 @@ pub(super) fn start(
     }
     let everywhere = on_all_gateways(session, function, scope);
     let ended = abort(session, function, scope).map(|ended| {
-        tell_others(shared, session, &ended);
+        notify_fast_abort(shared, session, &ended);
         drop_gone(shared, ended)
     });
     let (session, shared) = (session.clone(), shared.clone());
@@ -47,9 +47,9 @@ pub(super) fn start(
                 let others =
                     join_all(everywhere.iter().map(|(unit, abort)| gateway::publish_abort(unit, *abort)));
                 let others = tokio::time::timeout(shared.settings.drain_timeout, others);
-                let (here, others) = tokio::join!(settle(&shared, draining), others);
-                let settled = here && others.is_ok_and(|others| others.into_iter().all(|done| done));
-                if settled { TaskManagementResult::FunctionComplete } else { TaskManagementResult::Rejected }
+                let (here, others) = tokio::join!(drain(&shared, draining), others);
+                let drained = here && others.is_ok_and(|others| others.into_iter().all(|done| done));
+                if drained { TaskManagementResult::FunctionComplete } else { TaskManagementResult::Rejected }
             }
         };
         session.lock().task_management_done(cid, itt, response);
@@ -88,7 +88,7 @@ fn on_all_gateways(
     units.into_iter().map(|unit| (unit.clone(), abort)).collect()
 }
 
-/// Aborts what the function is about; `None` when its LUN does not exist.
+/// Aborts the tasks in the function's scope; `None` if its LUN does not exist.
 fn abort(
     session: &Arc<SessionHandle>,
     function: TaskManagementFunction,
@@ -104,7 +104,7 @@ fn abort(
                 ended.merge(unit.abort(|unit| unit.abort_task(nexus, task)));
             }
             if ended.draining.is_empty() {
-                // The device is done with it, but its answer may not have left.
+                // The device may have finished the task while its response is still queued.
                 ended.gone.push(AbortedTask { task, nexus, status: None });
             }
         }
@@ -127,19 +127,19 @@ fn abort(
     Some(ended)
 }
 
-/// Tells the sessions whose tasks another nexus ended, where they agreed on FastAbort and get no status for them.
-fn tell_others(shared: &Shared, session: &SessionHandle, ended: &Ended) {
-    let mut told: BTreeMap<(NexusId, Lun), Vec<Cid>> = BTreeMap::new();
+/// Sends FastAbort notifications to the other sessions whose tasks were aborted without a status.
+fn notify_fast_abort(shared: &Shared, session: &SessionHandle, ended: &Ended) {
+    let mut to_notify: BTreeMap<(NexusId, Lun), Vec<Cid>> = BTreeMap::new();
     let tasks = ended.gone.iter().chain(ended.draining.iter().map(|(task, _)| task));
     for task in tasks.filter(|task| task.nexus != session.nexus && task.status.is_none()) {
         let Some(other) = shared.sessions.of_nexus(task.nexus) else { continue };
         let Some((lun, cid)) = other.lock().allegiance(TaskHandle(task.task.0)) else { continue };
-        let cids = told.entry((task.nexus, lun)).or_default();
+        let cids = to_notify.entry((task.nexus, lun)).or_default();
         if !cids.contains(&cid) {
             cids.push(cid);
         }
     }
-    for ((nexus, lun), cids) in told {
+    for ((nexus, lun), cids) in to_notify {
         if let Some(other) = shared.sessions.of_nexus(nexus) {
             other.lock().tasks_terminated(lun, &cids);
             other.wake();
@@ -147,7 +147,8 @@ fn tell_others(shared: &Shared, session: &SessionHandle, ended: &Ended) {
     }
 }
 
-/// Drops the tasks that are over from their sessions, and goes on with those that waited for them. What remains is for [`settle`].
+/// Removes the ended tasks from their sessions and resumes those that waited for them. Returns the tasks to
+/// [`drain`].
 pub(super) fn drop_gone(shared: &Arc<Shared>, ended: Ended) -> Draining {
     ended.gone.iter().for_each(|task| shared.sessions.drop_task(task));
     for (unit, resumed, waits) in ended.resumed {
@@ -156,23 +157,23 @@ pub(super) fn drop_gone(shared: &Arc<Shared>, ended: Ended) -> Draining {
     ended.draining
 }
 
-/// Waits for tasks to leave the medium, and drops them from their sessions. False when that took too long; they are dropped all the same
-/// when they have left it.
-pub(super) async fn settle(shared: &Arc<Shared>, draining: Draining) -> bool {
-    tokio::time::timeout(shared.settings.drain_timeout, settled(shared, draining)).await.is_ok()
+/// Waits for the tasks' writes and removes the tasks from their sessions. Returns false on timeout; they are
+/// then still removed as they finish.
+pub(super) async fn drain(shared: &Arc<Shared>, draining: Draining) -> bool {
+    tokio::time::timeout(shared.settings.drain_timeout, drained_fully(shared, draining)).await.is_ok()
 }
 
-/// As [`settle`], however long it takes.
-pub(super) async fn settled(shared: &Arc<Shared>, draining: Draining) {
+/// Like [`drain`], without a timeout.
+pub(super) async fn drained_fully(shared: &Arc<Shared>, draining: Draining) {
     let dropped: Vec<_> =
         draining.into_iter().map(|(task, left)| drop_later(shared.transport(), task, left)).collect();
     for task in dropped {
-        // An error: the runtime ends.
+        // This fails only when the runtime shuts down.
         let _ = task.await;
     }
 }
 
-/// TARGET COLD RESET ends every session of the target once it is answered (RFC 7143 §11.5.1).
+/// Closes all sessions of the target after a successful TARGET COLD RESET (RFC 7143 §11.5.1).
 fn after_response(
     shared: &Arc<Shared>,
     session: &Arc<SessionHandle>,

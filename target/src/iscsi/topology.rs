@@ -1,6 +1,7 @@
-//! Targets, their ports and the logical units behind them: which unit is reached through which ports, and how that changes.
+//! The served targets, their ports and their logical units, and changes to them.
 //!
-//! A unit is built once, however many targets export it, so its reservations, its tasks and its unit attentions are one.
+//! A logical unit is built once, however many targets export it, so they share its reservations, tasks and
+//! unit attentions.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -23,17 +24,18 @@ use crate::store::{PortNumbers, TooManyPorts};
 /// Units by the address of their configuration.
 type Units = HashMap<*const UnitConfig, Arc<Unit>>;
 
-/// What is served.
+/// The targets and LUNs that are currently served.
 #[derive(Debug)]
 pub(crate) struct Topology {
     pub(crate) targets: BTreeMap<IscsiName, Arc<Target>>,
     /// Relative target port identifiers; every port of a target has one.
     pub(crate) port_numbers: PortNumbers,
-    /// Targets that were removed since the server started, for those who ask for them.
+    /// Targets removed since the server started. Logins to them get "target removed".
     removed: BTreeSet<IscsiName>,
-    /// Units that no target exports any more, by their designators: those that initiators are registered with, or may yet be. What ends when the
-    /// power fails is in no store, and the power has not failed when they come again. Each has its state on the host, which bounds their number.
-    left: BTreeMap<Vec<u8>, Arc<Unit>>,
+    /// Units that are no longer exported but have, or may still get, registrations, by NAA designator.
+    /// Non-persistent reservations are not stored, yet must survive removing and re-adding a LUN. Each unit
+    /// has state on the host, which bounds their number.
+    retired: BTreeMap<Vec<u8>, Arc<Unit>>,
     /// The portal groups of the server.
     groups: Vec<PortalGroupTag>,
     /// Incremented when a unit stops being served, which can outdate state that is being loaded.
@@ -43,15 +45,15 @@ pub(crate) struct Topology {
 }
 
 impl Topology {
-    /// Without targets.
+    /// Creates an empty topology.
     pub(crate) fn new(
         groups: Vec<PortalGroupTag>,
         port_numbers: PortNumbers,
         context: Arc<Context>,
         transport: Weak<dyn Transport>,
     ) -> Self {
-        let (targets, removed, left) = Default::default();
-        Self { targets, port_numbers, removed, left, groups, departures: 0, context, transport }
+        let (targets, removed, retired) = Default::default();
+        Self { targets, port_numbers, removed, retired, groups, departures: 0, context, transport }
     }
 
     /// The target of that name.
@@ -61,7 +63,7 @@ impl Topology {
         })
     }
 
-    /// A nexus by value.
+    /// The identity of the nexus between two ports.
     pub(crate) fn nexus(&self, initiator: &InitiatorPort, port: &TargetPort) -> Nexus {
         Nexus {
             initiator: initiator.clone(),
@@ -71,14 +73,14 @@ impl Topology {
         }
     }
 
-    /// Every unit once.
+    /// The distinct logical units.
     pub(crate) fn units(&self) -> impl Iterator<Item = &Arc<Unit>> {
         let mut seen = BTreeSet::new();
         let all = self.targets.values().flat_map(|target| target.units.values());
         all.filter(move |unit| seen.insert(Arc::as_ptr(unit)))
     }
 
-    /// The target ports that a target has in these portal groups: one in each that the server has.
+    /// A target's ports: one for each of these portal groups that the server has.
     pub(crate) fn ports_in(&self, name: &IscsiName, groups: &PortalGroups) -> Vec<TargetPort> {
         ports_in(&self.groups, name, groups)
     }
@@ -88,7 +90,8 @@ impl Topology {
         self.ports_in(&target.name, &target.portal_groups)
     }
 
-    /// Gives ports numbers, those that are known from before when they are free, and tells all numbers.
+    /// Assigns relative target port identifiers, preferring those in `known` if they are free. Returns all
+    /// assignments.
     pub(crate) fn number(
         &mut self,
         ports: Vec<TargetPort>,
@@ -102,13 +105,13 @@ impl Topology {
         Ok(&self.port_numbers)
     }
 
-    /// What must be loaded before [`Topology::add_targets`].
+    /// Validates new targets, and lists the state to load before [`Topology::add_targets`].
     pub(crate) fn plan_targets(&self, configs: &[TargetConfig]) -> Result<LoadPlan, StartError> {
         self.ports_of_new(configs)?;
         self.plan(exports(configs.iter().map(|config| (&config.name, &config.luns[..])))?)
     }
 
-    /// What must be loaded before [`Topology::add_lun`].
+    /// Validates a new LUN, and lists the state to load before [`Topology::add_lun`].
     pub(crate) fn plan_lun(&self, target: &Target, lun: &LunConfig) -> Result<LoadPlan, StartError> {
         check_new_lun(target, lun)?;
         self.plan(exports([(&target.name, std::slice::from_ref(lun))])?)
@@ -118,8 +121,8 @@ impl Topology {
         let served = self.served();
         exports.retain(|export| !served.contains_key(&Arc::as_ptr(&export.unit)));
         for Export { unit, first: (name, number), .. } in &exports {
-            // From here on the unit that had this state before does not change it any more.
-            if self.left.get(&unit.device.identity.naa).is_some_and(|before| !before.give_way()) {
+            // Stop the retired unit from writing to the state that is about to be loaded.
+            if self.retired.get(&unit.device.identity.naa).is_some_and(|before| !before.give_way()) {
                 return Err(StartError::ReservationsChange { name: name.clone(), number: *number });
             }
         }
@@ -153,7 +156,7 @@ impl Topology {
     /// Adds targets with their units.
     ///
     /// # Errors
-    /// [`StartError`]; then nothing was changed.
+    /// Fails without adding a target if a name is taken, a target has no portal, or there are too many ports.
     pub(crate) fn add_targets(
         &mut self,
         configs: Vec<TargetConfig>,
@@ -183,23 +186,24 @@ impl Topology {
         }
     }
 
-    /// Takes a target out, and gives it.
+    /// Removes a target and returns it.
     pub(crate) fn remove_target(&mut self, name: &IscsiName) -> Option<Arc<Target>> {
         let target = self.targets.remove(name)?;
         if self.removed.len() < TARGETS_REMOVED_REMEMBERED_MAX {
             self.removed.insert(name.clone());
         }
         for unit in target.units.values() {
-            self.leave(unit);
+            self.retire(unit);
         }
         self.refresh_ports();
         Some(target)
     }
 
-    /// Adds a LUN to a target that is there.
+    /// Adds a LUN to an existing target.
     ///
     /// # Errors
-    /// [`StartError`]; then nothing was changed.
+    /// Fails without adding it if the target already has this number or this unit, or there are too many
+    /// ports.
     pub(crate) fn add_lun(
         &mut self,
         target: &Arc<Target>,
@@ -217,43 +221,46 @@ impl Topology {
         Ok(())
     }
 
-    /// Takes a LUN out of a target that is there, and tells whether another target still exports its unit.
+    /// Removes a LUN from an existing target. Returns whether another target still exports its unit.
     pub(crate) fn remove_lun(&mut self, target: &Arc<Target>, number: u16) -> bool {
         let mut changed = Target::clone(target);
         let unit = changed.units.remove(&number);
         self.targets.insert(changed.name.clone(), Arc::new(changed));
         self.refresh_ports();
-        unit.is_some_and(|unit| !self.leave(&unit))
+        unit.is_some_and(|unit| !self.retire(&unit))
     }
 
-    /// A target has ceased to export a unit. Tells whether it was the last, and keeps what nobody else knows of the unit then.
-    fn leave(&mut self, unit: &Arc<Unit>) -> bool {
+    /// Retires a unit if no target exports it any more, keeping its in-memory reservations. Returns whether
+    /// it did.
+    fn retire(&mut self, unit: &Arc<Unit>) -> bool {
         let last = !self.units().any(|other| Arc::ptr_eq(other, unit));
         if last {
             self.departures += 1;
-            // Sessions can register until they have ended, and then nobody else has the unit.
-            self.left.retain(|_, other| Arc::strong_count(other) > 1 || is_registered_with(other));
-            self.left.insert(unit.config.device.identity.naa.clone(), unit.clone());
+            // Sessions can still register until they end, so keep retired units that are referenced
+            // elsewhere.
+            self.retired.retain(|_, other| Arc::strong_count(other) > 1 || is_registered(other));
+            self.retired.insert(unit.config.device.identity.naa.clone(), unit.clone());
         }
         last
     }
 
-    /// Whether initiators are registered with the unit of this designator. Of one that nobody exports any more no store may tell.
+    /// Whether the unit with this designator has registrations. Includes retired units, whose registrations
+    /// may not be stored.
     pub(crate) fn has_registrations(&self, naa: &[u8]) -> bool {
-        let mut own = self.units().chain(self.left.values());
-        own.any(|unit| unit.config.device.identity.naa == naa && is_registered_with(unit))
+        let mut own = self.units().chain(self.retired.values());
+        own.any(|unit| unit.config.device.identity.naa == naa && is_registered(unit))
     }
 
-    /// The power fails: what is in no store is gone.
-    pub(crate) fn forget_left(&mut self) {
-        self.left.clear();
+    /// Drops the retired units and their unstored reservations, for a simulated power failure.
+    pub(crate) fn forget_retired(&mut self) {
+        self.retired.clear();
     }
 
     fn served(&self) -> Units {
         self.units().map(|unit| (Arc::as_ptr(&unit.config), unit.clone())).collect()
     }
 
-    /// Builds the units of `stored` that are not served by now. Returns them together with those that are.
+    /// Builds the units of `stored` that are not served yet. Returns them together with the served ones.
     fn build(
         &mut self,
         stored: Stored,
@@ -265,16 +272,16 @@ impl Topology {
             if units.contains_key(&Arc::as_ptr(&export.unit)) {
                 continue;
             }
-            // A unit that was served before goes on with the reservations that it had, if the store has not changed since.
+            // A re-added unit keeps its in-memory reservations, unless the store has changed since.
             let naa = export.unit.device.identity.naa.clone();
-            let before = self.left.get(&naa).filter(|before| keeper.follows(&before.keeper));
+            let before = self.retired.get(&naa).filter(|before| keeper.follows(&before.keeper));
             let record = before.map_or(record, |before| before.lock().reservation_record().clone());
             let (numbers, registered) = (&mut self.port_numbers, record.registrations.keys());
             let own: Vec<_> =
                 export.places.keys().filter_map(|name| ports.get(name)).flatten().cloned().collect();
             let is_shared = export.unit.reservations.store.is_shared();
-            // Registrations through ports that are not served any more keep a number that no other port has. In a shared record
-            // such ports are those of other gateways, which have numbered them.
+            // Registrations through ports that are no longer served keep a unique port number. In a shared
+            // record, such ports belong to other gateways, which have numbered them.
             if !is_shared {
                 numbers.adopt(
                     registered.clone().map(|nexus| (nexus.target.clone(), nexus.relative_target_port)),
@@ -301,11 +308,11 @@ impl Topology {
             units.insert(Arc::as_ptr(&export.unit), Arc::new(unit));
             returned.push(naa);
         }
-        returned.iter().for_each(|naa| drop(self.left.remove(naa)));
+        returned.iter().for_each(|naa| drop(self.retired.remove(naa)));
         Ok(units)
     }
 
-    /// Tells every unit which ports lead to it now.
+    /// Updates the target ports of every unit.
     fn refresh_ports(&self) {
         let mut ports: HashMap<*const Unit, Vec<TargetPort>> = HashMap::new();
         for target in self.targets.values() {
@@ -321,7 +328,7 @@ impl Topology {
     }
 }
 
-fn is_registered_with(unit: &Unit) -> bool {
+fn is_registered(unit: &Unit) -> bool {
     !unit.lock().reservation_record().registrations.is_empty()
 }
 

@@ -1,7 +1,9 @@
-//! Buffers the PDUs of a session while a client traces it. Tracing starts after the login, so it never records credentials.
+//! Buffers the PDUs of a session while a client traces it. Tracing starts after the login, so it never
+//! records credentials.
 //!
-//! An untraced session pays one flag check per PDU. What is kept is bounded ([`TRACE_LEN_MAX`], [`TRACES_MAX`]); the oldest
-//! goes first, and the numbers tell of it. It ends by itself when nobody has asked for a while (`KEPT_FOR`).
+//! An untraced session pays one flag check per PDU. Memory is bounded ([`TRACE_LEN_MAX`], [`TRACES_MAX`]):
+//! the oldest PDUs are dropped, which readers see as a gap in the numbers. A trace that is not polled expires
+//! after `IDLE_TIMEOUT`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -18,54 +20,54 @@ use tokio::sync::watch;
 use crate::device::reservation::{Relation, Reservation};
 use crate::limits::{TRACE_LEN_MAX, TRACES_MAX};
 
-/// How long a trace goes on when nobody asks for more of it.
-const KEPT_FOR: Duration = Duration::from_secs(90);
+/// Time without a poll after which a trace expires.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The two ends of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The initiator's address.
     pub initiator: SocketAddr,
-    /// The target's.
+    /// The target's address.
     pub target: SocketAddr,
 }
 
-/// How the sender of a command stood to the reservations of its LUN when it came.
+/// The reservation state of a command's LUN and sender when the command arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
-    /// What it was to them.
+    /// The sender's relation to the reservation.
     pub relation: Relation,
-    /// The reservation; `None`: there were registrations only.
+    /// The reservation; `None` if there were only registrations.
     pub reservation: Option<Reservation>,
 }
 
-/// A PDU that passed.
+/// A traced PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TracedPdu {
-    /// Its number in the trace, without gaps.
+    /// Its sequence number in the trace.
     pub number: u64,
-    /// When.
+    /// The time of capture.
     pub time: SystemTime,
-    /// Who sent it.
+    /// True if the initiator sent it, false if the target did.
     pub from_initiator: bool,
     /// Its connection.
     pub cid: Cid,
-    /// The ends of that.
+    /// The addresses of that connection.
     pub route: Route,
-    /// All of it, without digests.
+    /// The whole PDU, without digests.
     pub bytes: Bytes,
-    /// With a SCSI command for a LUN that has registrations.
+    /// Set for a SCSI command to a LUN that has registrations.
     pub standing: Option<Standing>,
 }
 
-/// What a trace has for who asks.
+/// The result of polling a trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traced {
-    /// PDUs after the one that was named.
+    /// The PDUs after the requested number.
     pub pdus: Vec<TracedPdu>,
-    /// The number of the last PDU that passed.
+    /// The number of the latest PDU.
     pub last: u64,
-    /// The session has ended, and there will be no more.
+    /// The session has ended, so no more PDUs will follow.
     pub ended: bool,
 }
 
@@ -76,7 +78,7 @@ pub struct Traced {
 )]
 pub struct TooManyTraces;
 
-/// Where a session's PDUs pass.
+/// The capture point for a session's PDUs.
 #[derive(Debug)]
 pub(crate) struct Tap {
     on: AtomicBool,
@@ -105,7 +107,7 @@ impl Tap {
         self.on.load(Ordering::Relaxed)
     }
 
-    /// Keeps a PDU from the initiator.
+    /// Records a PDU from the initiator.
     pub(crate) fn received(&self, cid: Cid, route: Route, pdu: &RawPdu, standing: Option<Standing>) {
         let mut bytes = BytesMut::with_capacity(pdu.bhs.len() + pdu.ahs.len() + pdu.data.len() + 3);
         for part in [&pdu.bhs[..], &pdu.ahs, &pdu.data] {
@@ -115,9 +117,9 @@ impl Tap {
         self.keep(true, cid, route, bytes.freeze(), standing);
     }
 
-    /// Keeps a PDU for the initiator.
+    /// Records a PDU for the initiator.
     pub(crate) fn sent(&self, cid: Cid, route: Route, pdu: &TargetPdu) {
-        // What cannot be encoded is not sent either.
+        // A PDU that cannot be encoded is not sent either.
         if let Ok(pdu) = pdu.encode(Digests::NONE) {
             self.keep(false, cid, route, pdu.to_bytes(), None);
         }
@@ -146,20 +148,20 @@ impl Tap {
     }
 }
 
-/// A trace that goes on.
+/// An active trace.
 #[derive(Debug)]
 struct Open {
     tsih: Tsih,
     tap: Arc<Tap>,
-    /// Turns true when the session is over.
+    /// Becomes true when the session has closed.
     closed: watch::Receiver<bool>,
-    asked: Instant,
+    last_polled: Instant,
 }
 
-/// Where a session's PDUs pass, and what turns true when it is over.
+/// A session's tap and its "closed" flag.
 type Source = (Arc<Tap>, watch::Receiver<bool>);
 
-/// The traces that go on. They outlive their sessions, so that the end is seen too.
+/// The active traces. They outlive their sessions, so that readers see the last PDUs.
 #[derive(Debug, Default)]
 pub(crate) struct Traces(Mutex<Vec<Open>>);
 
@@ -168,7 +170,7 @@ impl Traces {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The trace of a session: one that goes on, or a new one of the session that `find` gives.
+    /// Returns the session's active trace, or starts one on the session that `find` returns.
     fn of(
         self: &Arc<Self>,
         tsih: Tsih,
@@ -176,41 +178,42 @@ impl Traces {
     ) -> Result<Option<Source>, TooManyTraces> {
         let mut open = self.open();
         if let Some(own) = open.iter_mut().find(|open| open.tsih == tsih) {
-            own.asked = Instant::now();
+            own.last_polled = Instant::now();
             return Ok(Some((own.tap.clone(), own.closed.clone())));
         }
         let Some((tap, closed)) = find() else { return Ok(None) };
         if open.len() >= TRACES_MAX {
             return Err(TooManyTraces);
         }
-        open.push(Open { tsih, tap: tap.clone(), closed: closed.clone(), asked: Instant::now() });
+        open.push(Open { tsih, tap: tap.clone(), closed: closed.clone(), last_polled: Instant::now() });
         drop(open);
         tap.on.store(true, Ordering::Relaxed);
         let traces = self.clone();
         tokio::spawn(async move {
             while traces.is_wanted(tsih) {
-                tokio::time::sleep(KEPT_FOR / 3).await;
+                tokio::time::sleep(IDLE_TIMEOUT / 3).await;
             }
         });
         Ok(Some((tap, closed)))
     }
 
-    /// Whether a client still polls it; otherwise it ends.
+    /// Whether a client still polls the trace. If not, this ends it.
     fn is_wanted(&self, tsih: Tsih) -> bool {
         let mut open = self.open();
         let Some(at) = open.iter().position(|open| open.tsih == tsih) else { return false };
-        let wanted = open.get(at).is_some_and(|own| own.asked.elapsed() < KEPT_FOR);
+        let wanted = open.get(at).is_some_and(|own| own.last_polled.elapsed() < IDLE_TIMEOUT);
         if !wanted {
             open.swap_remove(at).tap.end();
         }
         wanted
     }
 
-    /// What passed after PDU `after`; waits until there is something, at most for `wait`. `None`: there is no such session.
+    /// Returns the PDUs after number `after`, waiting up to `wait` for one. Returns `None` if there is no
+    /// such session.
     ///
     /// # Errors
-    /// [`TooManyTraces`].
-    pub(crate) async fn look(
+    /// Fails if this would start a trace beyond [`TRACES_MAX`].
+    pub(crate) async fn poll(
         self: &Arc<Self>,
         tsih: Tsih,
         after: u64,
@@ -220,12 +223,12 @@ impl Traces {
         let Some((tap, mut closed)) = self.of(tsih, find)? else { return Ok(None) };
         let mut last = tap.last.subscribe();
         tokio::select! {
-            // Each is an end, and so is that of a sender.
+            // A dropped sender also ends the wait.
             _ = last.wait_for(|&last| last > after) => {}
             _ = closed.wait_for(|&closed| closed) => {}
             () = tokio::time::sleep(wait) => {}
         }
-        // Asked before the PDUs: none comes after that.
+        // Read the flag first: if it is set, the PDUs read below are complete.
         let ended = *closed.borrow();
         let kept = tap.kept();
         let pdus = kept.pdus.iter().filter(|pdu| pdu.number > after).cloned().collect();
@@ -242,35 +245,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_kept_is_bounded_and_the_numbers_tell_what_is_missing() {
+    async fn trace_buffer_drops_oldest_pdus() {
         let (traces, tap) = (Arc::new(Traces::default()), Arc::new(Tap::default()));
         let address = "127.0.0.1:1".parse().unwrap();
         let route = Route { initiator: address, target: address };
         tap.received(Cid(0), route, &ping(), None);
         let (end, closed) = watch::channel(false);
-        let look = async |after| {
+        let poll = async |after| {
             let found = || Some((tap.clone(), closed.clone()));
-            traces.look(Tsih(1), after, Duration::ZERO, found).await.unwrap().unwrap()
+            traces.poll(Tsih(1), after, Duration::ZERO, found).await.unwrap().unwrap()
         };
-        assert_eq!(look(0).await, Traced::default(), "nobody had looked");
+        assert_eq!(poll(0).await, Traced::default(), "nobody had looked");
         let count = (TRACE_LEN_MAX >> 20) as u64 + 3;
         for _ in 0..count {
             tap.received(Cid(0), route, &ping(), None);
         }
-        let found = look(0).await;
+        let found = poll(0).await;
         let numbers: Vec<_> = found.pdus.iter().map(|pdu| pdu.number).collect();
         assert!(numbers[0] > 1 && numbers.len() * (1 << 20) <= TRACE_LEN_MAX, "{numbers:?}");
         assert_eq!((numbers.last(), found.ended), (Some(&count), false));
         end.send_replace(true);
-        assert_eq!(look(count).await, Traced { pdus: vec![], last: count, ended: true });
+        assert_eq!(poll(count).await, Traced { pdus: vec![], last: count, ended: true });
         for other in 2..=TRACES_MAX {
             let found = || Some((Arc::default(), closed.clone()));
-            traces.look(Tsih(u16::try_from(other).unwrap()), 0, Duration::ZERO, found).await.unwrap();
+            traces.poll(Tsih(u16::try_from(other).unwrap()), 0, Duration::ZERO, found).await.unwrap();
         }
         let found = || Some((Arc::default(), closed.clone()));
-        assert_eq!(traces.look(Tsih(99), 0, Duration::ZERO, found).await, Err(TooManyTraces));
+        assert_eq!(traces.poll(Tsih(99), 0, Duration::ZERO, found).await, Err(TooManyTraces));
         assert_eq!(
-            traces.look(Tsih(1), 0, Duration::ZERO, || None).await.map(|found| found.is_some()),
+            traces.poll(Tsih(1), 0, Duration::ZERO, || None).await.map(|found| found.is_some()),
             Ok(true)
         );
     }

@@ -1,4 +1,4 @@
-//! PDUs on their way to the socket: those that are ready together leave in one vectored write.
+//! The transmit buffer, which sends ready PDUs together in one vectored write.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -6,17 +6,18 @@ use std::io::{self, IoSlice};
 use lunkeep_common::pdu::{Segment, WirePdu};
 use tokio::net::TcpStream;
 
-/// PDUs of one vectored write, three slices each: Linux takes up to 1024 slices, beyond some dozens nothing is gained.
+/// PDUs per vectored write, at three slices each. Linux accepts 1024 slices, but more than a few dozen gain
+/// nothing.
 const PDUS_MAX: usize = 32;
 
 /// An ordered queue of PDUs for one socket.
 #[derive(Debug, Default)]
 pub(super) struct TransmitBuffer {
     pdus: VecDeque<WirePdu<Segment>>,
-    /// Bytes of the first PDU that have left.
+    /// Bytes of the first PDU already written.
     sent_of_first: usize,
     len: usize,
-    /// The socket took no more when it was last written to.
+    /// The last write would have blocked.
     is_blocked: bool,
 }
 
@@ -30,16 +31,16 @@ impl TransmitBuffer {
         self.pdus.is_empty()
     }
 
-    /// Bytes that wait.
+    /// Bytes still to write.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Writes until everything left or the socket takes no more. True when the socket was full before and has taken something: it can only for
-    /// what the peer has acknowledged.
+    /// Writes until the buffer is empty or the socket would block. Returns true if a previously full socket
+    /// accepted data, which shows that the peer has acknowledged some.
     pub(super) fn write_to(&mut self, stream: &TcpStream) -> io::Result<bool> {
         let was_blocked = std::mem::take(&mut self.is_blocked);
-        let mut goes_on = false;
+        let mut progressed = false;
         while !self.pdus.is_empty() {
             let written = {
                 let mut slices: Vec<IoSlice<'_>> =
@@ -51,7 +52,7 @@ impl TransmitBuffer {
             match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
-                    goes_on = was_blocked;
+                    progressed = was_blocked;
                     self.advance(written);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -62,7 +63,7 @@ impl TransmitBuffer {
                 Err(error) => return Err(error),
             }
         }
-        Ok(goes_on)
+        Ok(progressed)
     }
 
     fn advance(&mut self, written: usize) {
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_write_leaves_exactly_the_rest() {
+    fn partial_write_keeps_remainder() {
         let mut buffer = TransmitBuffer::default();
         buffer.push(pdu(Bytes::from_static(b"abcd")));
         buffer.push(pdu(Bytes::new()));

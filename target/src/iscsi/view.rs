@@ -1,4 +1,4 @@
-//! What one session sees: its LUNs, which the operator may change while it is logged in.
+//! The LUNs that one session sees. They can change while it is logged in.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -10,17 +10,17 @@ use crate::lun::unit::{LunView, Unit};
 
 /// The LUNs of a session at one moment.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct ViewState {
     pub(crate) units: LunView,
-    /// Units that were taken out and whose last operations have not ended.
+    /// Removed units whose I/O is still draining.
     leaving: Vec<(u16, Arc<Unit>)>,
-    /// The numbers of `units` on the wire, for REPORT LUNS.
+    /// The wire encoding of the LUNs in `units`, for REPORT LUNS.
     pub(crate) inventory: Vec<Lun>,
-    /// The session ends: its nexus is on no unit, and comes to no other.
+    /// The session is closing, so no further unit is attached.
     ended: bool,
 }
 
-impl Seen {
+impl ViewState {
     pub(crate) fn new(units: LunView) -> Self {
         let inventory = units.keys().filter_map(|&number| Lun::from_number(number)).collect();
         Self { units, leaving: Vec::new(), inventory, ended: false }
@@ -31,45 +31,46 @@ impl Seen {
         self.units.get(&lun.number()?)
     }
 
-    /// The logical units that a LUN means in what an earlier command began: also one that has left.
+    /// The logical units that may hold a task started on this LUN, including removed ones.
     pub(crate) fn resolve_task(&self, lun: Lun) -> impl Iterator<Item = &Arc<Unit>> {
         let number = lun.number();
         let leaving = self.leaving.iter().filter(move |(left, _)| Some(*left) == number);
         self.resolve(lun).into_iter().chain(leaving.map(|(_, unit)| unit))
     }
 
-    /// Every unit that the nexus may be on.
+    /// Every unit that the nexus may be attached to.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Unit>> {
         self.units.values().chain(self.leaving.iter().map(|(_, unit)| unit))
     }
 }
 
-/// The view of a session. Its lock comes before that of a unit.
+/// The view of a session. Take its lock before a unit's.
 #[derive(Debug)]
-pub(crate) struct View(RwLock<Arc<Seen>>);
+pub(crate) struct View(RwLock<Arc<ViewState>>);
 
 impl View {
     pub(crate) fn new(units: LunView) -> Self {
-        Self(RwLock::new(Arc::new(Seen::new(units))))
+        Self(RwLock::new(Arc::new(ViewState::new(units))))
     }
 
-    /// The view as it is now.
-    pub(crate) fn now(&self) -> Arc<Seen> {
+    /// A snapshot of the view.
+    pub(crate) fn now(&self) -> Arc<ViewState> {
         self.hold().clone()
     }
 
-    /// The view, which does not change while this is held.
-    pub(crate) fn hold(&self) -> RwLockReadGuard<'_, Arc<Seen>> {
+    /// Locks the view against changes.
+    pub(crate) fn hold(&self) -> RwLockReadGuard<'_, Arc<ViewState>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the nexus may be on this unit.
+    /// Whether the nexus may be attached to this unit.
     pub(crate) fn has(&self, unit: &Arc<Unit>) -> bool {
         self.now().all().any(|other| Arc::ptr_eq(other, unit))
     }
 
-    /// Gives the session other LUNs. The nexus is made known to new units, and told on all of them that the inventory changed. A unit
-    /// that is taken out was withdrawn from the nexus before; it stays known until [`View::left`].
+    /// Replaces the session's LUNs: attaches the nexus to new units, and raises REPORTED LUNS DATA HAS
+    /// CHANGED on all. The caller has already withdrawn removed units from the nexus; they stay listed until
+    /// [`View::forget`].
     pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, units: LunView) {
         let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let same = |a: &LunView, b: &LunView| {
@@ -89,28 +90,28 @@ impl View {
         let gone = seen.units.iter().filter(|(_, unit)| !kept.contains(&Arc::as_ptr(unit)));
         let mut leaving: Vec<_> = gone.map(|(number, unit)| (*number, unit.clone())).collect();
         leaving.extend(seen.leaving.iter().cloned());
-        *seen = Arc::new(Seen { leaving, ..Seen::new(units) });
+        *seen = Arc::new(ViewState { leaving, ..ViewState::new(units) });
     }
 
-    /// Nothing of the session is left on this unit, which was taken out.
-    pub(crate) fn left(&self, unit: &Arc<Unit>) {
+    /// Forgets a removed unit once the session's tasks on it have drained.
+    pub(crate) fn forget(&self, unit: &Arc<Unit>) {
         let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if seen.leaving.iter().any(|(_, other)| Arc::ptr_eq(other, unit)) {
             let leaving = seen.leaving.iter().filter(|(_, other)| !Arc::ptr_eq(other, unit)).cloned();
-            *seen = Arc::new(Seen {
+            *seen = Arc::new(ViewState {
                 leaving: leaving.collect(),
                 ended: seen.ended,
-                ..Seen::new(seen.units.clone())
+                ..ViewState::new(seen.units.clone())
             });
         }
     }
 
-    /// The session ends: from now on nothing is added. Gives the units that its nexus is to be taken off.
+    /// Freezes the view of a closing session. Returns the units to detach its nexus from.
     pub(crate) fn end(&self) -> Vec<Arc<Unit>> {
         let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let all = seen.all().cloned().collect();
         let (units, leaving) = (seen.units.clone(), seen.leaving.clone());
-        *seen = Arc::new(Seen { leaving, ended: true, ..Seen::new(units) });
+        *seen = Arc::new(ViewState { leaving, ended: true, ..ViewState::new(units) });
         all
     }
 }

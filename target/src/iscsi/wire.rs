@@ -18,10 +18,10 @@ use super::trace::{Route, Tap};
 use super::transmit::TransmitBuffer;
 use crate::session::Session;
 
-/// Most bytes that a busy poll takes: a command with a write of 8 KiB.
+/// Maximum bytes read by one busy poll: a command with an 8 KiB write.
 const POLL_BYTES: usize = 48 + (8 << 10);
 
-/// A socket with what waits on its way in and out.
+/// A connection's socket, buffers and digest settings.
 #[derive(Debug)]
 pub(super) struct Wire {
     pub(super) route: Route,
@@ -34,7 +34,7 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    /// Digests and lengths that login agreed on hold from here.
+    /// Activates the digests and segment length negotiated at login.
     pub(super) fn enter_full_feature(&mut self, login: &LoginOutcome) {
         let parameters = &login.connection;
         self.digests = parameters.digests;
@@ -43,7 +43,8 @@ impl Wire {
         self.framer.set_limits(FrameLimits { data_segment_len, ..FrameLimits::default() });
     }
 
-    /// Copies a data segment that would keep more than four times its length of receive buffer alive, so that the memory budget stays meaningful.
+    /// Copies a data segment that would pin more than four times its length of receive buffer, so that the
+    /// memory budget stays accurate.
     pub(super) fn detach(&mut self, data: &mut Bytes) {
         self.longest_segment = self.longest_segment.max(data.len());
         if !data.is_empty() && data.len() * 4 < self.longest_segment + READ_CHUNK {
@@ -51,13 +52,13 @@ impl Wire {
         }
     }
 
-    /// Waits for bytes and takes them; false when the peer closed the connection.
+    /// Reads from the socket. Returns false if the peer closed the connection.
     pub(super) async fn read(&mut self) -> io::Result<bool> {
         Ok(self.stream.read_buf(&mut self.framer.room()).await? > 0)
     }
 
-    /// Polls the socket until something came or the time is over; `None` when nothing came. It keeps the thread, and
-    /// the runtime learns of what came as well, and finds nothing then.
+    /// Spins on the socket until data arrives or `until`. Returns the bytes read, or `None` on timeout. This
+    /// blocks the thread and bypasses the runtime, which then gets a harmless spurious wake-up.
     pub(super) fn poll_until(&mut self, until: Instant) -> io::Result<Option<usize>> {
         let mut room = self.framer.room();
         let mut bytes = [MaybeUninit::uninit(); POLL_BYTES];
@@ -97,7 +98,7 @@ impl Wire {
             }
             match pdu.encode(self.digests) {
                 Ok(pdu) => self.out.push(pdu),
-                // Cannot happen for what a session makes; the peer will miss an answer and recover.
+                // The session never builds such a PDU. The peer would time out and recover.
                 Err(error) => tracing::error!(%error, "cannot encode a PDU"),
             }
         }

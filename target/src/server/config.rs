@@ -1,4 +1,4 @@
-//! What a server serves, and how.
+//! The server's configuration.
 
 use lunkeep_common::login::target_side::Authentication;
 
@@ -19,11 +19,11 @@ pub struct ServerConfig {
     pub portals: Vec<PortalConfig>,
     /// Targets by name.
     pub targets: Vec<TargetConfig>,
-    /// Who may hold discovery sessions.
+    /// The authentication that discovery sessions need.
     pub discovery_authentication: Authentication,
     /// Settings of all sessions.
     pub settings: Settings,
-    /// Relative target port identifiers that are known from before. Ports that are not among them are given one.
+    /// Relative target port identifiers from an earlier run. Other ports are assigned new ones.
     pub port_numbers: PortNumbers,
 }
 

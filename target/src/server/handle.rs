@@ -1,10 +1,10 @@
-//! A handle of the running server: looks at what is served, and changes it.
+//! Inspects and reconfigures a running server.
 //!
-//! What a session sees changes in one step, under the lock of the topology, so that a login comes before a change or after it. These steps are made one
-//! after another. Everything that waits (for operations on a medium, for sessions to end) waits after its step, and keeps no other change from being made: a
-//! medium may never answer.
+//! Each change takes effect atomically under the topology lock, so a login sees the state either before or
+//! after it. Changes are serialized. Waiting for I/O or for sessions to end happens after the lock is
+//! released, so that hung storage does not block other changes.
 //!
-//! Not here: images and their files. Who calls opens and closes them.
+//! The caller opens and closes the images.
 
 mod claims;
 mod faults;
@@ -45,13 +45,14 @@ pub use sessions::{LoggedOut, RemovedTarget, Which};
 pub use settings::TargetSettings;
 pub use status::{LunStatus, ServerTotals, SessionStatus, TargetStatus};
 
-/// Looks at a running server and changes what it serves. Cheap to clone; it keeps the server's state alive, not its sockets.
+/// Inspects and reconfigures a running server. Cheap to clone. It keeps the server's state alive, but not its
+/// sockets.
 #[derive(Clone, Debug)]
 pub struct ServerHandle {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// Why a change was not made.
+/// Why a change failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
     /// There is no such target.
@@ -60,20 +61,20 @@ pub enum ChangeError {
     /// There is no such LUN.
     #[error("target {0} has no LUN {1}")]
     NoLun(IscsiName, u16),
-    /// The configuration does not fit what is served.
+    /// The new configuration is invalid, conflicts with the current one, or its state cannot be loaded.
     #[error(transparent)]
     Refused(#[from] StartError),
-    /// The logical unit is in a state in which it cannot be changed.
+    /// The logical unit's current state does not allow the change.
     #[error("target {target}, LUN {number}: {refusal}")]
     Unit {
         /// The target.
         target: IscsiName,
         /// The LUN.
         number: u16,
-        /// Why.
+        /// The cause.
         refusal: ChangeRefusal,
     },
-    /// Operations on the medium take too long. The LUN is out of every view already; nothing else is.
+    /// Draining timed out. The LUN is already hidden from all sessions, but its image is still in use.
     #[error(
         "target {target}, LUN {number}: it is no longer visible to initiators, but its I/O has not completed within \
          {waited:?}; its image stays open until it does"
@@ -83,14 +84,14 @@ pub enum ChangeError {
         target: IscsiName,
         /// The LUN.
         number: u16,
-        /// How long.
+        /// The time waited.
         waited: Duration,
         /// As in [`RemovedLun`].
         last: bool,
-        /// Those operations.
+        /// The I/O that is still running.
         remaining: Remaining,
     },
-    /// Operations on the medium take too long. Nothing was changed.
+    /// Draining timed out. Nothing was changed.
     #[error(
         "target {target}, LUN {number}: its I/O has not completed within {waited:?}; nothing was changed"
     )]
@@ -99,44 +100,44 @@ pub enum ChangeError {
         target: IscsiName,
         /// The LUN.
         number: u16,
-        /// How long.
+        /// The time waited.
         waited: Duration,
     },
-    /// Sessions of a removed target have not ended, or a change of one of its media. The target is gone all the same.
+    /// The target was removed, but some of its sessions or a medium change have not ended.
     #[error("target {target}: logins are refused, but {}; its images stay open until then", rest(*sessions))]
     SessionsRemain {
         /// The target.
         target: IscsiName,
-        /// How many.
+        /// Number of remaining sessions.
         sessions: usize,
         /// As in [`RemovedTarget`].
         last: Vec<u16>,
-        /// What holds them.
+        /// The operations that are still running.
         remaining: Remaining,
     },
-    /// The medium has a shape that no logical unit can have.
+    /// The new medium's size or block sizes are invalid.
     #[error("target {target}, LUN {number}: {source}")]
     Shape {
         /// The target.
         target: IscsiName,
         /// The LUN.
         number: u16,
-        /// What is wrong with it.
+        /// The cause.
         source: InvalidShape,
     },
-    /// The work on the image failed. The LUN is as it was, unless the text says otherwise.
+    /// The operation on the image failed. The LUN is unchanged, unless the message says otherwise.
     #[error("target {target}, LUN {number}: {reason}")]
     Work {
         /// The target.
         target: IscsiName,
         /// The LUN.
         number: u16,
-        /// Why.
+        /// The error message.
         reason: String,
     },
 }
 
-/// What a removed target leaves behind.
+/// Describes what a removed target is still waiting for.
 fn rest(sessions: usize) -> String {
     match sessions {
         0 => "a medium change has not completed".into(),
@@ -144,29 +145,29 @@ fn rest(sessions: usize) -> String {
     }
 }
 
-/// A LUN that was taken out of a target.
+/// The result of removing a LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemovedLun {
-    /// No other target exports its unit: nothing uses the medium any more.
+    /// No other target exports the unit, so its medium is no longer in use.
     pub last: bool,
 }
 
-/// Operations that a removal did not wait for any longer: changes of a medium, or of reservations. Until they have ended, nobody else may have the image
-/// or its state.
+/// I/O, medium changes or reservation changes that outlasted a removal's timeout. The image and its state
+/// must not be reused until they have ended.
 #[derive(Clone, Debug, Default)]
 pub struct Remaining(Vec<watch::Receiver<bool>>);
 
 impl Remaining {
-    /// Waits until they have ended, however long that takes.
+    /// Waits for the operations to end, without a timeout.
     pub async fn ended(mut self) {
         for ended in &mut self.0 {
-            // An error means that whoever would tell is gone, and the operations too.
+            // A dropped sender means that the operations are gone too.
             let _ = ended.wait_for(|&ended| ended).await;
         }
     }
 }
 
-/// The shape that a logical unit has with a disk.
+/// Converts a disk's geometry to that of a logical unit.
 #[must_use]
 pub fn shape_of(geometry: Geometry) -> MediumShape {
     MediumShape {
@@ -184,11 +185,11 @@ impl ServerHandle {
         Self { shared }
     }
 
-    /// Gives ports their relative target port identifiers, those of `known` where they are free, and tells the numbers of all ports. To
-    /// be called, and the answer kept, before a unit that was served earlier is added.
+    /// Assigns relative target port identifiers to `ports`, preferring those in `known` if they are free, and
+    /// returns all assignments. Call it and store the result before adding a unit that was served earlier.
     ///
     /// # Errors
-    /// [`TooManyPorts`].
+    /// Fails if there are more ports than identifiers.
     pub fn number_ports(
         &self,
         ports: Vec<TargetPort>,
@@ -203,20 +204,21 @@ impl ServerHandle {
         self.shared.topology().ports_in(target, groups)
     }
 
-    /// Sends initiators that log in to a target elsewhere, or with `None` takes them in again. Sessions that are there stay:
+    /// Redirects new logins to a target, or stops redirecting with `None`. Existing sessions continue;
     /// [`ServerHandle::request_logout`] ends them.
     ///
     /// # Errors
-    /// [`ChangeError::NoTarget`].
+    /// Fails if the target does not exist.
     pub async fn redirect(&self, name: &IscsiName, redirect: Option<Redirect>) -> Result<(), ChangeError> {
-        let _one_at_a_time = self.shared.changes.lock().await;
+        let _change_lock = self.shared.changes.lock().await;
         let mut topology = self.shared.topology_mut();
         let target = topology.targets.get_mut(name).ok_or_else(|| ChangeError::NoTarget(name.clone()))?;
         *target = Arc::new(Target { redirect, ..Target::clone(target) });
         Ok(())
     }
 
-    /// Loads the state of units that are to be added, and then takes the turn to change the topology.
+    /// Loads the state of new units, then takes the change lock. Retries if a removal has made the state
+    /// stale.
     async fn load(
         &self,
         plan: impl Fn(&Topology) -> Result<LoadPlan, ChangeError>,
@@ -231,10 +233,11 @@ impl ServerHandle {
         }
     }
 
-    /// Serves one more target.
+    /// Adds a target.
     ///
     /// # Errors
-    /// [`ChangeError::Refused`].
+    /// Returns [`ChangeError::Refused`] if the name is taken, the configuration is invalid, or a LUN's state
+    /// cannot be loaded.
     pub async fn add_target(&self, config: TargetConfig) -> Result<(), ChangeError> {
         self.add_restricted_target(config, Sources::default()).await
     }
@@ -246,10 +249,10 @@ impl ServerHandle {
         sources: Sources,
     ) -> Result<(), ChangeError> {
         let (name, configs) = (config.name.clone(), vec![config]);
-        let (_one_at_a_time, stored) = self.load(|topology| Ok(topology.plan_targets(&configs)?)).await?;
+        let (_change_lock, stored) = self.load(|topology| Ok(topology.plan_targets(&configs)?)).await?;
         let mut topology = self.shared.topology_mut();
         topology.add_targets(configs, &self.shared.settings, stored)?;
-        // Before anybody can log in.
+        // Set under the same lock, before any login.
         topology.set_sources(&name, sources);
         topology.units().for_each(gateway::join);
         drop(topology);
@@ -258,15 +261,16 @@ impl ServerHandle {
         Ok(())
     }
 
-    /// Adds a LUN to a target. Sessions see it at once, and are told.
+    /// Adds a LUN to a target. Its sessions see it at once and get a unit attention.
     ///
     /// # Errors
-    /// [`ChangeError::NoTarget`], [`ChangeError::Refused`].
+    /// Fails if the target does not exist, already has this number or unit, or the LUN's geometry or stored
+    /// state is invalid.
     pub async fn add_lun(&self, target: &IscsiName, lun: LunConfig) -> Result<(), ChangeError> {
         let served = |topology: &Topology| {
             topology.targets.get(target).cloned().ok_or_else(|| ChangeError::NoTarget(target.clone()))
         };
-        let (_one_at_a_time, stored) =
+        let (_change_lock, stored) =
             self.load(|topology| Ok(topology.plan_lun(&*served(topology)?, &lun)?)).await?;
         let mut topology = self.shared.topology_mut();
         let served = served(&topology)?;
@@ -285,13 +289,14 @@ impl ServerHandle {
         Ok(())
     }
 
-    /// Takes a LUN out of a target: at once out of every view, so that commands are answered as where there is no logical unit. Commands
-    /// that are changing the medium end as they would have; after this has returned none of them touches it any more.
+    /// Removes a LUN from a target. New commands immediately fail as for an unused LUN, and writes in flight
+    /// complete normally. On success, none of the target's commands accesses the medium any more.
     ///
     /// # Errors
-    /// [`ChangeError`]; only after [`ChangeError::StillBusy`] something was changed.
+    /// Fails without a change if the LUN does not exist or is being erased. Returns
+    /// [`ChangeError::StillBusy`] if the LUN was removed but its I/O did not drain in time.
     pub async fn remove_lun(&self, target: &IscsiName, number: u16) -> Result<RemovedLun, ChangeError> {
-        let one_at_a_time = self.shared.changes.lock().await;
+        let change_lock = self.shared.changes.lock().await;
         let (unit, last, sessions, finishing) = {
             let mut topology = self.shared.topology_mut();
             let (served, unit) = find(topology.targets.get(target), target, number)?;
@@ -309,12 +314,12 @@ impl ServerHandle {
                     session.view.change(session.nexus, &nexus, target.view(&session.initiator.name));
                 }
             }
-            // Of a target that gave it up earlier something may be on it still.
+            // Sessions of a target that removed this unit earlier may still have I/O on it.
             let mut leaving = if last { self.shared.sessions.all() } else { sessions };
             leaving.retain(|session| session.view.has(&unit));
             (unit, last, leaving, finishing)
         };
-        drop(one_at_a_time);
+        drop(change_lock);
         tracing::info!(%target, lun = number, "LUN removed");
         let lun = format!("{target}/{number}");
         self.shared.events.tell(EventKind::Configuration, lun, "", "LUN removed");
@@ -326,7 +331,8 @@ impl ServerHandle {
         }
     }
 
-    /// Tells when nothing of these sessions is on a unit any more that was taken out of their views, and nobody changes its medium.
+    /// Returns a flag that becomes true once these sessions have drained from a removed unit and no medium or
+    /// reservation change is running.
     fn leaving(
         &self,
         unit: Arc<Unit>,
@@ -344,11 +350,12 @@ impl ServerHandle {
         remaining
     }
 
-    /// Changes the medium of a LUN: prepares the logical unit as `change` needs it, runs `work`, which exchanges or changes the disk
-    /// in place, on a thread that may block, and tells the initiators what is different.
+    /// Changes a LUN's medium. Quiesces the LUN as `change` requires, runs `work` on a blocking thread to
+    /// swap or modify the disk in place, and raises the resulting unit attentions.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Fails if the LUN does not exist, its state does not allow the change, its I/O does not drain in time,
+    /// `work` fails, or the new geometry is invalid.
     pub async fn change_medium<T: Send + 'static>(
         &self,
         target: &IscsiName,
@@ -368,15 +375,15 @@ impl ServerHandle {
         replaces_content: bool,
         work: impl FnOnce(&dyn Disk) -> Result<T, String> + Send + 'static,
     ) -> Result<T, ChangeError> {
-        let one_at_a_time = self.shared.changes.lock().await;
+        let change_lock = self.shared.changes.lock().await;
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
         let Finishing { refused, finishing, resumed, answer } = unit
             .interrupt(|unit| unit.begin_change(change))
             .map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })?;
-        // However this ends, also when nobody waits for it any more, the unit does not stay in between.
+        // The guard ends the change on every path, even if this future is dropped.
         let mut guard = ChangeGuard { unit: unit.clone(), change, over: false };
         unit.changing.send_replace(true);
-        drop(one_at_a_time);
+        drop(change_lock);
         answer_all(&self.shared, &refused, &answer);
         resume_all(resumed);
         let waited = self.shared.settings.drain_timeout;
@@ -390,49 +397,51 @@ impl ServerHandle {
             return Err(ChangeError::Busy { target: target.clone(), number, waited });
         }
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
-        // Runs to its end whatever becomes of the caller, and only then is the change over.
+        // This runs to completion even if the caller is dropped, and only then ends the change.
         let worked = self.shared.tasks.spawn_blocking(move || {
             let _maintenance = unit.health.maintenance();
             let renewed = if replaces_content { renew_content(&unit) } else { Ok(()) };
             let result = renewed.map_err(|error| error.to_string()).and_then(|()| work(&*unit.config.disk));
             let shape = result.is_ok().then(|| shape_of(unit.backend.geometry()));
-            let told = guard.end(shape);
-            (result, told)
+            let ended = guard.end(shape);
+            (result, ended)
         });
-        let (result, told) = worked.await.map_err(|error| failed(error.to_string()))?;
+        let (result, ended) = worked.await.map_err(|error| failed(error.to_string()))?;
         let result = result.map_err(failed)?;
         let lun = format!("{target}/{number}");
         self.shared.events.tell(EventKind::Configuration, lun, "", "medium changed");
-        told.map_err(|source| ChangeError::Shape { target: target.clone(), number, source })?;
+        ended.map_err(|source| ChangeError::Shape { target: target.clone(), number, source })?;
         Ok(result)
     }
 
-    /// Whether [`MediumChange::Loaded`] can be made of a LUN, as far as the LUN goes.
+    /// Checks that a LUN's state allows [`MediumChange::Loaded`].
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Fails if the LUN does not exist, is not removable, or already has a medium.
     pub fn may_load(&self, target: &IscsiName, number: u16) -> Result<(), ChangeError> {
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
         let refused = |refusal| ChangeError::Unit { target: target.clone(), number, refusal };
         unit.lock().may_load().map_err(refused)
     }
 
-    /// The operator ejects the medium of a removable LUN, after what was written has been made stable.
+    /// Ejects the medium of a removable LUN, and flushes it.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Fails if the LUN does not exist, is not removable, or is being erased or changed, or if an initiator
+    /// prevents removal and `force` is not set. If the flush fails, the medium stays ejected.
     pub async fn eject(&self, target: &IscsiName, number: u16, force: bool) -> Result<(), ChangeError> {
-        let one_at_a_time = self.shared.changes.lock().await;
+        let change_lock = self.shared.changes.lock().await;
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
         let refused = |refusal| ChangeError::Unit { target: target.clone(), number, refusal };
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
         unit.lock().eject(force).map_err(refused)?;
-        drop(one_at_a_time);
+        drop(change_lock);
         let flushing = unit.config.disk.clone();
         let read_only = flushing.geometry().read_only;
         if !read_only {
             let _maintenance = unit.health.maintenance();
-            // Writes that began before are made stable by whoever wants that of them.
+            // This does not cover writes that are still in flight; their initiators must request durability
+            // themselves.
             let flushed = self.shared.tasks.spawn_blocking(move || flushing.flush()).await;
             flushed
                 .map_err(|error| failed(error.to_string()))?
@@ -441,7 +450,7 @@ impl ServerHandle {
         Ok(())
     }
 
-    /// How long operations on a medium are waited for.
+    /// How long a change waits for I/O to drain.
     #[must_use]
     pub fn drain_timeout(&self) -> Duration {
         self.shared.settings.drain_timeout
@@ -450,13 +459,13 @@ impl ServerHandle {
     /// The disk that a LUN is served from.
     ///
     /// # Errors
-    /// [`ChangeError::NoTarget`], [`ChangeError::NoLun`].
+    /// Fails if the target or the LUN does not exist.
     pub fn disk(&self, target: &IscsiName, number: u16) -> Result<Arc<dyn Disk>, ChangeError> {
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
         Ok(unit.config.disk.clone())
     }
 
-    /// Whether initiators are registered with the LUN that has this NAA designator, or were when it was served last.
+    /// Whether the LUN with this NAA designator has registrations, or had them when it was removed.
     #[must_use]
     pub fn has_registrations(&self, naa: &[u8]) -> bool {
         self.shared.topology().has_registrations(naa)
@@ -479,7 +488,7 @@ fn find(
     Ok((served.clone(), unit.clone()))
 }
 
-/// Waits until nothing of these sessions is on a unit that was taken out of their views.
+/// Drains these sessions' tasks from a unit that was removed from their views.
 async fn leave(
     shared: Arc<Shared>,
     unit: Arc<Unit>,
@@ -504,7 +513,7 @@ async fn leave(
         }
         is_over = interrupted.finishing.is_empty();
     }
-    sessions.iter().for_each(|session| session.view.left(&unit));
+    sessions.iter().for_each(|session| session.view.forget(&unit));
 }
 
 fn answer_all(shared: &Shared, tasks: &[AbortedTask], answer: &Completion) {
@@ -542,7 +551,7 @@ impl ChangeGuard {
 impl Drop for ChangeGuard {
     fn drop(&mut self) {
         if !self.over {
-            // Without a shape there is none that could be wrong.
+            // This cannot fail without a new geometry.
             let _ = self.end(None);
         }
         self.unit.changing.send_replace(false);

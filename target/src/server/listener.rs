@@ -9,20 +9,20 @@ use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Connections that the kernel holds for us between two accepts: all nodes of a cluster may come back at once.
+/// The listen backlog. All nodes of a cluster may reconnect at once.
 const BACKLOG: i32 = 1024;
 
-/// The highest descriptor numbers, which no connection keeps. They stay available for state files, images and the control socket.
+/// File descriptors at the top of the limit that are reserved for state files, images and the control socket.
 const HEADROOM: u64 = 32;
 
-/// How many steps of [`CLOSE_PAUSE`] a new connection waits for the descriptor of a displaced one.
+/// How many times a new connection waits [`CLOSE_PAUSE`] for an evicted connection's descriptor.
 const CLOSE_STEPS: usize = 200;
 const CLOSE_PAUSE: Duration = Duration::from_millis(1);
 
-/// Binds an address. IPv6 sockets take IPv6 only, so that both families can listen on one port side by side.
+/// Binds an address. IPv6 sockets are IPv6-only, so that both families can listen on the same port.
 ///
 /// # Errors
-/// What the host reports, such as an address in use.
+/// Returns the operating system's error, such as "address in use".
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
@@ -36,9 +36,10 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Keeps `stream` out of the [`HEADROOM`], if necessary in the place of a connection that `displace` ends. `None`: it was closed.
+/// Keeps `stream` out of the [`HEADROOM`], if necessary by taking the descriptor of a connection that
+/// `displace` evicts. Otherwise closes it and returns `None`.
 ///
-/// The kernel hands out the lowest free number (open(2)), so a high one means that all below it are taken.
+/// The kernel assigns the lowest free descriptor (open(2)), so a high one means that all below it are in use.
 pub(crate) async fn admit(stream: TcpStream, displace: impl FnOnce() -> bool) -> Option<TcpStream> {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let is_low = |fd: RawFd| u64::from(fd.unsigned_abs()) < limit - HEADROOM.min(limit / 8);

@@ -1,4 +1,4 @@
-//! The server: binds the portals, accepts connections, ends everything in order.
+//! Server start-up, the accept loop and shutdown.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use crate::lun::context::Context;
 use crate::lun::gateway;
 use crate::store::files::descriptors;
 
-/// Time between two tries to accept after the host had no file or memory left for a connection.
+/// Delay before retrying a failed accept, for example when descriptors or memory are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A running server. Dropping it without [`Server::shutdown`] leaves its tasks running.
@@ -33,20 +33,21 @@ pub struct Server {
     shared: Arc<Shared>,
 }
 
-/// How a shutdown went.
+/// The result of a shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShutdownReport {
     /// Sessions that were open.
     pub sessions: usize,
-    /// Whether everything ended within the time given. When false, operations on a medium may still be running.
+    /// Whether all tasks ended within the grace period. If not, I/O may still be running.
     pub complete: bool,
 }
 
 impl Server {
-    /// Binds every portal and begins to serve. Call it inside a tokio runtime.
+    /// Binds every portal and starts serving. Call it inside a tokio runtime.
     ///
     /// # Errors
-    /// [`StartError`]; then nothing is left bound.
+    /// Fails if the configuration is invalid, a LUN's state cannot be loaded, or a portal cannot be bound. No
+    /// socket stays bound.
     pub async fn start(config: ServerConfig) -> Result<Self, StartError> {
         Self::start_with(config, IoConfig::default()).await
     }
@@ -54,12 +55,13 @@ impl Server {
     /// As [`Server::start`], with a choice of I/O engine and memory budget.
     ///
     /// # Errors
-    /// [`StartError`]; then nothing is left bound.
+    /// Fails in the same cases as [`Server::start`].
     pub async fn start_with(config: ServerConfig, io: IoConfig) -> Result<Self, StartError> {
         Self::start_restricted(config, io, Vec::new(), Sources::default(), ChapAlgorithm::ALL.into()).await
     }
 
-    /// As [`Server::start_with`], with the source addresses of targets and of discovery, and the allowed CHAP algorithms, in force before the first login.
+    /// As [`Server::start_with`], with source address restrictions for targets and discovery, and a choice of
+    /// CHAP algorithms. They apply from the first login.
     pub(crate) async fn start_restricted(
         config: ServerConfig,
         io: IoConfig,
@@ -98,7 +100,7 @@ impl Server {
         Ok(Self { shared })
     }
 
-    /// A handle to look at the server and to change what it serves.
+    /// A handle to inspect and reconfigure the server.
     #[must_use]
     pub fn handle(&self) -> ServerHandle {
         ServerHandle::new(self.shared.clone())
@@ -110,7 +112,8 @@ impl Server {
         self.shared.portals.iter().map(|portal| portal.bound).collect()
     }
 
-    /// Takes no more connections, tells the initiators, ends their sessions and waits until no operation touches a medium.
+    /// Stops accepting connections, notifies the initiators, closes their sessions, and waits up to `grace`
+    /// for I/O to drain.
     pub async fn shutdown(self, grace: Duration) -> ShutdownReport {
         let sessions = self.shared.sessions.all().len();
         self.shared.stop.cancel();
@@ -131,7 +134,8 @@ fn bind_all(portals: &[PortalConfig]) -> Result<Vec<TcpListener>, StartError> {
     portals.iter().map(bind).collect()
 }
 
-/// Ends the oldest connection that is not part of a normal session. Returns false if there is none.
+/// Evicts the oldest unfinished login, or else the oldest discovery session. Returns false if there is
+/// neither.
 fn displace_oldest(shared: &Shared) -> bool {
     shared.logins.displace_oldest() || shared.discoveries.displace_oldest()
 }
@@ -154,7 +158,7 @@ async fn accept(shared: Arc<Shared>, portal: usize, listener: TcpListener) {
                     continue;
                 };
                 failing = false;
-                // Here, so that the order of places is the order of arrival.
+                // Take the slot before spawning, so that slots are in arrival order.
                 let place = shared.logins.enter();
                 shared.tasks.spawn(connection::serve(shared.clone(), portal, stream, peer, place));
             }

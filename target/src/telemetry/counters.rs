@@ -1,8 +1,8 @@
-//! What the server counts while it works, for metrics and the status page.
+//! Counters for the metrics and the status page.
 //!
-//! Each logical unit and each session has counters of its own, changed by relaxed atomic additions, so that no two of them share a
-//! cache line on the data path; sums are made only when somebody asks. Counters of units and sessions that are gone are kept in the sum, so it
-//! never gets smaller. Times of operations include their wait for memory and for a thread.
+//! Each logical unit and each session has its own relaxed atomic counters, so that they share no cache line
+//! on the data path. Sums are computed on demand and include removed units and closed sessions, so they never
+//! decrease. Latencies include the wait for memory and for a thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,23 +12,23 @@ use lunkeep_common::scsi::Status;
 
 use crate::device::MediaOp;
 
-/// What is done to a medium, as it is counted.
+/// The kind of an I/O operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Reads, comparisons included.
     Read,
-    /// Writes of any kind but those of zeroes by UNMAP.
+    /// All writes, except UNMAP.
     Write,
     /// Deallocations.
     Unmap,
-    /// What is waited for until all that was written is on stable storage.
+    /// Cache flushes.
     Flush,
-    /// Anything else: looks at the image's metadata, saved parameters.
+    /// Metadata queries and parameter saves.
     Other,
 }
 
 impl Operation {
-    /// Every one, in the order of [`Totals::operations`].
+    /// All kinds, in the order of [`Totals::operations`].
     pub const ALL: [Self; 5] = [Self::Read, Self::Write, Self::Unmap, Self::Flush, Self::Other];
 
     /// Its name in metrics.
@@ -43,7 +43,7 @@ impl Operation {
         }
     }
 
-    /// What an operation counts as, and its bytes.
+    /// Classifies an operation, and returns its length in bytes.
     pub(crate) fn of(op: &MediaOp) -> (Self, u64) {
         let total = |data: &[bytes::Bytes]| data.iter().map(|part| part.len() as u64).sum();
         match op {
@@ -63,29 +63,29 @@ impl Operation {
     }
 }
 
-/// Upper bounds of the latency histogram in microseconds; one more bucket has what takes longer.
+/// Upper bounds of the latency histogram in microseconds. One more bucket counts longer latencies.
 pub const LATENCY_BOUNDS: [u64; 14] =
     [50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 500_000, 1_000_000, 10_000_000];
 
-/// Buckets of the histogram.
+/// Number of histogram buckets.
 pub const LATENCY_BUCKETS: usize = LATENCY_BOUNDS.len() + 1;
 
-/// What was counted of one kind of operation.
+/// The counters for one kind of operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OperationTotals {
-    /// Operations that ended.
+    /// Completed operations, including failed ones.
     pub count: u64,
-    /// Those of them that failed.
+    /// Failed operations.
     pub errors: u64,
-    /// Bytes of those that did not fail.
+    /// Bytes of successful operations.
     pub bytes: u64,
-    /// Time that all of them took, in nanoseconds.
+    /// Total latency in nanoseconds.
     pub nanos: u64,
-    /// How many took how long; see [`LATENCY_BOUNDS`].
+    /// The latency histogram; see [`LATENCY_BOUNDS`].
     pub buckets: [u64; LATENCY_BUCKETS],
 }
 
-/// What was counted of a logical unit, or of all of them.
+/// The I/O counters of one logical unit, or of all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// By kind, in the order of [`Operation::ALL`].
@@ -93,7 +93,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// What was counted of one kind.
+    /// The counters for one kind of operation.
     #[must_use]
     pub const fn of(&self, operation: Operation) -> &OperationTotals {
         &self.operations[operation as usize]
@@ -123,7 +123,7 @@ struct OperationCounters {
 }
 
 impl UnitCounters {
-    /// An operation ended.
+    /// Counts a completed operation.
     pub(crate) fn ended(&self, (operation, bytes): (Operation, u64), ok: bool, took: Duration) {
         let counters = &self.0[operation as usize];
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
@@ -134,7 +134,7 @@ impl UnitCounters {
         counter.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// What was counted until now.
+    /// A snapshot of the counters.
     pub(crate) fn totals(&self) -> Totals {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let operations = std::array::from_fn(|at| {
@@ -152,22 +152,22 @@ impl UnitCounters {
     }
 }
 
-/// What was counted of a session, or of all of them.
+/// The command counters of one session, or of all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommandTotals {
-    /// Commands that were answered, whatever with.
+    /// Completed commands, with any status.
     pub commands: u64,
-    /// With CHECK CONDITION.
+    /// Commands that ended with CHECK CONDITION.
     pub check_conditions: u64,
-    /// With RESERVATION CONFLICT.
+    /// Commands that ended with RESERVATION CONFLICT.
     pub reservation_conflicts: u64,
-    /// With BUSY or TASK SET FULL.
+    /// Commands that ended with BUSY or TASK SET FULL.
     pub busy: u64,
-    /// With TASK ABORTED.
+    /// Commands that ended with TASK ABORTED.
     pub aborted: u64,
-    /// Bytes of data that initiators were given.
+    /// Bytes of data sent to initiators.
     pub bytes_out: u64,
-    /// Bytes of data that came from initiators.
+    /// Bytes of data received from initiators.
     pub bytes_in: u64,
 }
 
@@ -196,7 +196,7 @@ pub(crate) struct SessionCounters {
 }
 
 impl SessionCounters {
-    /// A command was answered.
+    /// Counts a completed command and its data-in bytes.
     pub(crate) fn answered(&self, status: Status, data: usize) {
         self.commands.fetch_add(1, Ordering::Relaxed);
         self.bytes_out.fetch_add(data as u64, Ordering::Relaxed);
@@ -210,12 +210,12 @@ impl SessionCounters {
         special.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Data of a command came.
+    /// Counts data-out bytes.
     pub(crate) fn received(&self, bytes: usize) {
         self.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// What was counted until now.
+    /// A snapshot of the counters.
     pub(crate) fn totals(&self) -> CommandTotals {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         CommandTotals {
@@ -235,17 +235,17 @@ impl SessionCounters {
 pub(crate) struct Counters {
     units: Mutex<Kept<UnitCounters, Totals>>,
     sessions: Mutex<Kept<SessionCounters, CommandTotals>>,
-    /// Sessions that began.
+    /// Sessions opened.
     pub(crate) sessions_begun: AtomicU64,
-    /// Connections that ended before their time, or whose login failed.
+    /// Connections that ended abnormally, or whose login failed.
     pub(crate) connections_failed: AtomicU64,
-    /// Erasures that ended as they should.
+    /// Successful erasures.
     pub(crate) erasures: AtomicU64,
     /// Erasures that failed.
     pub(crate) erasures_failed: AtomicU64,
 }
 
-/// Counters that are in use, and the sum of those that are not any more.
+/// The live counters, and the sum of the released ones.
 #[derive(Debug, Default)]
 struct Kept<C, T> {
     live: Vec<Arc<C>>,
@@ -260,7 +260,7 @@ impl<C: Default, T: Default + Copy> Kept<C, T> {
         counters
     }
 
-    /// Counters that nobody else holds cannot change any more.
+    /// Adds released counters to the sum and drops them. Without another owner they cannot change.
     fn fold(&mut self, totals: impl Fn(&C) -> T, add: impl Fn(&mut T, &T)) {
         let gone = &mut self.gone;
         self.live.retain(|counters| {
@@ -284,22 +284,22 @@ fn lock<T>(kept: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Counters {
-    /// Counters for one more logical unit.
+    /// Creates the counters for a new logical unit.
     pub(crate) fn for_unit(&self) -> Arc<UnitCounters> {
         lock(&self.units).make(UnitCounters::totals, Totals::add)
     }
 
-    /// Counters for one more session.
+    /// Creates the counters for a new session.
     pub(crate) fn for_session(&self) -> Arc<SessionCounters> {
         lock(&self.sessions).make(SessionCounters::totals, CommandTotals::add)
     }
 
-    /// What was counted of all units.
+    /// The sum over all logical units.
     pub(crate) fn units(&self) -> Totals {
         lock(&self.units).sum(UnitCounters::totals, Totals::add)
     }
 
-    /// What was counted of all sessions.
+    /// The sum over all sessions.
     pub(crate) fn sessions(&self) -> CommandTotals {
         lock(&self.sessions).sum(SessionCounters::totals, CommandTotals::add)
     }
@@ -310,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sum_never_gets_smaller_when_a_unit_goes() {
+    fn totals_include_removed_units() {
         let counters = Counters::default();
         for round in 1..=3 {
             let unit = counters.for_unit();
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_at_a_bound_is_within_it() {
+    fn bucket_bounds_are_inclusive() {
         let unit = UnitCounters::default();
         unit.ended((Operation::Flush, 0), true, Duration::from_micros(50));
         unit.ended((Operation::Flush, 0), true, Duration::from_nanos(50_001));
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_counted_by_their_status() {
+    fn commands_are_counted_by_status() {
         let counters = Counters::default();
         let session = counters.for_session();
         for status in [Status::Good, Status::CheckCondition, Status::ReservationConflict, Status::Busy] {

@@ -1,5 +1,5 @@
-//! What happened lately, for people: sessions, changes of reservations and of what is served. A bounded ring, numbered from 1 on without gaps, so
-//! that who reads knows what was missed. Nothing waits for a reader.
+//! A ring buffer of recent events for operators: sessions, reservations and configuration changes. Events are
+//! numbered consecutively from 1, so a reader can detect missed ones. Writers never wait for readers.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,16 +9,16 @@ use tokio::sync::watch;
 
 use crate::limits::EVENTS_KEPT_MAX;
 
-/// What kind of thing happened.
+/// The category of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
     /// A session began or ended.
     Session,
-    /// Reservations of a LUN changed, or were not changed though an initiator asked for it.
+    /// A LUN's reservations changed, or a requested change failed.
     Reservation,
-    /// What is served changed.
+    /// The configuration changed.
     Configuration,
-    /// A fault was injected, or taken back.
+    /// A fault was injected or removed.
     Fault,
 }
 
@@ -35,29 +35,29 @@ impl EventKind {
     }
 }
 
-/// Something that happened.
+/// An entry in the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Its number.
+    /// Its sequence number.
     pub number: u64,
-    /// When.
+    /// The time of the event.
     pub time: SystemTime,
     /// Its kind.
     pub kind: EventKind,
-    /// Who caused it, or whom it concerns: an initiator port, or empty.
+    /// The initiator port concerned, or empty.
     pub initiator: String,
     /// The target or LUN, or empty.
     pub subject: String,
-    /// What happened, in a sentence without an end.
+    /// A description, without a final full stop.
     pub text: String,
-    /// Who holds the reservation of the LUN after it, where that is what happened: `None` is nobody.
+    /// For a reservation event, the holder afterwards. `Some(None)` means that there is no reservation.
     pub holder: Option<Option<String>>,
 }
 
-/// The ring.
+/// The log of recent events.
 #[derive(Debug)]
 pub struct Events {
-    /// Each with the name of its kind, which can be one that [`EventKind`] lacks.
+    /// Each event with its kind name, which may be one that [`EventKind`] lacks.
     ring: Mutex<VecDeque<(Event, &'static str)>>,
     last: watch::Sender<u64>,
 }
@@ -73,7 +73,7 @@ impl Events {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an event; its number is given here.
+    /// Adds an event and assigns its number.
     pub fn add(&self, event: Event) {
         let kind = event.kind.name();
         self.add_named(event, kind);
@@ -84,7 +84,7 @@ impl Events {
         self.add_for_lun("health", lun.to_string(), text);
     }
 
-    /// Likewise for the kind `gateway`.
+    /// Like `health_changed`, for the kind `gateway`.
     pub(crate) fn gateway_changed(&self, lun: impl ToString, text: String) {
         self.add_for_lun("gateway", lun.to_string(), text);
     }
@@ -105,7 +105,7 @@ impl Events {
         self.last.send_replace(number);
     }
 
-    /// Adds an event that happens now.
+    /// Adds an event with the current time.
     pub fn tell(
         &self,
         kind: EventKind,
@@ -117,30 +117,31 @@ impl Events {
         self.add(Event { number: 0, time: SystemTime::now(), kind, initiator, subject, text, holder: None });
     }
 
-    /// Those after number `after` that are still there, the oldest first.
+    /// The retained events after number `after`, oldest first.
     #[must_use]
     pub fn after(&self, after: u64) -> Vec<Event> {
         self.named_after(after).into_iter().map(|(event, _)| event).collect()
     }
 
-    /// The same, each with the name of its kind.
+    /// Like [`Events::after`], with each event's kind name.
     pub(crate) fn named_after(&self, after: u64) -> Vec<(Event, &'static str)> {
         self.ring().iter().filter(|(event, _)| event.number > after).cloned().collect()
     }
 
-    /// The number of the last one; 0 when there is none.
+    /// The number of the latest event; 0 if there is none.
     #[must_use]
     pub fn last(&self) -> u64 {
         *self.last.borrow()
     }
 
-    /// Waits until there is one after number `after`. A number that was never given is one of an earlier server: who asks is told at once.
+    /// Waits for an event after number `after`. Returns at once if that number was never issued, since it
+    /// must come from an earlier run of the server.
     pub async fn wait(&self, after: u64) {
         if after > self.last() {
             return;
         }
         let mut last = self.last.subscribe();
-        // The sender lives as long as this.
+        // `self` owns the sender, so this cannot fail.
         let _ = last.wait_for(|&last| last > after).await;
     }
 }
@@ -150,7 +151,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_oldest_go_and_the_numbers_tell_of_it() {
+    async fn full_ring_drops_oldest_events() {
         let events = std::sync::Arc::new(Events::default());
         let waiting = {
             let events = events.clone();

@@ -1,4 +1,4 @@
-//! How much of one kind of trouble goes into the log: what a peer or a medium can cause again and again must not fill the disk.
+//! Rate-limits one kind of log message, so that a peer or a failing disk cannot fill the log.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ struct Minute {
 }
 
 impl LogLimit {
-    /// Whether a line may be written now; if so, how many were left out before it.
+    /// If a line may be logged now, returns the number of lines suppressed before it.
     pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
         let mut minute = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if minute.begun.is_none_or(|begun| now.saturating_duration_since(begun) >= MINUTE) {
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minute_has_so_many_lines_and_the_next_one_tells_how_many_were_left_out() {
+    fn limits_lines_and_counts_suppressed() {
         let (limit, start) = (LogLimit::default(), Instant::now());
         for _ in 0..LOG_LINES_PER_MINUTE_MAX {
             assert_eq!(limit.admit(start), Some(0));

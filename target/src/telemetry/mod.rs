@@ -1,4 +1,4 @@
-//! What a server counts and reports. It knows neither sessions nor logical units.
+//! Counters, the event log and log rate limits. Independent of sessions and logical units.
 
 pub mod counters;
 pub mod events;

@@ -1,4 +1,4 @@
-//! What the claims on a LUN mean for its operator.
+//! Checks of administrative changes against the claims on a LUN.
 
 use lunkeep_common::claim_format::ClaimRecord;
 use lunkeep_common::name::IscsiName;

@@ -1,4 +1,4 @@
-//! Faults that a lab asks for. Who calls has asked the operator whether they may be injected.
+//! Fault injection. The caller checks that the operator has enabled it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,25 +21,25 @@ pub enum FaultError {
     /// There is no such LUN.
     #[error(transparent)]
     Absent(#[from] ChangeError),
-    /// There are too many.
+    /// Too many rules are active.
     #[error(transparent)]
     TooMany(#[from] TooManyFaults),
-    /// The sessions did not end.
+    /// This many sessions did not close in time.
     #[error("{0} sessions have not ended: they are waiting for I/O; the logical units were not reset")]
     SessionsRemain(usize),
-    /// The reservations that are left could not be written.
+    /// The surviving reservations could not be stored.
     #[error("cannot store the reservations after the simulated power loss: {0}")]
     Persist(#[from] LunStateError),
-    /// The host has no thread left.
+    /// A thread could not be started.
     #[error("cannot start a thread")]
     NoThread,
 }
 
 impl ServerHandle {
-    /// Puts a rule in force that commands meet, and tells its number.
+    /// Adds a fault injection rule and returns its number.
     ///
     /// # Errors
-    /// [`FaultError::Absent`], [`FaultError::TooMany`].
+    /// Fails if the rule's LUN does not exist, or too many rules are active.
     pub fn add_fault(&self, fault: Fault) -> Result<u64, FaultError> {
         let unit = match &fault.lun {
             None => None,
@@ -48,30 +48,31 @@ impl ServerHandle {
             }
         };
         let number = self.shared.faults.add(fault, unit.as_ref(), &self.shared.stop)?;
-        self.tell_fault("", "", format_args!("fault {number} injected"));
+        self.log_fault("", "", format_args!("fault {number} injected"));
         Ok(number)
     }
 
-    /// Takes one rule, or all of them, away. What they held up goes on.
+    /// Removes one rule or all of them, releasing their delayed commands. Returns the number removed.
     #[must_use]
     pub fn remove_faults(&self, number: Option<u64>) -> usize {
         let removed = self.shared.faults.remove(number);
         if removed > 0 {
-            self.tell_fault("", "", format_args!("faults removed: {removed}"));
+            self.log_fault("", "", format_args!("faults removed: {removed}"));
         }
         removed
     }
 
-    /// Every rule, also those that are over.
+    /// All rules, including expired ones.
     #[must_use]
     pub fn faults(&self) -> Vec<FaultStatus> {
         self.shared.faults.all()
     }
 
-    /// Establishes a unit attention condition on a LUN, for one initiator or for every one. Answers with how many sessions are told.
+    /// Raises a unit attention on a LUN, for one initiator or for all. Returns the number of sessions
+    /// affected.
     ///
     /// # Errors
-    /// [`FaultError::Absent`].
+    /// Fails if the target or the LUN does not exist.
     pub fn force_attention(
         &self,
         (target, number): &(IscsiName, u16),
@@ -84,18 +85,19 @@ impl ServerHandle {
                 && session.view.now().all().any(|other| Arc::ptr_eq(other, &unit))
         });
         let told = sessions.map(|session| unit.lock().tell(session.nexus, asc)).count();
-        self.tell_fault(format_args!("{target}/{number}"), "", format_args!("unit attention {asc:?}"));
+        self.log_fault(format_args!("{target}/{number}"), "", format_args!("unit attention {asc:?}"));
         Ok(told)
     }
 
-    /// Cuts every connection of these sessions without a word: an I_T nexus loss where no connection can be recovered. Answers with how many
-    /// sessions it were.
+    /// Resets every connection of these sessions without notice. Unless a connection can be recovered, this
+    /// is an I_T nexus loss. Returns the number of sessions.
     #[must_use]
     pub fn disconnect(&self, which: &Which) -> usize {
         self.disturb(which, Disturbance::Cut, "connections dropped")
     }
 
-    /// Has every connection of these sessions fall silent: nothing is read from it and nothing sent. What has begun on the medium goes on.
+    /// Stops reading and sending on every connection of these sessions for `time`. I/O in flight continues.
+    /// Returns the number of sessions.
     #[must_use]
     pub fn freeze(&self, which: &Which, time: Duration) -> usize {
         self.disturb(which, Disturbance::Silent(Instant::now() + time), "connections frozen")
@@ -106,19 +108,21 @@ impl ServerHandle {
         for session in &sessions {
             session.disturb(disturbance);
             let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();
-            self.tell_fault(target, &session.initiator, text);
+            self.log_fault(target, &session.initiator, text);
         }
         sessions.len()
     }
 
-    /// The power fails, and comes back after `outage`: every session is cut, nobody can log in meanwhile, and every unit is as after power
-    /// on. `only_aptpl`: only registrations that were made with APTPL survive, whatever the settings say. What was written stays.
+    /// Simulates a power failure that lasts for `outage`: drops every session, refuses logins meanwhile, and
+    /// resets every LUN to its power-on state. Written data is kept. With `only_aptpl`, registrations survive
+    /// only if APTPL is set, whatever the settings. Returns the number of sessions dropped.
     ///
     /// # Errors
-    /// [`FaultError::SessionsRemain`], [`FaultError::Persist`], [`FaultError::NoThread`].
+    /// Fails if sessions do not close in time, the reservations cannot be stored, or a thread cannot be
+    /// started.
     pub async fn power_cycle(&self, outage: Duration, only_aptpl: bool) -> Result<usize, FaultError> {
-        let _one_at_a_time = self.shared.changes.lock().await;
-        let was_draining = self.keep_out();
+        let _change_lock = self.shared.changes.lock().await;
+        let was_draining = self.refuse_logins();
         let done = self.lose_power(only_aptpl).await;
         if done.is_ok() {
             tokio::time::sleep(outage).await;
@@ -141,7 +145,7 @@ impl ServerHandle {
         if remaining > 0 {
             return Err(FaultError::SessionsRemain(remaining));
         }
-        self.shared.topology_mut().forget_left();
+        self.shared.topology_mut().forget_retired();
         let units: Vec<_> = self.shared.topology().units().cloned().collect();
         for unit in units {
             let record = unit.lock().reservation_record().clone();
@@ -154,20 +158,20 @@ impl ServerHandle {
             }
             let disk = unit.config.disk.clone();
             on_own_thread(move || disk.reset_cache_id()).await.ok_or(FaultError::NoThread)?;
-            // Nobody is logged in, so there is no task that it could end.
+            // There are no sessions, and so no tasks to abort.
             drop(unit.abort(|unit| unit.power_on(left)));
         }
-        self.tell_fault("", "", "power lost");
+        self.log_fault("", "", "power lost");
         Ok(sessions.len())
     }
 
-    fn tell_fault(&self, subject: impl ToString, initiator: impl ToString, text: impl ToString) {
+    fn log_fault(&self, subject: impl ToString, initiator: impl ToString, text: impl ToString) {
         let text = text.to_string();
         tracing::warn!(subject = subject.to_string(), initiator = initiator.to_string(), %text, "a fault was injected or removed");
         self.shared.events.tell(EventKind::Fault, subject, initiator, text);
     }
 
-    /// The sessions that are meant.
+    /// The sessions that a selector matches.
     pub(super) fn which(&self, which: &Which) -> Vec<Arc<SessionHandle>> {
         match which {
             Which::Target(target) => self.sessions_of(target),

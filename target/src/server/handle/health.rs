@@ -31,8 +31,8 @@ impl ServerHandle {
         }
     }
 
-    /// Records that a LUN has a freshly opened disk. Call it before the change of medium ends. With `writes_lost`, the previous disk could
-    /// not be flushed, and initiators learn that from their next flush.
+    /// Records that a LUN has a freshly opened disk. Call it before the medium change ends. With
+    /// `writes_lost`, the previous disk could not be flushed, and each initiator's next flush fails.
     pub(crate) fn reopened(&self, target: &IscsiName, number: u16, writes_lost: bool) {
         let Some(unit) = self.unit_at(target, number) else { return };
         if writes_lost {

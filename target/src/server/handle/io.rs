@@ -13,7 +13,7 @@ use crate::telemetry::events::EventKind;
 pub struct IoStatus {
     /// See [`Backend::engine`](crate::backend::Backend::engine).
     pub engine: &'static str,
-    /// The limits in force.
+    /// The current limits.
     pub limits: IoLimits,
 }
 
@@ -21,7 +21,7 @@ pub struct IoStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemoryStatus {
-    /// Bytes in all.
+    /// Total bytes.
     pub budget: u64,
     /// Bytes in use.
     pub used: u64,
@@ -31,16 +31,17 @@ impl ServerHandle {
     /// The I/O engine and limits of a LUN.
     ///
     /// # Errors
-    /// [`ChangeError::NoTarget`], [`ChangeError::NoLun`].
+    /// Fails if the target or the LUN does not exist.
     pub fn io_status(&self, target: &IscsiName, number: u16) -> Result<IoStatus, ChangeError> {
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
         Ok(IoStatus { engine: unit.backend.engine(), limits: unit.throttle.limits() })
     }
 
-    /// Sets the limits of a LUN, for every target that exports it. They apply at once, also to commands that are waiting.
+    /// Sets the limits of a LUN, for every target that exports it. They apply at once, even to waiting
+    /// commands.
     ///
     /// # Errors
-    /// [`ChangeError::NoTarget`], [`ChangeError::NoLun`].
+    /// Fails if the target or the LUN does not exist.
     pub fn set_io_limits(
         &self,
         target: &IscsiName,
@@ -66,11 +67,13 @@ impl ServerHandle {
         MemoryStatus { budget: self.shared.budget.size(), used: self.shared.budget.used() }
     }
 
-    /// Enlarges a LUN through [`Backend::resize`](crate::backend::Backend::resize), and reports the new capacity to its initiators.
+    /// Enlarges a LUN through [`Backend::resize`](crate::backend::Backend::resize), and reports the new
+    /// capacity to its initiators.
     ///
     /// # Errors
-    /// [`ChangeError`]; [`ChangeError::Work`] if `size` is smaller than the LUN or not a whole number of blocks, if connected nodes keep claim
-    /// metadata in its last MiB, or if the backend fails.
+    /// Returns [`ChangeError::Work`] if `size` is smaller than the LUN or not a whole number of blocks, if
+    /// connected nodes keep claim metadata in its last MiB, or if the backend fails. Also fails if the LUN
+    /// does not exist or is being erased or changed.
     pub async fn grow(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), ChangeError> {
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
         let refused = |reason| ChangeError::Work { target: target.clone(), number, reason };

@@ -1,5 +1,5 @@
-//! Ending sessions in good order: the initiator is asked to log out, and when it does not, the session is dropped with a word
-//! (RFC 7143 §11.9.1, events 1 and 3).
+//! Graceful session termination: request a logout, then announce and drop the sessions that remain (RFC 7143
+//! §11.9.1, events 1 and 3).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,91 +13,94 @@ use crate::limits::LOGOUT_SECONDS;
 use crate::lun::unit::Finishing;
 use crate::telemetry::events::EventKind;
 
-/// Time that a session has to end once it was told to, beyond the time its operations may take.
+/// Time, beyond the drain timeout, that a dropped session gets to close.
 const END_MARGIN: Duration = Duration::from_secs(5);
 
-/// Sessions to end.
+/// Selects sessions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Which {
-    /// Those of one target.
+    /// All sessions of one target.
     Target(IscsiName),
-    /// The one with this handle (TSIH).
+    /// The session with this TSIH.
     Session(Tsih),
 }
 
-/// How sessions ended that were asked to.
+/// The outcome of a logout request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LoggedOut {
-    /// Sessions that ended within the time that their initiators were given.
+    /// Sessions that ended within the time limit.
     pub obeyed: usize,
-    /// Sessions that were dropped after it.
+    /// Sessions that were dropped after the time limit.
     pub dropped: usize,
-    /// Sessions that have not ended: operations on a medium hold them.
+    /// Sessions that are still waiting for I/O to drain.
     pub remaining: usize,
 }
 
-/// A target that was taken out.
+/// The result of removing a target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RemovedTarget {
     /// How its sessions ended.
     pub sessions: LoggedOut,
-    /// Its LUNs whose units no other target exports: nothing uses their media any more.
+    /// Its LUNs that no other target exports. Their media are no longer in use.
     pub last: Vec<u16>,
 }
 
 impl ServerHandle {
-    /// Takes no session in any more (login status 0301h, service unavailable, at which initiators try again later) and ends those that are
-    /// there as [`ServerHandle::request_logout`] does.
+    /// Refuses new sessions with login status 0301h (service unavailable), which initiators retry. Ends the
+    /// existing sessions like [`ServerHandle::request_logout`].
     pub async fn drain(&self, within: Option<u16>) -> LoggedOut {
-        self.keep_out();
+        self.refuse_logins();
         self.shared.events.tell(EventKind::Configuration, "", "", "draining: logins are refused");
         self.end_sessions(self.shared.sessions.all(), within).await
     }
 
-    /// Whether sessions were kept out before. A login comes before this, and its session is there when it returns, or is refused.
-    pub(super) fn keep_out(&self) -> bool {
+    /// Starts refusing new sessions, and returns the previous setting. The topology lock ensures that a
+    /// concurrent login has either registered its session by now or is refused.
+    pub(super) fn refuse_logins(&self) -> bool {
         let _topology = self.shared.topology_mut();
         self.shared.draining.swap(true, Ordering::SeqCst)
     }
 
-    /// The server is about to end: takes no session in any more, asks every initiator to log out, and waits for them at most so many
-    /// seconds. Answers with how many sessions are left; [`Server::shutdown`](crate::server::Server::shutdown) drops them.
+    /// Prepares for shutdown: refuses new sessions, requests logouts, and waits up to `within` seconds.
+    /// Returns the number of sessions left, which [`Server::shutdown`](crate::server::Server::shutdown)
+    /// drops.
     pub async fn take_leave(&self, within: u16) -> usize {
-        self.keep_out();
-        let (_, rest) = self.ask_to_leave(self.shared.sessions.all(), Some(within)).await;
+        self.refuse_logins();
+        let (_, rest) = self.await_logout(self.shared.sessions.all(), Some(within)).await;
         rest.len()
     }
 
-    /// Takes sessions in again.
+    /// Accepts new sessions again.
     pub fn end_drain(&self) {
         if self.shared.draining.swap(false, Ordering::SeqCst) {
             self.shared.events.tell(EventKind::Configuration, "", "", "logins are accepted again");
         }
     }
 
-    /// Whether initiators are kept out.
+    /// Whether new sessions are refused.
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.shared.draining.load(Ordering::SeqCst)
     }
 
-    /// Asks initiators to log out within so many seconds (`None`: [`LOGOUT_SECONDS`]), drops the sessions that do not, and waits until they
-    /// have ended. They may log in again.
+    /// Requests a logout within `within` seconds (default [`LOGOUT_SECONDS`]), drops the sessions that
+    /// remain, and waits for them to close. The initiators may log in again.
     pub async fn request_logout(&self, which: &Which, within: Option<u16>) -> LoggedOut {
         self.end_sessions(self.which(which), within).await
     }
 
-    /// Takes a target out: nobody can log in to it any more, its sessions end as with [`ServerHandle::request_logout`]. After this has
-    /// returned nothing of them touches a medium.
+    /// Removes a target: refuses its logins and ends its sessions like [`ServerHandle::request_logout`]. On
+    /// success, none of their I/O is still running.
     ///
     /// # Errors
-    /// [`ChangeError`]; only after [`ChangeError::SessionsRemain`] something was changed.
+    /// Fails without a change if the target does not exist or one of its LUNs is being erased. Returns
+    /// [`ChangeError::SessionsRemain`] if the target was removed but did not drain in time.
     pub async fn remove_target(
         &self,
         name: &IscsiName,
         within: Option<u16>,
     ) -> Result<RemovedTarget, ChangeError> {
-        let one_at_a_time = self.shared.changes.lock().await;
+        let change_lock = self.shared.changes.lock().await;
         let (sessions, last, held, units) = {
             let mut topology = self.shared.topology_mut();
             let target = topology.targets.get(name).ok_or_else(|| ChangeError::NoTarget(name.clone()))?;
@@ -115,7 +118,7 @@ impl ServerHandle {
             };
             let last: Vec<u16> = removed.units.keys().filter(|number| !elsewhere(number)).copied().collect();
             let own = self.sessions_of(name);
-            // Of a target that gave a unit up earlier something may be on it still.
+            // Sessions of a target that removed one of these units earlier may still have I/O on it.
             let units: Vec<_> = last.iter().filter_map(|number| removed.units.get(number).cloned()).collect();
             let held = units.iter().map(|unit| {
                 let mut others = self.shared.sessions.all();
@@ -128,7 +131,7 @@ impl ServerHandle {
                 held.filter(|(unit, others)| !others.is_empty() || *unit.changing.borrow()).collect();
             (own, last, held, units)
         };
-        drop(one_at_a_time);
+        drop(change_lock);
         tracing::info!(target = %name, sessions = sessions.len(), "target removed");
         self.shared.events.tell(EventKind::Configuration, name, "", "target removed");
         let mut remaining = Remaining(sessions.iter().map(|session| session.closed.subscribe()).collect());
@@ -155,7 +158,7 @@ impl ServerHandle {
         sessions: Vec<Arc<SessionHandle>>,
         within: Option<u16>,
     ) -> LoggedOut {
-        let (obeyed, rest) = self.ask_to_leave(sessions, within).await;
+        let (obeyed, rest) = self.await_logout(sessions, within).await;
         let mut ended = LoggedOut { obeyed, ..LoggedOut::default() };
         for session in &rest {
             tracing::info!(initiator = %session.initiator, "the initiator did not log out in time: its session is dropped");
@@ -172,13 +175,13 @@ impl ServerHandle {
         ended
     }
 
-    /// Asks initiators to log out, and tells how many did in time, and whose sessions are left.
-    async fn ask_to_leave(
+    /// Requests a logout. Returns the number of sessions that ended in time, and the remaining sessions.
+    async fn await_logout(
         &self,
         sessions: Vec<Arc<SessionHandle>>,
         within: Option<u16>,
     ) -> (usize, Vec<Arc<SessionHandle>>) {
-        // Nothing that an initiator negotiated counts here: it may be one that has lost its right to be there.
+        // Ignore the negotiated timeouts: the initiator's access may have been revoked.
         let seconds = within.unwrap_or(LOGOUT_SECONDS);
         let deadline = Instant::now() + Duration::from_secs(seconds.into());
         for session in &sessions {

@@ -1,4 +1,4 @@
-//! Other users, initiators or redirections for a target that is served.
+//! Changes the authentication, access lists and redirection of a running target.
 
 use std::sync::{Arc, PoisonError};
 
@@ -12,42 +12,42 @@ use crate::iscsi::target::Target;
 use crate::lun::unit::LunView;
 use crate::telemetry::events::EventKind;
 
-/// What of a target can change while it is served, apart from its LUNs.
+/// The settings of a target that can change at run time, apart from its LUNs.
 #[derive(Clone, Debug)]
 pub struct TargetSettings {
     /// TargetAlias.
     pub alias: Option<String>,
-    /// Who must prove what, at a login and to stay logged in.
+    /// The required authentication. Existing sessions must satisfy it too.
     pub authentication: Authentication,
-    /// Who may log in and what they see.
+    /// The allowed initiators and their LUN masks.
     pub access: AccessList,
-    /// Where it is instead, from the next login on.
+    /// If set, new logins are redirected.
     pub redirect: Option<Redirect>,
 }
 
 impl ServerHandle {
-    /// Who may ask which targets there are, from the next login on.
+    /// Sets the authentication for new discovery sessions.
     pub fn set_discovery_authentication(&self, authentication: Authentication) {
         let asked = self.shared.discovery_authentication.write();
         *asked.unwrap_or_else(PoisonError::into_inner) = authentication;
     }
 
-    /// From where initiators may ask which targets there are.
+    /// Sets the source addresses that may use discovery.
     pub(crate) fn set_discovery_sources(&self, sources: Sources) {
         *self.shared.discovery_sources.write().unwrap_or_else(PoisonError::into_inner) = sources;
     }
 
-    /// From where initiators may log in to a target.
+    /// The source addresses that may log in to a target.
     pub(crate) fn sources(&self, name: &IscsiName) -> Sources {
         self.shared.topology().targets.get(name).map(|target| target.sources.clone()).unwrap_or_default()
     }
 
-    /// Gives a target other settings. Sessions whose initiator is not admitted any more, or not with the user and the secret that it
-    /// proved, or sees other LUNs now, are asked to log out and are dropped when they do not; an initiator that is admitted comes back to
-    /// what it sees now. Other sessions notice nothing. `again` waits also for those that were to end before.
+    /// Replaces a target's settings. A session is asked to log out, and is otherwise dropped, if its
+    /// initiator or credentials are no longer accepted or its LUN mask has changed. Other sessions are not
+    /// affected. With `again`, this also waits for sessions that an earlier call dropped.
     ///
     /// # Errors
-    /// [`ChangeError::NoTarget`].
+    /// Fails if the target does not exist.
     pub async fn update_target(
         &self,
         name: &IscsiName,
@@ -65,7 +65,7 @@ impl ServerHandle {
         sources: Option<Sources>,
         again: bool,
     ) -> Result<LoggedOut, ChangeError> {
-        let one_at_a_time = self.shared.changes.lock().await;
+        let change_lock = self.shared.changes.lock().await;
         let sessions: Vec<_> = {
             let mut topology = self.shared.topology_mut();
             let target = topology.targets.get_mut(name).ok_or_else(|| ChangeError::NoTarget(name.clone()))?;
@@ -93,7 +93,7 @@ impl ServerHandle {
                 })
                 .collect()
         };
-        drop(one_at_a_time);
+        drop(change_lock);
         tracing::info!(target = %name, sessions = sessions.len(), "target changed");
         self.shared.events.tell(EventKind::Configuration, name, "", "target changed");
         Ok(self.end_sessions(sessions, None).await)

@@ -1,4 +1,4 @@
-//! What is served now, and to whom.
+//! Status snapshots of targets, LUNs and sessions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,84 +14,84 @@ use crate::iscsi::trace::{TooManyTraces, Traced};
 use crate::telemetry::counters::{CommandTotals, Totals};
 use crate::telemetry::events::Events;
 
-/// A target as it is served now.
+/// The current status of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetStatus {
     /// TargetName.
     pub name: IscsiName,
     /// TargetAlias.
     pub alias: Option<String>,
-    /// Where it can be reached.
+    /// The portal groups that serve it.
     pub portal_groups: PortalGroups,
-    /// Where it is instead.
+    /// Its login redirection, if any.
     pub redirect: Option<Redirect>,
-    /// Sessions of it.
+    /// Number of sessions.
     pub sessions: usize,
-    /// Its LUNs, in their order.
+    /// Its LUNs, in ascending order.
     pub luns: Vec<LunStatus>,
 }
 
-/// A LUN as it is served now.
+/// The current status of a LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LunStatus {
     /// LUN, 0 to 16383.
     pub number: u16,
-    /// Whether a medium is in.
+    /// Whether a medium is loaded.
     pub medium: bool,
     /// Whether an initiator holds a reservation.
     pub reserved: bool,
     /// Its registrations and persistent reservation.
     pub record: Arc<Record>,
-    /// Parts of 65536 of the medium that FORMAT UNIT or SANITIZE has erased; `None`: none is under way.
+    /// Progress of a running FORMAT UNIT or SANITIZE, in units of 1/65536.
     pub erasing: Option<u16>,
-    /// Commands that have not ended.
+    /// Number of outstanding commands.
     pub tasks: usize,
-    /// What was counted of it since it is served.
+    /// I/O counters since the LUN was added.
     pub totals: Totals,
 }
 
-/// A session.
+/// The current status of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionStatus {
-    /// Its handle, unique among those of the server.
+    /// Its TSIH, unique within the server.
     pub tsih: Tsih,
-    /// Who.
+    /// The initiator port.
     pub initiator: InitiatorPort,
-    /// With what; `None` for discovery.
+    /// The target port; `None` for discovery.
     pub target: Option<TargetPort>,
-    /// Connections that are logged in.
+    /// Number of logged-in connections.
     pub connections: usize,
-    /// Commands that have not been answered.
+    /// Number of outstanding commands.
     pub tasks: usize,
     /// LUNs that it sees.
     pub luns: Vec<u16>,
     /// The address of its first connection.
     pub peer: SocketAddr,
-    /// When it began.
+    /// The login time.
     pub since: SystemTime,
-    /// What was counted of it.
+    /// Its command counters.
     pub totals: CommandTotals,
 }
 
-/// What was counted since the server started.
+/// Counters since the server started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerTotals {
-    /// Operations on media, also of LUNs that are not served any more.
+    /// I/O counters of all LUNs, including removed ones.
     pub operations: Totals,
-    /// Commands of all sessions, also of those that ended.
+    /// Command counters of all sessions, including closed ones.
     pub commands: CommandTotals,
-    /// Sessions that began.
+    /// Sessions opened.
     pub sessions_begun: u64,
-    /// Connections that ended before their time, or whose login failed.
+    /// Connections that ended abnormally, or whose login failed.
     pub connections_failed: u64,
-    /// Erasures of a medium (FORMAT UNIT, SANITIZE) that ended as they should.
+    /// Successful erasures (FORMAT UNIT, SANITIZE).
     pub erasures: u64,
     /// Erasures that failed.
     pub erasures_failed: u64,
 }
 
 impl ServerHandle {
-    /// What was counted since the server started.
+    /// The counters since the server started.
     #[must_use]
     pub fn totals(&self) -> ServerTotals {
         let counters = &self.shared.counters;
@@ -105,11 +105,11 @@ impl ServerHandle {
         }
     }
 
-    /// What passed on the connections of a session after PDU `after`; waits until there is something, at most for `wait`. The first question
-    /// begins the trace. `None`: there is no such session.
+    /// Returns a session's PDUs after number `after`, waiting up to `wait` for one. The first call starts the
+    /// trace. Returns `None` if there is no such session.
     ///
     /// # Errors
-    /// [`TooManyTraces`].
+    /// Fails if this would start a trace beyond the limit on concurrent traces.
     pub async fn trace(
         &self,
         tsih: Tsih,
@@ -120,16 +120,16 @@ impl ServerHandle {
             let session = self.which(&Which::Session(tsih)).pop()?;
             Some((session.tap.clone(), session.closed.subscribe()))
         };
-        self.shared.traces.look(tsih, after, wait, find).await
+        self.shared.traces.poll(tsih, after, wait, find).await
     }
 
-    /// What happened lately.
+    /// The log of recent events.
     #[must_use]
     pub fn events(&self) -> Arc<Events> {
         self.shared.events.clone()
     }
 
-    /// Every target, in the order of the names.
+    /// All targets, sorted by name.
     #[must_use]
     pub fn targets(&self) -> Vec<TargetStatus> {
         let topology = self.shared.topology();
@@ -162,7 +162,7 @@ impl ServerHandle {
         targets.iter().map(status).collect()
     }
 
-    /// Every session, in the order of the handles.
+    /// All sessions, sorted by TSIH.
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionStatus> {
         let mut sessions = self.shared.sessions.all();
