@@ -76,7 +76,8 @@ pub const IDENTIFYING_TEXT_LEN_MAX: usize = 256;
 /// Logical blocks that one UNMAP may free, over all its descriptors: a PREEMPT waits for it.
 pub const UNMAP_BLOCKS_MAX: u32 = 1 << 20;
 
-/// Descriptors in one UNMAP: each is at least one change of an image's metadata, and a PREEMPT waits for all of them.
+/// Descriptors in one UNMAP: each is at least one change of an image's metadata, and a PREEMPT waits for all
+/// of them.
 pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 
 /// Concurrent backend requests per LUN, and thus the size limit of its thread pool. A fence waits for at most
@@ -195,8 +196,8 @@ pub const MAX_VHDX_LOG_LEN: u64 = 256 << 20;
 /// 4 KiB pages (64 MiB) of an unreplayed log that a read-only VHDX open holds in memory.
 pub const MAX_VHDX_OVERLAY_PAGES: usize = 16 << 10;
 
-/// Clean pages of 4 KiB of a VHDX block allocation table that are kept in memory: 16 MiB, the whole table of a disk of
-/// 64 TiB with 32 MiB blocks.
+/// Clean pages of 4 KiB of a VHDX block allocation table that are kept in memory: 16 MiB, the whole table of
+/// a disk of 64 TiB with 32 MiB blocks.
 pub const MAX_VHDX_BAT_PAGES: usize = 4 << 10;
 
 /// Dirty pages of a VHDX block allocation table at which a write flushes first: 4 MiB, and as much again for
@@ -227,7 +228,8 @@ pub const UNMAP_GRANULARITY_REPORTED_MAX: u32 = 2048;
 /// stays within [`STATE_FILE_LEN_MAX`].
 pub const REGISTRATIONS_MAX: usize = 1024;
 
-/// Bytes of a PERSISTENT RESERVE OUT parameter list: TransportIDs of the longest names for 64 initiator ports.
+/// Bytes of a PERSISTENT RESERVE OUT parameter list: TransportIDs of the longest names for 64 initiator
+/// ports.
 pub const RESERVATION_LIST_LEN_MAX: u32 = 16 << 10;
 
 /// Queued PERSISTENT RESERVE OUT and RESERVE commands per LUN; further ones get BUSY. Each waits only for the

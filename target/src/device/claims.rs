@@ -43,7 +43,8 @@ impl Claims {
         self.support(medium).is_some_and(|support| support.metadata_area)
     }
 
-    /// Rejects the commands with which release 0.1.0 starts a claim. It would write its record into the last MiB, which holds user data.
+    /// Rejects the commands with which release 0.1.0 starts a claim. It would write its record into the last
+    /// MiB, which holds user data.
     pub(super) fn check(&self, out: &PrOut) -> Result<(), Sense> {
         let cluster = self.record.and_then(|record| ClaimKey::of(record.key)).map(|key| key.cluster);
         let is_old = |key| {
@@ -71,13 +72,15 @@ fn last_mib_key(key: Key) -> Option<ClaimKey> {
 impl LogicalUnit {
     /// Serves VPD page [`ClaimSupport::PAGE`]. Without this call there is no such page and no metadata area.
     ///
-    /// With `metadata_area` the caller must perform the operations for which [`Self::is_metadata`] holds on separate storage of
-    /// [`Layout::RESERVED_LEN`] bytes, and report its first block with [`Self::set_claim_record`].
+    /// With `metadata_area` the caller must perform the operations for which [`Self::is_metadata`] holds on
+    /// separate storage of [`Layout::RESERVED_LEN`] bytes, and report its first block with
+    /// [`Self::set_claim_record`].
     pub const fn set_claim_support(&mut self, support: ClaimSupport) {
         self.claims.support = Some(support);
     }
 
-    /// Changes the content identifier of the VPD page. This ends the claims that are held: their writes get RESERVATION CONFLICT.
+    /// Changes the content identifier of the VPD page. This ends the claims that are held: their writes get
+    /// RESERVATION CONFLICT.
     pub fn set_content_id(&mut self, content_id: u64) {
         let Some(support) = &mut self.claims.support else { return };
         if std::mem::replace(&mut support.content_id, content_id) == content_id {
@@ -146,7 +149,8 @@ impl LogicalUnit {
         self.claims.record
     }
 
-    /// Whether the LUN has sessions and is reserved by a claim whose metadata a change of size would misplace.
+    /// Whether the LUN has sessions and is reserved by a claim whose metadata a change of size would
+    /// misplace.
     pub(crate) fn is_last_mib_in_use(&self) -> bool {
         let record = self.reservation_record();
         !self.nexuses.is_empty()

@@ -132,7 +132,8 @@ impl MediumShape {
         self.physical_block / self.logical_block
     }
 
-    /// OPTIMAL UNMAP GRANULARITY in logical blocks. Never zero: Windows divides by it (classpnp, `ClasspDeviceGetLBAStatusWorker`).
+    /// OPTIMAL UNMAP GRANULARITY in logical blocks. Never zero: Windows divides by it (classpnp,
+    /// `ClasspDeviceGetLBAStatusWorker`).
     pub(super) fn unmap_granularity(&self) -> u32 {
         (self.allocation_unit.min(limits::UNMAP_GRANULARITY_REPORTED_MAX * 512) / self.logical_block).max(1)
     }

@@ -63,7 +63,8 @@ pub struct OverwritePattern {
     pub block: Bytes,
     /// Number of passes, at least one.
     pub passes: u8,
-    /// Every second pass writes the complement; the last one writes the pattern itself when the number of passes is odd.
+    /// Every second pass writes the complement; the last one writes the pattern itself when the number of
+    /// passes is odd.
     pub invert: bool,
 }
 

@@ -44,8 +44,8 @@ pub enum MediaOp {
         offset: u64,
         /// Count of bytes.
         len: u64,
-        /// Bytes to compare with; `None` checks only that the medium can be read. When shorter than `len` it repeats
-        /// (BYTCHK 11b: one block against many).
+        /// Bytes to compare with; `None` checks only that the medium can be read. When shorter than `len` it
+        /// repeats (BYTCHK 11b: one block against many).
         compare: Option<Vec<Bytes>>,
     },
     /// Repeat the one-block `pattern` over `len` bytes (WRITE SAME).

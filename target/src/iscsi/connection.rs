@@ -221,7 +221,8 @@ impl Connection {
                 None => {}
             }
         }
-        // Reset only to an earlier deadline: a spurious expiry costs less than moving the timer with every command.
+        // Reset only to an earlier deadline: a spurious expiry costs less than moving the timer with every
+        // command.
         let deadline = deadline.unwrap_or_else(|| Instant::now() + FLUSH_TIME).into();
         if timer.is_elapsed() || deadline < timer.deadline() {
             timer.as_mut().reset(deadline);

@@ -45,7 +45,8 @@ impl Directory for ConnectionDirectory {
 }
 
 impl ConnectionDirectory {
-    /// The portals at which a login to the target succeeds: those of this server, then those of other gateways.
+    /// The portals at which a login to the target succeeds: those of this server, then those of other
+    /// gateways.
     fn addresses(&self, target: &Target) -> Vec<TargetAddress> {
         let portals = self.shared.portals.iter();
         let own = portals.filter(|portal| target.portal_groups.contains(portal.config.group));

@@ -302,7 +302,8 @@ impl SessionHandle {
         self.wake();
     }
 
-    /// Drops an aborted task, or ends it with the status that the device gave (TASK ABORTED, when TAS is one).
+    /// Drops an aborted task, or ends it with the status that the device gave (TASK ABORTED, when TAS is
+    /// one).
     pub(super) fn drop_task(&self, aborted: &AbortedTask) {
         let handle = TaskHandle(aborted.task.0);
         match aborted.status {

@@ -87,7 +87,8 @@ impl Wire {
         }
     }
 
-    /// Moves PDUs that the session has ready into the queue, until that holds `most` bytes. True when the session may have more.
+    /// Moves PDUs that the session has ready into the queue, until that holds `most` bytes. True when the
+    /// session may have more.
     pub(super) fn fill(&mut self, session: &mut Session, tap: &Tap, cid: Cid, most: usize) -> bool {
         while self.out.len() < most {
             let Some(pdu) = session.poll_transmit(cid) else { return false };

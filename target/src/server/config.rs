@@ -33,7 +33,8 @@ pub struct ServerConfig {
 pub struct IoConfig {
     /// How files are read and written.
     pub engine: IoEngine,
-    /// Bytes of data in flight over all sessions. Less than [`MEMORY_BUDGET_MIN`](crate::limits::MEMORY_BUDGET_MIN) is raised to that.
+    /// Bytes of data in flight over all sessions. Less than
+    /// [`MEMORY_BUDGET_MIN`](crate::limits::MEMORY_BUDGET_MIN) is raised to that.
     pub memory_budget: u64,
 }
 

@@ -366,7 +366,8 @@ impl ServerHandle {
         self.change_medium_as(target, number, change, change != MediumChange::Same, work).await
     }
 
-    /// As [`Self::change_medium`]. With `replaces_content` the content identifier changes first, which ends claims.
+    /// As [`Self::change_medium`]. With `replaces_content` the content identifier changes first, which ends
+    /// claims.
     pub(crate) async fn change_medium_as<T: Send + 'static>(
         &self,
         target: &IscsiName,

@@ -38,7 +38,8 @@ pub(super) struct DataInTransfer {
     /// The pieces sent so far. Empty at error recovery level 0.
     history: Vec<Sent>,
     keeps_history: bool,
-    /// The data acknowledgment reference number: the first DataSN that the initiator has not acknowledged (RFC 7143 §11.5.6).
+    /// The data acknowledgment reference number: the first DataSN that the initiator has not acknowledged
+    /// (RFC 7143 §11.5.6).
     acknowledged: DataSn,
 }
 

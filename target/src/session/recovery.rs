@@ -55,7 +55,8 @@ impl Session {
         self.parameters.error_recovery_level >= 1
     }
 
-    /// How long the tasks of a lost connection are kept; `None` when they are not (RFC 7143 §7.5, §13.15, §13.16).
+    /// How long the tasks of a lost connection are kept; `None` when they are not (RFC 7143 §7.5, §13.15,
+    /// §13.16).
     fn retention(&self) -> Option<Duration> {
         let SessionParameters { error_recovery_level, default_time2wait, default_time2retain, .. } =
             &self.parameters;

@@ -145,7 +145,8 @@ impl Session {
         let which = match (value, self.kind) {
             ("All", SessionKind::Discovery) => SendTargets::All,
             ("", SessionKind::Normal) => SendTargets::Own,
-            // Appendix C: All must not be supported in a normal session, and a discovery session has no own target.
+            // Appendix C: All must not be supported in a normal session, and a discovery session has no own
+            // target.
             ("All" | "", _) => return refused(),
             (name, _) => {
                 let Ok(name) = name.parse() else { return refused() };

@@ -73,7 +73,8 @@ impl PendingModeSelect {
     }
 }
 
-/// There is at most one block descriptor, of eight bytes or, with LONGLBA, of sixteen (SPC-4 §7.5.6, SBC-3 §6.4.2).
+/// There is at most one block descriptor, of eight bytes or, with LONGLBA, of sixteen (SPC-4 §7.5.6, SBC-3
+/// §6.4.2).
 fn check_descriptor_len(form: Form, list: &[u8]) -> Result<(), Sense> {
     let (at, one) = match (form, list.get(4)) {
         (Form::Six, _) => (3, 8),

@@ -1,4 +1,5 @@
-//! REPORT LUNS, REPORT SUPPORTED OPERATION CODES and REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS (SPC-4 §6.33, §6.35, §6.36).
+//! REPORT LUNS, REPORT SUPPORTED OPERATION CODES and REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS (SPC-4 §6.33,
+//! §6.35, §6.36).
 
 use lunkeep_common::scsi::opcode_table::MediumAccess;
 use lunkeep_common::scsi::opcode_table::{Operation, OperationInfo, TABLE};

@@ -32,7 +32,8 @@ impl LogicalUnit {
         })
     }
 
-    /// The record of `task` was written to a shared store. [`Self::recorded`] follows when the other gateways have confirmed it.
+    /// The record of `task` was written to a shared store. [`Self::recorded`] follows when the other gateways
+    /// have confirmed it.
     pub(crate) fn committed(&mut self, task: TaskId) -> Vec<Resumed> {
         let Some(mut recording) = self.take_recording(task) else { return Vec::new() };
         self.reservations.publishing.push((task, recording.command.origin.id));

@@ -151,7 +151,8 @@ impl LogicalUnit {
         self
     }
 
-    /// Lets heartbeats bypass the store if no other gateway serves the unit. To be called after [`Self::with_reservations`].
+    /// Lets heartbeats bypass the store if no other gateway serves the unit. To be called after
+    /// [`Self::with_reservations`].
     pub(crate) const fn with_sole_gateway(mut self, sole: bool) -> Self {
         self.reservations.sole_gateway = sole;
         self
