@@ -1,7 +1,7 @@
-//! libiscsi's `iscsi-test-cu`, whole, against LUNs of several kinds: nothing fails and nothing is skipped but what docs/conformance.md
-//! lists, each with its reason. `tests/run --full` runs it against tgt besides, and prints that beside it.
+//! Runs all of libiscsi's `iscsi-test-cu` against several kinds of LUN. Only the failures and skips that
+//! docs/conformance.md lists are allowed. `tests/run --full` also runs it against tgt, for comparison.
 //!
-//! Everything is in one process with a thread for each kind, and a target for each, since resets and reservations of one run would
+//! Each kind runs on its own thread with its own target, because the resets and reservations of one run would
 //! disturb another.
 
 #[path = "conformance/kinds.rs"]
@@ -18,10 +18,10 @@ use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, report};
 use page::Page;
 
-/// For one suite. The longest takes a quarter of a minute when the machine has nothing else to do.
+/// Timeout for one suite. The longest takes 15 seconds on an idle machine.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Names of the tests of a run that ended so, as `SUITE.TEST`.
+/// The tests with this verdict, as `SUITE.TEST`.
 fn names(results: &[SuiteResult], verdict: Verdict) -> BTreeSet<String> {
     let of = |result: &SuiteResult| {
         let suite = result.suite.clone();
@@ -44,7 +44,7 @@ fn run(served: &mut Served) -> Vec<SuiteResult> {
     results
 }
 
-/// What a run has that the page does not say, or does not have that it says.
+/// The differences between a run's results and the documented ones.
 fn differences(kind: &str, results: &[SuiteResult], page: &Page) -> Vec<String> {
     let mut wrong = Vec::new();
     for result in results.iter().filter(|result| !result.ended) {
@@ -59,7 +59,7 @@ fn differences(kind: &str, results: &[SuiteResult], page: &Page) -> Vec<String> 
 }
 
 #[test]
-fn iscsi_test_cu_fails_and_skips_nothing_but_what_the_page_lists() {
+fn results_match_documentation() {
     if !foreign::available(&["iscsi-test-cu", "stdbuf"]) {
         return;
     }
@@ -98,7 +98,7 @@ fn iscsi_test_cu_fails_and_skips_nothing_but_what_the_page_lists() {
 }
 
 #[test]
-fn the_test_of_a_disk_that_takes_no_writes_passes_on_one() {
+fn read_only_test_passes() {
     if !foreign::available(&["iscsi-test-cu", "stdbuf"]) {
         return;
     }
@@ -111,10 +111,10 @@ fn the_test_of_a_disk_that_takes_no_writes_passes_on_one() {
     served.stop();
 }
 
-/// The tool looks at the erasure three seconds after it began it, and again after a reset and a new login: that takes a disk for
-/// which an erasure lasts longer than that.
+/// The tool checks the erasure after three seconds, and again after a reset and a new login. So the disk must
+/// be large enough for the erasure to outlast that.
 #[test]
-fn an_erasure_that_lasts_goes_on_through_every_abort_and_reset() {
+fn long_erase_survives_aborts_and_resets() {
     if !report::full() {
         return report::skip("", "it writes 3 GiB; tests/run --full has it");
     }
@@ -131,7 +131,7 @@ fn an_erasure_that_lasts_goes_on_through_every_abort_and_reset() {
 }
 
 #[test]
-fn the_page_names_tests_of_the_tool_and_kinds_that_there_are() {
+fn documented_tests_and_luns_exist() {
     let page = Page::read();
     let known: BTreeSet<&str> = KINDS.iter().filter(|kind| kind.is_ours()).map(|kind| kind.name).collect();
     for row in page.rows() {

@@ -1,4 +1,5 @@
-//! The engine over real sockets with a medium that stalls or fails: what must wait for it, and what must not.
+//! The server over real sockets, with storage that stalls or fails. Checks which operations wait for it and
+//! which do not.
 
 #[path = "engine/admission.rs"]
 mod admission;
@@ -55,7 +56,7 @@ const BLOCK: usize = 512;
 const GOOD: u8 = 0;
 const CHECK_CONDITION: u8 = 2;
 
-/// A server in this process with LUNs 0 and 1, each behind a gate that is closed.
+/// An in-process server with LUNs 0 and 1. Their writes stall until the test opens the disk's gate.
 struct Bench {
     runtime: Runtime,
     server: Option<Server>,
@@ -73,7 +74,7 @@ impl Bench {
     }
 
     fn with_io(io: IoConfig, change: impl FnOnce(&mut ServerConfig)) -> Self {
-        // A single worker: if it ever blocked on a disk, everything would stop.
+        // With a single worker, blocking on a disk would stop the whole server.
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let disks: Vec<_> = (0..2).map(|_| Arc::new(GatedDisk::new(memory_disk()))).collect();
         let mut config = config(&disks);
@@ -151,7 +152,7 @@ fn lun(number: u16, disk: Arc<dyn Disk>) -> LunConfig {
     LunConfig { number, unit: Arc::new(UnitConfig { device, disk, reservations, parameters }) }
 }
 
-/// Sends a WRITE of one block with immediate data and gives its task tag. It will wait at the gate.
+/// Sends a one-block WRITE with immediate data, which stalls at the gate. Returns its task tag.
 fn begin_write(peer: &mut Peer, lun: u8, lba: u32) -> u32 {
     let tag = peer.tag;
     let frame = peer.command_frame(lun, &rw10(0x2a, lba, 1), 0xa1, 512).data(vec![0xee; BLOCK]);
@@ -179,14 +180,14 @@ fn management_result(peer: &mut Peer, tag: u32) -> u8 {
     frame.bhs[2]
 }
 
-/// Answers leave in the order in which they become ready, and `ping` takes nothing but its own: what was asked before is not
-/// answered while a hundred pings are.
+/// Asserts that no response arrives during a hundred pings. Responses are sent in completion order, and
+/// `ping` fails on any other PDU.
 fn stays_unanswered(peer: &mut Peer) {
     (0..100).for_each(|_| peer.ping());
 }
 
 #[test]
-fn an_abort_is_answered_after_the_write_has_left_the_medium_and_the_write_never() {
+fn abort_drains_write_and_suppresses_response() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let task = begin_write(&mut peer, 0, 0);
@@ -200,7 +201,7 @@ fn an_abort_is_answered_after_the_write_has_left_the_medium_and_the_write_never(
 }
 
 #[test]
-fn resetting_a_unit_waits_for_the_writes_of_every_session_and_tells_them() {
+fn lun_reset_drains_and_notifies_all_sessions() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     begin_write(&mut owner, 0, 0);
@@ -220,7 +221,7 @@ fn resetting_a_unit_waits_for_the_writes_of_every_session_and_tells_them() {
 }
 
 #[test]
-fn a_new_session_of_the_same_port_begins_when_the_old_ones_writes_are_over() {
+fn reinstatement_waits_for_old_writes() {
     let bench = Bench::new();
     let mut old = bench.login(1);
     begin_write(&mut old, 0, 0);
@@ -232,7 +233,7 @@ fn a_new_session_of_the_same_port_begins_when_the_old_ones_writes_are_over() {
         ("SessionType", "Normal"),
     ];
     new.send(&login_request(0x87, 1, &keys));
-    // The old session ends at once; the gate is still closed then, so the new one has to wait.
+    // The old connection closes at once, but its write is still stalled, so the new login has to wait.
     old.until_closed();
     assert_eq!(bench.disks[0].passed(), 0);
     let disk = bench.disks[0].clone();
@@ -244,7 +245,7 @@ fn a_new_session_of_the_same_port_begins_when_the_old_ones_writes_are_over() {
 }
 
 #[test]
-fn a_logout_is_answered_when_no_write_is_left() {
+fn logout_waits_for_writes() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     begin_write(&mut peer, 0, 0);
@@ -260,7 +261,7 @@ fn a_logout_is_answered_when_no_write_is_left() {
 }
 
 #[test]
-fn our_initiator_takes_a_write_for_timed_out_only_after_it_has_left_the_medium() {
+fn initiator_reports_timeout_only_after_drain() {
     use lunkeep_initiator::iscsi::engine::{Config, Error, Identity, Initiator};
     use lunkeep_initiator::iscsi::session::{TaskFailure, Timing};
     let bench = Bench::new();
@@ -294,7 +295,7 @@ fn our_initiator_takes_a_write_for_timed_out_only_after_it_has_left_the_medium()
 }
 
 #[test]
-fn an_abort_that_outlasts_its_time_fails_and_says_so() {
+fn abort_fails_on_drain_timeout() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(50));
     let mut peer = bench.login(1);
     let task = begin_write(&mut peer, 0, 0);
@@ -305,7 +306,7 @@ fn an_abort_that_outlasts_its_time_fails_and_says_so() {
 }
 
 #[test]
-fn a_stalled_unit_holds_up_neither_other_units_nor_reads() {
+fn stalled_lun_blocks_only_its_writes() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut peer = bench.login(1);
@@ -317,7 +318,7 @@ fn a_stalled_unit_holds_up_neither_other_units_nor_reads() {
 }
 
 #[test]
-fn a_stalled_unit_leaves_memory_of_its_session_to_long_commands_of_others() {
+fn stalled_lun_does_not_exhaust_session_memory() {
     const MIB: u32 = 1 << 20;
     let bench = Bench::with(|config| {
         config.settings.session_buffer_bytes = 4 * MIB;
@@ -334,14 +335,14 @@ fn a_stalled_unit_leaves_memory_of_its_session_to_long_commands_of_others() {
         }
     }
     for _ in 0..2 {
-        // That gives the stalled writes their data too.
+        // This also answers the R2Ts of the stalled writes.
         assert_eq!(peer.write_blocks(1, 0, &data, BLOCK).status, GOOD);
         assert!(peer.read_blocks(1, 0, 2048, 512).data == data);
     }
 }
 
 #[test]
-fn a_write_that_comes_together_with_one_to_a_stalled_unit_does_not_wait_for_that() {
+fn batched_write_bypasses_stalled_lun() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut peer = bench.login(1);
@@ -356,7 +357,7 @@ fn a_write_that_comes_together_with_one_to_a_stalled_unit_does_not_wait_for_that
 }
 
 #[test]
-fn when_every_unit_stalls_sessions_and_reservations_are_still_served() {
+fn logins_and_reservations_work_with_all_luns_stalled() {
     let bench = Bench::new();
     let (mut first, mut second) = (bench.login(1), bench.login(2));
     begin_write(&mut first, 0, 0);
@@ -376,7 +377,7 @@ fn when_every_unit_stalls_sessions_and_reservations_are_still_served() {
 }
 
 #[test]
-fn a_broken_medium_is_reported_and_hurts_no_other_unit() {
+fn failed_medium_affects_only_its_lun() {
     let bench = Bench::new();
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peer = bench.login(1);
@@ -389,7 +390,7 @@ fn a_broken_medium_is_reported_and_hurts_no_other_unit() {
 }
 
 #[test]
-fn many_large_reads_at_once_stay_within_the_sessions_buffers_and_all_complete() {
+fn large_reads_complete_within_session_buffers() {
     let bench = Bench::with(|config| config.settings.session_buffer_bytes = 1 << 20);
     let mut peer = bench.login(1);
     for number in 0..16 {
@@ -407,8 +408,8 @@ fn many_large_reads_at_once_stay_within_the_sessions_buffers_and_all_complete() 
 }
 
 #[test]
-fn answers_larger_than_the_transmit_buffer_leave_to_the_last_byte_without_a_push_from_outside() {
-    // Nothing else wakes the connection within the peer's patience.
+fn oversized_responses_are_sent_without_wakeup() {
+    // Ensure that no ping wakes the connection before the peer times out.
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
     let mut peer = bench.login(1);
     for round in 0..30 {
@@ -418,7 +419,7 @@ fn answers_larger_than_the_transmit_buffer_leave_to_the_last_byte_without_a_push
 }
 
 #[test]
-fn discovery_tells_the_announced_address_and_hides_what_an_initiator_may_not_use() {
+fn discovery_uses_announced_address_and_access_list() {
     let hidden: IscsiName = "iqn.2024-01.invalid.lunkeep:hidden".parse().unwrap();
     let bench = Bench::with(|config| {
         config.portals = vec![portal(Some(Announce { host: "storage.example".into(), port: Some(13260) }))];
@@ -456,7 +457,7 @@ fn discovery_tells_the_announced_address_and_hides_what_an_initiator_may_not_use
 }
 
 #[test]
-fn an_initiator_sees_the_luns_of_its_map_under_its_own_numbers() {
+fn lun_map_renumbers_and_masks() {
     let bench = Bench::with(|config| {
         let map = BTreeMap::from([(7, 1)]);
         let initiator = lunkeep_tests::wire::INITIATOR.parse().unwrap();
@@ -474,7 +475,7 @@ fn an_initiator_sees_the_luns_of_its_map_under_its_own_numbers() {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn bind_error_names_the_port() {
     let bench = Bench::new();
     let again = |config: &mut ServerConfig| config.portals[0].listen = bench.portal;
     let mut second = config(&[]);
@@ -485,7 +486,7 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn a_target_has_a_unit_under_one_number() {
+fn duplicate_unit_in_target_is_rejected() {
     let bench = Bench::new();
     let mut twice = config(&bench.disks);
     let unit = twice.targets[0].luns[0].unit.clone();
@@ -495,7 +496,7 @@ fn a_target_has_a_unit_under_one_number() {
 }
 
 #[test]
-fn a_cold_reset_ends_every_session_of_the_target() {
+fn cold_reset_closes_all_sessions() {
     let bench = Bench::new();
     let (mut one, mut two) = (bench.login(1), bench.login(2));
     let reset = manage(&mut one, 7, 0, u32::MAX);

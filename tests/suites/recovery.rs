@@ -1,4 +1,5 @@
-//! Error recovery: both session machines against each other over a network that damages, loses and cuts, thousands of times.
+//! Error recovery between the initiator's and the target's sessions, over a network that corrupts, drops and
+//! disconnects.
 
 mod recovery {
     mod simulation;

@@ -1,5 +1,5 @@
-//! The reservation conformance suite of the initiator: ours must pass all of it, tgt's results are told, and a target that lies must
-//! be found out.
+//! Tests of the initiator's reservation conformance suite: Lunkeep must pass it, tgt's results are reported,
+//! and injected target bugs must be detected.
 
 mod reservation_conformance {
     mod faults;

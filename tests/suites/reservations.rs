@@ -1,6 +1,6 @@
-//! Reservations over real sockets: fences against a medium that stalls, and records through kills and damage.
+//! Reservations over real sockets: fences with stalled storage, and persistence across kills and corruption.
 
-/// The model that the target's own tests judge by.
+/// The model from the target's unit tests.
 #[allow(dead_code, reason = "the target's tests read more of it")]
 #[path = "../../target/src/device/reservation/tests/history.rs"]
 mod history;
@@ -65,8 +65,8 @@ fn persistent_in(peer: &mut Peer, lun: u8, action: u8) -> Answer {
     peer.command_in(lun, &[0x5e, action, 0, 0, 0, 0, 0, 0x10, 0, 0], 4096)
 }
 
-/// The registrants of READ FULL STATUS: relative target port, key, whether it holds the reservation, whether for all target ports, name
-/// of the initiator port. In ascending order.
+/// The registrants from READ FULL STATUS, sorted: relative target port, key, R_HOLDER, ALL_TG_PT and
+/// initiator port name.
 fn full_status(peer: &mut Peer, lun: u8) -> Vec<(u16, u64, bool, bool, String)> {
     let answer = persistent_in(peer, lun, 3);
     assert_eq!(answer.status, GOOD, "{answer:?}");

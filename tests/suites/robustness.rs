@@ -1,7 +1,8 @@
-//! What a hostile, broken or careless peer can do to a running target: end its own connection, and nothing else.
+//! A hostile or broken peer can end its own connection, but harm nothing else.
 //!
-//! Every test has a bystander: a session on another LUN that writes and verifies all the while. At the end it must have seen no error
-//! and made progress, the process must run and must not have panicked, and its memory must be bounded.
+//! Every test has a bystander: a session on another LUN that keeps writing and verifying. At the end it must
+//! have made progress without errors, and the process must be running, without a panic and with bounded
+//! memory.
 
 mod robustness {
     mod bystander;

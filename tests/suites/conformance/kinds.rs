@@ -6,10 +6,10 @@ use lunkeep_tests::{programs, tgt};
 
 const USER: &str = "alice";
 const SECRET: &str = "alice-secret-0001";
-/// Name of the column of tgt, whose run is not judged.
+/// The name of tgt's column. Its results are reported but not checked.
 pub(crate) const TGT: &str = "tgt";
 
-/// A kind of LUN, and who serves it.
+/// A kind of LUN and the target that serves it.
 pub(crate) struct Kind {
     /// As docs/conformance.md names it.
     pub(crate) name: &'static str,
@@ -17,7 +17,7 @@ pub(crate) struct Kind {
 }
 
 enum By {
-    /// Lines of `[[target.lun]]`, and whether initiators must prove themselves.
+    /// The lines of `[[target.lun]]`, and whether CHAP is required.
     Lunkeep {
         lun: &'static str,
         chap: bool,
@@ -25,7 +25,7 @@ enum By {
     Tgt,
 }
 
-/// Every kind. tgt's has everything that lets the most tests run: thin, removable, with CHAP.
+/// All kinds. tgt's LUN is thin, removable and uses CHAP, so that the most tests run.
 pub(crate) const KINDS: &[Kind] = &[
     Kind { name: "vhdx", by: By::Lunkeep { lun: "path = \"disk.vhdx\"\nsize = \"256M\"", chap: false } },
     Kind { name: "raw", by: By::Lunkeep { lun: "path = \"disk.raw\"\nsize = \"256M\"", chap: false } },
@@ -40,7 +40,7 @@ pub(crate) const KINDS: &[Kind] = &[
     Kind { name: TGT, by: By::Tgt },
 ];
 
-/// A target that serves a LUN through two portals, or says the same one twice.
+/// A running target. One with a single portal lists it twice.
 pub(crate) enum Served {
     Lunkeep { target: Target, chap: bool },
     Tgt(Tgt),
@@ -80,14 +80,14 @@ impl Kind {
     }
 }
 
-/// A LUN that takes no writes.
+/// A read-only LUN.
 pub(crate) fn read_only(folder: &Folder) -> Served {
     std::fs::File::create(folder.file("disk.raw")).unwrap().set_len(16 << 20).unwrap();
     serve(folder, "path = \"disk.raw\"\nread_only = true", false)
 }
 
-/// A LUN that takes a while to erase. The tool sleeps for a minute between two looks and answers no ping meanwhile, and each new
-/// session would begin with a unit attention, which it takes for "not over yet".
+/// A LUN that is slow to erase. The ping interval is long, because the tool sleeps for a minute without
+/// answering pings, and would mistake a new session's unit attention for "still erasing".
 pub(crate) fn large(folder: &Folder) -> Served {
     serve(folder, "path = \"disk.raw\"\nsize = \"3G\"\n[limits]\nping_interval = 3600", false)
 }

@@ -1,4 +1,5 @@
-//! The part of docs/conformance.md about `iscsi-test-cu`: which tests fail or are skipped on which LUNs, and why.
+//! The part of docs/conformance.md about `iscsi-test-cu`: which tests fail or are skipped on which LUNs, and
+//! why.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use super::kinds::KINDS;
 pub(crate) struct Row {
     /// `SUITE.TEST`.
     pub(crate) tests: Vec<String>,
-    /// Names of LUN kinds; "all" has become each of them.
+    /// Names of LUN kinds, with "all" expanded.
     pub(crate) kinds: Vec<String>,
     pub(crate) reason: String,
 }
@@ -33,7 +34,7 @@ impl Page {
         Self { failed: section("Faults of iscsi-test-cu"), skipped: section("Skipped by iscsi-test-cu") }
     }
 
-    /// Tests that may fail on a kind of LUN. Some do not always.
+    /// Tests that may fail on a kind of LUN. Some fail only intermittently.
     pub(crate) fn failed(&self, kind: &str) -> BTreeSet<String> {
         of(&self.failed, kind)
     }
@@ -54,7 +55,7 @@ fn of(rows: &[Row], kind: &str) -> BTreeSet<String> {
 }
 
 fn rows(section: &str) -> Vec<Row> {
-    // A row, and not the head of the table, names tests in code font.
+    // Data rows start with a test name in code font.
     section.lines().filter(|line| line.starts_with("| `")).map(row).collect()
 }
 

@@ -1,4 +1,4 @@
-//! The memory budget and the I/O limits: they hold, and fences and aborts get past them.
+//! The memory budget and the I/O limits are enforced, but do not delay fences or aborts.
 
 use std::num::NonZeroU64;
 
@@ -55,7 +55,7 @@ fn long_write(peer: &mut Peer) -> Frame {
 }
 
 #[test]
-fn stalled_sessions_stay_within_the_budget_and_another_session_is_served() {
+fn stalled_sessions_stay_within_budget() {
     for frame in [long_read, long_write] {
         let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
         bench.disks[0].open();
@@ -70,7 +70,7 @@ fn stalled_sessions_stay_within_the_budget_and_another_session_is_served() {
 }
 
 #[test]
-fn control_with_a_large_budget_the_same_sessions_take_more() {
+fn control_larger_budget_uses_more_memory() {
     for frame in [long_read, long_write] {
         let (bench, handle) = with_budget(16 << 30);
         let _peers = stalled(&bench, 10, frame);
@@ -79,7 +79,7 @@ fn control_with_a_large_budget_the_same_sessions_take_more() {
 }
 
 #[test]
-fn a_write_that_waits_for_memory_gets_its_r2t_when_another_session_ends() {
+fn freed_memory_triggers_waiting_r2t() {
     let (bench, _) = with_budget(MEMORY_BUDGET_MIN);
     bench.disks[0].open();
     let half_the_disk = |peer: &mut Peer| peer.command_frame(0, &rw10(0x2a, 0, 1 << 15), 0xa1, 16 * MIB);
@@ -98,10 +98,10 @@ fn a_write_that_waits_for_memory_gets_its_r2t_when_another_session_ends() {
 }
 
 #[test]
-fn unsolicited_data_beyond_the_budget_gets_task_set_full_and_reservations_still_work() {
+fn over_budget_unsolicited_data_gets_task_set_full() {
     const LEN: u32 = 256 << 10;
     let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
-    // With this session, the next one cannot fill its window.
+    // This session uses enough memory that the next cannot fill its window.
     let _other = stalled(&bench, 1, |peer| {
         peer.command_frame(1, &rw10(0x2a, 0, 128), 0xa1, 64 << 10).data(vec![1; 64 << 10])
     });
@@ -129,7 +129,8 @@ fn unsolicited_data_beyond_the_budget_gets_task_set_full_and_reservations_still_
     assert_eq!(bench.disks[0].passed() as u64, sent - refused);
 }
 
-/// A server whose LUN 0 has used up its bandwidth for the next eight minutes, and a registered session with two writes that wait for the limit.
+/// A server whose LUN 0 has used up its bandwidth for the next eight minutes, and a registered session with
+/// two writes that wait for the limit.
 fn throttled() -> (Bench, ServerHandle, Peer, [u32; 2]) {
     let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
     bench.disks.iter().for_each(|disk| disk.open());
@@ -145,7 +146,7 @@ fn throttled() -> (Bench, ServerHandle, Peer, [u32; 2]) {
 }
 
 #[test]
-fn a_limit_holds_up_its_own_lun_only_until_it_is_lifted() {
+fn io_limit_throttles_only_its_lun() {
     let (bench, handle, mut peer, _) = throttled();
     assert_eq!(peer.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, GOOD);
     assert_eq!(bench.disks[0].passed(), 0);
@@ -154,7 +155,7 @@ fn a_limit_holds_up_its_own_lun_only_until_it_is_lifted() {
 }
 
 #[test]
-fn a_fence_does_not_wait_for_throttled_writes_and_they_never_land() {
+fn fence_cancels_throttled_writes() {
     let (bench, handle, mut peer, _) = throttled();
     let mut other = bench.login(2);
     assert_eq!([reserve_out(&mut other, 0, 0, 2), reserve_out(&mut other, PREEMPT, 2, 1)], [GOOD; 2]);
@@ -164,14 +165,14 @@ fn a_fence_does_not_wait_for_throttled_writes_and_they_never_land() {
 }
 
 #[test]
-fn an_abort_does_not_wait_for_a_throttled_write() {
+fn abort_cancels_throttled_write() {
     let (bench, _, mut peer, [_, second]) = throttled();
     let abort = manage(&mut peer, 1, 0, second);
     assert_eq!((management_result(&mut peer, abort), bench.disks[0].passed()), (0, 0));
 }
 
 #[test]
-fn removing_a_lun_does_not_wait_for_its_limit() {
+fn lun_removal_ignores_io_limit() {
     let (bench, handle, _peer, _) = throttled();
     bench.runtime.block_on(handle.remove_lun(&TARGET.parse().unwrap(), 0)).unwrap();
     assert_eq!(bench.disks[0].passed(), 2);

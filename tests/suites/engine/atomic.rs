@@ -1,4 +1,4 @@
-//! Commands that read before they write, against writes of other sessions.
+//! Atomicity of read-modify-write commands against writes from other sessions.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn compare_and_write(lba: u8, blocks: u8) -> [u8; 16] {
 }
 
 #[test]
-fn of_two_that_compare_the_same_blocks_one_writes_and_the_other_finds_what_it_wrote() {
+fn racing_compare_and_writes_have_one_winner() {
     let bench = Bench::new();
     let (mut first, mut second) = (bench.login(1), bench.login(2));
     let data = |new: u8| [vec![0; 4 * BLOCK], vec![new; 4 * BLOCK]].concat();
@@ -19,7 +19,7 @@ fn of_two_that_compare_the_same_blocks_one_writes_and_the_other_finds_what_it_wr
         let frame = peer.command_frame(0, &compare_and_write(0, 4), 0xa1, expected).data(data(new));
         peer.send(&frame);
     };
-    // The first has compared, and waits in the middle of its write.
+    // The first command has compared, and is stalled in its write.
     send(&mut first, 1);
     bench.disks[0].await_writes(1);
     send(&mut second, 2);
@@ -37,7 +37,7 @@ fn of_two_that_compare_the_same_blocks_one_writes_and_the_other_finds_what_it_wr
 }
 
 #[test]
-fn a_plain_write_does_not_come_between_the_two_halves() {
+fn write_cannot_split_compare_and_write() {
     let bench = Bench::new();
     let (mut comparer, mut writer) = (bench.login(1), bench.login(2));
     let frame = comparer
@@ -47,7 +47,7 @@ fn a_plain_write_does_not_come_between_the_two_halves() {
     bench.disks[0].await_writes(1);
     begin_write(&mut writer, 0, 1);
     stays_unanswered(&mut writer);
-    // A write beside the range goes on; one within it has not reached the medium.
+    // A write outside the range proceeds, while one inside it is blocked.
     begin_write(&mut writer, 0, 2);
     bench.disks[0].await_writes(2);
     stays_unanswered(&mut writer);
@@ -61,7 +61,7 @@ fn a_plain_write_does_not_come_between_the_two_halves() {
 }
 
 #[test]
-fn counters_that_many_sessions_raise_lose_nothing() {
+fn concurrent_increments_are_not_lost() {
     let bench = Bench::new();
     bench.disks[0].open();
     let (rounds, sessions) = (20u32, 4u16);
@@ -92,7 +92,7 @@ fn counters_that_many_sessions_raise_lose_nothing() {
 }
 
 #[test]
-fn sense_data_goes_out_in_the_format_that_mode_select_asked_for() {
+fn sense_format_follows_mode_select() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let mut control = peer.command_in(0, &[0x1a, 8, 0x0a, 0, 0xff, 0], 0xff).data;

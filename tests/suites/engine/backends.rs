@@ -19,7 +19,7 @@ struct Write {
     completer: Completer<()>,
 }
 
-/// Memory whose writes stay in flight until the test completes them.
+/// An in-memory backend whose writes stay in flight until the test completes them.
 #[derive(Debug)]
 struct Deferred {
     data: Mutex<Vec<u8>>,
@@ -108,7 +108,7 @@ fn serve() -> (Bench, Arc<Deferred>, Peer) {
 }
 
 #[test]
-fn writes_are_in_flight_together_and_carry_their_fua_bit() {
+fn writes_run_concurrently_and_carry_fua() {
     let (bench, backend, mut peer) = serve();
     let status = bench.server.as_ref().unwrap().handle().io_status(&TARGET.parse().unwrap(), LUN.into());
     assert_eq!(status.unwrap().engine, "deferred");
@@ -130,7 +130,7 @@ fn writes_are_in_flight_together_and_carry_their_fua_bit() {
 }
 
 #[test]
-fn an_abort_waits_for_the_completion_of_a_submitted_write() {
+fn abort_waits_for_submitted_write() {
     let (_bench, backend, mut peer) = serve();
     let task = begin_write(&mut peer, LUN, 0);
     backend.await_writes(1);
@@ -141,7 +141,7 @@ fn an_abort_waits_for_the_completion_of_a_submitted_write() {
 }
 
 #[test]
-fn grow_resizes_the_backend_and_reports_the_new_capacity() {
+fn grow_resizes_backend_and_reports_capacity() {
     let (bench, backend, mut peer) = serve();
     let (handle, target) = (bench.server.as_ref().unwrap().handle(), TARGET.parse().unwrap());
     let grow = |size| bench.runtime.block_on(handle.grow(&target, LUN.into(), size));

@@ -1,10 +1,11 @@
-//! Several connections of one session, and what is left of one that was cut (RFC 7143 §4.2.2.1, §6.3.4, §7.2, §11.14).
+//! Multiple connections per session, and recovery from a lost connection (RFC 7143 §4.2.2.1, §6.3.4, §7.2,
+//! §11.14).
 
 use super::*;
 
 const ISID: u16 = 1;
 
-/// Keys of a leading login that asks for all that there is.
+/// Leading login keys that enable all recovery features.
 const RECOVERING: &[(&str, &str)] = &[
     ("MaxConnections", "4"),
     ("ErrorRecoveryLevel", "2"),
@@ -29,7 +30,7 @@ fn lead(bench: &Bench, keys: &[(&str, &str)]) -> Peer {
     peer
 }
 
-/// A further connection, with the command numbers of the first.
+/// Adds a connection that shares the first one's CmdSN.
 fn join(bench: &Bench, first: &Peer, cid: u16) -> Peer {
     let mut peer = Peer::join(bench.portal, TARGET, ISID, first.tsih, cid, &[]).unwrap();
     assert_eq!(peer.tsih, first.tsih, "the same session");
@@ -69,7 +70,7 @@ fn reassign(peer: &mut Peer, task: u32, exp_data_sn: u32) -> u8 {
 }
 
 #[test]
-fn commands_are_carried_out_in_the_order_of_their_numbers_on_whichever_connection_they_come() {
+fn cmd_sn_order_spans_connections() {
     let bench = bench();
     let mut one = lead(&bench, SEVERAL);
     let mut two = join(&bench, &one, 7);
@@ -86,7 +87,7 @@ fn commands_are_carried_out_in_the_order_of_their_numbers_on_whichever_connectio
 }
 
 #[test]
-fn a_session_takes_as_many_connections_as_were_agreed_and_only_of_its_own_port() {
+fn join_checks_max_connections_and_port() {
     let bench = bench();
     let one = lead(&bench, SEVERAL);
     let _two = join(&bench, &one, 1);
@@ -97,14 +98,14 @@ fn a_session_takes_as_many_connections_as_were_agreed_and_only_of_its_own_port()
 }
 
 #[test]
-fn by_default_a_session_has_one_connection() {
+fn default_allows_one_connection() {
     let bench = Bench::new();
     let one = lead(&bench, RECOVERING);
     assert_eq!(refused(&bench, one.tsih, 1), (2, 6));
 }
 
 #[test]
-fn logging_out_one_connection_ends_its_commands_and_leaves_the_others() {
+fn connection_logout_ends_only_its_commands() {
     let bench = bench();
     let mut one = lead(&bench, SEVERAL);
     let mut two = join(&bench, &one, 7);
@@ -131,7 +132,7 @@ fn logout_later(bench: &Bench, peer: &mut Peer, reason: u8, cid: u16) -> u8 {
 }
 
 #[test]
-fn logging_out_the_session_closes_every_connection() {
+fn session_logout_closes_all_connections() {
     let bench = bench();
     let mut one = lead(&bench, SEVERAL);
     let mut two = join(&bench, &one, 7);
@@ -141,7 +142,7 @@ fn logging_out_the_session_closes_every_connection() {
 }
 
 #[test]
-fn a_login_with_the_same_cid_replaces_the_connection_once_its_write_is_over() {
+fn connection_reinstatement_waits_for_write() {
     let bench = bench();
     let mut one = lead(&bench, SEVERAL);
     let mut two = join(&bench, &one, 7);
@@ -159,7 +160,7 @@ fn a_login_with_the_same_cid_replaces_the_connection_once_its_write_is_over() {
 }
 
 #[test]
-fn the_only_connection_of_a_session_can_be_replaced_and_its_nexus_stays() {
+fn reinstating_only_connection_keeps_nexus() {
     let bench = Bench::new();
     let [mut one, mut other] = [1, 2].map(|isid| bench.login(isid));
     let reserve = [0x16, 0, 0, 0, 0, 0];
@@ -176,9 +177,9 @@ fn the_only_connection_of_a_session_can_be_replaced_and_its_nexus_stays() {
 }
 
 #[test]
-fn sessions_of_several_connections_that_take_nothing_hold_up_nobody() {
+fn stalled_multi_connection_sessions_block_no_others() {
     let bench = bench();
-    // One for each thread of the server.
+    // One session per server thread.
     let deaf = [11, 12, 13].map(|isid| {
         let mut one = Peer::login_with(bench.portal, TARGET, isid, SEVERAL).unwrap();
         let two = Peer::join(bench.portal, TARGET, isid, one.tsih, 7, &[]).unwrap();
@@ -195,7 +196,7 @@ fn sessions_of_several_connections_that_take_nothing_hold_up_nobody() {
 }
 
 #[test]
-fn a_write_of_a_cut_connection_goes_on_and_is_answered_on_the_next() {
+fn write_resumes_after_task_reassign() {
     let bench = bench();
     let mut one = lead(&bench, RECOVERING);
     let task = begin_write(&mut one, 0, 0);
@@ -216,7 +217,7 @@ fn a_write_of_a_cut_connection_goes_on_and_is_answered_on_the_next() {
 }
 
 #[test]
-fn a_status_that_a_cut_connection_did_not_bring_comes_on_the_one_in_its_place() {
+fn lost_status_is_resent_after_reassign() {
     let bench = bench();
     bench.disks[0].open();
     let mut one = lead(&bench, RECOVERING);
@@ -234,7 +235,7 @@ fn a_status_that_a_cut_connection_did_not_bring_comes_on_the_one_in_its_place() 
 }
 
 #[test]
-fn what_nobody_comes_back_for_ends_with_the_time_that_was_agreed() {
+fn unclaimed_tasks_expire_after_time2retain() {
     let bench = bench();
     let mut keys = RECOVERING.to_vec();
     keys[3].1 = "1";
@@ -243,7 +244,7 @@ fn what_nobody_comes_back_for_ends_with_the_time_that_was_agreed() {
     bench.disks[0].await_writes(1);
     let tsih = one.tsih;
     drop(one);
-    // The session is there for the second that was agreed; then its write is waited for, and it is gone.
+    // The session is retained for the negotiated second. Then its write drains and it closes.
     bench.disks[0].open();
     while refused_or_joined(&bench, tsih).is_none() {
         std::thread::yield_now();
@@ -251,7 +252,8 @@ fn what_nobody_comes_back_for_ends_with_the_time_that_was_agreed() {
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
-/// The refusal, once the session is gone. Each join that succeeds is logged out at once, which lets nothing linger.
+/// Returns the login status once the session is gone. A successful join logs out at once, so that it does not
+/// extend the session.
 fn refused_or_joined(bench: &Bench, tsih: u16) -> Option<(u8, u8)> {
     match Peer::join(bench.portal, TARGET, ISID, tsih, 9, &[]) {
         Ok(mut peer) => {
@@ -263,7 +265,7 @@ fn refused_or_joined(bench: &Bench, tsih: u16) -> Option<(u8, u8)> {
 }
 
 #[test]
-fn without_recovery_agreed_a_cut_connection_ends_its_commands_and_reassigning_is_refused() {
+fn reassign_requires_recovery_level_two() {
     let bench = bench();
     bench.disks[0].open();
     let mut one = lead(&bench, SEVERAL);

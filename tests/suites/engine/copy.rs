@@ -1,4 +1,4 @@
-//! Third-party copies between the units of a target: what lands where, what is refused, and what stops a copy.
+//! Third-party copies between the LUNs of a target: results, errors and interruptions.
 
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
 use lunkeep_common::scsi::third_party_copy::results::decode_failure_details;
@@ -21,7 +21,7 @@ const BLOCKS: u64 = (16 << 20) / 512;
 const CHUNK: u32 = (1 << 20) / 512;
 const COPY_ABORTED: u8 = 0x0a;
 
-/// From where to where: LUN and block of the source, LUN and block of the destination, blocks.
+/// The source LUN and LBA, the destination LUN and LBA, and the block count.
 type Extent = ((u8, u64), (u8, u64), u16);
 
 fn copy_list(list_identifier: u8, usage: ListIdUsage, extents: &[Extent]) -> Vec<u8> {
@@ -60,7 +60,7 @@ fn copy(peer: &mut Peer, lun: u8, extents: &[Extent]) -> Answer {
     peer.command_out(lun, &cdb(0x83, 0, 0, list.len()), &list)
 }
 
-/// Sends a command with its list as immediate data, does not wait for the answer, and gives the task tag.
+/// Sends a command with its parameter list as immediate data, without waiting. Returns the task tag.
 fn begin(peer: &mut Peer, lun: u8, cdb: &[u8], list: &[u8]) -> u32 {
     let tag = peer.tag;
     let frame = peer.command_frame(lun, cdb, 0xa1, u32::try_from(list.len()).unwrap()).data(list);
@@ -73,7 +73,7 @@ fn begin_copy(peer: &mut Peer, lun: u8, extents: &[Extent]) -> u32 {
     begin(peer, lun, &cdb(0x83, 0, 0, list.len()), &list)
 }
 
-/// The answer to what was begun.
+/// The status and sense code of the next response.
 fn response(peer: &mut Peer) -> (u8, Option<(u8, u8, u8)>) {
     let frame = peer.expect(opcode::SCSI_RESPONSE);
     peer.exp_stat_sn = frame.word_at(24).wrapping_add(1);
@@ -85,7 +85,7 @@ fn aborted(code: u8, qualifier: u8) -> (u8, Option<(u8, u8, u8)>) {
     (CHECK_CONDITION, Some((COPY_ABORTED, code, qualifier)))
 }
 
-fn told(answer: &Answer) -> (u8, Option<(u8, u8, u8)>) {
+fn status_and_sense(answer: &Answer) -> (u8, Option<(u8, u8, u8)>) {
     (answer.status, answer.sense_code())
 }
 
@@ -94,7 +94,7 @@ fn populate(peer: &mut Peer, lun: u8, list: u32, ranges: &[(u64, u32)]) -> RodTo
     let parameters =
         PopulateTokenList { immediate: true, inactivity_timeout: 0, rod_type: None, ranges }.encode();
     let answer = peer.command_out(lun, &cdb(0x83, 0x10, list, parameters.len()), &parameters);
-    assert_eq!(told(&answer), (GOOD, None));
+    assert_eq!(status_and_sense(&answer), (GOOD, None));
     let answer = peer.command_in(lun, &cdb(0x84, 7, list, 1024), 1024);
     let information = RodTokenInformation::decode(&answer.data).unwrap();
     assert_eq!((information.status, information.service_action), (CopyStatus::Completed, 0x10));
@@ -134,16 +134,16 @@ fn whole(peer: &mut Peer, lun: u8) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_copied_is_what_the_source_holds_and_holes_stay_holes() {
+fn copy_preserves_data_and_holes() {
     let bench = open_bench();
     let mut peer = bench.login(1);
-    let mut random = Random::new(seed("what_is_copied_is_what_the_source_holds_and_holes_stay_holes"));
+    let mut random = Random::new(seed("copy_preserves_data_and_holes"));
     write(&mut peer, 0, 100, &noise(&mut random, 5000));
     write(&mut peer, 0, 15_000, &noise(&mut random, 3));
     write(&mut peer, 1, 0, &vec![0xee; 30_000 * BLOCK]);
     let list = copy_list(9, ListIdUsage::Hold, &[((0, 50), (1, 7), 20_000), ((0, 100), (1, 29_990), 2)]);
     let answer = peer.command_out(1, &cdb(0x83, 0, 0, list.len()), &list);
-    assert_eq!(told(&answer), (GOOD, None));
+    assert_eq!(status_and_sense(&answer), (GOOD, None));
     let (source, copied) = (whole(&mut peer, 0), whole(&mut peer, 1));
     let mut expected = vec![0xee; 30_000 * BLOCK];
     expected[7 * BLOCK..20_007 * BLOCK].copy_from_slice(&source[50 * BLOCK..20_050 * BLOCK]);
@@ -160,10 +160,10 @@ fn what_is_copied_is_what_the_source_holds_and_holes_stay_holes() {
 }
 
 #[test]
-fn random_copies_within_and_between_units_are_what_a_model_says() {
+fn random_copies_match_model() {
     let bench = open_bench();
     let mut peer = bench.login(1);
-    let mut random = Random::new(seed("random_copies_within_and_between_units_are_what_a_model_says"));
+    let mut random = Random::new(seed("random_copies_match_model"));
     for lun in 0..2 {
         let at = random.below(BLOCKS - 6000);
         write(&mut peer, lun, at, &noise(&mut random, 6000));
@@ -173,12 +173,16 @@ fn random_copies_within_and_between_units_are_what_a_model_says() {
         let (from, to) = (random.index(2), random.index(2));
         let blocks = [1, 9, 3000, 9000][random.index(4)];
         let source = random.below(BLOCKS - blocks);
-        // Often near, so that source and destination overlap in one unit, either way.
+        // Prefer nearby destinations, so that ranges in one LUN overlap in both directions.
         let near = (source + random.below(2 * blocks)).saturating_sub(blocks).min(BLOCKS - blocks);
         let destination = if random.one_in(3) { random.below(BLOCKS - blocks) } else { near };
         let lun = |index: usize| u8::try_from(index).unwrap();
         let extent = ((lun(from), source), (lun(to), destination), u16::try_from(blocks).unwrap());
-        assert_eq!(told(&copy(&mut peer, lun(random.index(2)), &[extent])), (GOOD, None), "{extent:?}");
+        assert_eq!(
+            status_and_sense(&copy(&mut peer, lun(random.index(2)), &[extent])),
+            (GOOD, None),
+            "{extent:?}"
+        );
         let bytes = |lba: u64| {
             let range = lba * 512..(lba + blocks) * 512;
             usize::try_from(range.start).unwrap()..usize::try_from(range.end).unwrap()
@@ -192,7 +196,7 @@ fn random_copies_within_and_between_units_are_what_a_model_says() {
 }
 
 #[test]
-fn nothing_is_copied_when_a_segment_cannot_be() {
+fn invalid_segment_prevents_whole_copy() {
     let bench = open_bench();
     let mut peer = bench.login(1);
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
@@ -205,7 +209,7 @@ fn nothing_is_copied_when_a_segment_cannot_be() {
     ];
     for (bad, (code, qualifier)) in cases {
         let answer = copy(&mut peer, 0, &[good, bad]);
-        assert_eq!(told(&answer), aborted(code, qualifier), "{bad:?}");
+        assert_eq!(status_and_sense(&answer), aborted(code, qualifier), "{bad:?}");
         let sense = Sense::decode(&answer.sense).unwrap();
         assert_eq!(
             (sense.key, sense.command_specific),
@@ -216,11 +220,11 @@ fn nothing_is_copied_when_a_segment_cannot_be() {
     let mut other_type = copy_list(0, ListIdUsage::None, &[good]);
     other_type[17] = 1;
     let answer = peer.command_out(0, &cdb(0x83, 0, 0, other_type.len()), &other_type);
-    assert_eq!(told(&answer), aborted(0x0d, 0x03));
+    assert_eq!(status_and_sense(&answer), aborted(0x0d, 0x03));
     let mut other_block = copy_list(0, ListIdUsage::None, &[good]);
     other_block[46] = 16;
     let answer = peer.command_out(0, &cdb(0x83, 0, 0, other_block.len()), &other_block);
-    assert_eq!(told(&answer), (CHECK_CONDITION, Some((5, 0x26, 0))));
+    assert_eq!(status_and_sense(&answer), (CHECK_CONDITION, Some((5, 0x26, 0))));
     assert_eq!(bench.disks[1].passed(), 0);
 }
 
@@ -243,36 +247,39 @@ fn masked_bench() -> Bench {
 }
 
 #[test]
-fn a_session_copies_only_between_units_that_it_sees() {
+fn copy_requires_visible_luns() {
     let bench = masked_bench();
     let (mut all, mut one) = (bench.login(1), Peer::login(bench.portal, OTHER, 2));
     assert!(one.is_ready(3));
     write(&mut all, 0, 0, &[7; 8 * BLOCK]);
     for hidden in [((0, 0), (1, 0), 8), ((1, 0), (0, 0), 8)] {
-        assert_eq!(told(&copy(&mut one, 3, &[hidden])), aborted(0x0d, 0x02), "{hidden:?}");
+        assert_eq!(status_and_sense(&copy(&mut one, 3, &[hidden])), aborted(0x0d, 0x02), "{hidden:?}");
     }
     let token = populate(&mut all, 0, 1, &[(0, 8)]);
-    assert_eq!(told(&use_token(&mut one, 3, &using(&token, 0, false, &[(0, 8)]))), (2, Some((5, 0x23, 4))));
+    assert_eq!(
+        status_and_sense(&use_token(&mut one, 3, &using(&token, 0, false, &[(0, 8)]))),
+        (2, Some((5, 0x23, 4)))
+    );
     assert_eq!((bench.disks[0].passed(), bench.disks[1].passed()), (1, 0));
-    assert_eq!(told(&copy(&mut one, 3, &[((1, 0), (1, 8), 8)])), (GOOD, None));
-    assert_eq!(told(&use_token(&mut all, 1, &using(&token, 0, false, &[(0, 8)]))), (GOOD, None));
+    assert_eq!(status_and_sense(&copy(&mut one, 3, &[((1, 0), (1, 8), 8)])), (GOOD, None));
+    assert_eq!(status_and_sense(&use_token(&mut all, 1, &using(&token, 0, false, &[(0, 8)]))), (GOOD, None));
     assert_eq!(one.read_blocks(3, 0, 8, 512).data, [7; 8 * BLOCK]);
 }
 
 #[test]
-fn a_token_stands_for_its_ranges_in_their_order_until_it_is_deleted() {
+fn token_represents_ranges_until_deleted() {
     let bench = open_bench();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
-    let mut random = Random::new(seed("a_token_stands_for_its_ranges_in_their_order_until_it_is_deleted"));
+    let mut random = Random::new(seed("token_represents_ranges_until_deleted"));
     let data = noise(&mut random, 6000);
     write(&mut peer, 0, 0, &data);
     write(&mut peer, 1, 0, &vec![0xee; 9000 * BLOCK]);
     let token = populate(&mut peer, 0, 5, &[(4000, 1000), (10_000, 500), (10, 2000)]);
     let rod =
         [&data[4000 * BLOCK..5000 * BLOCK], &vec![0; 500 * BLOCK], &data[10 * BLOCK..2010 * BLOCK]].concat();
-    // Whoever sees the unit may use it.
+    // Any session that sees the LUN may use the token.
     let answer = use_token(&mut other, 1, &using(&token, 300, false, &[(7000, 2), (100, 3000)]));
-    assert_eq!(told(&answer), (GOOD, None));
+    assert_eq!(status_and_sense(&answer), (GOOD, None));
     let copied = whole(&mut peer, 1);
     assert!(copied[7000 * BLOCK..7002 * BLOCK] == rod[300 * BLOCK..302 * BLOCK]);
     assert!(copied[100 * BLOCK..3100 * BLOCK] == rod[302 * BLOCK..3302 * BLOCK]);
@@ -282,24 +289,27 @@ fn a_token_stands_for_its_ranges_in_their_order_until_it_is_deleted() {
     assert_eq!((status.service_action, status.status, status.blocks), (0x11, CopyStatus::Completed, 3002));
     let invalid = (CHECK_CONDITION, Some((5, 0x26, 0)));
     for beyond in [using(&token, 3501, false, &[(0, 1)]), using(&token, 3500, false, &[(0, 1)])] {
-        assert_eq!(told(&use_token(&mut peer, 1, &beyond)), invalid);
+        assert_eq!(status_and_sense(&use_token(&mut peer, 1, &beyond)), invalid);
     }
-    assert_eq!(told(&use_token(&mut peer, 1, &using(&token, 3499, true, &[(0, 1)]))), (GOOD, None));
+    assert_eq!(
+        status_and_sense(&use_token(&mut peer, 1, &using(&token, 3499, true, &[(0, 1)]))),
+        (GOOD, None)
+    );
     let gone = use_token(&mut peer, 1, &using(&token, 0, false, &[(0, 1)]));
-    assert_eq!(told(&gone), (CHECK_CONDITION, Some((5, 0x23, 9))));
+    assert_eq!(status_and_sense(&gone), (CHECK_CONDITION, Some((5, 0x23, 9))));
     let mut forged = populate(&mut peer, 0, 6, &[(0, 1)]);
     forged.0[140] ^= 1;
     let unknown = use_token(&mut peer, 1, &using(&forged, 0, false, &[(0, 1)]));
-    assert_eq!(told(&unknown), (CHECK_CONDITION, Some((5, 0x23, 4))));
+    assert_eq!(status_and_sense(&unknown), (CHECK_CONDITION, Some((5, 0x23, 4))));
 }
 
 #[test]
-fn the_zero_token_makes_holes() {
+fn zero_token_punches_holes() {
     let bench = open_bench();
     let mut peer = bench.login(1);
     write(&mut peer, 0, 0, &vec![0xee; 1024 * BLOCK]);
     let answer = use_token(&mut peer, 0, &using(&RodToken::zero(), 0, false, &[(8, 512), (1000, 1)]));
-    assert_eq!(told(&answer), (GOOD, None));
+    assert_eq!(status_and_sense(&answer), (GOOD, None));
     let data = peer.read16(0, 0, 1024, 512).data;
     let zero = |block: usize| data[block * BLOCK..(block + 1) * BLOCK].iter().all(|&byte| byte == 0);
     assert_eq!([7, 8, 519, 520, 999, 1000, 1001].map(zero), [false, true, true, false, false, true, false]);
@@ -307,20 +317,24 @@ fn the_zero_token_makes_holes() {
 }
 
 #[test]
-fn a_write_of_the_source_revokes_its_token_and_nothing_is_copied() {
+fn source_write_revokes_token() {
     let bench = open_bench();
     let mut peer = bench.login(1);
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
     let (revoked, kept) = (populate(&mut peer, 0, 1, &[(0, 8)]), populate(&mut peer, 0, 2, &[(0, 4)]));
-    assert_eq!(told(&copy(&mut peer, 1, &[((0, 0), (0, 7), 1)])), (GOOD, None), "a copy is a write, too");
+    assert_eq!(
+        status_and_sense(&copy(&mut peer, 1, &[((0, 0), (0, 7), 1)])),
+        (GOOD, None),
+        "a copy is a write, too"
+    );
     let answer = use_token(&mut peer, 1, &using(&revoked, 0, false, &[(0, 8)]));
-    assert_eq!(told(&answer), (CHECK_CONDITION, Some((5, 0x23, 6))));
+    assert_eq!(status_and_sense(&answer), (CHECK_CONDITION, Some((5, 0x23, 6))));
     assert_eq!(bench.disks[1].passed(), 0);
-    assert_eq!(told(&use_token(&mut peer, 1, &using(&kept, 0, false, &[(0, 4)]))), (GOOD, None));
+    assert_eq!(status_and_sense(&use_token(&mut peer, 1, &using(&kept, 0, false, &[(0, 4)]))), (GOOD, None));
 }
 
 #[test]
-fn a_token_that_is_revoked_while_it_is_used_copies_nothing_that_came_later() {
+fn token_revoked_midway_copies_no_newer_data() {
     let bench = Bench::new();
     bench.disks[0].open();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
@@ -340,7 +354,8 @@ fn a_token_that_is_revoked_while_it_is_used_copies_nothing_that_came_later() {
     assert_eq!(Sense::decode(&status.sense).unwrap().asc.code, 0x23);
 }
 
-/// Begins a copy of three chunks from LUN 0, which gets the command, to LUN 1, whose gate holds the first one. Gives its tag.
+/// Starts a three-chunk copy from LUN 0, which receives the command, to LUN 1, where the first chunk stalls.
+/// Returns the task tag.
 fn stalled_copy(bench: &Bench, peer: &mut Peer) -> u32 {
     bench.disks[0].open();
     write(peer, 0, 0, &vec![7; 3 * CHUNK as usize * BLOCK]);
@@ -351,7 +366,7 @@ fn stalled_copy(bench: &Bench, peer: &mut Peer) -> u32 {
 }
 
 #[test]
-fn an_aborted_copy_is_over_when_its_abort_is_answered() {
+fn abort_response_follows_end_of_copy() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let task = stalled_copy(&bench, &mut peer);
@@ -360,13 +375,13 @@ fn an_aborted_copy_is_over_when_its_abort_is_answered() {
     bench.disks[1].open();
     assert_eq!(management_result(&mut peer, abort), 0, "function complete");
     assert_eq!(bench.disks[1].passed(), 1);
-    // A write that is answered comes after whatever the copy still had to do.
+    // Any remaining copy I/O would finish before this write.
     assert_eq!(peer.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
     assert_eq!(bench.disks[1].passed(), 2);
 }
 
 #[test]
-fn an_aborted_copy_whose_source_hangs_holds_up_nobody_at_its_destination() {
+fn hung_source_does_not_block_destination() {
     let bench = open_bench();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
@@ -384,7 +399,7 @@ fn an_aborted_copy_whose_source_hangs_holds_up_nobody_at_its_destination() {
 }
 
 #[test]
-fn a_reset_of_the_destination_waits_for_the_chunk_and_ends_the_copy() {
+fn destination_reset_drains_and_stops_copy() {
     let bench = Bench::new();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
     stalled_copy(&bench, &mut peer);
@@ -398,7 +413,7 @@ fn a_reset_of_the_destination_waits_for_the_chunk_and_ends_the_copy() {
 }
 
 #[test]
-fn a_new_session_of_the_same_port_begins_when_the_copy_of_the_old_one_is_over() {
+fn reinstatement_waits_for_old_copy() {
     let bench = Bench::new();
     let mut old = bench.login(1);
     stalled_copy(&bench, &mut old);
@@ -414,7 +429,7 @@ fn a_new_session_of_the_same_port_begins_when_the_copy_of_the_old_one_is_over() 
     bench.disks[1].open();
     let answer = new.receive().expect("a login response");
     assert_eq!((answer.opcode(), answer.bhs[36]), (opcode::LOGIN_RESPONSE, 0));
-    // The old session may have got on with its copy until it ended.
+    // The copy may have progressed until the old session ended.
     let before = bench.disks[1].passed();
     let mut other = bench.login(2);
     assert_eq!(other.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
@@ -422,7 +437,7 @@ fn a_new_session_of_the_same_port_begins_when_the_copy_of_the_old_one_is_over() 
 }
 
 #[test]
-fn the_removal_of_either_lun_waits_for_the_chunk_and_ends_the_copy() {
+fn lun_removal_drains_and_stops_copy() {
     for removed in [0, 1] {
         let bench = Bench::new();
         let mut peer = bench.login(1);
@@ -441,14 +456,14 @@ fn the_removal_of_either_lun_waits_for_the_chunk_and_ends_the_copy() {
 }
 
 #[test]
-fn a_medium_that_fails_is_told_with_the_segment_and_kept_for_failure_details() {
+fn medium_error_reports_segment_and_details() {
     let bench = open_bench();
     let mut peer = bench.login(1);
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
     bench.disks[1].break_medium();
     let list = copy_list(4, ListIdUsage::Hold, &[((0, 0), (0, 8), 8), ((0, 0), (1, 0), 8)]);
     let answer = peer.command_out(0, &cdb(0x83, 0, 0, list.len()), &list);
-    assert_eq!(told(&answer), aborted(0x0d, 0x01));
+    assert_eq!(status_and_sense(&answer), aborted(0x0d, 0x01));
     let details = peer.command_in(0, &cdb(0x84, 4, 4, 255), 255).data;
     let sense = Sense::decode(decode_failure_details(&details).unwrap()).unwrap();
     assert_eq!((sense.key, sense.command_specific), (SenseKey::CopyAborted, Some(1)));
@@ -457,7 +472,7 @@ fn a_medium_that_fails_is_told_with_the_segment_and_kept_for_failure_details() {
 }
 
 #[test]
-fn more_copies_than_there_may_be_are_told_to_come_later() {
+fn excess_copies_get_busy() {
     let bench = Bench::new();
     bench.disks[0].open();
     let sessions = COPIES_MAX / COPIES_PER_SESSION_MAX;
@@ -470,13 +485,17 @@ fn more_copies_than_there_may_be_are_told_to_come_later() {
             begin_copy(peer, 0, &[((0, 0), (1, u64::from(100 * number + lba)), 1)]);
         }
         bench.disks[1].await_writes(usize::from((number + 1) * COPIES_PER_SESSION_MAX));
-        assert_eq!(told(&copy(peer, 0, &[further])), (8, None), "BUSY: the session has its share");
+        assert_eq!(
+            status_and_sense(&copy(peer, 0, &[further])),
+            (8, None),
+            "BUSY: the session has its share"
+        );
     }
-    assert_eq!(told(&copy(&mut late, 0, &[further])), (8, None), "BUSY: there are no more");
+    assert_eq!(status_and_sense(&copy(&mut late, 0, &[further])), (8, None), "BUSY: there are no more");
     bench.disks[1].open();
     for peer in &mut peers {
         (0..COPIES_PER_SESSION_MAX).for_each(|_| assert_eq!(response(peer), (GOOD, None)));
-        assert_eq!(told(&copy(peer, 0, &[further])), (GOOD, None));
+        assert_eq!(status_and_sense(&copy(peer, 0, &[further])), (GOOD, None));
     }
-    assert_eq!(told(&copy(&mut late, 0, &[further])), (GOOD, None));
+    assert_eq!(status_and_sense(&copy(&mut late, 0, &[further])), (GOOD, None));
 }

@@ -1,4 +1,4 @@
-//! Logins that come to nothing, sessions that end while the medium works for them, and what they must not leave behind.
+//! Failed logins, and sessions that end with I/O in flight, must leave nothing behind.
 
 use std::net::TcpStream;
 
@@ -9,21 +9,21 @@ use super::*;
 
 const ISID: u16 = 1;
 
-/// More than the time that the benches here give to what they wait for.
+/// Longer than the timeouts that these tests configure.
 const LONGER: Duration = Duration::from_millis(500);
 
 fn login_keys() -> [(&'static str, &'static str); 3] {
     [("InitiatorName", INITIATOR), ("TargetName", TARGET), ("SessionType", "Normal")]
 }
 
-/// Asks for a session of the same port and does not wait for the answer.
-fn ask_again(bench: &Bench, isid: u16) -> Peer {
+/// Starts a reinstating login without waiting for the response.
+fn begin_reinstatement(bench: &Bench, isid: u16) -> Peer {
     let mut peer = Peer::connect(bench.portal);
     peer.send(&login_request(0x87, isid, &login_keys()));
     peer
 }
 
-/// A connection through which hardly anything fits that is not read.
+/// A connection with a minimal receive buffer.
 fn narrow(portal: SocketAddr) -> Peer {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.set_recv_buffer_size(2048).unwrap();
@@ -32,8 +32,8 @@ fn narrow(portal: SocketAddr) -> Peer {
     Peer::over(TcpStream::from(socket))
 }
 
-/// Logs in and takes none of the answers after the first. Before the last request there are so many whose answers are longer than
-/// they are: keys that nobody knows.
+/// Logs in, but reads only the first response. Before the final request it sends `requests` requests with
+/// unknown keys, whose responses are longer than they are.
 fn log_in_without_listening(bench: &Bench, isid: u16, requests: usize) -> Peer {
     let mut peer = narrow(bench.portal);
     peer.send(&login_request(0x04, isid, &login_keys()));
@@ -57,16 +57,17 @@ fn log_in_without_listening(bench: &Bench, isid: u16, requests: usize) -> Peer {
 }
 
 #[test]
-fn a_login_whose_last_answer_nobody_takes_leaves_no_session_behind() {
+fn unread_login_response_leaks_no_session() {
     let bench = Bench::with(|config| {
         config.settings.login_timeout = Duration::from_secs(1);
         config.settings.drain_timeout = Duration::from_millis(50);
     });
-    // How much the sockets hold is the host's choice: for one of these peers the last answer is the first that has no room.
+    // Socket buffer sizes vary by host. For one of these peers, the final response is the first that does not
+    // fit.
     let peers = (4..16).map(|n| (0x100 + n, log_in_without_listening(&bench, 0x100 + n, n.into())));
     let peers: Vec<_> = peers.collect();
     std::thread::sleep(Duration::from_millis(1500));
-    let again: Vec<_> = peers.iter().map(|(isid, _)| ask_again(&bench, *isid)).collect();
+    let again: Vec<_> = peers.iter().map(|(isid, _)| begin_reinstatement(&bench, *isid)).collect();
     for mut again in again {
         let answer = again.receive().expect("an answer");
         assert_eq!((answer.opcode(), answer.bhs[36]), (opcode::LOGIN_RESPONSE, 0), "{answer:02x?}");
@@ -74,7 +75,7 @@ fn a_login_whose_last_answer_nobody_takes_leaves_no_session_behind() {
 }
 
 #[test]
-fn of_connections_that_do_not_log_in_the_oldest_goes_when_there_are_too_many() {
+fn login_limit_evicts_oldest_connection() {
     let bench = Bench::with(|config| {
         config.settings.logins_max = 8;
         // Longer than any wait of this test, so that only the limit can close a connection.
@@ -83,7 +84,7 @@ fn of_connections_that_do_not_log_in_the_oldest_goes_when_there_are_too_many() {
     let mut logged_in = bench.login(ISID);
     let mut silent: Vec<_> = (0..50).map(|_| Peer::connect(bench.portal)).collect();
     silent.drain(..42).for_each(|mut old| assert!(old.until_closed().is_empty()));
-    // The youngest can still log in, and so can one that comes now; who is logged in has noticed nothing.
+    // The newest connection and a fresh one can still log in, and the existing session is unaffected.
     let youngest = silent.last_mut().unwrap();
     youngest.send(&login_request(0x87, 2, &login_keys()));
     assert_eq!(youngest.receive().expect("an answer").bhs[36], 0);
@@ -91,9 +92,9 @@ fn of_connections_that_do_not_log_in_the_oldest_goes_when_there_are_too_many() {
     logged_in.ping();
 }
 
-/// Who may not log in to any target can discover all the same.
+/// Even a peer without access to any target can open discovery sessions.
 #[test]
-fn discovery_sessions_keep_no_node_out_and_the_oldest_goes_when_there_are_too_many() {
+fn discovery_limit_evicts_oldest_session() {
     let bench = Bench::with(|config| config.settings.sessions_max = 1);
     let discover = || {
         let mut peer = Peer::connect(bench.portal);
@@ -120,19 +121,19 @@ fn one_initiator_cannot_take_all_sessions() {
     assert_eq!(login(greedy, 6).map(drop), Err((3, 2)), "out of resources");
     let few = [0, 1].map(|isid| login(other, isid).expect("a session"));
     assert_eq!(login(other, 2).map(drop), Err((3, 2)));
-    // After a cut it begins one anew that the target has not missed yet.
+    // The initiator can still reinstate a session whose loss the target has not noticed.
     many.push(login(greedy, 0).expect("the place of the old one"));
     drop((many, few));
 }
 
 #[test]
-fn a_session_does_not_begin_again_while_a_write_of_the_old_one_outlasts_every_time_limit() {
+fn reinstatement_fails_while_old_write_hangs() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(20));
     let mut old = bench.login(ISID);
     begin_write(&mut old, 0, 0);
     bench.disks[0].await_writes(1);
     drop(old);
-    let mut new = ask_again(&bench, ISID);
+    let mut new = begin_reinstatement(&bench, ISID);
     std::thread::sleep(LONGER);
     assert_eq!(bench.disks[0].passed(), 0);
     assert!(new.until_quiet().is_empty(), "a session began beside a write of the one before it");
@@ -143,10 +144,10 @@ fn a_session_does_not_begin_again_while_a_write_of_the_old_one_outlasts_every_ti
 }
 
 #[test]
-fn a_logout_that_cannot_end_a_write_fails_and_ends_the_connection() {
+fn logout_timeout_closes_connection() {
     let bench = Bench::with(|config| {
         config.settings.drain_timeout = Duration::from_millis(20);
-        // Silence must not be what ends it.
+        // Ensure that a ping timeout is not what closes the connection.
         config.settings.session.ping_interval = Duration::from_secs(3600);
     });
     let mut peer = bench.login(ISID);
@@ -160,7 +161,7 @@ fn a_logout_that_cannot_end_a_write_fails_and_ends_the_connection() {
 }
 
 #[test]
-fn data_that_nobody_asked_for_ends_its_command_only_when_the_write_is_over() {
+fn excess_data_fails_command_after_drain() {
     let bench = Bench::new();
     let mut peer = bench.login(ISID);
     let task = begin_write(&mut peer, 0, 0);
@@ -177,7 +178,7 @@ fn data_that_nobody_asked_for_ends_its_command_only_when_the_write_is_over() {
 }
 
 #[test]
-fn a_stalled_unit_leaves_threads_to_the_others_however_many_commands_wait_for_it() {
+fn stalled_lun_does_not_exhaust_threads() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut waiting: Vec<_> = (1..=6).map(|isid| bench.login(isid)).collect();
@@ -197,9 +198,9 @@ fn a_stalled_unit_leaves_threads_to_the_others_however_many_commands_wait_for_it
     assert_eq!(bench.disks[0].passed(), 600);
 }
 
-/// What a panic left half done must not be built upon, so neither a write nor SYNCHRONIZE CACHE may answer GOOD after it.
+/// A panic may leave the image half updated, so later writes and SYNCHRONIZE CACHE must fail.
 #[test]
-fn after_a_panic_below_a_write_it_is_answered_and_the_unit_is_read_only_until_a_restart() {
+fn write_panic_makes_lun_read_only() {
     let bench = Bench::new();
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peer = bench.login(ISID);

@@ -1,4 +1,4 @@
-//! SANITIZE and FORMAT UNIT: what the image file holds afterwards, read without the image's own code.
+//! SANITIZE and FORMAT UNIT, checked against the raw bytes of the image file.
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
@@ -18,7 +18,7 @@ const BLOCK_ERASE: [u8; 10] = [0x48, 0x02, 0, 0, 0, 0, 0, 0, 0, 0];
 const FORMAT_UNIT: [u8; 6] = [0x04, 0, 0, 0, 0, 0];
 const UNIT: u64 = 1 << 20;
 
-/// Opens, or makes and opens, an image at `path`.
+/// Opens the image at `path`, creating it if necessary.
 fn open(format: Format, path: &Path) -> Arc<dyn Disk> {
     let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
     if !path.exists() {
@@ -30,7 +30,7 @@ fn open(format: Format, path: &Path) -> Arc<dyn Disk> {
     format.open(Arc::new(HostFile::open(path, Access::ReadWrite).unwrap()), Access::ReadWrite, &env).unwrap()
 }
 
-/// Whether the secret stands anywhere in the file.
+/// Whether the secret appears anywhere in the file.
 fn holds_secret(path: &Path) -> bool {
     let mut file = std::fs::File::open(path).unwrap();
     let mut bytes = Vec::new();
@@ -66,7 +66,7 @@ fn erased(format: Format, erase: impl FnOnce(&mut Peer)) {
 }
 
 #[test]
-fn after_block_erase_and_format_the_old_bytes_are_not_in_the_file_and_every_block_reads_as_zero() {
+fn erase_and_format_remove_old_data() {
     for format in [Format::Raw, Format::Vhd, Format::Vhdx] {
         for cdb in [&BLOCK_ERASE[..], &FORMAT_UNIT] {
             erased(format, |peer| {
@@ -88,7 +88,7 @@ fn after_block_erase_and_format_the_old_bytes_are_not_in_the_file_and_every_bloc
 }
 
 #[test]
-fn after_overwrite_every_block_holds_the_pattern() {
+fn overwrite_fills_every_block() {
     for format in [Format::Raw, Format::Vhd, Format::Vhdx] {
         erased(format, |peer| {
             let list = [&[0x03, 0, 0, 4], &b"\xde\xad\xbe\xef"[..]].concat();
@@ -104,7 +104,7 @@ fn after_overwrite_every_block_holds_the_pattern() {
 }
 
 #[test]
-fn it_waits_for_writes_that_came_before_and_shows_no_block_until_it_is_over() {
+fn erase_drains_writes_and_rejects_reads() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     begin_write(&mut peer, 0, 0);
@@ -127,7 +127,7 @@ fn it_waits_for_writes_that_came_before_and_shows_no_block_until_it_is_over() {
 }
 
 #[test]
-fn it_waits_for_writes_that_came_before_and_have_no_thread_yet() {
+fn erase_waits_for_queued_writes() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let running = u32::try_from(LONG_WRITES_MAX).unwrap();
@@ -150,14 +150,14 @@ fn it_waits_for_writes_that_came_before_and_have_no_thread_yet() {
     }
 }
 
-/// Parameters on a host that may have no space for them.
+/// A parameter store that can simulate a full disk.
 #[derive(Debug, Default)]
-struct Cramped {
+struct FailingStore {
     kept: MemoryParameters,
     full: AtomicBool,
 }
 
-impl ParameterStore for Cramped {
+impl ParameterStore for FailingStore {
     fn load(&self) -> Result<Option<SavedParameters>, StoreError> {
         self.kept.load()
     }
@@ -172,8 +172,8 @@ impl ParameterStore for Cramped {
 }
 
 #[test]
-fn one_whose_beginning_cannot_be_noted_leaves_everything_as_it_was() {
-    let parameters = Arc::new(Cramped::default());
+fn failed_marker_write_erases_nothing() {
+    let parameters = Arc::new(FailingStore::default());
     let bench = Bench::with(|config| {
         let unit = &config.targets[0].luns[0].unit;
         let (device, disk) = (unit.device.clone(), unit.disk.clone());

@@ -1,5 +1,5 @@
-//! Changes of what is served while it is in use: LUNs and targets come and go, media grow and are exchanged, sessions are ended. Who
-//! is concerned is told, who is not notices nothing.
+//! Online changes: adding and removing LUNs and targets, growing and replacing media, and ending sessions.
+//! Affected initiators are notified, and others are undisturbed.
 
 use std::io::IoSlice;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,7 +35,7 @@ impl Bench {
         self.runtime.block_on(self.handle().change_medium(&target(), 2, change, work))
     }
 
-    /// Puts `disk` into the medium of LUN 2.
+    /// Swaps `disk` into LUN 2.
     fn exchange(
         &self,
         medium: &Arc<Medium>,
@@ -49,7 +49,7 @@ impl Bench {
         })
     }
 
-    /// A bench with open gates, where LUN 2 lies in a medium that can be exchanged.
+    /// A bench with open gates and a swappable disk as LUN 2.
     fn open_with_medium(removable: bool) -> (Self, Arc<Medium>) {
         let medium = Arc::new(Medium::new(memory_disk()));
         let disk: Arc<dyn Disk> = medium.clone();
@@ -72,7 +72,7 @@ fn sized(len: u64) -> Arc<dyn Disk> {
     Format::Raw.open(Arc::new(MemoryFile::with_len(len)), Access::ReadWrite, &env).unwrap()
 }
 
-/// What the next TEST UNIT READY says.
+/// The sense code of the next TEST UNIT READY.
 fn sense(peer: &mut Peer, lun: u8) -> Option<(u8, u8, u8)> {
     peer.command_in(lun, &[0; 6], 0).sense_code()
 }
@@ -89,7 +89,7 @@ fn capacity(peer: &mut Peer, lun: u8) -> u64 {
     (u64::from(u32::from_be_bytes(data[..4].try_into().unwrap())) + 1) * 512
 }
 
-/// Begins a WRITE of one block that waits for its data, and gives what asks for it.
+/// Starts a one-block WRITE without data, and returns its R2T.
 fn begin_write_without_data(peer: &mut Peer, lun: u8) -> Frame {
     let frame = peer.command_frame(lun, &rw10(0x2a, 0, 1), 0xa1, 512);
     peer.send(&frame);
@@ -121,7 +121,7 @@ fn other_target(config: &mut ServerConfig, disk: Arc<dyn Disk>) {
 }
 
 #[test]
-fn an_added_lun_is_there_at_once_and_every_session_of_the_target_is_told_until_it_has_asked() {
+fn added_lun_appears_with_unit_attention() {
     let bench = Bench::with(|config| other_target(config, memory_disk()));
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peers = [bench.login(1), bench.login(2)];
@@ -142,7 +142,7 @@ fn an_added_lun_is_there_at_once_and_every_session_of_the_target_is_told_until_i
 }
 
 #[test]
-fn a_removed_lun_is_answered_as_absent_and_the_others_tell_that_it_went() {
+fn removed_lun_vanishes_with_unit_attention() {
     let bench = Bench::new();
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peers = [bench.login(1), bench.login(2)];
@@ -165,7 +165,7 @@ fn a_removed_lun_is_answered_as_absent_and_the_others_tell_that_it_went() {
 }
 
 #[test]
-fn what_was_sent_to_a_disk_does_not_land_on_the_one_that_took_its_number() {
+fn stale_writes_miss_replacement_disk() {
     let bench = Bench::new();
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peer = bench.login(1);
@@ -176,7 +176,7 @@ fn what_was_sent_to_a_disk_does_not_land_on_the_one_that_took_its_number() {
     };
     bench.runtime.block_on(change);
     for asc in [POWER_ON, LUNS_CHANGED] {
-        // All are on their way before the first answer comes.
+        // Send all of them before reading the first response.
         for lba in 0..8 {
             begin_write(&mut peer, 0, lba);
         }
@@ -187,7 +187,7 @@ fn what_was_sent_to_a_disk_does_not_land_on_the_one_that_took_its_number() {
 }
 
 #[test]
-fn a_removal_is_answered_after_the_last_write_has_landed_and_ends_what_waits_for_data() {
+fn removal_drains_writes_and_ends_transfers() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let mut other = bench.login(2);
@@ -196,7 +196,7 @@ fn a_removal_is_answered_after_the_last_write_has_landed_and_ends_what_waits_for
     let asks = begin_write_without_data(&mut other, 0);
     let handle = bench.handle();
     let removal = bench.runtime.spawn(async move { handle.remove_lun(&target(), 0).await });
-    // The LUN is out of view while the removal waits.
+    // The LUN is already hidden while the removal drains.
     while sense(&mut peer, 0) != Some(NOT_HERE) {}
     stays_unanswered(&mut peer);
     assert!(!removal.is_finished(), "a write is still on its way to the medium");
@@ -213,7 +213,7 @@ fn a_removal_is_answered_after_the_last_write_has_landed_and_ends_what_waits_for
 }
 
 #[test]
-fn a_removal_that_outlasts_its_time_says_that_the_image_is_still_open() {
+fn removal_timeout_reports_open_image() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(50));
     let mut peer = bench.login(1);
     begin_write(&mut peer, 0, 0);
@@ -225,7 +225,7 @@ fn a_removal_that_outlasts_its_time_says_that_the_image_is_still_open() {
 }
 
 #[test]
-fn an_abort_finds_a_write_of_a_lun_that_is_leaving() {
+fn abort_finds_write_on_removed_lun() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let task = begin_write(&mut peer, 0, 0);
@@ -243,7 +243,7 @@ fn an_abort_finds_a_write_of_a_lun_that_is_leaving() {
 }
 
 #[test]
-fn a_grown_lun_tells_every_nexus_and_serves_what_is_new() {
+fn grow_notifies_and_serves_new_blocks() {
     let (bench, medium) = Bench::open_with_medium(false);
     let mut peers = [bench.login(1), bench.login(2)];
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
@@ -262,7 +262,7 @@ fn a_grown_lun_tells_every_nexus_and_serves_what_is_new() {
 }
 
 #[test]
-fn a_change_that_fails_leaves_the_unit_as_it_was_and_tells_nobody() {
+fn failed_medium_change_has_no_effect() {
     let (bench, _medium) = Bench::open_with_medium(false);
     let mut peer = bench.login(1);
     assert!(peer.is_ready(2));
@@ -272,7 +272,7 @@ fn a_change_that_fails_leaves_the_unit_as_it_was_and_tells_nobody() {
 }
 
 #[test]
-fn a_medium_is_put_in_only_where_one_was_ejected_and_everyone_is_told() {
+fn insert_requires_eject_and_notifies() {
     let (bench, medium) = Bench::open_with_medium(true);
     let mut peers = [bench.login(1), bench.login(2)];
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
@@ -293,7 +293,7 @@ fn a_medium_is_put_in_only_where_one_was_ejected_and_everyone_is_told() {
 }
 
 #[test]
-fn no_command_of_before_meets_a_content_that_was_replaced() {
+fn old_commands_miss_replaced_content() {
     let (bench, medium) = Bench::open_with_medium(false);
     let mut peer = bench.login(1);
     assert!(peer.is_ready(2));
@@ -325,7 +325,7 @@ fn no_command_of_before_meets_a_content_that_was_replaced() {
 }
 
 #[test]
-fn a_reserved_medium_is_replaced_only_by_force() {
+fn replacing_reserved_medium_requires_force() {
     let (bench, _medium) = Bench::open_with_medium(false);
     let mut peer = bench.login(1);
     assert!(peer.is_ready(2));
@@ -338,7 +338,7 @@ fn a_reserved_medium_is_replaced_only_by_force() {
 }
 
 #[test]
-fn a_unit_that_another_target_exports_too_keeps_serving_there() {
+fn shared_unit_survives_removal_from_one_target() {
     let shared = lun(5, memory_disk());
     let bench = Bench::with(|config| {
         config.targets[0].luns.push(shared.clone());
@@ -366,7 +366,7 @@ fn a_unit_that_another_target_exports_too_keeps_serving_there() {
 }
 
 #[test]
-fn io_of_other_luns_and_sessions_goes_on_unharmed_through_all_of_it() {
+fn online_changes_do_not_disturb_other_io() {
     let (bench, medium) = Bench::open_with_medium(true);
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let mut bystander = bench.login(9);
@@ -377,7 +377,7 @@ fn io_of_other_luns_and_sessions_goes_on_unharmed_through_all_of_it() {
             while !stop.load(Ordering::SeqCst) {
                 let data = vec![u8::try_from(round % 251).unwrap(); BLOCK];
                 let written = bystander.write_blocks(1, round % 1000, &data, BLOCK);
-                // The one thing that it is told of: LUNs of its own target come and go.
+                // The only expected error: LUNs of its own target are being added and removed.
                 let luns_changed = written.sense_code() == Some(LUNS_CHANGED);
                 assert!(written.status == GOOD || luns_changed, "{written:?}");
                 if !luns_changed {
@@ -409,7 +409,7 @@ fn io_of_other_luns_and_sessions_goes_on_unharmed_through_all_of_it() {
 }
 
 trait ReadAgain {
-    /// Reads a block; when something is to be told first, once more.
+    /// Reads a block, retrying after a unit attention.
     fn read_blocks_again(&mut self, lun: u8, lba: u32) -> Vec<u8>;
 }
 
@@ -426,7 +426,7 @@ impl ReadAgain for Peer {
 }
 
 #[test]
-fn a_removed_target_asks_its_initiators_to_log_out_and_then_drops_them() {
+fn target_removal_requests_logout_then_drops() {
     let bench = Bench::with(|config| other_target(config, memory_disk()));
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peer = bench.login(1);
@@ -447,7 +447,7 @@ fn a_removed_target_asks_its_initiators_to_log_out_and_then_drops_them() {
 }
 
 #[test]
-fn an_initiator_that_obeys_a_request_to_log_out_is_not_dropped() {
+fn obeyed_logout_request_avoids_drop() {
     let bench = Bench::new();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
     let (handle, tsih) = (bench.handle(), Tsih(peer.tsih));

@@ -1,5 +1,4 @@
-//! Where a target can be reached: portal groups that are its own, and redirections. Discovery, login, inquiry data and port groups must
-//! tell the same.
+//! Per-target portal groups and redirections. Discovery, login, INQUIRY and port groups must agree.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +29,7 @@ fn restricted() -> (Bench, SocketAddr, SocketAddr) {
     (bench, portals[0], portals[1])
 }
 
-/// The addresses that discovery at `portal` tells of each target.
+/// The addresses that discovery at `portal` reports for each target.
 fn discover(portal: SocketAddr) -> Vec<(String, String)> {
     let mut peer = Peer::connect(portal);
     peer.send(&login_request(0x87, 1, &[("InitiatorName", INITIATOR), ("SessionType", "Discovery")]));
@@ -55,7 +54,7 @@ fn discover(portal: SocketAddr) -> Vec<(String, String)> {
     found
 }
 
-/// Relative identifiers of the target ports in the group that REPORT TARGET PORT GROUPS tells.
+/// The relative target port identifiers from REPORT TARGET PORT GROUPS.
 fn ports_of_groups(peer: &mut Peer) -> Vec<u16> {
     let cdb = [0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0];
     let data = peer.command_in(0, &cdb, 256).data;
@@ -93,7 +92,7 @@ fn own_port(peer: &mut Peer) -> u16 {
 }
 
 #[test]
-fn discovery_login_inquiry_and_port_groups_agree_on_where_a_target_is() {
+fn all_port_reports_are_consistent() {
     let (_bench, first, second) = restricted();
     let everywhere = [
         (OTHER.to_owned(), format!("{first},1")),
@@ -126,7 +125,7 @@ fn discovery_login_inquiry_and_port_groups_agree_on_where_a_target_is() {
 }
 
 #[test]
-fn a_target_without_a_portal_is_refused_at_the_start_and_later() {
+fn target_without_portal_is_rejected() {
     let nowhere = PortalGroups::Only(BTreeSet::from([PortalGroupTag(9)]));
     let bench = Bench::new();
     let mut config = config(&bench.disks);
@@ -147,8 +146,8 @@ fn a_target_without_a_portal_is_refused_at_the_start_and_later() {
     assert!(error.to_string().contains("no portal"), "{error}");
 }
 
-/// Status class, detail and TargetAddress of the answer to a login.
-fn asked(portal: SocketAddr, isid: u16) -> (u8, u8, Option<String>) {
+/// Attempts a login, and returns its status class, status detail and TargetAddress.
+fn login_status(portal: SocketAddr, isid: u16) -> (u8, u8, Option<String>) {
     let mut peer = Peer::connect(portal);
     let keys = [("InitiatorName", INITIATOR), ("TargetName", TARGET), ("SessionType", "Normal")];
     peer.send(&login_request(0x87, isid, &keys));
@@ -159,7 +158,7 @@ fn asked(portal: SocketAddr, isid: u16) -> (u8, u8, Option<String>) {
 }
 
 #[test]
-fn who_logs_in_is_sent_elsewhere_and_who_is_there_stays_with_all_its_connections() {
+fn redirect_affects_only_new_sessions() {
     let bench = Bench::with(|config| config.settings.offer.max_connections = 2);
     let more = [("MaxConnections", "2")];
     let mut peer = Peer::login_with(bench.portal, TARGET, 1, &more).unwrap();
@@ -169,13 +168,13 @@ fn who_logs_in_is_sent_elsewhere_and_who_is_there_stays_with_all_its_connections
     let redirect = |to: Option<Redirect>| bench.runtime.block_on(handle.redirect(&name, to)).unwrap();
     for (permanent, detail) in [(false, 1), (true, 2)] {
         redirect(Some(Redirect { to: "storage.example:3261".parse().unwrap(), permanent }));
-        assert_eq!(asked(bench.portal, 5), (1, detail, Some("storage.example:3261".into())));
+        assert_eq!(login_status(bench.portal, 5), (1, detail, Some("storage.example:3261".into())));
     }
     assert_eq!(discover(bench.portal), [(TARGET.to_owned(), format!("{},1", bench.portal))]);
     let mut second = Peer::join(bench.portal, TARGET, 1, peer.tsih, 7, &[]).unwrap();
     (second.cmd_sn, second.tag) = (peer.cmd_sn, peer.tag + 0x1000);
     assert!(second.is_ready(0));
     redirect(None);
-    let (class, _, address) = asked(bench.portal, 5);
+    let (class, _, address) = login_status(bench.portal, 5);
     assert_eq!((class, address), (0, None));
 }

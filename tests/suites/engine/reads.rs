@@ -1,4 +1,4 @@
-//! A read returns what the medium held at one instant, whatever the disk below guarantees.
+//! Reads are atomic with respect to writes, even if the underlying disk is not.
 
 use std::io::IoSlice;
 
@@ -68,7 +68,7 @@ impl Disk for TearingDisk {
 
 const LEN: usize = 2 * BLOCK;
 
-/// Changes the first two blocks from one uniform value to the next, with every command that can.
+/// Repeatedly fills the first two blocks with a new uniform value, using every kind of write command.
 fn change_repeatedly(peer: &mut Peer) {
     let compare_and_write = [0x89, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0];
     let or_write = [0x8b, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0];
@@ -100,24 +100,24 @@ fn torn_reads(disk: &Arc<TearingDisk>, mut read: impl FnMut(&mut Peer) -> Vec<u8
 }
 
 #[test]
-fn a_read_sees_all_of_a_write_or_none() {
+fn reads_are_never_torn() {
     assert_eq!(torn_reads(&TearingDisk::new(), |peer| peer.read_blocks(0, 0, 2, 512).data), 0);
 }
 
 #[test]
-fn control_a_read_past_the_range_lock_is_torn() {
+fn control_unlocked_read_is_torn() {
     let disk = TearingDisk::new();
     assert!(torn_reads(&disk, |_| disk.bytes.lock().unwrap()[..LEN].to_vec()) > 0);
 }
 
 #[test]
-fn an_ordered_write_does_not_change_earlier_reads_and_does_not_wait_for_a_slow_reader() {
+fn slow_reader_keeps_old_data_without_blocking_write() {
     const READS: usize = 12;
     const ORDERED_WRITE: u8 = 0xa2;
     let bench = Bench::new();
     bench.disks[0].open();
     let (mut reader, mut writer) = (bench.login(1), bench.login(2));
-    // More than the sockets take, so that some of it waits in the target.
+    // More than the socket buffers hold, so that some responses queue in the target.
     for _ in 0..READS {
         let read = reader.command_frame(0, &rw10(0x28, 0, 2048), 0xc1, 1 << 20);
         reader.send(&read);
@@ -135,14 +135,14 @@ fn an_ordered_write_does_not_change_earlier_reads_and_does_not_wait_for_a_slow_r
 }
 
 #[test]
-fn a_fua_write_does_not_lock_its_blocks_during_the_flush() {
+fn fua_write_unlocks_before_flush() {
     let disk = TearingDisk::new();
     let bench = Bench::with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
     let (mut writer, mut reader) = (bench.login(1), bench.login(2));
     let flush_hangs = disk.flush_gate.lock().unwrap();
     let mut fua = rw10(0x2a, 0, 1);
     fua[1] = 0x08;
-    // More than the LUN's queue takes.
+    // More than the LUN's queue depth.
     for _ in 0..100 {
         let write = writer.command_frame(0, &fua, 0xa1, 512).data(vec![3; BLOCK]);
         writer.send(&write);

@@ -1,5 +1,5 @@
-//! What each task management function ends over two connections of a session and in another session, and how that is reported: in
-//! the order that ResponseFence asks for, and by the asynchronous message of FastAbort (RFC 7143 §4.2.2.3, §4.2.3, §11.5).
+//! The scope of each task management function across two connections and two sessions, and its reporting with
+//! ResponseFence and FastAbort (RFC 7143 §4.2.2.3, §4.2.3, §11.5).
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,8 @@ impl Peers {
         Self { one, two, other }
     }
 
-    /// Writes that wait at the gates: of the first connection to both LUNs, of the second and of the other session to LUN 0.
+    /// Starts stalled writes: from the first connection to both LUNs, and from the second connection and the
+    /// other session to LUN 0.
     fn begin_writes(&mut self, bench: &Bench) -> [u32; 4] {
         let first = begin_write(&mut self.one, 0, 0);
         let second = begin_write(&mut self.one, 1, 0);
@@ -49,7 +50,7 @@ fn bench() -> Bench {
     Bench::with(|config| config.settings.offer.max_connections = 2)
 }
 
-/// Acknowledges every status that came on a connection, and wants no answer.
+/// Acknowledges every status on a connection, without requesting a response.
 fn acknowledge(peer: &mut Peer) {
     let frame = Frame::new(opcode::NOP_OUT | 0x40)
         .flags(0x80)
@@ -60,7 +61,7 @@ fn acknowledge(peer: &mut Peer) {
     peer.send(&frame);
 }
 
-/// The tasks that were answered with GOOD before a ping that comes after everything that is ready.
+/// Sends a ping, and collects the tasks that complete with GOOD before its response.
 fn answers_until_a_ping(peer: &mut Peer, answered: &mut BTreeSet<u32>) {
     let ping = Frame::new(opcode::NOP_OUT | 0x40)
         .flags(0x80)
@@ -83,8 +84,8 @@ fn answers_until_a_ping(peer: &mut Peer, answered: &mut BTreeSet<u32>) {
 }
 
 #[test]
-fn each_function_ends_the_commands_of_its_scope_on_every_connection_and_no_others() {
-    // Whether the writes are answered that `begin_writes` begins.
+fn each_function_aborts_exactly_its_scope() {
+    // For each function, which of the writes from `begin_writes` get a response.
     for (function, answered) in [
         (ABORT_TASK, [true, true, false, true]),
         (ABORT_TASK_SET, [false, true, false, true]),
@@ -96,7 +97,7 @@ fn each_function_ends_the_commands_of_its_scope_on_every_connection_and_no_other
         let mut peers = Peers::new(bench.portal, "RFC3720");
         let tasks = peers.begin_writes(&bench);
         let tag = manage(&mut peers.two, function, 0, tasks[2]);
-        // Its answer means that the function was begun, and with it that the writes are aborted.
+        // The ping's response shows that the function has started and aborted the writes.
         peers.two.ping();
         bench.disks.iter().for_each(|disk| disk.open());
         assert_eq!(management_result(&mut peers.two, tag), 0, "function {function}");
@@ -108,7 +109,7 @@ fn each_function_ends_the_commands_of_its_scope_on_every_connection_and_no_other
             };
             let expected: BTreeSet<_> = own.iter().filter(|&&at| answered[at]).map(|&at| tasks[at]).collect();
             let mut found = BTreeSet::new();
-            // Those that go on are answered in their own time; then a last ping would bring what must not come.
+            // Wait for the surviving writes. A final ping then reveals any unexpected response.
             while !found.is_superset(&expected) {
                 answers_until_a_ping(peer, &mut found);
             }
@@ -124,14 +125,14 @@ fn each_function_ends_the_commands_of_its_scope_on_every_connection_and_no_other
 }
 
 #[test]
-fn another_session_hears_of_its_ended_commands_where_it_agreed_to_fast_abort() {
+fn fast_abort_notifies_other_session() {
     for (reporting, told) in [("FastAbort", true), ("ResponseFence", false), ("RFC3720", false)] {
         let bench = bench();
         let mut peers = Peers::new(bench.portal, reporting);
         let task = begin_write(&mut peers.other, 0, 2);
         bench.disks[0].await_writes(1);
         let tag = manage(&mut peers.two, CLEAR_TASK_SET, 0, u32::MAX);
-        // Its answer means that the function was begun, and with it that the write is aborted.
+        // The ping's response shows that the function has started and aborted the write.
         peers.two.ping();
         bench.disks[0].open();
         if told {
@@ -139,7 +140,7 @@ fn another_session_hears_of_its_ended_commands_where_it_agreed_to_fast_abort() {
             assert_eq!((message.bhs[36], message.bhs[9]), (5, 0), "all active tasks of LUN 0 are terminated");
             peers.other.exp_stat_sn = message.word_at(24).wrapping_add(1);
         }
-        // What is fenced waits for these.
+        // The fenced response waits for these acknowledgements.
         acknowledge(&mut peers.one);
         acknowledge(&mut peers.two);
         assert_eq!(management_result(&mut peers.two, tag), 0);
@@ -150,17 +151,17 @@ fn another_session_hears_of_its_ended_commands_where_it_agreed_to_fast_abort() {
 }
 
 #[test]
-fn a_fenced_response_leaves_after_the_statuses_of_every_connection_are_acknowledged() {
+fn fenced_response_waits_for_all_acknowledgements() {
     let bench = bench();
     let relay = Relay::to(bench.portal);
     let mut peers = Peers::new(relay.portal(), "ResponseFence");
-    // Its status is taken and not acknowledged.
+    // Receive the status without acknowledging it.
     let frame = peers.one.command_frame(0, &[0; 6], 0x81, 0);
     peers.one.send(&frame);
     let status = peers.one.expect(opcode::SCSI_RESPONSE);
     peers.two.cmd_sn = peers.one.cmd_sn;
     let tag = manage(&mut peers.two, LOGICAL_UNIT_RESET, 0, u32::MAX);
-    // The other session is told of the reset when it has been done; only its report is still to come.
+    // The other session's unit attention shows that the reset is done, so only its response is outstanding.
     while peers.other.command_in(0, &[0; 6], 0).status == GOOD {}
     peers.one.exp_stat_sn = status.word_at(24).wrapping_add(1);
     acknowledge(&mut peers.one);
@@ -176,10 +177,10 @@ fn a_fenced_response_leaves_after_the_statuses_of_every_connection_are_acknowled
 }
 
 #[test]
-fn a_connection_that_the_target_drops_is_told_of_on_it_and_on_another() {
+fn connection_drop_is_announced_on_two_connections() {
     let bench = bench();
     let mut peers = Peers::new(bench.portal, "RFC3720");
-    // A login in the full feature phase is a fault that ends a connection.
+    // A login request in full feature phase is a fatal connection error.
     peers.two.send(&login_request(0x87, 1, &[]));
     let told = peers.two.until_closed();
     let drops = |frame: &Frame| frame.opcode() == opcode::ASYNC_MESSAGE && frame.bhs[36] == 2;

@@ -1,4 +1,4 @@
-//! Initiators that take what they asked for more slowly than it is there.
+//! Initiators that read their responses slowly or not at all.
 
 use std::net::TcpStream;
 
@@ -8,7 +8,7 @@ use super::*;
 
 const MIB: u32 = 1 << 20;
 
-/// A session over a connection in which little is on its way.
+/// A session with a small receive buffer.
 fn narrow(bench: &Bench) -> Peer {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.set_recv_buffer_size(64 << 10).unwrap();
@@ -28,7 +28,7 @@ fn ask_for(peer: &mut Peer, reads: u32) {
 }
 
 #[test]
-fn an_initiator_that_takes_its_data_slowly_is_not_taken_for_dead() {
+fn slow_reader_is_not_timed_out() {
     const READS: u32 = 24;
     let bench = Bench::with(|config| {
         config.settings.session.ping_interval = Duration::from_secs(1);
@@ -40,7 +40,7 @@ fn an_initiator_that_takes_its_data_slowly_is_not_taken_for_dead() {
     while bytes < READS * MIB {
         let frame = peer.receive().unwrap_or_else(|| panic!("thrown out after {bytes} bytes"));
         bytes += u32::try_from(frame.data.len()).unwrap();
-        // Some seven seconds for all.
+        // About seven seconds in total.
         while rests < bytes / (64 << 10) {
             std::thread::sleep(Duration::from_millis(18));
             rests += 1;
@@ -49,12 +49,12 @@ fn an_initiator_that_takes_its_data_slowly_is_not_taken_for_dead() {
 }
 
 #[test]
-fn an_initiator_that_takes_nothing_can_still_reset_a_unit() {
+fn blocked_reader_can_still_reset_lun() {
     let bench = Bench::new();
     let mut other = bench.login(2);
     let mut peer = narrow(&bench);
     ask_for(&mut peer, 24);
-    // Until the target can send nothing more.
+    // Wait until the socket buffers are full.
     std::thread::sleep(Duration::from_secs(1));
     manage(&mut peer, 5, 0, u32::MAX);
     let told = (0..1000).any(|_| {

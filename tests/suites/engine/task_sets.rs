@@ -1,4 +1,4 @@
-//! Task attributes, and tasks that another nexus ends, over real sockets.
+//! Task attributes and aborts from another nexus, over real sockets.
 
 use lunkeep_common::scsi::unmap::{self, UnmapDescriptor};
 use lunkeep_target::limits::{LONG_WRITES_MAX, UNIT_OPERATIONS_MAX};
@@ -14,7 +14,7 @@ const ORDERED_WRITE: u8 = 0xa2;
 const CLEAR_TASK_SET: u8 = 4;
 const LOGICAL_UNIT_RESET: u8 = 5;
 
-/// Sends a READ of one block and gives its task tag.
+/// Sends a one-block READ and returns its task tag.
 fn begin_read(peer: &mut Peer, flags: u8) -> u32 {
     let tag = peer.tag;
     let frame = peer.command_frame(0, &rw10(0x28, 64, 1), flags, 512);
@@ -28,7 +28,7 @@ fn begin_write_same(peer: &mut Peer, lba: u32) {
     peer.send(&frame);
 }
 
-/// The next answer of a command: its tag and its status.
+/// The tag and status of the next response.
 fn next_answer(peer: &mut Peer) -> (u32, u8) {
     loop {
         let frame = peer.receive().expect("an answer");
@@ -44,34 +44,34 @@ fn next_answer(peer: &mut Peer) -> (u32, u8) {
     }
 }
 
-/// Registers with a key of its own: a command that changes who has access.
+/// Registers a key, as an example of a reservation command.
 fn register(peer: &mut Peer) -> u8 {
     let mut list = [0; 24];
     list[15] = 7;
     peer.command_out(0, &[0x5f, 0x06, 0, 0, 0, 0, 0, 0, 24, 0], &list).status
 }
 
-/// Sets bits in a byte of the control mode page, counted from its beginning.
+/// Sets bits in the control mode page at this byte offset.
 fn set_control(peer: &mut Peer, byte: usize, bits: u8) {
     let mut list = peer.command_in(0, &[0x1a, 8, 0x0a, 0, 0xff, 0], 0xff).data;
     (list[0], list[4], list[4 + byte]) = (0, 0x0a, list[4 + byte] | bits);
     assert_eq!(peer.command_out(0, &[0x15, 0x10, 0, 0, 16, 0], &list).status, GOOD);
 }
 
-/// Turns TAS on, and takes the unit attention of that from the other nexus.
+/// Enables TAS, and clears the resulting unit attention on the other nexus.
 fn turn_tas_on(peer: &mut Peer, other: &mut Peer) {
     set_control(peer, 5, 0x40);
     assert_eq!(other.command_in(0, &[0; 6], 0).sense_code(), Some((6, 0x2a, 1)));
 }
 
 #[test]
-fn an_ordered_command_waits_for_older_ones_and_younger_ones_wait_for_it_but_a_registration_does_not() {
+fn ordered_command_blocks_io_but_not_register() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     let write = begin_write(&mut owner, 0, 0);
     bench.disks[0].await_writes(1);
     let ordered = begin_read(&mut owner, ORDERED_READ);
-    // The owner's ping is answered in its turn, so the ordered read is in the task set before the other's is.
+    // The pings ensure that the ORDERED read enters the task set before the other session's read.
     stays_unanswered(&mut owner);
     let simple = begin_read(&mut other, SIMPLE_READ);
     stays_unanswered(&mut other);
@@ -84,7 +84,7 @@ fn an_ordered_command_waits_for_older_ones_and_younger_ones_wait_for_it_but_a_re
 }
 
 #[test]
-fn when_an_ordered_command_is_aborted_those_behind_it_go_on() {
+fn aborting_ordered_command_unblocks_others() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     begin_write(&mut other, 0, 0);
@@ -99,9 +99,9 @@ fn when_an_ordered_command_is_aborted_those_behind_it_go_on() {
     assert_eq!(bench.disks[0].passed(), 0);
 }
 
-/// Their own initiators send nothing meanwhile that would wake their connections.
+/// The waiting initiators send nothing that would wake their connections.
 #[test]
-fn writes_behind_the_ordered_command_of_another_nexus_get_their_data_when_their_turn_comes() {
+fn unblocked_writes_wake_idle_connections() {
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
     let (mut owner, mut immediate, mut asked) = (bench.login(1), bench.login(2), bench.login(3));
     begin_write(&mut owner, 0, 0);
@@ -113,7 +113,7 @@ fn writes_behind_the_ordered_command_of_another_nexus_get_their_data_when_their_
     let frame = asked.command_frame(0, &rw10(0x2a, 16, 1), 0xa1, 512);
     asked.send(&frame);
     stays_unanswered(&mut asked);
-    // So that it is not the first timer of a connection either.
+    // Let the connections' initial timers expire, so that they cannot cause the wake-up.
     std::thread::sleep(Duration::from_secs(3));
     bench.disks[0].open();
     assert_eq!(next_answer(&mut immediate), (write, GOOD));
@@ -122,13 +122,13 @@ fn writes_behind_the_ordered_command_of_another_nexus_get_their_data_when_their_
     assert_eq!(asked.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
 }
 
-/// The turn of the second one comes while the connection is still busy with the first.
+/// The second write is enabled while the connection is still processing the first.
 #[test]
-fn an_ordered_write_behind_another_one_does_not_wait_until_something_else_comes() {
+fn consecutive_ordered_writes_do_not_stall() {
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
     bench.disks[0].open();
     let mut peer = bench.login(1);
-    // So that it is not the first timer of the connection either.
+    // Let the connection's initial timer expire, so that it cannot cause the wake-up.
     std::thread::sleep(Duration::from_secs(3));
     for _ in 0..1000 {
         let writes = [0, 8]
@@ -139,17 +139,17 @@ fn an_ordered_write_behind_another_one_does_not_wait_until_something_else_comes(
 }
 
 #[test]
-fn reads_that_their_initiator_does_not_take_hold_up_no_other() {
+fn unread_responses_block_no_other_session() {
     for (reads, last) in [(HEAD_OF_QUEUE_READ, HEAD_OF_QUEUE_READ), (SIMPLE_READ, ORDERED_READ)] {
         let bench = Bench::with(|config| config.settings.session_buffer_bytes = 1 << 20);
         let (mut owner, mut other) = (bench.login(1), bench.login(2));
-        // More than the sockets take.
+        // More than the socket buffers hold.
         for _ in 0..100 {
             let read = owner.command_frame(0, &rw10(0x28, 0, 2048), reads, 1 << 20);
             owner.send(&read);
         }
         begin_read(&mut owner, last);
-        // Until they are in the task set.
+        // Wait until they are in the task set.
         std::thread::sleep(Duration::from_millis(500));
         let read = begin_read(&mut other, SIMPLE_READ);
         assert_eq!(next_answer(&mut other), (read, GOOD));
@@ -157,7 +157,7 @@ fn reads_that_their_initiator_does_not_take_hold_up_no_other() {
 }
 
 #[test]
-fn a_session_that_ends_lets_those_behind_its_ordered_command_go_on() {
+fn session_end_unblocks_other_sessions() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     begin_write(&mut other, 0, 0);
@@ -171,7 +171,7 @@ fn a_session_that_ends_lets_those_behind_its_ordered_command_go_on() {
 }
 
 #[test]
-fn a_long_line_of_ordered_commands_runs_to_its_end() {
+fn long_ordered_chain_completes() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     begin_write(&mut other, 0, 0);
@@ -184,7 +184,7 @@ fn a_long_line_of_ordered_commands_runs_to_its_end() {
 }
 
 #[test]
-fn with_tas_commands_that_another_nexus_ends_are_answered_with_task_aborted() {
+fn tas_returns_task_aborted() {
     for function in [CLEAR_TASK_SET, LOGICAL_UNIT_RESET] {
         let bench = Bench::new();
         let (mut owner, mut other) = (bench.login(1), bench.login(2));
@@ -203,7 +203,7 @@ fn with_tas_commands_that_another_nexus_ends_are_answered_with_task_aborted() {
 }
 
 #[test]
-fn with_tas_a_command_that_two_others_end_is_answered_all_the_same() {
+fn tas_status_survives_double_abort() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     turn_tas_on(&mut other, &mut owner);
@@ -219,7 +219,7 @@ fn with_tas_a_command_that_two_others_end_is_answered_all_the_same() {
 }
 
 #[test]
-fn without_tas_they_are_not_answered_and_a_unit_attention_tells_of_it() {
+fn abort_without_tas_raises_attention() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     begin_write(&mut owner, 0, 0);
@@ -234,9 +234,9 @@ fn without_tas_they_are_not_answered_and_a_unit_attention_tells_of_it() {
     assert_eq!(other.command_in(0, &[0; 6], 0).status, GOOD);
 }
 
-/// A node could put off its own fence, and the reset of its disk, by what it has queued.
+/// Otherwise a node could delay its own fence, or a reset, by queueing writes.
 #[test]
-fn what_has_not_reached_the_medium_when_it_is_aborted_never_does() {
+fn aborted_queued_writes_never_start() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     for lba in 0..100 {
@@ -252,7 +252,7 @@ fn what_has_not_reached_the_medium_when_it_is_aborted_never_does() {
 }
 
 #[test]
-fn a_long_write_ends_between_two_parts_when_it_is_aborted() {
+fn abort_stops_long_write_between_chunks() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     (0..20).for_each(|index| begin_write_same(&mut owner, index % 8 * 4096));
@@ -266,10 +266,10 @@ fn a_long_write_ends_between_two_parts_when_it_is_aborted() {
 }
 
 #[test]
-fn an_unmap_that_is_aborted_while_it_waits_for_its_turn_does_not_go_on() {
+fn abort_stops_blocked_unmap() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
-    // It reads what it compares, and finds that it is not there.
+    // The COMPARE AND WRITE stalls in its read, and will miscompare.
     bench.disks[0].hold_reads();
     let compare_and_write = [0x89, 0, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0];
     let frame = owner.command_frame(0, &compare_and_write, 0xa1, 1024).data(vec![0xee; 2 * BLOCK]);
@@ -281,7 +281,7 @@ fn an_unmap_that_is_aborted_while_it_waits_for_its_turn_does_not_go_on() {
     owner.send(&frame);
     bench.disks[0].await_writes(1);
     bench.disks[0].open();
-    // Until it waits for its second range.
+    // Wait until the UNMAP blocks on its second range.
     std::thread::sleep(Duration::from_millis(300));
     let reset = manage(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
     stays_unanswered(&mut other);
@@ -290,9 +290,9 @@ fn an_unmap_that_is_aborted_while_it_waits_for_its_turn_does_not_go_on() {
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
-/// Otherwise the session would have less of its window each time, and in the end none.
+/// Otherwise the session's command window would shrink each time, down to zero.
 #[test]
-fn what_outlasts_the_time_of_a_reset_gives_its_place_in_the_window_back_when_it_is_over() {
+fn late_abort_releases_window_slot() {
     let bench = Bench::with(|config| {
         config.settings.drain_timeout = Duration::from_millis(50);
         config.settings.session.queue_depth = 4;
@@ -311,7 +311,7 @@ fn what_outlasts_the_time_of_a_reset_gives_its_place_in_the_window_back_when_it_
 }
 
 #[test]
-fn preempt_and_abort_ends_commands_with_or_without_a_status_as_tas_says() {
+fn preempt_and_abort_honours_tas() {
     for tas in [true, false] {
         let bench = Bench::new();
         let (mut owner, mut other) = (bench.login(1), bench.login(2));
@@ -345,7 +345,7 @@ fn preempt_and_abort_ends_commands_with_or_without_a_status_as_tas_says() {
 }
 
 #[test]
-fn sense_data_that_the_transport_makes_is_laid_out_as_d_sense_says() {
+fn transport_sense_honours_d_sense() {
     for (d_sense, code) in [(false, 0x70), (true, 0x72)] {
         let bench = Bench::new();
         let mut peer = bench.login(1);

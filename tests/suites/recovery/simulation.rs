@@ -1,4 +1,4 @@
-//! Every command ends exactly once, with the right data, whatever the network does that its recovery level covers.
+//! Every command completes exactly once with the right data, under all faults that its recovery level covers.
 
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report;
@@ -8,13 +8,13 @@ use super::world::{Plan, Sabotage, World};
 const PLAN: Plan =
     Plan { level: 2, connections: 1, commands: 60, losses: 0, cuts: 0, wait: 0, sabotage: Sabotage::None };
 
-/// Runs of one plan: a share, or with `--full` some ten thousand over all plans.
+/// Runs per plan. With `--full`, there are about ten thousand over all plans.
 fn runs() -> u64 {
     if report::full() { 1000 } else { 25 }
 }
 
-/// Plays `plan` with many seeds; each failure names its own.
-fn play(name: &str, plan: Plan) {
+/// Runs `plan` with many seeds. A failure reports its seed.
+fn run_plan(name: &str, plan: Plan) {
     let mut seeds = Random::new(seed(name));
     let (mut faults, mut cuts) = (0, 0);
     for number in 0..runs() {
@@ -33,52 +33,52 @@ fn play(name: &str, plan: Plan) {
 }
 
 #[test]
-fn commands_over_a_sound_network_end_once_at_every_level_on_one_connection_and_on_four() {
+fn fault_free_commands_complete_once() {
     for level in 0..=2 {
         for connections in [1, 4] {
-            play("sound", Plan { level, connections, ..PLAN });
+            run_plan("sound", Plan { level, connections, ..PLAN });
         }
     }
 }
 
 #[test]
-fn level_one_rides_out_damaged_and_lost_pdus() {
+fn level_one_recovers_damaged_and_lost_pdus() {
     for losses in [100, 20, 8] {
-        play("lossy", Plan { level: 1, losses, ..PLAN });
+        run_plan("lossy", Plan { level: 1, losses, ..PLAN });
     }
 }
 
 #[test]
-fn level_one_rides_out_damaged_and_lost_pdus_on_several_connections() {
+fn level_one_recovers_on_several_connections() {
     for connections in [2, 4] {
-        play("lossy connections", Plan { level: 1, connections, losses: 15, ..PLAN });
+        run_plan("lossy connections", Plan { level: 1, connections, losses: 15, ..PLAN });
     }
 }
 
 #[test]
-fn level_two_takes_the_tasks_of_a_cut_connection_to_the_next() {
+fn level_two_reassigns_tasks_after_disconnect() {
     for connections in [1, 2, 4] {
-        play("cut", Plan { connections, cuts: 40, ..PLAN });
+        run_plan("cut", Plan { connections, cuts: 40, ..PLAN });
     }
 }
 
 #[test]
-fn level_two_takes_tasks_along_only_after_time2wait() {
+fn level_two_honours_time2wait() {
     for connections in [1, 2] {
-        play("cut and wait", Plan { connections, cuts: 40, wait: 2, ..PLAN });
+        run_plan("cut and wait", Plan { connections, cuts: 40, wait: 2, ..PLAN });
     }
 }
 
 #[test]
-fn level_two_rides_out_losses_and_cuts_together() {
+fn level_two_recovers_losses_and_disconnects() {
     for connections in [1, 3] {
-        play("lossy and cut", Plan { connections, losses: 20, cuts: 60, ..PLAN });
+        run_plan("lossy and cut", Plan { connections, losses: 20, cuts: 60, ..PLAN });
     }
 }
 
-/// Controls: with one safeguard kept from working, runs of the same plan must fail.
+/// Controls: disabling any one safeguard must make the plan fail.
 #[test]
-fn without_any_one_safeguard_the_simulation_goes_red() {
+fn control_each_safeguard_is_needed() {
     for (sabotage, plan) in [
         (Sabotage::Snacks, Plan { level: 1, losses: 15, ..PLAN }),
         (Sabotage::RecoveryR2ts, Plan { level: 1, losses: 15, ..PLAN }),
@@ -91,9 +91,9 @@ fn without_any_one_safeguard_the_simulation_goes_red() {
     }
 }
 
-/// Seeds that once failed, each by its plan.
+/// Regression seeds, each with its plan.
 #[test]
-fn seeds_that_once_failed_do_not_any_more() {
+fn regression_seeds_pass() {
     let cut = Plan { connections: 2, cuts: 40, ..PLAN };
     let both = Plan { losses: 20, cuts: 60, ..PLAN };
     let sound = Plan { level: 0, connections: 4, ..PLAN };

@@ -1,7 +1,7 @@
-//! Our initiator and our target over real sockets, with a relay between them that damages, loses and cuts.
+//! The initiator and the target over real sockets, through a relay that corrupts, drops and disconnects.
 //!
-//! Each worker has blocks of its own. Every write carries a tag that no other has; the medium counts tags. A write that was answered
-//! must be on the medium once, a read must bring what the worker wrote last, and in the end the medium must hold that.
+//! Each worker has its own blocks. Every write carries a unique tag, which the medium counts. An acknowledged
+//! write must land exactly once, and both reads and the final medium must hold the worker's last write.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ const BLOCK: u32 = 512;
 const BLOCKS: u32 = 48;
 const WORKERS: u64 = 6;
 
-/// How a run goes.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 struct Plan {
     level: u8,
@@ -42,7 +42,7 @@ struct Plan {
     without: Without,
     /// Writes and reads of each worker.
     rounds: u64,
-    /// For one command, and then for what aborts it.
+    /// The timeout for a command, and then for its abort.
     command: Duration,
 }
 
@@ -154,7 +154,7 @@ fn initiator(plan: Plan, initial_r2t: bool) -> Initiator {
     Initiator::new(config.with_recovery(plan.connections, plan.level).unwrap())
 }
 
-/// What a worker writes in a round: a tag at the front, then bytes that the tag decides.
+/// A worker's data for one round: a tag, followed by bytes derived from it.
 fn content(worker: u64, number: u64, seed: u64) -> (Tag, Bytes) {
     let mut data = vec![0; (BLOCKS * BLOCK) as usize];
     Random::new(seed ^ worker << 40 ^ number).fill(&mut data);
@@ -163,10 +163,10 @@ fn content(worker: u64, number: u64, seed: u64) -> (Tag, Bytes) {
     (data[..TAG_LEN].try_into().unwrap(), data.into())
 }
 
-/// Writes and reads; gives what it wrote last.
+/// Runs a worker's writes and reads, and returns the last data written.
 ///
 /// # Errors
-/// What went wrong, which at no level but 0 may be anything.
+/// Describes the first failed command or wrong data. Above level 0, neither may occur.
 async fn work(
     lun: LunHandle,
     disk: Arc<CountingDisk>,
@@ -191,8 +191,8 @@ async fn work(
     Ok(last)
 }
 
-/// Plays a plan above level 0, where no command may fail.
-fn play(plan: Plan, run: u64) -> Result<[u64; 4], String> {
+/// Runs a plan above level 0, where no command may fail.
+fn run_plan(plan: Plan, run: u64) -> Result<[u64; 4], String> {
     let seed = seed(&format!("{plan:?}, run {run}"));
     let bench = Bench::new();
     let relay = FaultyRelay::to(bench.portal, plan.faults, plan.without, seed);
@@ -243,18 +243,18 @@ fn check_medium(disk: &CountingDisk, last: &[Bytes]) -> Result<(), String> {
 #[track_caller]
 fn passes(plan: Plan) -> [u64; 4] {
     let plan = rounds(plan);
-    play(plan, 0).unwrap_or_else(|error| panic!("{plan:?}: {error}"))
+    run_plan(plan, 0).unwrap_or_else(|error| panic!("{plan:?}: {error}"))
 }
 
 #[test]
-fn several_connections_carry_one_session_at_every_level() {
+fn multiple_connections_work_at_every_level() {
     for level in 0..=2 {
         passes(Plan { level, connections: 4, ..PLAN });
     }
 }
 
 #[test]
-fn level_one_rides_out_damaged_data_and_lost_pdus_over_sockets() {
+fn level_one_recovers_damaged_and_lost_pdus() {
     for connections in [1, 3] {
         let faults = Faults { damage: 30, loss: 40, ..NO_FAULTS };
         let [damaged, lost, ..] = passes(Plan { connections, faults, ..PLAN });
@@ -263,7 +263,7 @@ fn level_one_rides_out_damaged_data_and_lost_pdus_over_sockets() {
 }
 
 #[test]
-fn level_two_rides_out_damaged_headers_and_cut_connections_over_sockets() {
+fn level_two_recovers_bad_headers_and_disconnects() {
     for connections in [1, 2, 4] {
         let faults = Faults { header: 150, cut: 150, ..NO_FAULTS };
         let [_, _, headers, cuts] = passes(Plan { level: 2, connections, faults, ..PLAN });
@@ -272,15 +272,15 @@ fn level_two_rides_out_damaged_headers_and_cut_connections_over_sockets() {
 }
 
 #[test]
-fn level_two_rides_out_everything_at_once_over_sockets() {
+fn level_two_recovers_combined_faults() {
     let faults = Faults { damage: 60, loss: 80, header: 300, cut: 300 };
     passes(Plan { level: 2, connections: 2, faults, ..PLAN });
 }
 
-/// At level 0 a fault may end a command or the session, and it is told. Then nothing that was answered is lost, nothing lands twice,
-/// nothing of an old session lands over what the next one wrote, and no read brings damaged data.
+/// At level 0 a fault may fail a command or the session, with an error. Even then, no acknowledged write is
+/// lost, no write lands twice or over a later session's data, and no read returns corrupt data.
 #[test]
-fn level_zero_tells_what_failed_and_loses_nothing_that_was_answered() {
+fn level_zero_fails_without_data_loss() {
     let plan = rounds(PLAN);
     let seed = seed("level 0");
     let bench = Bench::new();
@@ -335,9 +335,9 @@ async fn once(
     Ok(())
 }
 
-/// Controls: with one safeguard taken away, the same load fails.
+/// Controls: without any one safeguard, the same load fails.
 #[test]
-fn without_any_one_safeguard_the_load_over_sockets_fails() {
+fn control_each_safeguard_is_needed() {
     let lossy = Faults { damage: 12, loss: 12, ..NO_FAULTS };
     let cut = Faults { cut: 60, ..NO_FAULTS };
     let command = Duration::from_secs(2);
@@ -355,9 +355,9 @@ fn without_any_one_safeguard_the_load_over_sockets_fails() {
     .map(|(without, level, faults)| {
         let command = if without == Without::Nothing { PLAN.command } else { command };
         let plan = Plan { level, faults, without, command, rounds: 12, ..PLAN };
-        // Chance may spare a run what the safeguard is for.
+        // A run may by chance miss the fault that the safeguard handles, so retry.
         let tries = if without == Without::Nothing { 1 } else { 4 };
-        (plan, std::thread::spawn(move || (0..tries).try_for_each(|run| play(plan, run).map(drop))))
+        (plan, std::thread::spawn(move || (0..tries).try_for_each(|run| run_plan(plan, run).map(drop))))
     })
     .collect();
     for (plan, run) in controls {

@@ -1,9 +1,9 @@
-//! Our initiator's and our target's session machines, joined by a network that fails as its seed says. No socket, no thread; the
-//! clock moves only when nothing else can.
+//! The initiator's and the target's session machines, joined by a simulated network with seeded faults. There
+//! are no sockets or threads, and the clock advances only when nothing else can happen.
 //!
-//! A PDU can be damaged in its data (the receiver sees its header and a wrong data digest), lost (its header is damaged and the
-//! framing is not), or go down with its connection. The two sides notice a cut at different times, and log in again under the old
-//! CID or a new one.
+//! A PDU can get a data digest error, be discarded for a header error, or be lost with its connection. The
+//! two sides notice a disconnect at different times, and the initiator logs in again with the old CID or a
+//! new one.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -30,26 +30,26 @@ use lunkeep_tests::random::Random;
 const SLOT: usize = 4096;
 const SLOTS: usize = 24;
 
-/// Steps after which a run is taken for stuck: some ten times what the longest takes.
+/// Steps after which a run counts as stuck: about ten times the longest run.
 const STEPS_MAX: usize = 200_000;
 
-/// How a run goes.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
     pub(super) level: u8,
     pub(super) connections: u16,
     pub(super) commands: usize,
-    /// One PDU in so many is damaged or lost; 0 for none.
+    /// One in this many PDUs is corrupted or lost; 0 for none.
     pub(super) losses: u64,
-    /// One step in so many cuts a connection; 0 for none.
+    /// One in this many steps drops a connection; 0 for none.
     pub(super) cuts: u64,
     /// Time2Wait in seconds.
     pub(super) wait: u16,
-    /// What the network may do to a safeguard that a control switches off.
+    /// The safeguard to disable, for a control.
     pub(super) sabotage: Sabotage,
 }
 
-/// A safeguard that a control takes away, by keeping its PDUs from the other side.
+/// A safeguard that a control disables by dropping its PDUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sabotage {
     None,
@@ -72,21 +72,21 @@ impl Directory for Nobody {
     }
 }
 
-/// A connection's PDUs on their way.
+/// A connection's PDUs in transit.
 struct Wire {
     cid: Cid,
     up: VecDeque<RawPdu>,
     down: VecDeque<RawPdu>,
 }
 
-/// What a command is to do, and to which slot.
+/// A command's operation and slot.
 #[derive(Clone, Debug)]
 enum Work {
     Write { slot: usize, data: Bytes },
     Read { slot: usize, expected: Bytes },
 }
 
-/// What the medium does for a task when its time comes.
+/// A task's pending I/O.
 enum MediumOp {
     Write { slot: usize, data: Vec<u8> },
     Read { slot: usize, len: usize },
@@ -99,7 +99,7 @@ pub(super) struct World {
     target: Session,
     initiator: FullFeature,
     wires: Vec<Wire>,
-    /// Connections that one side has not noticed the end of.
+    /// Dropped connections that one side has not noticed yet.
     target_unaware: Vec<(Cid, Instant)>,
     initiator_unaware: Vec<(Cid, Instant)>,
     /// When the initiator logs in again, and under which CID.
@@ -108,7 +108,7 @@ pub(super) struct World {
     medium: Vec<Vec<u8>>,
     media: Vec<(Instant, TaskHandle, MediumOp)>,
     writing: HashMap<TaskHandle, usize>,
-    /// How often each slot's content of a command was written, by its first eight bytes.
+    /// How often each command's data was written, keyed by its first eight bytes.
     written: HashMap<[u8; 8], u32>,
     busy: BTreeMap<usize, ()>,
     content: Vec<Bytes>,
@@ -227,10 +227,10 @@ impl World {
         Cid(self.next_cid)
     }
 
-    /// Runs until every command has ended and everything fits.
+    /// Runs until every command has completed, then verifies the result.
     ///
     /// # Errors
-    /// What went wrong.
+    /// Describes the violated invariant, or a run that is stuck.
     pub(super) fn run(mut self) -> Result<Self, String> {
         for _ in 0..STEPS_MAX {
             self.step()?;
@@ -291,13 +291,13 @@ impl World {
 
     /// Whether something other than the clock can happen.
     fn can_move(&mut self) -> bool {
-        // Every connection, not one by chance: the clock must not run while a PDU waits to be sent.
+        // Check every connection, because the clock must not advance while a PDU waits to be sent.
         while (0..self.wires.len()).any(|at| self.transmit_up(at) || self.transmit_down(at)) {}
         self.wires.iter().any(|wire| !wire.up.is_empty() || !wire.down.is_empty())
             || self.submitted < self.plan.commands && self.busy.len() < SLOTS
     }
 
-    /// Moves the clock to the next thing that is due.
+    /// Advances the clock to the next deadline.
     fn wait(&mut self) {
         let cids: Vec<_> = self.wires.iter().map(|wire| wire.cid).collect();
         let mut due: Vec<Instant> = Vec::new();
@@ -457,7 +457,7 @@ impl World {
             return false;
         }
         let word = |at: usize| u32::from_be_bytes(pdu.bhs[at..at + 4].try_into().unwrap());
-        // One R2T for each part of the data; what asks for a part again is kept away.
+        // Pass the first R2T for each range, and drop repeated ones.
         let until = word(40) + word(44);
         let seen = self.seen_r2ts.entry(word(16)).or_default();
         let again = until <= *seen;
@@ -465,7 +465,7 @@ impl World {
         again
     }
 
-    /// Cuts a connection; each side notices in its own time.
+    /// Drops a connection. Each side notices after its own delay.
     fn cut(&mut self) {
         if self.wires.is_empty() {
             return;
@@ -478,7 +478,7 @@ impl World {
         self.initiator_unaware.push((wire.cid, later(&mut self.random, self.now)));
     }
 
-    /// The initiator logs in a connection, in place of one with its CID.
+    /// Logs in a connection, reinstating any with the same CID.
     fn log_in(&mut self, cid: Cid) {
         let cid = if self.initiator.is_free(cid) { cid } else { self.new_cid() };
         if self.target.has_connection(cid) {
@@ -486,7 +486,7 @@ impl World {
             self.target.remove_connection(cid, self.now);
         }
         if !self.target.admits(cid) {
-            // An old connection is still there for the target: tried again later.
+            // The target still has an old connection, so retry later.
             self.logins.push((self.now + Duration::from_secs(1), cid));
             return;
         }
@@ -510,7 +510,7 @@ impl World {
         self.wires.push(Wire { cid, up: VecDeque::new(), down: VecDeque::new() });
     }
 
-    /// What both machines ask for now.
+    /// Processes the pending events of both machines.
     fn drain(&mut self) -> Result<(), String> {
         while let Some(event) = self.target.poll_event() {
             self.serve(event)?;

@@ -1,4 +1,4 @@
-//! Seeded faults: our target, made wrong on the wire. Each must turn cases red that are green without it.
+//! A relay injects bugs into the target's PDUs. Each must fail cases that otherwise pass.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -11,8 +11,9 @@ fn nothing() -> Twist {
     Box::new(|_| {})
 }
 
-/// The cases `only` pass through a relay that does nothing, and the suite goes red with the lie, in a case whose name begins with `red`.
-fn is_found_out(only: &[&str], red: &str, requests: Twist, responses: Twist) {
+/// Asserts that the cases `only` pass through a transparent relay, and that the injected bug fails one whose
+/// name starts with `red`.
+fn assert_detected(only: &[&str], red: &str, requests: Twist, responses: Twist) {
     let served = Served::ours();
     let arguments: Vec<&str> = only.iter().flat_map(|name| ["--only", name]).collect();
     let honest = Liar::to(served.portals[0], nothing(), nothing());
@@ -27,7 +28,7 @@ fn is_found_out(only: &[&str], red: &str, requests: Twist, responses: Twist) {
     served.assert_healthy();
 }
 
-/// Nothing is found in the cases `only` when the target answers like this.
+/// Asserts that the cases `only` still pass with these modified responses.
 fn is_accepted(only: &str, responses: Twist) {
     let served = Served::ours();
     let other = Liar::to(served.portals[0], nothing(), responses);
@@ -37,7 +38,7 @@ fn is_accepted(only: &str, responses: Twist) {
     served.assert_healthy();
 }
 
-/// A lie about responses to one operation code.
+/// Modifies the responses to one operation code.
 fn about(opcode: u8, mut lie: impl FnMut(&mut Lie, [u8; 16]) + Send + 'static) -> Twist {
     Box::new(move |pdu| {
         if let Some(cdb) = pdu.cdb.filter(|cdb| cdb[0] == opcode) {
@@ -56,13 +57,13 @@ fn parameter_data(action: u8, mut lie: impl FnMut(&mut Vec<u8>) + Send + 'static
 }
 
 #[test]
-fn a_conflict_that_is_answered_with_good_is_found() {
+fn detects_good_instead_of_conflict() {
     let lie = about(0x35, |pdu, _| {
         if pdu.status() == Some(0x18) {
             pdu.set_status(0);
         }
     });
-    is_found_out(
+    assert_detected(
         &["matrix/SYNCHRONIZE CACHE(10)"],
         "matrix/SYNCHRONIZE CACHE(10)/type-1/stranger",
         nothing(),
@@ -71,75 +72,75 @@ fn a_conflict_that_is_answered_with_good_is_found() {
 }
 
 #[test]
-fn a_preemption_of_a_key_that_nobody_has_is_found_when_it_succeeds() {
+fn detects_successful_preempt_of_unknown_key() {
     let lie = about(0x5f, |pdu, cdb| {
         if cdb[1] == 4 && pdu.status() == Some(0x18) {
             pdu.set_status(0);
         }
     });
-    is_found_out(&["preempt/no-match", "preempt/loser"], "preempt/no-match", nothing(), lie);
+    assert_detected(&["preempt/no-match", "preempt/loser"], "preempt/no-match", nothing(), lie);
 }
 
 #[test]
-fn a_wrong_code_of_a_unit_attention_is_found() {
+fn detects_wrong_unit_attention() {
     let lie: Twist = Box::new(|pdu| {
         if pdu.code() == Some((0x2a, 5)) {
             pdu.data[15] = 3;
         }
     });
-    is_found_out(&["preempt/holder"], "preempt/holder", nothing(), lie);
+    assert_detected(&["preempt/holder"], "preempt/holder", nothing(), lie);
 }
 
 #[test]
-fn an_invalid_release_that_is_answered_with_a_conflict_is_found() {
+fn detects_conflict_for_invalid_release() {
     let lie = about(0x5f, |pdu, _| {
         if pdu.code() == Some((0x26, 4)) {
             pdu.set_status(0x18);
         }
     });
-    is_found_out(&["release/wrong-type"], "release/wrong-type/type-8", nothing(), lie);
+    assert_detected(&["release/wrong-type"], "release/wrong-type/type-8", nothing(), lie);
 }
 
 #[test]
-fn a_generation_that_stands_still_is_found() {
+fn detects_stuck_generation() {
     let lie = parameter_data(0, |data| data.iter_mut().take(4).for_each(|byte| *byte = 0));
-    is_found_out(&["generation"], "generation/register", nothing(), lie);
+    assert_detected(&["generation"], "generation/register", nothing(), lie);
 }
 
 #[test]
-fn keys_in_the_wrong_order_of_bytes_are_found() {
+fn detects_wrong_key_byte_order() {
     let lie = parameter_data(3, |data| {
         if data.len() >= 16 {
             data[8..16].reverse();
         }
     });
-    is_found_out(&["in/read-full-status", "register/new"], "in/read-full-status", nothing(), lie);
+    assert_detected(&["in/read-full-status", "register/new"], "in/read-full-status", nothing(), lie);
 }
 
 #[test]
-fn an_additional_length_that_is_cut_with_the_data_is_found() {
+fn detects_truncated_additional_length() {
     let lie = about(0x5e, |pdu, _| {
         if pdu.opcode() == 0x25 && pdu.data.len() >= 8 {
             let len = u32::try_from(pdu.data.len() - 8).unwrap();
             pdu.data[4..8].copy_from_slice(&len.to_be_bytes());
         }
     });
-    is_found_out(&["in/cut-read-keys"], "in/cut-read-keys", nothing(), lie);
+    assert_detected(&["in/cut-read-keys"], "in/cut-read-keys", nothing(), lie);
 }
 
 #[test]
-fn a_key_of_a_reservation_that_all_registrants_hold_is_found() {
+fn detects_nonzero_all_registrants_key() {
     let lie = parameter_data(1, |data| {
         if data.len() == 24 && matches!(data[21] & 0x0f, 7 | 8) {
             data[15] = 1;
         }
     });
-    is_found_out(&["reserve/becomes-holder"], "reserve/becomes-holder/type-7", nothing(), lie);
+    assert_detected(&["reserve/becomes-holder"], "reserve/becomes-holder/type-7", nothing(), lie);
 }
 
 #[test]
-fn registrations_that_end_with_their_session_are_found() {
-    // Every login of a port reaches the target with another ISID than the one before, and the answer has the right one again.
+fn detects_registrations_lost_on_logout() {
+    // Give each login of a port a different ISID, and restore the original in the response.
     let mut logins: HashMap<[u8; 6], u8> = HashMap::new();
     let names: Arc<Mutex<HashMap<[u8; 6], [u8; 6]>>> = Arc::default();
     let known = names.clone();
@@ -160,22 +161,22 @@ fn registrations_that_end_with_their_session_are_found() {
             pdu.header[8..14].copy_from_slice(isid);
         }
     });
-    is_found_out(&["session/logout"], "session/logout", requests, responses);
+    assert_detected(&["session/logout"], "session/logout", requests, responses);
 }
 
 #[test]
-fn an_aptpl_bit_that_is_ignored_is_found() {
+fn detects_ignored_aptpl() {
     let lie: Twist = Box::new(|pdu| {
         if pdu.opcode() == 0x01 && pdu.cdb.is_some_and(|cdb| cdb[0] == 0x5f) && pdu.data.len() >= 24 {
             pdu.data[20] &= !1;
         }
     });
-    is_found_out(&["aptpl/active"], "aptpl/active", lie, nothing());
+    assert_detected(&["aptpl/active"], "aptpl/active", lie, nothing());
 }
 
 #[test]
-fn a_reservation_that_is_moved_without_its_registration_is_found() {
-    // UNREG is set whatever the initiator asked for.
+fn detects_forced_unregister_on_move() {
+    // Always set UNREG.
     let lie: Twist = Box::new(|pdu| {
         if pdu.opcode() == 0x01
             && pdu.cdb.is_some_and(|cdb| cdb[0] == 0x5f && cdb[1] == 7)
@@ -184,12 +185,12 @@ fn a_reservation_that_is_moved_without_its_registration_is_found() {
             pdu.data[17] |= 2;
         }
     });
-    is_found_out(&["move/to-an-unregistered-port"], "move/to-an-unregistered-port", lie, nothing());
+    assert_detected(&["move/to-an-unregistered-port"], "move/to-an-unregistered-port", lie, nothing());
 }
 
 #[test]
-fn a_preemption_that_removes_too_little_is_found() {
-    // PREEMPT AND ABORT becomes REGISTER AND IGNORE EXISTING KEY of one's own key, which is answered with GOOD.
+fn detects_incomplete_preempt() {
+    // Turn PREEMPT AND ABORT into REGISTER AND IGNORE EXISTING KEY with the sender's key, which returns GOOD.
     let lie: Twist = Box::new(|pdu| {
         if pdu.opcode() == 0x01
             && pdu.cdb.is_some_and(|cdb| cdb[0] == 0x5f && cdb[1] == 5)
@@ -200,7 +201,7 @@ fn a_preemption_that_removes_too_little_is_found() {
             pdu.data[8..16].copy_from_slice(&own);
         }
     });
-    is_found_out(
+    assert_detected(
         &["preempt-and-abort/registrant", "fence/preempt-and-abort-of-a-registrant/type-5"],
         "fence/preempt-and-abort-of-a-registrant/type-5",
         lie,
@@ -209,13 +210,13 @@ fn a_preemption_that_removes_too_little_is_found() {
 }
 
 #[test]
-fn registrations_for_all_target_ports_may_be_listed_without_saying_so() {
+fn accepts_missing_all_tg_pt_flag() {
     let unsaid = parameter_data(3, |data| data.iter_mut().skip(20).take(1).for_each(|flags| *flags &= !2));
     is_accepted("all-tg-pt/shown", unsaid);
 }
 
 #[test]
-fn who_is_not_registered_may_have_a_conflict_whatever_it_asks_for() {
+fn accepts_conflict_for_unregistered_sender() {
     let conflict = about(0x5f, |pdu, cdb| {
         if cdb[1] == 8 && pdu.status().is_some() {
             pdu.set_status(0x18);
@@ -225,7 +226,7 @@ fn who_is_not_registered_may_have_a_conflict_whatever_it_asks_for() {
 }
 
 #[test]
-fn a_target_that_does_not_tell_its_types_need_not_have_all() {
+fn accepts_missing_types_without_type_mask() {
     let mut untold = parameter_data(2, |data| {
         if let [_, _, _, modes, types @ ..] = data.as_mut_slice() {
             *modes &= !0x80;
@@ -245,9 +246,9 @@ fn a_target_that_does_not_tell_its_types_need_not_have_all() {
 }
 
 #[test]
-fn a_target_that_does_not_answer_fails_in_bounded_time() {
+fn unresponsive_target_times_out() {
     let served = Served::ours();
-    // READ RESERVATION is never answered: it is changed into a NOP-Out that wants no answer.
+    // Turn READ RESERVATION into a NOP-Out that needs no response, so that it times out.
     let lie: Twist = Box::new(|pdu| {
         if pdu.opcode() == 0x01 && pdu.cdb.is_some_and(|cdb| cdb[0] == 0x5e && cdb[1] == 1) {
             pdu.header[16..20].fill(0xff);

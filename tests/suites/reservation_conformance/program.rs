@@ -1,4 +1,4 @@
-//! The commands around the suite: `pr`, lists, tables, and what they refuse.
+//! The related commands: `pr`, case lists, result tables and their argument checks.
 
 use std::process::Command;
 
@@ -21,7 +21,7 @@ fn json(outcome: Outcome) -> Value {
 }
 
 #[test]
-fn a_node_is_fenced_by_hand() {
+fn pr_command_fences_node() {
     let served = Served::ours();
     let node = |slot, action, arguments: &[&str]| pr(&served, action, slot, arguments);
     node("0", "register", &["--key", "0xa1", "--aptpl"]).expect_success();
@@ -49,7 +49,7 @@ fn a_node_is_fenced_by_hand() {
 }
 
 #[test]
-fn a_reservation_is_moved_by_hand() {
+fn pr_command_moves_reservation() {
     let served = Served::ours();
     let node = |slot, action, arguments: &[&str]| pr(&served, action, slot, arguments);
     node("1", "register", &["--key", "b2"]).expect_success();
@@ -67,7 +67,7 @@ fn a_reservation_is_moved_by_hand() {
 }
 
 #[test]
-fn what_destroys_must_be_allowed_and_what_is_unknown_is_refused() {
+fn destructive_and_unknown_arguments_are_rejected() {
     let served = Served::ours();
     let url = served.url(served.portals[0]);
     for arguments in [&[url.as_str()][..], &[url.as_str(), "--destructive", "--only", "no-such-case"]] {
@@ -81,7 +81,7 @@ fn what_destroys_must_be_allowed_and_what_is_unknown_is_refused() {
 }
 
 #[test]
-fn reports_become_a_table() {
+fn reports_render_as_table() {
     let served = Served::ours();
     let (outcome, _) = served.judge(served.portals[0], &["--only", "register"]);
     served.folder.write("ours.json", &outcome.stdout);

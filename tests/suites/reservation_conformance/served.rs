@@ -1,4 +1,4 @@
-//! Targets that a shell command can restart, and the suite's program to run at them.
+//! Targets that a shell command can restart, and helpers to run the suite against them.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -10,14 +10,14 @@ use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, programs};
 use serde_json::Value;
 
-/// For the whole suite: more than it takes on a busy machine, so that it bounds a hang alone.
+/// Timeout for the whole suite. It is generous, and only catches hangs.
 const LIMIT: Duration = Duration::from_secs(1200);
 
 const SIZE: u64 = 16 << 20;
 const OURS: &str = "iqn.2026-11.org.lunkeep:conformance";
 const TGT: &str = "iqn.2024-01.invalid.lunkeep:tgt";
 
-/// A target that was started by a script, and ends with this value.
+/// A target started by a script, and stopped on drop.
 pub(crate) struct Served {
     pub(crate) folder: Folder,
     pub(crate) portals: Vec<SocketAddr>,
@@ -30,7 +30,7 @@ fn free_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").and_then(|probe| probe.local_addr()).expect("a free port")
 }
 
-/// Kills what the script started before, as a loss of power would, and waits until it is gone.
+/// Kills the previous instance, simulating a power failure, and waits for it to exit.
 const KILL: &str = "\
 cd \"$(dirname \"$0\")\"
 if [ -f pid ]; then
@@ -40,7 +40,7 @@ fi
 ";
 
 impl Served {
-    /// Ours, with two target ports, and without what goes beyond the standard.
+    /// Lunkeep with two target ports and no non-standard behaviour.
     pub(crate) fn ours() -> Self {
         let folder = Folder::new();
         let portals = vec![free_port(), free_port()];
@@ -97,7 +97,7 @@ impl Served {
         std::fs::read_to_string(self.folder.file("log")).unwrap_or_default()
     }
 
-    /// The test fails if the target, which is ours, has panicked.
+    /// Fails the test if the Lunkeep target has panicked.
     pub(crate) fn assert_healthy(&self) {
         assert!(!self.log().contains("panicked at"), "{}", self.log());
     }
@@ -118,7 +118,7 @@ impl Served {
         (outcome, report)
     }
 
-    /// Runs all of it.
+    /// Runs every case.
     pub(crate) fn judge_all(&self) -> (Outcome, Value) {
         let restart = format!("sh {}", self.script.display());
         let second = self.portals.get(1).map(|portal| self.url(*portal));

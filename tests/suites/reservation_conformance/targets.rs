@@ -1,4 +1,4 @@
-//! The whole suite, against ours and against tgt.
+//! Runs the whole suite against Lunkeep and tgt.
 
 use std::collections::BTreeSet;
 
@@ -20,14 +20,14 @@ fn table(name: &str, report: &Value) -> String {
 }
 
 #[test]
-fn our_target_passes_every_case_that_it_has_the_command_for() {
+fn lunkeep_passes_all_supported_cases() {
     let served = Served::ours();
     let (outcome, report) = served.judge_all();
     report::table("reservation-conformance-ours", &table("lunkeep-target", &report));
     assert_eq!(with_verdict(&report, "failed"), [""; 0]);
     assert_eq!(with_verdict(&report, "not_run"), [""; 0]);
     assert_eq!(outcome.code(), Some(0), "{}", outcome.stderr);
-    // Commands that we do not have, and nothing about reservations.
+    // Only unsupported commands are allowed here, not reservation features.
     let lacking: BTreeSet<String> = with_verdict(&report, "not_supported")
         .into_iter()
         .filter(|case| !(case.starts_with("matrix/") && case.contains("05/20/00")))
@@ -37,7 +37,7 @@ fn our_target_passes_every_case_that_it_has_the_command_for() {
 }
 
 #[test]
-fn tgt_is_judged_to_the_end() {
+fn suite_completes_against_tgt() {
     let Some(served) = Served::tgt() else { return };
     let (outcome, report) = served.judge_all();
     report::table("reservation-conformance-tgt", &table("tgt", &report));

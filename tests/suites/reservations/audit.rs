@@ -1,4 +1,4 @@
-//! Every kind of change, and every kind of failure, is a line of the audit trail that a program can follow.
+//! Every reservation change and failure produces a machine-readable audit entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::bench::{Bench, Setup};
 use super::fence::{assert_unanswered, begin_basic, begin_out, begin_write, response};
 use super::*;
 
-/// A bench whose LUN 0 has an audit trail in a folder of its own.
+/// A bench whose LUN 0 has an audit log in a temporary directory.
 fn audited(drain_timeout: Duration) -> (Bench, tempfile::TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let store = FileState::new(folder.path().join("record/reservations.json"), Naa::from_random([9; 8]));
@@ -32,15 +32,15 @@ fn lines(folder: &tempfile::TempDir) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Waits for a failure in the last line: a failed command does not wait long for its entry.
+/// Waits for a failure entry, which may be written after the command's response.
 fn last_failure(folder: &tempfile::TempDir) -> (String, String, u64) {
     let pause = |_: &Option<_>| std::thread::sleep(Duration::from_millis(10));
-    let mut looks = (0..3000).map(|_| told(folder).pop()).inspect(pause).flatten();
+    let mut looks = (0..3000).map(|_| entries(folder).pop()).inspect(pause).flatten();
     looks.find(|last| last.1 != "done").unwrap()
 }
 
 /// Action, outcome and generation of each line.
-fn told(folder: &tempfile::TempDir) -> Vec<(String, String, u64)> {
+fn entries(folder: &tempfile::TempDir) -> Vec<(String, String, u64)> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let line =
         |line: Value| (text(&line["action"]), text(&line["outcome"]), line["generation"].as_u64().unwrap());
@@ -48,7 +48,7 @@ fn told(folder: &tempfile::TempDir) -> Vec<(String, String, u64)> {
 }
 
 #[test]
-fn each_service_action_that_changes_something_is_told_with_its_generation() {
+fn each_change_is_logged_with_generation() {
     let (bench, folder) = audited(Duration::from_secs(10));
     bench.disks[0].open();
     let (mut one, mut two) = (bench.login(1), bench.login(2));
@@ -64,7 +64,7 @@ fn each_service_action_that_changes_something_is_told_with_its_generation() {
     good(&mut one, 0, 0, 0, 1);
     good(&mut two, 6, 0, 0, 2);
     good(&mut one, 1, 1, 1, 0);
-    // What changes nothing is not told.
+    // No-ops and conflicts are not logged.
     good(&mut one, 1, 1, 1, 0);
     assert_eq!(persistent_out(&mut two, 0, 1, 1, 2, 0).status, CONFLICT);
     good(&mut one, 2, 1, 1, 0);
@@ -95,7 +95,7 @@ fn each_service_action_that_changes_something_is_told_with_its_generation() {
         ("CLEAR", 6),
     ];
     let expected = expected.map(|(action, generation)| (action.to_owned(), "done".to_owned(), generation));
-    assert_eq!(told(&folder), expected);
+    assert_eq!(entries(&folder), expected);
     let preempt = &lines(&folder)[6];
     assert_eq!(preempt["initiator"], INITIATOR);
     assert_eq!((&preempt["isid"], &preempt["key"]), (&"0x800000000002".into(), &"0x0000000000000002".into()));
@@ -105,7 +105,7 @@ fn each_service_action_that_changes_something_is_told_with_its_generation() {
 }
 
 #[test]
-fn a_fence_that_fails_or_is_given_up_is_told_with_the_reason() {
+fn failed_fence_is_logged_with_reason() {
     let (bench, folder) = audited(Duration::from_millis(200));
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);

@@ -1,4 +1,4 @@
-//! A server in this process whose media can be stalled, with as many targets and portal groups as a test asks for.
+//! An in-process server with stallable media and configurable targets and portal groups.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,18 +27,18 @@ pub(super) const TARGET: &str = "iqn.2024-01.invalid.lunkeep:fence";
 pub(super) const OTHER: &str = "iqn.2024-01.invalid.lunkeep:other";
 pub(super) const BLOCK: usize = 512;
 
-/// How a bench is made.
+/// The options of a bench.
 pub(super) struct Setup {
     pub(super) settings: Settings,
-    /// Targets; each exports both units, the second one in turned order.
+    /// The targets. Each exports both LUNs, the second target in reverse order.
     pub(super) targets: &'static [&'static str],
     /// One portal in each of these portal groups.
     pub(super) groups: &'static [u16],
-    /// Where the reservations of LUN 0 are kept; a file when absent.
+    /// The reservation store of LUN 0. The default is a file.
     pub(super) reservations: Option<ReservationConfig>,
-    /// What lies behind the gate of LUN 0; memory of its own when absent.
+    /// The disk behind LUN 0's gate. The default is a new memory disk.
     pub(super) medium: Option<Arc<dyn Disk>>,
-    /// Where LUN 0 saves its parameters; memory of its own when absent.
+    /// The parameter store of LUN 0. The default is a new in-memory one.
     pub(super) parameters: Option<Arc<MemoryParameters>>,
 }
 
@@ -55,8 +55,8 @@ impl Default for Setup {
     }
 }
 
-/// A server whose LUN 0 lies behind a gate that is closed, and LUN 1 behind one that is open. Two threads do the work of its media: two
-/// stalled writes take all of them.
+/// A server whose LUN 0 stalls writes behind a closed gate, while LUN 1's gate is open. It has two I/O
+/// threads, so two stalled writes occupy both.
 pub(super) struct Bench {
     runtime: Runtime,
     server: Option<Server>,
@@ -138,7 +138,7 @@ impl Bench {
         events.filter(|event| event.holder.is_some()).map(|event| event.text).collect()
     }
 
-    /// Logs in where only this LUN is ready at once.
+    /// Logs in and waits only for this LUN to become ready.
     pub(super) fn login_to(&self, isid: u16, lun: u8) -> Peer {
         let mut peer = Peer::login(self.portals[0], TARGET, isid);
         assert!(peer.is_ready(lun));

@@ -1,4 +1,4 @@
-//! Third-party copies and reservations: a copy is shut out of every unit like a write of its nexus, at the medium.
+//! Reservations fence a third-party copy on every LUN that it accesses, like a write from its nexus.
 
 use lunkeep_common::scsi::Sense;
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
@@ -11,7 +11,7 @@ use lunkeep_target::store::Naa;
 use lunkeep_tests::wire::{Answer, Peer};
 
 use super::bench::{BLOCK, Bench};
-use super::fence::{assert_shut_out, assert_unanswered, begin_basic, begin_out, response};
+use super::fence::{assert_unanswered, assert_write_conflicts, begin_basic, begin_out, response};
 use super::*;
 
 /// Blocks of a chunk, and chunks of a copy.
@@ -57,7 +57,8 @@ fn fill_source(peer: &mut Peer) {
     }
 }
 
-/// Begins a copy from LUN 1 to LUN 0, with the command sent to `lun`, and returns when its first chunk waits at the gate.
+/// Begins a copy from LUN 1 to LUN 0, with the command sent to `lun`, and returns when its first chunk waits
+/// at the gate.
 pub(super) fn begin_copy(bench: &Bench, peer: &mut Peer, lun: u8) {
     fill_source(peer);
     let list = copy_list(1, 0, CHUNKS);
@@ -73,8 +74,8 @@ fn landed(bench: &Bench) -> usize {
     data.iter().filter(|&&byte| byte != 0).count()
 }
 
-/// The answer to what `fencer` sent comes when the chunk that was under way has landed, and nothing lands after it. The copy of
-/// `copier` ends with COPY ABORTED.
+/// Asserts that `fencer`'s command completes after the chunk in flight, that nothing lands later, and that
+/// `copier`'s copy ends with COPY ABORTED.
 fn assert_fenced(bench: &Bench, fencer: &mut Peer, copier: &mut Peer) {
     assert_unanswered(bench, fencer);
     bench.disks[0].open();
@@ -84,11 +85,11 @@ fn assert_fenced(bench: &Bench, fencer: &mut Peer, copier: &mut Peer) {
     let sense = Sense::decode(&ended.data[2..]).unwrap();
     assert_eq!((sense.key as u8, sense.asc.code, sense.asc.qualifier), COPY_ABORTED);
     assert_eq!((bench.disks[0].passed(), landed(bench)), (1, CHUNK * BLOCK), "when the copy is over");
-    assert_shut_out(copier);
+    assert_write_conflicts(copier);
 }
 
 #[test]
-fn preempt_waits_for_the_chunk_of_a_copy_and_none_lands_after_it() {
+fn preempt_drains_and_stops_copy() {
     for lun in [1, 0] {
         let bench = Bench::new();
         let (mut one, mut two) = bench.registered();
@@ -100,7 +101,7 @@ fn preempt_waits_for_the_chunk_of_a_copy_and_none_lands_after_it() {
 }
 
 #[test]
-fn preempt_and_abort_ends_a_copy_into_the_unit_that_another_unit_was_asked_for() {
+fn preempt_and_abort_stops_copy_from_other_lun() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
@@ -110,11 +111,11 @@ fn preempt_and_abort_ends_a_copy_into_the_unit_that_another_unit_was_asked_for()
 }
 
 #[test]
-fn preempt_and_abort_that_takes_no_access_away_ends_a_copy_all_the_same() {
+fn preempt_and_abort_stops_copy_without_reservation() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     begin_copy(&bench, &mut one, 1);
-    // There is no reservation: who is not registered any more may still write.
+    // Without a reservation, the preempted nexus may still write.
     begin_basic(&mut two, 5, 1, 2, 1);
     assert_unanswered(&bench, &mut two);
     bench.disks[0].open();
@@ -124,7 +125,7 @@ fn preempt_and_abort_that_takes_no_access_away_ends_a_copy_all_the_same() {
 }
 
 #[test]
-fn reserve_of_spc2_waits_for_the_chunk_of_a_copy_and_none_lands_after_it() {
+fn spc2_reserve_drains_and_stops_copy() {
     let bench = Bench::new();
     let (mut one, mut two) = (bench.login(1), bench.login(2));
     begin_copy(&bench, &mut two, 1);
@@ -133,7 +134,7 @@ fn reserve_of_spc2_waits_for_the_chunk_of_a_copy_and_none_lands_after_it() {
 }
 
 #[test]
-fn no_fence_waits_for_a_source_that_stalls() {
+fn fence_ignores_stalled_source() {
     for action in [4, 5] {
         let bench = Bench::new();
         bench.disks[0].open();
@@ -149,7 +150,7 @@ fn no_fence_waits_for_a_source_that_stalls() {
         if action == 4 {
             assert_eq!(response(&mut one).bhs[3], CHECK_CONDITION, "the copy is over");
         }
-        // Aborted or not: a copy that would still write would do so before this ends.
+        // If the copy were still running, it would write before this loop ends.
         for _ in 0..20 {
             assert_eq!(copy(&mut two, 1, 1, 1).status, GOOD);
         }
@@ -158,7 +159,7 @@ fn no_fence_waits_for_a_source_that_stalls() {
 }
 
 #[test]
-fn a_token_is_written_under_the_reservations_of_its_destination() {
+fn token_write_obeys_destination_reservation() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     fill_source(&mut one);
@@ -168,8 +169,8 @@ fn a_token_is_written_under_the_reservations_of_its_destination() {
         PopulateTokenList { immediate: false, inactivity_timeout: 0, rod_type: None, ranges: ranges.clone() }
             .encode();
     assert_eq!(one.command_out(1, &cdb(0x10, &list), &list).status, GOOD);
-    let told = one.command_in(1, &[0x84, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0], 1024).data;
-    let token = *RodTokenInformation::decode(&told).unwrap().token.unwrap();
+    let status_and_sense = one.command_in(1, &[0x84, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0], 1024).data;
+    let token = *RodTokenInformation::decode(&status_and_sense).unwrap().token.unwrap();
     let list =
         WriteUsingTokenList { immediate: false, delete_token: false, offset: 0, token, ranges }.encode();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -182,7 +183,7 @@ fn a_token_is_written_under_the_reservations_of_its_destination() {
 }
 
 #[test]
-fn a_copy_from_or_to_a_unit_that_another_has_reserved_is_refused_and_changes_nothing() {
+fn copy_obeys_reservations_of_both_luns() {
     // Write exclusive lets others read, exclusive access does not.
     for (kind, to_it, from_it) in [(1, false, true), (3, false, false), (5, false, true), (6, false, false)] {
         let bench = Bench::new();
@@ -193,21 +194,21 @@ fn a_copy_from_or_to_a_unit_that_another_has_reserved_is_refused_and_changes_not
         fill_source(&mut one);
         let before = bench.disks[1].passed();
         let expected = |allowed| if allowed { (GOOD, None) } else { (CHECK_CONDITION, Some(COPY_ABORTED)) };
-        let told = |answer: &Answer| (answer.status, answer.sense_code());
-        assert_eq!(told(&copy(&mut one, 1, 1, 0)), expected(to_it), "type {kind}");
+        let status_and_sense = |answer: &Answer| (answer.status, answer.sense_code());
+        assert_eq!(status_and_sense(&copy(&mut one, 1, 1, 0)), expected(to_it), "type {kind}");
         assert_eq!((bench.disks[0].passed(), landed(&bench)), (0, 0), "type {kind}");
         assert_eq!(copy(&mut one, 0, 1, 0).status, CONFLICT, "asked of the unit itself");
-        assert_eq!(told(&copy(&mut one, 1, 0, 1)), expected(from_it), "type {kind}");
+        assert_eq!(status_and_sense(&copy(&mut one, 1, 0, 1)), expected(from_it), "type {kind}");
         assert_eq!(bench.disks[1].passed(), before + usize::from(from_it), "type {kind}");
         // The holder's own copies pass.
-        assert_eq!(told(&copy(&mut two, 1, 1, 0)), (GOOD, None), "type {kind}");
+        assert_eq!(status_and_sense(&copy(&mut two, 1, 1, 0)), (GOOD, None), "type {kind}");
         assert_eq!(bench.disks[0].passed(), 1, "type {kind}");
     }
 }
 
-/// A control: what the other tests look at does tell a copy that goes past the gate of its destination.
+/// Control: the other tests' checks detect a copy that bypasses its destination's reservations.
 #[test]
-fn a_copy_that_asked_no_unit_would_land_after_the_fence_is_answered() {
+fn control_unchecked_copy_lands_after_fence() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);

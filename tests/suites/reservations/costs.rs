@@ -1,5 +1,5 @@
-//! What a command costs where many are registered, as a table for docs/reservations.md. Nothing is asserted about time; that the costs grow no
-//! faster than the number of registrants is a test of the target's own, which counts.
+//! Measures command latency with many registrants, for docs/reservations.md. No time is asserted; a unit test
+//! of the target checks the scaling by counting operations.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use lunkeep_target::device::{
 use lunkeep_target::store::{FileState, LunStateStore, Naa};
 use lunkeep_tests::report;
 
-/// Times that a command is run for its mean.
+/// Repetitions per measurement.
 fn repeats() -> u32 {
     if report::full() { 2000 } else { 5 }
 }
@@ -51,7 +51,7 @@ fn record(count: u16) -> Record {
 }
 
 impl Unit {
-    /// The first nexus is attached and holds.
+    /// A LUN whose first nexus is attached and holds the reservation.
     fn new(record: Record) -> Self {
         let config = LogicalUnitConfig {
             identity: Identity {
@@ -83,7 +83,7 @@ impl Unit {
         unit
     }
 
-    /// Runs a command to its end and gives its status.
+    /// Runs a command to completion and returns its status.
     fn run(&mut self, cdb: &[u8], data: &[u8]) -> u8 {
         self.task += 1;
         let task = TaskId(self.task);
@@ -121,7 +121,7 @@ fn out(action: u8) -> [u8; 10] {
     [0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0]
 }
 
-/// Mean time of a command, and of what must be done before it each time.
+/// The mean time of a command, including its per-run setup.
 fn time(record: &Record, work: impl Fn(&mut Unit)) -> Duration {
     let mut unit = Unit::new(record.clone());
     let begin = Instant::now();
@@ -130,7 +130,7 @@ fn time(record: &Record, work: impl Fn(&mut Unit)) -> Duration {
 }
 
 #[test]
-fn each_command_is_carried_out_however_many_are_registered_and_its_time_is_told() {
+fn measure_commands_with_many_registrants() {
     type Work = (&'static str, fn(&mut Unit));
     let works: [Work; 7] = [
         ("WRITE, from the CDB to the answer, without the medium", |unit| {

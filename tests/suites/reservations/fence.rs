@@ -1,4 +1,5 @@
-//! Who is shut out has nothing under way any more when the command that did it is answered: at the medium, through the engine.
+//! When a fencing command completes, the fenced nexus has no write in flight. Tested through the whole
+//! server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ pub(super) fn begin_write(peer: &mut Peer, lun: u8, lba: u32) {
     peer.send(&frame);
 }
 
-/// Sends a command with its list as immediate data and does not wait for the answer.
+/// Sends a command with its parameter list as immediate data, without waiting.
 pub(super) fn begin_out(peer: &mut Peer, cdb: &[u8], list: &[u8]) {
     let flags = if list.is_empty() { 0x81 } else { 0xa1 };
     let frame = peer.command_frame(0, cdb, flags, u32::try_from(list.len()).unwrap()).data(list);
@@ -37,18 +38,18 @@ pub(super) fn response(peer: &mut Peer) -> Frame {
     frame
 }
 
-/// Nothing has come for `peer`, although others had the time to change the reservations of another unit many times over.
+/// Asserts that `peer` gets no response while another LUN's reservations are changed many times.
 pub(super) fn assert_unanswered(bench: &Bench, peer: &mut Peer) {
     let mut other = bench.login_to(99, 1);
     for key in 1..=20 {
         assert_eq!(persistent_out(&mut other, 1, 6, 0, 0, key).status, GOOD);
     }
-    // Answers leave in the order in which they become ready, so one that did not wait would come first.
+    // Responses are sent in completion order, so a premature one would precede the ping's.
     peer.ping();
     assert_eq!(bench.disks[0].passed(), 0);
 }
 
-/// The answer to what `peer` sent comes after `writes` writes have left the medium, and not before.
+/// Asserts that `peer`'s command completes only after `writes` writes have finished.
 pub(super) fn assert_waits(bench: &Bench, peer: &mut Peer, writes: usize) {
     assert_unanswered(bench, peer);
     bench.disks[0].open();
@@ -57,14 +58,14 @@ pub(super) fn assert_waits(bench: &Bench, peer: &mut Peer, writes: usize) {
     assert_eq!(bench.disks[0].passed(), writes, "all that was under way has landed before the answer");
 }
 
-pub(super) fn assert_shut_out(peer: &mut Peer) {
+pub(super) fn assert_write_conflicts(peer: &mut Peer) {
     let status =
         (0..4).map(|_| peer.write_blocks(0, 9, &[7; BLOCK], BLOCK).status).find(|&s| s != CHECK_CONDITION);
     assert_eq!(status, Some(CONFLICT));
 }
 
 #[test]
-fn preempt_waits_for_the_writes_of_the_holder() {
+fn preempt_drains_holder_writes() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -73,11 +74,11 @@ fn preempt_waits_for_the_writes_of_the_holder() {
     begin_basic(&mut two, 4, 1, 2, 1);
     assert_waits(&bench, &mut two, 1);
     assert_eq!(response(&mut one).bhs[3], GOOD, "it had been admitted");
-    assert_shut_out(&mut one);
+    assert_write_conflicts(&mut one);
 }
 
 #[test]
-fn preempt_and_abort_waits_for_the_writes_of_a_registrant_and_ends_them_in_silence() {
+fn preempt_and_abort_drains_registrant_silently() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
@@ -88,7 +89,7 @@ fn preempt_and_abort_waits_for_the_writes_of_a_registrant_and_ends_them_in_silen
     let answers = [0; 3].map(|_| one.command_in(0, &[0; 6], 0));
     let codes = answers.map(|answer| answer.sense_code());
     assert_eq!(codes, [Some((6, 0x2a, 5)), Some((6, 0x2f, 0)), None], "and no answer to the write");
-    assert_shut_out(&mut one);
+    assert_write_conflicts(&mut one);
 }
 
 /// Sends eight WRITE SAMEs, each of which is written in two parts. Two reach the medium.
@@ -103,7 +104,7 @@ fn queue_long_writes(bench: &Bench, peer: &mut Peer) {
 }
 
 #[test]
-fn preempt_does_not_wait_for_what_the_holder_has_queued_and_that_conflicts() {
+fn preempt_rejects_queued_writes_without_waiting() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -116,7 +117,7 @@ fn preempt_does_not_wait_for_what_the_holder_has_queued_and_that_conflicts() {
 }
 
 #[test]
-fn preempt_and_abort_waits_for_no_more_than_the_part_that_is_being_written() {
+fn preempt_and_abort_drains_only_current_chunk() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -126,7 +127,7 @@ fn preempt_and_abort_waits_for_no_more_than_the_part_that_is_being_written() {
 }
 
 #[test]
-fn reserve_waits_for_the_writes_of_strangers() {
+fn reserve_drains_unregistered_writes() {
     let bench = Bench::new();
     let (mut one, _two) = bench.registered();
     let mut stranger = bench.login(3);
@@ -135,11 +136,11 @@ fn reserve_waits_for_the_writes_of_strangers() {
     begin_basic(&mut one, 1, 1, 1, 0);
     assert_waits(&bench, &mut one, 1);
     response(&mut stranger);
-    assert_shut_out(&mut stranger);
+    assert_write_conflicts(&mut stranger);
 }
 
 #[test]
-fn register_and_move_waits_for_the_writes_of_who_gives_it_away() {
+fn register_and_move_drains_old_holder() {
     let bench = Bench::new();
     let (mut one, _two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -156,15 +157,15 @@ fn register_and_move_waits_for_the_writes_of_who_gives_it_away() {
     begin_out(&mut one, &[0x5f, 7, 0, 0, 0, 0, 0, 0, u8::try_from(list.len()).unwrap(), 0], &list);
     assert_unanswered(&bench, &mut one);
     bench.disks[0].open();
-    // The write may be answered before or after; the move is only after it.
+    // The two responses may arrive in either order, but the move completes only after the write has landed.
     let answers = [response(&mut one), response(&mut one)];
     assert!(answers.iter().all(|frame| frame.bhs[3] == GOOD), "{answers:02x?}");
     assert_eq!(bench.disks[0].passed(), 1);
-    assert_shut_out(&mut one);
+    assert_write_conflicts(&mut one);
 }
 
 #[test]
-fn unregistration_waits_for_the_own_writes_of_a_registrant() {
+fn unregister_drains_own_writes() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
@@ -176,11 +177,11 @@ fn unregistration_waits_for_the_own_writes_of_a_registrant() {
     let tags = [response(&mut one), response(&mut one)].map(|frame| (frame.word_at(16), frame.bhs[3]));
     assert!(tags.iter().all(|(_, status)| *status == GOOD), "{tags:?}");
     assert_eq!(bench.disks[0].passed(), 1);
-    assert_shut_out(&mut one);
+    assert_write_conflicts(&mut one);
 }
 
 #[test]
-fn reserve_of_spc2_waits_for_the_writes_of_others() {
+fn spc2_reserve_drains_other_writes() {
     let bench = Bench::new();
     let (mut one, mut two) = (bench.login(1), bench.login(2));
     begin_write(&mut two, 0, 0);
@@ -188,11 +189,11 @@ fn reserve_of_spc2_waits_for_the_writes_of_others() {
     begin_out(&mut one, &[0x16, 0, 0, 0, 0, 0], &[]);
     assert_waits(&bench, &mut one, 1);
     response(&mut two);
-    assert_shut_out(&mut two);
+    assert_write_conflicts(&mut two);
 }
 
 #[test]
-fn preempt_waits_for_the_writes_of_a_session_that_is_gone() {
+fn preempt_drains_closed_session() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -204,7 +205,7 @@ fn preempt_waits_for_the_writes_of_a_session_that_is_gone() {
 }
 
 #[test]
-fn a_fence_that_outlasts_its_time_fails_and_the_old_holder_still_holds() {
+fn fence_timeout_keeps_old_holder() {
     let bench = Bench::with(|settings| settings.drain_timeout = Duration::from_millis(50));
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -217,7 +218,7 @@ fn a_fence_that_outlasts_its_time_fails_and_the_old_holder_still_holds() {
 }
 
 #[test]
-fn a_record_that_cannot_be_kept_fails_the_command_and_changes_nothing() {
+fn failed_record_write_changes_nothing() {
     let bench = Bench::new();
     bench.disks[0].open();
     let (mut one, _two) = bench.registered();
@@ -231,7 +232,7 @@ fn a_record_that_cannot_be_kept_fails_the_command_and_changes_nothing() {
 }
 
 #[test]
-fn reservations_and_task_management_go_on_while_every_thread_is_stuck_in_a_write() {
+fn control_commands_work_with_all_threads_stalled() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 5, 1, 0).status, GOOD);
@@ -239,7 +240,7 @@ fn reservations_and_task_management_go_on_while_every_thread_is_stuck_in_a_write
         begin_write(&mut one, 0, lba);
     }
     bench.disks[0].await_writes(2);
-    // Nothing of this shuts a writer out, so nothing waits for the medium; each of it is made durable.
+    // None of these excludes a writer, so none needs a drain. Each is still persisted.
     assert_eq!(persistent_out(&mut two, 0, 6, 0, 0, 3).status, GOOD);
     assert_eq!(persistent_out(&mut two, 1, 0, 0, 0, 4).status, GOOD);
     assert_eq!(persistent_out(&mut two, 1, 1, 1, 4, 0).status, GOOD);
@@ -257,7 +258,7 @@ fn reservations_and_task_management_go_on_while_every_thread_is_stuck_in_a_write
 }
 
 #[test]
-fn sixteen_initiators_race_to_preempt_one_key_and_exactly_one_wins() {
+fn racing_preempts_have_one_winner() {
     let bench = Bench::new();
     bench.disks[0].open();
     let mut owner = bench.login(100);
@@ -278,7 +279,7 @@ fn sixteen_initiators_race_to_preempt_one_key_and_exactly_one_wins() {
 }
 
 #[test]
-fn a_hundred_and_twenty_eight_registrants_are_all_told_of_and_cleared() {
+fn clear_notifies_128_registrants() {
     let bench = Bench::with(|settings| settings.sessions_max = 256);
     bench.disks[0].open();
     let mut peers: Vec<Peer> = (1..=128).map(|isid| bench.login(isid)).collect();
@@ -296,7 +297,7 @@ fn a_hundred_and_twenty_eight_registrants_are_all_told_of_and_cleared() {
 }
 
 #[test]
-fn a_cold_reset_that_would_end_the_reservations_of_others_is_refused() {
+fn cold_reset_cannot_drop_foreign_reservations() {
     for (force, expected) in [(false, 6), (true, 0)] {
         let bench = Bench::with(|settings| settings.force_aptpl = force);
         bench.disks[0].open();
@@ -318,7 +319,7 @@ fn a_cold_reset_that_would_end_the_reservations_of_others_is_refused() {
 }
 
 #[test]
-fn while_a_fence_waits_for_a_medium_that_stands_still_others_register_release_read_and_clear() {
+fn harmless_commands_overtake_stalled_fence() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     let (mut third, mut fourth) = (bench.login(3), bench.login(4));
@@ -330,7 +331,7 @@ fn while_a_fence_waits_for_a_medium_that_stands_still_others_register_release_re
     bench.disks[0].await_writes(2);
     begin_basic(&mut two, 5, 5, 2, 1);
     assert_unanswered(&bench, &mut two);
-    // Each is answered, and made durable, while the fence and the medium wait.
+    // Each completes and is persisted while the fence is still draining.
     assert_eq!(persistent_out(&mut fourth, 0, 0, 0, 0, 4).status, GOOD);
     assert_eq!(persistent_out(&mut third, 0, 6, 0, 0, 0x33).status, GOOD);
     assert_eq!((keys(&mut fourth, 0), held(&mut fourth, 0)), (vec![1, 2, 4, 0x33], Some((5, 0x33))));
@@ -343,7 +344,7 @@ fn while_a_fence_waits_for_a_medium_that_stands_still_others_register_release_re
 }
 
 #[test]
-fn a_clear_does_not_wait_for_a_fence_that_then_finds_nobody_to_preempt() {
+fn clear_overtakes_and_invalidates_fence() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     let mut third = bench.login(3);
@@ -359,7 +360,7 @@ fn a_clear_does_not_wait_for_a_fence_that_then_finds_nobody_to_preempt() {
 }
 
 #[test]
-fn what_passed_a_fence_stays_when_the_fence_fails() {
+fn overtaking_change_survives_failed_fence() {
     let bench = Bench::with(|settings| settings.drain_timeout = Duration::from_millis(300));
     let (mut one, mut two) = bench.registered();
     let mut third = bench.login(3);
@@ -405,7 +406,7 @@ impl ClaimStore for GatedArea {
 }
 
 #[test]
-fn a_fence_waits_for_writes_to_the_metadata_area_and_cancels_queued_ones() {
+fn fence_covers_metadata_area_writes() {
     const LOCK: u64 = Layout::METADATA_OFFSET / 512 + 1;
     // PREEMPT, and PREEMPT AND ABORT.
     for action in [4, 5] {

@@ -1,8 +1,8 @@
-//! Two engines in front of one medium, with one record between them: the seams for several gateways, carried out in memory.
+//! Two servers that share one medium and one record, with the gateway interfaces implemented in memory.
 //!
-//! The store hands a record that one of them wrote to the other, waits for its word, and fences the other off the medium when none comes.
-//! A gateway that was fenced can still run, but none of its writes lands. What the engine does with that is the same as with files;
-//! the control leaves the fence out.
+//! The store passes each record to the other gateway, waits for its confirmation, and fences it off the
+//! medium on timeout. A fenced gateway keeps running, but none of its writes lands. The control omits the
+//! fence.
 
 #[path = "gateways/alua.rs"]
 mod alua;
@@ -30,7 +30,7 @@ use lunkeep_target::store::{
 };
 
 use super::bench::{BLOCK, Bench, Setup, memory_disk};
-use super::fence::{assert_shut_out, begin_basic, begin_write, response};
+use super::fence::{assert_write_conflicts, begin_basic, begin_write, response};
 use super::*;
 
 /// What the gateways share.
@@ -38,24 +38,24 @@ use super::*;
 struct Cluster {
     record: Mutex<(Record, SwapTicket)>,
     followers: Mutex<BTreeMap<MemberId, Arc<dyn Follower>>>,
-    /// Who owns the medium.
+    /// The owner of the medium.
     owner: Mutex<Option<MemberId>>,
-    /// Members that are fenced. A write holds it for reading, so a fence comes before or after it.
+    /// The fenced members. A write holds the read lock, so it is atomic with respect to a fence.
     fenced: RwLock<Vec<MemberId>>,
     medium: Arc<dyn Disk>,
     /// How long a member may take to confirm a record.
-    patience: Mutex<Duration>,
-    /// The control: members are fenced by word only.
-    fences_nobody: AtomicBool,
-    /// Notices do not arrive.
-    deaf: AtomicBool,
+    confirm_timeout: Mutex<Duration>,
+    /// For the control: fences are reported but not enforced.
+    skips_fence: AtomicBool,
+    /// Drop all notices.
+    drops_notices: AtomicBool,
     /// Every notice that was published.
     notices: Mutex<Vec<Notice>>,
     /// While it is locked, A's calls of `publish` do not return.
     slow_publish: Mutex<()>,
     /// While it is locked, A's writes of the record do not begin.
     slow_write: Mutex<()>,
-    /// How many writes of the record A has asked for.
+    /// Number of record writes that A has requested.
     writes_of_a: AtomicU64,
     units: Mutex<BTreeMap<MemberId, Arc<dyn GatewayUnit>>>,
     parameters: Arc<MemoryParameters>,
@@ -69,14 +69,15 @@ impl Cluster {
         self.units.lock().unwrap()[&id].clone()
     }
 
-    /// Tells both gateways the states of A and B. Their portal groups are 1 and 2, their relative ports 101 and 102.
+    /// Sets the port group states of A and B on both gateways. Their portal groups are 1 and 2, and their
+    /// relative ports 101 and 102.
     fn announce(&self, states: [GroupState; 2]) {
         let group = |id: u16| PortGroup { id, relative_port: 100 + id, state: states[usize::from(id) - 1] };
         self.unit(A).set_port_groups(1, vec![group(1), group(2)]);
         self.unit(B).set_port_groups(2, vec![group(2), group(1)]);
     }
 
-    /// A planned move.
+    /// Moves ownership in a planned handover.
     fn move_to(&self, id: MemberId) {
         *self.owner.lock().unwrap() = None;
         self.unit(id).reload().unwrap();
@@ -84,7 +85,7 @@ impl Cluster {
     }
 }
 
-/// One gateway's view of it: its store, its ownership and its way to the medium.
+/// One gateway's store, ownership and access to the medium.
 #[derive(Clone, Debug)]
 struct Gateway {
     id: MemberId,
@@ -141,7 +142,7 @@ impl LunStateStore for Gateway {
     }
 
     fn join(&self, follower: Arc<dyn Follower>) {
-        // The second unit of a bench keeps its record elsewhere, so each gateway joins once.
+        // A bench's second LUN uses another store, so each gateway joins once.
         assert!(self.cluster.followers.lock().unwrap().insert(self.id, follower).is_none());
     }
 
@@ -153,10 +154,10 @@ impl LunStateStore for Gateway {
             let others = followers.iter().filter(|(id, _)| **id != self.id && !fenced.contains(id));
             others.map(|(id, follower)| (*id, follower.clone())).collect()
         };
-        let patience = *self.cluster.patience.lock().unwrap();
+        let confirm_timeout = *self.cluster.confirm_timeout.lock().unwrap();
         let mut silent = Vec::new();
         for (id, follower) in members {
-            if self.cluster.deaf.load(Ordering::SeqCst) {
+            if self.cluster.drops_notices.load(Ordering::SeqCst) {
                 continue;
             }
             let (sender, confirmed) = mpsc::channel();
@@ -166,7 +167,7 @@ impl LunStateStore for Gateway {
                     let _ = sender.send(());
                 }),
             );
-            if confirmed.recv_timeout(patience).is_err() {
+            if confirmed.recv_timeout(confirm_timeout).is_err() {
                 silent.push(id);
             }
         }
@@ -181,7 +182,7 @@ impl LunStateStore for Gateway {
     }
 
     fn fence(&self, member: MemberId) -> Result<(), LunStateError> {
-        if !self.cluster.fences_nobody.load(Ordering::SeqCst) {
+        if !self.cluster.skips_fence.load(Ordering::SeqCst) {
             self.cluster.fenced.write().unwrap().push(member);
         }
         Ok(())
@@ -243,9 +244,9 @@ fn gateways_with(settings: &Settings) -> (Arc<Cluster>, Bench, Bench) {
         owner: Mutex::new(Some(A)),
         fenced: RwLock::default(),
         medium: memory_disk(),
-        patience: Mutex::new(Duration::from_secs(30)),
-        fences_nobody: AtomicBool::new(false),
-        deaf: AtomicBool::new(false),
+        confirm_timeout: Mutex::new(Duration::from_secs(30)),
+        skips_fence: AtomicBool::new(false),
+        drops_notices: AtomicBool::new(false),
         notices: Mutex::default(),
         slow_publish: Mutex::default(),
         slow_write: Mutex::default(),
@@ -296,12 +297,13 @@ fn eventually(mut condition: impl FnMut() -> bool) {
 /// Logs in where LUN 0 need not be ready.
 fn login(bench: &Bench, isid: u16) -> Peer {
     let mut peer = Peer::login(bench.portals[0], super::bench::TARGET, isid);
-    // LUN 0 may be in standby: its unit attention is taken all the same.
+    // LUN 0 may be in standby, but this still clears its unit attention.
     assert_ne!(peer.command_in(0, &[0; 6], 0).status, GOOD);
     peer
 }
 
-/// One is registered through A, two through B, each with its number; one holds, and has a write at A's medium. Then B takes over.
+/// Node 1 registers through A, reserves, and has a write stalled at A. Node 2 registers through B, which then
+/// takes over.
 fn taken_over(cluster: &Cluster, a: &Bench, b: &Bench) -> (Peer, Peer) {
     let (mut one, mut two) = (login(a, 1), login(b, 2));
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
@@ -320,16 +322,17 @@ fn first_block(cluster: &Cluster) -> Vec<u8> {
 }
 
 #[test]
-fn a_gateway_that_holds_a_write_is_fenced_before_the_answer_and_the_write_never_lands() {
+fn stalled_gateway_is_fenced_before_response() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = taken_over(&cluster, &a, &b);
-    *cluster.patience.lock().unwrap() = Duration::from_millis(50);
+    *cluster.confirm_timeout.lock().unwrap() = Duration::from_millis(50);
     assert_eq!(persistent_out(&mut two, 0, 5, 1, 2, 1).status, GOOD);
     assert_eq!(*cluster.fenced.read().unwrap(), [A], "it could not confirm: its medium stands still");
     assert_eq!(first_block(&cluster), [0; BLOCK]);
     a.disks[0].open();
     one.ping();
-    // The write has passed the gate and met the fence, or is gone; another command of the same node tells which.
+    // The stalled write was either rejected by the fence or aborted. A new command from the same node shows
+    // which.
     let refused = (0..4)
         .map(|_| one.write_blocks(0, 1, &[7; BLOCK], BLOCK))
         .find(|answer| answer.sense_code() == Some((2, 4, 0x0c)));
@@ -342,11 +345,11 @@ fn a_gateway_that_holds_a_write_is_fenced_before_the_answer_and_the_write_never_
 }
 
 #[test]
-fn control_without_the_fence_the_write_lands_after_the_answer() {
+fn control_write_lands_without_gateway_fence() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = taken_over(&cluster, &a, &b);
-    *cluster.patience.lock().unwrap() = Duration::from_millis(50);
-    cluster.fences_nobody.store(true, Ordering::SeqCst);
+    *cluster.confirm_timeout.lock().unwrap() = Duration::from_millis(50);
+    cluster.skips_fence.store(true, Ordering::SeqCst);
     assert_eq!(persistent_out(&mut two, 0, 4, 1, 2, 1).status, GOOD);
     assert_eq!(first_block(&cluster), [0; BLOCK]);
     a.disks[0].open();
@@ -355,11 +358,11 @@ fn control_without_the_fence_the_write_lands_after_the_answer() {
 }
 
 #[test]
-fn a_gateway_whose_medium_works_confirms_after_the_write_and_is_not_fenced() {
+fn healthy_gateway_confirms_and_is_not_fenced() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = taken_over(&cluster, &a, &b);
     begin_basic(&mut two, 4, 1, 2, 1);
-    // The record is at A when the unit tells it there, and not answered at B.
+    // Wait until A reports the new record. B's command must still be pending then.
     let mut reader = login(&a, 3);
     two.ping();
     assert_eq!((keys(&mut reader, 0), first_block(&cluster)), (vec![1, 2], vec![0; BLOCK]));
@@ -373,14 +376,14 @@ fn a_gateway_whose_medium_works_confirms_after_the_write_and_is_not_fenced() {
 }
 
 #[test]
-fn registrations_of_one_gateway_are_in_force_at_the_other_and_shut_out_there() {
+fn reservations_apply_on_both_gateways() {
     let (_cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     a.disks[0].open();
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);
     assert_eq!(persistent_out(&mut two, 0, 1, 1, 2, 0).status, GOOD, "in standby, too");
     assert_eq!((keys(&mut one, 0), held(&mut one, 0)), (vec![2], Some((1, 2))));
-    assert_shut_out(&mut one);
+    assert_write_conflicts(&mut one);
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
     assert_eq!(persistent_out(&mut one, 0, 5, 1, 1, 2).status, GOOD);
     assert_eq!(two.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, GOOD);
@@ -389,7 +392,7 @@ fn registrations_of_one_gateway_are_in_force_at_the_other_and_shut_out_there() {
 }
 
 #[test]
-fn a_gateway_in_standby_tells_so_and_does_nothing_on_the_medium() {
+fn standby_gateway_rejects_io() {
     let (cluster, _a, b) = gateways();
     b.disks[0].open();
     let mut two = login(&b, 2);
@@ -405,9 +408,9 @@ fn a_gateway_in_standby_tells_so_and_does_nothing_on_the_medium() {
     assert_eq!(two.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD);
 }
 
-/// Two threads serve the media, and two writes hold them; what waits for a thread then is not begun by one that owns nothing.
+/// Two writes occupy both I/O threads. A queued write must not start once the gateway has lost ownership.
 #[test]
-fn a_write_that_waits_for_admission_when_ownership_goes_is_not_begun() {
+fn queued_write_is_dropped_on_ownership_loss() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
     // The third waits for the range of the first.
@@ -424,7 +427,7 @@ fn a_write_that_waits_for_admission_when_ownership_goes_is_not_begun() {
 }
 
 #[test]
-fn a_gateway_that_was_fenced_writes_no_record() {
+fn fenced_gateway_writes_no_record() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
@@ -435,10 +438,10 @@ fn a_gateway_that_was_fenced_writes_no_record() {
 }
 
 #[test]
-fn a_gateway_that_missed_a_record_overwrites_nothing_and_is_busy() {
+fn outdated_gateway_returns_busy() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
-    cluster.deaf.store(true, Ordering::SeqCst);
+    cluster.drops_notices.store(true, Ordering::SeqCst);
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);
     let busy = persistent_out(&mut one, 0, 0, 0, 0, 1);
     assert_eq!((busy.status, cluster.record.lock().unwrap().0.registrations.len()), (0x08, 1));

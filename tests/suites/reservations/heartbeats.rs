@@ -1,4 +1,5 @@
-//! A claim's heartbeat increments PRGENERATION without a write to the store, unless other gateways must see it.
+//! A claim's heartbeat increments PRGENERATION without a write to the store, unless other gateways must see
+//! it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -64,7 +65,7 @@ fn beat(peer: &mut Peer, key: u64) -> u8 {
 }
 
 #[test]
-fn heartbeats_are_counted_never_audited_and_stored_only_for_other_gateways() {
+fn heartbeats_are_stored_only_for_gateways() {
     for (shared, writes) in [(false, 2), (true, 12)] {
         let (store, folder) =
             (Arc::new(Counting { shared, ..Counting::default() }), tempfile::tempdir().unwrap());
@@ -84,7 +85,7 @@ fn heartbeats_are_counted_never_audited_and_stored_only_for_other_gateways() {
 }
 
 #[test]
-fn heartbeats_pass_a_slow_record_and_stay_counted_after_it() {
+fn heartbeats_overtake_slow_record_write() {
     let store = Arc::new(Counting::default());
     let bench = bench_with(&store, None);
     let (mut one, mut two) = registered(&bench);
@@ -102,7 +103,7 @@ fn heartbeats_pass_a_slow_record_and_stay_counted_after_it() {
 }
 
 #[test]
-fn heartbeats_neither_stop_a_fence_nor_register_its_victim_again() {
+fn heartbeats_cannot_defeat_fence() {
     let bench = Bench::new();
     let (mut one, mut two) = registered(&bench);
     assert_eq!(persistent_out(&mut one, 0, 1, 1, ONE, 0).status, GOOD);

@@ -1,25 +1,24 @@
-//! What becomes of a fence that waits for the medium when its command is aborted, when the unit is reset, and when one of the two nodes
-//! goes away: at the medium, through the engine.
+//! Interrupts a draining fence with an abort, a reset, or the loss of either node.
 //!
-//! Two preempts one, whose write the medium holds back.
+//! In each test node 2 preempts node 1, whose write is stalled.
 
 use lunkeep_tests::wire::{Frame, Peer, opcode};
 
 use super::bench::{BLOCK, Bench};
-use super::fence::{assert_shut_out, assert_unanswered, begin_basic, begin_write, response};
+use super::fence::{assert_unanswered, assert_write_conflicts, begin_basic, begin_write, response};
 use super::*;
 
 const ABORT_TASK: u8 = 1;
 const ABORT_TASK_SET: u8 = 2;
 const CLEAR_TASK_SET: u8 = 4;
 const LOGICAL_UNIT_RESET: u8 = 5;
-/// Function complete, and task does not exist.
+/// The response "function complete".
 const COMPLETE: u8 = 0;
 
 const PREEMPT: u8 = 4;
 const PREEMPT_AND_ABORT: u8 = 5;
 
-/// Sends a task management function for LUN 0 and waits for nothing.
+/// Sends a task management function for LUN 0, without waiting.
 fn begin_function(peer: &mut Peer, function: u8, referenced: u32, referenced_sn: u32) {
     let frame = Frame::new(opcode::TASK_MANAGEMENT | 0x40)
         .flags(0x80 | function)
@@ -42,12 +41,12 @@ fn function(peer: &mut Peer, function: u8) -> u8 {
     function_response(peer)
 }
 
-/// LOGICAL UNIT RESET of LUN 0, to its answer.
+/// Resets LUN 0 and waits for the response.
 pub(super) fn reset(peer: &mut Peer) {
     reset_lun(peer, 0);
 }
 
-/// LOGICAL UNIT RESET, to its answer.
+/// Resets a LUN and waits for the response.
 pub(super) fn reset_lun(peer: &mut Peer, lun: u8) {
     let frame = Frame::new(opcode::TASK_MANAGEMENT | 0x40)
         .flags(0x80 | LOGICAL_UNIT_RESET)
@@ -60,12 +59,13 @@ pub(super) fn reset_lun(peer: &mut Peer, lun: u8) {
     assert_eq!(function_response(peer), COMPLETE);
 }
 
-/// ABORT TASK SET on LUN 0: what it is answered with.
+/// Sends ABORT TASK SET for LUN 0 and returns the response.
 pub(super) fn abort_own_tasks(peer: &mut Peer) -> u8 {
     function(peer, ABORT_TASK_SET)
 }
 
-/// One holds a reservation for registrants, has a write at the medium, and two waits with a PREEMPT of it. The tag and CmdSN of that.
+/// Node 1 holds a registrants-only reservation and has a stalled write; node 2's PREEMPT waits for it.
+/// Returns both peers, and the PREEMPT's tag and CmdSN.
 fn waiting(bench: &Bench, action: u8) -> (Peer, Peer, (u32, u32)) {
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -77,7 +77,7 @@ fn waiting(bench: &Bench, action: u8) -> (Peer, Peer, (u32, u32)) {
     (one, two, fence)
 }
 
-/// Nothing of the fence is in force, and the old holder writes.
+/// Asserts that the fence had no effect, and that the old holder can write.
 #[track_caller]
 fn assert_not_fenced(bench: &Bench, one: &mut Peer) {
     let mut reader = bench.login(50);
@@ -89,7 +89,7 @@ fn assert_not_fenced(bench: &Bench, one: &mut Peer) {
 }
 
 #[test]
-fn abort_task_gives_a_waiting_fence_up_and_is_answered_while_the_medium_stands_still() {
+fn abort_task_cancels_draining_fence() {
     for action in [PREEMPT, PREEMPT_AND_ABORT] {
         let bench = Bench::new();
         let (mut one, mut two, (tag, sn)) = waiting(&bench, action);
@@ -101,13 +101,13 @@ fn abort_task_gives_a_waiting_fence_up_and_is_answered_while_the_medium_stands_s
             assert_eq!(response(&mut one).bhs[3], GOOD, "its write was admitted and goes on");
         }
         assert_not_fenced(&bench, &mut one);
-        // No answer to the PREEMPT is left behind.
+        // The PREEMPT gets no response.
         two.ping();
     }
 }
 
 #[test]
-fn abort_task_set_of_the_fencing_node_gives_its_fence_up_and_the_next_one_goes_on() {
+fn abort_task_set_cancels_fence_and_starts_next() {
     let bench = Bench::new();
     let (mut one, mut two, _) = waiting(&bench, PREEMPT);
     let mut third = bench.login(3);
@@ -121,11 +121,11 @@ fn abort_task_set_of_the_fencing_node_gives_its_fence_up_and_the_next_one_goes_o
     assert_eq!(bench.disks[0].passed(), 1, "the second fence waited for the write as the first one did");
     assert_eq!(response(&mut one).bhs[3], GOOD);
     assert_eq!((keys(&mut third, 0), held(&mut third, 0)), (vec![2, 3], Some((1, 3))));
-    assert_shut_out(&mut one);
+    assert_write_conflicts(&mut one);
 }
 
 #[test]
-fn a_reset_and_a_clear_of_the_task_set_by_a_third_node_end_the_fence_and_wait_for_the_write() {
+fn third_party_reset_cancels_fence_and_drains() {
     for kind in [LOGICAL_UNIT_RESET, CLEAR_TASK_SET] {
         let bench = Bench::new();
         let (mut one, mut two, _) = waiting(&bench, PREEMPT_AND_ABORT);
@@ -142,7 +142,7 @@ fn a_reset_and_a_clear_of_the_task_set_by_a_third_node_end_the_fence_and_wait_fo
 }
 
 #[test]
-fn a_fencing_node_that_goes_away_has_fenced_nobody() {
+fn sender_disconnect_cancels_fence() {
     for logs_out in [false, true] {
         let bench = Bench::new();
         let (mut one, two, _) = waiting(&bench, PREEMPT);
@@ -155,7 +155,7 @@ fn a_fencing_node_that_goes_away_has_fenced_nobody() {
         } else {
             drop(two);
         }
-        // Whoever logs in as the same port comes after all that its last session began.
+        // Reinstatement completes only after the old session's tasks have ended.
         let _two = bench.login(2);
         bench.disks[0].open();
         assert_eq!(response(&mut third).bhs[3], GOOD);
@@ -165,12 +165,12 @@ fn a_fencing_node_that_goes_away_has_fenced_nobody() {
             (vec![2, 3], Some((1, 3))),
             "two is still registered"
         );
-        assert_shut_out(&mut one);
+        assert_write_conflicts(&mut one);
     }
 }
 
 #[test]
-fn a_shut_out_node_that_logs_out_or_aborts_its_write_waits_for_it_and_so_does_the_fence() {
+fn victim_logout_or_abort_still_drains() {
     for logs_out in [false, true] {
         let bench = Bench::new();
         let (mut one, mut two, _) = waiting(&bench, PREEMPT);
@@ -197,7 +197,7 @@ fn a_shut_out_node_that_logs_out_or_aborts_its_write_waits_for_it_and_so_does_th
 }
 
 #[test]
-fn a_shut_out_node_that_comes_back_meanwhile_is_let_in_after_its_write_and_is_shut_out() {
+fn victim_relogin_waits_and_stays_fenced() {
     let bench = Bench::new();
     let (one, mut two, _) = waiting(&bench, PREEMPT);
     drop(one);
@@ -206,11 +206,11 @@ fn a_shut_out_node_that_comes_back_meanwhile_is_let_in_after_its_write_and_is_sh
     assert_eq!(response(&mut two).bhs[3], GOOD);
     let mut again = bench.login(1);
     assert_eq!(bench.disks[0].passed(), 1);
-    assert_shut_out(&mut again);
+    assert_write_conflicts(&mut again);
 }
 
 #[test]
-fn reads_that_the_medium_holds_back_hold_no_fence_up() {
+fn stalled_reads_do_not_delay_fence() {
     for action in [PREEMPT, PREEMPT_AND_ABORT] {
         let bench = Bench::new();
         bench.disks[0].hold_reads();
@@ -222,7 +222,7 @@ fn reads_that_the_medium_holds_back_hold_no_fence_up() {
         assert_eq!(persistent_out(&mut two, 0, action, 3, 2, 1).status, GOOD);
         assert_eq!(held(&mut two, 0), Some((3, 2)));
         bench.disks[0].release_reads();
-        // What was read before the fence may still be answered, if it was not aborted.
+        // A read from before the fence may still complete, unless it was aborted.
         if action == PREEMPT {
             assert_eq!(one.expect(opcode::DATA_IN).data.len(), BLOCK);
         }

@@ -1,8 +1,9 @@
-//! Three initiators that mix every PERSISTENT RESERVE OUT against the real process, which is killed at random points.
+//! Three initiators send random PERSISTENT RESERVE OUT commands to a real process, which is killed at random
+//! points.
 //!
-//! What is found after each restart must be what some order of the commands leads to, from what was found after the restart before: every
-//! answered command took effect as it was answered, each unanswered one did or did not, and nothing else happened. PRGENERATION counts
-//! along, so that a command that changed nothing visible is not missed. The model is that of the target's own tests.
+//! The state after each restart must result from some serial order of the commands: every completed command
+//! took effect as reported, each outstanding one did or did not, and nothing else changed. PRGENERATION is
+//! included, to catch commands without a visible effect. The model is that of the target's unit tests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +18,7 @@ use super::history::{Call, Outcome, State, is_linearizable};
 use super::rules::{Model, ModelCommand, NODES};
 use super::*;
 
-/// Commands of one node in one life of the process: the search has a bit for each of all nodes.
+/// Commands per node and process run. The search needs one bit for each command of all nodes.
 const COMMANDS_MAX: usize = 40;
 
 const REGISTER_AND_MOVE: u8 = 7;
@@ -32,7 +33,7 @@ fn login(target: &Target, node: u8) -> Peer {
     peer
 }
 
-/// Registrations, reservation and PRGENERATION, as an initiator is told them.
+/// Reads the registrations, the reservation and PRGENERATION.
 fn found(peer: &mut Peer) -> State {
     let generation = persistent_in(peer, 0, 0);
     assert_eq!(generation.status, GOOD, "{generation:?}");
@@ -50,8 +51,8 @@ fn found(peer: &mut Peer) -> State {
     (model, generation)
 }
 
-/// A command that has a chance to succeed: keys are mostly those that the node gave itself last, or one of the others.
-fn any_ask(random: &mut Random, from: u8) -> ModelCommand {
+/// A random command. Few keys are used, so that it often succeeds.
+fn any_command(random: &mut Random, from: u8) -> ModelCommand {
     let action = [0, 0, 6, 6, 6, 1, 1, 2, 3, 4, 4, 5, 5, 7][pick(random, 14)];
     let kind = [1, 3, 5, 5, 6, 7, 8][pick(random, 7)];
     // Few keys, so that two nodes often have the same.
@@ -82,13 +83,13 @@ fn encoded(ask: ModelCommand) -> ([u8; 10], Vec<u8>) {
     (cdb, list)
 }
 
-/// One node's part of a life of the process: commands one after another until it is gone.
+/// Sends one node's commands in sequence until the process dies.
 fn node(mut peer: Peer, from: u8, clock: &AtomicUsize, mut random: Random) -> Vec<Call> {
     let mut calls = Vec::new();
-    // The key that it had last: most commands need it.
+    // The node's latest key, which most commands need.
     let mut own = 0;
     while calls.len() < COMMANDS_MAX {
-        let mut ask = any_ask(&mut random, from);
+        let mut ask = any_command(&mut random, from);
         if random.below(4) > 0 {
             ask.key = own;
         }
@@ -96,7 +97,7 @@ fn node(mut peer: Peer, from: u8, clock: &AtomicUsize, mut random: Random) -> Ve
         let sent = clock.fetch_add(1, Ordering::SeqCst);
         let frame = peer.command_frame(0, &cdb, 0xa1, u32::try_from(list.len()).unwrap()).data(list);
         peer.send(&frame);
-        // A command that another node ended is not answered; that the window is open again is told by NOP-In.
+        // A command aborted by another node gets no response, only a NOP-In that reopens the window.
         let answer = std::iter::from_fn(|| peer.receive()).find(|pdu| pdu.opcode() != opcode::NOP_IN);
         let Some(answer) = answer else {
             calls.push(Call { ask, sent, answered: None });
@@ -107,7 +108,7 @@ fn node(mut peer: Peer, from: u8, clock: &AtomicUsize, mut random: Random) -> Ve
         let outcome = match (answer.bhs[3], sense.get(2).map(|key| key & 0xf)) {
             (GOOD, _) => Outcome::Good,
             (CONFLICT, _) => Outcome::Conflict,
-            // A unit attention: it was not looked at. That nobody registered this node knows it by this too.
+            // A unit attention means that the command was not executed.
             (CHECK_CONDITION, Some(6)) => continue,
             (CHECK_CONDITION, Some(5)) => Outcome::Check(u16::from_be_bytes([sense[12], sense[13]])),
             other => panic!("{other:?}: {answer:02x?}"),
@@ -120,8 +121,8 @@ fn node(mut peer: Peer, from: u8, clock: &AtomicUsize, mut random: Random) -> Ve
     calls
 }
 
-/// A life of the process that begins with `before`: its history, in the order of the calls.
-fn life(folder: &Folder, random: &mut Random, before: &State) -> Vec<Call> {
+/// Runs the process once from the state `before`, and returns the calls in order.
+fn run_process(folder: &Folder, random: &mut Random, before: &State) -> Vec<Call> {
     let target = serve(folder);
     let peers: Vec<_> = (0..NODES).map(|node| login(&target, node)).collect();
     let (clock, delay) = (Arc::new(AtomicUsize::new(0)), Duration::from_micros(random.below(25_000)));
@@ -150,7 +151,7 @@ fn state_after(folder: &Folder) -> State {
 }
 
 #[test]
-fn whatever_three_initiators_did_before_a_kill_the_record_is_what_some_order_of_it_makes() {
+fn record_is_linearizable_across_kills() {
     let rounds = if report::full() { 1000 } else { 12 };
     let seed = lunkeep_tests::random::seed("whatever_three_initiators_did_before_a_kill");
     let mut random = Random::new(seed);
@@ -159,7 +160,7 @@ fn whatever_three_initiators_did_before_a_kill_the_record_is_what_some_order_of_
     assert_eq!(before, (Model::default(), 0));
     let (mut answered, mut open, mut kept) = (0, 0, 0);
     for round in 0..rounds {
-        let calls = life(&folder, &mut random, &before);
+        let calls = run_process(&folder, &mut random, &before);
         let after = state_after(&folder);
         assert!(
             is_linearizable(&before, &calls, &after),
@@ -168,7 +169,7 @@ fn whatever_three_initiators_did_before_a_kill_the_record_is_what_some_order_of_
         let unanswered: Vec<_> = calls.iter().filter(|call| call.answered.is_none()).collect();
         answered += calls.len() - unanswered.len();
         open += unanswered.len();
-        // Of those, the ones without which the record cannot be explained.
+        // Count the runs in which an unanswered command must have taken effect.
         if !unanswered.is_empty() {
             let told: Vec<_> = calls.iter().filter(|call| call.answered.is_some()).cloned().collect();
             kept += usize::from(!is_linearizable(&before, &told, &after));
@@ -184,9 +185,9 @@ fn whatever_three_initiators_did_before_a_kill_the_record_is_what_some_order_of_
     );
 }
 
-/// What the check is worth: an answered command that is missing from the record, and one in it that nobody sent, are noticed.
+/// Control: the check detects both a lost command and a spurious one.
 #[test]
-fn control_a_command_that_is_lost_and_one_that_nobody_sent_are_noticed() {
+fn control_detects_lost_and_spurious_commands() {
     let ask =
         |from, action, other| ModelCommand { from, action, kind: 5, key: 0, other, to: 0, unregister: false };
     let call = |sent, ask, answered| Call { ask, sent, answered };

@@ -1,4 +1,4 @@
-//! The record through `kill -9` at random points of a workload, and through damage.
+//! The reservation record across `kill -9` at random points, and after corruption.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ fn login(target: &Target, isid: u16) -> Peer {
     peer
 }
 
-/// Registers with one key after another until the target is killed. Each restart must find the key of the last answered
-/// command, or of the one that was under way.
+/// Registers successive keys until the target is killed. Each restart must find the key of the last completed
+/// command, or of the one in flight.
 #[test]
-fn whatever_was_answered_before_a_kill_is_found_after_it() {
+fn acknowledged_change_survives_kill() {
     let rounds = if report::full() { 1000 } else { 8 };
-    let seed = lunkeep_tests::random::seed("whatever_was_answered_before_a_kill_is_found_after_it");
+    let seed = lunkeep_tests::random::seed("acknowledged_change_survives_kill");
     let mut random = Random::new(seed);
     let folder = Folder::new();
     let (mut answered, mut tried) = (0, 0);
@@ -61,7 +61,7 @@ fn whatever_was_answered_before_a_kill_is_found_after_it() {
 }
 
 #[test]
-fn a_damaged_record_closes_the_medium_until_it_is_replaced() {
+fn damaged_record_blocks_lun_until_replaced() {
     let folder = Folder::new();
     let target = serve(&folder);
     let mut one = login(&target, 1);
@@ -92,7 +92,7 @@ fn a_damaged_record_closes_the_medium_until_it_is_replaced() {
 }
 
 #[test]
-fn every_change_is_written_down_beside_the_record() {
+fn every_change_is_audited() {
     let folder = Folder::new();
     let target = serve(&folder);
     let (mut one, mut two) = (login(&target, 1), login(&target, 2));

@@ -1,4 +1,4 @@
-//! A record whose write ends after its command has failed does not stay in the store.
+//! A record write that finishes after its command has timed out is rolled back.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use lunkeep_target::engine::config::{ReservationConfig, Settings};
 use lunkeep_target::store::{LunStateError, LunStateStore, MemoryState, SwapTicket};
 
 use super::bench::{Bench, Setup};
-use super::fence::assert_shut_out;
+use super::fence::assert_write_conflicts;
 use super::*;
 
 /// Hangs past the point of no return while `gate` is locked, as a rename on a dead NFS server does.
@@ -33,7 +33,7 @@ impl LunStateStore for Hanging {
 }
 
 #[test]
-fn a_late_clear_is_undone_before_the_next_change_is_written() {
+fn late_clear_is_rolled_back() {
     let store = Arc::new(Hanging::default());
     let reservations = Some(ReservationConfig { store: store.clone(), ..ReservationConfig::in_memory() });
     let settings = Settings { drain_timeout: Duration::from_secs(2), ..Settings::default() };
@@ -47,7 +47,7 @@ fn a_late_clear_is_undone_before_the_next_change_is_written() {
     let hang = store.gate.lock().unwrap();
     assert_eq!(persistent_out(&mut two, 0, 3, 0, 2, 0).sense_code(), Some((4, 0x44, 0)));
     assert_eq!(persistent_out(&mut stranger, 0, 6, 0, 0, 3).sense_code(), Some((4, 0x44, 0)));
-    assert_shut_out(&mut stranger);
+    assert_write_conflicts(&mut stranger);
     drop(hang);
 
     let registered = (0..3000).any(|_| {
@@ -57,5 +57,5 @@ fn a_late_clear_is_undone_before_the_next_change_is_written() {
     assert!(registered);
     assert_eq!(*store.history.lock().unwrap(), [0, 2, 3], "the late CLEAR, its undoing, the REGISTER");
     assert!(store.load().unwrap().0.reservation.is_some());
-    assert_shut_out(&mut stranger);
+    assert_write_conflicts(&mut stranger);
 }

@@ -1,5 +1,5 @@
-//! What cluster software sends, command by command, from sixteen nodes over real sockets: Windows failover clustering, pacemaker's
-//! fence_scsi, multipath's mpathpersist, and VMware.
+//! The command sequences of real cluster software, from sixteen nodes over real sockets: Windows failover
+//! clustering, Pacemaker's fence_scsi, multipath's mpathpersist, and VMware.
 
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Target};
@@ -20,7 +20,7 @@ const IGNORE: u8 = 6;
 const TYPE: u8 = 5;
 const ALL_REGISTRANTS: u8 = 7;
 
-/// What a command comes to when the unit attentions before it have been taken.
+/// Returns a command's status, retrying after unit attentions.
 fn status(mut send: impl FnMut() -> Answer) -> u8 {
     let attention = |answer: &Answer| matches!(answer.sense_code(), Some((6, ..)));
     (0..8).map(|_| send()).find(|answer| !attention(answer)).expect("unit attentions end").status
@@ -45,7 +45,7 @@ fn read(peer: &mut Peer) -> u8 {
     status(|| peer.read_blocks(0, 0, 1, 512))
 }
 
-/// Takes the unit attentions; then what is read is what there is.
+/// Clears all pending unit attentions.
 fn ready(peer: &mut Peer) {
     assert_eq!(status(|| peer.command_in(0, &[0; 6], 0)), GOOD);
 }
@@ -74,7 +74,7 @@ fn windows_key(node: usize) -> u64 {
 }
 
 #[test]
-fn a_windows_cluster_of_sixteen_validates_defends_and_fails_over() {
+fn windows_cluster_validates_defends_and_fails_over() {
     let (bench, mut nodes) = cluster();
     // Each node registers through all its paths, with the same key.
     let mut second: Vec<Peer> = (1..=NODES)
@@ -95,12 +95,12 @@ fn a_windows_cluster_of_sixteen_validates_defends_and_fails_over() {
         assert_eq!(out(peer, RESERVE, TYPE, windows_key(node), 0), CONFLICT, "{node}");
         assert_eq!((read(peer), write(peer)), (GOOD, GOOD), "registrants have access");
     }
-    // A node that is no member may look and not write, not even a fellow's key helps it.
+    // A non-member can read but not write, even with a member's key.
     let mut stranger = bench.login(99);
     assert_eq!((read(&mut stranger), write(&mut stranger)), (GOOD, CONFLICT));
     assert_eq!(out(&mut stranger, PREEMPT, TYPE, first_key, first_key), CONFLICT);
     assert_eq!(out(&mut stranger, CLEAR, 0, first_key, 0), CONFLICT);
-    // A round of defence: register again, look, and take foreign keys away.
+    // One defence round: register again, read the keys, and preempt foreign ones.
     assert_eq!(out(&mut stranger, IGNORE, 0, 0, 0xbad), GOOD);
     assert_eq!(out(&mut nodes[0], IGNORE, 0, 0, first_key), GOOD);
     assert_eq!(holder(&mut nodes[0]), Some((TYPE, first_key)));
@@ -109,7 +109,7 @@ fn a_windows_cluster_of_sixteen_validates_defends_and_fails_over() {
     assert_eq!(foreign, [0xbad]);
     assert_eq!(out(&mut nodes[0], PREEMPT, TYPE, first_key, 0xbad), GOOD);
     assert_eq!(write(&mut stranger), CONFLICT);
-    // The disk fails over from node to node; the old owner loses both paths at once and cannot strike back.
+    // The disk fails over from node to node. The old owner loses both paths at once and cannot preempt back.
     for node in 1..nodes.len() {
         let (old, new) = (windows_key(node - 1), windows_key(node));
         assert_eq!(out(&mut nodes[node], IGNORE, 0, 0, new), GOOD);
@@ -140,7 +140,8 @@ fn unfence(peer: &mut Peer, key: u64, aptpl: bool) {
     let existed = all_keys(peer).contains(&key);
     assert_eq!(ignore(peer, key, aptpl), GOOD);
     if existed {
-        // Stale registrations of other ISIDs have the key too: it preempts itself, and registers again when that removed it.
+        // Stale registrations of other ISIDs share the key, so it preempts its own key and registers again if
+        // that removed it.
         assert_eq!(out(peer, PREEMPT, TYPE, key, key), GOOD);
         if !all_keys(peer).contains(&key) {
             assert_eq!(ignore(peer, key, aptpl), GOOD);
@@ -151,7 +152,7 @@ fn unfence(peer: &mut Peer, key: u64, aptpl: bool) {
     }
 }
 
-/// fence_scsi --action=off, as `by` carries it out, with what it verifies.
+/// fence_scsi --action=off run on `by`, including its verification.
 fn fence(by: &mut Peer, own: u64, victim: u64, aptpl: bool) {
     assert_eq!(ignore(by, own, aptpl), GOOD);
     assert_eq!(out(by, PREEMPT_AND_ABORT, TYPE, own, victim), GOOD);
@@ -179,7 +180,7 @@ fn log_in_all(target: &Target) -> Vec<Peer> {
 }
 
 #[test]
-fn pacemaker_fences_sixteen_nodes_with_and_without_aptpl_and_through_a_restart() {
+fn pacemaker_fences_across_restart() {
     for aptpl in [true, false] {
         let folder = Folder::new();
         let target = served(&folder);
@@ -197,7 +198,7 @@ fn pacemaker_fences_sixteen_nodes_with_and_without_aptpl_and_through_a_restart()
             assert!(is_unfenced(&mut nodes[victim + 1], key(victim + 1)));
             assert_eq!(write(&mut nodes[victim + 1]), GOOD);
         }
-        // The holder is fenced too, and who did it holds.
+        // The holder is fenced too, and the fencing node takes over the reservation.
         fence(&mut nodes[2], key(2), key(0), aptpl);
         assert_eq!(holder(&mut nodes[2]), Some((TYPE, key(2))));
         assert_eq!(write(&mut nodes[0]), CONFLICT);
@@ -212,11 +213,11 @@ fn pacemaker_fences_sixteen_nodes_with_and_without_aptpl_and_through_a_restart()
             );
             assert_eq!(holder(&mut nodes[2]), Some((TYPE, key(2))));
         } else {
-            // The trap that force_aptpl is against: the restart has unfenced everybody.
+            // This is the hazard that force_aptpl prevents: the restart has unfenced every node.
             assert_eq!((all_keys(&mut nodes[0]), holder(&mut nodes[0])), (vec![], None));
             assert_eq!(write(&mut nodes[0]), GOOD);
         }
-        // They boot and are unfenced, those that were not fenced with their key already there.
+        // All nodes boot and unfence themselves. Those that were not fenced may still have their key.
         for (node, peer) in nodes.iter_mut().enumerate() {
             unfence(peer, key(node), aptpl);
             assert_eq!(write(peer), GOOD, "{node}");
@@ -227,7 +228,7 @@ fn pacemaker_fences_sixteen_nodes_with_and_without_aptpl_and_through_a_restart()
 }
 
 #[test]
-fn eight_multipath_hosts_of_two_paths_hold_move_and_lose_a_reservation() {
+fn multipath_hosts_hold_move_and_lose_reservation() {
     let (bench, mut first) = cluster();
     first.truncate(8);
     let path = |isid| {
@@ -237,7 +238,7 @@ fn eight_multipath_hosts_of_two_paths_hold_move_and_lose_a_reservation() {
     };
     let mut second: Vec<Peer> = (1..=8).map(path).collect();
     let key = |host: usize| 0xaa00 + host as u64;
-    // Register on every path; where a path is behind the times, ignore what it has.
+    // Register on every path, using REGISTER AND IGNORE EXISTING KEY where a path has a stale key.
     for host in 0..8 {
         assert_eq!(out(&mut first[host], REGISTER, 0, 0, key(host)), GOOD);
         assert_eq!(out(&mut second[host], REGISTER, 0, key(host), key(host)), CONFLICT);
@@ -245,7 +246,8 @@ fn eight_multipath_hosts_of_two_paths_hold_move_and_lose_a_reservation() {
     }
     ready(&mut first[0]);
     assert_eq!(full_status(&mut first[0], 0).len(), 16);
-    // One path holds; through the other one RESERVE conflicts, so it is tried on all.
+    // One path holds the reservation. RESERVE conflicts on the other, which is why mpathpersist tries all
+    // paths.
     assert_eq!(out(&mut first[0], RESERVE, TYPE, key(0), 0), GOOD);
     assert_eq!(out(&mut second[0], RESERVE, TYPE, key(0), 0), CONFLICT);
     assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD, "it does nothing there");
@@ -255,18 +257,18 @@ fn eight_multipath_hosts_of_two_paths_hold_move_and_lose_a_reservation() {
     assert_eq!(out(&mut second[0], PREEMPT, TYPE, key(0), key(0)), GOOD);
     assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD);
     assert_eq!(holder(&mut second[0]), None);
-    // It comes back: the host's key must be there on another path, before and after it registers.
+    // The path returns. The host's key must exist on another path both before and after it registers.
     let mut back = bench.login(1);
     let before = all_keys(&mut back);
     assert!(before.contains(&key(0)));
     assert_eq!(out(&mut back, REGISTER, 0, 0, key(0)), GOOD);
     assert_eq!(all_keys(&mut back).len(), before.len() + 1, "nobody fenced it meanwhile");
-    // A host fences another one: both its paths are out, by one command.
+    // One host fences both paths of another with a single command.
     assert_eq!(out(&mut back, RESERVE, TYPE, key(0), 0), GOOD);
     assert_eq!(out(&mut second[1], PREEMPT_AND_ABORT, TYPE, key(1), key(0)), GOOD);
     assert_eq!((write(&mut back), write(&mut second[0])), (CONFLICT, CONFLICT));
     assert_eq!(holder(&mut second[1]), Some((TYPE, key(1))));
-    // A path that comes up now finds its host's key gone, and takes its registration back.
+    // A path that comes up now finds its host's key gone, and unregisters again.
     let mut late = path(9);
     let _ = out(&mut late, IGNORE, 0, 0, key(0));
     assert_eq!(out(&mut late, REGISTER, 0, key(0), 0), GOOD);
@@ -283,9 +285,9 @@ fn increment(peer: &mut Peer, lba: u32, from: u8) -> Answer {
 }
 
 #[test]
-fn sixteen_esx_hosts_take_locks_by_ats_and_by_reserve_and_share_a_disk_of_a_guest_cluster() {
+fn esx_hosts_lock_with_ats_and_reserve() {
     let (_bench, mut hosts) = cluster();
-    // ATS: whoever loses is told by a miscompare, reads, and tries again with what it found.
+    // ATS: the loser gets a miscompare, reads the block, and retries with that value.
     let mut turns = 0;
     for round in 0..hosts.len() {
         for host in &mut hosts {
@@ -300,7 +302,7 @@ fn sixteen_esx_hosts_take_locks_by_ats_and_by_reserve_and_share_a_disk_of_a_gues
             }
             turns += 1;
             if host.read_blocks(0, 7, 1, 512).data[0] == 250 {
-                // Start again before the number runs over.
+                // Reset the counter before it overflows.
                 assert_eq!(host.write_blocks(0, 7, &[0; BLOCK], BLOCK).status, GOOD);
             }
         }
@@ -314,7 +316,7 @@ fn sixteen_esx_hosts_take_locks_by_ats_and_by_reserve_and_share_a_disk_of_a_gues
         if host % 2 == 0 {
             assert_eq!(status(|| hosts[host].command_in(0, &[0x17, 0, 0, 0, 0, 0], 0)), GOOD);
         } else {
-            // It hangs: another host resets the unit, which ends its reservation.
+            // The host hangs, so another resets the LUN, which releases the reservation.
             super::interrupted::reset(&mut hosts[other]);
         }
         assert_eq!(write(&mut hosts[other]), GOOD);
@@ -332,10 +334,10 @@ fn sixteen_esx_hosts_take_locks_by_ats_and_by_reserve_and_share_a_disk_of_a_gues
     assert_eq!(holder(&mut hosts[15]), Some((ALL_REGISTRANTS, 0)));
 }
 
-/// 32 sessions have more writes at a medium that stands still than there are threads and places for them; nothing of what a cluster
-/// needs waits for that.
+/// 32 sessions fill every thread and queue slot with stalled writes. Reservation commands and task management
+/// must still complete.
 #[test]
-fn while_thirty_two_sessions_saturate_a_medium_that_stands_still_reservations_and_resets_are_answered() {
+fn control_commands_work_under_saturation() {
     let bench = Bench::new();
     let mut writers: Vec<Peer> = (100..132).map(|isid| bench.login(isid)).collect();
     let mut owner = bench.login(1);
@@ -352,11 +354,11 @@ fn while_thirty_two_sessions_saturate_a_medium_that_stands_still_reservations_an
         assert_eq!(keys(&mut owner, 0), [key]);
         assert_eq!(held(&mut owner, 0), None);
     }
-    // It joins the writers under a type that lets registrants write; of these there is none but it, so RESERVE would wait. A writer
-    // registers as fast.
+    // A writer can register and clear just as fast. RESERVE is not tried, because it would have to drain the
+    // unregistered writers.
     assert_eq!(out(&mut writers[0], REGISTER, 0, 0, 77), GOOD);
     assert_eq!(out(&mut writers[0], CLEAR, 0, 77, 0), GOOD);
-    // A function that ends nothing on the medium is answered, on this unit and on the other.
+    // Functions that abort no write in flight complete, on both LUNs.
     assert_eq!(super::interrupted::abort_own_tasks(&mut owner), 0);
     super::interrupted::reset_lun(&mut owner, 1);
     assert_eq!(bench.disks[0].passed(), 0, "all this while the medium stands still");

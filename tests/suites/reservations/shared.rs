@@ -1,6 +1,7 @@
-//! One logical unit that two targets export, each through two portal groups: reservations, fences and unit attentions are one.
+//! One logical unit exported by two targets, each through two portal groups. All paths share its
+//! reservations, fences and unit attentions.
 //!
-//! The second target has the units in turned order, so what is LUN 0 of the first is LUN 1 of the second.
+//! The second target has the units in reverse order, so LUN 0 of the first is its LUN 1.
 
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Target};
@@ -10,7 +11,8 @@ use super::bench::{BLOCK, Bench, OTHER, Setup, TARGET};
 use super::fence::{assert_waits, begin_basic, begin_out, begin_write, response};
 use super::*;
 
-/// The numbers of the four ports: the portal group where it was free, and the lowest that was free where not.
+/// The relative identifiers of the four ports: the portal group tag if it was free, otherwise the lowest free
+/// number.
 const PORTS: [u16; 4] = [1, 7, 2, 3];
 
 /// A bench and the same initiator port logged in through all four target ports, in the order of [`PORTS`].
@@ -36,7 +38,7 @@ fn register(peer: &mut Peer, lun: u8, key: u64, flags: u8) -> Answer {
 }
 
 #[test]
-fn all_target_ports_are_those_of_every_target_and_each_has_a_number_of_its_own() {
+fn all_tg_pt_covers_both_targets() {
     let (bench, [mut a, mut b, mut c, mut d]) = four();
     bench.disks[0].open();
     assert_eq!(register(&mut a, 0, 5, 4).status, GOOD);
@@ -54,14 +56,14 @@ fn all_target_ports_are_those_of_every_target_and_each_has_a_number_of_its_own()
     let mut stranger = Peer::login(bench.portals[1], OTHER, 2);
     assert!(stranger.is_ready(1));
     assert_eq!(stranger.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, CONFLICT);
-    // One generation for one command, and one unregistration through one port.
+    // The command advanced PRGENERATION once. Unregistering affects only the port that it is sent through.
     assert_eq!(persistent_out(&mut b, 0, 0, 0, 5, 0).status, GOOD);
     assert_eq!(full_status(&mut c, 1).iter().map(|found| found.0).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(persistent_in(&mut c, 1, 0).data[..4], 2u32.to_be_bytes());
 }
 
 #[test]
-fn additional_length_of_read_keys_is_not_cut_with_the_data() {
+fn read_keys_reports_full_additional_length() {
     let (_bench, [mut a, ..]) = four();
     assert_eq!(register(&mut a, 0, 5, 4).status, GOOD);
     let cut = a.command_in(0, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 16, 0], 16).data;
@@ -69,7 +71,7 @@ fn additional_length_of_read_keys_is_not_cut_with_the_data() {
 }
 
 #[test]
-fn each_path_says_which_port_it_is() {
+fn each_path_reports_its_port() {
     let (_bench, peers) = four();
     for (mut peer, (port, lun)) in peers.into_iter().zip(PORTS.into_iter().zip([0, 0, 1, 1])) {
         let page = peer.command_in(lun, &[0x12, 1, 0x83, 0, 255, 0], 255).data;
@@ -80,7 +82,7 @@ fn each_path_says_which_port_it_is() {
 }
 
 #[test]
-fn a_reservation_moves_to_a_port_of_the_other_target() {
+fn reservation_moves_across_targets() {
     let (bench, [mut a, _, mut c, mut d]) = four();
     bench.disks[0].open();
     assert_eq!(register(&mut a, 0, 5, 0).status, GOOD);
@@ -102,7 +104,7 @@ fn a_reservation_moves_to_a_port_of_the_other_target() {
 }
 
 #[test]
-fn a_preempt_through_one_target_waits_for_writes_through_the_other() {
+fn preempt_drains_across_targets() {
     let (bench, [mut a, _, mut c, _]) = four();
     assert_eq!(register(&mut a, 0, 1, 0).status, GOOD);
     assert_eq!(register(&mut c, 1, 2, 0).status, GOOD);
@@ -117,7 +119,7 @@ fn a_preempt_through_one_target_waits_for_writes_through_the_other() {
 }
 
 #[test]
-fn a_preempt_and_abort_through_one_target_ends_writes_through_the_other() {
+fn preempt_and_abort_works_across_targets() {
     let (bench, [mut a, _, _, mut d]) = four();
     assert_eq!(register(&mut a, 0, 1, 0).status, GOOD);
     assert_eq!(register(&mut d, 1, 2, 0).status, GOOD);
@@ -132,7 +134,7 @@ fn a_preempt_and_abort_through_one_target_ends_writes_through_the_other() {
 }
 
 #[test]
-fn reserve_of_spc2_through_one_target_keeps_the_other_out_after_its_writes() {
+fn spc2_reserve_works_across_targets() {
     let (bench, [mut a, _, mut c, _]) = four();
     begin_write(&mut c, 1, 0);
     bench.disks[0].await_writes(1);
@@ -144,7 +146,7 @@ fn reserve_of_spc2_through_one_target_keeps_the_other_out_after_its_writes() {
 }
 
 #[test]
-fn a_reset_through_one_target_ends_tasks_of_the_other_and_tells_it() {
+fn reset_works_across_targets() {
     let (bench, [mut a, mut b, mut c, mut d]) = four();
     begin_write(&mut c, 1, 0);
     bench.disks[0].await_writes(1);
@@ -155,7 +157,7 @@ fn a_reset_through_one_target_ends_tasks_of_the_other_and_tells_it() {
         .word(24, a.cmd_sn)
         .word(28, a.exp_stat_sn);
     a.send(&reset);
-    // The reset has begun when what came after it is answered: only then may the write go on.
+    // The ping's response shows that the reset has started. Only then release the write.
     a.ping();
     bench.disks[0].open();
     let answer = a.expect(opcode::TASK_MANAGEMENT_RESPONSE);
@@ -183,7 +185,7 @@ fn login(target: &Target, name: &str) -> Peer {
 }
 
 #[test]
-fn ports_keep_their_numbers_and_registrations_through_restarts_and_new_targets() {
+fn port_numbers_survive_restart_and_reconfiguration() {
     let folder = Folder::new();
     let own =
         |name| format!("[[target]]\nname = \"{name}\"\nlun = [{{ path = \"disk.img\", size = \"16M\" }}]\n");
@@ -198,7 +200,7 @@ fn ports_keep_their_numbers_and_registrations_through_restarts_and_new_targets()
     assert_eq!(before.iter().map(|found| (found.0, found.2)).collect::<Vec<_>>(), [(1, false), (2, true)]);
     target.kill();
 
-    // The image is now another target's, a new target comes before the others, and A is not there at all.
+    // Now another target owns the image, a new target is listed first, and A is gone.
     let target = configured(&folder, &(same(NEW, B) + &own(B)));
     let (mut new, mut b) = (login(&target, NEW), login(&target, B));
     assert_eq!(full_status(&mut new, 0), before);
@@ -211,7 +213,7 @@ fn ports_keep_their_numbers_and_registrations_through_restarts_and_new_targets()
 }
 
 #[test]
-fn a_file_that_is_given_twice_without_saying_so_is_refused_and_the_way_out_is_told() {
+fn duplicate_image_is_rejected_with_hint() {
     let folder = Folder::new();
     let text: String = [A, B]
         .map(|name| {

@@ -10,7 +10,7 @@ use lunkeep_tests::random::Random;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::Peer;
 
-/// Most memory that the process may have had resident: what sessions may hold for their data, and what it needs itself.
+/// Limit on the process's peak resident memory: the sessions' data budget plus its own needs.
 const MEMORY: u64 = 400 << 20;
 
 /// LUN of the peers that misbehave.
@@ -73,7 +73,7 @@ impl Scene {
         }
     }
 
-    /// Ends the test: the bystander has seen nothing, memory stayed bounded, and Ctrl-C ends the target cleanly.
+    /// Asserts that the bystander saw no error, memory stayed bounded, and Ctrl-C stops the target cleanly.
     #[track_caller]
     pub(super) fn finish(mut self) {
         self.bystander_goes_on();
@@ -86,7 +86,7 @@ impl Scene {
     }
 }
 
-/// Tells the bystander to stop, also when the test fails.
+/// Stops the bystander on drop, even if the test fails.
 struct Stop(Arc<AtomicBool>);
 
 impl Drop for Stop {
@@ -95,7 +95,7 @@ impl Drop for Stop {
     }
 }
 
-/// Writes random content at random places and reads it back, until told to stop.
+/// Writes random data at random offsets and verifies it, until `stop` is set.
 fn work(mut peer: Peer, stop: &AtomicBool, rounds: &AtomicU64) {
     let mut random = Random::new(7);
     while !stop.load(Ordering::SeqCst) {

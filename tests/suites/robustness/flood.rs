@@ -1,11 +1,11 @@
-//! Peers that send much, take nothing, or just sit there.
+//! Peers that flood the target, never read, or stay idle.
 
 use lunkeep_tests::wire::{Frame, Peer, opcode, rw10};
 
 use super::bystander::{LUN, Scene};
 
 #[test]
-fn connections_that_say_nothing_keep_nobody_out() {
+fn idle_connections_do_not_block_logins() {
     let scene = Scene::new();
     let silent: Vec<Peer> = (0..300).map(|_| Peer::connect(scene.target.portal())).collect();
     let mut peer = scene.peer(1);
@@ -15,7 +15,7 @@ fn connections_that_say_nothing_keep_nobody_out() {
 }
 
 #[test]
-fn connections_that_come_and_go_leave_nothing_behind() {
+fn connection_churn_leaks_nothing() {
     let mut scene = Scene::new();
     let mut first = 0;
     for round in 0..4 {
@@ -33,7 +33,7 @@ fn connections_that_come_and_go_leave_nothing_behind() {
 }
 
 #[test]
-fn sessions_that_log_in_again_and_again_replace_each_other() {
+fn repeated_logins_reinstate_session() {
     let scene = Scene::new();
     let mut peers: Vec<Peer> = (0..60).map(|_| scene.peer(1)).collect();
     let mut last = peers.pop().unwrap();
@@ -45,9 +45,9 @@ fn sessions_that_log_in_again_and_again_replace_each_other() {
 }
 
 #[test]
-fn reads_whose_answers_nobody_takes_fill_no_memory() {
+fn unread_data_uses_bounded_memory() {
     let scene = Scene::new();
-    // Each asks for 1 MiB; together 2 GiB, of which the peers take nothing.
+    // Each read is 1 MiB, 2 GiB in total, and the peers read none of it.
     let mut peers: Vec<Peer> = (1..=4).map(|isid| scene.peer(isid)).collect();
     for peer in &mut peers {
         for _ in 0..512 {
@@ -62,7 +62,7 @@ fn reads_whose_answers_nobody_takes_fill_no_memory() {
 }
 
 #[test]
-fn pings_whose_answers_nobody_takes_fill_no_memory() {
+fn unread_pings_use_bounded_memory() {
     let scene = Scene::new();
     let mut peer = scene.peer(1);
     let ping = Frame::new(opcode::NOP_OUT | 0x40)
@@ -80,7 +80,7 @@ fn pings_whose_answers_nobody_takes_fill_no_memory() {
 }
 
 #[test]
-fn mistakes_without_end_do_not_fill_the_log() {
+fn protocol_error_log_is_bounded() {
     let scene = Scene::new();
     let mut peer = scene.peer(1);
     let data_that_nobody_asked_for = Frame::new(opcode::DATA_OUT).word(16, 0x1234).word(20, 0x77);
@@ -94,7 +94,7 @@ fn mistakes_without_end_do_not_fill_the_log() {
 }
 
 #[test]
-fn writes_whose_data_never_comes_hold_back_nobody() {
+fn writes_without_data_block_no_others() {
     let scene = Scene::new();
     let mut peers: Vec<Peer> = (1..=4).map(|isid| scene.peer(isid)).collect();
     for peer in &mut peers {
@@ -111,7 +111,7 @@ fn writes_whose_data_never_comes_hold_back_nobody() {
 }
 
 #[test]
-fn more_commands_than_the_window_allows_are_not_run() {
+fn commands_beyond_window_are_ignored() {
     let scene = Scene::new();
     let mut peer = scene.peer(1);
     for _ in 0..10_000 {

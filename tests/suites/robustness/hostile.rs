@@ -1,4 +1,4 @@
-//! PDUs that break the rules in the full feature phase.
+//! Invalid PDUs in full feature phase.
 
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::test_name;
@@ -10,20 +10,20 @@ const CRC: [(&str, &str); 2] = [("HeaderDigest", "CRC32C"), ("DataDigest", "CRC3
 
 /// The target must have logged a line that names this peer.
 #[track_caller]
-fn is_named(scene: &Scene, peer: &Peer) -> String {
+fn assert_logged(scene: &Scene, peer: &Peer) -> String {
     scene.target.wait_for_log(&format!("peer={}", peer.address()))
 }
 
 /// The target must close the connection, after a Reject or without one, and name the peer in the log.
 #[track_caller]
-fn is_thrown_out(scene: &Scene, mut peer: Peer) -> Vec<Frame> {
+fn assert_disconnected(scene: &Scene, mut peer: Peer) -> Vec<Frame> {
     let address = peer.address();
     let last = peer.until_closed();
     scene.target.wait_for_log(&format!("connection ended peer={address}"));
     last
 }
 
-/// A NOP-Out that asks for no answer, with the peer's numbers.
+/// A NOP-Out with the peer's sequence numbers that needs no response.
 fn nop(peer: &Peer) -> Frame {
     Frame::new(opcode::NOP_OUT | 0x40)
         .word(16, u32::MAX)
@@ -33,31 +33,31 @@ fn nop(peer: &Peer) -> Frame {
 }
 
 #[test]
-fn a_data_segment_longer_than_was_agreed_ends_the_connection() {
+fn oversized_data_segment_closes_connection() {
     let scene = Scene::new();
     let mut peer = scene.peer(1);
     let huge = nop(&peer).lie(0, 0x00ff_ffff);
     peer.send(&huge);
     let line_of = peer.address();
-    is_thrown_out(&scene, peer);
+    assert_disconnected(&scene, peer);
     let line = scene.target.wait_for_log(&format!("connection ended peer={line_of}"));
     assert!(line.contains("16777215"), "the length is not named: {line}");
     scene.finish();
 }
 
 #[test]
-fn a_header_segment_longer_than_its_pdu_may_have_ends_the_connection() {
+fn oversized_ahs_closes_connection() {
     let scene = Scene::new();
     let mut peer = scene.peer(1);
     let frame = nop(&peer).lie(255, 0);
     peer.send(&frame);
     peer.send_bytes(&[0xff; 255 * 4]);
-    is_named(&scene, &peer);
+    assert_logged(&scene, &peer);
     scene.finish();
 }
 
 #[test]
-fn a_wrong_header_digest_ends_the_connection() {
+fn bad_header_digest_closes_connection() {
     let scene = Scene::new();
     let mut peer = scene.peer_with(1, &CRC[..1]);
     peer.ping();
@@ -65,14 +65,14 @@ fn a_wrong_header_digest_ends_the_connection() {
     bytes[50] ^= 1;
     peer.send_bytes(&bytes);
     let address = peer.address();
-    is_thrown_out(&scene, peer);
+    assert_disconnected(&scene, peer);
     let line = scene.target.wait_for_log(&format!("connection ended peer={address}"));
     assert!(line.contains("digest"), "{line}");
     scene.finish();
 }
 
 #[test]
-fn a_wrong_data_digest_is_rejected_and_nothing_of_the_data_is_written() {
+fn bad_data_digest_writes_nothing() {
     let scene = Scene::new();
     let mut peer = scene.peer_with(1, &CRC);
     let before = peer.read_blocks(LUN, 0, 1, 512).data;
@@ -89,14 +89,14 @@ fn a_wrong_data_digest_is_rejected_and_nothing_of_the_data_is_written() {
         frame.bytes(Default::default())[..48],
         "a Reject holds the header in question"
     );
-    is_named(&scene, &peer);
+    assert_logged(&scene, &peer);
     let mut other = scene.peer(2);
     assert_eq!(other.read_blocks(LUN, 0, 1, 512).data, before);
     scene.finish();
 }
 
 #[test]
-fn opcodes_that_no_initiator_may_send_are_rejected() {
+fn invalid_opcodes_are_rejected() {
     let scene = Scene::new();
     for (number, code) in [0x07, 0x0f, 0x1f, 0x20, 0x21, 0x25, 0x31, 0x3f].into_iter().enumerate() {
         let mut peer = scene.peer(u16::try_from(number).unwrap() + 1);
@@ -104,14 +104,14 @@ fn opcodes_that_no_initiator_may_send_are_rejected() {
         peer.send(&frame);
         match peer.receive() {
             Some(answer) => assert_eq!(answer.opcode(), opcode::REJECT, "{code:#04x}: {answer:02x?}"),
-            None => drop(is_named(&scene, &peer)),
+            None => drop(assert_logged(&scene, &peer)),
         }
     }
     scene.finish();
 }
 
 #[test]
-fn data_for_no_task_and_data_past_the_end_of_a_task_change_nothing() {
+fn stray_data_out_changes_nothing() {
     let scene = Scene::new();
     let mut peer = scene.peer(1);
     let before = peer.read_blocks(LUN, 0, 64, 512).data;
@@ -141,7 +141,7 @@ fn data_for_no_task_and_data_past_the_end_of_a_task_change_nothing() {
 }
 
 #[test]
-fn a_connection_cut_within_a_pdu_ends_quietly() {
+fn truncated_pdu_closes_quietly() {
     let scene = Scene::new();
     for cut in [1, 47, 48, 49, 300] {
         let mut peer = scene.peer(1);
@@ -168,7 +168,7 @@ fn commands_outside_the_window_are_ignored() {
 }
 
 #[test]
-fn a_command_for_a_lun_that_is_not_there_and_one_that_no_device_knows_fail_alone() {
+fn unknown_lun_or_opcode_fails_only_command() {
     let scene = Scene::new();
     let mut peer = scene.peer(1);
     let absent = peer.command_in(33, &[0; 6], 0);
@@ -182,7 +182,7 @@ fn a_command_for_a_lun_that_is_not_there_and_one_that_no_device_knows_fail_alone
 }
 
 #[test]
-fn text_requests_of_nonsense_are_answered_or_rejected() {
+fn garbage_text_is_answered_or_rejected() {
     let scene = Scene::new();
     let nonsense: [&[u8]; 6] = [
         b"SendTargets",
@@ -209,7 +209,7 @@ fn text_requests_of_nonsense_are_answered_or_rejected() {
 }
 
 #[test]
-fn random_changes_to_well_formed_pdus_hurt_nobody() {
+fn mutated_pdus_harm_no_other_session() {
     let mut scene = Scene::new();
     let mut random = Random::new(seed(&test_name()));
     let connections = if lunkeep_tests::report::full() { 20_000 } else { 400 };

@@ -1,4 +1,4 @@
-//! Peers that do not get as far as a session.
+//! Invalid and incomplete logins.
 
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::test_name;
@@ -7,7 +7,7 @@ use lunkeep_tests::wire::{INITIATOR, Peer, login_request, opcode, text_keys};
 use super::bystander::Scene;
 
 #[test]
-fn bytes_that_are_no_iscsi_end_the_connection() {
+fn non_iscsi_bytes_close_connection() {
     let scene = Scene::new();
     let mut noise = vec![0; 4096];
     Random::new(seed(&test_name())).fill(&mut noise);
@@ -26,7 +26,7 @@ fn bytes_that_are_no_iscsi_end_the_connection() {
 }
 
 #[test]
-fn a_login_of_16_megabytes_is_refused_before_it_is_read() {
+fn huge_login_is_rejected_unread() {
     let scene = Scene::new();
     let mut peer = Peer::connect(scene.target.portal());
     peer.send(&login_request(0x87, 1, &[]).lie(0, 0x00ff_ffff));
@@ -37,7 +37,7 @@ fn a_login_of_16_megabytes_is_refused_before_it_is_read() {
 }
 
 #[test]
-fn each_mistake_of_a_login_has_its_status() {
+fn each_login_error_has_its_status() {
     let scene = Scene::new();
     let iqn = scene.iqn.as_str();
     let name = ("InitiatorName", INITIATOR);
@@ -63,7 +63,7 @@ fn each_mistake_of_a_login_has_its_status() {
 }
 
 #[test]
-fn a_number_that_is_none_is_rejected_by_its_key_and_the_login_goes_on() {
+fn invalid_number_rejects_only_its_key() {
     let scene = Scene::new();
     let mut peer = Peer::connect(scene.target.portal());
     let keys = [("InitiatorName", INITIATOR), ("TargetName", &scene.iqn), ("MaxBurstLength", "many")];
@@ -76,7 +76,7 @@ fn a_number_that_is_none_is_rejected_by_its_key_and_the_login_goes_on() {
 }
 
 #[test]
-fn a_command_before_the_login_is_not_run() {
+fn command_before_login_is_not_run() {
     let scene = Scene::new();
     let mut peer = Peer::connect(scene.target.portal());
     let frame = peer.command_frame(0, &[0; 6], 0x81, 0);
@@ -87,7 +87,7 @@ fn a_command_before_the_login_is_not_run() {
 }
 
 #[test]
-fn a_login_that_arrives_byte_by_byte_works() {
+fn byte_by_byte_login_works() {
     let scene = Scene::new();
     let mut peer = Peer::connect(scene.target.portal());
     let keys = [("InitiatorName", INITIATOR), ("TargetName", &scene.iqn), ("SessionType", "Normal")];
@@ -100,7 +100,7 @@ fn a_login_that_arrives_byte_by_byte_works() {
 }
 
 #[test]
-fn a_login_that_never_ends_is_ended() {
+fn endless_login_is_disconnected() {
     let scene = Scene::new();
     let mut peer = Peer::connect(scene.target.portal());
     // Text that is always continued: the C bit, without T.

@@ -1,4 +1,4 @@
-//! What keeps `serve` from starting: each mistake has a message that names the culprit, and the exit code of the help text.
+//! Start-up errors of `serve`. Each names its cause and exits with the documented code.
 
 use std::net::TcpListener;
 
@@ -8,7 +8,7 @@ use lunkeep_tests::report::test_name;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::Peer;
 
-/// `serve` must end with exit code `code` and say all of `words`.
+/// Asserts that `serve` exits with `code` and prints all of `words`.
 #[track_caller]
 fn refuses(arguments: &[&str], code: i32, words: &[&str]) {
     let outcome = programs!().target([&["serve", "--listen", "127.0.0.1:0"], arguments].concat());
@@ -20,7 +20,7 @@ fn refuses(arguments: &[&str], code: i32, words: &[&str]) {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn error_names_busy_port() {
     let folder = Folder::new();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
@@ -34,7 +34,7 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn a_port_in_use_by_another_lunkeep_is_named_and_the_other_goes_on() {
+fn port_conflict_leaves_first_server_running() {
     let folder = Folder::new();
     let disk = |name: &str| format!("{},size=8M", folder.name(name));
     let target = Target::serve(programs!(), ["--disk", &disk("a.vhdx")]);
@@ -46,7 +46,7 @@ fn a_port_in_use_by_another_lunkeep_is_named_and_the_other_goes_on() {
 }
 
 #[test]
-fn an_image_that_another_process_serves_is_named_and_the_other_goes_on() {
+fn image_conflict_leaves_first_server_running() {
     let folder = Folder::new();
     let image = folder.name("disk.vhdx");
     let target = Target::serve(programs!(), ["--disk", &format!("{image},size=8M")]);
@@ -56,7 +56,7 @@ fn an_image_that_another_process_serves_is_named_and_the_other_goes_on() {
 }
 
 #[test]
-fn a_wrong_key_in_the_configuration_is_named_with_its_line() {
+fn error_names_bad_key_and_line() {
     let folder = Folder::new();
     let config = folder.write(
         "lab.toml",
@@ -66,19 +66,19 @@ fn a_wrong_key_in_the_configuration_is_named_with_its_line() {
 }
 
 #[test]
-fn a_configuration_that_is_not_there_is_named() {
+fn error_names_missing_configuration() {
     let folder = Folder::new();
     refuses(&[&folder.name("none.toml")], 2, &["none.toml"]);
 }
 
 #[test]
-fn an_image_that_is_not_there_is_named_with_what_to_do() {
+fn error_names_missing_image_with_hint() {
     let folder = Folder::new();
     refuses(&["--disk", &folder.name("none.vhdx")], 1, &["none.vhdx", "size="]);
 }
 
 #[test]
-fn a_good_disk_is_not_served_beside_a_bad_one() {
+fn one_bad_disk_prevents_startup() {
     let folder = Folder::new();
     let good = format!("{},size=8M", folder.name("good.vhdx"));
     let bad = folder.write("bad.vhdx", b"vhdxfile and then nothing that belongs there");
@@ -86,7 +86,7 @@ fn a_good_disk_is_not_served_beside_a_bad_one() {
 }
 
 #[test]
-fn files_that_are_no_images_are_named() {
+fn error_names_invalid_images() {
     let folder = Folder::new();
     let mut noise = vec![0; 3 << 20];
     Random::new(seed(&test_name())).fill(&mut noise);
@@ -98,7 +98,7 @@ fn files_that_are_no_images_are_named() {
 }
 
 #[test]
-fn images_with_a_changed_byte_are_served_or_refused_and_never_crash() {
+fn corrupted_images_never_crash_server() {
     let folder = Folder::new();
     let mut random = Random::new(seed(&test_name()));
     for file in ["disk.vhd", "disk.vhdx"] {

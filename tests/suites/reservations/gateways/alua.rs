@@ -1,4 +1,5 @@
-//! Implicit ALUA with one target port group for each gateway, and commands that name the ports of other gateways.
+//! Implicit ALUA with one target port group for each gateway, and commands that name the ports of other
+//! gateways.
 
 use GroupState::{Optimized, Standby, Transitioning, Unavailable};
 use lunkeep_common::scsi::target_port_groups;
@@ -26,7 +27,7 @@ fn page(peer: &mut Peer, code: u8) -> Vec<u8> {
 }
 
 #[test]
-fn every_gateway_reports_the_same_groups_and_ports_and_names_its_own() {
+fn gateways_report_consistent_port_groups() {
     let (_cluster, a, b) = announced();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     for (peer, own) in [(&mut one, 1), (&mut two, 2)] {
@@ -55,7 +56,7 @@ fn every_gateway_reports_the_same_groups_and_ports_and_names_its_own() {
 }
 
 #[test]
-fn a_change_of_state_is_announced_once_and_a_port_in_transition_still_fences() {
+fn state_change_notifies_once_and_fencing_works() {
     let (cluster, a, b) = announced();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     cluster.announce([Optimized, Standby]);
@@ -73,7 +74,7 @@ fn a_change_of_state_is_announced_once_and_a_port_in_transition_still_fences() {
 }
 
 #[test]
-fn registrations_reach_the_ports_of_other_gateways_and_keep_their_numbers() {
+fn registrations_cover_remote_ports() {
     let (cluster, a, b) = announced();
     let (mut on_a, mut on_b) = (login(&a, 1), login(&b, 1));
     let (cdb, mut list) = basic(0, 0, 0, 1);
@@ -81,7 +82,7 @@ fn registrations_reach_the_ports_of_other_gateways_and_keep_their_numbers() {
     list[20] = 0x04;
     assert_eq!(on_b.command_out(0, &cdb, &list).status, GOOD);
     assert_eq!(persistent_out(&mut on_b, 0, 1, 1, 1, 0).status, GOOD);
-    assert_shut_out(&mut on_a);
+    assert_write_conflicts(&mut on_a);
 
     // REGISTER AND MOVE to the same initiator port at relative port 101.
     let mut id = full_status(&mut on_a, 0)[0].4.clone().into_bytes();
@@ -91,7 +92,7 @@ fn registrations_reach_the_ports_of_other_gateways_and_keep_their_numbers() {
     assert_eq!(on_b.command_out(0, &[0x5f, 7, 0, 0, 0, 0, 0, 0, len + 28, 0], &list).status, GOOD);
     assert_eq!(on_a.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD);
 
-    // Its own portal group tag collides with the relative port of A.
+    // This gateway's portal group tag collides with A's relative port number.
     let c = start(&cluster, MemberId(3), &[101], &Settings::default());
     for peer in [&mut on_a, &mut on_b, &mut login(&c, 3)] {
         let found: Vec<_> = full_status(peer, 0).into_iter().map(|row| (row.0, row.2)).collect();
@@ -100,7 +101,7 @@ fn registrations_reach_the_ports_of_other_gateways_and_keep_their_numbers() {
 }
 
 #[test]
-fn discovery_lists_the_portals_of_other_gateways_once_and_no_wildcard() {
+fn discovery_lists_remote_portals_except_wildcards() {
     let (_cluster, a, _b) = gateways();
     let mut peer = login(&a, 1);
     let ask = Frame::new(opcode::TEXT | 0x40).word(16, 5).word(20, u32::MAX);

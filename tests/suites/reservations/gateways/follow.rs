@@ -4,7 +4,7 @@ use super::super::fence::begin_out;
 use super::takeover::SANITIZE;
 use super::*;
 
-/// Hands a notice to A. The receiver gets its confirmation.
+/// Delivers a notice to A, and returns the receiver for its confirmation.
 fn deliver(cluster: &Cluster, notice: Notice) -> mpsc::Receiver<()> {
     let (sender, confirmed) = mpsc::channel();
     let follower = cluster.followers.lock().unwrap()[&A].clone();
@@ -16,52 +16,52 @@ fn notice(cluster: &Cluster, index: usize) -> Notice {
     cluster.notices.lock().unwrap()[index].clone()
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn records_take_effect_in_order_and_a_drain_that_outlasts_its_timeout_keeps_the_gate_closed() {
+fn remote_records_apply_in_order_despite_timeout() {
     let settings = Settings { drain_timeout: Duration::from_millis(20), ..Settings::default() };
     let (cluster, a, b) = gateways_with(&settings);
     let (mut one, mut two, mut reader) = (login(&a, 1), login(&b, 2), login(&a, 3));
     begin_write(&mut one, 0, 0);
     a.disks[0].await_writes(1);
-    cluster.deaf.store(true, Ordering::SeqCst);
+    cluster.drops_notices.store(true, Ordering::SeqCst);
     for (action, kind, key, new_key) in [(0, 0, 0, 2), (1, 1, 2, 0), (0, 0, 2, 3), (0, 0, 3, 4)] {
         assert_eq!(persistent_out(&mut two, 0, action, kind, key, new_key).status, GOOD);
     }
-    deliver(&cluster, notice(&cluster, 0)).recv_timeout(PATIENCE).unwrap();
+    deliver(&cluster, notice(&cluster, 0)).recv_timeout(TIMEOUT).unwrap();
     let confirmations = [1, 2, 3, 2].map(|index| deliver(&cluster, notice(&cluster, index)));
     assert_eq!(
         confirmations[0].recv_timeout(settings.drain_timeout * 10),
         Err(mpsc::RecvTimeoutError::Timeout)
     );
     assert!(confirmations.iter().all(|confirmed| confirmed.try_recv().is_err()));
-    assert_shut_out(&mut reader);
+    assert_write_conflicts(&mut reader);
     a.disks[0].open();
-    confirmations.iter().for_each(|confirmed| confirmed.recv_timeout(PATIENCE).unwrap());
-    deliver(&cluster, notice(&cluster, 0)).recv_timeout(PATIENCE).unwrap();
+    confirmations.iter().for_each(|confirmed| confirmed.recv_timeout(TIMEOUT).unwrap());
+    deliver(&cluster, notice(&cluster, 0)).recv_timeout(TIMEOUT).unwrap();
     assert_eq!(held(&mut reader, 0), Some((1, 4)));
 }
 
 #[test]
-fn a_command_that_loses_to_another_gateway_is_decided_again() {
+fn conflicting_write_is_retried() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     let slow = cluster.slow_write.lock().unwrap();
     begin_basic(&mut one, 0, 0, 0, 1);
     eventually(|| cluster.writes_of_a.load(Ordering::SeqCst) == 1);
-    cluster.deaf.store(true, Ordering::SeqCst);
+    cluster.drops_notices.store(true, Ordering::SeqCst);
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);
-    cluster.deaf.store(false, Ordering::SeqCst);
+    cluster.drops_notices.store(false, Ordering::SeqCst);
     let confirmed = deliver(&cluster, notice(&cluster, 0));
     drop(slow);
     assert_eq!(response(&mut one).bhs[3], GOOD);
-    confirmed.recv_timeout(PATIENCE).unwrap();
+    confirmed.recv_timeout(TIMEOUT).unwrap();
     assert_eq!([keys(&mut one, 0), keys(&mut two, 0)], [[1, 2]; 2]);
 }
 
 #[test]
-fn a_gateway_that_waits_for_a_third_one_follows_meanwhile_and_is_not_fenced() {
+fn waiting_gateway_still_applies_remote_changes() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     let slow = cluster.slow_publish.lock().unwrap();
@@ -69,7 +69,7 @@ fn a_gateway_that_waits_for_a_third_one_follows_meanwhile_and_is_not_fenced() {
     eventually(|| keys(&mut two, 0) == [1]);
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);
     assert_eq!(*cluster.fenced.read().unwrap(), []);
-    // Its own command is not answered yet.
+    // A's own command is still pending.
     one.ping();
     drop(slow);
     assert_eq!(response(&mut one).bhs[3], GOOD);
@@ -77,14 +77,14 @@ fn a_gateway_that_waits_for_a_third_one_follows_meanwhile_and_is_not_fenced() {
 }
 
 #[test]
-fn a_record_that_was_damaged_closes_the_unit_until_it_is_replaced() {
+fn damaged_record_blocks_lun_until_replaced() {
     let (cluster, a, b) = gateways();
     a.disks[0].open();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);
     let mut lost = notice(&cluster, 0);
     lost.change.event.record = Arc::new(Record::lost());
-    deliver(&cluster, lost).recv_timeout(PATIENCE).unwrap();
+    deliver(&cluster, lost).recv_timeout(TIMEOUT).unwrap();
     assert_eq!(one.write_blocks(0, 0, &[1; BLOCK], BLOCK).sense_code().map(|sense| sense.0), Some(7));
     assert_eq!(persistent_out(&mut one, 0, 8, 1, 0, 1).status, GOOD, "REPLACE LOST RESERVATION");
     assert_eq!(one.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD);
@@ -92,7 +92,7 @@ fn a_record_that_was_damaged_closes_the_unit_until_it_is_replaced() {
 }
 
 #[test]
-fn a_fence_through_the_standby_stops_an_erasure_and_waits_for_it() {
+fn standby_fence_stops_and_drains_erase() {
     for fences in [true, false] {
         let (cluster, a, b) = gateways();
         let last = cluster.medium.geometry().size - BLOCK as u64;
@@ -103,13 +103,13 @@ fn a_fence_through_the_standby_stops_an_erasure_and_waits_for_it() {
         begin_out(&mut one, &SANITIZE, &[]);
         a.disks[0].await_writes(1);
         assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD, "it shuts nobody out");
-        cluster.deaf.store(true, Ordering::SeqCst);
+        cluster.drops_notices.store(true, Ordering::SeqCst);
         assert_eq!(persistent_out(&mut two, 0, 1, 1, 2, 0).status, GOOD);
         let confirmed = fences.then(|| deliver(&cluster, notice(&cluster, 1)));
         one.ping();
         assert!(confirmed.iter().all(|confirmed| confirmed.try_recv().is_err()));
         a.disks[0].open();
-        confirmed.iter().for_each(|confirmed| confirmed.recv_timeout(PATIENCE).unwrap());
+        confirmed.iter().for_each(|confirmed| confirmed.recv_timeout(TIMEOUT).unwrap());
         let (sense, mut block) = (sense_of_next(&mut one), [0; BLOCK]);
         cluster.medium.read_at(&mut block, last).unwrap();
         assert_eq!((sense, block[0]), if fences { (Some((3, 0x31, 3)), 3) } else { (None, 0) });
@@ -117,7 +117,7 @@ fn a_fence_through_the_standby_stops_an_erasure_and_waits_for_it() {
 }
 
 #[test]
-fn heartbeats_are_counted_on_every_gateway_and_are_no_events() {
+fn heartbeats_reach_all_gateways_without_events() {
     let (_cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);

@@ -1,4 +1,4 @@
-//! What a change of owner does to requests in flight, and what the new owner reloads.
+//! The effect of an ownership change on requests in flight, and the state that the new owner reloads.
 
 use lunkeep_common::claim_format::ClaimSupport;
 use lunkeep_tests::wire::{INITIATOR, opcode, rw10};
@@ -9,7 +9,8 @@ use super::*;
 
 pub(super) const SANITIZE: [u8; 10] = [0x48, 0x02, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Starts a command at A, fences A when it is at the storage, and returns its sense. In the control A does not learn of the fence.
+/// Starts a command at A, fences A while the I/O is in flight, and returns the sense code. In the control, A
+/// is not notified of the fence.
 fn fenced_under(begin: impl FnOnce(&Bench, &mut Peer), is_told: bool) -> Option<(u8, u8, u8)> {
     let (cluster, a, _b) = gateways();
     cluster.medium.write_at(&[IoSlice::new(&[3; BLOCK])], 0).unwrap();
@@ -25,7 +26,7 @@ fn fenced_under(begin: impl FnOnce(&Bench, &mut Peer), is_told: bool) -> Option<
 }
 
 #[test]
-fn every_kind_of_request_that_the_storage_rejects_after_the_loss_gets_the_alua_sense() {
+fn fenced_io_gets_alua_sense() {
     let compare_and_write = [0x89, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0];
     let commands: [(&[u8], &[u8]); 5] = [
         (&rw10(0x2a, 0, 1), &[1; BLOCK]),
@@ -45,7 +46,7 @@ fn every_kind_of_request_that_the_storage_rejects_after_the_loss_gets_the_alua_s
 }
 
 #[test]
-fn a_gateway_that_was_fenced_under_a_write_serves_again_as_the_next_owner() {
+fn fenced_gateway_can_become_owner_again() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
     begin_write(&mut one, 0, 0);
@@ -60,7 +61,7 @@ fn a_gateway_that_was_fenced_under_a_write_serves_again_as_the_next_owner() {
 }
 
 #[test]
-fn the_new_owner_has_what_the_old_one_stored() {
+fn new_owner_reloads_stored_state() {
     let (cluster, a, b) = gateways();
     b.disks[0].open();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
@@ -89,7 +90,7 @@ fn the_new_owner_has_what_the_old_one_stored() {
 }
 
 #[test]
-fn no_write_of_an_earlier_ownership_lands_in_a_later_one() {
+fn old_ownership_writes_never_land() {
     for reloads in [true, false] {
         let (cluster, a, _b) = gateways();
         a.disks[0].open();
@@ -109,7 +110,7 @@ fn no_write_of_an_earlier_ownership_lands_in_a_later_one() {
 }
 
 #[test]
-fn a_gateway_cannot_take_over_while_its_old_write_is_in_flight() {
+fn takeover_waits_for_own_old_write() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
     begin_write(&mut one, 0, 0);
