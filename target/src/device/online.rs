@@ -180,7 +180,7 @@ impl LogicalUnit {
         self.state.medium != MediumState::Absent
     }
 
-    /// Ejects the medium. The caller must have flushed it. Initiators notice on their next command.
+    /// Ejects the medium. Flushing it is up to the caller. Initiators notice on their next command.
     ///
     /// # Errors
     /// Fails if an erasure or another change is in progress, if the medium is not removable, or if an

@@ -227,7 +227,7 @@ impl Session {
         let bursts = BurstLimits {
             max_burst_length: parameters.max_burst_length,
             first_burst_length: parameters.first_burst_length,
-            // RFC 7143 §13.19: one at a time where data can be asked for again in order.
+            // RFC 7143 §13.19: error recovery with in-order sequences allows only one outstanding R2T.
             max_outstanding_r2t: if parameters.error_recovery_level > 0 {
                 1
             } else {

@@ -426,7 +426,7 @@ fn data_in(
         is_final: piece.is_final,
         acknowledge: piece.acknowledge.is_some(),
         status,
-        // RFC 7143 §11.7.4: the LUN goes with the tag, which is there when an acknowledgment is asked for.
+        // RFC 7143 §11.7.4: the LUN and the transfer tag are valid only with the A bit.
         lun: piece.acknowledge.map_or_else(Lun::default, |_| lun),
         itt,
         ttt: piece.acknowledge.unwrap_or(TargetTransferTag::RESERVED),
