@@ -2,8 +2,8 @@
 //!
 //! Three nodes send reservation commands and writes that stall. The schedule decides when records, fences,
 //! aborts and failures happen. The responses and the final state must match [a serial run of the independent
-//! model](explained). In addition, at each response no node that the current record excludes may have a write
-//! in flight.
+//! model](is_linearizable). In addition, at each response no node that the current record excludes may have a
+//! write in flight.
 
 use std::collections::HashMap;
 
