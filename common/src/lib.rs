@@ -1,14 +1,15 @@
-//! What both ends of Lunkeep must agree on: iSCSI PDUs, text keys, the login state machines and SCSI data.
+//! Code shared by Lunkeep's target and initiator: iSCSI PDUs, text keys, the login state machines and SCSI
+//! data.
 //!
-//! Map of the crate, lowest floor first; imports go down only and `tests/suites/tidy.rs` enforces it:
+//! The modules form layers. Imports go down only, which `tests/suites/tidy.rs` enforces.
 //!
-//! | floor | modules | what |
+//! | Layer | Modules | Contents |
 //! |---|---|---|
-//! | 2 | [`login`], [`window`] | state that both sides share |
-//! | 1 | [`pdu`], [`text`], [`scsi`], [`claim_format`] | bytes to typed values and back |
-//! | 0 | [`serial`], [`name`], [`limits`], [`config`] | numbers, names, bounds; sizes, secrets and configuration files |
+//! | 2 | [`login`], [`window`] | Protocol state that both sides share |
+//! | 1 | [`pdu`], [`text`], [`scsi`], [`claim_format`] | Encoding and decoding |
+//! | 0 | [`serial`], [`name`], [`limits`], [`config`] | Sequence numbers, names, limits, user input |
 //!
-//! Deliberately not here: sockets, files, clocks, threads, randomness. Random bytes and the time are arguments.
+//! The crate uses no sockets, files, clocks, threads or randomness. Random bytes and the time are arguments.
 
 #![forbid(unsafe_code)]
 

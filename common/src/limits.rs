@@ -1,4 +1,4 @@
-//! Every bound of the protocol layer, with its reason. Bounds of a program live in that program's `limits`.
+//! The protocol's limits, each with its reason. Each program has its own `limits` module for the rest.
 
 /// Longest iSCSI name in bytes (RFC 7143 §4.2.7.1).
 pub const ISCSI_NAME_LEN_MAX: usize = 223;
@@ -15,22 +15,22 @@ pub const DATA_SEGMENT_LEN_MAX: u32 = (1 << 24) - 1;
 /// Largest TotalAHSLength: an 8-bit count of four-byte words (RFC 7143 §11.2.1.5).
 pub const AHS_LEN_MAX: usize = 255 * 4;
 
-/// Bytes of text keys that one side may send in a login or text exchange over all its PDUs.
-/// RFC 7143 §6.2 asks for at least 8192 bytes of key=value pairs per negotiation; eight times that holds every key with the
-/// longest value, and a peer cannot make us buffer more.
+/// Bytes of text that one side may send in a login or text exchange, over all its PDUs. RFC 7143 §6.2
+/// requires support for at least 8192; eight times that holds every key with its longest value.
 pub const TEXT_LEN_MAX: usize = 64 * 1024;
 
-/// Pairs in one text. An honest login has some thirty; each unknown key costs an answer that is longer than the key.
+/// Pairs per text. A normal login has about thirty, and each unknown key causes a reply longer than itself.
 pub const TEXT_PAIRS_MAX: usize = 256;
 
-/// Bytes of an answer to SendTargets, over all its PDUs. A listing is no negotiation: it grows with the targets of the server. This holds
-/// some 10,000 of them, each with several portals.
+/// Bytes of a SendTargets response, over all its PDUs. This holds about 10,000 targets with several portals
+/// each.
 pub const LISTING_LEN_MAX: usize = 4 << 20;
 
-/// Pairs of an answer to SendTargets: each target is one, and each of its addresses.
+/// Pairs in a SendTargets response: one per target and one per address.
 pub const LISTING_PAIRS_MAX: usize = 64 * 1024;
 
-/// Login requests in one login phase. The longest honest login (mutual CHAP, text over several PDUs) needs below twenty.
+/// Login requests per login phase. The longest legitimate login (mutual CHAP, text over several PDUs) needs
+/// fewer than twenty.
 pub const LOGIN_EXCHANGES_MAX: u32 = 64;
 
 /// Longest key name (RFC 7143 §6.1, `key-name`).
@@ -42,7 +42,7 @@ pub const KEY_VALUE_LEN_MAX: usize = 255;
 /// Longest CHAP challenge in bytes (RFC 7143 §12.1.3: binary, below 1024 bytes).
 pub const CHAP_CHALLENGE_LEN_MAX: usize = 1023;
 
-/// Shortest CHAP secret that RFC 7143 §9.2.1 lets stand without IPsec: 96 bits.
+/// Shortest CHAP secret that RFC 7143 §9.2.1 allows without IPsec: 96 bits.
 pub const CHAP_SECRET_LEN_MIN: usize = 12;
 
 /// Longest sense data in bytes (SPC-4 §4.5.1).

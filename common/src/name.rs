@@ -1,7 +1,7 @@
 //! iSCSI names and the identity of ports (RFC 7143 §4.2.7, §4.4).
 //!
-//! Persistent reservations are keyed by the values here, never by a session or a pointer, so that a registration
-//! survives a reconnect (RFC 7143 §4.4.3).
+//! Persistent reservations are keyed by the values here, never by a session or a pointer, so that a
+//! registration survives a reconnect (RFC 7143 §4.4.3).
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -12,17 +12,17 @@ use std::sync::Arc;
 use crate::config::printable::is_unprintable;
 use crate::limits::ISCSI_NAME_LEN_MAX;
 
-/// An iSCSI node name of at most 223 bytes. `parse` requires the standard `iqn.`, `eui.` or `naa.` form, and is for the names of our own targets.
-/// [`IscsiName::foreign`] is for all others.
+/// An iSCSI node name of at most 223 bytes. `parse` requires the standard `iqn.`, `eui.` or `naa.` form, and
+/// is for the names of our own targets. [`IscsiName::foreign`] is for all others.
 ///
-/// Two names are the same node when they are equal in lower case (RFC 7143 §4.2.7.1). So everything compares, prints and keeps that form;
-/// only [`IscsiName::as_given`] has the spelling, for those that take it more exactly.
+/// Names are case-insensitive (RFC 7143 §4.2.7.1), so they are compared, printed and stored in lower case.
+/// [`IscsiName::as_given`] keeps the original spelling for peers that compare case-sensitively.
 #[derive(Clone)]
 pub struct IscsiName(Arc<Spellings>);
 
 struct Spellings {
     lower: Box<str>,
-    /// Where it is another one.
+    /// The original spelling, if it differs.
     given: Option<Box<str>>,
 }
 
@@ -60,7 +60,7 @@ pub enum NameError {
     BadDigits {
         /// The name as given.
         name: String,
-        /// How many digits the type asks for.
+        /// The number of digits that the type requires.
         expected: &'static str,
     },
 }
@@ -73,15 +73,17 @@ fn allowed_instead_of(character: char) -> &'static str {
 }
 
 impl IscsiName {
-    /// A peer's name: any printable text. QEMU appends the guest's name, spaces included, and firmware does not validate names.
+    /// Accepts a peer's name, which may be any printable text. QEMU appends the guest's name, spaces
+    /// included, and firmware does not validate names.
     ///
-    /// The name cannot break a line or control a terminal, but must be quoted for a shell, a URL or a metrics label.
+    /// The name cannot break a line or control a terminal, but must be quoted for a shell, a URL or a metrics
+    /// label.
     ///
     /// # Errors
-    /// [`NameError`] if it is empty, too long or not printable.
+    /// Fails if the name is empty, too long or not printable.
     pub fn foreign(text: &str) -> Result<Self, NameError> {
         let name = text.to_lowercase();
-        // Some characters have more bytes in lower case, others fewer.
+        // Lowercasing can change the length in either direction.
         let len = text.len().max(name.len());
         if len > ISCSI_NAME_LEN_MAX {
             return Err(NameError::TooLong { len });
@@ -108,7 +110,7 @@ impl IscsiName {
         &self.0.lower
     }
 
-    /// The name as it was spelled. An initiator sends this: many targets compare names byte by byte.
+    /// The original spelling. An initiator sends this, because many targets compare names bytewise.
     #[must_use]
     pub fn as_given(&self) -> &str {
         self.0.given.as_deref().unwrap_or(&self.0.lower)
@@ -144,12 +146,12 @@ impl Ord for IscsiName {
 impl FromStr for IscsiName {
     type Err = NameError;
 
-    /// Checks a name and puts it into lower case (RFC 7143 §4.2.7.2, §4.2.7.3 to §4.2.7.6; RFC 3722 maps to lower case).
+    /// Validates a name and lowercases it (RFC 7143 §4.2.7.2 to §4.2.7.6, RFC 3722).
     fn from_str(text: &str) -> Result<Self, NameError> {
         let parsed = Self::foreign(text)?;
         let name = parsed.as_str().to_owned();
-        // RFC 3722 §6.2: of the ASCII range only these; other scripts pass through string preparation. The underscore is not
-        // among them, but host names with one end up in names of real initiators, and no other target refuses them.
+        // RFC 3722 §6.2 allows only these ASCII characters, and other scripts after stringprep. It excludes
+        // the underscore, but real initiator names inherit one from host names, and other targets accept it.
         let allowed = |c: char| {
             c.is_ascii_alphanumeric()
                 || matches!(c, '-' | '.' | ':' | '_')
@@ -216,7 +218,7 @@ impl fmt::Debug for Isid {
     }
 }
 
-/// Target session identifying handle: 0 asks for a new session (RFC 7143 §11.12.6).
+/// Target session identifying handle: 0 requests a new session (RFC 7143 §11.12.6).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Tsih(pub u16);
 
@@ -224,7 +226,7 @@ pub struct Tsih(pub u16);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, PartialOrd, Ord)]
 pub struct Cid(pub u16);
 
-/// Target portal group tag: 1 to 65535 on the wire, 0 is allowed by RFC 7143 §13.9 too.
+/// Target portal group tag, 0 to 65535 (RFC 7143 §13.9).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, PartialOrd, Ord)]
 pub struct PortalGroupTag(pub u16);
 
@@ -275,7 +277,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn names_are_checked_and_lowered() {
+    fn valid_names_are_lowercased() {
         let name: IscsiName = "iqn.2026-11.Org.Example:Disk.1".parse().unwrap();
         assert_eq!(name.as_str(), "iqn.2026-11.org.example:disk.1");
         assert!("eui.02004567A425678D".parse::<IscsiName>().is_ok());
@@ -286,7 +288,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn spellings_of_a_name_are_one_name_and_are_kept() {
+    fn names_compare_case_insensitively() {
         let [given, lower] = ["iqn.2000-01.com.example:NAS.Target-1", "iqn.2000-01.com.example:nas.target-1"]
             .map(|text| text.parse::<IscsiName>().unwrap());
         assert_eq!(
@@ -299,7 +301,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn each_fault_has_its_own_error() {
+    fn invalid_names_get_specific_errors() {
         use NameError::*;
         let error = |text: &str| text.parse::<IscsiName>().unwrap_err();
         assert!(matches!(error(&format!("iqn.2026-11.org:{}", "x".repeat(223))), TooLong { .. }));
@@ -314,12 +316,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_longest_name_passes_and_one_more_byte_does_not() {
+    fn name_length_limit_is_exact() {
         let longest = format!("iqn.2026-11.org:{}", "x".repeat(223 - 16));
         assert_eq!(longest.len(), 223);
         assert!(longest.parse::<IscsiName>().is_ok());
         assert!(format!("{longest}x").parse::<IscsiName>().is_err());
-        // Two bytes that are three in lower case.
+        // This two-byte character takes three bytes in lower case.
         let grows = format!("iqn.2026-11.org:{}", "\u{23a}".repeat(100));
         assert!(matches!(grows.parse::<IscsiName>(), Err(NameError::TooLong { len: 316 })));
     }
@@ -346,7 +348,7 @@ pub(crate) mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn printed_names_are_read_back(name in any_name()) {
+        fn names_round_trip(name in any_name()) {
             assert_eq!(IscsiName::foreign(&name.to_string()).as_ref(), Ok(&name));
             assert_eq!(IscsiName::foreign(name.as_given()).unwrap().as_given(), name.as_given());
             assert_eq!(crate::config::printable::escape(name.as_given()), name.as_given());
@@ -354,7 +356,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn ports_print_as_the_standard_writes_them() {
+    fn port_names_match_rfc_format() {
         let name: IscsiName = "iqn.2026-11.org:a".parse().unwrap();
         let port = InitiatorPort { name: name.clone(), isid: Isid([0x80, 0, 0, 0, 0, 0x1f]) };
         assert_eq!(port.to_string(), "iqn.2026-11.org:a,i,0x80000000001f");

@@ -1,4 +1,4 @@
-//! Serial numbers with the wrapping comparison of RFC 1982, as RFC 7143 §4.2.2.1 asks.
+//! Serial numbers with the wrapping comparison of RFC 1982, as RFC 7143 §4.2.2.1 requires.
 //!
 //! Each counter of the protocol has its own type, so that a StatSN cannot be compared with a CmdSN.
 
@@ -24,14 +24,14 @@ macro_rules! serial {
                 self.plus(1)
             }
 
-            /// Returns this number and moves the counter to the next one.
+            /// Returns the current number and increments the counter.
             pub const fn advance(&mut self) -> Self {
                 let current = *self;
                 *self = current.next();
                 current
             }
 
-            /// Steps from `earlier` to this number, wrapping: 0 when they are equal.
+            /// The wrapping difference `self - earlier`.
             #[must_use]
             pub const fn distance_from(self, earlier: Self) -> u32 {
                 self.0.wrapping_sub(earlier.0)
@@ -87,14 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn numbers_half_the_space_apart_have_no_order() {
+    fn opposite_numbers_are_unordered() {
         assert_eq!(CmdSn(0).partial_cmp(&CmdSn(0x8000_0000)), None);
         assert!(CmdSn(0x7fff_ffff) > CmdSn(0));
         assert!(CmdSn(0x8000_0001) < CmdSn(0));
     }
 
     #[test]
-    fn advance_returns_the_old_number_and_wraps() {
+    fn advance_post_increments_and_wraps() {
         let mut n = StatSn(u32::MAX);
         assert_eq!(n.advance(), StatSn(u32::MAX));
         assert_eq!(n, StatSn(0));

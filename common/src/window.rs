@@ -1,12 +1,13 @@
-//! The command window: which CmdSN a target expects and how many more commands it takes (RFC 7143 §4.2.2.1).
+//! The command window: the CmdSN that a target expects, and how many more commands it accepts (RFC 7143
+//! §4.2.2.1).
 //!
 //! ```text
 //!              ExpCmdSN                       MaxCmdSN
 //!   Duplicate  | Deliver | Future (hole before)  |  OutOfWindow
 //! ```
 //!
-//! The window tells what to do with a CmdSN; commands themselves are the session's. A window opens by one for each
-//! command that is finished ([`CommandWindow::reopen`]), so MaxCmdSN never goes back (RFC 7143 §4.2.2.1).
+//! The window classifies CmdSNs; the session stores the commands. It opens by one slot for each completed
+//! command ([`CommandWindow::reopen`]), so MaxCmdSN never decreases.
 
 use std::collections::HashSet;
 
@@ -15,29 +16,30 @@ use crate::serial::CmdSn;
 /// What to do with a command that has just arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Arrival {
-    /// In order: hand it to the device, then ask [`CommandWindow::release`] for those that waited behind it.
+    /// In order: execute it, then call [`CommandWindow::release`] for the commands queued behind it.
     Deliver,
-    /// An earlier command is missing: keep it. It can come on another connection of the session.
+    /// An earlier command is missing, perhaps on another connection of the session: queue this one.
     Future,
-    /// It came before: drop it without an answer.
+    /// Already received: drop it silently.
     Duplicate,
-    /// Beyond MaxCmdSN: drop it without an answer.
+    /// Beyond MaxCmdSN: drop it silently.
     OutOfWindow,
 }
 
-/// ExpCmdSN, MaxCmdSN and the numbers that arrived ahead of their turn.
+/// ExpCmdSN, MaxCmdSN and the numbers that arrived out of order.
 #[derive(Clone, Debug)]
 pub struct CommandWindow {
     exp_cmd_sn: CmdSn,
     max_cmd_sn: CmdSn,
     ahead: HashSet<CmdSn>,
     depth: u32,
-    /// Commands that were taken beyond the window, and have not given their places back.
+    /// Commands accepted in excess of the window, which consume the next freed slots.
     beyond: u32,
 }
 
 impl CommandWindow {
-    /// A window that expects `initial` first and takes up to `depth` commands (1 to 2^31-1) at a time.
+    /// Creates a window that expects `initial` first and accepts up to `depth` commands (1 to 2^31-1) at a
+    /// time.
     #[must_use]
     pub fn new(initial: CmdSn, depth: u32) -> Self {
         let depth = depth.clamp(1, (1 << 31) - 1);
@@ -62,7 +64,7 @@ impl CommandWindow {
         self.max_cmd_sn
     }
 
-    /// How many commands the window takes in all.
+    /// The window's capacity in commands.
     #[must_use]
     pub const fn depth(&self) -> u32 {
         self.depth
@@ -75,10 +77,10 @@ impl CommandWindow {
         open.saturating_sub(u32::try_from(self.ahead.len()).unwrap_or(u32::MAX))
     }
 
-    /// Takes the CmdSN of a command and says what to do with the command.
+    /// Records the CmdSN of an arriving command and classifies it.
     ///
-    /// An immediate command is delivered at once whatever its number, and takes no place: its CmdSN is that of the next
-    /// command that is not immediate (RFC 7143 §4.2.2.1). How many of them are taken is the session's limit.
+    /// An immediate command is delivered at once and uses no slot: its CmdSN is that of the next
+    /// non-immediate command (RFC 7143 §4.2.2.1). The session limits the number of immediate commands.
     pub fn arrive(&mut self, cmd_sn: CmdSn, immediate: bool) -> Arrival {
         if immediate {
             return Arrival::Deliver;
@@ -93,31 +95,30 @@ impl CommandWindow {
         if cmd_sn > self.exp_cmd_sn {
             return if self.ahead.insert(cmd_sn) { Arrival::Future } else { Arrival::Duplicate };
         }
-        // Numbers half the space away have no order: they are in no window.
+        // A number exactly 2^31 away is unordered, and so outside the window.
         if cmd_sn < self.exp_cmd_sn { Arrival::Duplicate } else { Arrival::OutOfWindow }
     }
 
-    /// The next command that waited for its turn and has it now; to be called until `None` after each
-    /// [`Arrival::Deliver`].
+    /// The next queued command that is now in order. Call it until `None` after each [`Arrival::Deliver`].
     pub fn release(&mut self) -> Option<CmdSn> {
         let next = self.exp_cmd_sn;
-        // Where commands come in order there is none, and nothing to hash.
+        // Skip the hash lookup in the common in-order case.
         (!self.ahead.is_empty() && self.ahead.remove(&next)).then(|| self.exp_cmd_sn.advance())
     }
 
-    /// Forgets a number that arrived ahead of its turn: the command was lost with its connection, and the initiator may send it
-    /// again (RFC 7143 §7.2.1).
+    /// Forgets an out-of-order command that was lost with its connection, so that the initiator can resend it
+    /// (RFC 7143 §7.2.1).
     pub fn forget(&mut self, cmd_sn: CmdSn) {
         self.ahead.remove(&cmd_sn);
     }
 
-    /// Takes a command whose place was given back already: MaxCmdSN cannot go back, so that it stays where it is when the next command is
-    /// finished.
+    /// Accounts for a command whose slot was already freed. MaxCmdSN cannot decrease, so it stays unchanged
+    /// at the next completion instead.
     pub fn take_beyond(&mut self) {
         self.beyond = self.beyond.saturating_add(1);
     }
 
-    /// Lets one more command in, for one that is finished. More calls than delivered commands have no effect.
+    /// Frees the slot of a completed command. The window never grows beyond its depth.
     pub fn reopen(&mut self) {
         if self.beyond > 0 {
             self.beyond -= 1;

@@ -1,9 +1,10 @@
 //! Standard output, standard error, the log and the metrics format of both Lunkeep programs.
 //!
-//! A one-shot command writes directly and waits for its reader. A service calls [`detach`]; from then on its output goes through bounded
-//! queues, so that a stalled pipe, terminal or file cannot stop it.
+//! A one-shot command writes directly and waits for its reader. A service calls [`detach`]; from then on its
+//! output goes through bounded queues, so that a stalled pipe, terminal or file cannot stop it.
 //!
-//! Every function here escapes control characters, and those for standard error hide the secrets of iSCSI URLs.
+//! Every function here escapes control characters, and those for standard error hide the secrets of iSCSI
+//! URLs.
 
 #![forbid(unsafe_code)]
 
@@ -28,10 +29,11 @@ pub const COMMIT: Option<&str> =
 /// What `--version` prints after the program's name: `0.1.2` or `0.1.2 (COMMIT)`.
 pub const LONG_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("BUILD_SUFFIX"));
 
-/// Bytes that wait for each stream.
+/// Queue capacity of each stream, in bytes.
 const CAPACITY: usize = 1 << 20;
 
-/// A message waits this long to be written. That keeps it in order with the other stream and with the output of child processes.
+/// How long a caller waits for its message to be written, which keeps it in order with the other stream and
+/// with the output of child processes.
 const ORDERING_WAIT: Duration = Duration::from_millis(50);
 
 /// Pause before retrying on a full stream that the parent process made non-blocking.
@@ -68,29 +70,29 @@ pub fn detach() -> Detached {
     Detached(())
 }
 
-/// Log lines and other messages that standard error has not taken.
+/// The number of log lines and other messages dropped from standard error.
 #[must_use]
 pub fn dropped_lines() -> u64 {
     STDERR.dropped()
 }
 
-/// Whether standard output failed for another reason than that its reader left.
+/// Whether standard output failed for a reason other than a closed pipe.
 #[must_use]
 pub fn stdout_failed() -> bool {
     STDOUT_FAILED.load(Ordering::Relaxed)
 }
 
-/// Prints `text` and a line end to standard output. Line ends within `text` are kept.
+/// Prints `text` and a newline to standard output. Newlines within `text` are kept.
 pub fn stdout(text: &str) {
     Stream::Out.print(format!("{}\n", escape_lines(text)));
 }
 
-/// Prints `text` and a line end to standard error. Line ends within `text` are kept.
+/// Prints `text` and a newline to standard error. Newlines within `text` are kept.
 pub fn stderr(text: &str) {
     Stream::Err.print(format!("{}\n", escape_lines(redact(text))));
 }
 
-/// As [`stdout`], after clearing the screen if it is a terminal.
+/// Like [`stdout`], but first clears the screen if it is a terminal.
 pub fn screen(text: &str) {
     // Home, erase the display (ECMA-48 §8.3.21, §8.3.39).
     let clear = if io::IsTerminal::is_terminal(&io::stdout()) { "\u{1b}[H\u{1b}[2J" } else { "" };
@@ -162,7 +164,7 @@ impl Sink for Stream {
             return self
                 .write(format!("warning: {count} log lines were dropped: standard error was blocked\n"));
         }
-        // Standard output may be JSON.
+        // Warn on standard error, because standard output may be JSON.
         STDOUT_FAILED.store(true, Ordering::Relaxed);
         stderr(&format!("warning: {count} lines were dropped: standard output was blocked"));
         true

@@ -1,4 +1,5 @@
-//! The `tracing` log on standard error. Values come from peers and file names, so each event is escaped to one line.
+//! The `tracing` log on standard error. Values come from peers and file names, so each event is escaped to
+//! one line.
 
 use std::fmt::{self, Debug};
 use std::io::{self, IsTerminal as _};
@@ -14,7 +15,7 @@ use crate::Stream;
 /// Logs the events that pass `filter`, with the name of their module if `with_target` is set.
 ///
 /// # Errors
-/// The process has a logger already.
+/// Fails if the process already has a logger.
 pub fn start(filter: EnvFilter, with_target: bool) -> Result<(), String> {
     tracing_subscriber::fmt()
         .fmt_fields(debug_fn(write_field).delimited(" "))
@@ -22,7 +23,7 @@ pub fn start(filter: EnvFilter, with_target: bool) -> Result<(), String> {
         .with_writer(|| Events)
         .with_target(with_target)
         .with_ansi(io::stderr().is_terminal())
-        // These would be written directly, and panic if that fails.
+        // Internal errors would bypass the queue, and panic if the write fails.
         .log_internal_errors(false)
         .try_init()
         .map_err(|error| error.to_string())
@@ -33,7 +34,7 @@ fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt
         write!(writer, "{field}=")?;
     }
     let text = redact(&escape(format_args!("{value:?}")));
-    // A peer chooses its name, which must not pass for further fields.
+    // A peer chooses its own name, so quote it to prevent forged fields.
     if field.name() == "initiator" && text.contains([' ', '"', '=', '\\']) {
         return write!(writer, "{text:?}");
     }

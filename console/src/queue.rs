@@ -1,6 +1,7 @@
 //! A bounded queue in front of a sink that may block.
 //!
-//! `tracing-appender` has such a queue, but it cannot wait for a drain, mark where items were dropped, or carry anything but bytes.
+//! `tracing-appender` has such a queue, but it cannot wait for a drain, mark where items were dropped, or
+//! carry anything but bytes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,24 +18,26 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// [`Queue::flush`] gives up on a slow sink after this long.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where the items of a [`Queue`] go. Both methods run on the writer thread and may block.
+/// The destination of a [`Queue`]'s items. Both methods run on the writer thread and may block.
 pub trait Sink: Send + 'static {
-    /// What is queued.
+    /// The type of the queued items.
     type Item: Send + 'static;
 
     /// Writes one item. Returns false if it was lost.
     fn write(&mut self, item: Self::Item) -> bool;
 
-    /// Reports that `count` items are missing at this position. Returns false to be called again before the next item.
+    /// Reports that `count` items are missing at this position. Returns false to be called again before the
+    /// next item.
     fn report_dropped(&mut self, count: u64) -> bool;
 }
 
-/// Passes items to a [`Sink`] in order, on a thread of its own. Items that do not fit are dropped and counted.
+/// Passes items to a [`Sink`] in order, on a thread of its own. Items that do not fit are dropped and
+/// counted.
 pub struct Queue<S: Sink>(Arc<Shared<S>>);
 
 struct Shared<S: Sink> {
     state: Mutex<State<S::Item>>,
-    /// With the number of drops that it has not reported yet.
+    /// The sink, and the number of drops that it has yet to report.
     sink: Mutex<(S, u64)>,
     pushed: Condvar,
     drained: Condvar,
@@ -52,7 +55,7 @@ struct State<T> {
     size: usize,
     dropped: u64,
     has_writer: bool,
-    /// When the sink last had nothing left to write. `None` while that is so.
+    /// When the current backlog began. `None` while the sink is idle.
     busy_since: Option<Instant>,
     /// When the sink last finished an entry, or was given one after a pause.
     progress: Instant,
@@ -73,7 +76,8 @@ impl<S: Sink> Queue<S> {
         Self(Arc::new(Shared { state, sink: Mutex::new((sink, 0)), pushed, drained, capacity }))
     }
 
-    /// Queues `item`, or drops it if the queue is full. An empty queue takes an item of any size. Never waits for the sink.
+    /// Queues `item`, or drops it if the queue is full. An empty queue takes an item of any size. Never waits
+    /// for the sink.
     pub fn push(&self, item: S::Item, size: usize) {
         let mut state = self.0.lock();
         if state.size == 0 || state.size.saturating_add(size) <= self.0.capacity {
@@ -99,12 +103,13 @@ impl<S: Sink> Queue<S> {
         }
     }
 
-    /// Waits until everything is written or the sink has been behind for `limit`, so a stalled sink costs its callers `limit` once.
+    /// Waits until everything is written or the backlog is `limit` old, so a stalled sink delays its callers
+    /// only once.
     pub fn settle(&self, limit: Duration) {
         self.wait(|busy_since, _| busy_since + limit);
     }
 
-    /// Waits until everything is written, unless the sink has stalled. For the end of a process.
+    /// Waits until everything is written, unless the sink has stalled. Call it before the process exits.
     pub fn flush(&self) {
         let end = Instant::now() + FLUSH_TIMEOUT;
         self.wait(|_, progress| end.min(progress + STALL_TIMEOUT));
@@ -185,7 +190,7 @@ mod tests {
 
     use super::*;
 
-    /// Reports each item, then blocks until it is told whether the write succeeded.
+    /// Reports each item, then blocks until it receives the result of the write.
     struct Gated(Sender<String>, Receiver<bool>);
 
     impl Sink for Gated {
@@ -207,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_sink_blocks_no_caller_and_drops_are_reported_in_place() {
+    fn stalled_sink_drops_without_blocking() {
         let (queue, written, gate) = gated(2);
         queue.push(0, 1);
         assert_eq!(written.recv().unwrap(), "0");
@@ -222,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn flush_writes_everything_to_a_healthy_sink() {
+    fn flush_drains_a_healthy_sink() {
         let (queue, written, _) = gated(1000);
         (0..1000).for_each(|item| queue.push(item, 1));
         queue.flush();
@@ -230,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_is_counted_and_reported_when_the_sink_recovers() {
+    fn failed_write_is_reported_later() {
         let (queue, written, gate) = gated(10);
         gate.send(false).unwrap();
         drop(gate);

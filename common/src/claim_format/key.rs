@@ -1,6 +1,6 @@
-//! The reservation keys of claims: who, of which cluster, in which epoch.
+//! The reservation keys of claims, which encode the cluster, node and epoch.
 //!
-//! | bits | what |
+//! | Bits | Field |
 //! |---|---|
 //! | 63 to 48 | cluster, not zero |
 //! | 47 to 36 | node |
@@ -19,7 +19,7 @@ use crate::scsi::persistent::Key;
 pub struct NodeId(u16);
 
 impl NodeId {
-    /// Highest number.
+    /// The highest node number.
     pub const MAX: u16 = 0x0fff;
 
     /// The node with this number; `None` above [`NodeId::MAX`].
@@ -28,15 +28,15 @@ impl NodeId {
         if number <= Self::MAX { Some(Self(number)) } else { None }
     }
 
-    /// A number for a node that was given none, made from its name. Two nodes may get the same one: a claim that knows its port tells them
-    /// apart, and refuses.
+    /// Derives a default node number from an initiator name. Two nodes may collide; a claim that knows its
+    /// port detects that and refuses.
     #[must_use]
     pub fn of_name(name: &IscsiName) -> Self {
         let [high, low, ..] = crc32c::crc32c(name.as_str().as_bytes()).to_be_bytes();
         Self(u16::from_be_bytes([high, low]) & Self::MAX)
     }
 
-    /// Its number.
+    /// The node number.
     #[must_use]
     pub const fn number(self) -> u16 {
         self.0
@@ -49,27 +49,29 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// What a key stands for.
+/// The kind of claim that a key represents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum KeyKind {
-    /// A claim on the whole unit, or the attempt at one.
+    /// An exclusive claim, or an attempt at one.
     Exclusive = 1,
-    /// A claim that was left: everything is drained and flushed, and whoever wants the unit may preempt the key.
+    /// A released claim. Its writes are drained and flushed, and any node may preempt the key.
     Parked = 2,
-    /// A claim beside others.
+    /// A shared claim.
     Shared = 3,
-    /// Nobody registers with such a key: what a target does with a key that nobody has is tried with it.
+    /// A key that is never registered, used to test how a target handles an unknown key.
     Probe = 15,
 }
 
-/// Properties of a claim that every node can read from its key. Release 0.1.0 treats a key with a flag as that of other software.
+/// Properties of a claim that every node can read from its key. Release 0.1.0 treats a flagged key as
+/// belonging to other software.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyFlags {
     /// The claim exposes the whole LUN. Otherwise the last MiB holds its metadata.
     pub whole_disk: bool,
-    /// The owner sends heartbeats, so a standby may take over when they stop. Only for [`KeyKind::Exclusive`].
+    /// The owner sends heartbeats, so a standby may take over when they stop. Only for
+    /// [`KeyKind::Exclusive`].
     pub heartbeat: bool,
 }
 
@@ -77,13 +79,13 @@ impl KeyFlags {
     const WHOLE_DISK: u64 = 1 << 34;
     const HEARTBEAT: u64 = 1 << 35;
 
-    /// These flags.
+    /// Creates the flags.
     #[must_use]
     pub const fn new(whole_disk: bool, heartbeat: bool) -> Self {
         Self { whole_disk, heartbeat }
     }
 
-    /// The flags of a key. A probe and a key of other software have none.
+    /// The flags of a key. Probes and other software's keys have none.
     #[must_use]
     pub fn of(key: Key) -> Self {
         let flagged = ClaimKey::of(key).is_some_and(|known| known.kind != KeyKind::Probe);
@@ -94,11 +96,11 @@ impl KeyFlags {
 /// A reservation key of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ClaimKey {
-    /// Tag of the cluster: tells its keys from those of others on the same unit.
+    /// The cluster tag, which distinguishes this cluster's keys from others on the LUN.
     pub cluster: NonZeroU16,
     /// The node.
     pub node: NodeId,
-    /// What it stands for.
+    /// The kind of claim.
     pub kind: KeyKind,
     /// Epoch or incarnation.
     pub epoch: u32,
@@ -142,13 +144,13 @@ impl ClaimKey {
     }
 }
 
-/// Who is registered with a key, for messages.
+/// Describes a key's owner, for messages.
 #[must_use]
 pub fn who(key: Key) -> String {
     named(key, ClaimKey::of(key))
 }
 
-/// As [`who`], where it is known what the key stands for.
+/// Like [`who`], for a key that is already parsed.
 #[must_use]
 pub fn named(key: Key, claim: Option<ClaimKey>) -> String {
     match claim {
@@ -174,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_of_a_key_has_its_bits() {
+    fn key_bit_layout() {
         let key = ClaimKey {
             cluster: NonZeroU16::new(0xabcd).unwrap(),
             node: NodeId::new(0x123).unwrap(),
@@ -203,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn other_peoples_keys_are_none_of_a_claim() {
+    fn foreign_keys_are_not_claims() {
         assert_eq!(ClaimKey::of(Key(0)), None);
         assert_eq!(ClaimKey::of(Key(0x0000_1231_0000_0001)), None, "a cluster is never zero");
         assert_eq!(ClaimKey::of(Key(0xabcd_1234_0000_0001)), None, "there is no kind 4");

@@ -1,9 +1,10 @@
 //! The position of the claim record and the locks.
 //!
-//! They take [`Layout::RESERVED_LEN`] bytes: the record has the first block and the locks have the rest. The area is either the last MiB of the
-//! LUN ([`Layout::new`]) or the metadata area of a Lunkeep target ([`Layout::metadata`]).
+//! They take [`Layout::RESERVED_LEN`] bytes: the record has the first block and the locks have the rest. The
+//! area is either the last MiB of the LUN ([`Layout::new`]) or the metadata area of a Lunkeep target
+//! ([`Layout::metadata`]).
 
-/// The parts of a unit.
+/// The division of a LUN into data, claim record and locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     data_blocks: u64,
@@ -11,36 +12,36 @@ pub struct Layout {
     block_len: u32,
 }
 
-/// Why a unit cannot be claimed.
+/// Why a LUN cannot hold the claim area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
-    /// Too small.
+    /// The LUN is too small.
     #[error(
         "a unit of {blocks} blocks of {block_len} bytes has no room for data beside the {} bytes that claims need",
         Layout::RESERVED_LEN
     )]
     TooSmall {
-        /// Blocks of the unit.
+        /// The LUN's size in blocks.
         blocks: u64,
-        /// Bytes of one.
+        /// Block size in bytes.
         block_len: u32,
     },
-    /// A block length that does not divide the area.
+    /// The block size is unsupported.
     #[error("blocks of {block_len} bytes: claims need a power of two from 512 to 65536")]
     BlockLen {
-        /// Bytes of a block.
+        /// Block size in bytes.
         block_len: u32,
     },
 }
 
 impl Layout {
-    /// Bytes at the end of the unit that are not for data.
+    /// Bytes reserved at the end of the LUN.
     pub const RESERVED_LEN: u64 = 1 << 20;
 
-    /// The parts of a unit of `blocks` blocks.
+    /// The layout of a LUN of `blocks` blocks, with the claim area in its last MiB.
     ///
     /// # Errors
-    /// [`LayoutError`].
+    /// Fails if the block size is not a power of two from 512 to 65536, or if no space is left for data.
     pub fn new(blocks: u64, block_len: u32) -> Result<Self, LayoutError> {
         if !block_len.is_power_of_two() || !(512..=65536).contains(&block_len) {
             return Err(LayoutError::BlockLen { block_len });
@@ -55,33 +56,34 @@ impl Layout {
     /// The byte address of a Lunkeep target's metadata area, far beyond the end of any LUN.
     pub const METADATA_OFFSET: u64 = 0x4c4b << 48;
 
-    /// The metadata area that a Lunkeep target stores outside the LUN's data. It accepts READ(16) and COMPARE AND WRITE, under the LUN's reservation.
+    /// The metadata area that a Lunkeep target stores outside the LUN's data. It accepts READ(16) and COMPARE
+    /// AND WRITE, under the LUN's reservation.
     ///
     /// # Errors
-    /// [`LayoutError::BlockLen`].
+    /// Fails if the block size is not a power of two from 512 to 65536.
     pub fn metadata(block_len: u32) -> Result<Self, LayoutError> {
         Self::new((Self::METADATA_OFFSET + Self::RESERVED_LEN) / u64::from(block_len.max(1)), block_len)
     }
 
-    /// Blocks for data, from block 0.
+    /// The number of data blocks, which start at block 0.
     #[must_use]
     pub const fn data_blocks(&self) -> u64 {
         self.data_blocks
     }
 
-    /// Block of the claim record.
+    /// The block of the claim record.
     #[must_use]
     pub const fn record(&self) -> u64 {
         self.data_blocks
     }
 
-    /// Blocks for locks: the first, and how many.
+    /// The first block and the length of the lock area.
     #[must_use]
     pub const fn locks(&self) -> (u64, u64) {
         (self.data_blocks + 1, self.reserved_blocks - 1)
     }
 
-    /// Bytes of a block.
+    /// Block size in bytes.
     #[must_use]
     pub const fn block_len(&self) -> u32 {
         self.block_len
@@ -93,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_do_not_overlap_and_fill_the_unit() {
+    fn layout_partitions_the_lun() {
         for (blocks, block_len) in [(2049, 512), (4096, 512), (257, 4096), (1 << 40, 65536)] {
             let layout = Layout::new(blocks, block_len).unwrap();
             let (first, count) = layout.locks();
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_without_room_for_data_and_odd_blocks_are_refused() {
+    fn invalid_geometry_is_rejected() {
         assert_eq!(Layout::new(2048, 512), Err(LayoutError::TooSmall { blocks: 2048, block_len: 512 }));
         assert_eq!(Layout::new(0, 512), Err(LayoutError::TooSmall { blocks: 0, block_len: 512 }));
         for block_len in [0, 256, 520, 1 << 17] {

@@ -1,4 +1,5 @@
-//! The formats of claims: reservation keys, the claim record, where it is stored, and how a target announces its support.
+//! The formats of claims: reservation keys, the claim record, where it is stored, and how a target announces
+//! its support.
 
 mod key;
 mod layout;

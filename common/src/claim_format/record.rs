@@ -1,6 +1,6 @@
-//! The claim record: one block of the unit that says which epoch its latest claim has.
+//! The claim record: one block that stores the epoch of the LUN's latest claim.
 //!
-//! | bytes | what, most significant byte first |
+//! | Bytes | Contents (big-endian) |
 //! |---|---|
 //! | 0 to 7 | `LKCLAIM1` |
 //! | 8 to 15 | the claim's key |
@@ -9,7 +9,8 @@
 //! | 28 to 31 | CRC-32C of bytes 0 to 27 |
 //! | 32 to the end | zero |
 //!
-//! A block of zeroes is a record that nobody has written yet. Anything else is somebody's data, and is never overwritten.
+//! An all-zero block means that no record has been written. Any other block without the magic is foreign data
+//! and is never overwritten.
 
 use crate::scsi::persistent::Key;
 
@@ -17,30 +18,30 @@ const MAGIC: [u8; 8] = *b"LKCLAIM1";
 const CHECKED: usize = 28;
 const LEN: usize = 32;
 
-/// What a claim leaves on the unit.
+/// The record that a claim writes to the LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClaimRecord {
     /// The claim's key.
     pub key: Key,
-    /// Its epoch; all earlier claims had lower ones.
+    /// Its epoch, which is higher than that of all earlier claims.
     pub epoch: u32,
 }
 
-/// Why a block is no claim record.
+/// Why a block cannot be decoded as a claim record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// It has other data.
+    /// The block holds other data.
     #[error(
         "the block for the claim record holds other data; `claim URL --migrate` switches to a whole-disk claim"
     )]
     Foreign,
-    /// It was one.
+    /// The block has the magic but a wrong checksum.
     #[error("the claim record has a wrong checksum; `claim URL --migrate` writes a new one outside the data")]
     Damaged,
 }
 
 impl ClaimRecord {
-    /// The block, `block_len` bytes long but at least as long as the record.
+    /// Encodes the record, zero-padded to `block_len` bytes.
     #[must_use]
     pub fn encode(&self, block_len: u32) -> Vec<u8> {
         let mut block = [&MAGIC[..], &self.key.0.to_be_bytes(), &self.epoch.to_be_bytes(), &[0; 8]].concat();
@@ -49,10 +50,10 @@ impl ClaimRecord {
         block
     }
 
-    /// Reads a block; `None` when it was never written.
+    /// Decodes a block. Returns `None` if it is all zeroes.
     ///
     /// # Errors
-    /// [`RecordError`].
+    /// Fails if the block holds foreign data or has a wrong checksum.
     pub fn decode(block: &[u8]) -> Result<Option<Self>, RecordError> {
         if block.len() >= LEN && block.iter().all(|&byte| byte == 0) {
             return Ok(None);
@@ -82,7 +83,7 @@ mod tests {
     const RECORD: ClaimRecord = ClaimRecord { key: Key(0x0102_0304_0506_0708), epoch: 7 };
 
     #[test]
-    fn a_record_is_read_as_it_was_written() {
+    fn record_round_trips() {
         let block = RECORD.encode(512);
         assert_eq!(
             (block.len(), &block[..8], &block[8..20]),
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_is_noticed() {
+    fn detects_every_bit_flip() {
         for bit in 0..LEN * 8 {
             let mut block = RECORD.encode(512);
             block[bit / 8] ^= 1 << (bit % 8);
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_record_is_told_from_a_damaged_one() {
+    fn distinguishes_foreign_from_damaged() {
         assert_eq!(ClaimRecord::decode(&[7; 512]), Err(RecordError::Foreign));
         assert_eq!(ClaimRecord::decode(&[]), Err(RecordError::Foreign));
         let mut block = RECORD.encode(4096);

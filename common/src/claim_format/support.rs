@@ -15,9 +15,11 @@ const MAGIC: [u8; 8] = *b"LUNKEEP1";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClaimSupport {
-    /// Changes when the LUN's content is replaced by something other than a SCSI command, and survives restarts.
+    /// Changes when the LUN's content is replaced by something other than a SCSI command, and survives
+    /// restarts.
     pub content_id: u64,
-    /// If it is the same before and after a restart of the target, no acknowledged write was lost. `None` proves nothing.
+    /// If it is the same before and after a restart of the target, no acknowledged write was lost. `None`
+    /// proves nothing.
     pub cache_id: Option<NonZeroU128>,
     /// The LUN has a metadata area: see [`Layout::metadata`](super::Layout::metadata).
     pub metadata_area: bool,
@@ -27,7 +29,7 @@ impl ClaimSupport {
     /// The page code, from the vendor-specific range (SPC-4 §7.8.1).
     pub const PAGE: u8 = 0xd4;
 
-    /// A page with these fields.
+    /// Creates the page.
     #[must_use]
     pub const fn new(content_id: u64, cache_id: Option<NonZeroU128>, metadata_area: bool) -> Self {
         Self { content_id, cache_id, metadata_area }
@@ -56,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_round_trips_and_other_pages_are_rejected() {
+    fn page_round_trips_rejects_others() {
         let page = ClaimSupport::new(7, NonZeroU128::new(9), true);
         let body = page.encode();
         assert_eq!((&body[..8], body[15], body[31], body[32]), (&b"LUNKEEP1"[..], 7, 9, 1));

@@ -1,16 +1,18 @@
-//! Text files as Windows saves them. Notepad may write a byte order mark, and `>` in PowerShell 5 writes UTF-16.
+//! Decodes text files saved on Windows. Notepad may write a byte order mark, and `>` in PowerShell 5 writes
+//! UTF-16.
 
-/// Decodes UTF-8 or UTF-16, with or without a byte order mark. The result is allocated once, so that a caller can wipe it.
+/// Decodes UTF-8 or UTF-16, with or without a byte order mark. The result is allocated once, so that a caller
+/// can wipe it.
 ///
 /// # Errors
-/// A clause that names the encoding and the remedy. It quotes nothing from the file.
+/// Fails on any other encoding, with a message that gives the remedy and quotes nothing from the file.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err("it is UTF-32; save it as UTF-8".into()),
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        // Without a mark, UTF-16 shows in the zero bytes of its first two characters.
+        // Without a byte order mark, detect UTF-16 by the zero bytes in its first two characters.
         [1..=0x7f, 0, 1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes),
         [0, 1..=0x7f, 0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes),
         _ => utf8(bytes),
@@ -50,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_encodings_are_named() {
+    fn unsupported_encodings_are_reported() {
         for (bytes, cause) in [
             (&b"a = 1\n# B\xfcro\n"[..], "line 2 is not UTF-8"),
             (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
@@ -65,7 +67,7 @@ mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn text_is_read_back_from_every_encoding(text in r"[ -~\n]{2}(\PC|\r\n){0,40}") {
+        fn all_encodings_round_trip(text in r"[ -~\n]{2}(\PC|\r\n){0,40}") {
             for bytes in encodings(&text) {
                 assert_eq!(decode(&bytes).as_ref(), Ok(&text));
             }

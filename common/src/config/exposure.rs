@@ -1,19 +1,19 @@
-//! Secret files that more users can read than need to.
+//! Detects secret files with overly broad permissions.
 
-/// A user and a group.
+/// A user and group ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ids {
-    /// Number of the user.
+    /// The user ID.
     pub user: u32,
-    /// Number of the group.
+    /// The group ID.
     pub group: u32,
 }
 
-/// What to say of the secret file `name`, which has this mode and this owner, to a process that runs as `process`; `None` when nobody can read it who
-/// need not.
+/// A warning for the secret file `name` if its mode and owner give more access than a process running as
+/// `process` needs.
 #[must_use]
 pub fn note(name: &str, mode: u32, owner: Ids, process: Ids) -> Option<String> {
-    // A service cannot read what is root's alone: it does so as a member of its group, and need not be able to change it.
+    // An unprivileged service reads a root-owned file through its group, and needs no write access.
     let serves_group = owner.user == 0 && process.user != 0;
     let (allowed, command) = if serves_group && owner.group == process.group {
         (0o740, format!("chmod 640 {name}"))
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_for_its_owner_and_what_is_roots_also_for_the_group_of_a_service() {
+    fn warns_about_broad_permissions() {
         let (root, service, user) =
             (Ids { user: 0, group: 0 }, Ids { user: 99, group: 98 }, Ids { user: 1000, group: 98 });
         let of_service = Ids { user: 0, group: 98 };
@@ -45,7 +45,7 @@ mod tests {
             (0o100644, of_service, service, Some("; chmod 640 /s ")),
             (0o100660, of_service, service, Some("; chmod 640 /s ")),
             (0o100644, root, service, Some("; chgrp 98 /s && chmod 640 /s ")),
-            // Of another user's group nobody knows who is in it.
+            // The members of another user's group are unknown.
             (0o100640, user, service, Some("; chmod 600 /s ")),
         ] {
             let note = note("/s", mode, owner, process);

@@ -1,6 +1,6 @@
 //! Finds the table and key at a position in TOML text, which need not be valid.
 
-/// Where a position is.
+/// The table and key at a position.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct KeyPath {
     /// The dotted name of the innermost table, including inline tables and dotted keys.
@@ -26,7 +26,7 @@ impl KeyPath {
             match c {
                 '[' if starts_header => {
                     let name = line().trim_start_matches('[');
-                    // A name within a header is in the table before it.
+                    // A name inside a header belongs to the table named before it.
                     let within = text.get(offset + line().len() - name.len()..at);
                     let within = within.filter(|part| !part.contains([']', '\n']));
                     header = within.or(name.split(']').next()).unwrap_or_default();
@@ -63,7 +63,8 @@ impl KeyPath {
     }
 }
 
-/// The length of the string at the start of `text`. One that is not closed ends with its line, or with the text if it may span lines.
+/// The length of the string at the start of `text`. An unclosed string ends with its line, or with the text
+/// if it is a multi-line string.
 fn string_len(text: &str, quote: char) -> usize {
     let triple = quote.to_string().repeat(3);
     let delimiter = if text.starts_with(&triple) { &triple[..] } else { &triple[..1] };
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inline_tables_and_dotted_keys_are_followed() {
+    fn follows_inline_and_dotted_tables() {
         for (text, table, key) in [
             ("a = 1\n|b = 2", "", None),
             ("[a]\nb = |2", "a", Some("b")),
@@ -105,7 +106,7 @@ mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn any_text_has_a_key_only_after_an_equals_sign_or_a_bracket(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
+        fn arbitrary_text_gives_plausible_keys(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
             for (at, _) in text.char_indices() {
                 assert!(KeyPath::at(&text, at).key.is_none() || text[..at].contains(['=', ']', '}']));
             }

@@ -1,6 +1,7 @@
-//! Values and files that users write, read the same way by both programs: sizes, secrets, paths and text encodings.
+//! Parsers for user input that both programs share: sizes, secrets, paths and text encodings.
 //!
-//! TOML is parsed elsewhere (toml and serde); [`ConfigError`] reports its errors with file, line, column and key. [`Dictionary`] is what differs between the files.
+//! TOML is parsed elsewhere (toml and serde). [`ConfigError`] reports its errors with file, line, column and
+//! key, using a [`Dictionary`] of each file's keys.
 
 pub mod encoding;
 pub mod exposure;

@@ -1,6 +1,6 @@
-//! The known name that a mistyped one most likely stands for.
+//! "Did you mean" suggestions for mistyped names.
 
-/// The known name nearest to `name`, when one is near enough to be meant.
+/// The known name closest to `name`, if it is close enough to be a typo.
 pub fn of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let fold = |text: &str| text.to_lowercase().replace(['-', '_'], "");
     let wanted = fold(name);
@@ -17,7 +17,7 @@ mod tests {
     use super::of;
 
     #[test]
-    fn a_slip_finds_its_name_and_another_word_does_not() {
+    fn suggests_only_close_names() {
         let known = ["path", "size", "read_only", "format"];
         assert_eq!(of("pth", known), Some("path"));
         assert_eq!(of("readonly", known), Some("read_only"));

@@ -1,8 +1,9 @@
-//! Recognizes paths that Linux would accept for a new file but that nobody means as one.
+//! Detects paths that Linux would accept for a new file but that are almost certainly mistakes.
 
 use std::path::Path;
 
-/// Why `path`, which does not exist, is plainly not the name of a file to create. `is_dir` tells which of its ancestors exist.
+/// Explains why `path`, which does not exist, is unlikely to be a file to create. `is_dir` tests whether an
+/// ancestor exists.
 #[must_use]
 pub fn mistake(path: &Path, is_dir: impl Fn(&Path) -> bool) -> Option<&'static str> {
     const OPTIONS: [&str; 7] = ["file", "path", "disk", "image", "size", "format", "from"];
@@ -12,7 +13,7 @@ pub fn mistake(path: &Path, is_dir: impl Fn(&Path) -> bool) -> Option<&'static s
     let starts = |part: &str, words: &[&str], separator: char| {
         part.split_once(separator).is_some_and(|(word, _)| words.contains(&word))
     };
-    // A directory that exists is meant, whatever its name.
+    // An existing directory is intentional, whatever its name.
     let existing = path.ancestors().find(|up| is_dir(up)).map_or(0, |up| up.iter().count());
     let missing = || parts().skip(existing);
     let is_drive =
@@ -49,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn path_mistakes_are_explained() {
         for (path, cause) in [
             (r"C:\disks\a.vhdx", "Windows"),
             (r"/etc/\\nas\share\a.vhdx", "Windows"),

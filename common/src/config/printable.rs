@@ -1,15 +1,18 @@
 //! Makes file names and text from peers safe to print.
 //!
-//! The escapes are those of JSON, so escaping a JSON document does not change its values. Escaping twice changes nothing.
+//! The escapes are those of JSON, so escaping a JSON document does not change its values. Escaping twice
+//! changes nothing.
 
 use std::fmt::{Display, Write as _};
 
-/// `text` as one line that cannot control a terminal: control characters and bidirectional overrides become `\n`, `\u001b` and so on.
+/// `text` as one line that cannot control a terminal: control characters and bidirectional overrides become
+/// `\n`, `\u001b` and so on.
 pub fn escape(text: impl Display) -> String {
     escape_except(&text.to_string(), &[])
 }
 
-/// As [`escape`], but keeps line ends and tabs. For a layout whose untrusted parts have been through [`escape`].
+/// Like [`escape`], but keeps newlines and tabs. For formatted text whose untrusted parts are already
+/// escaped.
 pub fn escape_lines(text: impl Display) -> String {
     escape_except(&text.to_string(), &['\n', '\t'])
 }
@@ -39,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_and_bidi_characters_are_escaped_and_other_text_is_kept() {
+    fn escapes_control_and_bidi_characters() {
         let text = "é\\日\u{1b}[2J\r\n\t\0\u{7f}\u{9b}\u{202e}\u{2066}\u{2028}";
         assert_eq!(escape(text), r"é\日\u001b[2J\r\n\t\u0000\u007f\u009b\u202e\u2066\u2028");
         assert_eq!(escape(escape(text)), escape(text));

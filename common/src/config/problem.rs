@@ -1,4 +1,4 @@
-//! Problems of a configuration file, each with its line, its column and what to do.
+//! Configuration file errors, each with its line, column and suggested fix.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,14 +9,14 @@ use super::nearest;
 use super::printable::{escape, escape_lines};
 use super::url_secrets::{mask, redact};
 
-/// One thing that is wrong.
+/// One error in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Where in the text, in bytes; `None` when it is about something that is not there.
+    /// The byte range in the text, or `None` if the error is about something missing.
     pub at: Option<Range<usize>>,
-    /// What is wrong.
+    /// The error message.
     pub message: String,
-    /// What to do.
+    /// The suggested fix.
     pub help: String,
 }
 
@@ -27,18 +27,18 @@ impl Problem {
     }
 }
 
-/// The words of one kind of file.
+/// The keys of one kind of configuration file, for suggestions.
 #[derive(Clone, Copy, Debug)]
 pub struct Dictionary {
     /// Every table with its keys, in the order of the documentation.
     pub keys: &'static [(&'static str, &'static [&'static str])],
-    /// Keys of other programs, or of good sense, and what stands for them here.
+    /// Keys that users may expect, for example from other programs, each with advice on what to use instead.
     pub elsewhere: &'static [(&'static str, &'static str)],
-    /// Tables that have the keys of others: what begins with the first has those of the second.
+    /// Pairs of table prefixes: tables under the first have the same keys as those under the second.
     pub same_as: &'static [(&'static str, &'static str)],
 }
 
-/// The configuration file cannot be used. Its `Display` shows every problem below the other.
+/// An invalid configuration file. `Display` lists all its problems.
 #[derive(Clone, Debug)]
 pub struct ConfigError {
     file: String,
@@ -47,7 +47,7 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// These problems, in the order of the file.
+    /// Creates the error, sorting `problems` by position.
     #[must_use]
     pub fn new(file: &str, text: &str, mut problems: Vec<Problem>) -> Self {
         problems.sort_by_key(|problem| problem.at.as_ref().map_or(usize::MAX, |at| at.start));
@@ -61,7 +61,7 @@ impl ConfigError {
         Self { file, text: String::new(), problems: vec![problem] }
     }
 
-    /// The text is not TOML, or not of the shape that is read: `message` is what serde and toml say of the bytes at `at`.
+    /// Creates the error from a toml or serde `message` about the bytes at `at`.
     #[must_use]
     pub fn toml(file: &str, text: &str, at: Option<Range<usize>>, message: &str, words: &Dictionary) -> Self {
         let at = at.filter(|at| text.get(at.clone()).is_some());
@@ -106,7 +106,7 @@ fn show(f: &mut fmt::Formatter<'_>, file: &str, text: &str, problem: &Problem) -
             let length =
                 text.get(at.clone()).unwrap_or_default().lines().next().unwrap_or_default().chars().count();
             let gutter = " ".repeat(number.to_string().len());
-            // A tab stays a tab, so that the marks stand below what they mark.
+            // Keep tabs, so that the carets line up with the text.
             let indent: String =
                 line.chars().take(column - 1).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
             let marks = "^".repeat(length.clamp(1, room));
@@ -120,31 +120,32 @@ fn show(f: &mut fmt::Formatter<'_>, file: &str, text: &str, problem: &Problem) -
     Ok(())
 }
 
-/// A line that may be shown: what someone wrote as a secret is not.
+/// Redacts secrets from a line of the file.
 fn hide_secret(line: &str) -> Cow<'_, str> {
     let line = match secret_value(line).and_then(|start| line.get(..start)) {
         Some(shown) => format!("{shown}...").into(),
         None => Cow::from(line),
     };
-    // A mask of the same width keeps the marks below what they mark.
+    // A mask of the same width keeps the carets aligned.
     mask(&line, |secret| "*".repeat(secret.chars().count())).into()
 }
 
-/// Whether the line that contains `at` may belong to a secret that began on an earlier line. The text may not parse, so this goes by looks:
-/// the line is inside a multi-line string, or follows a secret key whose value is such a string or an array.
+/// Whether the line that contains `at` may belong to a secret that began on an earlier line. The text may not
+/// parse, so this is a heuristic: the line is inside a multi-line string, or follows a secret key whose value
+/// is such a string or an array.
 fn may_continue_secret(text: &str, at: usize) -> bool {
     let before = text.get(..at).and_then(|before| before.rsplit_once('\n')).unwrap_or_default().0;
     let lines = || before.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     let is_open = |quotes: &str| lines().map(|line| line.matches(quotes).count()).sum::<usize>() % 2 == 1;
-    let goes_on = |line: &str| {
+    let continues = |line: &str| {
         let value = secret_value(line).and_then(|start| line.get(start..));
         value.is_some_and(|value| ["\"\"\"", "'''", "["].iter().any(|start| value.starts_with(start)))
     };
-    is_open("\"\"\"") || is_open("'''") || lines().any(goes_on)
+    is_open("\"\"\"") || is_open("'''") || lines().any(continues)
 }
 
-/// Where the first value of a key for secrets begins. The line may be there because it is wrong: the `=` can be missing, and a word of a
-/// text that looks like such a key hides what follows it.
+/// The offset of the first value of a secret key. The line may be malformed, so the `=` is optional, and any
+/// word that looks like such a key hides the rest of the line.
 fn secret_value(line: &str) -> Option<usize> {
     let lower = line.to_ascii_lowercase();
     let keys = HIDDEN_KEYS.iter().flat_map(|key| lower.match_indices(key));
@@ -166,16 +167,16 @@ fn secret_value(line: &str) -> Option<usize> {
 }
 
 const SECRET_KEYS: [&str; 2] = ["secret", "password"];
-/// How keys begin, or end, whose values are hidden.
+/// Substrings of the keys whose values are redacted.
 const HIDDEN_KEYS: [&str; 3] = ["secret", "passw", "token"];
 
 const NO_SECRET_HERE: &str = "secrets are not allowed in this file: use a separate file (`secret_file`) or an \
     environment variable (`secret_env`)";
 
-/// What is true of secrets in every file.
+/// Advice for secret keys, which applies to every kind of file.
 const ELSEWHERE: [(&str, &str); 2] = [(SECRET_KEYS[0], NO_SECRET_HERE), (SECRET_KEYS[1], NO_SECRET_HERE)];
 
-/// Puts what serde and toml say into our words.
+/// Rewrites a toml or serde error as a message with advice.
 fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictionary) -> Problem {
     // The span of a table that lacks a key starts at its brace.
     let is_inside = |at: usize| message.starts_with("missing field") && text[at..].starts_with('{');
@@ -207,11 +208,11 @@ fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictiona
         return Problem::new(at, format!("key `{here}` appears twice {place}"), "remove one of them");
     }
     let key = key.as_deref().filter(|_| start.is_some_and(|start| !may_continue_secret(text, start)));
-    let misshapen = at.as_ref().and_then(|at| match key {
-        Some(key) => misshapen_value(table, key, message, words),
-        None => misshapen_header(text, at.start, here, message),
+    let wrong_type = at.as_ref().and_then(|at| match key {
+        Some(key) => wrong_value_type(table, key, message, words),
+        None => wrong_header(text, at.start, here, message),
     });
-    if let Some((message, help)) = misshapen {
+    if let Some((message, help)) = wrong_type {
         return Problem::new(at, message, help);
     }
     let message = redact(message).trim_end().replace('\n', ", ");
@@ -225,7 +226,7 @@ fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictiona
     Problem::new(at, message, help)
 }
 
-/// Advice for what word processors and Windows paths do to TOML, and for sizes without quotes.
+/// Advice for typographic characters, Windows paths and unquoted sizes.
 fn syntax_help(message: &str, line: &str, here: &str, key: &str) -> &'static str {
     let is_size = ["size", "bandwidth", "session_memory", "memory_budget"].contains(&key);
     if here.contains(['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}']) {
@@ -241,8 +242,9 @@ fn syntax_help(message: &str, line: &str, here: &str, key: &str) -> &'static str
     }
 }
 
-/// What is wrong with a header, and what to do. One with a pair of brackets too many or too few is read as a value of another kind.
-fn misshapen_header(text: &str, at: usize, here: &str, message: &str) -> Option<(String, String)> {
+/// The message and advice for a table header with the wrong number of brackets, which serde reports as a type
+/// error.
+fn wrong_header(text: &str, at: usize, here: &str, message: &str) -> Option<(String, String)> {
     if !message.starts_with("invalid type: map") {
         return None;
     }
@@ -261,8 +263,8 @@ fn misshapen_header(text: &str, at: usize, here: &str, message: &str) -> Option<
     in_header.then(|| (format!("this table must follow a [[{name}]]"), format!("begin with [[{name}]]")))
 }
 
-/// One table where a list of them belongs, or something else where there is one: what is wrong, and what to do.
-fn misshapen_value(table: &str, key: &str, message: &str, words: &Dictionary) -> Option<(String, String)> {
+/// The message and advice for a table given in place of a list, or another value given in place of a table.
+fn wrong_value_type(table: &str, key: &str, message: &str, words: &Dictionary) -> Option<(String, String)> {
     let (found, expected) = message.strip_prefix("invalid type: ")?.split_once(", expected ")?;
     if (found, expected) == ("map", "a sequence") {
         return Some((format!("key `{key}` is a list"), format!("write {key} = [{{ ... }}]")));
@@ -297,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_inside_a_multi_line_secret_does_not_show_it() {
+    fn multi_line_secret_is_hidden() {
         let words = Dictionary { keys: &[], elsewhere: &[], same_as: &[] };
         for text in [
             "secret = \"\"\"\nhunter2\\q\n\"\"\"",
@@ -313,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn no_secret_of_a_line_is_shown_wherever_it_stands_and_however_it_is_written() {
+    fn secrets_in_lines_are_hidden() {
         for (line, shown) in [
             ("secret = 'hunter2'", "secret = ..."),
             (

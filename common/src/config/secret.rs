@@ -1,14 +1,14 @@
-//! The content of secret files. A secret may be binary, so only what is plainly text is converted.
+//! Parses the contents of secret files. A secret may be binary, so only obvious text is converted.
 
 use zeroize::Zeroizing;
 
 use super::encoding;
 
-/// The text that was typed into a file: decoded, and without line ends and blank lines at its end. `None` for a binary file.
+/// Decodes a text file and strips trailing newlines and blank lines. Returns `None` for a binary file.
 #[must_use]
 pub fn typed(content: &[u8]) -> Option<Zeroizing<String>> {
     let mut text = Zeroizing::new(encoding::decode(content).ok()?);
-    // Spaces at the end of the last line that has text belong to the secret.
+    // Trailing spaces on the last non-blank line are part of the secret.
     let end = text.trim_end().len();
     let line_end = text[end..].find(['\r', '\n']).map_or(text.len(), |at| end + at);
     text.truncate(line_end);
@@ -19,7 +19,7 @@ pub fn typed(content: &[u8]) -> Option<Zeroizing<String>> {
     (!is_binary && !is_chance).then_some(text)
 }
 
-/// The bytes of a file without one line end at the end: `echo` writes one, `printf` does not.
+/// The file's bytes without one trailing newline, which `echo` writes and `printf` does not.
 #[must_use]
 pub fn verbatim(content: &[u8]) -> &[u8] {
     content.strip_suffix(b"\r\n").or_else(|| content.strip_suffix(b"\n")).unwrap_or(content)
@@ -32,14 +32,14 @@ pub fn first_line(content: &[u8]) -> &[u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
 }
 
-/// What in a typed secret its author probably did not mean to be part of it.
+/// Describes a likely mistake in a text secret, such as quotes or stray spaces.
 #[must_use]
 pub fn surprise(typed: &str) -> Option<&'static str> {
     let is_quoted = |quote| typed.len() > 1 && typed.starts_with(quote) && typed.ends_with(quote);
     if typed.contains('\n') {
         Some("has several lines, all of which are part of the secret")
     } else if typed.trim() != typed {
-        // As `echo secret > file` in cmd.exe leaves it.
+        // `echo secret > file` in cmd.exe leaves a trailing space.
         Some("starts or ends with a space, which is part of the secret")
     } else if is_quoted('"') || is_quoted('\'') {
         Some("is in quotes, which are part of the secret")
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn likely_mistakes_are_named() {
+    fn likely_mistakes_are_reported() {
         for (text, word) in [("a\nb", "lines"), ("a ", "space"), ("\"a\"", "quotes")] {
             assert!(surprise(text).unwrap().contains(word));
         }
@@ -74,7 +74,7 @@ mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn a_typed_secret_is_read_back(secret in "[!-~]{2}[ -~äß€]{0,6}[ -~]{0,8}", end in "((\r?\n) ?){0,3}") {
+        fn text_secrets_round_trip(secret in "[!-~]{2}[ -~äß€]{0,6}[ -~]{0,8}", end in "((\r?\n) ?){0,3}") {
             for content in encoding::encodings(&format!("{secret}{end}")) {
                 assert_eq!(*typed(&content).unwrap(), secret);
             }

@@ -1,17 +1,18 @@
-//! Sizes. `10G`, `10GB`, `10Gi` and `10 GiB` are the same: every unit is a power of 1024, as in PowerShell and QEMU.
+//! Sizes. `10G`, `10GB`, `10Gi` and `10 GiB` are the same: every unit is a power of 1024, as in PowerShell
+//! and QEMU.
 
 const UNITS: [&str; 7] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 /// The largest block size of a LUN.
 const BLOCK: u128 = 4096;
 const DECIMALS_MAX: usize = 15;
 
-/// Reads a number of bytes, which may be 0.
+/// Parses a number of bytes, which may be 0.
 ///
-/// A fraction that does not make whole bytes is rounded up to the next byte, or from `M` on to a multiple of 4 KiB. So `1.33 GiB`, as
-/// [`display`] prints it, is a valid disk size.
+/// A fractional result is rounded up to a whole byte, or from `M` on to a multiple of 4 KiB. So `1.33 GiB`,
+/// as [`display`] prints it, is a valid disk size.
 ///
 /// # Errors
-/// A sentence that says what is wrong and how a size is written.
+/// Returns a message for the user if the size is malformed or exceeds `u64`.
 pub fn parse(text: &str) -> Result<u64, String> {
     let invalid = |reason: &str| format!("invalid size {text:?}: {reason}");
     let size = text.trim();
@@ -51,10 +52,10 @@ fn shift_of(unit: &str) -> Option<usize> {
     ["", "i", "b", "ib"].contains(&suffix).then_some(10 * power)
 }
 
-/// Reads bytes per second: a size, optionally followed by `/s`.
+/// Parses bytes per second: a size, optionally followed by `/s`.
 ///
 /// # Errors
-/// As [`parse`]. `Mb` and the like are rejected, since in a rate they usually mean bits.
+/// As [`parse`]. `Mb` and similar units are rejected, since in a rate they usually mean bits.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
     let size = text.trim_end();
     let size = size.strip_suffix("/s").unwrap_or(size);
@@ -67,17 +68,17 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
 /// The size that a disk is resized to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewSize {
-    /// `20G`
+    /// A total size, such as `20G`.
     Absolute(u64),
-    /// `+1G`
+    /// An increase, such as `+1G`.
     Increment(u64),
 }
 
 impl NewSize {
-    /// Reads a size above 0, with or without a leading `+`.
+    /// Parses a size above 0, with or without a leading `+`.
     ///
     /// # Errors
-    /// As [`parse`].
+    /// As [`parse_nonzero`].
     pub fn parse(text: &str) -> Result<Self, String> {
         match text.trim_start().strip_prefix('+') {
             Some(increment) => parse_nonzero(increment).map(Self::Increment),
@@ -85,7 +86,7 @@ impl NewSize {
         }
     }
 
-    /// The new size of a disk that has `current` bytes. It saturates, at a size that no format accepts.
+    /// The new size of a disk that has `current` bytes. Saturates at `u64::MAX`, which no format accepts.
     #[must_use]
     pub const fn of(self, current: u64) -> u64 {
         match self {
@@ -95,10 +96,10 @@ impl NewSize {
     }
 }
 
-/// Reads a size above 0.
+/// Parses a size above 0.
 ///
 /// # Errors
-/// As [`parse`].
+/// As [`parse`], and if the size is 0.
 pub fn parse_nonzero(text: &str) -> Result<u64, String> {
     match parse(text)? {
         0 => Err("the size must be greater than 0".into()),
@@ -106,7 +107,8 @@ pub fn parse_nonzero(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Formats a size in the largest unit that fits. It is exact if it has no decimals, and otherwise rounded down to two.
+/// Formats a size in the largest unit that fits. A result without decimals is exact; others are rounded down
+/// to two decimals.
 #[must_use]
 pub fn display(bytes: u64) -> String {
     let unit = (bytes.max(1).ilog2() / 10) as usize;
@@ -125,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_spelling_of_a_unit_is_a_power_of_1024() {
+    fn units_are_powers_of_1024() {
         for text in ["10G", "10g", "10GB", "10gb", "10Gi", "10GiB", "10 GiB", " 10\u{a0}GB\r", "10240M"] {
             assert_eq!(parse(text), Ok(10 << 30), "{text:?}");
         }
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plus_sign_adds_to_the_current_size() {
+    fn plus_sign_adds_to_size() {
         assert_eq!(NewSize::parse("+1M").unwrap().of(512), (1 << 20) + 512);
         assert_eq!(NewSize::parse("1M").unwrap().of(512), 1 << 20);
         assert_eq!(NewSize::parse("+15E").unwrap().of(1 << 63), u64::MAX);
@@ -177,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_shown_in_the_largest_unit() {
+    fn display_uses_largest_unit() {
         for (bytes, text) in [
             (0, "0 bytes"),
             (1023, "1023 bytes"),
@@ -194,7 +196,7 @@ mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn printed_sizes_are_read_back(bytes: u64, shift in 0..64u32, count in 0..1024u64, unit in 0..6u32) {
+        fn sizes_round_trip(bytes: u64, shift in 0..64u32, count in 0..1024u64, unit in 0..6u32) {
             let bytes = bytes >> shift;
             assert_eq!(parse(&bytes.to_string()), Ok(bytes));
             let read = parse(&display(bytes)).unwrap();

@@ -1,11 +1,11 @@
 //! Finds the secrets of iSCSI URLs in a message.
 //!
-//! libiscsi accepts `user%secret@`, `user:secret@` and `?target_password=secret`, after `iscsi://` or `iser://`. A URL in an error message is
-//! usually malformed, so this hides too much rather than too little.
+//! libiscsi accepts `user%secret@`, `user:secret@` and `?target_password=secret`, after `iscsi://` or
+//! `iser://`. A URL in an error message is usually malformed, so this hides too much rather than too little.
 
 use std::ops::Range;
 
-/// With one slash, which is what is left of a URL that was taken for a path.
+/// Only one slash, because a URL that was normalised as a path loses the second.
 const SCHEMES: [&str; 2] = ["iscsi:/", "iser:/"];
 
 const TARGET_PASSWORD: &str = "target_password=";
@@ -16,7 +16,8 @@ pub fn redact(text: &str) -> String {
     mask(text, |_| "...".into())
 }
 
-/// A command line argument up to its first secret. It may be a URL with a wrong scheme, or without one.
+/// Truncates a command line argument at its first secret. The argument may be a URL with a wrong or missing
+/// scheme.
 #[must_use]
 pub fn redact_argument(word: &str) -> String {
     let start = word.find("://").map_or(0, |at| at + 3);
@@ -26,7 +27,7 @@ pub fn redact_argument(word: &str) -> String {
     first.map_or_else(|| word.to_owned(), |at| format!("{}...", &word[..at]))
 }
 
-/// `text` with each secret replaced by what `replacement` makes of it.
+/// Replaces each secret in `text` with the result of `replacement`.
 pub(super) fn mask(text: &str, replacement: impl Fn(&str) -> String) -> String {
     let mut masked = String::with_capacity(text.len());
     for line in text.split_inclusive('\n') {
@@ -43,10 +44,10 @@ pub(super) fn mask(text: &str, replacement: impl Fn(&str) -> String) -> String {
     masked
 }
 
-/// Ordered by their start; they may overlap.
+/// The byte ranges of the secrets, ordered by start. They may overlap.
 fn secrets(line: &str) -> Vec<Range<usize>> {
     let lower = line.to_ascii_lowercase();
-    // Nothing tells where such a value ends.
+    // The end of this value is unknown, so hide the rest of the line.
     let mut spans =
         Vec::from_iter(lower.find(TARGET_PASSWORD).map(|at| at + TARGET_PASSWORD.len()..line.len()));
     for (at, scheme) in SCHEMES.iter().flat_map(|scheme| lower.match_indices(scheme)) {
@@ -58,16 +59,16 @@ fn secrets(line: &str) -> Vec<Range<usize>> {
     spans
 }
 
-/// The password in `rest`, which follows a scheme and may go on after the URL.
+/// Finds the password in `rest`, the text after a scheme, which may extend beyond the URL.
 fn password(rest: &str) -> Option<Range<usize>> {
-    // Credentials that contain a slash. What follows another scheme belongs to the next URL.
+    // Credentials that contain a slash. Text after another scheme belongs to the next URL.
     let own = rest.split("iscsi://").next()?;
     let slashed = own.rsplit_once('@').filter(|(before, after)| before.contains('/') && after.contains('/'));
     if let Some(separator) = slashed.and_then(|(before, _)| before.find(['%', ':'])) {
         return Some(separator + 1..rest.rfind('@')?);
     }
     let authority = rest.split('/').next()?;
-    // As the URL parser does: both the user and the password may contain an `@`.
+    // As in the URL parser, both the user and the password may contain an `@`.
     let (credentials, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     // The `[user[%password]@]` of a usage message.
     if credentials.starts_with('[') && credentials.ends_with(']') && host.starts_with(']') {
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_spelling_of_a_secret_is_hidden() {
+    fn all_secret_forms_are_hidden() {
         for (text, shown) in [
             ("iscsi://u%hunter2@h/t/0: no", "iscsi://u%...@h/t/0: no"),
             ("iscsi://u:hunter2@h:3260/t/0", "iscsi://u:...@h:3260/t/0"),
@@ -136,7 +137,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn redaction_keeps_the_lines_and_the_start_of_any_text(text in "(iscsi://|iser:/|target_password=|[é@%:/ 1\n\\[])*") {
+        fn redaction_preserves_lines_and_prefix(text in "(iscsi://|iser:/|target_password=|[é@%:/ 1\n\\[])*") {
             assert_eq!(redact(&text).matches('\n').count(), text.matches('\n').count());
             assert!(text.starts_with(redact_argument(&text).trim_end_matches("...")));
         }

@@ -1,4 +1,4 @@
-//! `TargetAddress` (RFC 7143 §13.8) and the list of targets that answers SendTargets (RFC 7143 Appendix C).
+//! `TargetAddress` (RFC 7143 §13.8) and SendTargets responses (RFC 7143 Appendix C).
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -9,10 +9,10 @@ use super::keys::Key;
 use super::pairs::Pairs;
 use crate::name::{IscsiName, NameError, PortalGroupTag};
 
-/// The port when an address states none (RFC 7143 §13.8).
+/// The default port (RFC 7143 §13.8).
 pub const ISCSI_PORT: u16 = 3260;
 
-/// A portal: `host[:port][,portal-group-tag]`, an IPv6 address in brackets.
+/// A portal: `host[:port][,portal-group-tag]`, with an IPv6 address in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TargetAddress {
     /// A DNS name, an IPv4 address, or an IPv6 address without brackets.
@@ -23,7 +23,7 @@ pub struct TargetAddress {
     pub portal_group: Option<PortalGroupTag>,
 }
 
-/// Why a text is not a target address.
+/// A malformed target address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("target address {text:?} is not host[:port][,portal-group-tag]")]
 pub struct AddressError {
@@ -32,7 +32,7 @@ pub struct AddressError {
 }
 
 impl fmt::Display for TargetAddress {
-    /// Always with the port: some initiators take the absence of it badly.
+    /// Always includes the port, because some initiators require it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.contains(':') {
             write!(f, "[{}]:{}", self.host, self.port)?;
@@ -67,7 +67,7 @@ pub struct HostPort<'a> {
 }
 
 impl<'a> HostPort<'a> {
-    /// Reads `host[:port][,tag]`. An IPv6 address needs brackets only if a port or a tag follows.
+    /// Parses `host[:port][,tag]`. An IPv6 address needs brackets only if a port or a tag follows.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
         let text = text.trim();
@@ -117,36 +117,36 @@ fn split(text: &str) -> Option<HostPort<'_>> {
     is_host.then_some(HostPort { host, port, portal_group })
 }
 
-/// One target of an answer to SendTargets.
+/// One target in a SendTargets response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiscoveredTarget {
     /// The target's name.
     pub name: IscsiName,
-    /// Its portals. Empty means the portal that was asked (RFC 7143 Appendix C).
+    /// Its portals. If empty, it is reachable at the queried portal (RFC 7143 Appendix C).
     pub addresses: Vec<TargetAddress>,
 }
 
-/// An answer to SendTargets.
+/// A decoded SendTargets response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// The targets, each once.
+    /// The targets, without duplicates.
     pub targets: Vec<DiscoveredTarget>,
-    /// What was left out.
+    /// The malformed entries that were skipped.
     pub unreadable: Vec<UnreadableEntry>,
 }
 
-/// An entry of an answer to SendTargets that cannot be read. It says nothing against the others.
+/// A malformed entry in a SendTargets response. The other entries remain valid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnreadableEntry {
-    /// A name that is none.
+    /// An invalid TargetName.
     #[error("TargetName: {0}")]
     Name(#[from] NameError),
-    /// An address that is none.
+    /// An invalid TargetAddress.
     #[error("TargetAddress: {0}")]
     Address(#[from] AddressError),
 }
 
-/// Why an answer to SendTargets is not usable. All of them are the target's fault.
+/// A protocol error by the target that makes a SendTargets response unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListingError {
     /// A TargetAddress without a TargetName before it.
@@ -155,7 +155,7 @@ pub enum ListingError {
         /// The address.
         value: String,
     },
-    /// Any other key.
+    /// A key other than TargetName and TargetAddress.
     #[error("key {key} is not allowed in a SendTargets response")]
     Key {
         /// The key.
@@ -163,7 +163,7 @@ pub enum ListingError {
     },
 }
 
-/// Writes an answer to SendTargets.
+/// Encodes a SendTargets response.
 #[must_use]
 pub fn encode_listing(targets: &[DiscoveredTarget]) -> Pairs {
     let mut pairs = Pairs::new();
@@ -176,23 +176,24 @@ pub fn encode_listing(targets: &[DiscoveredTarget]) -> Pairs {
     pairs
 }
 
-/// Reads an answer to SendTargets. A target named twice is listed once; one that has addresses of which none can be read is left out.
+/// Decodes a SendTargets response. Duplicate targets are merged, and a target whose addresses are all
+/// malformed is omitted.
 ///
 /// # Errors
-/// [`ListingError`].
+/// Fails on an unexpected key, or on a TargetAddress before the first TargetName.
 pub fn decode_listing(pairs: &Pairs) -> Result<Listing, ListingError> {
     let Listing { mut targets, mut unreadable } = Listing::default();
-    let mut places: HashMap<IscsiName, usize> = HashMap::new();
-    // The target whose addresses follow; nowhere in the list when its name cannot be read.
+    let mut indexes: HashMap<IscsiName, usize> = HashMap::new();
+    // Index of the target that the following addresses belong to; `Some(None)` if its name was invalid.
     let mut current: Option<Option<usize>> = None;
-    let mut misplaced: HashSet<IscsiName> = HashSet::new();
+    let mut has_bad_address: HashSet<IscsiName> = HashSet::new();
     for pair in pairs {
         match Key::from_name(&pair.name) {
             Some(Key::TargetName) => match IscsiName::foreign(&pair.value) {
                 Ok(name) => {
-                    let place = *places.entry(name.clone()).or_insert(targets.len());
-                    current = Some(Some(place));
-                    if place == targets.len() {
+                    let index = *indexes.entry(name.clone()).or_insert(targets.len());
+                    current = Some(Some(index));
+                    if index == targets.len() {
                         targets.push(DiscoveredTarget { name, addresses: Vec::new() });
                     }
                 }
@@ -202,12 +203,12 @@ pub fn decode_listing(pairs: &Pairs) -> Result<Listing, ListingError> {
                 }
             },
             Some(Key::TargetAddress) => {
-                let place = current.ok_or_else(|| ListingError::NoTarget { value: pair.value.clone() })?;
-                let Some(target) = place.and_then(|place| targets.get_mut(place)) else { continue };
+                let index = current.ok_or_else(|| ListingError::NoTarget { value: pair.value.clone() })?;
+                let Some(target) = index.and_then(|index| targets.get_mut(index)) else { continue };
                 match pair.value.parse::<TargetAddress>() {
                     Ok(address) => target.addresses.push(address),
                     Err(error) => {
-                        misplaced.insert(target.name.clone());
+                        has_bad_address.insert(target.name.clone());
                         unreadable.push(error.into());
                     }
                 }
@@ -215,8 +216,8 @@ pub fn decode_listing(pairs: &Pairs) -> Result<Listing, ListingError> {
             _ => return Err(ListingError::Key { key: pair.name.clone() }),
         }
     }
-    // Without any address it would be taken to be at the portal that was asked.
-    targets.retain(|target| !target.addresses.is_empty() || !misplaced.contains(&target.name));
+    // An empty address list would wrongly mean "at the queried portal".
+    targets.retain(|target| !target.addresses.is_empty() || !has_bad_address.contains(&target.name));
     Ok(Listing { targets, unreadable })
 }
 

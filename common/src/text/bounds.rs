@@ -1,21 +1,21 @@
-//! How long a text may be: what a peer can make us keep of it.
+//! Size limits for text exchanges, which bound the memory that a peer can make us use.
 
 use crate::limits::{LISTING_LEN_MAX, LISTING_PAIRS_MAX, TEXT_LEN_MAX, TEXT_PAIRS_MAX};
 
-/// The bounds of a text, over all the PDUs that it is spread over.
+/// The size limits of a text, summed over all its PDUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TextBounds {
-    /// Bytes.
+    /// Maximum length in bytes.
     pub len: usize,
-    /// Pairs.
+    /// Maximum number of pairs.
     pub pairs: usize,
 }
 
 impl TextBounds {
-    /// A negotiation, in login or later.
+    /// Limits for a login or text negotiation.
     pub const NEGOTIATION: Self = Self { len: TEXT_LEN_MAX, pairs: TEXT_PAIRS_MAX };
 
-    /// The answer to SendTargets, which an initiator asked for and wants to have whole.
+    /// Limits for a SendTargets response, which can be much larger.
     pub const LISTING: Self = Self { len: LISTING_LEN_MAX, pairs: LISTING_PAIRS_MAX };
 }
 

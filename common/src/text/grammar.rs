@@ -1,10 +1,10 @@
 //! The grammar of text keys and their values (RFC 7143 §6.1).
 //!
-//! A pair is `key-name=value` and one NUL at least. What a value may be depends on its key; the functions here turn one
-//! value into a number, a boolean, a list, a range or bytes, and say what was expected when they cannot.
+//! A pair is `key-name=value` followed by at least one NUL. The key determines the value's type. The
+//! functions here parse a value as a number, boolean, list, range or byte string.
 //!
-//! Values are taken more liberally than §6.1 `text-value` writes them (any UTF-8 without NUL), since an unknown key
-//! must be answered NotUnderstood whatever its value. What is sent obeys §6.1 to the letter.
+//! Received values may be any UTF-8 without NUL, which is more liberal than §6.1 `text-value`, because an
+//! unknown key must get NotUnderstood whatever its value. Sent values follow §6.1 strictly.
 
 use data_encoding::{BASE64, BASE64_MIME_PERMISSIVE, HEXLOWER, HEXLOWER_PERMISSIVE};
 use nom::branch::alt;
@@ -17,22 +17,22 @@ use nom::{IResult, Parser};
 
 use crate::limits::KEY_NAME_LEN_MAX;
 
-/// Why a value is not what its key asks for.
+/// Why a value is invalid for its key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    /// Not `Yes` and not `No`.
+    /// Neither `Yes` nor `No`.
     #[error("expected Yes or No")]
     Boolean,
     /// Neither a decimal nor a hexadecimal constant below 2^64.
     #[error("expected a decimal or 0x number below 2^64")]
     Number,
-    /// Not two numbers around a tilde, the smaller one first.
+    /// Not of the form `low~high` with `low <= high`.
     #[error("expected a range low~high")]
     Range,
     /// A list with an empty member.
     #[error("expected values separated by commas")]
     List,
-    /// Neither `0x` with digits nor `0b` with base64.
+    /// Neither `0x` with hexadecimal digits nor `0b` with base64.
     #[error("expected 0x with hexadecimal digits or 0b with base64")]
     Binary,
     /// More bytes than the key allows.
@@ -43,14 +43,14 @@ pub enum ValueError {
     },
 }
 
-/// Bytes of a `text-value` that may stand in a key name after its first letter (RFC 7143 §6.1, `standard-label`).
-/// `#` is for the public extension keys, `X#name` (RFC 7143 §13.22).
+/// Whether a byte may follow the first letter of a key name (RFC 7143 §6.1, `standard-label`). `#` is for
+/// public extension keys, `X#name` (RFC 7143 §13.22).
 fn is_label_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b".-+@_#".contains(&byte)
 }
 
-/// One key name, a letter first, at most 63 bytes. RFC 7143 §6.1 wants a capital, but its own `iSCSIProtocolLevel`
-/// (§13.24) has none.
+/// Parses a key name: a letter first, at most 63 bytes. RFC 7143 §6.1 requires a capital, but its own
+/// `iSCSIProtocolLevel` (§13.24) starts in lower case.
 fn key_name(input: &[u8]) -> IResult<&[u8], &[u8]> {
     recognize(pair(
         take_while_m_n(1, 1, |byte: u8| byte.is_ascii_alphabetic()),
@@ -59,7 +59,7 @@ fn key_name(input: &[u8]) -> IResult<&[u8], &[u8]> {
     .parse(input)
 }
 
-/// One `key=value` with all of its NULs; the two sides as raw bytes.
+/// Parses one `key=value` pair and its trailing NULs into raw bytes.
 pub(super) fn key_value(input: &[u8]) -> IResult<&[u8], (&[u8], &[u8])> {
     terminated(
         separated_pair(key_name, tag("="), take_while(|byte| byte != 0)),
@@ -68,16 +68,16 @@ pub(super) fn key_value(input: &[u8]) -> IResult<&[u8], (&[u8], &[u8])> {
     .parse(input)
 }
 
-/// Whether `name` is a key name.
+/// Whether `name` is a valid key name.
 #[must_use]
 pub fn is_key_name(name: &str) -> bool {
     all_consuming(key_name).parse(name.as_bytes()).is_ok()
 }
 
-/// `Yes` or `No` (RFC 7143 §6.1, `boolean-value`).
+/// Parses `Yes` or `No`, case-sensitively (RFC 7143 §6.1, `boolean-value`).
 ///
 /// # Errors
-/// [`ValueError::Boolean`] for anything else, also for another case of the letters.
+/// [`ValueError::Boolean`] for anything else.
 pub fn boolean(text: &str) -> Result<bool, ValueError> {
     match text {
         "Yes" => Ok(true),
@@ -86,14 +86,14 @@ pub fn boolean(text: &str) -> Result<bool, ValueError> {
     }
 }
 
-/// How a boolean is written.
+/// Encodes a boolean as `Yes` or `No`.
 #[must_use]
 pub const fn encode_boolean(value: bool) -> &'static str {
     if value { "Yes" } else { "No" }
 }
 
 fn decimal(input: &str) -> IResult<&str, u64> {
-    // A leading zero stands alone (RFC 7143 §6.1, `decimal-constant`).
+    // Leading zeroes are not allowed (RFC 7143 §6.1, `decimal-constant`).
     recognize(alt((recognize(pair(one_of("123456789"), take_while(|c: char| c.is_ascii_digit()))), tag("0"))))
         .map_res(str::parse::<u64>)
         .parse(input)
@@ -109,7 +109,7 @@ fn numerical(input: &str) -> IResult<&str, u64> {
     alt((hexadecimal, decimal)).parse(input)
 }
 
-/// A decimal or hexadecimal constant below 2^64 (RFC 7143 §6.1, `numerical-value`).
+/// Parses a decimal or hexadecimal constant below 2^64 (RFC 7143 §6.1, `numerical-value`).
 ///
 /// # Errors
 /// [`ValueError::Number`] for anything else.
@@ -117,7 +117,7 @@ pub fn number(text: &str) -> Result<u64, ValueError> {
     all_consuming(numerical).parse(text).map(|(_, value)| value).map_err(|_| ValueError::Number)
 }
 
-/// Two numbers around a tilde, the smaller one first (RFC 7143 §6.1, `numeric-range`).
+/// Parses `low~high`, where `low <= high` (RFC 7143 §6.1, `numeric-range`).
 ///
 /// # Errors
 /// [`ValueError::Range`] for anything else.
@@ -128,10 +128,10 @@ pub fn range(text: &str) -> Result<(u64, u64), ValueError> {
         .map_err(|_| ValueError::Range)
 }
 
-/// Values separated by commas, one at least (RFC 7143 §6.1, `list-of-values`).
+/// Parses a non-empty, comma-separated list (RFC 7143 §6.1, `list-of-values`).
 ///
 /// # Errors
-/// [`ValueError::List`] when a member is empty.
+/// [`ValueError::List`] if a member is empty.
 pub fn list(text: &str) -> Result<Vec<&str>, ValueError> {
     all_consuming(separated_list1(char(','), take_while1(|c| c != ',')))
         .parse(text)
@@ -139,22 +139,22 @@ pub fn list(text: &str) -> Result<Vec<&str>, ValueError> {
         .map_err(|_: nom::Err<nom::error::Error<&str>>| ValueError::List)
 }
 
-/// How bytes are written in a value.
+/// The encoding of a binary value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum BinaryEncoding {
-    /// `0x` and two digits a byte.
+    /// `0x` and two digits per byte.
     #[default]
     Hexadecimal,
     /// `0b` and base64 (RFC 4648 §4).
     Base64,
 }
 
-/// Bytes as a hexadecimal or base64 constant (RFC 7143 §6.1, `large-binary-value`), at most `limit` of them.
+/// Parses a hexadecimal or base64 constant of at most `limit` bytes (RFC 7143 §6.1, `large-binary-value`).
 ///
-/// An odd count of hexadecimal digits is read as a number, that is with a zero before it: some peers drop it.
+/// An odd number of hexadecimal digits implies a leading zero, which some peers omit.
 ///
 /// # Errors
-/// [`ValueError::Binary`] or [`ValueError::TooLong`].
+/// Fails if the value is malformed or longer than `limit`.
 pub fn binary(text: &str, limit: usize) -> Result<Vec<u8>, ValueError> {
     let hex = preceded(tag_no_case("0x"), take_while1(|c: char| c.is_ascii_hexdigit()));
     let hex: IResult<&str, &str> = all_consuming(hex).parse(text);
@@ -172,7 +172,7 @@ pub fn binary(text: &str, limit: usize) -> Result<Vec<u8>, ValueError> {
     if digits.len() / 4 * 3 > limit {
         return Err(ValueError::TooLong { limit });
     }
-    // Padding may be missing, but what there is must fill the last group of four.
+    // Padding is optional, but if present it must complete the last group of four.
     let fits = digits.len() % 4 != 1 && (padding == 0 || (digits.len() + padding).is_multiple_of(4));
     let padded = digits.to_owned() + &"=".repeat(digits.len().next_multiple_of(4) - digits.len());
     // This decoder ignores the unused bits of the last digit, as RFC 4648 §3.5 allows.
@@ -182,7 +182,7 @@ pub fn binary(text: &str, limit: usize) -> Result<Vec<u8>, ValueError> {
         .and_then(|bytes| if bytes.len() > limit { Err(ValueError::TooLong { limit }) } else { Ok(bytes) })
 }
 
-/// Writes bytes as a value.
+/// Encodes bytes as a binary value.
 #[must_use]
 pub fn encode_binary(bytes: &[u8], encoding: BinaryEncoding) -> String {
     match encoding {

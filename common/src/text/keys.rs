@@ -1,19 +1,19 @@
-//! The table of every key (RFC 7143 §12, §13). Code, documentation and tests read the same rows.
+//! The table of all text keys (RFC 7143 §12, §13), shared by the code, the documentation and the tests.
 //!
-//! A key is used by one side or both, in one phase or several. `IO` (initialize only) keys belong to the login of any
-//! connection, `LO` (leading only) keys to the login of a session's first connection, `FFPO` keys to the full feature
-//! phase, `ALL` keys to both.
+//! `IO` (initialize only) keys are valid in the login of any connection, `LO` (leading only) keys in the
+//! login of a session's first connection, `FFPO` keys in the full feature phase, and `ALL` keys in both
+//! phases.
 
 use crate::limits::{
     CHAP_CHALLENGE_LEN_MAX, DATA_SEGMENT_LEN_MAX, DATA_SEGMENT_LEN_MIN, ISCSI_NAME_LEN_MAX, KEY_VALUE_LEN_MAX,
 };
 
-/// Which end of a connection.
+/// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// The side that opened the connection.
     Initiator,
-    /// The side that serves.
+    /// The side that accepted the connection.
     Target,
 }
 
@@ -37,7 +37,7 @@ impl std::fmt::Display for Role {
     }
 }
 
-/// Where a connection stands, as far as keys care.
+/// The connection phases that determine which keys are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Phase {
     /// Login, SecurityNegotiation.
@@ -78,7 +78,7 @@ pub enum Use {
 }
 
 impl Use {
-    /// Whether a key with this use may stand in a text of this phase.
+    /// Whether a key with this use is valid in `phase`.
     #[must_use]
     pub const fn allows(self, phase: Phase) -> bool {
         match phase {
@@ -89,7 +89,7 @@ impl Use {
     }
 }
 
-/// What a key's result holds for.
+/// The scope of a key's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Scope {
     /// The session (`SW`).
@@ -98,39 +98,39 @@ pub enum Scope {
     Connection,
 }
 
-/// What a declared value must be.
+/// The syntax of a declared value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// An iSCSI name.
     Name,
-    /// UTF-8 text of so many bytes at most.
+    /// UTF-8 text of limited length.
     Text {
         /// Longest value in bytes.
         len_max: usize,
     },
-    /// A number within bounds, both included.
+    /// A number in an inclusive range.
     Number {
         /// Smallest value.
         low: u32,
         /// Largest value.
         high: u32,
     },
-    /// One word of a list.
+    /// One of a fixed set of words.
     OneOf(&'static [&'static str]),
     /// `host[:port][,portal-group-tag]`.
     Address,
 }
 
-/// How a key's result comes about (RFC 7143 §6.2).
+/// How a key's result is determined (RFC 7143 §6.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// One side states a value; there is no answer (RFC 7143 §6.2, declarative).
+    /// One side declares a value, and there is no reply (RFC 7143 §6.2, declarative).
     Declaration(Form),
     /// The responder picks the first member of the originator's list that it supports (RFC 7143 §6.2.1).
     List(&'static [&'static str]),
-    /// Yes when both say Yes.
+    /// The logical AND of both sides' values.
     And,
-    /// Yes when either says Yes.
+    /// The logical OR of both sides' values.
     Or,
     /// The smaller number.
     Minimum {
@@ -146,7 +146,7 @@ pub enum Kind {
         /// Largest value.
         high: u32,
     },
-    /// Part of an authentication method's own exchange; no answer of the same key (RFC 7143 §12.1).
+    /// Part of an authentication method's exchange. The reply uses other keys (RFC 7143 §12.1).
     Authentication {
         /// The AuthMethod that the key belongs to.
         method: &'static str,
@@ -169,22 +169,22 @@ pub struct KeyRow {
     pub name: &'static str,
     /// Where RFC 7143 defines it.
     pub clause: &'static str,
-    /// When an initiator may send it first, if at all.
+    /// When an initiator may originate it, if ever.
     pub initiator: Option<Use>,
-    /// When a target may send it first, if at all.
+    /// When a target may originate it, if ever.
     pub target: Option<Use>,
-    /// What the result holds for.
+    /// The scope of the result.
     pub scope: Scope,
     /// "Irrelevant when SessionType=Discovery".
     pub irrelevant_in_discovery: bool,
-    /// The rule.
+    /// How the result is determined.
     pub kind: Kind,
-    /// The value that holds when the key is not used.
+    /// The default value.
     pub default: Option<&'static str>,
 }
 
 impl KeyRow {
-    /// When `role` may send the key first, if at all.
+    /// When `role` may originate the key, if ever.
     #[must_use]
     pub const fn used_by(&self, role: Role) -> Option<Use> {
         match role {
@@ -193,20 +193,20 @@ impl KeyRow {
         }
     }
 
-    /// Whether the key may stand several times in one text: a listing of targets (RFC 7143 Appendix C).
+    /// Whether the key may repeat within one text, as in a SendTargets response (RFC 7143 Appendix C).
     #[must_use]
     pub const fn repeatable(&self) -> bool {
         matches!(self.key, Key::TargetName | Key::TargetAddress)
     }
 
-    /// Whether the other side answers the key with the same key.
+    /// Whether the responder replies with the same key.
     #[must_use]
     pub const fn is_negotiated(&self) -> bool {
         !matches!(self.kind, Kind::Declaration(_) | Kind::Authentication { .. })
     }
 }
 
-/// Both sides use the key alike.
+/// Either side may originate the key.
 const fn both(when: Use) -> [Option<Use>; 2] {
     [Some(when), Some(when)]
 }
@@ -233,10 +233,10 @@ const fn method(method: &'static str, len_max: usize) -> Kind {
     Kind::Authentication { method, len_max }
 }
 
-/// Longest Kerberos ticket or SRP number that is let through before the method is refused; neither is supported.
+/// Length limit for Kerberos and SRP values. Both methods are unsupported and will be refused.
 const FOREIGN_LEN_MAX: usize = 4096;
 
-/// Writes the enumeration of keys and the table from one list, so that neither can lack what the other has.
+/// Generates the `Key` enum and the table from one list, so that they cannot diverge.
 macro_rules! key_table {
     ($($key:ident $name:literal $clause:literal $who:expr, $scope:ident, $discovery:ident, $kind:expr, $default:expr;)*) => {
         /// A key of RFC 7143.
@@ -270,7 +270,7 @@ macro_rules! key_table {
                 }
             }
 
-            /// The key with this name; names differ by case (RFC 7143 §6.1).
+            /// Looks a key up by its case-sensitive name (RFC 7143 §6.1).
             #[must_use]
             pub fn from_name(name: &str) -> Option<Self> {
                 match name {
@@ -287,7 +287,7 @@ use Use::{
 };
 
 key_table! {
-    // key                      name                       clause     who sends it, when           scope       in discovery rule                                                    default
+    // Columns: key, name, clause, originator and use, scope, relevance in discovery, kind, default.
     AuthMethod                  "AuthMethod"               "12.1"     both(SecurityOnly),          Connection, RELEVANT,    Kind::List(&["CHAP", "None"]),                          Some("None");
     KrbApReq                    "KRB_AP_REQ"               "12.1.1"   initiator(SecurityOnly),     Connection, RELEVANT,    method("KRB5", FOREIGN_LEN_MAX),                        None;
     KrbApRep                    "KRB_AP_REP"               "12.1.1"   target(SecurityOnly),        Connection, RELEVANT,    method("KRB5", FOREIGN_LEN_MAX),                        None;

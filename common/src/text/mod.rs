@@ -1,20 +1,19 @@
-//! Text keys: grammar, the table of every key, and lists of pairs (RFC 7143 §6, §12, §13).
+//! Text keys: their grammar, the key table, and lists of pairs (RFC 7143 §6, §12, §13).
 //!
-//! | module | what |
+//! | Module | Contents |
 //! |---|---|
-//! | [`grammar`] | one value or one `key=value` pair: bytes to typed values and back |
-//! | [`keys`] | the table of every key: who may send it, when, its rule, range and default |
-//! | [`pairs`] | an ordered list of pairs, with duplicates detected |
-//! | [`bounds`] | how long a text may be |
-//! | [`transfer`] | text that is spread over several PDUs by the C bit |
-//! | [`address`] | `TargetAddress` and the list that answers SendTargets |
+//! | [`grammar`] | Parsing and encoding of single values and pairs |
+//! | [`keys`] | The key table: originator, phase, result function, range and default |
+//! | [`pairs`] | An ordered list of pairs, with duplicate detection |
+//! | [`bounds`] | Size limits |
+//! | [`transfer`] | Text that spans several PDUs (the C bit) |
+//! | [`address`] | `TargetAddress` and SendTargets responses |
 //! | [`url`] | `iscsi://` URLs and portals as users write them |
 //!
 //! [`escape`] and [`redact`] prepare untrusted text for a terminal or a log.
 //!
-//! Invariants: nothing here panics on what a peer sent, and nothing buffers more than the [`TextBounds`] of a text.
-//!
-//! Deliberately not here: which value a negotiation ends with, which is [`crate::login::negotiation`].
+//! No input from a peer causes a panic, or buffering beyond its [`TextBounds`]. Negotiation itself is in
+//! [`crate::login::negotiation`].
 
 pub mod address;
 pub mod bounds;

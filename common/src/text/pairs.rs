@@ -17,15 +17,15 @@ pub struct Pair {
     pub value: String,
 }
 
-/// Why a text is not a list of pairs. All of them are the sender's fault.
+/// A protocol error in the text that a peer sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// Not `key=value` with a NUL after it.
+    /// Not a NUL-terminated `key=value` pair.
     #[error("text is not key=value with a NUL after it, from byte {offset} on: {near:?} (RFC 7143 6.1)")]
     Grammar {
-        /// Where the pair begins, in bytes.
+        /// Byte offset of the malformed pair.
         offset: usize,
-        /// The first bytes there, made printable.
+        /// Its first bytes, escaped.
         near: String,
     },
     /// A value is not UTF-8.
@@ -34,22 +34,22 @@ pub enum TextError {
         /// The key.
         key: String,
     },
-    /// The same key twice in one text.
+    /// A key appears twice.
     #[error("key {key} is sent twice (RFC 7143 6.3)")]
     Repeated {
         /// The key.
         key: String,
     },
-    /// More bytes than a text of its kind may have.
+    /// The text exceeds its length limit.
     #[error("text is longer than {limit} bytes")]
     TooLong {
-        /// The bound.
+        /// The limit in bytes.
         limit: usize,
     },
-    /// More pairs than a text of its kind may have.
+    /// The text has too many pairs.
     #[error("text holds more than {limit} keys")]
     TooManyPairs {
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
 }
@@ -65,16 +65,16 @@ impl Pairs {
         Self(Vec::new())
     }
 
-    /// Reads the whole text of a negotiation: no pair is cut off at its end.
+    /// Decodes the complete text of a negotiation.
     ///
     /// # Errors
-    /// [`TextError`]. A key twice is an error unless its row says that it may be repeated
-    /// ([`KeyRow::repeatable`](super::keys::KeyRow::repeatable)).
+    /// Fails if the text is malformed or too large, or repeats a key that is not
+    /// [`repeatable`](super::keys::KeyRow::repeatable).
     pub fn decode(text: &[u8]) -> Result<Self, TextError> {
         Self::decode_within(text, TextBounds::NEGOTIATION)
     }
 
-    /// Reads a whole text of a kind that has these bounds.
+    /// Decodes a complete text with the given size limits.
     ///
     /// # Errors
     /// As [`Pairs::decode`].
@@ -84,7 +84,7 @@ impl Pairs {
         }
         let mut pairs = Vec::new();
         let mut seen = HashSet::new();
-        // NULs before the first pair are of no meaning; those after a pair are its delimiter.
+        // Ignore NULs before the first pair.
         let mut rest = skip_nuls(text);
         while !rest.is_empty() {
             let (after, (name, value)) = key_value(rest).map_err(|_| grammar_error(text, rest))?;
@@ -103,7 +103,7 @@ impl Pairs {
         Ok(Self(pairs))
     }
 
-    /// The text: every pair with one NUL after it.
+    /// Encodes the pairs, each terminated by one NUL.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut text = BytesMut::with_capacity(self.0.iter().map(|p| p.name.len() + p.value.len() + 2).sum());
@@ -121,7 +121,7 @@ impl Pairs {
         self.push_named(key.name(), value);
     }
 
-    /// Adds a key by its name, which the caller took from a peer or from [`Key::name`].
+    /// Adds a key by name, such as one received from a peer.
     pub fn push_named(&mut self, name: impl Into<String>, value: impl Into<String>) {
         self.0.push(Pair { name: name.into(), value: value.into() });
     }
@@ -142,13 +142,13 @@ impl Pairs {
         self.0.iter()
     }
 
-    /// Whether there is no pair.
+    /// Whether the list is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many pairs there are.
+    /// The number of pairs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -170,7 +170,7 @@ fn skip_nuls(text: &[u8]) -> &[u8] {
 }
 
 fn grammar_error(text: &[u8], rest: &[u8]) -> TextError {
-    /// Enough to recognise the key, short enough for a log line.
+    /// Enough to recognise the key, and short enough for a log line.
     const SHOWN: usize = 40;
     let near = rest.get(..SHOWN).unwrap_or(rest).escape_ascii().to_string();
     TextError::Grammar { offset: text.len() - rest.len(), near }

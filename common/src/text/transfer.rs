@@ -1,14 +1,13 @@
-//! Text that is spread over several PDUs by the C bit (RFC 7143 §6.2, §11.10.4).
+//! Text that spans several PDUs, marked by the C bit (RFC 7143 §6.2, §11.10.4).
 //!
-//! A pair may be cut anywhere. The other side answers each PDU that has the C bit with a PDU without text, until the one
-//! without the C bit has come.
+//! A pair may be split anywhere. The receiver answers each PDU that has the C bit set with an empty PDU.
 
 use bytes::Bytes;
 
 use super::bounds::TextBounds;
 use super::pairs::{Pairs, TextError};
 
-/// Collects the text of one direction until a PDU without the C bit.
+/// Reassembles the text of one direction, up to a PDU without the C bit.
 #[derive(Debug, Default)]
 pub struct TextReceiver {
     buffer: Vec<u8>,
@@ -17,18 +16,18 @@ pub struct TextReceiver {
 }
 
 impl TextReceiver {
-    /// A receiver of texts that may be as long as `bounds` says.
+    /// Creates a receiver with the given size limits.
     #[must_use]
     pub const fn within(bounds: TextBounds) -> Self {
         Self { buffer: Vec::new(), received: 0, bounds }
     }
 
-    /// Takes the data segment of one PDU. `None` when more is to come.
+    /// Adds the data segment of one PDU. Returns `None` if the text continues.
     ///
-    /// The sum of all that one receiver was given is bounded, by default by [`TextBounds::NEGOTIATION`].
+    /// The total input over the receiver's lifetime is limited, by default to [`TextBounds::NEGOTIATION`].
     ///
     /// # Errors
-    /// [`TextError`]; what was collected is dropped.
+    /// Fails if the text is malformed or too large. The buffered text is then discarded.
     pub fn push(&mut self, data: &[u8], continues: bool) -> Result<Option<Pairs>, TextError> {
         self.received = self.received.saturating_add(data.len());
         if self.received > self.bounds.len {
@@ -47,14 +46,14 @@ impl TextReceiver {
         Pairs::decode_within(&whole, self.bounds).map(Some)
     }
 
-    /// Whether a PDU with the C bit came and its end did not.
+    /// Whether an incomplete text is buffered.
     #[must_use]
     pub fn is_partial(&self) -> bool {
         !self.buffer.is_empty()
     }
 }
 
-/// Hands out the text of one direction in pieces that fit the other side's MaxRecvDataSegmentLength.
+/// Splits the text of one direction into pieces that fit the peer's MaxRecvDataSegmentLength.
 #[derive(Debug, Default)]
 pub struct TextSender {
     rest: Bytes,
@@ -65,24 +64,24 @@ pub struct TextSender {
 pub struct TextPiece {
     /// The data segment.
     pub data: Bytes,
-    /// The C bit: more is to come.
+    /// The C bit: the text continues in the next PDU.
     pub continues: bool,
 }
 
 impl TextSender {
-    /// Begins to send a text; a text under way is given up.
+    /// Starts sending a text, discarding any unsent remainder.
     pub fn begin(&mut self, pairs: &Pairs) {
         self.rest = pairs.encode();
     }
 
-    /// The next piece, at most `limit` bytes long. Without text it is empty and the last.
+    /// The next piece, at most `limit` bytes long. With no text left, it is empty and final.
     pub fn next_piece(&mut self, limit: u32) -> TextPiece {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let data = self.rest.split_to(self.rest.len().min(limit));
         TextPiece { data, continues: self.is_pending() }
     }
 
-    /// Whether pieces are left.
+    /// Whether pieces remain to be sent.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         !self.rest.is_empty()

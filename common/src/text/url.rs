@@ -1,7 +1,9 @@
-//! `iscsi://[user[%password]@]host[:port][,tag]/target/lun[?argument&...]`, as libiscsi (`iscsi_parse_url`) and QEMU read it.
+//! Parses `iscsi://[user[%password]@]host[:port][,tag]/target/lun[?argument&...]`, compatibly with libiscsi
+//! (`iscsi_parse_url`) and QEMU.
 //!
-//! As in libiscsi, only the target name is percent-decoded, and a `:` ends the user if there is no `%`. The exception is an IQN, which is a common
-//! CHAP user and contains colons. Unlike there, a password may contain `@` and `?`. No error repeats a password.
+//! As in libiscsi, only the target name is percent-decoded, and a `:` ends the user if there is no `%`. The
+//! exception is an IQN, which is a common CHAP user and contains colons. Unlike in libiscsi, a password may
+//! contain `@` and `?`. Errors never include a password.
 
 use std::fmt::{self, Write as _};
 use std::net::Ipv6Addr;
@@ -24,13 +26,13 @@ pub struct Url {
     pub user: Option<String>,
     /// CHAP secret.
     pub password: Option<String>,
-    /// Where the target listens.
+    /// The target's portal.
     pub portal: TargetAddress,
     /// The target.
     pub target: IscsiName,
     /// The logical unit.
     pub lun: Lun,
-    /// What follows the `?`.
+    /// The query arguments.
     pub arguments: Arguments,
 }
 
@@ -42,7 +44,7 @@ pub struct Arguments {
     pub target_user: Option<String>,
     /// The target's secret.
     pub target_password: Option<String>,
-    /// Whether CRC32C header digests are required or refused.
+    /// Whether CRC32C header digests are required (true) or disabled (false).
     pub header_digest: Option<bool>,
     /// The same for data digests.
     pub data_digest: Option<bool>,
@@ -53,7 +55,8 @@ pub struct Arguments {
 }
 
 impl Url {
-    /// Whether `other` is another LUN of the same target, through the same portal and with the same credentials.
+    /// Whether `other` is another LUN of the same target, through the same portal and with the same
+    /// credentials.
     #[must_use]
     pub fn differs_in_lun(&self, other: &Self) -> bool {
         self.lun != other.lun && Self { lun: self.lun, ..other.clone() } == *self
@@ -69,7 +72,8 @@ impl fmt::Debug for Url {
 
 /// The URL of a LUN, for [`parse`] and for libiscsi.
 ///
-/// libiscsi and Linux number a LUN by its first two bytes on the wire, so LUN 300 in flat space addressing is 16684.
+/// libiscsi and Linux number a LUN by its first two bytes on the wire, so LUN 300 in flat space addressing is
+/// 16684.
 #[must_use]
 pub fn format(portal: impl fmt::Display, target: &str, lun: Lun) -> String {
     let mut url = format!("iscsi://{portal}/");
@@ -86,7 +90,8 @@ pub fn format(portal: impl fmt::Display, target: &str, lun: Lun) -> String {
     }
 }
 
-/// Reads a LUN: a number up to 16383, the first two bytes on the wire as a number above that, or `0x` and all eight bytes.
+/// Parses a LUN: a number up to 16383, a larger number that gives the first two bytes on the wire, or `0x`
+/// and all eight bytes.
 #[must_use]
 pub fn lun(text: &str) -> Option<Lun> {
     let text = text.trim();
@@ -97,13 +102,13 @@ pub fn lun(text: &str) -> Option<Lun> {
     Some(Lun::from_number(number).unwrap_or(Lun(u64::from(number) << 48)))
 }
 
-/// Reads a URL.
+/// Parses a LUN's URL.
 ///
 /// # Errors
-/// What is wrong, for clap to print.
+/// Returns a message for the user if the URL is malformed or uses an unsupported feature.
 pub fn parse(text: &str) -> Result<Url, String> {
     let rest = without_scheme(text)?.ok_or(FORM)?;
-    // A password may contain a `?`, so the arguments start at the first one that follows a whole URL.
+    // A password may contain a `?`, so the arguments start at the first one that follows a complete URL.
     let mut error = None;
     for end in rest.match_indices('?').map(|(at, _)| at).chain([rest.len()]) {
         let (body, query) = rest.split_at(end);
@@ -128,9 +133,10 @@ fn without_scheme(text: &str) -> Result<Option<&str>, &'static str> {
     if text.starts_with("iser://") { Err(NO_ISER) } else { Ok(text.strip_prefix("iscsi://")) }
 }
 
-/// Splits from the right, since a password may contain a `/`. `None` if `body` does not have the shape of a URL.
+/// Splits from the right, since a password may contain a `/`. `None` if `body` does not have the shape of a
+/// URL.
 fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
-    // In a malformed URL this could pass for a part of the user, which is sent in clear text.
+    // In a malformed URL this could be mistaken for part of the user, which is sent in clear text.
     if body.to_ascii_lowercase().contains(TARGET_PASSWORD) {
         return None;
     }
@@ -142,7 +148,7 @@ fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
     }
     let parts = || {
         let (user, password) = split_credentials(credentials)?;
-        // Before a later `@`, the host may be part of a password.
+        // If a later `@` follows, the host may be part of a password, so keep it out of the error.
         let is_doubtful = [target, number, query].iter().any(|part| part.contains('@'));
         let portal = address(host).map_err(|error| if is_doubtful { FORM.into() } else { error })?;
         let lun = lun(number).ok_or("the LUN is not a number from 0 to 65535")?;
@@ -153,7 +159,8 @@ fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
     Some(parts())
 }
 
-/// The user and the password. As in libiscsi, an empty one of the two means no credentials: a script's variables may be unset.
+/// Splits the user from the password. As in libiscsi, an empty user or password means no credentials, since a
+/// script's variables may be unset.
 fn split_credentials(text: &str) -> Result<(Option<String>, Option<String>), &'static str> {
     const AMBIGUOUS: &str = "cannot tell whether the IQN before the @ is followed by a password; write \
         user%password, or remove the user from the URL and give it with --chap-user (`user` in a node configuration)";
@@ -171,7 +178,7 @@ fn split_credentials(text: &str) -> Result<(Option<String>, Option<String>), &'s
     Ok((Some(user.into()), password.map(Into::into)))
 }
 
-/// A `%` without two hexadecimal digits stands for itself.
+/// A `%` that is not followed by two hexadecimal digits is kept literally.
 fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.as_bytes().split(|byte| *byte == b'%');
     let mut bytes = parts.next()?.to_vec();
@@ -213,10 +220,11 @@ fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, String> {
     Ok(arguments)
 }
 
-/// Reads a portal: `host[:port][,tag]`, or a URL without credentials, whose path is ignored. The tag is dropped.
+/// Parses a portal: `host[:port][,tag]`, or a URL without credentials, whose path is ignored. The tag is
+/// dropped.
 ///
 /// # Errors
-/// What is wrong, for clap to print.
+/// Returns a message for the user if the address is malformed or has credentials or arguments.
 pub fn portal(text: &str) -> Result<TargetAddress, String> {
     match without_scheme(text)? {
         Some(rest) if rest.contains(['@', '?']) => {
@@ -227,10 +235,11 @@ pub fn portal(text: &str) -> Result<TargetAddress, String> {
     }
 }
 
-/// Reads a portal for discovery, which as a URL may have credentials and arguments. Target and LUN of the result are placeholders.
+/// Parses a discovery portal, which as a URL may have credentials and arguments. The result's target and LUN
+/// are placeholders.
 ///
 /// # Errors
-/// What is wrong, for clap to print.
+/// Returns a message for the user if the address or an argument is invalid.
 pub fn discovery(text: &str) -> Result<Url, String> {
     let Some(rest) = without_scheme(text)? else {
         return parse(&format(address(text)?, "discovery", Lun(0)));
@@ -244,11 +253,11 @@ pub fn discovery(text: &str) -> Result<Url, String> {
 }
 
 fn address(text: &str) -> Result<TargetAddress, String> {
-    // The zone of an IPv6 address stands in brackets. Any other % begins the password of a URL, whose @ is missing or which is not wanted here.
+    // Only an IPv6 zone, in brackets, may contain a %. Any other % starts a misplaced password.
     if text.contains('%') && !text.starts_with('[') {
         return Err("a portal is host[:port], without a password; in a URL, an @ separates the two".into());
     }
-    // libiscsi takes what follows the last colon for the port, even in an IPv6 address without brackets.
+    // libiscsi treats the text after the last colon as the port, even in an unbracketed IPv6 address.
     let unbracketed = text.rsplit_once(':').and_then(|(host, port)| {
         let port = port.parse().ok().filter(|port| *port != 0 && host.parse::<Ipv6Addr>().is_ok())?;
         Some(TargetAddress { host: host.into(), port, portal_group: None })
@@ -256,7 +265,7 @@ fn address(text: &str) -> Result<TargetAddress, String> {
     match (HostPort::parse(text).and_then(HostPort::into_portal), unbracketed) {
         (Some(address), None) | (None, Some(address)) => Ok(TargetAddress { portal_group: None, ..address }),
         _ => {
-            // What follows a colon and is no port may be a password whose @ and host are missing.
+            // Text after a colon that is not a port may be a password whose @ and host are missing.
             let shown = match text.contains("://") {
                 true => redact_argument(text),
                 false => redact_argument(&format!("://{text}")).split_off(3),

@@ -1,11 +1,11 @@
-//! The command window: order, holes, duplicates and the wrap of the numbers.
+//! Tests of the command window: ordering, gaps, duplicates and wraparound.
 
 use proptest::prelude::*;
 
 use super::*;
 
 #[test]
-fn commands_in_order_are_delivered_until_the_window_is_full() {
+fn delivers_until_window_is_full() {
     let mut window = CommandWindow::new(CmdSn(10), 3);
     assert_eq!((window.exp_cmd_sn(), window.max_cmd_sn()), (CmdSn(10), CmdSn(12)));
     for sn in 10..13 {
@@ -20,7 +20,7 @@ fn commands_in_order_are_delivered_until_the_window_is_full() {
 }
 
 #[test]
-fn a_hole_holds_later_commands_back_until_it_is_filled() {
+fn gap_holds_later_commands() {
     let mut window = CommandWindow::new(CmdSn(0), 8);
     assert_eq!(window.arrive(CmdSn(2), false), Arrival::Future);
     assert_eq!(window.arrive(CmdSn(1), false), Arrival::Future);
@@ -38,7 +38,7 @@ fn a_hole_holds_later_commands_back_until_it_is_filled() {
 }
 
 #[test]
-fn a_command_that_came_before_is_a_duplicate_whether_delivered_or_held_back() {
+fn repeated_commands_are_duplicates() {
     let mut window = CommandWindow::new(CmdSn(0), 8);
     assert_eq!(window.arrive(CmdSn(0), false), Arrival::Deliver);
     assert_eq!(window.arrive(CmdSn(0), false), Arrival::Duplicate);
@@ -48,7 +48,7 @@ fn a_command_that_came_before_is_a_duplicate_whether_delivered_or_held_back() {
 }
 
 #[test]
-fn an_immediate_command_is_delivered_and_takes_no_number() {
+fn immediate_command_consumes_no_number() {
     let mut window = CommandWindow::new(CmdSn(5), 1);
     assert_eq!(window.arrive(CmdSn(5), false), Arrival::Deliver);
     assert_eq!(window.arrive(CmdSn(6), true), Arrival::Deliver);
@@ -56,7 +56,7 @@ fn an_immediate_command_is_delivered_and_takes_no_number() {
 }
 
 #[test]
-fn the_window_works_across_the_wrap_of_the_numbers() {
+fn window_handles_wraparound() {
     let mut window = CommandWindow::new(CmdSn(u32::MAX), 4);
     assert_eq!(window.max_cmd_sn(), CmdSn(2));
     assert_eq!(window.arrive(CmdSn(1), false), Arrival::Future);
@@ -68,20 +68,20 @@ fn the_window_works_across_the_wrap_of_the_numbers() {
 }
 
 #[test]
-fn a_number_half_the_space_away_is_in_no_window() {
+fn opposite_number_is_out_of_window() {
     let mut window = CommandWindow::new(CmdSn(0), 1);
     assert_eq!(window.arrive(CmdSn(0x8000_0000), false), Arrival::OutOfWindow);
 }
 
 #[test]
-fn reopening_never_makes_the_window_deeper() {
+fn reopen_never_exceeds_depth() {
     let mut window = CommandWindow::new(CmdSn(0), 2);
     window.reopen();
     assert_eq!(window.max_cmd_sn(), CmdSn(1));
 }
 
 #[test]
-fn a_command_beyond_the_window_has_the_next_place_that_is_given_back() {
+fn excess_command_consumes_next_slot() {
     let mut window = CommandWindow::new(CmdSn(0), 2);
     window.arrive(CmdSn(0), false);
     window.reopen();
@@ -94,9 +94,9 @@ fn a_command_beyond_the_window_has_the_next_place_that_is_given_back() {
 }
 
 proptest! {
-    /// Commands arrive in any order, some twice, and are finished at any time: each is delivered once and in order.
+    /// Commands arrive in any order, some twice, and complete at any time.
     #[test]
-    fn every_command_is_delivered_once_and_in_order(
+    fn commands_delivered_once_in_order(
         start in any::<u32>(),
         depth in 1u32..20,
         arrivals in proptest::collection::vec((0u32..30, any::<bool>()), 0..300),

@@ -1,4 +1,4 @@
-//! Addresses and listings, good and bad.
+//! Tests of address parsing and SendTargets responses.
 
 use proptest::prelude::{Strategy, any, prop_oneof};
 
@@ -15,7 +15,7 @@ pub(in crate::text) fn any_portal() -> impl Strategy<Value = TargetAddress> {
 }
 
 #[test]
-fn addresses_are_read_and_written() {
+fn addresses_round_trip() {
     let cases = [
         ("192.0.2.1", "192.0.2.1", 3260, None, "192.0.2.1:3260"),
         ("192.0.2.1:860,1", "192.0.2.1", 860, Some(1), "192.0.2.1:860,1"),
@@ -39,7 +39,7 @@ fn addresses_are_read_and_written() {
 }
 
 #[test]
-fn what_is_no_address_is_refused() {
+fn malformed_addresses_are_rejected() {
     for text in [
         "",
         ":3260",
@@ -62,7 +62,7 @@ proptest::proptest! {
     #![proptest_config(crate::config::seeded::config())]
 
     #[test]
-    fn printed_addresses_are_read_back(portal in any_portal(), ip: IpAddr, port: u16) {
+    fn random_addresses_round_trip(portal in any_portal(), ip: IpAddr, port: u16) {
         let text = portal.to_string();
         assert_eq!(text.parse().as_ref(), Ok(&portal));
         assert_eq!(HostPort::parse(&text).unwrap().into_portal(), Some(portal));
@@ -80,7 +80,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_listen_address_is_numeric_and_may_have_a_zone() {
+fn listen_address_must_be_numeric() {
     let socket = |text| HostPort::parse(text).unwrap().into_socket(1).map(|address| address.to_string());
     assert_eq!(socket("[fe80::1%2]:0").as_deref(), Some("[fe80::1%2]:0"));
     assert_eq!((socket("example.org"), socket("127.0.0.1:1,2")), (None, None));
@@ -91,7 +91,7 @@ fn listing(text: &str) -> Result<Listing, ListingError> {
 }
 
 #[test]
-fn a_listing_groups_addresses_by_target() {
+fn listing_groups_addresses_by_target() {
     let text = "TargetName=iqn.2026-11.org:a\0TargetAddress=a:1,1\0TargetName=iqn.2026-11.org:b\0\
                 TargetName=iqn.2026-11.org:a\0TargetAddress=[::1]:2,2\0";
     let Listing { targets, .. } = listing(text).unwrap();
@@ -103,7 +103,7 @@ fn a_listing_groups_addresses_by_target() {
 }
 
 #[test]
-fn names_and_addresses_that_cannot_be_read_are_left_out_of_a_listing() {
+fn listing_skips_malformed_entries() {
     let text = "TargetName=iqn.2026-11.org:disk\t1\0TargetAddress=b:1,1\0TargetName=iqn.2026-11.org:a\0\
                 TargetAddress=a b:1,1\0TargetAddress=a:1,1\0";
     let Listing { targets, unreadable } = listing(text).unwrap();
@@ -114,7 +114,7 @@ fn names_and_addresses_that_cannot_be_read_are_left_out_of_a_listing() {
 }
 
 #[test]
-fn a_target_none_of_whose_addresses_can_be_read_is_not_taken_to_be_at_the_portal_that_was_asked() {
+fn target_with_only_bad_addresses_omitted() {
     let text = "TargetName=iqn.2026-11.org:a\0TargetAddress=a b:1,1\0TargetName=iqn.2026-11.org:b\0";
     let Listing { targets, unreadable } = listing(text).unwrap();
     let names: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();
@@ -122,7 +122,7 @@ fn a_target_none_of_whose_addresses_can_be_read_is_not_taken_to_be_at_the_portal
 }
 
 #[test]
-fn a_listing_that_breaks_the_rules_is_refused() {
+fn invalid_listing_is_rejected() {
     assert!(matches!(listing("TargetAddress=a:1,1\0"), Err(ListingError::NoTarget { .. })));
     assert!(matches!(listing("SendTargets=All\0"), Err(ListingError::Key { .. })));
     assert_eq!(listing(""), Ok(Listing::default()));

@@ -1,11 +1,11 @@
-//! Every kind of value, at its edges.
+//! Boundary tests for each kind of value.
 
 use proptest::prelude::*;
 
 use super::*;
 
 #[test]
-fn a_boolean_is_yes_or_no_with_this_case() {
+fn booleans_are_case_sensitive() {
     assert_eq!(boolean("Yes"), Ok(true));
     assert_eq!(boolean("No"), Ok(false));
     for text in ["yes", "YES", "", "Yes ", "1", "Reject"] {
@@ -16,7 +16,7 @@ fn a_boolean_is_yes_or_no_with_this_case() {
 }
 
 #[test]
-fn numbers_are_decimal_or_hexadecimal_below_2_to_the_64() {
+fn numbers_parse_within_u64() {
     assert_eq!(number("0"), Ok(0));
     assert_eq!(number("262144"), Ok(262_144));
     assert_eq!(number("18446744073709551615"), Ok(u64::MAX));
@@ -45,7 +45,7 @@ fn numbers_are_decimal_or_hexadecimal_below_2_to_the_64() {
 }
 
 #[test]
-fn a_range_has_its_smaller_number_first() {
+fn range_must_be_ascending() {
     assert_eq!(range("1~2048"), Ok((1, 2048)));
     assert_eq!(range("0x10~16"), Ok((16, 16)));
     for text in ["2~1", "1~", "~1", "1-2", "1~2~3", ""] {
@@ -54,7 +54,7 @@ fn a_range_has_its_smaller_number_first() {
 }
 
 #[test]
-fn a_list_has_no_empty_member() {
+fn list_rejects_empty_members() {
     assert_eq!(list("CRC32C,None"), Ok(vec!["CRC32C", "None"]));
     assert_eq!(list("None"), Ok(vec!["None"]));
     for text in ["", ",", "None,", ",None", "a,,b"] {
@@ -63,7 +63,7 @@ fn a_list_has_no_empty_member() {
 }
 
 #[test]
-fn bytes_are_hexadecimal_or_base64() {
+fn binary_parses_hex_and_base64() {
     assert_eq!(binary("0x00ffA5", 8), Ok(vec![0, 0xff, 0xa5]));
     assert_eq!(binary("0X0F", 8), Ok(vec![15]));
     assert_eq!(
@@ -104,7 +104,7 @@ fn bytes_are_hexadecimal_or_base64() {
 }
 
 #[test]
-fn bytes_are_bounded_at_the_limit_and_not_before() {
+fn binary_length_limit_is_exact() {
     let too_long = Err(ValueError::TooLong { limit: 3 });
     assert_eq!(binary("0x010203", 3).map(|b| b.len()), Ok(3));
     assert_eq!(binary("0x01020304", 3), too_long);
@@ -115,7 +115,7 @@ fn bytes_are_bounded_at_the_limit_and_not_before() {
 }
 
 #[test]
-fn a_key_name_is_a_letter_and_up_to_62_more() {
+fn key_name_syntax() {
     for name in ["InitiatorName", "X-com.example.do_it", "X#NodeArchitecture", "iSCSIProtocolLevel", "A"] {
         assert!(is_key_name(name), "{name}");
     }
@@ -128,7 +128,7 @@ fn a_key_name_is_a_letter_and_up_to_62_more() {
 
 proptest! {
     #[test]
-    fn bytes_survive_both_encodings(bytes in proptest::collection::vec(any::<u8>(), 1..1024)) {
+    fn binary_values_round_trip(bytes in proptest::collection::vec(any::<u8>(), 1..1024)) {
         for encoding in [BinaryEncoding::Hexadecimal, BinaryEncoding::Base64] {
             let text = encode_binary(&bytes, encoding);
             prop_assert_eq!(binary(&text, bytes.len()), Ok(bytes.clone()));
@@ -137,7 +137,7 @@ proptest! {
     }
 
     #[test]
-    fn numbers_survive_both_notations(value in any::<u64>()) {
+    fn numbers_round_trip(value in any::<u64>()) {
         prop_assert_eq!(number(&value.to_string()), Ok(value));
         prop_assert_eq!(number(&format!("{value:#x}")), Ok(value));
     }

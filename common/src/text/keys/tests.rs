@@ -1,4 +1,4 @@
-//! The table against itself and, as a snapshot, against a reader.
+//! Consistency checks and a snapshot of the key table.
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -7,7 +7,7 @@ use super::*;
 use crate::text::grammar::{boolean, is_key_name, number};
 
 #[test]
-fn every_name_is_a_key_name_and_leads_back_to_its_row() {
+fn key_names_round_trip() {
     let mut names = HashSet::new();
     for row in KEYS {
         assert!(is_key_name(row.name), "{}", row.name);
@@ -21,7 +21,7 @@ fn every_name_is_a_key_name_and_leads_back_to_its_row() {
 }
 
 #[test]
-fn every_default_is_a_value_that_the_rule_allows() {
+fn defaults_are_valid_values() {
     for row in KEYS {
         let Some(default) = row.default else { continue };
         let fits = match row.kind {
@@ -40,9 +40,9 @@ fn every_default_is_a_value_that_the_rule_allows() {
     }
 }
 
-/// RFC 7143 §12 lists what may stand in the security stage, besides the methods' own keys.
+/// RFC 7143 §12 lists the keys allowed in the security stage, besides those of the authentication methods.
 #[test]
-fn the_security_stage_has_the_keys_that_the_standard_lists() {
+fn security_stage_keys_match_rfc() {
     let mut in_security: Vec<_> = KEYS
         .iter()
         .filter(|row| !matches!(row.kind, Kind::Authentication { .. }))
@@ -66,7 +66,7 @@ fn the_security_stage_has_the_keys_that_the_standard_lists() {
 }
 
 #[test]
-fn the_table_is_what_the_standard_says() {
+fn key_table() {
     let when = |when: Option<Use>| match when {
         None => "-",
         Some(Use::Security) => "security",

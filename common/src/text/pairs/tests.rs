@@ -1,4 +1,4 @@
-//! Lists of pairs: order, delimiters, faults and bounds.
+//! Tests of pair lists: order, delimiters, errors and limits.
 
 use proptest::prelude::*;
 
@@ -15,7 +15,7 @@ fn pair(name: &str, value: &str) -> (String, String) {
 }
 
 #[test]
-fn pairs_keep_their_order_and_any_number_of_nuls_delimits_them() {
+fn pairs_keep_order_with_extra_nuls() {
     let expected = vec![pair("B", "1"), pair("A", ""), pair("C", "x=y")];
     assert_eq!(decode("B=1\0A=\0C=x=y\0"), Ok(expected.clone()));
     assert_eq!(decode("\0\0B=1\0\0A=\0\0\0C=x=y\0\0"), Ok(expected));
@@ -33,7 +33,7 @@ fn values_may_be_utf8() {
 }
 
 #[test]
-fn a_fault_is_named_with_its_place() {
+fn syntax_error_reports_offset() {
     let offset = |text: &str| match decode(text) {
         Err(TextError::Grammar { offset, .. }) => Some(offset),
         _ => None,
@@ -48,21 +48,21 @@ fn a_fault_is_named_with_its_place() {
 }
 
 #[test]
-fn a_key_that_comes_twice_is_an_error_except_in_a_listing_of_targets() {
+fn only_listing_keys_may_repeat() {
     assert_eq!(decode("A=1\0A=1\0"), Err(TextError::Repeated { key: "A".into() }));
     let listing = "TargetName=iqn.2026-11.org:a\0TargetAddress=a:1,1\0TargetAddress=b:1,1\0TargetName=iqn.2026-11.org:b\0";
     assert_eq!(decode(listing).map(|pairs| pairs.len()), Ok(4));
 }
 
 #[test]
-fn the_count_of_pairs_is_bounded() {
+fn pair_count_is_limited() {
     let text = |count: usize| (0..count).map(|i| format!("K{i}=\0")).collect::<String>();
     assert_eq!(decode(&text(TEXT_PAIRS_MAX)).map(|pairs| pairs.len()), Ok(TEXT_PAIRS_MAX));
     assert_eq!(decode(&text(TEXT_PAIRS_MAX + 1)), Err(TextError::TooManyPairs { limit: TEXT_PAIRS_MAX }));
 }
 
 #[test]
-fn the_length_of_a_text_is_bounded() {
+fn text_length_is_limited() {
     let text = |len: usize| format!("K={}\0", "x".repeat(len - 3));
     assert!(decode(&text(TEXT_LEN_MAX)).is_ok());
     assert_eq!(decode(&text(TEXT_LEN_MAX + 1)), Err(TextError::TooLong { limit: TEXT_LEN_MAX }));
@@ -70,7 +70,7 @@ fn the_length_of_a_text_is_bounded() {
 
 proptest! {
     #[test]
-    fn what_is_encoded_decodes_to_itself(
+    fn pairs_round_trip(
         pairs in proptest::collection::btree_map("[A-Za-z][A-Za-z0-9.+@_-]{0,62}", "[^\0]{0,40}", 0..40)
     ) {
         let mut list = Pairs::new();
@@ -81,7 +81,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_parser_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn parser_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let _ = Pairs::decode(&bytes);
     }
 }

@@ -1,4 +1,4 @@
-//! Text over several PDUs, cut anywhere.
+//! Tests of text that is split across PDUs.
 
 use proptest::prelude::*;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::limits::{LISTING_LEN_MAX, TEXT_LEN_MAX};
 
 #[test]
-fn text_may_be_cut_anywhere() {
+fn text_may_split_anywhere() {
     let text = b"InitiatorName=iqn.2026-11.org:a\0SessionType=Discovery\0";
     let whole = Pairs::decode(text).unwrap();
     for cut in 0..=text.len() {
@@ -19,7 +19,7 @@ fn text_may_be_cut_anywhere() {
 }
 
 #[test]
-fn what_one_side_sends_in_all_is_bounded() {
+fn total_received_length_is_limited() {
     let piece = vec![b'A'; TEXT_LEN_MAX / 2];
     let mut receiver = TextReceiver::default();
     assert_eq!(receiver.push(&piece, true), Ok(None));
@@ -33,7 +33,7 @@ fn what_one_side_sends_in_all_is_bounded() {
 }
 
 #[test]
-fn a_listing_may_be_longer_than_a_negotiation_and_is_bounded_too() {
+fn listing_has_its_own_limit() {
     let mut receiver = TextReceiver::within(TextBounds::LISTING);
     let pair = format!("TargetName=iqn.2026-11.org.example:{}\0", "x".repeat(100));
     let pieces = LISTING_LEN_MAX / pair.len();
@@ -45,7 +45,7 @@ fn a_listing_may_be_longer_than_a_negotiation_and_is_bounded_too() {
 }
 
 #[test]
-fn text_that_is_complete_counts_towards_the_bound_too() {
+fn completed_texts_count_towards_limit() {
     let mut receiver = TextReceiver::default();
     let text = format!("K={}\0", "x".repeat(TEXT_LEN_MAX / 2 - 3));
     assert!(receiver.push(text.as_bytes(), false).is_ok());
@@ -54,14 +54,14 @@ fn text_that_is_complete_counts_towards_the_bound_too() {
 }
 
 #[test]
-fn nothing_to_send_is_one_empty_last_piece() {
+fn empty_text_is_one_piece() {
     let piece = TextSender::default().next_piece(8192);
     assert_eq!(piece, TextPiece { data: Bytes::new(), continues: false });
 }
 
 proptest! {
     #[test]
-    fn what_a_sender_cuts_a_receiver_joins(
+    fn split_text_round_trips(
         values in proptest::collection::vec("[^\0]{0,50}", 1..20),
         limit in 1u32..200,
     ) {

@@ -1,4 +1,4 @@
-//! The URL forms of libiscsi, and our own.
+//! Tests of libiscsi's URL forms and our extensions.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::text::address::tests::any_portal;
 use crate::text::{escape, redact};
 
 #[test]
-fn credentials_are_split_as_in_libiscsi() {
+fn credentials_split_like_libiscsi() {
     for (credentials, user, password) in [
         ("me@", Some("me"), None),
         ("me%s%e@cret@", Some("me"), Some("s%e@cret")),
@@ -30,7 +30,7 @@ fn credentials_are_split_as_in_libiscsi() {
 }
 
 #[test]
-fn portals_names_and_luns_have_several_forms() {
+fn alternative_url_forms_parse() {
     for (text, normal) in [
         ("h:860,1/iqn.2026-11.org%3aA/0", "h:860/iqn.2026-11.org:A/0"),
         ("h,1/iqn.PC 79/+007", "h:3260/iqn.PC%2079/7"),
@@ -53,7 +53,7 @@ fn portals_names_and_luns_have_several_forms() {
 }
 
 #[test]
-fn arguments_are_read() {
+fn query_arguments_parse() {
     let query =
         "new=1&header_digest=crc32c&data_digest=none&auth=sha-256&target_user=t&target_password=a@b/c/1&d";
     let expected = Arguments {
@@ -69,7 +69,7 @@ fn arguments_are_read() {
 }
 
 #[test]
-fn errors_name_the_cause_and_no_password() {
+fn errors_omit_passwords() {
     for (url, cause) in [
         ("http://host/t/0", "not of the form"),
         ("iser://host/t/0", "iSER"),
@@ -105,7 +105,7 @@ proptest! {
     #![proptest_config(seeded::config())]
 
     #[test]
-    fn printed_urls_are_read_back(
+    fn urls_round_trip(
         portal in any_portal(),
         target in crate::name::tests::any_name(),
         lun in prop_oneof![(0..=Lun::NUMBER_MAX).prop_map(|n| Lun::from_number(n).unwrap()), any::<u64>().prop_map(Lun)],
@@ -127,7 +127,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..seeded::config() })]
 
     #[test]
-    fn no_part_of_a_parsed_password_survives_redaction(
+    fn redaction_hides_whole_password(
         pattern in r"(iqn\.2026-11\.org)?(X|X|X|[@%:\[\] 1?/\n]){1,12}",
         portal in r"host|host:3260|\[fe80::1\]:3260",
     ) {
