@@ -1,7 +1,7 @@
-//! Additional sense codes: one table of the codes that this project sends or understands (SPC-4 table D.2).
+//! The additional sense codes that Lunkeep sends or recognises (SPC-4 table D.2).
 
-/// An additional sense code with its qualifier. Written `05/24/00` in conversation, the first number being the sense key,
-/// which a code does not fix.
+/// An additional sense code and its qualifier. In the notation `05/24/00`, the first number is the sense key,
+/// which is independent of the code.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Asc {
     /// ADDITIONAL SENSE CODE.
@@ -17,7 +17,7 @@ pub struct AscInfo {
     pub asc: Asc,
     /// The standard's text.
     pub text: &'static str,
-    /// Where the standard says when to send it.
+    /// The clause that specifies when it is sent.
     pub clause: &'static str,
 }
 
@@ -117,7 +117,7 @@ codes! {
 }
 
 impl Asc {
-    /// The standard's text; `None` for a code that the table does not have.
+    /// The standard's text, or `None` for a code that is not in the table.
     #[must_use]
     pub fn text(self) -> Option<&'static str> {
         TABLE.iter().find(|row| row.asc == self).map(|row| row.text)
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_in_order_and_without_duplicates() {
+    fn table_is_sorted_and_unique() {
         assert!(TABLE.windows(2).all(|pair| pair[0].asc < pair[1].asc));
     }
 }

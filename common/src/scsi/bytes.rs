@@ -1,6 +1,6 @@
-//! Big-endian fields at fixed places, without a panic when the bytes are too few.
+//! Bounds-checked reads of big-endian fields.
 
-/// The `N` bytes at `at`, or `None` when they do not all exist.
+/// The `N` bytes at offset `at`, or `None` if they are out of bounds.
 pub(crate) fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at.checked_add(N)?)?.try_into().ok()
 }
@@ -31,8 +31,8 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     array(bytes, at).map(u64::from_be_bytes)
 }
 
-/// `N` bytes of printable ASCII, padded with spaces on the right (SPC-4 §4.3.1). Other characters become `?`, what does not
-/// fit is left out.
+/// Encodes `N` bytes of printable ASCII, padded with spaces on the right (SPC-4 §4.3.1). Other characters
+/// become `?`, and longer text is truncated.
 #[must_use]
 pub fn ascii_field<const N: usize>(text: &str) -> [u8; N] {
     let mut field = [b' '; N];
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_past_the_end_are_absent() {
+    fn out_of_bounds_reads_are_none() {
         let bytes = [1, 2, 3, 4, 5, 6, 7, 8];
         assert_eq!(u64_at(&bytes, 0), Some(0x0102_0304_0506_0708));
         assert_eq!(u64_at(&bytes, 1), None);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn ascii_fields_are_padded_and_cleaned() {
+    fn ascii_fields_are_padded() {
         assert_eq!(&ascii_field::<8>("LUNKEEP"), b"LUNKEEP ");
         assert_eq!(&ascii_field::<4>("a\u{e9}\nbc"), b"a??b");
         assert_eq!(text(b"LUNKEEP "), "LUNKEEP");

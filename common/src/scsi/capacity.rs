@@ -2,7 +2,7 @@
 
 use super::bytes::{u8_at, u32_at, u64_at};
 
-/// Size and shape of a logical unit. READ CAPACITY(10) carries the first two fields only.
+/// The size and geometry of a logical unit. READ CAPACITY(10) carries only the first two fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
     /// RETURNED LOGICAL BLOCK ADDRESS: the last block.
@@ -22,7 +22,8 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// READ CAPACITY(10) data: a last block that needs more than 32 bits is FFFFFFFFh, "ask with 16" (SBC-3 §5.15.2).
+    /// Encodes READ CAPACITY(10) data. A last LBA above 32 bits becomes FFFFFFFFh, which directs the
+    /// initiator to READ CAPACITY(16) (SBC-3 §5.15.2).
     #[must_use]
     pub fn encode_10(&self) -> [u8; 8] {
         let mut out = [0; 8];
@@ -31,7 +32,7 @@ impl Capacity {
         out
     }
 
-    /// READ CAPACITY(16) data.
+    /// Encodes READ CAPACITY(16) data.
     #[must_use]
     pub fn encode_16(&self) -> [u8; 32] {
         let mut out = [0; 32];
@@ -44,7 +45,7 @@ impl Capacity {
         out
     }
 
-    /// Reads READ CAPACITY(10) data; `None` when it is short or says "ask with 16".
+    /// Decodes READ CAPACITY(10) data. `None` if it is truncated or READ CAPACITY(16) is required.
     #[must_use]
     pub fn decode_10(bytes: &[u8]) -> Option<Self> {
         let last = u32_at(bytes, 0).filter(|&last| last != u32::MAX)?;
@@ -59,7 +60,7 @@ impl Capacity {
         })
     }
 
-    /// Reads READ CAPACITY(16) data; devices may send only the first twelve bytes.
+    /// Decodes READ CAPACITY(16) data. Devices may send only the first twelve bytes.
     #[must_use]
     pub fn decode_16(bytes: &[u8]) -> Option<Self> {
         let byte = |at| u8_at(bytes, at).unwrap_or(0);
@@ -90,7 +91,7 @@ mod tests {
     };
 
     #[test]
-    fn capacity_survives_the_wire() {
+    fn capacity_round_trips() {
         assert_eq!(Capacity::decode_16(&CAPACITY.encode_16()), Some(CAPACITY));
         assert_eq!(Capacity::decode_16(&CAPACITY.encode_16()[..11]), None);
         assert_eq!(Capacity::decode_16(&CAPACITY.encode_16()[..12]).unwrap().physical_exponent, 0);
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_disk_sends_the_reader_to_sixteen_bytes() {
+    fn large_disk_requires_read_capacity_16() {
         for last_lba in [0xffff_ffff, 0x1_0000_0000] {
             let bytes = Capacity { last_lba, ..CAPACITY }.encode_10();
             assert_eq!(bytes[..4], [0xff; 4]);

@@ -1,11 +1,11 @@
-//! Designation descriptors: the names of a logical unit and of the ports that lead to it (SPC-4 §7.8.6.2).
+//! Designation descriptors, which identify a logical unit, target port or target device (SPC-4 §7.8.6.2).
 
 use super::bytes::{ascii_field, text, u16_at};
 
 /// PROTOCOL IDENTIFIER of iSCSI (SPC-4 table 429).
 const PROTOCOL_ISCSI: u8 = 5;
 
-/// What a designator names (ASSOCIATION).
+/// ASSOCIATION: the entity that a designator identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Association {
     /// The addressed logical unit.
@@ -16,10 +16,10 @@ pub enum Association {
     TargetDevice = 2,
 }
 
-/// A designator of one of the types that are sent or understood here.
+/// A designator, decoded if its type is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Designator {
-    /// T10 vendor ID based (type 1h): the vendor and something that is unique under that vendor.
+    /// T10 vendor ID based (type 1h): a vendor and an identifier that is unique for that vendor.
     T10VendorId {
         /// T10 VENDOR IDENTIFICATION, at most eight characters.
         vendor: String,
@@ -46,14 +46,14 @@ pub enum Designator {
 /// A designation descriptor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Designation {
-    /// What it names.
+    /// The entity that it identifies.
     pub association: Association,
-    /// The name.
+    /// The identifier.
     pub designator: Designator,
 }
 
 impl Designation {
-    /// The descriptor's bytes. A designator longer than 255 bytes is cut, which iSCSI names (at most 223) never are.
+    /// Encodes the descriptor. A designator is truncated to 255 bytes, which exceeds any iSCSI name.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // CODE SET: 1 binary, 2 ASCII, 3 UTF-8.
@@ -68,7 +68,7 @@ impl Designation {
             Designator::Other { kind, bytes } => (1, *kind & 0x0f, bytes.clone()),
         };
         bytes.truncate(255);
-        // PIV and PROTOCOL IDENTIFIER have a meaning for ports and devices only (SPC-4 §7.8.6.1).
+        // PIV and PROTOCOL IDENTIFIER apply only to ports and devices (SPC-4 §7.8.6.1).
         let (protocol, piv) = match self.association {
             Association::LogicalUnit => (0, 0),
             Association::TargetPort | Association::TargetDevice => (PROTOCOL_ISCSI << 4, 0x80),
@@ -79,8 +79,8 @@ impl Designation {
         out
     }
 
-    /// Reads the descriptor at the start of `bytes` and says how long it is; `None` when it is cut short or its association is
-    /// reserved.
+    /// Decodes the descriptor at the start of `bytes` and returns it with its length. `None` if it is
+    /// truncated or its association is reserved.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<(Self, usize)> {
         let &[_, flags, _, len] = bytes.first_chunk()?;
@@ -110,7 +110,7 @@ impl Designation {
     }
 }
 
-/// UTF-8, ended by a NUL and padded with NULs to a multiple of four (SPC-4 §7.8.6.11).
+/// UTF-8, NUL-terminated and NUL-padded to a multiple of four bytes (SPC-4 §7.8.6.11).
 fn scsi_name(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.resize((bytes.len() + 1).next_multiple_of(4), 0);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_survives_the_wire_and_no_cut_panics() {
+    fn designators_round_trip() {
         for designation in every_kind() {
             let bytes = designation.encode();
             assert_eq!(Designation::decode(&bytes), Some((designation, bytes.len())));
@@ -149,14 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_devices_name_the_protocol_and_logical_units_do_not() {
+    fn protocol_set_for_ports_and_devices() {
         let heads: Vec<_> = every_kind().iter().map(|d| d.encode()[..2].to_vec()).collect();
         let expected = [[0x02, 0x01], [0x01, 0x03], [0x51, 0x94], [0x51, 0x95], [0x53, 0xa8], [0x01, 0x06]];
         assert_eq!(heads, expected);
     }
 
     #[test]
-    fn names_are_ended_and_padded() {
+    fn names_are_terminated_and_padded() {
         assert_eq!(scsi_name("abc"), b"abc\0");
         assert_eq!(scsi_name("abcd"), b"abcd\0\0\0\0");
     }

@@ -7,14 +7,14 @@ use super::bytes::{ascii_field, text, u8_at, u16_at};
 pub struct Peripheral(pub u8);
 
 impl Peripheral {
-    /// A direct access block device that is there (SBC-3).
+    /// A connected direct access block device (SBC-3).
     pub const BLOCK: Self = Self(0x00);
     /// A well-known logical unit (SPC-4 §8).
     pub const WELL_KNOWN: Self = Self(0x1e);
-    /// Qualifier 011b, type 1Fh: no logical unit can be here (SPC-4 table 148).
+    /// Qualifier 011b, type 1Fh: no logical unit is supported at this LUN (SPC-4 table 148).
     pub const ABSENT: Self = Self(0x7f);
 
-    /// PERIPHERAL QUALIFIER: 0 when a device is there.
+    /// PERIPHERAL QUALIFIER: 0 if a device is connected.
     #[must_use]
     pub const fn qualifier(self) -> u8 {
         self.0 >> 5
@@ -27,7 +27,7 @@ impl Peripheral {
     }
 }
 
-/// Version descriptors (SPC-4 table 156), without a claim of a revision.
+/// Version descriptors with no revision claimed (SPC-4 table 156).
 pub mod version {
     /// SAM-5.
     pub const SAM_5: u16 = 0x00a0;
@@ -39,7 +39,7 @@ pub mod version {
     pub const ISCSI: u16 = 0x0960;
 }
 
-/// Bytes of the data that is sent here: everything SPC-4 defines.
+/// Length of the standard INQUIRY data that Lunkeep sends, which covers all fields of SPC-4.
 pub const STANDARD_INQUIRY_LEN: usize = 96;
 
 /// Standard INQUIRY data.
@@ -72,14 +72,14 @@ pub struct StandardInquiry {
 }
 
 impl StandardInquiry {
-    /// The bytes, [`STANDARD_INQUIRY_LEN`] of them.
+    /// Encodes the data in [`STANDARD_INQUIRY_LEN`] bytes.
     #[must_use]
     pub fn encode(&self) -> [u8; STANDARD_INQUIRY_LEN] {
         let mut out = [0; STANDARD_INQUIRY_LEN];
         out[0] = self.peripheral.0;
         out[1] = u8::from(self.removable) << 7;
         out[2] = self.version;
-        // HISUP: LUNs are addressed as SAM-5 §4.7 says; RESPONSE DATA FORMAT 2.
+        // HISUP (hierarchical LUNs, SAM-5 §4.7) and RESPONSE DATA FORMAT 2.
         out[3] = 0x10 | 0x02;
         out[4] = 91;
         out[5] = (self.target_port_groups & 3) << 4
@@ -96,7 +96,7 @@ impl StandardInquiry {
         out
     }
 
-    /// Reads what a device sent; `None` below the 36 bytes that every device has.
+    /// Decodes the data. `None` if it is shorter than the mandatory 36 bytes.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..bytes.len().min(5 + usize::from(u8_at(bytes, 4)?)))?;
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inquiry_data_survives_the_wire() {
+    fn inquiry_data_round_trips() {
         let data = StandardInquiry {
             peripheral: Peripheral::BLOCK,
             removable: false,
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_unit_has_qualifier_three_and_no_type() {
+    fn absent_lun_has_qualifier_three() {
         assert_eq!((Peripheral::ABSENT.qualifier(), Peripheral::ABSENT.device_type()), (3, 0x1f));
     }
 }

@@ -2,9 +2,9 @@
 
 use super::bytes::{u8_at, u32_at, u64_at};
 
-/// Bytes before the descriptors.
+/// Header length in bytes.
 pub const HEADER_LEN: usize = 8;
-/// Bytes of a descriptor.
+/// Descriptor length in bytes.
 pub const DESCRIPTOR_LEN: usize = 16;
 
 /// PROVISIONING STATUS (SBC-3 table 46).
@@ -21,15 +21,15 @@ pub enum ProvisioningStatus {
 /// An LBA status descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LbaStatus {
-    /// LOGICAL BLOCK ADDRESS of the first.
+    /// LOGICAL BLOCK ADDRESS of the first block.
     pub lba: u64,
     /// NUMBER OF LOGICAL BLOCKS.
     pub blocks: u32,
-    /// What they are.
+    /// PROVISIONING STATUS.
     pub status: ProvisioningStatus,
 }
 
-/// Header and descriptors, not yet cut to an allocation length.
+/// Encodes the header and descriptors. The caller truncates to the allocation length.
 #[must_use]
 pub fn encode(descriptors: &[LbaStatus]) -> Vec<u8> {
     let mut out = vec![0; HEADER_LEN];
@@ -43,7 +43,8 @@ pub fn encode(descriptors: &[LbaStatus]) -> Vec<u8> {
     out
 }
 
-/// The descriptors of parameter data that may be cut; `None` without a header. A reserved status reads as mapped.
+/// Decodes the descriptors of possibly truncated data. `None` if the header is incomplete. A reserved status
+/// is treated as mapped.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Vec<LbaStatus>> {
     let stated = usize::try_from(u32_at(bytes, 0)?).unwrap_or(usize::MAX).checked_sub(4)?;
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptors_survive_the_wire_and_a_cut() {
+    fn descriptors_round_trip_with_truncation() {
         let all = [
             LbaStatus { lba: 1 << 40, blocks: 8, status: ProvisioningStatus::Mapped },
             LbaStatus { lba: (1 << 40) + 8, blocks: u32::MAX, status: ProvisioningStatus::Deallocated },

@@ -12,7 +12,7 @@ pub const READ_ERROR_COUNTERS: u8 = 0x03;
 pub const VERIFY_ERROR_COUNTERS: u8 = 0x05;
 /// PAGE CODE of Informational Exceptions (SPC-4 §7.3.9).
 pub const INFORMATIONAL_EXCEPTIONS: u8 = 0x2f;
-/// SUBPAGE CODE that asks for the list of pages and subpages.
+/// SUBPAGE CODE that requests the list of pages and subpages.
 pub const ALL_SUBPAGES: u8 = 0xff;
 
 /// PARAMETER CODE of error counter pages: total bytes processed.
@@ -39,7 +39,7 @@ impl Parameter {
     }
 }
 
-/// A page as LOG SENSE returns it, not yet cut to an allocation length. A subpage sets SPF.
+/// Encodes a LOG SENSE page, with SPF set for a subpage. The caller truncates to the allocation length.
 #[must_use]
 pub fn encode_page(page: u8, subpage: u8, body: &[u8]) -> Vec<u8> {
     let spf = u8::from(subpage != 0) << 6;
@@ -48,7 +48,7 @@ pub fn encode_page(page: u8, subpage: u8, body: &[u8]) -> Vec<u8> {
     [&[page & 0x3f | spf, subpage], len.to_be_bytes().as_slice(), body].concat()
 }
 
-/// The parameters of a page, one after another.
+/// Encodes a page's parameters.
 #[must_use]
 pub fn encode_parameters(parameters: &[Parameter]) -> Vec<u8> {
     let mut out = Vec::new();
@@ -61,8 +61,8 @@ pub fn encode_parameters(parameters: &[Parameter]) -> Vec<u8> {
     out
 }
 
-/// Page code, subpage code and parameters of a page that may be cut; `None` without a header. Ends at the first parameter that is
-/// cut.
+/// Decodes the page code, subpage code and complete parameters of a possibly truncated page. `None` if the
+/// header is incomplete.
 #[must_use]
 pub fn decode_page(bytes: &[u8]) -> Option<(u8, u8, Vec<Parameter>)> {
     let (page, subpage, len) = (u8_at(bytes, 0)? & 0x3f, u8_at(bytes, 1)?, u16_at(bytes, 2)?);
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_survive_the_wire_and_lose_a_cut_parameter() {
+    fn pages_round_trip_with_truncation() {
         let parameters =
             vec![Parameter::counter(5, 1 << 40), Parameter { code: 0, format: 3, value: vec![1, 2, 3] }];
         let page = encode_page(WRITE_ERROR_COUNTERS, 0, &encode_parameters(&parameters));
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subpage_says_that_it_is_one() {
+    fn subpage_sets_spf() {
         assert_eq!(encode_page(0x00, 0xff, &[]), [0x40, 0xff, 0, 0]);
     }
 }

@@ -1,8 +1,8 @@
-//! Logical unit numbers: eight bytes on the wire, a small number in conversation (SAM-5 §4.7).
+//! Logical unit numbers, and conversion between their 8-byte wire form and plain numbers (SAM-5 §4.7).
 
 use std::fmt;
 
-/// A logical unit number as it stands on the wire.
+/// A logical unit number in its 8-byte wire form.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Lun(pub u64);
 
@@ -13,8 +13,8 @@ impl Lun {
     /// The REPORT LUNS well-known logical unit, C1 01 (SPC-4 §8.2).
     pub const REPORT_LUNS_WELL_KNOWN: Self = Self(0xc101 << 48);
 
-    /// The wire form of LUN `number`: peripheral device addressing below 256 (SAM-5 §4.7.7.2), flat space addressing
-    /// above (SAM-5 §4.7.7.3). `None` above [`Lun::NUMBER_MAX`].
+    /// The wire form of LUN `number`: peripheral device addressing below 256 (SAM-5 §4.7.7.2), flat space
+    /// addressing above (SAM-5 §4.7.7.3). `None` above [`Lun::NUMBER_MAX`].
     #[must_use]
     pub const fn from_number(number: u16) -> Option<Self> {
         match number {
@@ -24,8 +24,8 @@ impl Lun {
         }
     }
 
-    /// The number of a single-level LUN in either addressing method; `None` for bus numbers other than zero, for
-    /// multi-level structures and for well-known logical units.
+    /// The number of a single-level LUN in either addressing method; `None` for bus numbers other than zero,
+    /// for multi-level structures and for well-known logical units.
     #[must_use]
     pub const fn number(self) -> Option<u16> {
         let first = (self.0 >> 48) as u16;
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_survive_both_addressing_methods() {
+    fn both_addressing_methods_round_trip() {
         for number in [0, 1, 255, 256, 4095, Lun::NUMBER_MAX] {
             assert_eq!(Lun::from_number(number).unwrap().number(), Some(number));
         }
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn other_structures_have_no_number() {
+    fn complex_luns_have_no_number() {
         assert_eq!(Lun(0x0100 << 48).number(), None, "bus 1");
         assert_eq!(Lun(1).number(), None, "multi-level");
         assert_eq!(Lun::REPORT_LUNS_WELL_KNOWN.number(), None);

@@ -1,4 +1,4 @@
-//! SCSI as bytes: CDBs, status, sense, VPD, mode pages and parameter data (SAM-5, SPC-4, SBC-3).
+//! SCSI wire formats: CDBs, status, sense, VPD, mode pages and parameter data (SAM-5, SPC-4, SBC-3).
 
 pub mod asc;
 mod bytes;

@@ -1,15 +1,15 @@
 //! Mode parameters: header, block descriptor and pages (SPC-4 §7.5, SBC-3 §6.4).
 //!
-//! [`Page`] lists the pages that are sent here, each with the fields that have a meaning for a virtual disk; everything else is
-//! zero. Pages are encoded as current values or as a mask of what can be changed.
+//! [`Page`] lists the supported pages with the fields that apply to a virtual disk; all other fields are
+//! zero. A page is encoded either as its current values or as the mask of its changeable bits.
 
 use super::bytes::{u8_at, u16_at, u24_at, u32_at, u64_at};
 use super::cdb::Form;
 use super::opcode_table::Field;
 
-/// PAGE CODE that asks for all pages.
+/// PAGE CODE that requests all pages.
 pub const ALL_PAGES: u8 = 0x3f;
-/// SUBPAGE CODE that asks for all subpages.
+/// SUBPAGE CODE that requests all subpages.
 pub const ALL_SUBPAGES: u8 = 0xff;
 
 /// DEVICE-SPECIFIC PARAMETER: WP (SBC-3 §6.4.1).
@@ -35,7 +35,7 @@ pub struct BlockDescriptor {
     pub blocks: u64,
     /// LOGICAL BLOCK LENGTH.
     pub block_len: u32,
-    /// Whether it is, or is to be, the sixteen-byte form with 64 bits for the count.
+    /// Whether it has the 16-byte form, with a 64-bit block count.
     pub long: bool,
 }
 
@@ -47,7 +47,7 @@ impl BlockDescriptor {
             out.extend(self.block_len.to_be_bytes());
             out
         } else {
-            // A count that needs more bits is FFFFFFFFh (SBC-3 §6.4.2.2); block lengths of 24 bits always fit.
+            // A larger count is reported as FFFFFFFFh (SBC-3 §6.4.2.2). Block lengths always fit in 24 bits.
             let mut out = u32::try_from(self.blocks).unwrap_or(u32::MAX).to_be_bytes().to_vec();
             out.extend((self.block_len & 0x00ff_ffff).to_be_bytes());
             out
@@ -56,10 +56,11 @@ impl BlockDescriptor {
 }
 
 impl ModeHeader {
-    /// Header, block descriptor and `pages` as MODE SENSE of this form returns them, not yet cut to an allocation length.
+    /// Encodes the header, block descriptor and `pages` for MODE SENSE. The caller truncates to the
+    /// allocation length.
     ///
-    /// MODE DATA LENGTH counts the bytes after itself, and everything that could be sent (SPC-4 §7.5.5); in six bytes it stops
-    /// at 255.
+    /// MODE DATA LENGTH counts all available bytes after itself (SPC-4 §7.5.5), and saturates at 255 in the
+    /// 6-byte form.
     #[must_use]
     pub fn encode(&self, form: Form, pages: &[u8]) -> Vec<u8> {
         let descriptor = self.block_descriptor.map(|d| d.encode()).unwrap_or_default();
@@ -77,7 +78,8 @@ impl ModeHeader {
         [head, descriptor, pages.to_vec()].concat()
     }
 
-    /// Reads what MODE SENSE of this form returned, and the pages that follow. `None` when header or descriptor are cut.
+    /// Decodes MODE SENSE data into the header and the pages that follow. `None` if the header or descriptor
+    /// is truncated.
     #[must_use]
     pub fn decode(form: Form, bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (specific, long, descriptor_len, head) = if form == Form::Six {
@@ -108,14 +110,14 @@ impl ModeHeader {
     }
 }
 
-/// A mode page with the fields that mean something here.
+/// A mode page with its supported fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Page {
     /// 01h Read-Write Error Recovery (SBC-3 §6.4.7).
     ReadWriteErrorRecovery,
     /// 08h Caching (SBC-3 §6.4.5).
     Caching {
-        /// WCE: writes may be answered before they are on the medium.
+        /// WCE: writes may complete before they reach the medium.
         write_cache: bool,
     },
     /// 0Ah Control (SPC-4 §7.5.8).
@@ -149,7 +151,7 @@ impl Page {
         }
     }
 
-    /// The page with its header and the values that it has, PS zero.
+    /// Encodes the page's header and current values, with PS zero.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match *self {
@@ -158,7 +160,7 @@ impl Page {
             Self::Control { descriptor_sense, task_aborted_status, software_write_protect } => page_0(
                 0x0a,
                 0x0a,
-                // QUEUE ALGORITHM MODIFIER 1: tasks that wait for the medium at the same time run in any order.
+                // QUEUE ALGORITHM MODIFIER 1: concurrent tasks may be reordered.
                 &[
                     (2, u8::from(descriptor_sense) << 2),
                     (3, 0x10),
@@ -171,7 +173,7 @@ impl Page {
                 out[0] = 0x40 | 0x0a;
                 out[1] = 0x01;
                 out[3] = 28;
-                // TCMOS and SCSIP: the clock of the host sets the timestamp, and SET TIMESTAMP goes before it.
+                // TCMOS and SCSIP: the host clock sets the timestamp, and SET TIMESTAMP takes precedence.
                 out[4] = 0x06;
                 out[6] = max_sense_len;
                 out
@@ -181,7 +183,7 @@ impl Page {
         }
     }
 
-    /// The page with its header and a one for each bit that MODE SELECT may change.
+    /// Encodes the page's header and the mask of the bits that MODE SELECT may change.
     #[must_use]
     pub fn encode_changeable(&self) -> Vec<u8> {
         match self {
@@ -198,7 +200,7 @@ impl Page {
         }
     }
 
-    /// Byte of the page and bit that the sense data points at when this bit of it is wrong: the beginning of its field.
+    /// The sense field pointer for an invalid bit of the page: the start of the field that contains it.
     #[must_use]
     pub fn pointer(&self, byte: usize, bit: u8) -> (usize, Option<u8>) {
         let fields = match self {
@@ -212,13 +214,13 @@ impl Page {
         found.map_or((byte, Some(bit)), |field| (field.byte, field.pointer().1))
     }
 
-    /// Whether MODE SELECT can change something in the page.
+    /// Whether the page has any changeable field.
     #[must_use]
     pub const fn is_changeable(&self) -> bool {
         matches!(self, Self::Caching { .. } | Self::Control { .. })
     }
 
-    /// The page with the changeable values of `bytes`, a page of the same code and length.
+    /// Returns the page with its changeable fields taken from `bytes`, a page of the same code and length.
     #[must_use]
     pub fn with_values_of(&self, bytes: &[u8]) -> Self {
         let bit = |at: usize, mask: u8| bytes.get(at).is_some_and(|byte| byte & mask != 0);
@@ -234,9 +236,10 @@ impl Page {
     }
 }
 
-/// Fields of more than one bit. READ RETRY COUNT, WRITE RETRY COUNT, RECOVERY TIME LIMIT.
+/// The multi-bit fields of each page. Here: READ RETRY COUNT, WRITE RETRY COUNT, RECOVERY TIME LIMIT.
 const RECOVERY_FIELDS: &[Field] = &[Field::bytes(3, 1), Field::bytes(8, 1), Field::bytes(10, 2)];
-/// The two retention priorities, four lengths of pre-fetching, SYNC_PROG, NUMBER OF CACHE SEGMENTS, CACHE SEGMENT SIZE.
+/// The two retention priorities, four lengths of pre-fetching, SYNC_PROG, NUMBER OF CACHE SEGMENTS, CACHE
+/// SEGMENT SIZE.
 const CACHING_FIELDS: &[Field] = &[
     Field::bits(3, 0xf0),
     Field::bits(3, 0x0f),
@@ -248,7 +251,8 @@ const CACHING_FIELDS: &[Field] = &[
     Field::bytes(13, 1),
     Field::bytes(14, 2),
 ];
-/// TST, QUEUE ALGORITHM MODIFIER, QERR, UA_INTLCK_CTRL, AUTOLOAD MODE, BUSY TIMEOUT PERIOD, EXTENDED SELF-TEST COMPLETION TIME.
+/// TST, QUEUE ALGORITHM MODIFIER, QERR, UA_INTLCK_CTRL, AUTOLOAD MODE, BUSY TIMEOUT PERIOD, EXTENDED
+/// SELF-TEST COMPLETION TIME.
 const CONTROL_FIELDS: &[Field] = &[
     Field::bits(2, 0xe0),
     Field::bits(3, 0xf0),
@@ -273,7 +277,8 @@ fn page_0(code: u8, len: u8, bytes: &[(usize, u8)]) -> Vec<u8> {
     out
 }
 
-/// Splits the pages of MODE SENSE data: page code, subpage code, and the whole page with its header. Ends at the first that is cut.
+/// Splits MODE SENSE data into page code, subpage code and the whole page with its header. Stops at the first
+/// truncated page.
 pub fn pages(mut bytes: &[u8]) -> impl Iterator<Item = (u8, u8, &[u8])> {
     std::iter::from_fn(move || {
         let first = u8_at(bytes, 0)?;
@@ -301,7 +306,7 @@ mod tests {
     ];
 
     #[test]
-    fn headers_survive_the_wire_in_both_forms() {
+    fn headers_round_trip() {
         for (form, long) in [(Form::Six, false), (Form::Ten, false), (Form::Ten, true)] {
             let header = ModeHeader {
                 write_protected: true,
@@ -317,13 +322,13 @@ mod tests {
     }
 
     #[test]
-    fn the_short_descriptor_saturates_its_count() {
+    fn short_descriptor_saturates() {
         let descriptor = BlockDescriptor { blocks: 1 << 32, block_len: 512, long: false };
         assert_eq!(descriptor.encode(), [0xff, 0xff, 0xff, 0xff, 0, 0, 2, 0]);
     }
 
     #[test]
-    fn pages_are_told_apart_by_code_and_length() {
+    fn pages_split_by_length() {
         let bytes: Vec<u8> = PAGES.iter().flat_map(Page::encode).collect();
         let found: Vec<_> = pages(&bytes).map(|(page, subpage, _)| (page, subpage)).collect();
         assert_eq!(found, PAGES.map(|page| page.code()));
@@ -331,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_changeable_is_taken_from_the_bytes_and_nothing_else_is() {
+    fn changeable_values_round_trip() {
         for page in PAGES {
             let (current, changeable) = (page.encode(), page.encode_changeable());
             let head = if page.code().1 == 0 { 2 } else { 4 };

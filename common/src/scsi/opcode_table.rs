@@ -1,14 +1,14 @@
-//! The commands: one table that the parser, the device server's dispatch and REPORT SUPPORTED OPERATION CODES share.
+//! The command table, shared by the CDB parser, the device server's dispatch and REPORT SUPPORTED OPERATION
+//! CODES.
 //!
-//! A row's usage map says which bits of the CDB are evaluated (SPC-4 §6.35.3). It is at the same time the rule for all others:
-//! a bit that is neither in the map nor ignored must be zero. So reserved bits are refused (SPC-4 §4.3.1), and so is a
-//! feature that is not supported (protection information, power conditions, NACA), by its absence from the map.
-//! What is ignored is listed: bits of older standards that only gave advice, and GROUP NUMBER, which asks that statistics be kept
-//! where there is room for them (SBC-3 §4.22).
+//! A row's usage map lists the CDB bits that are evaluated (SPC-4 §6.35.3). Any other bit must be zero unless
+//! the row ignores it. This rejects both reserved bits (SPC-4 §4.3.1) and unsupported features (protection
+//! information, power conditions, NACA). The ignored bits are advisory bits of older standards, and GROUP
+//! NUMBER, which only requests optional statistics (SBC-3 §4.22).
 
 use std::fmt;
 
-/// A command, by the name of its standard.
+/// A supported command, named as in its standard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "the variants are the names of the standards; the table has their clauses")]
 pub enum Operation {
@@ -90,42 +90,42 @@ pub enum Operation {
     ReadDefectData12,
 }
 
-/// What a command does to the medium.
+/// How a command accesses the medium.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MediumAccess {
-    /// Nothing: it is answered whether or not the medium is ready.
+    /// No access, so the medium need not be ready.
     None,
-    /// Only looks.
+    /// Reads it.
     Read,
-    /// Can change it.
+    /// May modify it.
     Write,
-    /// Makes earlier changes stable.
+    /// Makes earlier writes durable.
     Flush,
-    /// Erases all of it; also one whose earlier erasing failed.
+    /// Erases all of it, and is allowed after an earlier erase failed.
     Erase,
 }
 
-/// How reservations of other nexuses treat a command (SPC-4 §5.13.1, tables 65 and 66; SBC-3 table 11; SPC-2 §5.5.1). Each row of
-/// [`TABLE`] must name one; a command that the standards do not list is `Write`, which conflicts with everything.
+/// How another nexus's reservation affects a command (SPC-4 §5.13.1, tables 65 and 66; SBC-3 table 11; SPC-2
+/// §5.5.1). Commands that the standards do not list use `Write`, the strictest rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReservationRule {
-    /// Passes everything, the reservations of SPC-2 included.
+    /// Always allowed, even under an SPC-2 reservation.
     Always,
-    /// Passes every persistent reservation.
+    /// Allowed under any persistent reservation.
     Allowed,
-    /// Passes where others may read.
+    /// Allowed if the nexus may read.
     Read,
-    /// Passes only for holders, and for registrants under the types that admit them.
+    /// Allowed only for holders, and for registrants under the types that admit them.
     Write,
     /// START STOP UNIT: `Allowed` when it starts, `Write` when it stops.
     StartStop,
-    /// PERSISTENT RESERVE IN: passes every persistent reservation.
+    /// PERSISTENT RESERVE IN: allowed under any persistent reservation.
     PersistentIn,
-    /// PERSISTENT RESERVE OUT: each service action has conditions of its own.
+    /// PERSISTENT RESERVE OUT: each service action has its own rules.
     PersistentOut,
-    /// RESERVE: has conditions of its own (SPC-4 §5.13.3).
+    /// RESERVE: has its own rules (SPC-4 §5.13.3).
     Reserve,
-    /// RELEASE: has conditions of its own (SPC-4 §5.13.3).
+    /// RELEASE: has its own rules (SPC-4 §5.13.3).
     Release,
 }
 
@@ -140,16 +140,16 @@ pub struct OperationInfo {
     pub opcode: u8,
     /// SERVICE ACTION, in bits 4 to 0 of byte 1.
     pub service_action: Option<u8>,
-    /// The CDB USAGE DATA of REPORT SUPPORTED OPERATION CODES: operation code, then a bit for each bit that is evaluated; the
-    /// service action stands in its field. As long as the CDB.
+    /// CDB USAGE DATA for REPORT SUPPORTED OPERATION CODES, as long as the CDB: the operation code, the
+    /// service action in its field, and a mask of the evaluated bits.
     pub usage: &'static [u8],
-    /// Byte and bits that are ignored.
+    /// The ignored bits, as byte offset and mask.
     pub ignored: &'static [(usize, u8)],
-    /// Fields of more than one bit that are refused as a whole, so that the sense data points at the beginning of the field.
+    /// Unsupported multi-bit fields, listed so that sense data can point at the start of the field.
     pub refused: &'static [Field],
-    /// What it does to the medium.
+    /// How it accesses the medium.
     pub access: MediumAccess,
-    /// What reservations of other nexuses do to it.
+    /// How other nexuses' reservations affect it.
     pub reservation: ReservationRule,
     /// Where the command is defined.
     pub clause: &'static str,
@@ -160,7 +160,7 @@ pub struct OperationInfo {
 pub struct Field {
     /// Its first byte.
     pub byte: usize,
-    /// Count of bytes.
+    /// Its length in bytes.
     pub len: usize,
     /// Its bits in each byte.
     pub mask: u8,
@@ -181,7 +181,8 @@ impl Field {
         byte >= self.byte && byte - self.byte < self.len && self.mask >> bit & 1 != 0
     }
 
-    /// First byte and most significant bit, as a field pointer has them; no bit for whole bytes (SPC-4 §4.5.2.4.2).
+    /// The first byte and most significant bit, for a sense field pointer. Whole-byte fields have no bit
+    /// (SPC-4 §4.5.2.4.2).
     #[must_use]
     pub fn pointer(&self) -> (u16, Option<u8>) {
         let bit = if self.mask == 0xff {
@@ -194,15 +195,15 @@ impl Field {
 }
 
 impl OperationInfo {
-    /// The bits of CDB byte `index` that may be one.
+    /// The bits of CDB byte `index` that may be set.
     #[must_use]
     pub fn allowed(&self, index: usize) -> u8 {
         let ignored = self.ignored.iter().filter(|(byte, _)| *byte == index).map(|(_, bits)| bits);
         ignored.fold(self.usage.get(index).copied().unwrap_or(0), |allowed, bits| allowed | bits)
     }
 
-    /// Byte and bit that the sense data points at when a bit that must be zero is one: the beginning of the field that is not
-    /// supported, or a reserved bit itself.
+    /// The sense field pointer for a bit that must be zero: the start of its unsupported field, or the
+    /// reserved bit itself.
     #[must_use]
     pub fn pointer(&self, byte: usize, bit: u8) -> (u16, Option<u8>) {
         let itself = (u16::try_from(byte).unwrap_or(u16::MAX), Some(bit));
@@ -220,23 +221,23 @@ impl Operation {
     /// The operation's row.
     #[must_use]
     pub const fn info(self) -> &'static OperationInfo {
-        // The rows stand in the order of the variants; a test holds them to it.
+        // The rows are in the order of the variants, which a test checks.
         &TABLE[self as usize]
     }
 }
 
-/// What a search of the table found.
+/// The result of a table lookup.
 #[derive(Clone, Copy, Debug)]
 pub enum Lookup {
     /// The command.
     Found(&'static OperationInfo),
-    /// The operation code has service actions, and this is none of them.
+    /// The service action is not supported for this operation code.
     UnknownServiceAction,
     /// No such operation code.
     UnknownOpcode,
 }
 
-/// The row for an operation code and, where the code has them, a service action.
+/// Finds the row for an operation code and, if it has service actions, the service action.
 #[must_use]
 pub fn lookup(opcode: u8, service_action: u8) -> Lookup {
     let rows = TABLE.get(FIRST_ROWS[usize::from(opcode)]..).unwrap_or_default();
@@ -248,7 +249,7 @@ pub fn lookup(opcode: u8, service_action: u8) -> Lookup {
     found.map_or(Lookup::UnknownServiceAction, Lookup::Found)
 }
 
-/// The first row of each opcode, or the number of all rows for an opcode that has none: every command asks.
+/// Index of each opcode's first row, or `TABLE.len()` if it has none. This speeds up the per-command lookup.
 const FIRST_ROWS: [usize; 256] = {
     let mut first = [TABLE.len(); 256];
     let mut row = TABLE.len();
@@ -259,12 +260,12 @@ const FIRST_ROWS: [usize; 256] = {
     first
 };
 
-/// Operation codes, for questions that every command asks.
+/// A set of operation codes with constant-time lookup, for per-command checks.
 #[derive(Debug)]
 pub struct OpcodeSet([bool; 256]);
 
 impl OpcodeSet {
-    /// The codes of these commands.
+    /// The set of these commands' operation codes.
     #[must_use]
     pub const fn of(operations: &[Operation]) -> Self {
         let mut set = [false; 256];
@@ -276,7 +277,7 @@ impl OpcodeSet {
         Self(set)
     }
 
-    /// Whether the code is among them.
+    /// Whether the set contains `opcode`.
     #[must_use]
     pub const fn contains(&self, opcode: u8) -> bool {
         self.0[opcode as usize]
@@ -290,12 +291,12 @@ const FUA_NV: (usize, u8) = (1, 0x02);
 const SYNC_NV: (usize, u8) = (1, 0x04);
 /// PBDATA and LBDATA of SBC-2.
 const LBDATA_PBDATA: (usize, u8) = (1, 0x06);
-/// PMI of SBC-2 in READ CAPACITY. The LOGICAL BLOCK ADDRESS that went with it is not ignored: SBC-2 refuses it without PMI, and
-/// with PMI it asks a question that is not answered here.
+/// PMI of SBC-2 in READ CAPACITY. Its LOGICAL BLOCK ADDRESS is not ignored: SBC-2 rejects it without PMI, and
+/// the query that it makes with PMI is unsupported.
 const PMI_10: (usize, u8) = (8, 0x01);
 const PMI_16: (usize, u8) = (14, 0x01);
 
-/// GROUP NUMBER: nothing is collected by groups, as GROUP_SUP says (SPC-4 §7.8.7).
+/// GROUP NUMBER. Grouping is unsupported, as GROUP_SUP reports (SPC-4 §7.8.7).
 const GROUP_10: (usize, u8) = (6, 0x1f);
 const GROUP_12: (usize, u8) = (10, 0x1f);
 const GROUP_16: (usize, u8) = (14, 0x1f);
@@ -322,14 +323,16 @@ const NO_LIST: Field = Field::bytes(7, 2);
 const THIRD_PARTY_6: Field = Field::bits(1, 0x0e);
 /// EXTENT LIST LENGTH of RESERVE(6).
 const EXTENT_LIST_6: Field = Field::bytes(3, 2);
-/// PF of SEND DIAGNOSTIC, which tells about a list that does not come, and DEVOFFL and UNITOFFL, which allow a test to disturb.
+/// PF, DEVOFFL and UNITOFFL of SEND DIAGNOSTIC. No parameter list is accepted, and the self-test is not
+/// disruptive.
 const DIAGNOSTIC_PERMISSIONS: (usize, u8) = (1, 0x13);
-/// SELF-TEST CODE and PARAMETER LIST LENGTH of SEND DIAGNOSTIC: there is the default self-test, and no diagnostic page.
+/// SELF-TEST CODE and PARAMETER LIST LENGTH of SEND DIAGNOSTIC. Only the default self-test is supported,
+/// without diagnostic pages.
 const SELF_TEST_CODE: Field = Field::bits(1, 0xe0);
 const DIAGNOSTIC_LIST: Field = Field::bytes(3, 2);
 /// RESERVATION IDENTIFICATION.
 const RESERVATION_IDENTIFICATION: Field = Field::bytes(2, 1);
-/// THIRD-PARTY DEVICE ID, and the length of the list that has it when it is long, of RESERVE(10) and RELEASE(10).
+/// THIRD-PARTY DEVICE ID of RESERVE(10) and RELEASE(10), and the length of the list that holds a long ID.
 const THIRD_PARTY_10: Field = Field::bytes(3, 1);
 const THIRD_PARTY_LIST_10: Field = Field::bytes(7, 2);
 /// PARAMETER DATA FORMAT of REPORT TARGET PORT GROUPS.
@@ -511,8 +514,8 @@ table! {
         [0xb7 0x1f 0xff 0xff 0xff 0xff 0xff 0xff 0xff 0xff 0x00 0x00], [];
 }
 
-/// Length of the CDB with this operation code by its group (SPC-4 §4.2.5.1): 6, 10, 12 or 16; `None` for the groups without a
-/// fixed length.
+/// The CDB length for an operation code's group (SPC-4 §4.2.5.1): 6, 10, 12 or 16. `None` for groups without
+/// a fixed length.
 #[must_use]
 pub const fn cdb_len(opcode: u8) -> Option<usize> {
     match opcode >> 5 {
@@ -529,7 +532,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_operation_has_the_row_at_its_number_and_rows_ascend() {
+    fn table_order_matches_enum() {
         for (at, info) in TABLE.iter().enumerate() {
             assert_eq!(info.operation as usize, at, "{info:?}");
             assert_eq!(info.operation.info().opcode, info.opcode);
@@ -539,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_maps_have_the_length_of_the_group_and_name_the_command() {
+    fn usage_maps_are_well_formed() {
         for info in TABLE {
             assert_eq!(Some(info.usage.len()), cdb_len(info.opcode), "{info:?}");
             assert_eq!(info.usage[0], info.opcode, "{info:?}");
@@ -555,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_tells_an_unknown_service_action_from_an_unknown_code() {
+    fn lookup_distinguishes_opcode_from_action() {
         assert!(matches!(lookup(0x9e, 0x10), Lookup::Found(i) if i.operation == Operation::ReadCapacity16));
         assert!(matches!(lookup(0x28, 0x1f), Lookup::Found(i) if i.operation == Operation::Read10));
         assert!(matches!(lookup(0x9e, 0x11), Lookup::UnknownServiceAction));

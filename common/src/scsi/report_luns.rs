@@ -15,7 +15,7 @@ pub enum SelectReport {
 }
 
 impl SelectReport {
-    /// The value of a CDB; `None` when it is reserved or vendor specific.
+    /// Decodes the CDB field. `None` for reserved and vendor specific values.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
@@ -27,7 +27,7 @@ impl SelectReport {
     }
 }
 
-/// The LUN list, not yet cut to an allocation length.
+/// Encodes the LUN list. The caller truncates to the allocation length.
 #[must_use]
 pub fn encode(luns: impl IntoIterator<Item = Lun>) -> Vec<u8> {
     let mut out = vec![0; 8];
@@ -37,8 +37,8 @@ pub fn encode(luns: impl IntoIterator<Item = Lun>) -> Vec<u8> {
     out
 }
 
-/// The LUNs of a list that may be cut, and the byte count of the whole list: when it is larger than eight times the LUNs, ask
-/// again with a larger allocation length. `None` without a header.
+/// Decodes a possibly truncated list into its LUNs and LUN LIST LENGTH. If that exceeds eight bytes per
+/// returned LUN, repeat the command with a larger allocation length. `None` if the header is incomplete.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<(Vec<Lun>, u32)> {
     let len = u32_at(bytes, 0)?;
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_survive_the_wire_and_tell_when_they_are_cut() {
+    fn lists_round_trip_with_truncation() {
         let luns = [Lun(0), Lun(1 << 48)];
         let bytes = encode(luns);
         assert_eq!(decode(&bytes), Some((luns.to_vec(), 16)));

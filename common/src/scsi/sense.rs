@@ -1,7 +1,7 @@
-//! Sense data: what went wrong, in a form that initiators act on (SPC-4 §4.5).
+//! Sense data (SPC-4 §4.5).
 //!
-//! [`Sense`] is the meaning; [`Sense::encode`] lays it out in fixed or descriptor format, [`Sense::decode`] reads either.
-//! Our target has no deferred errors (71h, 73h): it reports no error of a command that it has already answered.
+//! [`Sense`] is independent of the format. [`Sense::encode`] writes fixed or descriptor format, and
+//! [`Sense::decode`] reads both. Lunkeep's target never reports deferred errors (71h, 73h).
 
 use std::fmt;
 
@@ -24,15 +24,15 @@ pub enum SenseKey {
     HardwareError = 0x4,
     /// The CDB or parameter list is wrong.
     IllegalRequest = 0x5,
-    /// Something changed since the nexus last looked.
+    /// A change occurred that this nexus has not yet been notified of.
     UnitAttention = 0x6,
     /// The medium may not be written.
     DataProtect = 0x7,
-    /// A blank medium was met.
+    /// A blank medium was encountered.
     BlankCheck = 0x8,
     /// Vendor specific.
     VendorSpecific = 0x9,
-    /// EXTENDED COPY stopped.
+    /// EXTENDED COPY was aborted.
     CopyAborted = 0xa,
     /// The device server aborted the command.
     AbortedCommand = 0xb,
@@ -45,7 +45,7 @@ pub enum SenseKey {
 }
 
 impl SenseKey {
-    /// The key of the low four bits of a byte; `None` for Ch, which is reserved.
+    /// Decodes the low four bits of a byte. `None` for Ch, which is reserved.
     #[must_use]
     pub fn from_bits(bits: u8) -> Option<Self> {
         use SenseKey::*;
@@ -71,7 +71,7 @@ impl SenseKey {
     }
 }
 
-/// Which field of a CDB or a parameter list is wrong (SPC-4 §4.5.2.4.2).
+/// Points at an invalid field of a CDB or parameter list (SPC-4 §4.5.2.4.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FieldPointer {
     /// Whether the field is in the CDB (C/D one) or in the parameter list.
@@ -91,7 +91,7 @@ pub enum SenseFormat {
     Descriptor,
 }
 
-/// What a CHECK CONDITION carries, before it is laid out as fixed or descriptor format.
+/// The sense data of a CHECK CONDITION, independent of its format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sense {
     /// Sense key.
@@ -100,21 +100,22 @@ pub struct Sense {
     pub asc: Asc,
     /// INFORMATION field: an LBA or a count, as the command defines it.
     pub information: Option<u64>,
-    /// COMMAND-SPECIFIC INFORMATION field: with COPY ABORTED the number of the segment, from zero.
+    /// COMMAND-SPECIFIC INFORMATION field. With COPY ABORTED, the zero-based segment number.
     pub command_specific: Option<u64>,
-    /// Which field is wrong, with ILLEGAL REQUEST.
+    /// The invalid field, with ILLEGAL REQUEST.
     pub field: Option<FieldPointer>,
-    /// PROGRESS INDICATION in parts of 65536, with NO SENSE and NOT READY (SPC-4 §4.5.2.4.4).
+    /// PROGRESS INDICATION in units of 1/65536, with NO SENSE and NOT READY (SPC-4 §4.5.2.4.4).
     pub progress: Option<u16>,
-    /// It is about an earlier command, which was answered with GOOD; the one that it ended was not processed (SPC-4 §4.5.5).
+    /// A deferred error: it concerns an earlier command that returned GOOD, and the current command was not
+    /// executed (SPC-4 §4.5.5).
     pub deferred: bool,
 }
 
-/// Bytes of fixed format sense data: ADDITIONAL SENSE LENGTH 10 (SPC-4 §4.5.3).
+/// Length of fixed format sense data, with ADDITIONAL SENSE LENGTH 10 (SPC-4 §4.5.3).
 const FIXED_LEN: usize = 18;
 
 impl Sense {
-    /// Sense with a key and a code of the table, no information.
+    /// Creates sense data with only a key and a code.
     #[must_use]
     pub const fn new(key: SenseKey, asc: Asc) -> Self {
         Self {
@@ -134,7 +135,8 @@ impl Sense {
         Self::new(SenseKey::IllegalRequest, asc)
     }
 
-    /// ILLEGAL REQUEST, INVALID FIELD IN CDB, with a pointer at the field that starts at bit `bit` of byte `byte`.
+    /// ILLEGAL REQUEST, INVALID FIELD IN CDB, with a pointer at the field that starts at bit `bit` of byte
+    /// `byte`.
     #[must_use]
     pub const fn invalid_field_in_cdb(byte: u16, bit: Option<u8>) -> Self {
         let field = Some(FieldPointer { in_cdb: true, byte, bit });
@@ -154,35 +156,35 @@ impl Sense {
         Self::new(SenseKey::UnitAttention, asc)
     }
 
-    /// The same with an INFORMATION field.
+    /// Sets the INFORMATION field.
     #[must_use]
     pub const fn with_information(mut self, information: u64) -> Self {
         self.information = Some(information);
         self
     }
 
-    /// The same with a COMMAND-SPECIFIC INFORMATION field.
+    /// Sets the COMMAND-SPECIFIC INFORMATION field.
     #[must_use]
     pub const fn with_command_specific(mut self, information: u64) -> Self {
         self.command_specific = Some(information);
         self
     }
 
-    /// The same with a PROGRESS INDICATION.
+    /// Sets the PROGRESS INDICATION.
     #[must_use]
     pub const fn with_progress(mut self, progress: u16) -> Self {
         self.progress = Some(progress);
         self
     }
 
-    /// Whether it tells of something else than the command that it ended: a unit attention (SAM-5 §5.14) or a deferred error. That command
-    /// was not processed, and can be sent again.
+    /// Whether this is a unit attention (SAM-5 §5.14) or a deferred error. The command was then not executed
+    /// and can be retried.
     #[must_use]
     pub fn is_news(&self) -> bool {
         self.deferred || self.key == SenseKey::UnitAttention
     }
 
-    /// The three sense key specific bytes, when there are any.
+    /// The three sense key specific bytes, if any.
     fn key_specific(&self) -> Option<[u8; 3]> {
         let progress = |progress: u16| {
             let [high, low] = progress.to_be_bytes();
@@ -191,9 +193,10 @@ impl Sense {
         self.field.map(FieldPointer::encode).or(self.progress.map(progress))
     }
 
-    /// The bytes as they follow a CHECK CONDITION, or as REQUEST SENSE returns them.
+    /// Encodes the sense data for a CHECK CONDITION or REQUEST SENSE.
     ///
-    /// Fixed format has 32 bits for INFORMATION: a larger value is left out with VALID zero (SPC-4 §4.5.3).
+    /// Fixed format has 32 bits for INFORMATION, so a larger value is omitted, with VALID zero (SPC-4
+    /// §4.5.3).
     #[must_use]
     pub fn encode(&self, format: SenseFormat) -> Vec<u8> {
         match format {
@@ -243,8 +246,8 @@ impl Sense {
         out
     }
 
-    /// Reads sense data of either format, current or deferred. `None` when it is too short for a key and a code, when the
-    /// response code is none of 70h to 73h, or the sense key is reserved.
+    /// Decodes current or deferred sense data in either format. `None` if it is too short, its response code
+    /// is not 70h to 73h, or its sense key is reserved.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let response_code = u8_at(bytes, 0)? & 0x7f;
@@ -258,13 +261,13 @@ impl Sense {
 
     fn decode_fixed(bytes: &[u8]) -> Option<Self> {
         let key = SenseKey::from_bits(u8_at(bytes, 2)?)?;
-        // Targets may cut the data short; what is beyond the stated length is not sense data either.
+        // Targets may truncate the data, and bytes beyond the stated length are not sense data.
         let len = bytes.len().min(8 + usize::from(u8_at(bytes, 7).unwrap_or(0)));
         let bytes = bytes.get(..len)?;
         let asc = Asc { code: u8_at(bytes, 12).unwrap_or(0), qualifier: u8_at(bytes, 13).unwrap_or(0) };
         let valid = bytes.first()? & 0x80 != 0;
         let information = u32_at(bytes, 3).filter(|_| valid).map(u64::from);
-        // Nothing says whether the field has a meaning but the command; EXTENDED COPY always gives it one.
+        // This field has no valid bit. Only COPY ABORTED is known to define it.
         let command_specific = u32_at(bytes, 8).filter(|_| key == SenseKey::CopyAborted).map(u64::from);
         let specific = bytes.get(15..18);
         let (field, progress) = (FieldPointer::decode(key, specific), decode_progress(key, specific));
@@ -337,14 +340,14 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn fixed_format_is_eighteen_bytes_with_the_field_pointer() {
+    fn fixed_format_layout() {
         let sense = Sense::invalid_field_in_cdb(1, Some(4));
         let expected = [0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0, 0, 0xcc, 0, 1];
         assert_eq!(sense.encode(SenseFormat::Fixed), expected);
     }
 
     #[test]
-    fn fixed_format_leaves_out_information_that_needs_more_than_32_bits() {
+    fn fixed_format_omits_large_information() {
         let sense = Sense::illegal_request(Asc::LBA_OUT_OF_RANGE).with_information(0xffff_ffff);
         assert_eq!(sense.encode(SenseFormat::Fixed)[..7], [0xf0, 0, 5, 0xff, 0xff, 0xff, 0xff]);
         let sense = sense.with_information(0x1_0000_0000);
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptor_format_has_a_descriptor_for_each_part() {
+    fn descriptor_format_layout() {
         let sense = Sense::invalid_field_in_parameter_list(0x0102, None).with_information(7);
         let expected = [
             [0x72, 5, 0x26, 0, 0, 0, 0, 20].as_slice(),
@@ -365,13 +368,13 @@ mod tests {
     }
 
     #[test]
-    fn sense_prints_key_code_text_and_place() {
+    fn sense_display_format() {
         let sense = Sense::invalid_field_in_cdb(8, Some(2)).with_information(16);
         assert_eq!(sense.to_string(), "05/24/00 INVALID FIELD IN CDB (CDB byte 8 bit 2), information 0x10");
     }
 
     #[test]
-    fn an_error_of_an_earlier_command_is_told_from_one_of_this() {
+    fn deferred_errors_are_distinguished() {
         let sense = Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR);
         let earlier = Sense { deferred: true, ..sense.clone() };
         for (format, current, deferred) in
@@ -384,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn sense_of_unknown_shape_is_refused() {
+    fn malformed_sense_is_rejected() {
         assert_eq!(Sense::decode(&[]), None);
         assert_eq!(Sense::decode(&[0x7f, 0, 5]), None, "vendor specific response code");
         assert_eq!(Sense::decode(&[0x70, 0, 0x0c, 0, 0, 0, 0, 10]), None, "reserved sense key");
@@ -416,13 +419,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn both_formats_survive_the_wire(sense in any_sense()) {
+        fn both_formats_round_trip(sense in any_sense()) {
             prop_assert_eq!(Sense::decode(&sense.encode(SenseFormat::Fixed)), Some(sense.clone()));
             prop_assert_eq!(Sense::decode(&sense.encode(SenseFormat::Descriptor)), Some(sense));
         }
 
         #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..64), first in 0x70u8..0x74) {
+        fn decoder_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64), first in 0x70u8..0x74) {
             let _ = Sense::decode(&bytes);
             let mut bytes = bytes;
             if let Some(byte) = bytes.first_mut() { *byte = first; }

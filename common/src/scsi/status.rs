@@ -6,11 +6,11 @@
 pub enum Status {
     /// Completed without error.
     Good = 0x00,
-    /// Sense data says what happened.
+    /// The command failed, and sense data gives the reason.
     CheckCondition = 0x02,
     /// PRE-FETCH found all blocks in the cache, and similar.
     ConditionMet = 0x04,
-    /// The logical unit cannot take the command now.
+    /// The logical unit cannot accept the command now.
     Busy = 0x08,
     /// The command conflicts with a reservation.
     ReservationConflict = 0x18,
@@ -23,7 +23,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// The status of a wire byte; `None` for a value that SAM-5 does not define.
+    /// Decodes a status byte. `None` for a value that SAM-5 does not define.
     #[must_use]
     pub fn from_byte(byte: u8) -> Option<Self> {
         use Status::*;

@@ -1,4 +1,5 @@
-//! Parameter data of REPORT SUPPORTED OPERATION CODES and REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS (SPC-4 §6.35, §6.36).
+//! Parameter data of REPORT SUPPORTED OPERATION CODES and REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS (SPC-4
+//! §6.35, §6.36).
 
 use super::bytes::{u8_at, u16_at, u32_at};
 use super::opcode_table::OperationInfo;
@@ -8,7 +9,7 @@ use super::opcode_table::OperationInfo;
 pub enum Support {
     /// 1: not supported.
     No = 1,
-    /// 3: supported as a standard says.
+    /// 3: supported in conformance with a standard.
     Standard = 3,
 }
 
@@ -23,37 +24,37 @@ pub struct SupportedCommand {
     pub cdb_len: u16,
 }
 
-/// A command timeouts descriptor (SPC-4 §6.35.4), in seconds; zero reports nothing.
+/// A command timeouts descriptor (SPC-4 §6.35.4), in seconds. Zero means not reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommandTimeouts {
-    /// NOMINAL COMMAND PROCESSING TIMEOUT: after this long it may be asked whether the command makes progress.
+    /// NOMINAL COMMAND PROCESSING TIMEOUT: the time to wait before querying the command's progress.
     pub nominal: u32,
-    /// RECOMMENDED COMMAND TIMEOUT: before this, nobody should take the command for lost.
+    /// RECOMMENDED COMMAND TIMEOUT: the time to wait before treating the command as lost.
     pub recommended: u32,
 }
 
-/// Bytes of a command timeouts descriptor.
+/// Length of a command timeouts descriptor.
 const TIMEOUTS_LEN: usize = 12;
 
 impl CommandTimeouts {
     fn encode(self) -> [u8; TIMEOUTS_LEN] {
         let mut out = [0; TIMEOUTS_LEN];
-        // DESCRIPTOR LENGTH counts what follows it.
+        // DESCRIPTOR LENGTH excludes itself.
         out[1] = 10;
         out[4..8].copy_from_slice(&self.nominal.to_be_bytes());
         out[8..].copy_from_slice(&self.recommended.to_be_bytes());
         out
     }
 
-    /// Reads a descriptor.
+    /// Decodes a descriptor.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         Some(Self { nominal: u32_at(bytes, 4)?, recommended: u32_at(bytes, 8)? })
     }
 }
 
-/// all_commands parameter data (SPC-4 §6.35.2), not yet cut to an allocation length, of commands with what is reported of their
-/// timeouts, if anything was asked for.
+/// Encodes all_commands parameter data (SPC-4 §6.35.2), with timeouts where given. The caller truncates to
+/// the allocation length.
 pub fn encode_all<'a>(
     commands: impl IntoIterator<Item = (&'a OperationInfo, Option<CommandTimeouts>)>,
 ) -> Vec<u8> {
@@ -72,7 +73,8 @@ pub fn encode_all<'a>(
     out
 }
 
-/// Reads all_commands parameter data. Ends at the first descriptor that is cut; `None` without a header.
+/// Decodes all_commands parameter data, up to the first truncated descriptor. `None` if the header is
+/// incomplete.
 #[must_use]
 pub fn decode_all(bytes: &[u8]) -> Option<Vec<SupportedCommand>> {
     let stated = usize::try_from(u32_at(bytes, 0)?).unwrap_or(usize::MAX);
@@ -88,10 +90,10 @@ pub fn decode_all(bytes: &[u8]) -> Option<Vec<SupportedCommand>> {
     Some(all)
 }
 
-/// one_command parameter data (SPC-4 §6.35.3): `usage` is empty when the command is not supported.
+/// Encodes one_command parameter data (SPC-4 §6.35.3). `usage` is empty for an unsupported command.
 #[must_use]
 pub fn encode_one(support: Support, usage: &[u8], timeouts: Option<CommandTimeouts>) -> Vec<u8> {
-    // CTDP; without a command there is nothing to time.
+    // An unsupported command has no timeouts descriptor (CTDP).
     let timeouts = timeouts.filter(|_| !usage.is_empty());
     let mut out = vec![0, u8::from(timeouts.is_some()) << 7 | support as u8];
     out.extend(u16::try_from(usage.len()).unwrap_or(u16::MAX).to_be_bytes());
@@ -100,7 +102,7 @@ pub fn encode_one(support: Support, usage: &[u8], timeouts: Option<CommandTimeou
     out
 }
 
-/// Reads one_command parameter data: whether the command is supported, and its usage map.
+/// Decodes one_command parameter data: whether the command is supported, and its usage map.
 #[must_use]
 pub fn decode_one(bytes: &[u8]) -> Option<(bool, &[u8])> {
     let supported = matches!(u8_at(bytes, 1)? & 7, 3 | 5);
@@ -108,7 +110,7 @@ pub fn decode_one(bytes: &[u8]) -> Option<(bool, &[u8])> {
     Some((supported, bytes.get(4..4 + len)?))
 }
 
-/// Which task management functions a device server performs.
+/// The task management functions that a device server supports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names of SAM-5 §7")]
 pub struct TaskManagementFunctions {
@@ -124,7 +126,7 @@ pub struct TaskManagementFunctions {
 }
 
 impl TaskManagementFunctions {
-    /// Parameter data: four bytes, or sixteen for the extended form, which reports no timeouts.
+    /// Encodes the parameter data: four bytes, or sixteen in the extended form, which reports no timeouts.
     #[must_use]
     pub fn encode(&self, extended: bool) -> Vec<u8> {
         let bits =
@@ -158,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_commands_survive_the_wire_with_and_without_timeouts() {
+    fn all_commands_round_trips() {
         let expected: Vec<_> = TABLE
             .iter()
             .map(|info| SupportedCommand {
@@ -179,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn one_command_survives_the_wire() {
+    fn one_command_round_trips() {
         let usage = Operation::ReadCapacity16.info().usage;
         let bytes = encode_one(Support::Standard, usage, Some(CommandTimeouts::default()));
         assert_eq!(bytes.len(), 4 + 16 + 12);
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn task_management_functions_are_bits() {
+    fn task_management_bit_layout() {
         let functions = TaskManagementFunctions {
             abort_task: true,
             abort_task_set: true,

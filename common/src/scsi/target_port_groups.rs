@@ -1,4 +1,4 @@
-//! REPORT TARGET PORT GROUPS parameter data (SPC-4 §6.37), as an initiator reads it.
+//! Decodes REPORT TARGET PORT GROUPS parameter data (SPC-4 §6.37).
 
 use super::bytes::{u8_at, u16_at, u32_at};
 
@@ -26,7 +26,7 @@ pub enum AccessState {
 /// A target port group descriptor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetPortGroup {
-    /// PREF: the group that should be used.
+    /// PREF: this is a preferred group.
     pub preferred: bool,
     /// Its state.
     pub state: AccessState,
@@ -36,7 +36,7 @@ pub struct TargetPortGroup {
     pub ports: Vec<u16>,
 }
 
-/// The descriptors of parameter data in the length only header format; `None` when it is cut short.
+/// Decodes parameter data in the length only header format. `None` if it is truncated.
 #[must_use]
 pub fn decode(data: &[u8]) -> Option<Vec<TargetPortGroup>> {
     let len = usize::try_from(u32_at(data, 0)?).ok()?;
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_and_their_ports_are_read_and_a_cut_list_is_none() {
+    fn decodes_groups_rejects_truncation() {
         let data = [
             &[0, 0, 0, 28][..],
             &[0x80, 0xff, 0, 1, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 2],

@@ -2,9 +2,9 @@
 
 use super::bytes::{u16_at, u32_at, u64_at};
 
-/// Bytes before the descriptors.
+/// Header length in bytes.
 pub const HEADER_LEN: usize = 8;
-/// Bytes of a descriptor.
+/// Descriptor length in bytes.
 pub const DESCRIPTOR_LEN: usize = 16;
 
 /// An UNMAP block descriptor.
@@ -21,11 +21,11 @@ pub struct UnmapDescriptor {
 #[error("UNMAP parameter list of {0} bytes; its header alone has 8")]
 pub struct TooShort(pub usize);
 
-/// The descriptors of a parameter list. What the header says and what was sent are cut to the smaller; an incomplete last
-/// descriptor is ignored, as SBC-3 §5.28.2 says.
+/// Decodes a parameter list, up to the smaller of its stated and actual length. An incomplete last descriptor
+/// is ignored (SBC-3 §5.28.2).
 ///
 /// # Errors
-/// [`TooShort`] when even the header is cut.
+/// Fails if the header is incomplete.
 pub fn decode(list: &[u8]) -> Result<Vec<UnmapDescriptor>, TooShort> {
     let stated = u16_at(list, 2);
     let (Some(stated), Some(body)) = (stated, list.get(HEADER_LEN..)) else {
@@ -36,7 +36,7 @@ pub fn decode(list: &[u8]) -> Result<Vec<UnmapDescriptor>, TooShort> {
     Ok(body.chunks_exact(DESCRIPTOR_LEN).filter_map(descriptor).collect())
 }
 
-/// The parameter list for these descriptors; `None` for more than 4095, which no length field can state.
+/// Encodes a parameter list. `None` for more than 4095 descriptors, which would overflow the length field.
 #[must_use]
 pub fn encode(descriptors: &[UnmapDescriptor]) -> Option<Vec<u8>> {
     let body = u16::try_from(descriptors.len() * DESCRIPTOR_LEN).ok()?;
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_survive_the_wire_and_lose_a_cut_descriptor() {
+    fn lists_round_trip_with_truncation() {
         let all = [UnmapDescriptor { lba: 1 << 40, blocks: 7 }, UnmapDescriptor { lba: 0, blocks: 0 }];
         let bytes = encode(&all).unwrap();
         assert_eq!(decode(&bytes), Ok(all.to_vec()));
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_cannot_be_longer_than_its_length_field() {
+    fn descriptor_count_is_limited() {
         let one = UnmapDescriptor { lba: 0, blocks: 1 };
         assert!(encode(&vec![one; 4095]).is_some());
         assert_eq!(encode(&vec![one; 4096]), None);

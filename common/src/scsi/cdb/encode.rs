@@ -1,4 +1,4 @@
-//! The initiator's side: a command to bytes, and which form a range needs.
+//! CDB encoding for the initiator, and the choice of CDB length.
 
 use super::{Cdb, Form, SanitizeAction};
 use crate::scsi::opcode_table::Operation;
@@ -7,7 +7,7 @@ use crate::scsi::persistent::{InAction, OutAction};
 const ALLOCATION: &str = "ALLOCATION LENGTH";
 const LIST: &str = "PARAMETER LIST LENGTH";
 
-/// A value does not fit the CDB form that was asked for.
+/// A value does not fit the requested CDB form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} {value} does not fit in {name}; use a longer form of the command")]
 pub struct FieldOverflow {
@@ -20,7 +20,8 @@ pub struct FieldOverflow {
 }
 
 impl Form {
-    /// The shortest form from ten bytes up that can address `blocks` blocks from `lba`: ten, which every device has, or sixteen.
+    /// The shorter of the 10-byte and 16-byte forms that can address `blocks` blocks from `lba`. Every device
+    /// supports the 10-byte form.
     #[must_use]
     pub const fn for_extent(lba: u64, blocks: u32) -> Self {
         if lba <= u32::MAX as u64 && blocks <= u16::MAX as u32 { Self::Ten } else { Self::Sixteen }
@@ -28,7 +29,7 @@ impl Form {
 }
 
 impl Cdb {
-    /// The command's row in the table; `None` for a form that the command does not have (VERIFY of six bytes).
+    /// The command's row in the opcode table. `None` for a form that does not exist, such as a 6-byte VERIFY.
     #[must_use]
     pub const fn operation(&self) -> Option<Operation> {
         use Operation::*;
@@ -150,10 +151,10 @@ impl Cdb {
         })
     }
 
-    /// The CDB as it stands in a SCSI Command PDU: padded with zeros to sixteen bytes.
+    /// Encodes the CDB for a SCSI Command PDU, zero-padded to 16 bytes.
     ///
     /// # Errors
-    /// [`FieldOverflow`] when a value is too large for the form, or the command has no such form.
+    /// Fails if a value is too large for the form, or if the command has no such form.
     pub fn encode(&self) -> Result<[u8; 16], FieldOverflow> {
         let no_form = FieldOverflow { name: "a CDB of this length", field: "command", value: 0 };
         let info = self.operation().ok_or(no_form)?.info();
@@ -200,7 +201,7 @@ impl Cdb {
                 out.put::<4>("ALLOCATION LENGTH", 10, allocation_length.into())?;
             }
             Self::Read(t) | Self::Write(t) | Self::OrWrite(t) => {
-                // In six bytes the address stands where the flags would.
+                // In the 6-byte form, the LBA occupies the flag bits.
                 out.absent(
                     "DPO and FUA",
                     t.form == Form::Six && (t.disable_page_out || t.force_unit_access),
@@ -351,12 +352,12 @@ impl Encoder {
         self.bytes[byte] |= (value as u8) << bit;
     }
 
-    /// A flag that the form has no place for must not be lost without a word.
+    /// Rejects a flag that this form cannot encode, rather than dropping it silently.
     const fn absent(&self, field: &'static str, value: bool) -> Result<(), FieldOverflow> {
         if value { Err(FieldOverflow { name: self.name, field, value: 1 }) } else { Ok(()) }
     }
 
-    /// Puts the low `N` bytes of `value` at `at`.
+    /// Stores `value` in `N` bytes at offset `at`, and fails if it does not fit.
     fn put<const N: usize>(
         &mut self,
         field: &'static str,

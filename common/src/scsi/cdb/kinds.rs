@@ -1,4 +1,4 @@
-//! Commands with several fields, each as a type.
+//! Field structures of the commands that have several fields.
 
 use super::Form;
 
@@ -7,7 +7,7 @@ use super::Form;
 pub struct CompareAndWrite {
     /// LOGICAL BLOCK ADDRESS.
     pub lba: u64,
-    /// NUMBER OF LOGICAL BLOCKS. Twice as many come with the command.
+    /// NUMBER OF LOGICAL BLOCKS. The command transfers twice as many.
     pub blocks: u8,
     /// DPO.
     pub disable_page_out: bool,
@@ -18,7 +18,7 @@ pub struct CompareAndWrite {
 /// READ DEFECT DATA (SBC-3 §5.17, §5.18).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadDefectData {
-    /// Ten or twelve.
+    /// CDB length: 10 or 12 bytes.
     pub form: Form,
     /// REQ_PLIST.
     pub primary: bool,
@@ -26,7 +26,7 @@ pub struct ReadDefectData {
     pub grown: bool,
     /// DEFECT LIST FORMAT, three bits.
     pub list_format: u8,
-    /// ADDRESS DESCRIPTOR INDEX. Twelve only.
+    /// ADDRESS DESCRIPTOR INDEX, in the 12-byte form only.
     pub index: u32,
     /// ALLOCATION LENGTH.
     pub allocation_length: u32,
@@ -35,11 +35,11 @@ pub struct ReadDefectData {
 /// MODE SELECT (SPC-4 §6.10, §6.11).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ModeSelect {
-    /// Six or ten.
+    /// CDB length: 6 or 10 bytes.
     pub form: Form,
-    /// PF: the parameters are pages as the standard has them.
+    /// PF: the parameters are in the standard page format.
     pub page_format: bool,
-    /// SP: save them.
+    /// SP: save the pages.
     pub save_pages: bool,
     /// PARAMETER LIST LENGTH.
     pub parameter_list_length: u16,
@@ -60,7 +60,7 @@ pub struct LogSense {
     pub allocation_length: u16,
 }
 
-/// What SANITIZE is to do (SBC-3 §5.24).
+/// The service action of SANITIZE (SBC-3 §5.24).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SanitizeAction {
     /// OVERWRITE, with the length of its parameter list.
@@ -79,9 +79,9 @@ pub enum SanitizeAction {
 pub struct Sanitize {
     /// SERVICE ACTION.
     pub action: SanitizeAction,
-    /// IMMED: answer as soon as the parameters are known to be right.
+    /// IMMED: return status as soon as the parameters are validated.
     pub immediate: bool,
-    /// AUSE: a failure may be left with EXIT FAILURE MODE.
+    /// AUSE: allow EXIT FAILURE MODE after a failure.
     pub unrestricted_exit: bool,
 }
 
@@ -92,6 +92,6 @@ pub struct FormatUnit {
     pub long_list: bool,
     /// FMTDATA: there is a parameter list.
     pub format_data: bool,
-    /// CMPLST: the defect list replaces the one that is there.
+    /// CMPLST: the defect list replaces the existing one.
     pub complete_list: bool,
 }

@@ -1,8 +1,7 @@
-//! Command descriptor blocks: bytes to a typed command and back (SPC-4 §4.3, SBC-3 §5).
+//! Parsing and encoding of command descriptor blocks (SPC-4 §4.3, SBC-3 §5).
 //!
-//! [`Cdb::parse`] checks what the opcode table can check (operation code, service action, reserved bits). Values that are
-//! well formed but not supported or out of range are the device server's to judge. [`Cdb::encode`] is the
-//! initiator's side.
+//! [`Cdb::parse`] checks the operation code, service action and reserved bits against the opcode table. The
+//! device server checks well-formed values for range and support. [`Cdb::encode`] is for the initiator.
 
 mod encode;
 mod kinds;
@@ -20,14 +19,15 @@ use super::opcode_table::{Lookup, Operation, OperationInfo, lookup};
 use super::persistent::{InAction, OutAction};
 use super::sense::Sense;
 
-/// A CDB, parsed. Allocation lengths and counts are in the units of the standard: bytes and logical blocks.
+/// A parsed CDB. Lengths are in the standard's units: bytes for allocation lengths, logical blocks for
+/// counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cdb {
     /// TEST UNIT READY (SPC-4 §6.47).
     TestUnitReady,
     /// REQUEST SENSE (SPC-4 §6.39).
     RequestSense {
-        /// DESC: answer in descriptor format.
+        /// DESC: return descriptor format sense data.
         descriptor: bool,
         /// ALLOCATION LENGTH.
         allocation_length: u8,
@@ -147,9 +147,9 @@ pub enum Cdb {
         /// PARAMETER LIST LENGTH.
         parameter_list_length: u16,
     },
-    /// RESERVE of the logical unit (SPC-2 §7.21, §7.22), six or ten.
+    /// RESERVE(6) or RESERVE(10) of the logical unit (SPC-2 §7.21, §7.22).
     Reserve(Form),
-    /// RELEASE of the logical unit (SPC-2 §7.17, §7.18), six or ten.
+    /// RELEASE(6) or RELEASE(10) of the logical unit (SPC-2 §7.17, §7.18).
     Release(Form),
     /// PERSISTENT RESERVE IN (SPC-4 §6.15).
     PersistentReserveIn {
@@ -243,7 +243,7 @@ pub enum Cdb {
     },
 }
 
-/// Which of the CDB lengths of a command family.
+/// The CDB length in bytes, for commands that have several forms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "the names are the lengths")]
 pub enum Form {
@@ -260,9 +260,9 @@ pub struct Transfer {
     pub form: Form,
     /// LOGICAL BLOCK ADDRESS.
     pub lba: u64,
-    /// TRANSFER LENGTH in blocks. The 0 of a six-byte CDB has become 256 (SBC-2 §5.5).
+    /// TRANSFER LENGTH in blocks. The value 0 in a 6-byte CDB is decoded as 256 (SBC-2 §5.5).
     pub blocks: u32,
-    /// DPO: not likely to be used again soon. Advice.
+    /// DPO: a hint that the data is unlikely to be used again soon.
     pub disable_page_out: bool,
     /// FUA.
     pub force_unit_access: bool,
@@ -286,11 +286,11 @@ pub struct Verify {
 /// SYNCHRONIZE CACHE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SynchronizeCache {
-    /// Ten or sixteen.
+    /// CDB length: 10 or 16 bytes.
     pub form: Form,
     /// LOGICAL BLOCK ADDRESS.
     pub lba: u64,
-    /// NUMBER OF LOGICAL BLOCKS; 0 means up to the last.
+    /// NUMBER OF LOGICAL BLOCKS; 0 means up to the last block.
     pub blocks: u32,
     /// IMMED.
     pub immediate: bool,
@@ -299,7 +299,7 @@ pub struct SynchronizeCache {
 /// WRITE SAME.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteSame {
-    /// Ten or sixteen.
+    /// CDB length: 10 or 16 bytes.
     pub form: Form,
     /// LOGICAL BLOCK ADDRESS.
     pub lba: u64,
@@ -307,16 +307,16 @@ pub struct WriteSame {
     pub blocks: u32,
     /// UNMAP.
     pub unmap: bool,
-    /// NDOB: no block comes with the command, write zeros. Sixteen only.
+    /// NDOB: write zeroes, without a data-out buffer. In the 16-byte form only.
     pub no_data_out: bool,
 }
 
 /// MODE SENSE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ModeSense {
-    /// Six or ten.
+    /// CDB length: 6 or 10 bytes.
     pub form: Form,
-    /// LLBAA: the long block descriptor may be used. Ten only.
+    /// LLBAA: the long block descriptor may be used. In the 10-byte form only.
     pub long_lba_accepted: bool,
     /// DBD: no block descriptors.
     pub disable_block_descriptors: bool,
@@ -330,13 +330,13 @@ pub struct ModeSense {
     pub allocation_length: u16,
 }
 
-/// Why bytes are not a command that can be processed.
+/// Why a CDB is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CdbError {
-    /// The table has no such operation code.
+    /// The operation code is not supported.
     #[error("operation code {0:02x}h is not supported")]
     UnknownOpcode(u8),
-    /// The operation code has service actions, and this is none of them.
+    /// The service action is not supported for this operation code.
     #[error("operation code {opcode:02x}h has no service action {service_action:02x}h")]
     UnknownServiceAction {
         /// OPERATION CODE.
@@ -344,15 +344,15 @@ pub enum CdbError {
         /// SERVICE ACTION.
         service_action: u8,
     },
-    /// Fewer bytes than the operation code's group has.
+    /// The CDB is shorter than its operation code requires.
     #[error("the CDB has {0} bytes, too few for its operation code")]
     TooShort(usize),
-    /// A bit is one that is reserved or belongs to a field that is not supported.
+    /// A reserved bit, or a bit of an unsupported field, is set.
     #[error("CDB byte {byte}{} must be zero", bit.map(|bit| format!(" bit {bit}")).unwrap_or_default())]
     Reserved {
         /// First byte of the field.
         byte: u16,
-        /// Its most significant bit, when the field is not whole bytes.
+        /// Its most significant bit, if the field is not made of whole bytes.
         bit: Option<u8>,
     },
 }
@@ -361,7 +361,7 @@ impl From<CdbError> for Sense {
     fn from(error: CdbError) -> Self {
         match error {
             CdbError::UnknownOpcode(_) => Self::illegal_request(Asc::INVALID_OPERATION_CODE),
-            // SPC-4 §4.3.1: only an operation code is answered with INVALID COMMAND OPERATION CODE.
+            // SPC-4 §4.3.1 reserves INVALID COMMAND OPERATION CODE for the operation code itself.
             CdbError::UnknownServiceAction { .. } => Self::invalid_field_in_cdb(1, Some(4)),
             CdbError::TooShort(_) => Self::illegal_request(Asc::INVALID_FIELD_IN_CDB),
             CdbError::Reserved { byte, bit } => Self::invalid_field_in_cdb(byte, bit),
@@ -369,8 +369,8 @@ impl From<CdbError> for Sense {
     }
 }
 
-/// Whether of the bits that are not evaluated only those are one that are ignored.
-fn check_others(info: &OperationInfo, bytes: &[u8]) -> Result<(), CdbError> {
+/// Rejects any set bit that is neither evaluated nor explicitly ignored.
+fn check_reserved_bits(info: &OperationInfo, bytes: &[u8]) -> Result<(), CdbError> {
     for (at, &value) in bytes.iter().enumerate().skip(1) {
         let wrong = value & !info.allowed(at);
         if wrong != 0 {
@@ -382,10 +382,12 @@ fn check_others(info: &OperationInfo, bytes: &[u8]) -> Result<(), CdbError> {
 }
 
 impl Cdb {
-    /// Reads a CDB. Bytes after the length of its operation code's group are padding and ignored (RFC 7143 §11.3.5).
+    /// Parses a CDB. Bytes beyond the length for its operation code are ignored as padding (RFC 7143
+    /// §11.3.5).
     ///
     /// # Errors
-    /// [`CdbError`]; it converts into the sense that SPC-4 asks for.
+    /// Fails if the command is unknown or truncated, or has a reserved bit set. The error converts into the
+    /// [`Sense`] that SPC-4 requires.
     pub fn parse(bytes: &[u8]) -> Result<(&'static OperationInfo, Self), CdbError> {
         let too_short = CdbError::TooShort(bytes.len());
         let opcode = u8_at(bytes, 0).ok_or(too_short)?;
@@ -399,7 +401,7 @@ impl Cdb {
         };
         let bytes = bytes.get(..info.usage.len()).ok_or(too_short)?;
         if bytes.iter().zip(info.usage).skip(1).any(|(value, usage)| value & !usage != 0) {
-            check_others(info, bytes)?;
+            check_reserved_bits(info, bytes)?;
         }
         let cdb = Self::fields(info.operation, bytes).ok_or(too_short)?;
         Ok((info, cdb))
@@ -414,7 +416,7 @@ impl Cdb {
             12 => Form::Twelve,
             _ => Form::Sixteen,
         };
-        // Address and count of the block commands lie at the same places in every command of one length.
+        // All block commands of one CDB length have the LBA and block count at the same offsets.
         let lba = || match form {
             Form::Six => u24_at(b, 1).map(|lba| u64::from(lba & 0x1f_ffff)),
             Form::Ten | Form::Twelve => u32_at(b, 2).map(u64::from),

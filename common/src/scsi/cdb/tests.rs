@@ -1,4 +1,4 @@
-//! CDBs there and back, and every fault.
+//! Tests of CDB round trips and errors.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::scsi::opcode_table::TABLE;
 const ONE_READ: Transfer =
     Transfer { form: Form::Ten, lba: 1, blocks: 1, disable_page_out: false, force_unit_access: false };
 
-/// A CDB of a row of the table, with only bits that are allowed.
+/// A random CDB for a row of the opcode table, with only valid bits set.
 fn allowed_cdb() -> impl Strategy<Value = (&'static OperationInfo, Vec<u8>)> {
     (0..TABLE.len(), prop::collection::vec(any::<u8>(), 16)).prop_map(|(row, mut cdb)| {
         let info = &TABLE[row];
@@ -25,7 +25,7 @@ fn allowed_cdb() -> impl Strategy<Value = (&'static OperationInfo, Vec<u8>)> {
 
 proptest! {
     #[test]
-    fn what_is_parsed_encodes_to_the_same_bytes((info, bytes) in allowed_cdb()) {
+    fn cdbs_round_trip((info, bytes) in allowed_cdb()) {
         let (found, cdb) = Cdb::parse(&bytes).unwrap();
         prop_assert_eq!(found.operation, info.operation);
         prop_assert_eq!(cdb.operation(), Some(info.operation));
@@ -33,13 +33,13 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+    fn parser_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
         let _ = Cdb::parse(&bytes);
     }
 }
 
 #[test]
-fn each_form_has_its_fields_where_the_standard_says() {
+fn read_layouts_match_standard() {
     let bytes = |form, lba, blocks| Cdb::Read(Transfer { form, lba, blocks, ..ONE_READ }).encode().unwrap();
     assert_eq!(bytes(Form::Six, 0x01_0203, 4)[..6], [0x08, 1, 2, 3, 4, 0]);
     assert_eq!(bytes(Form::Ten, 0x0102_0304, 0x0506)[..10], [0x28, 0, 1, 2, 3, 4, 0, 5, 6, 0]);
@@ -51,7 +51,7 @@ fn each_form_has_its_fields_where_the_standard_says() {
 }
 
 #[test]
-fn zero_in_six_bytes_is_256_blocks() {
+fn read_6_zero_means_256() {
     let (_, cdb) = Cdb::parse(&[0x08, 0, 0, 0, 0, 0]).unwrap();
     let expected = Transfer { form: Form::Six, lba: 0, blocks: 256, ..ONE_READ };
     assert_eq!(cdb, Cdb::Read(expected));
@@ -59,7 +59,7 @@ fn zero_in_six_bytes_is_256_blocks() {
 }
 
 #[test]
-fn what_does_not_fit_a_form_is_an_error_and_not_another_command() {
+fn field_overflow_is_rejected() {
     let field = |transfer| Cdb::Write(transfer).encode().unwrap_err().field;
     let (lba, count) = ("LOGICAL BLOCK ADDRESS", "TRANSFER LENGTH");
     assert_eq!(field(Transfer { form: Form::Six, lba: 0x20_0000, ..ONE_READ }), lba);
@@ -88,7 +88,7 @@ fn what_does_not_fit_a_form_is_an_error_and_not_another_command() {
 }
 
 #[test]
-fn the_form_for_a_range_is_the_shortest_that_holds_it() {
+fn for_extent_picks_shortest_form() {
     for (lba, blocks) in
         [(0, 1), (u32::MAX.into(), 0xffff), (1 << 32, 1), (0, 0x1_0000), (u64::MAX, u32::MAX)]
     {
@@ -101,7 +101,7 @@ fn the_form_for_a_range_is_the_shortest_that_holds_it() {
 }
 
 #[test]
-fn each_fault_has_its_own_error_and_sense() {
+fn parse_errors_map_to_sense() {
     assert_eq!(Cdb::parse(&[]).unwrap_err(), CdbError::TooShort(0));
     assert_eq!(Cdb::parse(&[0x28; 9]).unwrap_err(), CdbError::TooShort(9));
     assert_eq!(Cdb::parse(&[0x7f; 16]).unwrap_err(), CdbError::UnknownOpcode(0x7f));
@@ -114,6 +114,6 @@ fn each_fault_has_its_own_error_and_sense() {
 }
 
 #[test]
-fn padding_after_the_cdb_is_ignored() {
+fn cdb_padding_is_ignored() {
     assert_eq!(Cdb::parse(&[0, 0, 0, 0, 0, 0, 0xff, 0xff]).unwrap().1, Cdb::TestUnitReady);
 }

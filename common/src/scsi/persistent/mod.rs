@@ -1,8 +1,7 @@
-//! Persistent reservations as bytes (SPC-4 §6.15, §6.16; SPC-5 for REPLACE LOST RESERVATION): service actions, types,
-//! TransportIDs and parameter data, each both ways.
+//! Wire formats of persistent reservations (SPC-4 §6.15, §6.16; SPC-5 for REPLACE LOST RESERVATION): service
+//! actions, types, TransportIDs and parameter data.
 //!
-//! What the commands do is the target's; what is legal in which state is too. Here a byte is refused only when it has no
-//! meaning at all.
+//! Only syntax is checked here. The target implements the commands and their state rules.
 
 mod parameters_in;
 mod parameters_out;
@@ -16,12 +15,12 @@ pub use transport_id::{AnyTransportId, TransportId, TransportIdError};
 
 use std::fmt;
 
-/// A reservation key. Zero is "no key": nobody is registered with it.
+/// A reservation key. Zero means "no key" and is never registered.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Key(pub u64);
 
 impl Key {
-    /// Whether it is no key.
+    /// Whether the key is zero.
     #[must_use]
     pub const fn is_zero(self) -> bool {
         self.0 == 0
@@ -41,29 +40,29 @@ impl fmt::Debug for Key {
     }
 }
 
-/// SCOPE of a persistent reservation: the logical unit is the only one left (SPC-4 table 65).
+/// SCOPE of a persistent reservation. All scopes but the logical unit are obsolete (SPC-4 table 65).
 pub const SCOPE_LOGICAL_UNIT: u8 = 0;
 
 /// TYPE of a persistent reservation (SPC-4 table 66).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ReservationType {
-    /// Others may read.
+    /// Only the holder may write; all may read.
     WriteExclusive = 1,
-    /// Others may do next to nothing.
+    /// Only the holder may read or write.
     ExclusiveAccess = 3,
-    /// Registrants may write, others may read.
+    /// Registrants may write; all may read.
     WriteExclusiveRegistrantsOnly = 5,
-    /// Registrants may read and write.
+    /// Only registrants may read or write.
     ExclusiveAccessRegistrantsOnly = 6,
-    /// As 5, and every registrant is a holder.
+    /// Like type 5, and every registrant is a holder.
     WriteExclusiveAllRegistrants = 7,
-    /// As 6, and every registrant is a holder.
+    /// Like type 6, and every registrant is a holder.
     ExclusiveAccessAllRegistrants = 8,
 }
 
 impl ReservationType {
-    /// All of them, by number.
+    /// All types, in numeric order.
     pub const ALL: [Self; 6] = [
         Self::WriteExclusive,
         Self::ExclusiveAccess,
@@ -73,7 +72,7 @@ impl ReservationType {
         Self::ExclusiveAccessAllRegistrants,
     ];
 
-    /// The type of the low four bits of a byte; `None` for the obsolete and reserved ones.
+    /// Decodes the low four bits of a byte. `None` for obsolete and reserved types.
     #[must_use]
     pub fn from_bits(bits: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|&kind| kind as u8 == bits & 0x0f)
@@ -85,13 +84,13 @@ impl ReservationType {
         matches!(self, Self::WriteExclusiveAllRegistrants | Self::ExclusiveAccessAllRegistrants)
     }
 
-    /// Types 5h to 8h: being registered gives access.
+    /// Types 5h to 8h: registrants have full access.
     #[must_use]
     pub const fn admits_registrants(self) -> bool {
         !matches!(self, Self::WriteExclusive | Self::ExclusiveAccess)
     }
 
-    /// Types 1h, 5h and 7h: everybody may read.
+    /// Types 1h, 5h and 7h: any nexus may read.
     #[must_use]
     pub const fn admits_reads(self) -> bool {
         matches!(
@@ -109,10 +108,10 @@ macro_rules! service_actions {
         pub enum $name { $(#[doc = $text] $variant = $code),* }
 
         impl $name {
-            /// All of them, by number.
+            /// All service actions, in numeric order.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The service action of the low five bits of a byte; `None` for a reserved one.
+            /// Decodes the low five bits of a byte. `None` for a reserved service action.
             #[must_use]
             pub fn from_bits(bits: u8) -> Option<Self> {
                 Self::ALL.iter().copied().find(|&action| action as u8 == bits & 0x1f)

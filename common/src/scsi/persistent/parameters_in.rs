@@ -1,15 +1,15 @@
-//! Parameter data of PERSISTENT RESERVE IN (SPC-4 §6.15). Encoding gives all of it; cutting it to the allocation length is the
-//! device server's, and never changes ADDITIONAL LENGTH.
+//! Parameter data of PERSISTENT RESERVE IN (SPC-4 §6.15). The encoders return the complete data. The device
+//! server truncates it to the allocation length, which never changes ADDITIONAL LENGTH.
 
 use super::transport_id::AnyTransportId;
 use super::{Key, ReservationType, SCOPE_LOGICAL_UNIT};
 use crate::scsi::bytes::{u8_at, u16_at, u32_at, u64_at};
 
-/// Bytes before the keys, the reservation or the descriptors.
+/// Length of the header.
 const HEADER_LEN: usize = 8;
-/// Bytes of the reservation of READ RESERVATION.
+/// Length of the reservation descriptor in READ RESERVATION.
 const RESERVATION_LEN: usize = 16;
-/// Bytes of a descriptor of READ FULL STATUS before its TransportID.
+/// Length of a READ FULL STATUS descriptor, without its TransportID.
 const DESCRIPTOR_LEN: usize = 24;
 
 /// READ KEYS: one key for each registration.
@@ -17,7 +17,7 @@ const DESCRIPTOR_LEN: usize = 24;
 pub struct ReadKeys {
     /// PRGENERATION.
     pub generation: u32,
-    /// The keys, in no particular order; one that several nexuses have is there several times.
+    /// The keys, in no particular order. A key that several nexuses share is repeated.
     pub keys: Vec<Key>,
 }
 
@@ -30,7 +30,7 @@ pub struct ReadReservation {
     pub held: Option<Held>,
 }
 
-/// A persistent reservation as READ RESERVATION tells it.
+/// A persistent reservation, as reported by READ RESERVATION.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
     /// The holder's key; zero for an all-registrants type.
@@ -50,13 +50,13 @@ pub struct Capabilities {
     pub specify_initiator_ports: bool,
     /// ATP_C: ALL_TG_PT is supported.
     pub all_target_ports: bool,
-    /// PTPL_C: the record can survive a loss of power.
+    /// PTPL_C: reservations can persist through power loss.
     pub persist_capable: bool,
-    /// PTPL_A: it does.
+    /// PTPL_A: persistence through power loss is active.
     pub persist_active: bool,
     /// ALLOW COMMANDS, three bits.
     pub allow_commands: u8,
-    /// The types that are supported, when TMV says so.
+    /// The supported types. Empty if TMV is zero.
     pub types: Vec<ReservationType>,
 }
 
@@ -69,18 +69,18 @@ pub struct FullStatus {
     pub registrants: Vec<Registrant>,
 }
 
-/// A registration as READ FULL STATUS tells it.
+/// A registration, as reported by READ FULL STATUS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registrant {
     /// Its key.
     pub key: Key,
     /// ALL_TG_PT: it was made for every target port.
     pub all_target_ports: bool,
-    /// R_HOLDER: the reservation's type, when it holds it.
+    /// R_HOLDER: the reservation's type, if this registrant holds it.
     pub holds: Option<ReservationType>,
     /// RELATIVE TARGET PORT IDENTIFIER.
     pub relative_target_port: u16,
-    /// Who.
+    /// The initiator.
     pub transport_id: AnyTransportId,
 }
 
@@ -89,8 +89,8 @@ fn header(generation: u32, additional: usize) -> Vec<u8> {
     [generation.to_be_bytes(), additional.to_be_bytes()].concat()
 }
 
-/// PRGENERATION, and as much of what follows as ADDITIONAL LENGTH says and as has come.
-fn open(data: &[u8]) -> Option<(u32, &[u8])> {
+/// Returns PRGENERATION and the received data after the header, limited to ADDITIONAL LENGTH.
+fn split_header(data: &[u8]) -> Option<(u32, &[u8])> {
     let (generation, additional) = (u32_at(data, 0)?, u32_at(data, 4)?);
     let rest = data.get(HEADER_LEN..)?;
     let len = usize::try_from(additional).unwrap_or(usize::MAX).min(rest.len());
@@ -98,7 +98,7 @@ fn open(data: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 impl ReadKeys {
-    /// The parameter data, uncut.
+    /// Encodes the complete parameter data.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = header(self.generation, self.keys.len() * 8);
@@ -106,17 +106,17 @@ impl ReadKeys {
         out
     }
 
-    /// Reads parameter data, which may be cut; `None` when even the header is not there.
+    /// Decodes possibly truncated parameter data. `None` if the header is incomplete.
     #[must_use]
     pub fn decode(data: &[u8]) -> Option<Self> {
-        let (generation, rest) = open(data)?;
+        let (generation, rest) = split_header(data)?;
         let keys = rest.chunks_exact(8).filter_map(|key| u64_at(key, 0).map(Key)).collect();
         Some(Self { generation, keys })
     }
 }
 
 impl ReadReservation {
-    /// The parameter data, uncut.
+    /// Encodes the complete parameter data.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Some(Held { key, kind }) = self.held else { return header(self.generation, 0) };
@@ -128,10 +128,10 @@ impl ReadReservation {
         out
     }
 
-    /// Reads parameter data; `None` when it is cut, or tells of a type that there is not.
+    /// Decodes parameter data. `None` if it is truncated or has an unknown type.
     #[must_use]
     pub fn decode(data: &[u8]) -> Option<Self> {
-        let (generation, rest) = open(data)?;
+        let (generation, rest) = split_header(data)?;
         if u32_at(data, 4) == Some(0) {
             return Some(Self { generation, held: None });
         }
@@ -151,7 +151,7 @@ const TYPE_MASK: [(ReservationType, usize, u8); 6] = [
 ];
 
 impl Capabilities {
-    /// The parameter data, uncut.
+    /// Encodes the complete parameter data.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let flag = |bit: u8, value: bool| u8::from(value) << bit;
@@ -171,7 +171,7 @@ impl Capabilities {
         out
     }
 
-    /// Reads parameter data; `None` when it is cut.
+    /// Decodes parameter data. `None` if it is truncated.
     #[must_use]
     pub fn decode(data: &[u8]) -> Option<Self> {
         if u16_at(data, 0)? < 8 {
@@ -199,7 +199,7 @@ impl Capabilities {
 }
 
 impl FullStatus {
-    /// The parameter data, uncut.
+    /// Encodes the complete parameter data.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let descriptors: Vec<u8> = self.registrants.iter().flat_map(Registrant::encode).collect();
@@ -208,10 +208,11 @@ impl FullStatus {
         out
     }
 
-    /// Reads parameter data; `None` when a descriptor is not all there. To leave it out would hide who is registered.
+    /// Decodes parameter data. `None` if a descriptor is incomplete, since skipping it would hide a
+    /// registrant.
     #[must_use]
     pub fn decode(data: &[u8]) -> Option<Self> {
-        let (generation, mut rest) = open(data)?;
+        let (generation, mut rest) = split_header(data)?;
         let mut registrants = Vec::new();
         while !rest.is_empty() {
             let (registrant, len) = Registrant::decode(rest)?;

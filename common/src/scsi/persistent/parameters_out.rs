@@ -4,10 +4,10 @@ use super::Key;
 use super::transport_id::{TransportId, TransportIdError};
 use crate::scsi::bytes::{u8_at, u16_at, u32_at, u64_at};
 
-/// Bytes of the list of every service action but REGISTER AND MOVE, without SPEC_I_PT.
+/// Length of the basic parameter list without SPEC_I_PT.
 const BASIC_LEN: usize = 24;
 
-/// The list of every service action but REGISTER AND MOVE.
+/// The parameter list of all service actions except REGISTER AND MOVE.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BasicList {
     /// RESERVATION KEY.
@@ -22,7 +22,7 @@ pub struct BasicList {
     pub activate_persist: bool,
 }
 
-/// The list of REGISTER AND MOVE.
+/// The parameter list of REGISTER AND MOVE.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegisterAndMoveList {
     /// RESERVATION KEY.
@@ -39,24 +39,24 @@ pub struct RegisterAndMoveList {
     pub transport_id: TransportId,
 }
 
-/// Why bytes are not a parameter list.
+/// Why a parameter list is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListError {
-    /// The list has another length than it must (PARAMETER LIST LENGTH ERROR).
+    /// The list has the wrong length (PARAMETER LIST LENGTH ERROR).
     #[error("a parameter list of {0} bytes")]
     Length(usize),
-    /// A TransportID is wrong, or the length of all of them is (INVALID FIELD IN PARAMETER LIST).
+    /// A TransportID or its length is invalid (INVALID FIELD IN PARAMETER LIST).
     #[error("{error} (from byte {byte} of the parameter list)")]
     TransportId {
-        /// Where the TransportIDs begin.
+        /// The offset of the TransportIDs.
         byte: u16,
-        /// What is wrong.
+        /// The cause.
         error: TransportIdError,
     },
 }
 
 impl BasicList {
-    /// The list.
+    /// Encodes the list.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = [self.key.0.to_be_bytes(), self.service_action_key.0.to_be_bytes()].concat();
@@ -75,10 +75,10 @@ impl BasicList {
         out
     }
 
-    /// Reads a list. Reserved and obsolete bits are ignored.
+    /// Decodes a list. Reserved and obsolete bits are ignored.
     ///
     /// # Errors
-    /// [`ListError`].
+    /// Fails if the length is wrong or a TransportID is invalid.
     pub fn decode(list: &[u8]) -> Result<Self, ListError> {
         let wrong = ListError::Length(list.len());
         let flags = u8_at(list, 20).ok_or(wrong.clone())?;
@@ -107,7 +107,7 @@ impl BasicList {
 }
 
 impl RegisterAndMoveList {
-    /// The list.
+    /// Encodes the list.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let id = self.transport_id.encode();
@@ -120,10 +120,10 @@ impl RegisterAndMoveList {
         out
     }
 
-    /// Reads a list. Reserved bits are ignored.
+    /// Decodes a list. Reserved bits are ignored.
     ///
     /// # Errors
-    /// [`ListError`].
+    /// Fails if the length is wrong or the TransportID is invalid.
     pub fn decode(list: &[u8]) -> Result<Self, ListError> {
         let wrong = ListError::Length(list.len());
         let flags = u8_at(list, 17).ok_or(wrong.clone())?;

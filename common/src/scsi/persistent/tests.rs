@@ -1,4 +1,4 @@
-//! Persistent reservation data byte by byte, against hand-made vectors and round trips.
+//! Tests of persistent reservation formats, with fixed vectors and round trips.
 
 use super::*;
 use crate::name::{InitiatorPort, Isid};
@@ -8,7 +8,7 @@ fn port(name: &str, last: u8) -> TransportId {
 }
 
 #[test]
-fn a_port_is_its_name_and_isid_ended_by_nul_and_padded_to_four() {
+fn port_transport_id_layout() {
     let bytes = port("iqn.2026-11.org:a", 0x1f).encode();
     let mut expected = vec![0x45, 0, 0, 36];
     expected.extend(b"iqn.2026-11.org:a,i,0x80000000001f\0\0");
@@ -17,7 +17,7 @@ fn a_port_is_its_name_and_isid_ended_by_nul_and_padded_to_four() {
 }
 
 #[test]
-fn a_device_is_its_name_and_never_shorter_than_24_bytes() {
+fn device_transport_id_layout() {
     let id = TransportId::Device("iqn.2026-11.x".parse().unwrap());
     let mut expected = vec![0x05, 0, 0, 20];
     expected.extend(b"iqn.2026-11.x\0\0\0\0\0\0\0");
@@ -26,7 +26,7 @@ fn a_device_is_its_name_and_never_shorter_than_24_bytes() {
 }
 
 #[test]
-fn a_name_that_fills_its_padding_gets_four_more_bytes_for_the_nul() {
+fn aligned_name_still_gets_nul() {
     let id = TransportId::Device("iqn.2026-11.org:abcd".parse().unwrap());
     assert_eq!(id.encode().len(), 28);
     assert_eq!(TransportId::decode(&id.encode()), Ok((id.clone(), 28)));
@@ -37,7 +37,7 @@ fn a_name_that_fills_its_padding_gets_four_more_bytes_for_the_nul() {
 }
 
 #[test]
-fn names_compare_after_normalisation_and_the_longest_passes() {
+fn transport_id_case_and_length() {
     let mut bytes = port("iqn.2026-11.org:a", 1).encode();
     bytes[4..7].copy_from_slice(b"IQN");
     assert_eq!(TransportId::decode(&bytes).unwrap().0, port("iqn.2026-11.org:a", 1));
@@ -46,7 +46,7 @@ fn names_compare_after_normalisation_and_the_longest_passes() {
 }
 
 #[test]
-fn every_kind_of_broken_transport_id_is_told_apart() {
+fn invalid_transport_id_errors() {
     let good = port("iqn.2026-11.org:a", 1).encode();
     let with = |at: usize, byte: u8| {
         let mut bytes = good.clone();
@@ -75,7 +75,7 @@ proptest::proptest! {
     #![proptest_config(crate::config::seeded::config())]
 
     #[test]
-    fn ports_with_foreign_names_are_read_back(name in crate::name::tests::any_name(), isid: [u8; 6]) {
+    fn foreign_port_names_round_trip(name in crate::name::tests::any_name(), isid: [u8; 6]) {
         let id = TransportId::Port(InitiatorPort { name, isid: Isid(isid) });
         assert_eq!(TransportId::from_text(&id.to_string()).as_ref(), Ok(&id));
         assert_eq!(TransportId::decode(&id.encode()).unwrap().0, id);
@@ -83,7 +83,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn basic_lists_are_24_bytes_and_longer_only_with_initiator_ports() {
+fn basic_list_layout() {
     let list = BasicList {
         key: Key(0x0102_0304_0506_0708),
         service_action_key: Key(0x1112_1314_1516_1718),
@@ -113,7 +113,7 @@ fn basic_lists_are_24_bytes_and_longer_only_with_initiator_ports() {
 }
 
 #[test]
-fn register_and_move_lists_hold_one_transport_id_that_fills_them() {
+fn register_and_move_list_layout() {
     let list = RegisterAndMoveList {
         key: Key(1),
         service_action_key: Key(2),
@@ -134,7 +134,7 @@ fn register_and_move_lists_hold_one_transport_id_that_fills_them() {
 }
 
 #[test]
-fn keys_are_listed_and_a_cut_list_keeps_its_length_and_its_whole_keys() {
+fn read_keys_layout_and_truncation() {
     let keys = ReadKeys { generation: 7, keys: vec![Key(1), Key(0xfedc_ba98_7654_3210)] };
     let bytes = keys.encode();
     let expected =
@@ -146,7 +146,7 @@ fn keys_are_listed_and_a_cut_list_keeps_its_length_and_its_whole_keys() {
 }
 
 #[test]
-fn a_reservation_is_told_with_key_and_type_or_with_length_zero() {
+fn read_reservation_layout() {
     let none = ReadReservation { generation: 1, held: None };
     assert_eq!(none.encode(), [0, 0, 0, 1, 0, 0, 0, 0]);
     assert_eq!(ReadReservation::decode(&none.encode()), Some(none));
@@ -161,7 +161,7 @@ fn a_reservation_is_told_with_key_and_type_or_with_length_zero() {
 }
 
 #[test]
-fn capabilities_have_a_bit_for_each_type() {
+fn capabilities_type_mask() {
     let all = Capabilities {
         replace_lost: true,
         compatible_handling: true,
@@ -181,7 +181,7 @@ fn capabilities_have_a_bit_for_each_type() {
 }
 
 #[test]
-fn full_status_lists_each_registrant_with_its_ports_and_is_not_read_when_one_is_cut() {
+fn full_status_layout_and_truncation() {
     let registrant = |holds| Registrant {
         key: Key(5),
         all_target_ports: true,
@@ -202,7 +202,7 @@ fn full_status_lists_each_registrant_with_its_ports_and_is_not_read_when_one_is_
 }
 
 #[test]
-fn a_registrant_whose_transport_id_is_not_of_iscsi_hides_none_behind_it() {
+fn full_status_keeps_foreign_transports() {
     let descriptor = |key: u8, id: &[u8]| {
         let len = u8::try_from(id.len()).unwrap();
         [&[0, 0, 0, 0, 0, 0, 0, key], &[0; 8][..], &[0, 0, 0, 1, 0, 0, 0, len], id].concat()
@@ -220,7 +220,7 @@ fn a_registrant_whose_transport_id_is_not_of_iscsi_hides_none_behind_it() {
 }
 
 #[test]
-fn reserved_types_and_service_actions_are_none() {
+fn reserved_codes_are_rejected() {
     assert_eq!((0..16).filter_map(ReservationType::from_bits).collect::<Vec<_>>(), ReservationType::ALL);
     assert_eq!((0..32).filter_map(InAction::from_bits).count(), 4);
     assert_eq!((0..32).filter_map(OutAction::from_bits).count(), 9);

@@ -15,15 +15,15 @@ const FORMAT_PORT: u8 = 0b01;
 const HEADER_LEN: usize = 4;
 /// Shortest TransportID (SPC-4 §7.6.4.6: ADDITIONAL LENGTH is at least 20).
 const LEN_MIN: usize = 24;
-/// What stands between the name and the ISID in format 01b.
+/// The separator between the name and the ISID in format 01b.
 const SEPARATOR: &str = ",i,0x";
-/// The longest one: a name of 223 bytes, the separator, twelve digits, a NUL, padded.
+/// Longest TransportID: a name of 223 bytes, the separator, twelve digits, a NUL and padding.
 const LEN_MAX: usize = (HEADER_LEN + 223 + SEPARATOR.len() + 12 + 1).next_multiple_of(4);
 
-/// Who, in the words of the transport.
+/// Identifies an iSCSI initiator device or port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum TransportId {
-    /// Format 00b: a device, whatever port of it.
+    /// Format 00b: a device, covering all its ports.
     Device(IscsiName),
     /// Format 01b: one port.
     Port(InitiatorPort),
@@ -38,19 +38,19 @@ impl fmt::Display for TransportId {
     }
 }
 
-/// Why bytes are not a TransportID of iSCSI.
+/// Why an iSCSI TransportID is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportIdError {
-    /// There are fewer bytes than it says, or than any has.
+    /// It is shorter than its header or its stated length.
     #[error("a TransportID is truncated after {0} bytes")]
     Truncated(usize),
-    /// PROTOCOL IDENTIFIER or FORMAT CODE.
+    /// PROTOCOL IDENTIFIER or FORMAT CODE is wrong.
     #[error("byte {0:#04x} does not start an iSCSI TransportID")]
     Format(u8),
-    /// ADDITIONAL LENGTH.
+    /// ADDITIONAL LENGTH is invalid.
     #[error("ADDITIONAL LENGTH {0} is invalid for an iSCSI TransportID")]
     Length(u16),
-    /// The text is not ended by NUL, not UTF-8, or goes on after the NUL.
+    /// The text is not NUL-terminated UTF-8, or continues after the NUL.
     #[error("the name is not NUL-terminated, NUL-padded text")]
     Text,
     /// Not an iSCSI name.
@@ -62,10 +62,11 @@ pub enum TransportIdError {
 }
 
 impl TransportId {
-    /// Reads the printed form: `name,i,0x` and twelve hexadecimal digits (RFC 7143 §4.4.3), or a name alone.
+    /// Parses the printed form: a name, optionally followed by `,i,0x` and twelve hexadecimal digits (RFC
+    /// 7143 §4.4.3).
     ///
     /// # Errors
-    /// [`TransportIdError::Name`] or [`TransportIdError::Isid`].
+    /// Fails if the name or the ISID is invalid.
     pub fn from_text(text: &str) -> Result<Self, TransportIdError> {
         // The last separator, since a foreign name may contain one.
         Ok(match text.rsplit_once(SEPARATOR) {
@@ -76,14 +77,14 @@ impl TransportId {
         })
     }
 
-    /// The bytes, padded with NULs to a multiple of four and to at least 24.
+    /// Encodes the TransportID, NUL-padded to a multiple of four bytes and to at least 24.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let format = match self {
             Self::Device(_) => FORMAT_DEVICE,
             Self::Port(_) => FORMAT_PORT,
         };
-        // In lower case: LIO compares it byte by byte with the name that it put into lower case at the login.
+        // Use lower case, because LIO compares this bytewise with the lowercased login name.
         let text = self.to_string();
         let len = (HEADER_LEN + text.len() + 1).next_multiple_of(4).max(LEN_MIN);
         let additional = u16::try_from(len - HEADER_LEN).unwrap_or(u16::MAX);
@@ -94,23 +95,23 @@ impl TransportId {
         out
     }
 
-    /// Reads the TransportID at the start of `bytes` and says how long it is.
+    /// Decodes the TransportID at the start of `bytes` and returns it with its length.
     ///
     /// # Errors
-    /// [`TransportIdError`].
+    /// Fails if it is truncated, malformed or not an iSCSI TransportID.
     pub fn decode(bytes: &[u8]) -> Result<(Self, usize), TransportIdError> {
-        let cut = || TransportIdError::Truncated(bytes.len());
-        let first = u8_at(bytes, 0).ok_or_else(cut)?;
+        let truncated = || TransportIdError::Truncated(bytes.len());
+        let first = u8_at(bytes, 0).ok_or_else(truncated)?;
         let format = first >> 6;
         if first & 0x3f != PROTOCOL_ISCSI || !matches!(format, FORMAT_DEVICE | FORMAT_PORT) {
             return Err(TransportIdError::Format(first));
         }
-        let additional = u16_at(bytes, 2).ok_or_else(cut)?;
+        let additional = u16_at(bytes, 2).ok_or_else(truncated)?;
         let len = HEADER_LEN + usize::from(additional);
         if !(LEN_MIN..=LEN_MAX).contains(&len) || !len.is_multiple_of(4) {
             return Err(TransportIdError::Length(additional));
         }
-        let field = bytes.get(HEADER_LEN..len).ok_or_else(cut)?;
+        let field = bytes.get(HEADER_LEN..len).ok_or_else(truncated)?;
         let end = field.iter().position(|&byte| byte == 0).ok_or(TransportIdError::Text)?;
         let (text, padding) = field.split_at(end);
         if padding.iter().any(|&byte| byte != 0) {
@@ -127,10 +128,10 @@ impl TransportId {
         Ok((id, len))
     }
 
-    /// Every TransportID of a list that fills `bytes`.
+    /// Decodes a list of TransportIDs that fills `bytes`.
     ///
     /// # Errors
-    /// [`TransportIdError`] of the first one that is wrong.
+    /// Fails at the first invalid TransportID.
     pub fn decode_all(mut bytes: &[u8]) -> Result<Vec<Self>, TransportIdError> {
         let mut all = Vec::new();
         while !bytes.is_empty() {
@@ -142,12 +143,12 @@ impl TransportId {
     }
 }
 
-/// The TransportID of a registration. Initiators of every transport that reaches a LUN can register with it.
+/// The TransportID of a registration, which may come from any transport that reaches the LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnyTransportId {
-    /// Of iSCSI.
+    /// An iSCSI TransportID.
     Iscsi(TransportId),
-    /// Of another transport, or with a name that is none: its bytes.
+    /// The raw bytes of another transport's ID, or of a malformed one.
     Other(Vec<u8>),
 }
 
@@ -177,7 +178,7 @@ impl AnyTransportId {
         }
     }
 
-    /// `bytes` is what the descriptor has room for it.
+    /// `bytes` is the descriptor's whole TransportID field.
     pub(super) fn decode(bytes: &[u8]) -> Self {
         TransportId::decode(bytes).map_or_else(|_| Self::Other(bytes.to_vec()), |(id, _)| Self::Iscsi(id))
     }

@@ -1,39 +1,40 @@
-//! The parameter list of EXTENDED COPY(LID1) (SPC-4 §6.5): who copies from whom, and what.
+//! The parameter list of EXTENDED COPY(LID1) (SPC-4 §6.5).
 //!
-//! Block device to block device segments and identification CSCD descriptors; every other descriptor is refused by its type code.
+//! Only block device to block device segments and identification CSCD descriptors are supported. Other
+//! descriptors are rejected by their type code.
 
 use crate::scsi::bytes::{u8_at, u16_at, u24_at, u32_at, u64_at};
 use crate::scsi::designator::Designation;
 use crate::scsi::{Asc, Sense};
 
-/// Bytes before the descriptors.
+/// Header length in bytes.
 pub const HEADER_LEN: usize = 16;
-/// Bytes of an identification CSCD descriptor.
+/// Length of an identification CSCD descriptor.
 pub const CSCD_LEN: usize = 32;
-/// Bytes of a block device to block device segment descriptor.
+/// Length of a block device to block device segment descriptor.
 pub const SEGMENT_LEN: usize = 28;
 /// DESCRIPTOR TYPE CODE of an identification CSCD descriptor (SPC-4 §6.4.5.4).
 pub const IDENTIFICATION_CSCD: u8 = 0xe4;
 /// DESCRIPTOR TYPE CODE of a block device to block device segment descriptor (SPC-4 §6.4.6.5).
 pub const BLOCK_TO_BLOCK: u8 = 0x02;
 
-/// Which logical unit a segment is about (SPC-4 §6.4.6.1).
+/// A segment's reference to a logical unit (SPC-4 §6.4.6.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CscdId(pub u16);
 
 impl CscdId {
-    /// The logical unit that got the command.
+    /// The logical unit that received the command.
     pub const OWN: Self = Self(0xffff);
 }
 
-/// A copy source or copy destination, known by a name of its logical unit.
+/// A copy source or destination, identified by a designator of its logical unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cscd {
     /// PERIPHERAL DEVICE TYPE.
     pub device_type: u8,
-    /// A name out of the Device Identification page; at most 20 bytes.
+    /// A designator from the Device Identification page, of at most 20 bytes.
     pub designation: Designation,
-    /// DISK BLOCK LENGTH; zero leaves it to the copy manager to find out.
+    /// DISK BLOCK LENGTH. Zero lets the copy manager determine it.
     pub block_len: u32,
 }
 
@@ -44,7 +45,7 @@ pub struct Segment {
     pub source: CscdId,
     /// DESTINATION CSCD DESCRIPTOR ID.
     pub destination: CscdId,
-    /// DC: `blocks` counts blocks of the destination, and not of the source.
+    /// DC: `blocks` counts destination blocks instead of source blocks.
     pub counts_destination: bool,
     /// BLOCK DEVICE NUMBER OF BLOCKS; zero copies nothing.
     pub blocks: u16,
@@ -54,7 +55,7 @@ pub struct Segment {
     pub destination_lba: u64,
 }
 
-/// What is kept of a copy under its list identifier (SPC-4 table 106).
+/// LIST ID USAGE: the results that are retained under the list identifier (SPC-4 table 106).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListIdUsage {
     /// 00b: the status, and held data for RECEIVE COPY DATA.
@@ -65,7 +66,7 @@ pub enum ListIdUsage {
     None = 3,
 }
 
-/// A whole parameter list.
+/// An EXTENDED COPY(LID1) parameter list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtendedCopyList {
     /// LIST IDENTIFIER.
@@ -78,7 +79,7 @@ pub struct ExtendedCopyList {
     pub segments: Vec<Segment>,
 }
 
-/// Bounds of a parameter list.
+/// The limits of a parameter list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListLimits {
     /// MAXIMUM CSCD DESCRIPTOR COUNT.
@@ -90,39 +91,43 @@ pub struct ListLimits {
 }
 
 const fn invalid(byte: usize, bit: Option<u8>) -> Sense {
-    // A list has some thousands of bytes.
+    // A list is at most a few thousand bytes long.
     #[expect(clippy::cast_possible_truncation, reason = "the limits of a list keep it below 2^16")]
     Sense::invalid_field_in_parameter_list(byte as u16, bit)
 }
 
 impl ExtendedCopyList {
-    /// Reads a list and checks everything that needs no logical unit (SPC-4 §6.5, §5.16.7.2). Inline data is not supported.
+    /// Decodes a list and runs the checks that need no logical unit (SPC-4 §6.5, §5.16.7.2). Inline data is
+    /// not supported.
     ///
     /// # Errors
-    /// The sense that the standard names, always ILLEGAL REQUEST: nothing was copied.
+    /// Returns the ILLEGAL REQUEST sense that the standard specifies if the list is malformed, uses an
+    /// unsupported descriptor or exceeds `limits`.
     pub fn decode(bytes: &[u8], limits: &ListLimits) -> Result<Self, Sense> {
-        let cut = || Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR);
-        let header: &[u8; HEADER_LEN] = bytes.first_chunk().ok_or_else(cut)?;
+        let truncated = || Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR);
+        let header: &[u8; HEADER_LEN] = bytes.first_chunk().ok_or_else(truncated)?;
         let lengths = (u16_at(header, 2), u32_at(header, 8), u32_at(header, 12));
-        let (Some(cscds_len), Some(segments_len), Some(inline_len)) = lengths else { return Err(cut()) };
+        let (Some(cscds_len), Some(segments_len), Some(inline_len)) = lengths else {
+            return Err(truncated());
+        };
         let (cscds_len, segments_len) = (usize::from(cscds_len), u64::from(segments_len));
         if cscds_len as u64 + segments_len > limits.descriptors_len.into() {
-            return Err(cut());
+            return Err(truncated());
         }
         if inline_len != 0 {
             return Err(Sense::illegal_request(Asc::INLINE_DATA_LENGTH_EXCEEDED));
         }
         let (list_identifier, usage) = list_id(header)?;
-        let segments_len = usize::try_from(segments_len).map_err(|_too_long| cut())?;
-        let cscd_bytes = bytes.get(HEADER_LEN..HEADER_LEN + cscds_len).ok_or_else(cut)?;
+        let segments_len = usize::try_from(segments_len).map_err(|_too_long| truncated())?;
+        let cscd_bytes = bytes.get(HEADER_LEN..HEADER_LEN + cscds_len).ok_or_else(truncated)?;
         let segments_at = HEADER_LEN + cscds_len;
-        let segment_bytes = bytes.get(segments_at..segments_at + segments_len).ok_or_else(cut)?;
+        let segment_bytes = bytes.get(segments_at..segments_at + segments_len).ok_or_else(truncated)?;
         let cscds = decode_cscds(cscd_bytes, limits)?;
         let segments = decode_segments(segment_bytes, segments_at, limits)?;
         Ok(Self { list_identifier, usage, cscds, segments })
     }
 
-    /// The list as bytes. A designator longer than 20 bytes has no place in a CSCD descriptor and is cut.
+    /// Encodes the list. Designators are truncated to the 20 bytes that a CSCD descriptor holds.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; HEADER_LEN];
@@ -154,8 +159,8 @@ impl ExtendedCopyList {
     }
 }
 
-/// LIST IDENTIFIER and LIST ID USAGE. STR and PRIORITY ask for nothing that every copy here does not do: segments are processed one
-/// after another.
+/// Decodes LIST IDENTIFIER and LIST ID USAGE. STR and PRIORITY are ignored, since segments are always
+/// processed in order.
 fn list_id(header: &[u8; HEADER_LEN]) -> Result<(u8, ListIdUsage), Sense> {
     let usage = match header[1] >> 3 & 3 {
         0 => ListIdUsage::Hold,
@@ -183,7 +188,8 @@ fn decode_cscds(bytes: &[u8], limits: &ListLimits) -> Result<Vec<Cscd>, Sense> {
         if u8_at(one, 0) != Some(IDENTIFICATION_CSCD) {
             return Err(unsupported);
         }
-        // LU ID TYPE is ignored for these, and RELATIVE INITIATOR PORT IDENTIFIER when there is one way to every unit.
+        // Ignore LU ID TYPE, which does not apply to this descriptor, and RELATIVE INITIATOR PORT IDENTIFIER,
+        // since each unit has one path.
         let device_type = u8_at(one, 1).unwrap_or(0) & 0x1f;
         let designation = one.get(4..28).and_then(Designation::decode);
         let (designation, _) = designation.ok_or_else(|| invalid(at + 4, None))?;
@@ -204,7 +210,7 @@ fn decode_segments(mut rest: &[u8], mut at: usize, limits: &ListLimits) -> Resul
         if u16_at(rest, 2).is_some_and(|len| usize::from(len) != SEGMENT_LEN - 4) {
             return Err(invalid(at + 2, None));
         }
-        // What SEGMENT DESCRIPTOR LIST LENGTH says ends within a descriptor.
+        // SEGMENT DESCRIPTOR LIST LENGTH must not end inside a descriptor.
         let one = rest.get(..SEGMENT_LEN).ok_or_else(|| invalid(8, None))?;
         all.push(segment(one).ok_or_else(|| invalid(at, None))?);
         rest = rest.get(SEGMENT_LEN..).unwrap_or_default();
@@ -213,7 +219,7 @@ fn decode_segments(mut rest: &[u8], mut at: usize, limits: &ListLimits) -> Resul
     Ok(all)
 }
 
-/// CAT says what becomes of residual data, of which there is never any: a segment that is not whole blocks of both is refused.
+/// CAT is ignored. There is never residual data, because segments must be aligned to both block sizes.
 fn segment(one: &[u8]) -> Option<Segment> {
     Some(Segment {
         source: CscdId(u16_at(one, 4)?),
@@ -261,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_has_its_fields_where_the_standard_says() {
+    fn list_layout_matches_standard() {
         let bytes = list().encode();
         assert_eq!(bytes[..16], [7, 0x10, 0, 32, 0, 0, 0, 0, 0, 0, 0, 28, 0, 0, 0, 0]);
         assert_eq!(bytes[16..24], [0xe4, 0, 0, 0, 1, 3, 0, 16]);
@@ -273,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_is_a_length_error() {
+    fn truncation_is_a_length_error() {
         let bytes = list().encode();
         for end in 0..bytes.len() {
             assert_eq!(asc(&bytes[..end]), Asc::PARAMETER_LIST_LENGTH_ERROR, "{end}");
@@ -282,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limits_hold_each_with_its_code() {
+    fn each_limit_has_its_sense() {
         let mut many = list();
         many.cscds = vec![cscd(); 2];
         many.segments = vec![many.segments[0]; 3];
@@ -301,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_field_is_pointed_at() {
+    fn invalid_fields_get_pointers() {
         let change = |at: usize, value: u8| {
             let mut bytes = list().encode();
             bytes[at] = value;
@@ -322,7 +328,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), small in any::<bool>()) {
+        fn decoder_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), small in any::<bool>()) {
             let mut bytes = bytes;
             if small && bytes.len() > 16 {
                 bytes[2..16].fill(0);

@@ -1,16 +1,16 @@
-//! What the RECEIVE COPY commands return (SPC-4 §6.22 to §6.28).
+//! Parameter data of the RECEIVE COPY commands (SPC-4 §6.22 to §6.28).
 
 use super::rod::{ROD_TOKEN_LEN, RodToken};
 use crate::scsi::bytes::{array, u8_at, u16_at, u32_at, u64_at};
 
-/// COPY OPERATION STATUS, of which EXTENDED COPY COMMAND STATUS has the first three (SPC-4 table 243).
+/// COPY OPERATION STATUS, or EXTENDED COPY COMMAND STATUS for LID1 (SPC-4 table 243).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyStatus {
-    /// Under way, in the foreground: 00h, and 11h for the token commands.
+    /// In progress in the foreground: 00h, or 11h for the token commands.
     InProgress,
-    /// 01h: all was copied.
+    /// 01h: completed without errors.
     Completed,
-    /// 02h: it ended early.
+    /// 02h: completed with errors.
     Failed,
 }
 
@@ -45,14 +45,15 @@ impl CopyStatus {
 pub struct TransferCount {
     /// EXTENDED COPY COMMAND STATUS.
     pub status: CopyStatus,
-    /// SEGMENTS PROCESSED: those that are complete.
+    /// SEGMENTS PROCESSED, counting only completed segments.
     pub segments: u16,
     /// Bytes that were written to destinations.
     pub bytes: u64,
 }
 
 impl TransferCount {
-    /// The data. A count that 32 bits cannot hold is told in units of 1024 bytes, or of 1024 times that, and so on, rounded down.
+    /// Encodes the data. A count above 32 bits is reported in a larger unit (KiB, MiB and so on), rounded
+    /// down.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let unit = (0u8..6).find(|unit| u32::try_from(self.bytes >> (10 * unit)).is_ok()).unwrap_or(5);
@@ -64,7 +65,7 @@ impl TransferCount {
         out
     }
 
-    /// Reads the data.
+    /// Decodes the data. `None` if it is truncated or malformed.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let unit = u8_at(bytes, 7).filter(|unit| *unit < 6)?;
@@ -86,18 +87,18 @@ pub struct OperatingParameters {
     pub segments: u16,
     /// MAXIMUM DESCRIPTOR LIST LENGTH.
     pub descriptors_len: u32,
-    /// MAXIMUM SEGMENT LENGTH in bytes; zero is no limit but that of the descriptor.
+    /// MAXIMUM SEGMENT LENGTH in bytes. Zero means that only the descriptor's field limits it.
     pub segment_len: u32,
     /// TOTAL CONCURRENT COPIES, with and without a list identifier.
     pub concurrent_copies: u16,
-    /// DATA SEGMENT GRANULARITY as a power of two of bytes.
+    /// DATA SEGMENT GRANULARITY, as log2 of bytes.
     pub granularity: u8,
-    /// Type codes of the descriptors.
+    /// The supported descriptor type codes.
     pub descriptors: Vec<u8>,
 }
 
 impl OperatingParameters {
-    /// The data. No list identifier is asked for (SNLID), no data is inline or held.
+    /// Encodes the data, with SNLID set (list identifiers are optional) and no inline or held data.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 44];
@@ -107,7 +108,7 @@ impl OperatingParameters {
         out[12..16].copy_from_slice(&self.descriptors_len.to_be_bytes());
         out[16..20].copy_from_slice(&self.segment_len.to_be_bytes());
         out[34..36].copy_from_slice(&self.concurrent_copies.to_be_bytes());
-        // MAXIMUM CONCURRENT COPIES: those with a list identifier, of which there are 256.
+        // MAXIMUM CONCURRENT COPIES counts copies with a list identifier, which is one byte.
         out[36] = u8::try_from(self.concurrent_copies).unwrap_or(u8::MAX);
         out[37] = self.granularity;
         out[43] = u8::try_from(self.descriptors.len()).unwrap_or(u8::MAX);
@@ -117,7 +118,7 @@ impl OperatingParameters {
         out
     }
 
-    /// Reads the data.
+    /// Decodes the data. `None` if it is truncated.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let count = usize::from(u8_at(bytes, 43)?);
@@ -133,11 +134,11 @@ impl OperatingParameters {
     }
 }
 
-/// Data of RECEIVE COPY FAILURE DETAILS(LID1); `sense` is `None` when the copy did not fail.
+/// Encodes RECEIVE COPY FAILURE DETAILS(LID1) data. `sense` is `None` if the copy did not fail.
 #[must_use]
 pub fn encode_failure_details(sense: Option<&[u8]>) -> Vec<u8> {
     let mut out = vec![0; 60];
-    // Without a failure nothing is available (SPC-4 §6.22).
+    // Without a failure, AVAILABLE DATA is zero (SPC-4 §6.22).
     let Some(sense) = sense else { return out };
     out[56] = CopyStatus::Failed.lid1();
     out[58..60].copy_from_slice(&u16::try_from(sense.len()).unwrap_or(u16::MAX).to_be_bytes());
@@ -147,7 +148,7 @@ pub fn encode_failure_details(sense: Option<&[u8]>) -> Vec<u8> {
     out
 }
 
-/// The sense data of a RECEIVE COPY FAILURE DETAILS(LID1); `None` when there was no failure.
+/// Extracts the sense data from RECEIVE COPY FAILURE DETAILS(LID1). `None` if there was no failure.
 #[must_use]
 pub fn decode_failure_details(bytes: &[u8]) -> Option<&[u8]> {
     u32_at(bytes, 0).filter(|&available| available != 0)?;
@@ -157,7 +158,7 @@ pub fn decode_failure_details(bytes: &[u8]) -> Option<&[u8]> {
 /// Data of RECEIVE ROD TOKEN INFORMATION.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RodTokenInformation {
-    /// RESPONSE TO SERVICE ACTION: which command it is about.
+    /// RESPONSE TO SERVICE ACTION: the command that this reports on.
     pub service_action: u8,
     /// COPY OPERATION STATUS.
     pub status: CopyStatus,
@@ -167,7 +168,7 @@ pub struct RodTokenInformation {
     pub sense: Vec<u8>,
     /// TRANSFER COUNT in logical blocks.
     pub blocks: u64,
-    /// The token that was made.
+    /// The token that POPULATE TOKEN created.
     pub token: Option<Box<RodToken>>,
 }
 
@@ -175,13 +176,13 @@ pub struct RodTokenInformation {
 const UNITS_BLOCKS: u8 = 0xf1;
 
 impl RodTokenInformation {
-    /// The data.
+    /// Encodes the data.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 32];
         out[4] = self.service_action & 0x1f;
         out[5] = self.status.token();
-        // ESTIMATED STATUS UPDATE DELAY: none is known while it runs, and none is needed after it.
+        // ESTIMATED STATUS UPDATE DELAY: unknown while in progress, and not needed afterwards.
         let delay = if self.status == CopyStatus::InProgress { 0xffff_fffe } else { u32::MAX };
         out[8..12].copy_from_slice(&delay.to_be_bytes());
         out[12] = self.completion;
@@ -194,7 +195,7 @@ impl RodTokenInformation {
         match &self.token {
             None => out.extend([0; 4]),
             Some(token) => {
-                // One descriptor: ID FOR CREATING ROD CSCD DESCRIPTOR, which is none here, and the token.
+                // One descriptor: a zero ID FOR CREATING ROD CSCD DESCRIPTOR, then the token.
                 out.extend([0, 0, 2, 2, 0, 0]);
                 out.extend(token.0);
             }
@@ -204,7 +205,7 @@ impl RodTokenInformation {
         out
     }
 
-    /// Reads the data; `None` when it is cut.
+    /// Decodes the data. `None` if it is truncated or malformed.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let sense_field = usize::from(u8_at(bytes, 13)?);
@@ -231,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_survives_the_wire_and_large_counts_are_told_in_larger_units() {
+    fn status_scales_large_counts() {
         let count = |bytes| TransferCount { status: CopyStatus::Completed, segments: 0x0102, bytes };
         assert_eq!(count(0x0304).encode(), [0, 0, 0, 8, 1, 1, 2, 0, 0, 0, 3, 4]);
         assert_eq!(count(5 << 32).encode()[7..], [1, 1, 0x40, 0, 0]);
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn operating_parameters_survive_the_wire() {
+    fn operating_parameters_round_trip() {
         let parameters = OperatingParameters {
             cscds: 1,
             segments: 2,
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_details_have_the_sense_data_or_nothing_at_all() {
+    fn failure_details_round_trip() {
         let bytes = encode_failure_details(Some(&[1, 2, 3]));
         assert_eq!((bytes[3], bytes[56], bytes[59], bytes.len()), (59, 2, 3, 63));
         assert_eq!(decode_failure_details(&bytes), Some([1, 2, 3].as_slice()));
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn token_information_survives_the_wire() {
+    fn token_information_round_trips() {
         let mut information = RodTokenInformation {
             service_action: 0x10,
             status: CopyStatus::Completed,

@@ -1,15 +1,16 @@
-//! Tokens for a representation of data (ROD), and the lists of POPULATE TOKEN and WRITE USING TOKEN (SPC-4 §5.16.6, SBC-3 §5.7, §5.46).
+//! Tokens for a representation of data (ROD), and the lists of POPULATE TOKEN and WRITE USING TOKEN (SPC-4
+//! §5.16.6, SBC-3 §5.7, §5.46).
 
 use crate::scsi::bytes::{array, u8_at, u16_at, u32_at, u64_at};
 use crate::scsi::{Asc, Sense};
 
-/// Bytes of a ROD token.
+/// Length of a ROD token.
 pub const ROD_TOKEN_LEN: usize = 512;
-/// Bytes of a block device range descriptor.
+/// Length of a block device range descriptor.
 pub const RANGE_LEN: usize = 16;
-/// Bytes of a POPULATE TOKEN list before its ranges.
+/// Header length of a POPULATE TOKEN list.
 pub const POPULATE_HEADER_LEN: usize = 16;
-/// Bytes of a WRITE USING TOKEN list before its ranges.
+/// Header length of a WRITE USING TOKEN list.
 pub const WRITE_HEADER_LEN: usize = 536;
 
 /// ROD TYPE (SPC-4 table 130).
@@ -20,18 +21,18 @@ pub mod rod_type {
     pub const POINT_IN_TIME_CHANGE_VULNERABLE: u32 = 0x0080_0001;
     /// Point in time copy - any.
     pub const POINT_IN_TIME_ANY: u32 = 0x0080_ffff;
-    /// Block device zero (SBC-3 §4.25.5): as many zeros as are asked for.
+    /// Block device zero (SBC-3 §4.25.5): an unlimited range of zeroes.
     pub const BLOCK_DEVICE_ZERO: u32 = 0xffff_0001;
 }
 
-/// ROD TOKEN LENGTH of every token here: the bytes behind it.
+/// ROD TOKEN LENGTH of all supported tokens, which counts the bytes after that field.
 const STATED_LEN: u16 = 0x01f8;
 
-/// A token, as initiators pass it around.
+/// A ROD token in its wire form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RodToken(pub [u8; ROD_TOKEN_LEN]);
 
-/// What a token tells whoever has it.
+/// The fields from which a token is built.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenFacts<'a> {
     /// ROD TYPE.
@@ -44,12 +45,12 @@ pub struct TokenFacts<'a> {
     pub bytes: u64,
     /// DEVICE TYPE SPECIFIC DATA: READ CAPACITY(16) data without the last address.
     pub capacity: [u8; 24],
-    /// What nobody can guess, in the EXTENDED ROD TOKEN DATA.
+    /// Unguessable bytes for EXTENDED ROD TOKEN DATA.
     pub secret: &'a [u8],
 }
 
 impl RodToken {
-    /// The token for as many zeros as anybody wants.
+    /// The block device zero token.
     #[must_use]
     pub fn zero() -> Self {
         let mut token = [0; ROD_TOKEN_LEN];
@@ -58,7 +59,7 @@ impl RodToken {
         Self(token)
     }
 
-    /// A token that says this (SPC-4 table 133, SBC-3 table 16).
+    /// Builds a token (SPC-4 table 133, SBC-3 table 16).
     #[must_use]
     pub fn of(facts: &TokenFacts<'_>) -> Self {
         let mut token = [0; ROD_TOKEN_LEN];
@@ -84,16 +85,16 @@ impl RodToken {
         &self.0[16..48]
     }
 
-    /// Whether it is the same token, in a time that does not depend on where they differ.
+    /// Compares two tokens in constant time.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
         self.0.iter().zip(&other.0).fold(0, |differences, (a, b)| differences | (a ^ b)) == 0
     }
 
-    /// Why it cannot be a token of here, whatever it says besides.
+    /// Checks the token's type and length.
     ///
     /// # Errors
-    /// The sense to send.
+    /// Returns the ILLEGAL REQUEST sense to send if either is unsupported.
     pub fn check(&self) -> Result<(), Sense> {
         match self.rod_type() {
             rod_type::BLOCK_DEVICE_ZERO | rod_type::POINT_IN_TIME_CHANGE_VULNERABLE => {}
@@ -115,27 +116,27 @@ pub struct BlockRange {
     pub blocks: u32,
 }
 
-/// The list of POPULATE TOKEN.
+/// The parameter list of POPULATE TOKEN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PopulateTokenList {
     /// IMMED.
     pub immediate: bool,
-    /// INACTIVITY TIMEOUT in seconds; zero leaves it to the copy manager.
+    /// INACTIVITY TIMEOUT in seconds. Zero selects the copy manager's default.
     pub inactivity_timeout: u32,
     /// ROD TYPE, when RTV is one.
     pub rod_type: Option<u32>,
-    /// The ranges, in the order in which they make up the data.
+    /// The ranges, in the order in which they are concatenated.
     pub ranges: Vec<BlockRange>,
 }
 
-/// The list of WRITE USING TOKEN.
+/// The parameter list of WRITE USING TOKEN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteUsingTokenList {
     /// IMMED.
     pub immediate: bool,
-    /// DEL_TKN: the token is of no more use after this.
+    /// DEL_TKN: delete the token afterwards.
     pub delete_token: bool,
-    /// OFFSET INTO ROD in logical blocks of the unit that is written.
+    /// OFFSET INTO ROD, in logical blocks of the destination.
     pub offset: u64,
     /// ROD TOKEN.
     pub token: RodToken,
@@ -144,10 +145,10 @@ pub struct WriteUsingTokenList {
 }
 
 impl PopulateTokenList {
-    /// Reads a list and checks what needs no logical unit (SBC-3 §5.7.2).
+    /// Decodes a list and runs the checks that need no logical unit (SBC-3 §5.7.2).
     ///
     /// # Errors
-    /// The sense to send.
+    /// Returns the sense to send if the list is malformed, or its ranges overlap or exceed `max_ranges`.
     pub fn decode(bytes: &[u8], max_ranges: u16) -> Result<Self, Sense> {
         let ranges = ranges(bytes, POPULATE_HEADER_LEN, max_ranges)?;
         let flags = u8_at(bytes, 2).unwrap_or(0);
@@ -159,7 +160,7 @@ impl PopulateTokenList {
         })
     }
 
-    /// The list as bytes.
+    /// Encodes the list.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; POPULATE_HEADER_LEN];
@@ -171,24 +172,24 @@ impl PopulateTokenList {
 }
 
 impl WriteUsingTokenList {
-    /// Reads a list and checks what needs no logical unit (SBC-3 §5.46.2).
+    /// Decodes a list and runs the checks that need no logical unit (SBC-3 §5.46.2).
     ///
     /// # Errors
-    /// The sense to send.
+    /// Returns the sense to send if the list is malformed, or its ranges overlap or exceed `max_ranges`.
     pub fn decode(bytes: &[u8], max_ranges: u16) -> Result<Self, Sense> {
         let ranges = ranges(bytes, WRITE_HEADER_LEN, max_ranges)?;
-        let cut = Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR);
+        let truncated = Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR);
         let flags = u8_at(bytes, 2).unwrap_or(0);
         Ok(Self {
             immediate: flags & 1 != 0,
             delete_token: flags & 2 != 0,
             offset: u64_at(bytes, 8).unwrap_or(0),
-            token: RodToken(array(bytes, 16).ok_or(cut)?),
+            token: RodToken(array(bytes, 16).ok_or(truncated)?),
             ranges,
         })
     }
 
-    /// The list as bytes.
+    /// Encodes the list.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; WRITE_HEADER_LEN];
@@ -199,7 +200,7 @@ impl WriteUsingTokenList {
     }
 }
 
-/// Fills in the two lengths of a header, and adds the ranges.
+/// Appends the ranges and fills in the header's two length fields.
 fn with_ranges(mut out: Vec<u8>, ranges: &[BlockRange]) -> Vec<u8> {
     let header = out.len();
     for range in ranges {
@@ -214,14 +215,14 @@ fn with_ranges(mut out: Vec<u8>, ranges: &[BlockRange]) -> Vec<u8> {
     out
 }
 
-/// The ranges of a list whose header has `header` bytes, of which the last two are BLOCK DEVICE RANGE DESCRIPTOR LENGTH. No block may
-/// be in two of them.
+/// Decodes the ranges after a header of `header` bytes, which ends with BLOCK DEVICE RANGE DESCRIPTOR LENGTH.
+/// The ranges must not overlap.
 fn ranges(bytes: &[u8], header: usize, max: u16) -> Result<Vec<BlockRange>, Sense> {
-    let cut = || Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR);
+    let truncated = || Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR);
     let length_at = u16::try_from(header - 2).unwrap_or(0);
     let invalid = |byte| Sense::invalid_field_in_parameter_list(byte, None);
     let (Some(data_len), Some(len)) = (u16_at(bytes, 0), u16_at(bytes, header - 2)) else {
-        return Err(cut());
+        return Err(truncated());
     };
     let (data_len, len) = (usize::from(data_len), usize::from(len));
     if data_len < header - 2 + RANGE_LEN {
@@ -233,7 +234,7 @@ fn ranges(bytes: &[u8], header: usize, max: u16) -> Result<Vec<BlockRange>, Sens
     if len > usize::from(max) * RANGE_LEN {
         return Err(Sense::illegal_request(Asc::TOO_MANY_SEGMENT_DESCRIPTORS));
     }
-    let body = bytes.get(header..header + len).ok_or_else(cut)?;
+    let body = bytes.get(header..header + len).ok_or_else(truncated)?;
     let one = |bytes: &[u8]| Some(BlockRange { lba: u64_at(bytes, 0)?, blocks: u32_at(bytes, 8)? });
     let all: Vec<_> = body.chunks_exact(RANGE_LEN).filter_map(one).collect();
     let mut sorted: Vec<_> = all.iter().filter(|range| range.blocks != 0).collect();
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_survive_the_wire_with_their_fields_where_the_standard_says() {
+    fn list_layouts_match_standard() {
         let bytes = populate().encode();
         assert_eq!(bytes[..16], [0, 46, 3, 0, 0, 0, 1, 2, 0, 0x80, 0xff, 0xff, 0, 0, 0, 32]);
         assert_eq!(bytes[16..32], [0, 0, 0, 0, 0, 0, 3, 4, 0, 0, 0, 5, 0, 0, 0, 0]);
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_is_a_length_error() {
+    fn truncation_is_a_length_error() {
         let (populate, write) = (populate().encode(), write().encode());
         for end in 0..populate.len() {
             let sense = PopulateTokenList::decode(&populate[..end], 2).unwrap_err();
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_do_not_fit_together_are_pointed_at() {
+    fn inconsistent_lengths_get_pointers() {
         let change = |at: usize, value: u8| {
             let mut bytes = populate().encode();
             bytes[at] = value;
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn no_block_may_be_in_two_ranges() {
+    fn overlapping_ranges_are_rejected() {
         let list = |pairs: &[(u64, u32)]| {
             let ranges = pairs.iter().map(|&(lba, blocks)| BlockRange { lba, blocks }).collect();
             PopulateTokenList::decode(&PopulateTokenList { ranges, ..populate() }.encode(), 8)
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_known_by_all_of_its_bytes_and_other_types_and_lengths_are_refused() {
+    fn token_comparison_and_validation() {
         let token = write().token;
         assert_eq!((token.check(), RodToken::zero().check()), (Ok(()), Ok(())));
         for at in 0..ROD_TOKEN_LEN {
@@ -352,7 +353,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..600), len in 0u8..80) {
+        fn decoders_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..600), len in 0u8..80) {
             let mut bytes = bytes;
             for at in [15, 535] {
                 if bytes.len() > at {

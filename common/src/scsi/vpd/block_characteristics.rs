@@ -2,12 +2,13 @@
 
 use crate::scsi::bytes::{u8_at, u16_at};
 
-/// What kind of medium it is.
+/// The Block Device Characteristics page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockCharacteristics {
-    /// MEDIUM ROTATION RATE: 0 not reported, 1 non-rotating, else per minute.
+    /// MEDIUM ROTATION RATE: 0 not reported, 1 non-rotating, otherwise revolutions per minute.
     pub rotation_rate: u16,
-    /// WABEREQ, two bits: what a read brings after SANITIZE with BLOCK ERASE. 0 not said, 1 anything without an error.
+    /// WABEREQ, two bits: read behaviour after SANITIZE with BLOCK ERASE. 0 is unspecified; 1 succeeds with
+    /// any data.
     pub after_block_erase: u8,
     /// NOMINAL FORM FACTOR, four bits: 0 not reported.
     pub form_factor: u8,
@@ -29,7 +30,7 @@ impl BlockCharacteristics {
         out
     }
 
-    /// Reads a body.
+    /// Decodes the page body. `None` if it is truncated.
     #[must_use]
     pub fn decode(body: &[u8]) -> Option<Self> {
         Some(Self {
@@ -45,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn characteristics_survive_the_wire() {
+    fn characteristics_round_trip() {
         let value = BlockCharacteristics { rotation_rate: 7200, after_block_erase: 1, form_factor: 2 };
         assert_eq!(BlockCharacteristics::decode(&value.encode()), Some(value));
         assert_eq!(BlockCharacteristics::decode(&value.encode()[..3]), None);

@@ -2,10 +2,10 @@
 
 use crate::scsi::bytes::{u8_at, u16_at, u32_at, u64_at};
 
-/// Counts are logical blocks; 0 means "not reported" unless a field says otherwise.
+/// The Block Limits page. Counts are in logical blocks, and 0 means "not reported" unless noted otherwise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockLimits {
-    /// WSNZ: WRITE SAME does not take a NUMBER OF LOGICAL BLOCKS of zero.
+    /// WSNZ: WRITE SAME rejects a NUMBER OF LOGICAL BLOCKS of zero.
     pub write_same_non_zero: bool,
     /// MAXIMUM COMPARE AND WRITE LENGTH; 0 means the command is not supported.
     pub max_compare_and_write: u8,
@@ -23,7 +23,7 @@ pub struct BlockLimits {
     pub max_unmap_descriptors: u32,
     /// OPTIMAL UNMAP GRANULARITY.
     pub unmap_granularity: u32,
-    /// UNMAP GRANULARITY ALIGNMENT; `None` is UGAVALID zero.
+    /// UNMAP GRANULARITY ALIGNMENT, or `None` if UGAVALID is zero.
     pub unmap_alignment: Option<u32>,
     /// MAXIMUM WRITE SAME LENGTH.
     pub max_write_same: u64,
@@ -58,7 +58,7 @@ impl BlockLimits {
         out
     }
 
-    /// Reads a body of SBC-2 (12 bytes) or newer; fields that are not there are zero.
+    /// Decodes a page body of SBC-2 (12 bytes) or later. Missing fields are zero.
     #[must_use]
     pub fn decode(body: &[u8]) -> Option<Self> {
         let count = |at| u32_at(body, at).unwrap_or(0);
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_survive_the_wire_and_old_pages_have_fewer() {
+    fn limits_round_trip_including_sbc2() {
         let limits = BlockLimits {
             write_same_non_zero: true,
             max_compare_and_write: 1,

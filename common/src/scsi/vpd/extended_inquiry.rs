@@ -2,7 +2,7 @@
 
 use crate::scsi::bytes::u8_at;
 
-/// What the page says of the logical unit; every feature that has no field here is not supported.
+/// The Extended INQUIRY Data page. Features without a field here are reported as unsupported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExtendedInquiry {
     /// SIMPSUP: SIMPLE task attribute.
@@ -31,7 +31,7 @@ impl ExtendedInquiry {
         out
     }
 
-    /// Reads a body.
+    /// Decodes the page body. `None` if it is truncated.
     #[must_use]
     pub fn decode(body: &[u8]) -> Option<Self> {
         let (attributes, cache) = (u8_at(body, 1)?, u8_at(body, 2)?);
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_survives_the_wire() {
+    fn page_round_trips() {
         let page = ExtendedInquiry {
             simple: true,
             ordered: false,

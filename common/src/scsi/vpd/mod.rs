@@ -1,4 +1,4 @@
-//! Vital product data pages (SPC-4 §7.8, SBC-3 §6.5): page bodies to and from types, and the header that all share.
+//! Vital product data pages (SPC-4 §7.8, SBC-3 §6.5): the common header and the typed page bodies.
 
 pub mod block_characteristics;
 pub mod block_limits;
@@ -39,7 +39,7 @@ pub const BLOCK_DEVICE_CHARACTERISTICS: u8 = 0xb1;
 /// PAGE CODE of Logical Block Provisioning (SBC-3 §6.5.4).
 pub const LOGICAL_BLOCK_PROVISIONING: u8 = 0xb2;
 
-/// A page as it goes over the wire: the four-byte header and the body.
+/// Encodes a page: the four-byte header and the body.
 #[must_use]
 pub fn encode_page(peripheral: Peripheral, page_code: u8, body: &[u8]) -> Vec<u8> {
     let len = u16::try_from(body.len()).unwrap_or(u16::MAX);
@@ -47,7 +47,7 @@ pub fn encode_page(peripheral: Peripheral, page_code: u8, body: &[u8]) -> Vec<u8
     [&[peripheral.0, page_code], len.to_be_bytes().as_slice(), body].concat()
 }
 
-/// The body of a page that was asked for, as far as it was sent; `None` when the bytes are another page or no header.
+/// Returns the possibly truncated body of page `page_code`. `None` for another page or an incomplete header.
 #[must_use]
 pub fn decode_page(page_code: u8, bytes: &[u8]) -> Option<&[u8]> {
     let len = u16_at(bytes, 2).filter(|_| bytes.get(1) == Some(&page_code))?;
@@ -55,13 +55,13 @@ pub fn decode_page(page_code: u8, bytes: &[u8]) -> Option<&[u8]> {
     body.get(..body.len().min(len.into()))
 }
 
-/// Body of Device Identification.
+/// Encodes the body of the Device Identification page.
 #[must_use]
 pub fn encode_designations(designations: &[Designation]) -> Vec<u8> {
     designations.iter().flat_map(Designation::encode).collect()
 }
 
-/// The designations of a Device Identification body; ends at the first one that is cut or malformed.
+/// Decodes a Device Identification body, up to the first truncated or malformed descriptor.
 #[must_use]
 pub fn decode_designations(mut body: &[u8]) -> Vec<Designation> {
     let mut all = Vec::new();
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_have_a_header_and_are_known_by_it() {
+    fn page_header_round_trips() {
         let page = encode_page(Peripheral::BLOCK, UNIT_SERIAL_NUMBER, b"abc");
         assert_eq!(page, [0, 0x80, 0, 3, b'a', b'b', b'c']);
         assert_eq!(decode_page(UNIT_SERIAL_NUMBER, &page), Some(b"abc".as_slice()));
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn designations_follow_one_another() {
+    fn designation_list_round_trips() {
         let one = Designation {
             association: Association::TargetPort,
             designator: Designator::RelativeTargetPort(1),

@@ -5,15 +5,15 @@ use crate::scsi::bytes::u8_at;
 /// PROVISIONING TYPE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProvisioningType {
-    /// 0: not reported, or every block has its space.
+    /// 0: not reported, or fully provisioned.
     NotReported = 0,
-    /// 1: every block has space reserved for it.
+    /// 1: resource provisioned, with space reserved for every block.
     Resource = 1,
-    /// 2: blocks get their space when they are written.
+    /// 2: thin provisioned, with space allocated on write.
     Thin = 2,
 }
 
-/// How blocks get and lose their space.
+/// The Logical Block Provisioning page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogicalBlockProvisioning {
     /// THRESHOLD EXPONENT; 0 means no thresholds.
@@ -44,7 +44,7 @@ impl LogicalBlockProvisioning {
         [self.threshold_exponent, flags, self.provisioning as u8, 0]
     }
 
-    /// Reads a body. SBC-4 widened LBPRZ to three bits, of which the lowest has the meaning of SBC-3.
+    /// Decodes the page body. SBC-4 widened LBPRZ to three bits, of which the lowest keeps its SBC-3 meaning.
     #[must_use]
     pub fn decode(body: &[u8]) -> Option<Self> {
         let flags = u8_at(body, 1)?;
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn provisioning_survives_the_wire() {
+    fn provisioning_round_trips() {
         let thin = LogicalBlockProvisioning {
             threshold_exponent: 0,
             unmap: true,

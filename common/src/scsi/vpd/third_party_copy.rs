@@ -1,29 +1,29 @@
-//! Third-party Copy (SPC-4 §7.8.17; for its block device descriptors SBC-3 §6.5.6): which copies the copy manager can do.
+//! The Third-party Copy page, which describes the copy manager's capabilities (SPC-4 §7.8.17, SBC-3 §6.5.6).
 
 use crate::scsi::bytes::{u8_at, u16_at, u32_at, u64_at};
 
-/// Everything that the page is made from.
+/// The contents of the Third-party Copy page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ThirdPartyCopy {
     /// Operation codes, each with its service actions.
     pub commands: Vec<(u8, Vec<u8>)>,
-    /// Bounds on the list of an EXTENDED COPY.
+    /// The limits of an EXTENDED COPY parameter list.
     pub list: crate::scsi::third_party_copy::ListLimits,
-    /// Type codes of descriptors that an EXTENDED COPY may have.
+    /// The descriptor type codes that EXTENDED COPY supports.
     pub descriptors: Vec<u8>,
     /// CSCD descriptor IDs that need no descriptor.
     pub cscd_ids: Vec<u16>,
-    /// MAXIMUM SEGMENT LENGTH in bytes; zero is no limit but that of the descriptor.
+    /// MAXIMUM SEGMENT LENGTH in bytes. Zero means that only the descriptor's field limits it.
     pub segment_len: u32,
-    /// Copies at a time.
+    /// The maximum number of concurrent copies.
     pub concurrent_copies: u32,
-    /// Bounds on tokens.
+    /// The limits of token operations.
     pub tokens: TokenLimits,
-    /// ROD types: number, whether tokens of it are made, whether they are taken.
+    /// Each ROD type's code, whether its tokens can be created, and whether they are accepted.
     pub rod_types: Vec<(u32, bool, bool)>,
 }
 
-/// Bounds on tokens.
+/// The limits of token operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenLimits {
     /// MAXIMUM RANGE DESCRIPTORS.
@@ -52,7 +52,7 @@ mod kind {
     pub(super) const GENERAL_COPY_OPERATIONS: u16 = 0x8001;
 }
 
-/// A descriptor: header, body, and zeros up to a multiple of four.
+/// Appends a descriptor: header, body, and zero padding to a multiple of four bytes.
 fn descriptor(out: &mut Vec<u8>, kind: u16, mut body: Vec<u8>) {
     body.resize(body.len().next_multiple_of(4), 0);
     out.extend(kind.to_be_bytes());
@@ -60,7 +60,7 @@ fn descriptor(out: &mut Vec<u8>, kind: u16, mut body: Vec<u8>) {
     out.append(&mut body);
 }
 
-/// The bytes of a list behind its one-byte length.
+/// Prefixes a list with its one-byte length.
 fn counted(list: &[u8]) -> Vec<u8> {
     let len = u8::try_from(list.len()).unwrap_or(u8::MAX);
     [&[len], list].concat()
@@ -100,10 +100,10 @@ impl ThirdPartyCopy {
 
     fn rod_types(&self) -> Vec<u8> {
         let mut body = vec![0; 4];
-        for &(rod_type, made, taken) in &self.rod_types {
+        for &(rod_type, created, accepted) in &self.rod_types {
             body.extend(rod_type.to_be_bytes());
             // TOKEN_OUT, TOKEN_IN; ECPY_INT is zero: an EXTENDED COPY has no RODs of its own.
-            body.extend([u8::from(made) | u8::from(taken) << 1, 0, 0, 0]);
+            body.extend([u8::from(created) | u8::from(accepted) << 1, 0, 0, 0]);
             body.extend([0; 56]);
         }
         let len = u16::try_from(body.len() - 4).unwrap_or(u16::MAX);
@@ -119,7 +119,7 @@ impl ThirdPartyCopy {
         body
     }
 
-    /// The descriptors of a body: type and bytes of each; ends at the first that is cut.
+    /// Splits a page body into the type and bytes of each descriptor, up to the first truncated one.
     #[must_use]
     pub fn descriptors(mut body: &[u8]) -> Vec<(u16, &[u8])> {
         let mut all = Vec::new();
@@ -131,7 +131,7 @@ impl ThirdPartyCopy {
         all
     }
 
-    /// Whether a body names this service action of this operation code.
+    /// Whether a page body lists this operation code and service action as supported.
     #[must_use]
     pub fn names(body: &[u8], opcode: u8, service_action: u8) -> bool {
         let all = Self::descriptors(body);
@@ -161,7 +161,8 @@ impl TokenLimits {
         body
     }
 
-    /// Tokens are for this target only. One that is never used lives as long as its inactivity timeout.
+    /// ROD token features. Tokens are valid only at this target, and an unused one expires after its
+    /// inactivity timeout.
     fn features(&self) -> Vec<u8> {
         let mut body = vec![0; 44];
         body[12..16].copy_from_slice(&1u32.to_be_bytes());
@@ -180,7 +181,8 @@ impl TokenLimits {
         body
     }
 
-    /// Reads the Block Device ROD Limits descriptor of a page's body; `None` when it has none. The length of a block is not in it.
+    /// Decodes the Block Device ROD Limits descriptor of a page body, if there is one. The page does not
+    /// include `block_len`.
     #[must_use]
     pub fn decode(body: &[u8], block_len: u32) -> Option<Self> {
         let all = ThirdPartyCopy::descriptors(body);
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptors_ascend_and_are_multiples_of_four_with_the_standards_lengths() {
+    fn descriptor_order_and_lengths() {
         let body = page().encode();
         let found: Vec<_> =
             ThirdPartyCopy::descriptors(&body).iter().map(|(kind, one)| (*kind, one.len())).collect();
@@ -244,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_token_limits_survive_the_wire() {
+    fn commands_and_limits_round_trip() {
         let body = page().encode();
         let named = [(0x83, 0), (0x83, 0x10), (0x84, 7)];
         assert!(named.iter().all(|&(code, action)| ThirdPartyCopy::names(&body, code, action)));
