@@ -1,18 +1,19 @@
-//! The login phase, both sides: stages, negotiation, authentication (RFC 7143 §6, §9.2, §11.12, §11.13).
+//! The login phase for both sides: stages, negotiation and authentication (RFC 7143 §6, §9.2, §11.12,
+//! §11.13).
 //!
-//! | module | what |
+//! | Module | Contents |
 //! |---|---|
-//! | [`offer`] | what one side is ready to agree to |
-//! | [`parameters`] | what both sides agreed to |
-//! | [`rules`] | the result of one key, as originator and as responder |
-//! | [`negotiation`] | all keys of one login or one text exchange |
+//! | [`offer`] | The parameters that one side offers and accepts |
+//! | [`parameters`] | The negotiated parameters |
+//! | [`rules`] | The result function of one key, as originator and as responder |
+//! | [`negotiation`] | The state of all keys in one login or text exchange |
 //! | [`chap`] | CHAP, one-way and mutual |
-//! | [`target_side`] | the target's state machine |
-//! | [`initiator_side`] | the initiator's state machine |
-//! | [`states`] | what RFC 7143 calls the states of connections and sessions |
+//! | [`target_side`] | The target's state machine |
+//! | [`initiator_side`] | The initiator's state machine |
+//! | [`states`] | The connection and session states of RFC 7143 |
 //!
-//! The machines are pure: PDUs in, PDUs and results out; random bytes are arguments. Time is not here either: who drives
-//! a machine ends the connection when a login takes too long.
+//! The state machines do no I/O, and take random bytes as arguments. They have no timers: the caller closes
+//! the connection if a login takes too long.
 
 pub mod chap;
 pub mod initiator_side;
@@ -38,17 +39,17 @@ pub use target_side::{
     TargetStep,
 };
 
-/// Who caused a login to fail.
+/// The category of a login failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fault {
-    /// The peer sent what cannot be read.
+    /// The peer sent malformed data.
     PeerNonsense,
-    /// What the peer sent can be read but breaks a rule.
+    /// The peer sent well-formed data that violates the protocol.
     PeerBrokeRules,
-    /// Both sides keep the rules and there is nothing that suits both.
+    /// The two sides have no option in common.
     NoCommonOption,
-    /// The peer could not prove who it is, or may not do what it asks.
+    /// The peer failed authentication or is not authorized.
     NotAllowed,
-    /// This side cannot serve now.
+    /// The cause is on this side.
     Local,
 }

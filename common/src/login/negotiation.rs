@@ -1,13 +1,14 @@
-//! All keys of one login, or of one text exchange in the full feature phase (RFC 7143 §6.2, §6.3, §6.4).
+//! Key negotiation for one login, or for one text exchange in the full feature phase (RFC 7143 §6.2, §6.3,
+//! §6.4).
 //!
-//! Each side may begin any key that its row allows. A [`Negotiation`] answers what the peer begins, checks the answers
-//! to what this side began, and keeps the results. It does not care how texts travel.
+//! Each side may originate any key that the key table allows. A [`Negotiation`] replies to the peer's keys,
+//! checks the replies to its own, and stores the results. It is independent of how the text is transported.
 //!
-//! Invariants: a key is begun once by each side at most (RFC 7143 §6.3: more is a login reject); an answer that the rule
-//! does not allow is an error, never a value; FirstBurstLength never ends above MaxBurstLength.
+//! Each side sends a key at most once (RFC 7143 §6.3). A reply that the key's rule does not allow is an
+//! error. FirstBurstLength never ends up above MaxBurstLength.
 //!
-//! Not here: what identity and authentication keys mean. Declarations are handed out by [`Negotiation::declared`],
-//! authentication keys by [`Received::authentication`].
+//! Identity and authentication keys are passed on uninterpreted, through [`Negotiation::declared`] and
+//! [`Received::authentication`].
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -20,79 +21,79 @@ use crate::text::grammar::number;
 use crate::text::keys::{Form, KEYS, Key, KeyRow, Kind, Phase, Role, Use};
 use crate::text::pairs::{Pair, Pairs};
 
-/// Why a negotiation fails. The login status of all of them is 0200, Initiator Error, on a target.
+/// A negotiation error. A target reports all of them as status 0200, Initiator Error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NegotiationError {
-    /// The peer began the same key twice.
+    /// The peer sent a key twice.
     #[error("the {peer} sent key {key} a second time (RFC 7143 6.3)")]
     Repeated {
-        /// Who did it.
+        /// The peer's role.
         peer: Role,
         /// The key's name.
         key: String,
     },
-    /// A key that the sender may never send, or not in this phase.
+    /// The peer may not send this key, at all or in this phase.
     #[error("the {peer} may not send key {key} in the {phase} (RFC 7143 {clause})", clause = key.row().clause)]
     Misplaced {
-        /// Who sent it.
+        /// The peer's role.
         peer: Role,
         /// The key.
         key: Key,
-        /// Where the connection stands.
+        /// The current phase.
         phase: Phase,
     },
-    /// A declared value that the key does not allow.
+    /// A declared value is invalid for its key.
     #[error("{key}={value:?} from the {peer} is not {expected} (RFC 7143 {clause})", clause = key.row().clause)]
     BadValue {
-        /// Who sent it.
+        /// The peer's role.
         peer: Role,
         /// The key.
         key: Key,
         /// The value.
         value: String,
-        /// What the key allows.
+        /// A description of the valid values.
         expected: String,
     },
-    /// An answer that does not follow from our offer.
+    /// A reply is inconsistent with our offer.
     #[error("the {peer} answered {key}={answered:?} to our {key}={offered} (RFC 7143 6.2)")]
     BadAnswer {
-        /// Who answered.
+        /// The peer's role.
         peer: Role,
         /// The key.
         key: Key,
-        /// What we offered.
+        /// Our offer.
         offered: String,
-        /// What came back.
+        /// The reply.
         answered: String,
     },
-    /// `Reject`, `NotUnderstood` or `Irrelevant` for a key that we did not begin.
+    /// The peer sent `Reject`, `NotUnderstood` or `Irrelevant` for a key that we did not offer.
     #[error("the {peer} answered {key}={value}, which we did not offer")]
     AnswerToNothing {
-        /// Who answered.
+        /// The peer's role.
         peer: Role,
         /// The key's name.
         key: String,
-        /// The answer.
+        /// The reply.
         value: String,
     },
-    /// The login would end with a key of ours unanswered.
+    /// One of our keys has no reply at the end of the login.
     #[error("the {peer} did not answer our {key}={offered} (RFC 7143 6.2)")]
     Unanswered {
-        /// Who did not answer.
+        /// The peer's role.
         peer: Role,
         /// The key.
         key: Key,
-        /// What we offered.
+        /// Our offer.
         offered: String,
     },
-    /// No value suits both sides.
+    /// No value is acceptable to both sides.
     #[error("no common value for {key}: we need {ours}, the result is {result}")]
     NoCommonValue {
         /// The key.
         key: Key,
-        /// What we need.
+        /// The value that we require.
         ours: String,
-        /// What would hold.
+        /// The value that would apply.
         result: String,
     },
     /// The peer made FirstBurstLength larger than MaxBurstLength.
@@ -106,7 +107,7 @@ pub enum NegotiationError {
 }
 
 impl NegotiationError {
-    /// Who is at fault.
+    /// The category of the failure.
     #[must_use]
     pub const fn fault(&self) -> Fault {
         match self {
@@ -117,15 +118,15 @@ impl NegotiationError {
     }
 }
 
-/// How much of an over-long value an error shows.
+/// Number of characters of an over-long value that an error shows.
 const SHOWN_CHARS: usize = 40;
 
-/// What came of one text of the peer.
+/// The result of processing one text from the peer.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Received {
-    /// Answers to send.
+    /// The replies to send.
     pub answers: Pairs,
-    /// AuthMethod and the keys of authentication methods, for who handles them.
+    /// AuthMethod and the authentication methods' keys, for the caller to handle.
     pub authentication: Vec<(Key, String)>,
 }
 
@@ -136,21 +137,21 @@ pub struct Negotiation {
     offer: ValidOffer,
     discovery: bool,
     leading: bool,
-    /// Keys that the peer sent, known or not.
+    /// Keys that the peer sent, including unknown ones.
     received: HashSet<String>,
-    /// Keys that we began and that have no answer yet, with the value offered.
+    /// Keys that we offered and that have no reply yet, with the offered values.
     outstanding: BTreeMap<Key, String>,
     /// Results of negotiated keys.
     results: BTreeMap<Key, Outcome>,
-    /// Declared values of the peer.
+    /// The peer's declared values.
     declared: BTreeMap<Key, String>,
     /// Whether we declared our MaxRecvDataSegmentLength.
     declared_ours: bool,
 }
 
 impl Negotiation {
-    /// A negotiation with no key sent. It is taken for the leading login of a normal session until
-    /// [`set_discovery`](Self::set_discovery) or [`set_not_leading`](Self::set_not_leading).
+    /// Creates a negotiation for the leading login of a normal session.
+    /// [`set_discovery`](Self::set_discovery) and [`set_not_leading`](Self::set_not_leading) change that.
     #[must_use]
     pub fn new(role: Role, offer: ValidOffer) -> Self {
         Self {
@@ -166,17 +167,18 @@ impl Negotiation {
         }
     }
 
-    /// The session is a discovery session: keys without a meaning there are answered Irrelevant.
+    /// Marks the session as a discovery session, so that keys that do not apply are answered Irrelevant.
     pub const fn set_discovery(&mut self) {
         self.discovery = true;
     }
 
-    /// The connection joins a session that exists: keys of the leading login are answered Irrelevant.
+    /// Marks the connection as joining an existing session, so that leading-only keys are answered
+    /// Irrelevant.
     pub const fn set_not_leading(&mut self) {
         self.leading = false;
     }
 
-    /// Our MaxRecvDataSegmentLength, the first time.
+    /// Returns our MaxRecvDataSegmentLength declaration on the first call, and nothing afterwards.
     pub fn declare(&mut self) -> Pairs {
         let mut pairs = Pairs::new();
         if !std::mem::replace(&mut self.declared_ours, true) {
@@ -185,11 +187,10 @@ impl Negotiation {
         pairs
     }
 
-    /// What this side begins now, and counts as sent.
+    /// Returns the keys that this side originates now, and records them as sent. No key is returned twice.
     ///
-    /// An initiator begins every key that has a meaning. A target begins only keys whose default it cannot accept and
-    /// that the initiator did not begin, so it calls this when the initiator has no more keys. Calling it again begins
-    /// nothing twice.
+    /// An initiator originates every relevant key. A target originates only keys whose default it cannot
+    /// accept and that the initiator did not send, so it calls this once the initiator has no more keys.
     pub fn begin(&mut self) -> Pairs {
         let mut pairs = Pairs::new();
         for row in KEYS {
@@ -208,21 +209,21 @@ impl Negotiation {
         pairs
     }
 
-    /// Takes a whole text of the peer.
+    /// Processes one complete text from the peer.
     ///
     /// # Errors
-    /// [`NegotiationError`]; the negotiation is then over.
+    /// Fails if a key violates the protocol or has no acceptable value. The negotiation must then end.
     pub fn receive(&mut self, phase: Phase, text: &Pairs) -> Result<Received, NegotiationError> {
         let mut received = Received::default();
-        // FirstBurstLength is bounded by MaxBurstLength and MaxOutstandingR2T by ErrorRecoveryLevel, so those are settled before,
-        // wherever they stand in the text.
+        // FirstBurstLength depends on MaxBurstLength, and MaxOutstandingR2T on ErrorRecoveryLevel, so process
+        // those two last.
         let bounded = |pair: &&Pair| {
             pair.name == Key::FirstBurstLength.name() || pair.name == Key::MaxOutstandingR2T.name()
         };
         let mut answers = BTreeMap::new();
         let order = text.iter().filter(|pair| !bounded(pair)).chain(text.iter().filter(bounded));
         for pair in order {
-            if let Some(answer) = self.take(phase, pair, &mut received.authentication)? {
+            if let Some(answer) = self.receive_pair(phase, pair, &mut received.authentication)? {
                 answers.insert(pair.name.as_str(), answer);
             }
         }
@@ -243,22 +244,22 @@ impl Negotiation {
     /// The peer's MaxRecvDataSegmentLength, if it declared one.
     #[must_use]
     pub fn peer_max_recv_data_segment_length(&self) -> Option<u32> {
-        // `declare` let it in only within the key's range.
+        // The value was range-checked on receipt.
         self.declared(Key::MaxRecvDataSegmentLength)
             .and_then(|text| number(text).ok())
             .and_then(|value| u32::try_from(value).ok())
     }
 
-    /// A key of ours that still needs an answer.
+    /// One of our keys that still needs a reply, if any.
     #[must_use]
     pub fn open_key(&self) -> Option<Key> {
         self.outstanding.keys().copied().find(|&key| !self.answer_is_optional(key))
     }
 
-    /// The results of a login.
+    /// Returns the negotiated parameters.
     ///
     /// # Errors
-    /// [`NegotiationError`] when a key of ours is unanswered or the results do not suit this side.
+    /// Fails if one of our keys has no reply, or if the results are unacceptable to this side.
     pub fn finish(&self) -> Result<(SessionParameters, ConnectionParameters), NegotiationError> {
         if let Some(key) = self.open_key() {
             let offered = self.outstanding.get(&key).cloned().unwrap_or_default();
@@ -287,7 +288,8 @@ impl Negotiation {
             if matches!(self.results.get(&Key::FirstBurstLength), Some(Outcome::Number(_))) {
                 return Err(NegotiationError::FirstBurstTooLong { first, max });
             }
-            // Only MaxBurstLength was agreed, below the default of FirstBurstLength: both hold only for the smaller.
+            // Only MaxBurstLength was negotiated, and it is below the default FirstBurstLength, so clamp
+            // that.
             session.first_burst_length = max;
         }
         if session.error_recovery_level > 0 && session.data_sequence_in_order {
@@ -301,8 +303,8 @@ impl Negotiation {
         Ok((session, connection))
     }
 
-    /// Takes one pair; the value to answer, if any.
-    fn take(
+    /// Processes one pair and returns the value to reply with, if any.
+    fn receive_pair(
         &mut self,
         phase: Phase,
         pair: &Pair,
@@ -352,7 +354,7 @@ impl Negotiation {
         };
         let Reply { answer, outcome } = rule.respond(row, offered);
         if outcome == Outcome::Unchanged {
-            // Nothing in common. Where the default does not do either, there is no use in going on.
+            // There is no common value. Fail now if the default is unacceptable too.
             require_default(row, &rule)?;
         }
         self.results.insert(row.key, outcome);
@@ -388,7 +390,7 @@ impl Negotiation {
             Form::Text { len_max } => {
                 (value.len() > len_max).then(|| format!("text of at most {len_max} bytes"))
             }
-            // SessionType has a login status of its own, names and addresses have parsers: who reads them checks them.
+            // The consumers of these values validate them, and SessionType has its own login status.
             Form::OneOf(_) | Form::Name | Form::Address => None,
         };
         if let Some(expected) = expected {
@@ -399,8 +401,8 @@ impl Negotiation {
         Ok(())
     }
 
-    /// Our rule for a key. With sequences in order, recovery can ask only for the last one again, so that there may be only one
-    /// R2T under way (RFC 7143 §13.19: MaxOutstandingR2T must be 1).
+    /// Our rule for a key. With error recovery and in-order sequences, only the last sequence can be retried,
+    /// so MaxOutstandingR2T must be 1 (RFC 7143 §13.19).
     fn rule(&self, key: Key) -> Option<Rule> {
         let rule = Rule::of(key, &self.offer)?;
         let recovers = match self.results.get(&Key::ErrorRecoveryLevel) {
@@ -416,7 +418,7 @@ impl Negotiation {
         }
     }
 
-    /// MaxBurstLength as far as it is known.
+    /// The current best knowledge of MaxBurstLength.
     fn max_burst_length(&self) -> u32 {
         match self.results.get(&Key::MaxBurstLength) {
             Some(Outcome::Number(value)) => *value,
@@ -429,19 +431,19 @@ impl Negotiation {
         Rule::of(key, &self.offer).is_some_and(|rule| rule.answer_is_optional())
     }
 
-    /// Whether a key has a meaning on this connection (RFC 7143 §13: LO, Irrelevant when SessionType=Discovery).
+    /// Whether a key applies to this connection (RFC 7143 §13: LO, Irrelevant when SessionType=Discovery).
     fn is_relevant(&self, row: &KeyRow) -> bool {
         let leading_only = row.initiator == Some(Use::LeadingOnly);
         !(self.discovery && row.irrelevant_in_discovery || !self.leading && leading_only)
     }
 }
 
-/// Keys that the authentication handles itself.
+/// Whether a key belongs to the authentication exchange.
 fn is_authentication(key: Key) -> bool {
     key == Key::AuthMethod || matches!(key.row().kind, Kind::Authentication { .. })
 }
 
-/// Bounds what authentication has to look at: two digits a byte after `0x` is the longest encoding.
+/// Limits the length of an authentication value. The longest encoding is `0x` and two digits per byte.
 fn check_len(peer: Role, row: &'static KeyRow, value: &str) -> Result<(), NegotiationError> {
     let Kind::Authentication { len_max, .. } = row.kind else { return Ok(()) };
     if value.len() <= 2 * len_max + 2 {
@@ -452,9 +454,9 @@ fn check_len(peer: Role, row: &'static KeyRow, value: &str) -> Result<(), Negoti
     Err(NegotiationError::BadValue { peer, key: row.key, value: shown, expected })
 }
 
-/// Fails when the default will hold and this side cannot do with it.
+/// Fails if the key's default is unacceptable to this side.
 fn require_default(row: &KeyRow, rule: &Rule) -> Result<(), NegotiationError> {
-    // Nothing breaks when these stay at their defaults.
+    // The defaults of these keys are always tolerable.
     let soft = matches!(
         row.key,
         Key::DefaultTime2Wait | Key::DefaultTime2Retain | Key::TaskReporting | Key::IscsiProtocolLevel

@@ -1,6 +1,6 @@
-//! What one side is ready to agree to, for every negotiated key.
+//! The values that one side offers and accepts for each negotiated key.
 //!
-//! One type serves both sides; [`Offer::target`] and [`Offer::initiator`] are the usual values of each.
+//! Both sides use the same type. [`Offer::target`] and [`Offer::initiator`] give their defaults.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -9,21 +9,21 @@ use super::parameters::TaskReporting;
 use crate::limits::{DATA_SEGMENT_LEN_MAX, DATA_SEGMENT_LEN_MIN};
 use crate::text::keys::{Key, Kind};
 
-/// How much one side wants a digest.
+/// One side's policy for a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DigestPolicy {
-    /// Never.
+    /// Never use it.
     Refuse,
-    /// Only when the peer prefers it.
+    /// Use it only if the peer prefers it.
     Accept,
-    /// Unless the peer cannot.
+    /// Use it unless the peer cannot.
     Prefer,
-    /// Always; a peer that cannot is refused.
+    /// Always use it, and refuse a peer that cannot.
     Require,
 }
 
 impl DigestPolicy {
-    /// The list to offer, preferred value first; also what an answer may be.
+    /// The values to offer and accept, in order of preference.
     #[must_use]
     pub const fn values(self) -> &'static [&'static str] {
         match self {
@@ -44,9 +44,9 @@ pub struct Offer {
     pub data_digest: DigestPolicy,
     /// Connections per session, 1 to 65535.
     pub max_connections: u16,
-    /// Whether unsolicited Data-Out is to be refused.
+    /// InitialR2T: whether to forbid unsolicited Data-Out.
     pub initial_r2t: bool,
-    /// Whether data may come with the command.
+    /// ImmediateData: whether a command may carry data.
     pub immediate_data: bool,
     /// Longest data segment that this side receives, 512 to 2^24-1.
     pub max_recv_data_segment_length: u32,
@@ -58,15 +58,15 @@ pub struct Offer {
     pub default_time2wait: u16,
     /// Seconds that a session is kept without a connection, 0 to 3600.
     pub default_time2retain: u16,
-    /// R2Ts under way per task, 1 to 65535.
+    /// Outstanding R2Ts per task, 1 to 65535.
     pub max_outstanding_r2t: u16,
     /// Whether data PDUs of a sequence must come in order.
     pub data_pdu_in_order: bool,
     /// Whether sequences must come in order.
     pub data_sequence_in_order: bool,
-    /// 0 to 2.
+    /// ErrorRecoveryLevel, 0 to 2.
     pub error_recovery_level: u8,
-    /// Ways of task reporting that this side can do, preferred one first.
+    /// The supported TaskReporting values, in order of preference.
     pub task_reporting: &'static [TaskReporting],
     /// iSCSIProtocolLevel, 0 to 31.
     pub protocol_level: u8,
@@ -75,7 +75,7 @@ pub struct Offer {
 /// An offer that the protocol does not allow.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OfferError {
-    /// A value out of the key's range.
+    /// A value is out of its key's range.
     #[error("{key}={value} is out of range: RFC 7143 {clause} allows {low} to {high}", clause = key.row().clause)]
     OutOfRange {
         /// The key.
@@ -87,7 +87,7 @@ pub enum OfferError {
         /// Largest value.
         high: u32,
     },
-    /// FirstBurstLength above MaxBurstLength.
+    /// FirstBurstLength exceeds MaxBurstLength.
     #[error("FirstBurstLength={first} is larger than MaxBurstLength={max} (RFC 7143 13.14)")]
     FirstBurstTooLong {
         /// FirstBurstLength.
@@ -95,7 +95,7 @@ pub enum OfferError {
         /// MaxBurstLength.
         max: u32,
     },
-    /// An empty list.
+    /// A list has no values.
     #[error("{key} has no value to offer")]
     Empty {
         /// The key.
@@ -104,8 +104,8 @@ pub enum OfferError {
 }
 
 impl Offer {
-    /// A target's usual values: it takes unsolicited and immediate data and accepts digests either way. Time2Wait is 0: a login that
-    /// replaces a session waits for the end of that session's tasks by itself, so there is nothing that an initiator had to wait for.
+    /// A target's defaults: unsolicited and immediate data are allowed, and digests are optional. Time2Wait
+    /// is 0, because a login that reinstates a session already waits for that session's tasks to end.
     #[must_use]
     pub const fn target() -> Self {
         Self {
@@ -128,8 +128,9 @@ impl Offer {
         }
     }
 
-    /// An initiator's usual values. Time2Retain is 0 too, so that a takeover need not wait. A data segment may be as long as a burst: the fewer pieces a
-    /// long read comes in, the less they cost, and Linux makes the receive buffer as long as what is taken out of it at a time asks for.
+    /// An initiator's defaults. Time2Retain is 0 too, so that a takeover need not wait. A data segment may be
+    /// as long as a burst, since fewer PDUs per read cost less and Linux sizes the socket's receive buffer by
+    /// how much is read at a time.
     #[must_use]
     pub const fn initiator() -> Self {
         let target = Self::target();
@@ -139,7 +140,7 @@ impl Offer {
     /// Checks every value against its key's range.
     ///
     /// # Errors
-    /// [`OfferError`] names the first key that does not fit.
+    /// Fails for the first invalid key.
     pub fn validate(self) -> Result<ValidOffer, OfferError> {
         let segment = (DATA_SEGMENT_LEN_MIN, DATA_SEGMENT_LEN_MAX);
         for (key, value) in [
@@ -172,7 +173,7 @@ impl Offer {
     }
 }
 
-/// An offer that was checked. Cheap to clone: one serves all logins of a target.
+/// A validated offer. Cheap to clone, so that all logins of a target can share one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValidOffer(Arc<Offer>);
 

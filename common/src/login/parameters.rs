@@ -1,11 +1,11 @@
-//! What both sides agreed to, typed.
+//! The negotiated session and connection parameters.
 
 use crate::pdu::Digests;
 
 /// How a task management function that affects several sessions is reported (RFC 7143 §13.23).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum TaskReporting {
-    /// Responses as RFC 3720 has them.
+    /// The response semantics of RFC 3720.
     #[default]
     Rfc3720,
     /// Responses fenced (RFC 7143 §4.2.2.3.3).
@@ -15,7 +15,7 @@ pub enum TaskReporting {
 }
 
 impl TaskReporting {
-    /// All ways, in the order of the clause.
+    /// All values, in the order of RFC 7143 §13.23.
     pub const ALL: [Self; 3] = [Self::Rfc3720, Self::ResponseFence, Self::FastAbort];
 
     /// The value on the wire.
@@ -29,14 +29,15 @@ impl TaskReporting {
     }
 }
 
-/// What holds for a session. Lengths are in bytes, times in seconds. The default is what RFC 7143 §13 says.
+/// A session's negotiated parameters. Lengths are in bytes, times in seconds. The defaults are those of RFC
+/// 7143 §13.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionParameters {
-    /// Connections that the session may have.
+    /// Maximum number of connections.
     pub max_connections: u16,
-    /// Whether the first burst needs an R2T: then there is no unsolicited Data-Out.
+    /// Whether the first burst needs an R2T, which rules out unsolicited Data-Out.
     pub initial_r2t: bool,
-    /// Whether data may come with the command.
+    /// Whether a command may carry data.
     pub immediate_data: bool,
     /// Longest solicited sequence.
     pub max_burst_length: u32,
@@ -46,13 +47,13 @@ pub struct SessionParameters {
     pub default_time2wait: u16,
     /// Seconds that a session is kept without a connection.
     pub default_time2retain: u16,
-    /// R2Ts under way per task.
+    /// Maximum outstanding R2Ts per task.
     pub max_outstanding_r2t: u16,
     /// Whether data PDUs of a sequence come in order.
     pub data_pdu_in_order: bool,
     /// Whether sequences come in order.
     pub data_sequence_in_order: bool,
-    /// 0, 1 or 2.
+    /// ErrorRecoveryLevel: 0, 1 or 2.
     pub error_recovery_level: u8,
     /// Task reporting.
     pub task_reporting: TaskReporting,
@@ -80,14 +81,14 @@ impl Default for SessionParameters {
     }
 }
 
-/// What holds for one connection. Lengths are in bytes. The default is what RFC 7143 §13 says.
+/// A connection's negotiated parameters. Lengths are in bytes. The defaults are those of RFC 7143 §13.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionParameters {
     /// The digests of PDUs in both directions, from the first PDU of the full feature phase on.
     pub digests: Digests,
-    /// Longest data segment that this side declared to receive.
+    /// The longest data segment that this side receives.
     pub max_recv_data_segment_length: u32,
-    /// Longest data segment that the peer declared to receive: the bound for what this side sends.
+    /// The longest data segment that the peer receives, and so that this side may send.
     pub peer_max_recv_data_segment_length: u32,
 }
 

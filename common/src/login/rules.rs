@@ -1,33 +1,33 @@
-//! The result of one key, as responder and as originator (RFC 7143 §6.2.1, §6.2.2, §13).
+//! The result function of one key, as responder and as originator (RFC 7143 §6.2.1, §6.2.2, §13).
 
 use super::offer::Offer;
 use super::parameters::TaskReporting;
 use crate::text::grammar::{boolean, encode_boolean, list, number};
 use crate::text::keys::{Key, KeyRow, Kind};
 
-/// The answer that refuses a value; the result is as if the key had not been sent (RFC 7143 §6.2).
+/// The reply that refuses a value, as if the key had not been sent (RFC 7143 §6.2).
 pub const REJECT: &str = "Reject";
-/// The answer to a key that this side does not know.
+/// The reply to an unknown key.
 pub const NOT_UNDERSTOOD: &str = "NotUnderstood";
-/// The answer to a key that has no meaning here, for instance in a discovery session.
+/// The reply to a key that does not apply, for example in a discovery session.
 pub const IRRELEVANT: &str = "Irrelevant";
 
-/// A rule together with what this side wants. The range is in the key's row.
+/// A key's result function with this side's value. The valid range is in the key table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Yes when both say Yes.
+    /// The logical AND of both sides' values.
     And(bool),
-    /// Yes when either says Yes.
+    /// The logical OR of both sides' values.
     Or(bool),
     /// The smaller number.
     Minimum(u32),
     /// The larger number.
     Maximum(u32),
-    /// The first member of the originator's list that the responder can do.
+    /// The first member of the originator's list that the responder supports.
     List(Vec<&'static str>),
 }
 
-/// What a key ended with.
+/// The negotiated value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// A boolean.
@@ -36,21 +36,21 @@ pub enum Outcome {
     Number(u32),
     /// A member of a list.
     Choice(&'static str),
-    /// The key changed nothing: its default holds.
+    /// The default applies.
     Unchanged,
 }
 
-/// What a responder does with an offered value.
+/// A responder's reaction to an offered value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// The value to answer.
+    /// The value to reply with.
     pub answer: String,
-    /// What the key ends with.
+    /// The negotiated value.
     pub outcome: Outcome,
 }
 
 impl Reply {
-    /// An answer that leaves the key as it was.
+    /// A reply that leaves the default in effect.
     #[must_use]
     pub fn unchanged(answer: &str) -> Self {
         Self { answer: answer.into(), outcome: Outcome::Unchanged }
@@ -93,11 +93,11 @@ impl Rule {
         }
     }
 
-    /// Whether the key's default is something that this side can live with, so that it need not raise the key itself.
+    /// Whether this side can accept `value`, a key's default, and so need not originate the key.
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
         match self {
-            // A boolean's default is what one side alone cannot be kept from, or what it can do without.
+            // A boolean default is acceptable if joining it with our value leaves it unchanged.
             Self::And(ours) => boolean(value).is_ok_and(|value| !value || *ours),
             Self::Or(ours) => boolean(value).is_ok_and(|value| value || !*ours),
             Self::Minimum(ours) => number(value).is_ok_and(|value| value <= u64::from(*ours)),
@@ -106,10 +106,10 @@ impl Rule {
         }
     }
 
-    /// The responder's answer to an offered value.
+    /// Computes the responder's reply to an offered value.
     ///
-    /// A value that the key does not allow is answered Reject (RFC 7143 §6.2.2 lets a responder do so). For a list, the
-    /// first member that both can do is the answer; with none in common it is Reject.
+    /// An invalid value gets Reject, as RFC 7143 §6.2.2 allows. A list gets the first member that both sides
+    /// support, or Reject if there is none.
     #[must_use]
     pub fn respond(&self, row: &KeyRow, offered: &str) -> Reply {
         match self {
@@ -139,8 +139,8 @@ impl Rule {
         }
     }
 
-    /// What an answer to our own offer makes of the key. `None` when the answer is not one that the rule allows, which
-    /// is a protocol error of the responder (RFC 7143 §6.2.1, §6.2.2).
+    /// The outcome of a reply to our own offer. `None` if the rule does not allow the reply, which is a
+    /// protocol error by the responder (RFC 7143 §6.2.1, §6.2.2).
     #[must_use]
     pub fn conclude(&self, row: &KeyRow, answered: &str) -> Option<Outcome> {
         // A target that does not know a newer key, or cannot use it, leaves the default in force.
@@ -161,7 +161,7 @@ impl Rule {
         }
     }
 
-    /// Whether the answer may be left out: the offer alone decides (RFC 7143 §6.2.2).
+    /// Whether the reply may be omitted, because the offer alone determines the result (RFC 7143 §6.2.2).
     #[must_use]
     pub const fn answer_is_optional(&self) -> bool {
         matches!(self, Self::And(false) | Self::Or(true))
@@ -184,7 +184,7 @@ impl Rule {
     }
 }
 
-/// A number within the row's bounds.
+/// Parses a number and checks it against the key's range.
 pub(super) fn in_range(row: &KeyRow, text: &str) -> Option<u32> {
     let (Kind::Minimum { low, high } | Kind::Maximum { low, high }) = row.kind else { return None };
     let value = u32::try_from(number(text).ok()?).ok()?;

@@ -1,32 +1,32 @@
-//! The states of a connection and of a session, as RFC 7143 §8 numbers them.
+//! The connection and session states of RFC 7143 §8.
 //!
-//! Neither side keeps a variable of these types: the state follows from what each side keeps anyway (which connections are there,
-//! which logouts are under way, which lost connections have tasks). The types exist so that logs, tests and the transition
-//! matrices of both sides use one set of names.
+//! Neither side stores these states. Each derives them from its connections, its pending logouts and the
+//! tasks of lost connections. The types give the logs, tests and transition matrices of both sides one set of
+//! names.
 //!
-//! | state | initiator | target |
+//! | States | Initiator | Target |
 //! |---|---|---|
-//! | S1 to S4 | before and during the login: `initiator_side` | `target_side` |
-//! | S5 to S8, R1 to R3 | the initiator's session | the target's session |
-//! | Q1, Q3, Q4 | the initiator's session | the target's session |
-//! | Q2, Q5 | only a target has them | a login that is not over yet: `target_side` |
+//! | S1 to S4 (login) | `initiator_side` | `target_side` |
+//! | S5 to S8, R1 to R3 | Its session | Its session |
+//! | Q1, Q3, Q4 | Its session | Its session |
+//! | Q2, Q5 (login in progress) | Not used | `target_side` |
 
 use std::fmt;
 
 /// The state of one connection (RFC 7143 §8.1), and of its cleanup after it was lost (§8.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ConnectionState {
-    /// S1, R3: there is no such connection, or its logout is over and nothing but closing it is left.
+    /// S1, R3: the connection does not exist, or is logged out and about to close.
     Free,
     /// S5: in the full feature phase.
     LoggedIn,
-    /// S6: a logout that ends it is under way.
+    /// S6: a logout is in progress.
     InLogout,
-    /// S7: the target asked for a logout, which has not come yet.
+    /// S7: the target has requested a logout, which the initiator has not yet sent.
     LogoutRequested,
     /// S8, R1: lost; its tasks wait for another connection.
     CleanupWait,
-    /// R2: lost, and its removal for recovery is under way.
+    /// R2: lost, and being removed for recovery.
     InCleanup,
 }
 
@@ -41,7 +41,7 @@ impl ConnectionState {
         Self::InCleanup,
     ];
 
-    /// Whether PDUs of the full feature phase travel on it.
+    /// Whether the connection carries full feature phase PDUs.
     #[must_use]
     pub const fn is_open(self) -> bool {
         matches!(self, Self::LoggedIn | Self::InLogout | Self::LogoutRequested)
@@ -64,11 +64,11 @@ impl fmt::Display for ConnectionState {
 /// The state of a session (RFC 7143 §8.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum SessionState {
-    /// Q1: nothing of it is left.
+    /// Q1: the session does not exist.
     Free,
     /// Q3: it has a connection.
     LoggedIn,
-    /// Q4: it has no connection, and waits for one to be continued.
+    /// Q4: it has no connection, and is waiting for session continuation.
     Failed,
 }
 

@@ -1,4 +1,4 @@
-//! What the tests of both sides share: PDUs from short texts, a policy, and a run of one side against the other.
+//! Test helpers for both sides: PDU builders, a policy, and a run of one side against the other.
 
 use bytes::Bytes;
 
@@ -36,7 +36,7 @@ pub(super) fn random(seed: u8) -> ChapRandom {
     ChapRandom { identifier: seed, challenge: [seed; 32] }
 }
 
-/// One target that admits everybody on the same terms, or refuses everybody alike.
+/// A single-target policy that admits or refuses all initiators alike.
 pub(super) struct Policy {
     pub(super) terms: Result<Admission, LoginRefusal>,
 }
@@ -75,12 +75,12 @@ impl TargetPolicy for Policy {
     }
 }
 
-/// Text of pairs that stand between spaces.
+/// Encodes space-separated pairs as login text.
 pub(super) fn text(pairs: &str) -> Bytes {
     pairs.split_whitespace().map(|pair| format!("{pair}\0")).collect::<String>().into_bytes().into()
 }
 
-/// A request in a stage; `next` sets T.
+/// Builds a request. Passing `next` sets T.
 pub(super) fn request(current: Stage, next: Option<Stage>, pairs: &str) -> Pdu<LoginRequest> {
     let header = LoginRequest {
         transit: next.is_some(),
@@ -99,7 +99,7 @@ pub(super) fn request(current: Stage, next: Option<Stage>, pairs: &str) -> Pdu<L
     Pdu::with_data(header, text(pairs))
 }
 
-/// The pairs of a data segment, as `request` takes them.
+/// Decodes login text into space-separated pairs.
 pub(super) fn shown(data: &[u8]) -> String {
     let text = String::from_utf8_lossy(data);
     text.split('\0').filter(|pair| !pair.is_empty()).collect::<Vec<_>>().join(" ")
@@ -131,12 +131,12 @@ pub(super) fn with_chap(
     config
 }
 
-/// How a login of both sides ended.
+/// The result of a login on both sides.
 #[derive(Debug)]
 pub(super) struct Run {
-    /// What the initiator got.
+    /// The initiator's result.
     pub(super) initiator: Result<EstablishedLogin, InitiatorStep>,
-    /// What the target got.
+    /// The target's result.
     pub(super) target: Option<Result<LoginOutcome, LoginFailure>>,
     /// Every response, in order.
     pub(super) responses: Vec<Pdu<LoginResponse>>,
@@ -156,12 +156,12 @@ impl Run {
     }
 }
 
-/// Lets an initiator log in to a target, each PDU through its codec, and stops when the initiator is done.
+/// Runs a login to the end, encoding and decoding each header.
 pub(super) fn run(config: InitiatorLoginConfig, policy: &Policy, offer: Offer) -> Run {
     run_with(config, policy, offer, |reply| reply)
 }
 
-/// As [`run`], with every response passed through `tamper` on its way.
+/// Like [`run`], but passes every response through `tamper`.
 pub(super) fn run_with(
     config: InitiatorLoginConfig,
     policy: &Policy,

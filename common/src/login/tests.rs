@@ -1,4 +1,4 @@
-//! Both sides against each other.
+//! Tests of both sides against each other.
 
 use proptest::prelude::*;
 
@@ -13,7 +13,7 @@ use crate::pdu::login::LoginStatus;
 use crate::serial::{CmdSn, StatSn};
 
 #[test]
-fn a_login_without_authentication_takes_two_exchanges() {
+fn open_login_takes_two_exchanges() {
     let run = run(config(Offer::initiator()), &Policy::open(), Offer::target());
     let (initiator, target) = (run.initiator.unwrap(), run.target.unwrap().unwrap());
     assert_eq!(run.responses.len(), 2);
@@ -34,7 +34,7 @@ fn a_login_without_authentication_takes_two_exchanges() {
 }
 
 #[test]
-fn a_discovery_session_negotiates_only_what_has_a_meaning_there() {
+fn discovery_skips_irrelevant_keys() {
     let mut config = config(Offer::initiator());
     config.session = InitiatorSession::Discovery;
     let run = run(config, &Policy::open(), Offer::target());
@@ -59,27 +59,27 @@ fn chap_works_one_way_and_mutual() {
 }
 
 #[test]
-fn a_wrong_secret_is_refused_with_0201() {
+fn wrong_secret_gets_0201() {
     let run = run(with_chap(config(Offer::initiator()), "wrong", None), &Policy::chap(), Offer::target());
     assert_eq!(run.status(), LoginStatus::AuthenticationFailure);
     assert_eq!(run.error(), &InitiatorLoginError::Refused { status: LoginStatus::AuthenticationFailure });
 }
 
 #[test]
-fn an_initiator_without_credentials_is_refused_by_a_target_that_needs_them() {
+fn missing_credentials_are_refused() {
     let run = run(config(Offer::initiator()), &Policy::chap(), Offer::target());
     assert_eq!(run.status(), LoginStatus::AuthenticationFailure);
 }
 
 #[test]
-fn a_target_with_the_wrong_mutual_secret_is_left() {
+fn wrong_mutual_secret_fails() {
     let config = with_chap(config(Offer::initiator()), SECRET, Some("another secret"));
     let run = run(config, &Policy::chap(), Offer::target());
     assert_eq!(run.error(), &InitiatorLoginError::TargetNotProved);
 }
 
 #[test]
-fn credentials_are_not_in_the_way_where_none_are_asked_for_unless_the_target_must_prove_itself() {
+fn open_target_allows_only_one_way() {
     let one_way = run(with_chap(config(Offer::initiator()), SECRET, None), &Policy::open(), Offer::target());
     assert!(one_way.initiator.is_ok());
     let mutual = with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET));
@@ -87,7 +87,7 @@ fn credentials_are_not_in_the_way_where_none_are_asked_for_unless_the_target_mus
 }
 
 #[test]
-fn redirections_lead_elsewhere() {
+fn redirects_reach_the_initiator() {
     let moved = Policy::moved();
     for (refusal, permanent) in [
         (LoginRefusal::MovedTemporarily(moved.clone()), false),
@@ -104,11 +104,11 @@ fn redirections_lead_elsewhere() {
 }
 
 #[test]
-fn text_that_does_not_fit_one_pdu_is_cut_and_joined_by_both_sides() {
+fn longest_aliases_round_trip() {
     let mut config = config(Offer::initiator());
     config.alias = Some("a".repeat(255));
-    // A long alias alone is short of 8192 bytes; a target's answer of that length comes by unknown keys, which our
-    // initiator never sends. So the response is blown up on its way instead, by a key that needs no answer.
+    // Our initiator sends no unknown keys, so it cannot provoke a long reply. Lengthen the response in
+    // transit instead, with a key that needs no reply.
     let filler = |n: usize| format!("TargetAlias={}\0", "b".repeat(n));
     let mut first = true;
     let run = run_with(config, &Policy::open(), Offer::target(), |mut response| {
@@ -158,17 +158,16 @@ prop_compose! {
     }
 }
 
-/// What a digest of both offers ends with: the initiator's first value that the target accepts.
+/// The expected digest: the initiator's first value that the target accepts.
 fn digest_of(initiator: DigestPolicy, target: DigestPolicy) -> Option<bool> {
     let common = initiator.values().iter().find(|value| target.values().contains(value));
     common.map(|value| *value == "CRC32C")
 }
 
 proptest! {
-    /// Whatever both sides offer, they end with the same parameters, which are what the rules of RFC 7143 §13 make of the
-    /// offers; or both fail, and then it is for a digest.
+    /// For any offers, both sides get the parameters that RFC 7143 §13 prescribes, or fail over a digest.
     #[test]
-    fn both_sides_end_with_the_same_parameters(ours in offer(), theirs in offer(), chap in any::<bool>()) {
+    fn both_sides_agree_on_parameters(ours in offer(), theirs in offer(), chap in any::<bool>()) {
         let (config, policy) = if chap {
             (with_chap(config(ours.clone()), SECRET, Some(MUTUAL_SECRET)), Policy::chap())
         } else {
@@ -212,9 +211,9 @@ proptest! {
         prop_assert_eq!(numbers, expected);
     }
 
-    /// Requests that a hostile initiator might send, in any order: the target answers or ends, and never panics.
+    /// Feeds the target random sequences of hostile requests.
     #[test]
-    fn no_sequence_of_requests_makes_the_target_panic_or_let_somebody_in_unproved(
+    fn hostile_requests_never_authenticate(
         requests in proptest::collection::vec((0usize..3, proptest::option::of(0usize..3), any::<bool>(), proptest::collection::vec(0usize..12, 0..5)), 1..10),
     ) {
         use super::target_side::{TargetLogin, TargetStep};

@@ -1,4 +1,4 @@
-//! Why CHAP fails.
+//! CHAP errors.
 
 use super::ChapAlgorithm;
 use crate::login::Fault;
@@ -6,30 +6,30 @@ use crate::pdu::login::LoginStatus;
 use crate::text::grammar::ValueError;
 use crate::text::keys::Key;
 
-/// Why CHAP fails. Every variant ends the login.
+/// A CHAP error. Every variant ends the login.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChapError {
-    /// A key that this step needs is not there.
+    /// A required key is missing.
     #[error("{key} is missing")]
     Missing {
         /// The key.
         key: Key,
     },
-    /// A key that this step does not have.
+    /// A key does not belong in this step.
     #[error("{key} is not expected in this step of the authentication")]
     Unexpected {
         /// The key.
         key: Key,
     },
-    /// A value that cannot be read.
+    /// A value is malformed.
     #[error("invalid {key}: {error}")]
     Value {
         /// The key.
         key: Key,
-        /// What is wrong with it.
+        /// The cause.
         error: ValueError,
     },
-    /// No algorithm in common.
+    /// The two sides have no algorithm in common.
     #[error("no common CHAP algorithm: CHAP_A={offered} is offered, {allowed} is allowed here")]
     NoAlgorithm {
         /// The peer's list.
@@ -37,17 +37,17 @@ pub enum ChapError {
         /// Our list.
         allowed: String,
     },
-    /// A response whose length is not that of the hash.
+    /// The response's length does not match the algorithm.
     #[error("CHAP_R is {len} bytes long, {algorithm} requires {expected}")]
     ResponseLength {
-        /// Length found.
+        /// The received length.
         len: usize,
-        /// The algorithm agreed on.
+        /// The negotiated algorithm.
         algorithm: ChapAlgorithm,
-        /// Its length.
+        /// The algorithm's response length.
         expected: usize,
     },
-    /// The name is unknown or the secret is wrong; a peer is not told which.
+    /// The name is unknown or the secret is wrong. The peer cannot tell which.
     #[error("wrong CHAP name or secret for user {name:?}")]
     Denied {
         /// The name that was given.
@@ -56,16 +56,16 @@ pub enum ChapError {
     /// The peer sent our own challenge back.
     #[error("the peer reflected our CHAP challenge (RFC 7143 9.2.1)")]
     Reflected,
-    /// One secret for both directions.
+    /// Both directions use the same secret.
     #[error("the same CHAP secret is used in both directions (RFC 7143 9.2.1)")]
     SameSecret,
-    /// The initiator wants the target to prove itself, and it has nothing to do so with.
+    /// The initiator requested mutual CHAP, but the target has no credentials for it.
     #[error("the initiator requests mutual CHAP, but this target has no mutual secret")]
     NoMutual,
 }
 
 impl ChapError {
-    /// Who is at fault.
+    /// The category of the failure.
     #[must_use]
     pub const fn fault(&self) -> Fault {
         match self {

@@ -1,35 +1,35 @@
-//! The initiator's half of CHAP: it answers, and with mutual CHAP asks back.
+//! The initiator's side of CHAP: it responds to the challenge and, for mutual CHAP, challenges the target.
 
 use super::{
-    ChapAlgorithm, ChapCredentials, ChapError, ChapRandom, Keys, algorithm_list, challenge_for, challenge_of,
-    hexadecimal, need, only, response_of,
+    ChapAlgorithm, ChapCredentials, ChapError, ChapRandom, Keys, algorithm_list, allow_only, challenge_for,
+    challenge_of, hexadecimal, require_key, response_of,
 };
 use crate::text::grammar::number;
 use crate::text::keys::Key;
 use crate::text::pairs::Pairs;
 
-/// What an initiator proves itself with, and what it asks of the target.
+/// An initiator's CHAP settings.
 #[derive(Clone, Debug)]
 pub struct ChapIdentity {
-    /// Who we are.
+    /// The initiator's credentials.
     pub credentials: ChapCredentials,
     /// Algorithms to offer, the preferred one first.
     pub algorithms: Vec<ChapAlgorithm>,
-    /// What the target must prove. `None` is one-way CHAP.
+    /// The credentials expected from the target. `None` selects one-way CHAP.
     pub mutual: Option<ChapCredentials>,
 }
 
 impl ChapIdentity {
-    /// All algorithms, the strongest first.
+    /// Creates settings that offer all algorithms, strongest first.
     #[must_use]
     pub fn new(credentials: ChapCredentials, mutual: Option<ChapCredentials>) -> Self {
         Self { credentials, algorithms: ChapAlgorithm::ALL.to_vec(), mutual }
     }
 
-    /// Checks that the two directions have different secrets.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// [`ChapError::SameSecret`].
+    /// Fails if both directions use the same secret.
     pub fn check(&self) -> Result<(), ChapError> {
         match &self.mutual {
             Some(mutual) if mutual.secret.overlaps(&self.credentials.secret) => Err(ChapError::SameSecret),
@@ -38,7 +38,7 @@ impl ChapIdentity {
     }
 }
 
-/// The initiator's half.
+/// The initiator's CHAP state machine.
 #[derive(Debug)]
 pub struct ChapInitiator {
     identity: ChapIdentity,
@@ -62,7 +62,7 @@ impl ChapInitiator {
         (Self { identity, random, state: InitiatorState::Challenge }, pairs)
     }
 
-    /// Whether our side is done: the target has our response and, with mutual CHAP, proved itself.
+    /// Whether our response is sent and, for mutual CHAP, the target is authenticated.
     #[must_use]
     pub const fn is_done(&self) -> bool {
         matches!(self.state, InitiatorState::Done)
@@ -74,21 +74,22 @@ impl ChapInitiator {
         !matches!(self.state, InitiatorState::Challenge)
     }
 
-    /// Takes the target's keys of one step and returns ours.
+    /// Processes the target's keys for one step and returns the reply.
     ///
     /// # Errors
-    /// [`ChapError`]; the login is then over.
+    /// Fails if a key is missing, unexpected or malformed, or if the target fails authentication. The login
+    /// must then end.
     pub fn receive(&mut self, keys: &Keys) -> Result<Pairs, ChapError> {
         match self.state {
             InitiatorState::Challenge => self.respond(keys),
             InitiatorState::Proof(algorithm) => self.verify(keys, algorithm).map(|()| Pairs::new()),
-            InitiatorState::Done => only(keys, &[]).map(|()| Pairs::new()),
+            InitiatorState::Done => allow_only(keys, &[]).map(|()| Pairs::new()),
         }
     }
 
     fn respond(&mut self, keys: &Keys) -> Result<Pairs, ChapError> {
-        only(keys, &[Key::ChapA, Key::ChapI, Key::ChapC])?;
-        let chosen = need(keys, Key::ChapA)?;
+        allow_only(keys, &[Key::ChapA, Key::ChapI, Key::ChapC])?;
+        let chosen = require_key(keys, Key::ChapA)?;
         let algorithm = number(chosen)
             .ok()
             .and_then(ChapAlgorithm::from_number)
@@ -118,7 +119,7 @@ impl ChapInitiator {
     }
 
     fn verify(&mut self, keys: &Keys, algorithm: ChapAlgorithm) -> Result<(), ChapError> {
-        only(keys, &[Key::ChapN, Key::ChapR])?;
+        allow_only(keys, &[Key::ChapN, Key::ChapR])?;
         let (name, response) = response_of(keys, algorithm)?;
         let denied = || ChapError::Denied { name: name.into() };
         let mutual = self.identity.mutual.as_ref().ok_or_else(denied)?;

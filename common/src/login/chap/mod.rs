@@ -5,15 +5,15 @@
 //!   CHAP_A=7,5                     ->
 //!                                  <-   CHAP_A=7 CHAP_I=.. CHAP_C=..
 //!   CHAP_N=name CHAP_R=..          ->                                   one-way: done
-//!  [CHAP_I=.. CHAP_C=..]           ->                                   mutual: the target proves itself too
+//!  [CHAP_I=.. CHAP_C=..]           ->                                   mutual only
 //!                                  <-  [CHAP_N=name CHAP_R=..]
 //! ```
 //!
-//! Invariants: secrets and expected responses are compared in constant time and wiped when dropped; an unknown name costs
-//! the same work as a wrong secret; a challenge that comes back is refused, and so is one secret for both directions
-//! (RFC 7143 §9.2.1).
+//! Secrets and expected responses are compared in constant time and wiped on drop. An unknown name takes the
+//! same work as a wrong secret. Reflected challenges and the same secret in both directions are rejected (RFC
+//! 7143 §9.2.1).
 //!
-//! Random bytes are arguments ([`ChapRandom`]); a fresh one is needed for every login.
+//! The caller supplies fresh random bytes ([`ChapRandom`]) for every login.
 
 mod error;
 mod initiator;
@@ -35,16 +35,16 @@ use crate::limits::{CHAP_CHALLENGE_LEN_MAX, KEY_VALUE_LEN_MAX};
 use crate::text::grammar::{BinaryEncoding, ValueError, binary, encode_binary, number};
 use crate::text::keys::Key;
 
-/// A hash that CHAP may use, by its number (RFC 7143 §12.1.3, IANA "PPP authentication algorithms").
+/// A CHAP hash algorithm (RFC 7143 §12.1.3, IANA "PPP authentication algorithms").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ChapAlgorithm {
-    /// 5
+    /// MD5, algorithm 5.
     Md5,
-    /// 6
+    /// SHA-1, algorithm 6.
     Sha1,
-    /// 7
+    /// SHA-256, algorithm 7.
     Sha256,
-    /// 8
+    /// SHA3-256, algorithm 8.
     Sha3_256,
 }
 
@@ -111,12 +111,12 @@ impl fmt::Display for ChapAlgorithm {
     }
 }
 
-/// A name with its secret.
+/// A CHAP name and secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChapCredentials {
     /// CHAP_N.
     pub name: String,
-    /// The secret that proves it.
+    /// The secret.
     pub secret: ChapSecret,
 }
 
@@ -125,7 +125,7 @@ pub struct ChapCredentials {
 pub struct ChapRandom {
     /// CHAP_I.
     pub identifier: u8,
-    /// CHAP_C; as many bytes of it are sent as the hash is long.
+    /// The source of CHAP_C, truncated to the length of the hash.
     pub challenge: [u8; 32],
 }
 
@@ -142,35 +142,35 @@ fn find(keys: &Keys, key: Key) -> Option<&str> {
     keys.iter().find(|(k, _)| *k == key).map(|(_, value)| value.as_str())
 }
 
-fn need(keys: &Keys, key: Key) -> Result<&str, ChapError> {
+fn require_key(keys: &Keys, key: Key) -> Result<&str, ChapError> {
     find(keys, key).ok_or(ChapError::Missing { key })
 }
 
-fn only(keys: &Keys, allowed: &[Key]) -> Result<(), ChapError> {
+fn allow_only(keys: &Keys, allowed: &[Key]) -> Result<(), ChapError> {
     match keys.iter().find(|(key, _)| !allowed.contains(key)) {
         Some(&(key, _)) => Err(ChapError::Unexpected { key }),
         None => Ok(()),
     }
 }
 
-/// CHAP_I and CHAP_C.
+/// Parses CHAP_I and CHAP_C.
 fn challenge_of(keys: &Keys) -> Result<(u8, Vec<u8>), ChapError> {
     let key = Key::ChapI;
-    let identifier = number(need(keys, key)?)
+    let identifier = number(require_key(keys, key)?)
         .and_then(|value| u8::try_from(value).map_err(|_| ValueError::TooLong { limit: 1 }))
         .map_err(|error| ChapError::Value { key, error })?;
     let key = Key::ChapC;
-    let challenge =
-        binary(need(keys, key)?, CHAP_CHALLENGE_LEN_MAX).map_err(|error| ChapError::Value { key, error })?;
+    let challenge = binary(require_key(keys, key)?, CHAP_CHALLENGE_LEN_MAX)
+        .map_err(|error| ChapError::Value { key, error })?;
     Ok((identifier, challenge))
 }
 
-/// CHAP_N and CHAP_R; the response has the right length.
+/// Parses CHAP_N and CHAP_R, and checks the response's length.
 fn response_of(keys: &Keys, algorithm: ChapAlgorithm) -> Result<(&str, Vec<u8>), ChapError> {
-    let name = need(keys, Key::ChapN)?;
+    let name = require_key(keys, Key::ChapN)?;
     let key = Key::ChapR;
-    let response =
-        binary(need(keys, key)?, KEY_VALUE_LEN_MAX).map_err(|error| ChapError::Value { key, error })?;
+    let response = binary(require_key(keys, key)?, KEY_VALUE_LEN_MAX)
+        .map_err(|error| ChapError::Value { key, error })?;
     let (len, expected) = (response.len(), algorithm.response_len());
     if len != expected {
         return Err(ChapError::ResponseLength { len, algorithm, expected });
@@ -186,7 +186,7 @@ fn algorithm_list(algorithms: &[ChapAlgorithm]) -> String {
     algorithms.iter().map(|a| a.number().to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// As many random bytes as the algorithm's hash is long.
+/// Our challenge, which is as long as the algorithm's hash.
 fn challenge_for(random: &ChapRandom, algorithm: ChapAlgorithm) -> &[u8] {
     random.challenge.get(..algorithm.response_len()).unwrap_or(&random.challenge)
 }

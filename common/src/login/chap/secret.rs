@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 use super::ChapAlgorithm;
 use crate::limits::CHAP_SECRET_LEN_MIN;
 
-/// A secret; wiped when dropped, never printed.
+/// A CHAP secret. It is wiped on drop and never printed.
 #[derive(Clone)]
 pub struct ChapSecret {
     bytes: Zeroizing<Vec<u8>>,
@@ -18,29 +18,29 @@ pub struct ChapSecret {
 /// The form of a secret that a peer used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// The bytes of the file, or the only form.
+    /// The file's raw bytes, or the secret's only form.
     Verbatim,
-    /// The text that was typed into the file.
+    /// The decoded text of the file.
     Typed,
 }
 
 impl ChapSecret {
-    /// A secret of these bytes.
+    /// Creates a secret from its bytes.
     #[must_use]
     pub fn new(bytes: impl Into<Vec<u8>>) -> Self {
         Self { bytes: Zeroizing::new(bytes.into()), verbatim: None }
     }
 
-    /// Also accepts `verbatim` from a peer: the secret's file with its byte order mark or blank lines. A peer that reads a copy of the file
-    /// without decoding it has that form.
+    /// Also accepts `verbatim` from a peer: the raw secret file, including any byte order mark or blank
+    /// lines. A peer that reads a copy of the file without decoding it uses that form.
     #[must_use]
     pub fn or_verbatim(self, verbatim: &[u8]) -> Self {
         let verbatim = Some(Box::new(Self::new(verbatim))).filter(|other| !other.has(&self));
         Self { verbatim, ..self }
     }
 
-    /// Whether the secret is shorter than the 96 bits that RFC 7143 §9.2.1 asks for without IPsec. Many setups have such
-    /// secrets, so this is for a warning.
+    /// Whether the secret is shorter than the 96 bits that RFC 7143 §9.2.1 requires without IPsec. Such
+    /// secrets are common, so this only warrants a warning.
     #[must_use]
     pub fn is_short(&self) -> bool {
         self.bytes.len() < CHAP_SECRET_LEN_MIN
@@ -64,7 +64,8 @@ impl ChapSecret {
         self.verbatim.as_deref().filter(|_| form == Form::Verbatim).unwrap_or(self)
     }
 
-    /// The form that `response` proves. Both are always computed, so the time says nothing about the secret.
+    /// The form of the secret that `response` matches, if any. Both are always computed, so that timing
+    /// reveals nothing.
     pub(super) fn verify(
         &self,
         algorithm: ChapAlgorithm,
@@ -80,7 +81,7 @@ impl ChapSecret {
     }
 }
 
-/// In constant time.
+/// Compares in constant time.
 impl PartialEq for ChapSecret {
     fn eq(&self, other: &Self) -> bool {
         let [ours, theirs] = [self, other].map(|secret| &secret.in_form(Form::Verbatim).bytes);

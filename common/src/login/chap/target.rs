@@ -1,28 +1,29 @@
-//! The target's half of CHAP: it asks, and answers when it is asked back.
+//! The target's side of CHAP: it challenges the initiator and, for mutual CHAP, responds to its challenge.
 
 use std::sync::Arc;
 
 use super::{
-    ChapAlgorithm, ChapCredentials, ChapError, ChapRandom, ChapSecret, Keys, algorithm_list, challenge_for,
-    challenge_of, find, hexadecimal, need, only, response_of,
+    ChapAlgorithm, ChapCredentials, ChapError, ChapRandom, ChapSecret, Keys, algorithm_list, allow_only,
+    challenge_for, challenge_of, find, hexadecimal, require_key, response_of,
 };
 use crate::text::grammar::{list, number};
 use crate::text::keys::Key;
 use crate::text::pairs::Pairs;
 
-/// What a target asks of an initiator, and what it proves itself with.
+/// A target's CHAP settings.
 #[derive(Clone, Debug)]
 pub struct ChapPolicy {
-    /// Algorithms that are allowed. The first of the initiator's list that is among them is taken.
+    /// The allowed algorithms. The first allowed one in the initiator's list is chosen.
     pub algorithms: Arc<[ChapAlgorithm]>,
-    /// Who may log in: names with secrets.
+    /// The accounts that may log in.
     pub accounts: Arc<[ChapCredentials]>,
-    /// What the target proves itself with when the initiator asks.
+    /// The target's own credentials, for mutual CHAP.
     pub mutual: Option<Arc<ChapCredentials>>,
 }
 
 impl ChapPolicy {
-    /// All algorithms, MD5 among them since initiators in use know no other.
+    /// Creates a policy that allows all algorithms, including MD5, which is the only one that some initiators
+    /// support.
     #[must_use]
     pub fn new(accounts: impl Into<Arc<[ChapCredentials]>>, mutual: Option<ChapCredentials>) -> Self {
         Self {
@@ -32,10 +33,10 @@ impl ChapPolicy {
         }
     }
 
-    /// Checks that no account's secret is also the one of the other direction.
+    /// Validates the policy.
     ///
     /// # Errors
-    /// [`ChapError::SameSecret`].
+    /// Fails if an account has the same secret as the target.
     pub fn check(&self) -> Result<(), ChapError> {
         let same = |mutual: &Arc<ChapCredentials>| {
             self.accounts.iter().any(|account| account.secret.overlaps(&mutual.secret))
@@ -44,7 +45,7 @@ impl ChapPolicy {
     }
 }
 
-/// The target's half: it asks, and answers when it is asked back.
+/// The target's CHAP state machine.
 #[derive(Debug)]
 pub struct ChapTarget {
     policy: ChapPolicy,
@@ -66,7 +67,7 @@ impl ChapTarget {
         Self { policy, random, state: TargetState::Algorithms }
     }
 
-    /// The account that was proved, once it is.
+    /// The authenticated account, once authentication has succeeded.
     #[must_use]
     pub const fn authenticated(&self) -> Option<&ChapCredentials> {
         match &self.state {
@@ -75,26 +76,27 @@ impl ChapTarget {
         }
     }
 
-    /// Takes the initiator's keys of one step and returns ours.
+    /// Processes the initiator's keys for one step and returns the reply.
     ///
     /// # Errors
-    /// [`ChapError`]; the login is then over.
+    /// Fails if a key is missing, unexpected or malformed, or if authentication fails. The login must then
+    /// end.
     pub fn receive(&mut self, keys: &Keys) -> Result<Pairs, ChapError> {
-        // A request without keys asks for nothing; it stands for "go on".
+        // A request without CHAP keys leaves the state unchanged.
         if keys.is_empty() {
             return Ok(Pairs::new());
         }
         match self.state {
             TargetState::Algorithms => self.choose(keys),
             TargetState::Response(algorithm) => self.verify(keys, algorithm),
-            TargetState::Done(_) => only(keys, &[]).map(|()| Pairs::new()),
+            TargetState::Done(_) => allow_only(keys, &[]).map(|()| Pairs::new()),
         }
     }
 
     fn choose(&mut self, keys: &Keys) -> Result<Pairs, ChapError> {
-        only(keys, &[Key::ChapA])?;
+        allow_only(keys, &[Key::ChapA])?;
         let key = Key::ChapA;
-        let offered = need(keys, key)?;
+        let offered = require_key(keys, key)?;
         let numbers = list(offered)
             .and_then(|members| members.into_iter().map(number).collect::<Result<Vec<_>, _>>())
             .map_err(|error| ChapError::Value { key, error })?;
@@ -113,13 +115,13 @@ impl ChapTarget {
     }
 
     fn verify(&mut self, keys: &Keys, algorithm: ChapAlgorithm) -> Result<Pairs, ChapError> {
-        only(keys, &[Key::ChapN, Key::ChapR, Key::ChapI, Key::ChapC])?;
+        allow_only(keys, &[Key::ChapN, Key::ChapR, Key::ChapI, Key::ChapC])?;
         let (name, response) = response_of(keys, algorithm)?;
         let challenge = challenge_for(&self.random, algorithm);
-        // The hash is computed for an unknown name too, so that time does not tell names from secrets.
+        // Compute the hash for an unknown name too, so that timing does not reveal which names exist.
         let account = self.policy.accounts.iter().find(|account| account.name == name);
-        let nobody = ChapSecret::new(Vec::new());
-        let secret = account.map_or(&nobody, |account| &account.secret);
+        let dummy = ChapSecret::new(Vec::new());
+        let secret = account.map_or(&dummy, |account| &account.secret);
         let proved = secret.verify(algorithm, self.random.identifier, challenge, &response);
         let Some((account, form)) = account.zip(proved) else {
             return Err(ChapError::Denied { name: name.into() });
@@ -135,7 +137,8 @@ impl ChapTarget {
                 return Err(ChapError::SameSecret);
             }
             pairs.push(Key::ChapN, mutual.name.as_str());
-            // Only an initiator that has the typed form of its own secret is known to have that of ours.
+            // Use the same form as the initiator did: only one that decodes its own secret file will decode
+            // ours.
             let own = mutual.secret.in_form(form);
             pairs.push(Key::ChapR, hexadecimal(&algorithm.respond(identifier, own, &theirs)));
         }

@@ -1,4 +1,4 @@
-//! CHAP: both halves against each other, and each against a peer that breaks the rules.
+//! Tests of both CHAP sides, against each other and against misbehaving peers.
 
 use super::*;
 use crate::text::Pairs;
@@ -34,7 +34,7 @@ fn list_of(pairs: &[(Key, &str)]) -> Vec<(Key, String)> {
     pairs.iter().map(|&(key, value)| (key, value.to_owned())).collect()
 }
 
-/// Runs both sides against each other; the side that fails first decides.
+/// Runs both sides against each other, and returns the first failure with its side.
 fn run(
     mut target: ChapTarget,
     initiator: (ChapInitiator, Pairs),
@@ -47,9 +47,9 @@ fn run(
     Ok(target)
 }
 
-/// Computed with another implementation of the hashes, over 27h, the secret and 00h to 0Fh.
+/// The expected values come from an independent hash implementation, over 27h, the secret and 00h to 0Fh.
 #[test]
-fn responses_are_the_hash_of_identifier_secret_and_challenge() {
+fn responses_match_known_vectors() {
     let challenge: Vec<u8> = (0..16).collect();
     for (algorithm, expected) in [
         (ChapAlgorithm::Md5, "0x8932cabbad7c42bb3333a152d9788f08"),
@@ -65,7 +65,7 @@ fn responses_are_the_hash_of_identifier_secret_and_challenge() {
 }
 
 #[test]
-fn the_right_secret_is_accepted_one_way_and_mutual_with_every_algorithm() {
+fn all_algorithms_authenticate() {
     for mutual in [None, Some(MUTUAL)] {
         for algorithm in ChapAlgorithm::ALL {
             let mut identity =
@@ -78,7 +78,7 @@ fn the_right_secret_is_accepted_one_way_and_mutual_with_every_algorithm() {
 }
 
 #[test]
-fn a_wrong_secret_an_unknown_name_and_an_empty_secret_are_denied_alike() {
+fn bad_credentials_are_denied_alike() {
     let denied = |error| matches!(error, ("target", ChapError::Denied { .. }));
     assert!(denied(run(target(None), initiator("wrong", None)).unwrap_err()));
     let nobody = ChapIdentity::new(credentials("nobody", ""), None);
@@ -88,7 +88,7 @@ fn a_wrong_secret_an_unknown_name_and_an_empty_secret_are_denied_alike() {
 }
 
 #[test]
-fn a_target_that_cannot_prove_itself_is_denied() {
+fn mutual_chap_needs_target_secret() {
     let (side, error) = run(target(Some("not the one")), initiator(SECRET, Some(MUTUAL))).unwrap_err();
     assert!(side == "initiator" && matches!(error, ChapError::Denied { .. }), "{error}");
     let (side, error) = run(target(None), initiator(SECRET, Some(MUTUAL))).unwrap_err();
@@ -96,14 +96,14 @@ fn a_target_that_cannot_prove_itself_is_denied() {
 }
 
 #[test]
-fn a_target_with_the_right_secret_and_another_name_is_denied() {
+fn mutual_chap_checks_target_name() {
     let identity = ChapIdentity::new(credentials(ALICE, SECRET), Some(credentials("other disk", MUTUAL)));
     let (side, error) = run(target(Some(MUTUAL)), ChapInitiator::start(identity, random(2))).unwrap_err();
     assert_eq!((side, error), ("initiator", ChapError::Denied { name: "disk".into() }));
 }
 
 #[test]
-fn the_first_allowed_algorithm_of_the_initiator_is_taken() {
+fn first_allowed_algorithm_is_chosen() {
     for (offered, expected) in [("5,7", "5"), ("8,7,6,5", "8"), ("6,8", "6"), ("5", "5"), ("99,0x8,5", "8")] {
         let answer = target(None).receive(&list_of(&[(Key::ChapA, offered)])).unwrap();
         assert_eq!(answer.get(Key::ChapA), Some(expected), "{offered}");
@@ -119,7 +119,7 @@ fn the_first_allowed_algorithm_of_the_initiator_is_taken() {
 }
 
 #[test]
-fn an_algorithm_that_was_not_offered_is_refused() {
+fn unoffered_algorithm_is_rejected() {
     let identity = ChapIdentity {
         algorithms: vec![ChapAlgorithm::Sha256],
         ..ChapIdentity::new(credentials(ALICE, SECRET), None)
@@ -138,7 +138,7 @@ fn challenged() -> (ChapTarget, u8, Vec<u8>) {
 }
 
 #[test]
-fn a_response_is_taken_in_hexadecimal_and_in_base64() {
+fn response_accepts_hex_and_base64() {
     for encoding in [BinaryEncoding::Hexadecimal, BinaryEncoding::Base64] {
         let (mut target, identifier, challenge) = challenged();
         let response = ChapAlgorithm::Md5.respond(identifier, &ChapSecret::new(SECRET), &challenge);
@@ -149,7 +149,7 @@ fn a_response_is_taken_in_hexadecimal_and_in_base64() {
 }
 
 #[test]
-fn a_challenge_that_comes_back_is_refused() {
+fn reflected_challenge_is_rejected() {
     let (mut target, identifier, challenge) = challenged();
     let response = hexadecimal(&ChapAlgorithm::Md5.respond(identifier, &ChapSecret::new(SECRET), &challenge));
     let reflected = encode_binary(&challenge, BinaryEncoding::Base64);
@@ -166,7 +166,7 @@ fn a_challenge_that_comes_back_is_refused() {
 }
 
 #[test]
-fn one_secret_for_both_directions_is_refused_before_and_during_the_exchange() {
+fn same_secret_both_ways_rejected() {
     let policy = ChapPolicy::new(vec![credentials(ALICE, SECRET)], Some(credentials("disk", SECRET)));
     assert_eq!(policy.check(), Err(ChapError::SameSecret));
     assert_eq!(
@@ -180,7 +180,7 @@ fn one_secret_for_both_directions_is_refused_before_and_during_the_exchange() {
 }
 
 #[test]
-fn a_response_of_another_length_is_refused() {
+fn wrong_response_length_is_rejected() {
     for response in ["0x00", "0x112233445566778899aabbccddeeff0011", "0b"] {
         let (mut target, ..) = challenged();
         let error = target.receive(&list_of(&[(Key::ChapN, ALICE), (Key::ChapR, response)])).unwrap_err();
@@ -189,7 +189,7 @@ fn a_response_of_another_length_is_refused() {
 }
 
 #[test]
-fn steps_with_missing_or_foreign_keys_are_refused() {
+fn missing_or_unexpected_keys_rejected() {
     let error = |keys: &[(Key, &str)]| challenged().0.receive(&list_of(keys)).unwrap_err();
     let full = "0x00112233445566778899aabbccddeeff";
     assert_eq!(error(&[(Key::ChapN, ALICE)]), ChapError::Missing { key: Key::ChapR });
@@ -221,7 +221,7 @@ fn identifiers_and_challenges_are_bounded() {
 }
 
 #[test]
-fn secrets_are_not_printed_and_short_ones_are_told() {
+fn secrets_hidden_and_short_ones_flagged() {
     assert_eq!(
         format!("{:?}", credentials(ALICE, SECRET)),
         "ChapCredentials { name: \"alice\", secret: ChapSecret(..) }"

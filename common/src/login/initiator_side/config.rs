@@ -1,4 +1,4 @@
-//! What an initiator logs in with, and what it gets.
+//! The settings and the result of an initiator's login.
 
 use super::failure::InitiatorConfigError;
 use crate::limits::KEY_VALUE_LEN_MAX;
@@ -9,7 +9,7 @@ use crate::name::{Cid, IscsiName, Isid, PortalGroupTag, Tsih};
 use crate::pdu::InitiatorTaskTag;
 use crate::serial::{CmdSn, StatSn};
 
-/// What an initiator logs in with.
+/// The settings of one login.
 #[derive(Clone, Debug)]
 pub struct InitiatorLoginConfig {
     /// InitiatorName.
@@ -18,15 +18,15 @@ pub struct InitiatorLoginConfig {
     pub alias: Option<String>,
     /// The initiator port's ISID, the same at every login of this port.
     pub isid: Isid,
-    /// 0 for a new session, else the session to join.
+    /// 0 for a new session, otherwise the session to join.
     pub tsih: Tsih,
     /// The connection's ID.
     pub cid: Cid,
-    /// What to log in to.
+    /// The session type and target.
     pub session: InitiatorSession,
-    /// What to prove, and what to ask the target to prove.
+    /// The authentication settings.
     pub authentication: InitiatorAuthentication,
-    /// What is offered.
+    /// The operational parameters to offer.
     pub offer: ValidOffer,
     /// The task tag of all requests of the login.
     pub itt: InitiatorTaskTag,
@@ -34,30 +34,30 @@ pub struct InitiatorLoginConfig {
     pub cmd_sn: CmdSn,
 }
 
-/// What to log in to.
+/// The type of session to open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitiatorSession {
-    /// A target.
+    /// A normal session.
     Normal {
-        /// Its name.
+        /// The target's name.
         target: IscsiName,
     },
-    /// SendTargets only.
+    /// A discovery session, for SendTargets only.
     Discovery,
 }
 
-/// What to prove.
+/// An initiator's authentication method.
 #[derive(Clone, Debug)]
 pub enum InitiatorAuthentication {
-    /// Nothing.
+    /// No authentication.
     None,
-    /// Our name by CHAP, if the target asks for it; with mutual CHAP the target's name too, always.
+    /// One-way CHAP if the target requires it, or mandatory mutual CHAP.
     Chap(Box<ChapIdentity>),
 }
 
 impl InitiatorAuthentication {
-    /// What to offer as AuthMethod. A target that must prove itself cannot choose None. Else None comes first, since LIO takes the first method
-    /// even where it asks for no proof, and then finds the proof wrong.
+    /// The AuthMethod list to offer. Mutual CHAP excludes None. Otherwise None comes first, because LIO picks
+    /// the first method even if it needs no authentication, and then rejects the credentials.
     pub(super) fn methods(&self) -> &'static [&'static str] {
         match self {
             Self::None => &["None"],
@@ -66,7 +66,7 @@ impl InitiatorAuthentication {
         }
     }
 
-    /// Whether the target may let us in without a proof.
+    /// Whether the login may proceed without authentication.
     pub(super) fn allows_none(&self) -> bool {
         self.methods().contains(&"None")
     }
@@ -85,7 +85,7 @@ impl InitiatorLoginConfig {
     }
 }
 
-/// Values that go out as they are must not break the text that they stand in.
+/// Rejects a value that would corrupt the key=value text.
 fn check_text(what: &'static str, text: &str) -> Result<(), InitiatorConfigError> {
     if text.contains('\0') || text.len() > KEY_VALUE_LEN_MAX {
         return Err(InitiatorConfigError::Text { what });
@@ -98,9 +98,9 @@ fn check_text(what: &'static str, text: &str) -> Result<(), InitiatorConfigError
 pub struct EstablishedLogin {
     /// The session's handle.
     pub tsih: Tsih,
-    /// What holds for the session; `None` when the connection joined one.
+    /// The session's parameters. `None` if the connection joined an existing session.
     pub session: Option<SessionParameters>,
-    /// What holds for the connection from the next PDU on.
+    /// The connection's parameters, in effect from the next PDU.
     pub connection: ConnectionParameters,
     /// The target portal group.
     pub portal_group: Option<PortalGroupTag>,

@@ -1,4 +1,4 @@
-//! Why a login fails on the initiator's side. What goes on the wire is always the same: the connection is closed.
+//! Login errors on the initiator's side. After any of them, the initiator closes the connection.
 
 use crate::limits::{KEY_VALUE_LEN_MAX, LOGIN_EXCHANGES_MAX};
 use crate::login::Fault;
@@ -10,19 +10,19 @@ use crate::serial::StatSn;
 use crate::text::address::AddressError;
 use crate::text::pairs::TextError;
 
-/// A configuration with which no login can be begun.
+/// An invalid login configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitiatorConfigError {
-    /// The CHAP secrets are the same.
+    /// Both CHAP directions use the same secret.
     #[error(transparent)]
     Chap(#[from] ChapError),
     /// No CHAP algorithm to offer.
     #[error("no CHAP algorithm is configured")]
     NoAlgorithm,
-    /// Text that cannot stand in a key.
+    /// A value contains a NUL or is too long.
     #[error("the {what} contains a NUL or is longer than {KEY_VALUE_LEN_MAX} bytes")]
     Text {
-        /// Which text.
+        /// The name of the setting.
         what: &'static str,
     },
 }
@@ -36,16 +36,16 @@ pub enum InitiatorLoginError {
         /// Its status.
         status: LoginStatus,
     },
-    /// The text cannot be read.
+    /// The response's text is malformed.
     #[error("invalid login text from the target: {0}")]
     Text(#[from] TextError),
-    /// A key breaks a rule.
+    /// Key negotiation failed.
     #[error("login negotiation: {0}")]
     Negotiation(#[from] NegotiationError),
     /// CHAP failed.
     #[error("authentication: {0}")]
     Chap(#[from] ChapError),
-    /// A method that we did not offer.
+    /// The target chose an authentication method that we did not offer.
     #[error("the target answered AuthMethod={answered} to our AuthMethod={offered}")]
     Method {
         /// Our offer.
@@ -53,16 +53,16 @@ pub enum InitiatorLoginError {
         /// The answer.
         answered: String,
     },
-    /// The target's name or secret is not the one that it must prove, or the stage ended before it proved any.
+    /// In mutual CHAP, the target gave the wrong name or response, or ended the stage without authenticating.
     #[error("the target failed mutual authentication")]
     TargetNotProved,
-    /// Another version than 0.
+    /// The target chose a protocol version other than 0.
     #[error("the target chose version {active} of the protocol; only version 0 is offered")]
     Version {
         /// Version-active.
         active: u8,
     },
-    /// A field that must be the request's is not.
+    /// A field differs from the request.
     #[error("the target's login response does not match the request's {field}")]
     Changed {
         /// The field.
@@ -71,9 +71,9 @@ pub enum InitiatorLoginError {
     /// StatSN does not follow that of the last response.
     #[error("the target's login response has {found:?}, expected {expected:?} (RFC 7143 11.13.4)")]
     StatSn {
-        /// What was due.
+        /// The expected StatSN.
         expected: StatSn,
-        /// What came.
+        /// The received StatSN.
         found: StatSn,
     },
     /// CSG is not the stage of the request.
@@ -82,7 +82,7 @@ pub enum InitiatorLoginError {
         /// CSG.
         current: Stage,
     },
-    /// T without having been asked, or to a stage that was not asked for.
+    /// The target made a stage transition that was not requested.
     #[error("the target made an unrequested transition from {current:?} to {next:?}")]
     BadTransit {
         /// CSG.
@@ -90,40 +90,40 @@ pub enum InitiatorLoginError {
         /// NSG.
         next: Stage,
     },
-    /// T and C together.
+    /// Both the T and C bits are set.
     #[error("the target's login response has both T and C (RFC 7143 11.13.2)")]
     TransitWithContinue,
-    /// Keys to be answered in a response that ends the stage.
+    /// A response that ends the stage has keys that need a reply.
     #[error("the target ended the login stage while key {key} still needed an answer")]
     KeysWithTransit {
         /// The key's name.
         key: String,
     },
-    /// Text where an empty response had to ask for the rest of ours.
+    /// The target sent text before our continued text was complete.
     #[error("the target answers before our text is complete (RFC 7143 6.2)")]
     TextInsteadOfContinuation,
-    /// No TSIH, or another than that of the session to join.
+    /// The final TSIH is zero, or differs from that of the session to join.
     #[error("the target's last login response has TSIH {}", tsih.0)]
     Tsih {
-        /// What came.
+        /// The received TSIH.
         tsih: Tsih,
     },
-    /// A redirection to nowhere.
+    /// A redirection has no TargetAddress.
     #[error("the target redirected the login without a TargetAddress")]
     RedirectWithoutAddress,
-    /// A redirection to an address that cannot be read.
+    /// A redirection has a malformed TargetAddress.
     #[error("redirection: {0}")]
     RedirectAddress(AddressError),
-    /// More responses than any honest login has.
+    /// The login exceeded its limit of exchanges.
     #[error("the login did not complete after {LOGIN_EXCHANGES_MAX} responses")]
     TooManyResponses,
-    /// A response after the login ended.
+    /// A response arrived after the login ended.
     #[error("unexpected login response after the end of the login")]
     AfterTheEnd,
 }
 
 impl InitiatorLoginError {
-    /// Who is at fault.
+    /// The category of the failure.
     #[must_use]
     pub const fn fault(&self) -> Fault {
         match self {
@@ -155,7 +155,7 @@ impl InitiatorLoginError {
     }
 }
 
-/// What a status means, for a person.
+/// A human-readable description of a status.
 #[must_use]
 const fn status_text(status: LoginStatus) -> &'static str {
     match status {

@@ -1,4 +1,5 @@
-//! The initiator's side of a login (RFC 7143 §6.3, §11.12, §11.13): responses in, requests and at last a result out.
+//! The initiator's login state machine (RFC 7143 §6.3, §11.12, §11.13). It consumes responses and produces
+//! requests, then a result.
 //!
 //! ```text
 //!   start --> Security ---- answer T, NSG=1 ---> Operational ---- answer T, NSG=3 ---> Done
@@ -7,18 +8,18 @@
 //!   any state ---- status class 1 ----> Redirect        any state ---- anything else ----> Failed
 //! ```
 //!
-//! | in state | a response with | leads to |
+//! | State | Response | Next state |
 //! |---|---|---|
-//! | Security | AuthMethod=CHAP, or keys of a CHAP step | Security; the next step is sent |
-//! | Security | T, and every proof that we ask for was given | the stage of its NSG |
-//! | Security | T, and the target did not prove itself although it must | Failed |
-//! | Operational | keys that the target begins | Operational; they are answered |
-//! | Operational | T, and no key of ours is open | Done |
-//! | any | C | the same; an empty request asks for the rest |
-//! | any | another ISID, task tag, stage or StatSN than expected | Failed |
+//! | Security | AuthMethod=CHAP, or the keys of a CHAP step | Security; the next step is sent |
+//! | Security | T, with authentication complete | The stage in NSG |
+//! | Security | T, with mutual authentication incomplete | Failed |
+//! | Operational | Keys that the target originates | Operational; they are answered |
+//! | Operational | T, with all our keys answered | Done |
+//! | Any | C | Unchanged; an empty request fetches the rest |
+//! | Any | An unexpected ISID, task tag, stage or StatSN | Failed |
 //!
-//! The initiator always begins in the security stage, with AuthMethod=None when it has nothing to prove: every target
-//! understands that, and it lets the target say that it needs more.
+//! The initiator always starts in the security stage, with AuthMethod=None if it has no credentials. Every
+//! target supports that, and it lets the target report that it requires authentication.
 
 mod config;
 mod failure;
@@ -51,11 +52,12 @@ pub enum InitiatorStep {
     Send(Pdu<LoginRequest>),
     /// The full feature phase begins.
     Done(Box<EstablishedLogin>),
-    /// Close the connection and log in over there. For a permanent redirection, remember the address.
+    /// Close the connection and log in at another address, which should be remembered if the redirection is
+    /// permanent.
     Redirect {
-        /// Where.
+        /// The new address.
         address: TargetAddress,
-        /// Whether it holds for later logins too.
+        /// Whether it applies to later logins too.
         permanent: bool,
     },
     /// Close the connection.
@@ -72,11 +74,11 @@ pub struct InitiatorLogin {
     negotiation: Negotiation,
     receiver: TextReceiver,
     sender: TextSender,
-    /// T of the request that is under way, to be set on its last piece.
-    asks_transit: bool,
+    /// Whether to set T on the last piece of the current text.
+    wants_transit: bool,
     /// Whether the last request that was sent had T.
     sent_transit: bool,
-    /// StatSN of the next response, once one has come.
+    /// The expected StatSN, known after the first response.
     exp_stat_sn: Option<StatSn>,
     exchanges: u32,
 }
@@ -90,19 +92,19 @@ enum State {
 
 #[derive(Debug)]
 enum AuthenticationState {
-    /// AuthMethod is offered and not answered.
+    /// AuthMethod was offered and has no reply yet.
     Offered,
     /// AuthMethod=None.
     NotNeeded,
-    /// CHAP goes on, or is done.
+    /// CHAP is in progress or complete.
     Chap(Box<ChapInitiator>),
 }
 
 impl InitiatorLogin {
-    /// Begins a login; the request is the first to send. `random` must be fresh for each login.
+    /// Starts a login and returns its first request. `random` must be fresh for each login.
     ///
     /// # Errors
-    /// [`InitiatorConfigError`]: the configuration would break the protocol.
+    /// Fails if the configuration would violate the protocol.
     pub fn start(
         config: InitiatorLoginConfig,
         random: ChapRandom,
@@ -128,7 +130,7 @@ impl InitiatorLogin {
             negotiation.set_not_leading();
         }
         text.push(Key::AuthMethod, config.authentication.methods().join(","));
-        // A target that asks for no proof need hear no more in this stage.
+        // If None is acceptable, request the next stage right away.
         let ready = config.authentication.allows_none();
         let mut login = Self {
             random,
@@ -137,7 +139,7 @@ impl InitiatorLogin {
             negotiation,
             receiver: TextReceiver::default(),
             sender: TextSender::default(),
-            asks_transit: false,
+            wants_transit: false,
             sent_transit: false,
             exp_stat_sn: None,
             exchanges: 0,
@@ -147,7 +149,7 @@ impl InitiatorLogin {
         Ok((login, request))
     }
 
-    /// Takes a Login Response.
+    /// Processes a Login Response.
     pub fn handle(&mut self, response: &Pdu<LoginResponse>) -> InitiatorStep {
         let step = self.step(response).unwrap_or_else(InitiatorStep::Failed);
         if !matches!(step, InitiatorStep::Send(_)) {
@@ -183,8 +185,8 @@ impl InitiatorLogin {
             return Ok(InitiatorStep::Send(self.next_request()));
         }
         let Some(text) = self.receiver.push(&response.data, header.continues)? else {
-            // The rest is asked for with an empty request; what we are ready for stays the same.
-            return Ok(InitiatorStep::Send(self.send(&Pairs::new(), self.asks_transit)));
+            // Fetch the rest with an empty request, keeping the same T bit.
+            return Ok(InitiatorStep::Send(self.send(&Pairs::new(), self.wants_transit)));
         };
         let phase = if self.state == State::Security { Phase::Security } else { Phase::Operational };
         let received = self.negotiation.receive(phase, &text)?;
@@ -213,9 +215,9 @@ impl InitiatorLogin {
         if header.transit && header.continues {
             return Err(E::TransitWithContinue);
         }
-        let asked = if self.sent_transit { Some(self.next_stage()) } else { None };
+        let requested = if self.sent_transit { Some(self.next_stage()) } else { None };
         if header.transit
-            && (asked.is_none_or(|asked| next as u8 > asked as u8) || next as u8 <= current as u8)
+            && (requested.is_none_or(|requested| next as u8 > requested as u8) || next as u8 <= current as u8)
         {
             return Err(E::BadTransit { current, next });
         }
@@ -268,7 +270,7 @@ impl InitiatorLogin {
         match (&mut self.authentication, keys.first()) {
             (_, None) => Ok(Pairs::new()),
             (AuthenticationState::Chap(chap), Some(_)) => chap.receive(&keys).map_err(|error| match error {
-                // On this side it is the target that gave a wrong name or response.
+                // On this side, `Denied` means that the target's name or response was wrong.
                 ChapError::Denied { .. } => InitiatorLoginError::TargetNotProved,
                 error => error.into(),
             }),
@@ -276,11 +278,11 @@ impl InitiatorLogin {
         }
     }
 
-    /// The target ends the security stage: it must have proved what it was asked to.
+    /// Checks that authentication is complete when the target ends the security stage.
     fn check_authenticated(&self) -> Result<(), InitiatorLoginError> {
         let done = match &self.authentication {
             AuthenticationState::Chap(chap) => chap.is_done(),
-            // Methods that were offered with None among them may end like this.
+            // The target may skip the AuthMethod reply if None was among the offered methods.
             AuthenticationState::Offered => self.config.authentication.allows_none(),
             AuthenticationState::NotNeeded => true,
         };
@@ -298,7 +300,7 @@ impl InitiatorLogin {
         Ok(InitiatorStep::Send(self.send(&answers, true)))
     }
 
-    /// The target agreed to the next stage. `text` is what would still have to be answered.
+    /// Enters the stage that the target agreed to. `text` has our pending replies, which must be empty.
     fn enter(&mut self, header: &LoginResponse, text: Pairs) -> Result<InitiatorStep, InitiatorLoginError> {
         if let Some(pair) = text.iter().next() {
             return Err(InitiatorLoginError::KeysWithTransit { key: pair.name.clone() });
@@ -330,16 +332,16 @@ impl InitiatorLogin {
         })))
     }
 
-    /// Begins to send a text; T stands on its last piece.
+    /// Starts sending a text, with T on its last piece if `transit` is set.
     fn send(&mut self, text: &Pairs, transit: bool) -> Pdu<LoginRequest> {
         self.sender.begin(text);
-        self.asks_transit = transit;
+        self.wants_transit = transit;
         self.next_request()
     }
 
     fn next_request(&mut self) -> Pdu<LoginRequest> {
         let piece = self.sender.next_piece(DATA_SEGMENT_LEN_DEFAULT);
-        let transit = self.asks_transit && !piece.continues;
+        let transit = self.wants_transit && !piece.continues;
         self.sent_transit = transit;
         let header = LoginRequest {
             transit,
@@ -372,7 +374,7 @@ impl InitiatorLogin {
         }
     }
 
-    /// The TSIH that the login asks for: 0 for a new session.
+    /// The requested TSIH, which is 0 for a new session.
     #[must_use]
     pub const fn tsih(&self) -> Tsih {
         self.config.tsih

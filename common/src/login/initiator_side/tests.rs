@@ -1,4 +1,4 @@
-//! The initiator's side of a login against scripted targets.
+//! Tests of the initiator's login against scripted targets.
 
 mod matrix;
 
@@ -18,7 +18,7 @@ use crate::serial::CmdSn;
 
 use Stage::{FullFeaturePhase as Full, OperationalNegotiation as Op, SecurityNegotiation as Sec};
 
-/// A response of a target; `next` sets T. StatSN counts from 30h by `number`.
+/// Builds a response with StatSN 30h + `number`. Passing `next` sets T.
 fn response(number: u32, current: Stage, next: Option<Stage>, pairs: &str) -> Pdu<LoginResponse> {
     let header = LoginResponse {
         transit: next.is_some(),
@@ -56,7 +56,7 @@ fn failed(login: &mut InitiatorLogin, response: &Pdu<LoginResponse>) -> Initiato
     }
 }
 
-/// The answers of a target that takes everything as it is offered.
+/// The replies of a target that accepts every offer.
 const ANSWERS: &str = "HeaderDigest=None DataDigest=None MaxConnections=1 InitialR2T=No ImmediateData=Yes \
      MaxBurstLength=1048576 FirstBurstLength=262144 DefaultTime2Wait=0 DefaultTime2Retain=0 MaxOutstandingR2T=8 \
      DataPDUInOrder=Yes DataSequenceInOrder=Yes ErrorRecoveryLevel=0";
@@ -69,7 +69,7 @@ fn operational() -> InitiatorLogin {
 }
 
 #[test]
-fn the_first_request_has_the_names_and_what_can_be_proved() {
+fn first_request_has_names_and_methods() {
     let (_, first) = start(config(Offer::initiator()));
     assert_eq!((first.header.current_stage, first.header.next_stage, first.header.transit), (Sec, Op, true));
     assert_eq!((first.header.isid, first.header.tsih, first.header.cmd_sn), (ISID, Tsih(0), CmdSn(0x20)));
@@ -87,7 +87,7 @@ fn the_first_request_has_the_names_and_what_can_be_proved() {
 }
 
 #[test]
-fn names_are_sent_as_they_are_spelled() {
+fn names_keep_their_case() {
     let target = "iqn.2000-01.com.example:NAS.Target-1".parse().unwrap();
     let name = "iqn.2026-11.org.example:Node1".parse().unwrap();
     let session = InitiatorSession::Normal { target };
@@ -98,7 +98,7 @@ fn names_are_sent_as_they_are_spelled() {
 }
 
 #[test]
-fn a_configuration_that_breaks_the_protocol_is_refused_before_anything_is_sent() {
+fn invalid_configuration_is_rejected() {
     let error = |config| InitiatorLogin::start(config, random(2)).unwrap_err();
     let same = with_chap(config(Offer::initiator()), SECRET, Some(SECRET));
     assert_eq!(error(same), InitiatorConfigError::Chap(ChapError::SameSecret));
@@ -115,7 +115,7 @@ fn a_configuration_that_breaks_the_protocol_is_refused_before_anything_is_sent()
 }
 
 #[test]
-fn requests_acknowledge_the_responses_and_keep_the_command_number() {
+fn requests_track_stat_sn() {
     let (mut login, first) = start(config(Offer::initiator()));
     assert_eq!(first.header.exp_stat_sn, StatSn(0));
     let second = next(&mut login, &response(0, Sec, Some(Op), "AuthMethod=None"));
@@ -127,7 +127,7 @@ fn requests_acknowledge_the_responses_and_keep_the_command_number() {
 }
 
 #[test]
-fn a_target_that_takes_its_time_is_asked_again() {
+fn transit_is_requested_until_granted() {
     let mut login = operational();
     for number in 1..5 {
         let pairs = if number == 1 { ANSWERS } else { "" };
@@ -138,7 +138,7 @@ fn a_target_that_takes_its_time_is_asked_again() {
 }
 
 #[test]
-fn a_target_that_never_ends_is_left() {
+fn endless_login_fails() {
     let (mut login, _) = start(config(Offer::initiator()));
     for number in 0..LOGIN_EXCHANGES_MAX {
         next(&mut login, &response(number, Sec, None, ""));
@@ -148,7 +148,7 @@ fn a_target_that_never_ends_is_left() {
 }
 
 #[test]
-fn what_the_target_begins_is_answered() {
+fn target_originated_keys_are_answered() {
     let mut login = operational();
     let begun =
         format!("{ANSWERS} TaskReporting=FastAbort,RFC3720 X-com.example.x=1 IFMarker=No TargetAlias=x");
@@ -157,14 +157,14 @@ fn what_the_target_begins_is_answered() {
 }
 
 #[test]
-fn keys_to_answer_do_not_come_with_the_end_of_a_stage() {
+fn new_keys_with_transit_fail() {
     let error =
         failed(&mut operational(), &response(1, Op, Some(Full), &format!("{ANSWERS} TaskReporting=RFC3720")));
     assert_eq!(error, InitiatorLoginError::KeysWithTransit { key: "TaskReporting".into() });
 }
 
 #[test]
-fn a_key_of_ours_must_be_answered() {
+fn unanswered_key_fails() {
     let all_but_one = ANSWERS.replace("MaxBurstLength=1048576 ", "");
     let error = failed(&mut operational(), &response(1, Op, Some(Full), &all_but_one));
     assert!(
@@ -177,7 +177,7 @@ fn a_key_of_ours_must_be_answered() {
 }
 
 #[test]
-fn a_response_in_pieces_is_asked_for_and_joined() {
+fn continued_response_is_reassembled() {
     let mut login = operational();
     let whole = text(ANSWERS);
     for (number, piece) in (1..).zip(whole.chunks(100)) {
@@ -198,16 +198,16 @@ fn a_response_in_pieces_is_asked_for_and_joined() {
 }
 
 #[test]
-fn a_target_that_ends_the_stage_without_its_proof_is_left() {
+fn skipped_mutual_authentication_fails() {
     let mutual = || with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET));
-    // At once, without a method.
+    // The target never replies to AuthMethod.
     let run = run_with(mutual(), &Policy::chap(), Offer::target(), |mut response| {
         response.header.transit = false;
         response.data = Bytes::new();
         response
     });
     assert!(run.initiator.is_err());
-    // After our proof, with its own left out.
+    // The target accepts our response but omits its own.
     let run = run_with(mutual(), &Policy::chap(), Offer::target(), |mut response| {
         if response.header.transit {
             response.data = Bytes::new();
@@ -218,7 +218,7 @@ fn a_target_that_ends_the_stage_without_its_proof_is_left() {
 }
 
 #[test]
-fn every_tampered_header_is_noticed() {
+fn tampered_headers_are_rejected() {
     use InitiatorLoginError as E;
     type Tamper = fn(&mut LoginResponse);
     type Expected = fn(&E) -> bool;
@@ -241,7 +241,7 @@ fn every_tampered_header_is_noticed() {
 }
 
 #[test]
-fn a_further_connection_keeps_its_session_and_negotiates_nothing_for_it() {
+fn added_connection_skips_session_keys() {
     let joining = InitiatorLoginConfig { tsih: Tsih(7), ..config(Offer::initiator()) };
     let (mut login, first) = start(joining.clone());
     assert_eq!(first.header.tsih, Tsih(7));
@@ -262,7 +262,7 @@ fn a_further_connection_keeps_its_session_and_negotiates_nothing_for_it() {
 }
 
 #[test]
-fn a_redirection_needs_an_address() {
+fn redirect_needs_an_address() {
     let moved = |pairs: &str| {
         let mut moved = response(0, Sec, None, pairs);
         moved.header.status = LoginStatus::TargetMovedTemporarily;
@@ -277,7 +277,7 @@ fn a_redirection_needs_an_address() {
 }
 
 #[test]
-fn only_refusals_that_pass_are_called_temporary() {
+fn only_transient_refusals_are_temporary() {
     let refused = |status| InitiatorLoginError::Refused { status };
     assert!(refused(LoginStatus::ServiceUnavailable).is_temporary());
     assert!(refused(LoginStatus::OutOfResources).is_temporary());

@@ -1,4 +1,4 @@
-//! Whole texts through a negotiation, on both sides.
+//! Tests of complete negotiations on both sides.
 
 use super::*;
 use crate::login::offer::{DigestPolicy, Offer};
@@ -33,7 +33,7 @@ fn error(negotiation: &mut Negotiation, phase: Phase, offered: &str) -> Negotiat
 }
 
 #[test]
-fn answers_come_in_the_order_of_the_keys() {
+fn replies_keep_key_order() {
     let offered =
         "MaxBurstLength=262144 HeaderDigest=CRC32C,None InitialR2T=No ImmediateData=Yes DefaultTime2Wait=0";
     let expected =
@@ -42,7 +42,7 @@ fn answers_come_in_the_order_of_the_keys() {
 }
 
 #[test]
-fn recovery_leaves_room_for_one_r2t_only_wherever_the_keys_stand() {
+fn error_recovery_forces_one_r2t() {
     let recovering = |offer: &mut Offer| offer.error_recovery_level = 2;
     for offered in ["MaxOutstandingR2T=8 ErrorRecoveryLevel=1", "ErrorRecoveryLevel=2 MaxOutstandingR2T=8"] {
         let mut target = target(recovering);
@@ -69,7 +69,7 @@ fn declarations_are_not_answered() {
 }
 
 #[test]
-fn unknown_keys_are_answered_not_understood() {
+fn unknown_keys_get_not_understood() {
     let offered = "X-com.example.x=1 X#other=2 Foo=Bar initiatorname=x";
     let expected =
         "X-com.example.x=NotUnderstood X#other=NotUnderstood Foo=NotUnderstood initiatorname=NotUnderstood";
@@ -77,14 +77,14 @@ fn unknown_keys_are_answered_not_understood() {
 }
 
 #[test]
-fn obsolete_markers_are_answered_and_never_not_understood() {
+fn obsolete_markers_get_fixed_replies() {
     let offered = "IFMarker=Yes OFMarker=No IFMarkInt=1~2048 OFMarkInt=2048~8192";
     let expected = "IFMarker=No OFMarker=No IFMarkInt=Reject OFMarkInt=Reject";
     assert_eq!(answers(&mut target(|_| {}), offered), expected);
 }
 
 #[test]
-fn keys_without_a_meaning_in_discovery_are_irrelevant() {
+fn discovery_makes_keys_irrelevant() {
     let mut discovery = target(|_| {});
     discovery.set_discovery();
     let offered =
@@ -95,7 +95,7 @@ fn keys_without_a_meaning_in_discovery_are_irrelevant() {
 }
 
 #[test]
-fn keys_of_the_leading_login_are_irrelevant_on_a_further_connection() {
+fn leading_keys_irrelevant_when_joining() {
     let mut further = target(|_| {});
     further.set_not_leading();
     assert_eq!(
@@ -108,7 +108,7 @@ fn keys_of_the_leading_login_are_irrelevant_on_a_further_connection() {
 }
 
 #[test]
-fn a_key_begun_twice_is_an_error_whatever_it_is() {
+fn repeated_key_is_rejected() {
     for key in
         ["ImmediateData=Yes", "MaxRecvDataSegmentLength=8192", "X-com.example.x=1", "HeaderDigest=None"]
     {
@@ -122,7 +122,7 @@ fn a_key_begun_twice_is_an_error_whatever_it_is() {
 }
 
 #[test]
-fn a_key_in_the_wrong_phase_or_from_the_wrong_side_is_an_error() {
+fn misplaced_key_is_rejected() {
     use Phase::{FullFeature, Operational, Security};
     let cases = [
         (Security, "HeaderDigest=None"),
@@ -144,7 +144,7 @@ fn a_key_in_the_wrong_phase_or_from_the_wrong_side_is_an_error() {
 }
 
 #[test]
-fn declared_values_are_checked_at_the_edges_of_their_range() {
+fn declared_values_are_range_checked() {
     for value in ["512", "16777215", "0x200"] {
         assert_eq!(answers(&mut target(|_| {}), &format!("MaxRecvDataSegmentLength={value}")), "");
     }
@@ -159,7 +159,7 @@ fn declared_values_are_checked_at_the_edges_of_their_range() {
 }
 
 #[test]
-fn first_burst_never_ends_above_max_burst_wherever_it_stands() {
+fn first_burst_clamped_to_max_burst() {
     for offered in
         ["FirstBurstLength=262144 MaxBurstLength=65536", "MaxBurstLength=65536 FirstBurstLength=262144"]
     {
@@ -182,7 +182,7 @@ fn first_burst_never_ends_above_max_burst_wherever_it_stands() {
 }
 
 #[test]
-fn first_burst_above_max_burst_is_an_error_when_both_were_agreed() {
+fn conflicting_burst_lengths_fail() {
     let mut target = target(|_| {});
     answers(&mut target, "FirstBurstLength=262144");
     answers(&mut target, "MaxBurstLength=1024");
@@ -191,7 +191,7 @@ fn first_burst_above_max_burst_is_an_error_when_both_were_agreed() {
 }
 
 #[test]
-fn a_target_begins_only_what_it_cannot_leave_at_its_default() {
+fn target_originates_only_unacceptable_defaults() {
     assert_eq!(text(&target(|_| {}).begin()), "");
     let mut strict = target(|offer| {
         offer.header_digest = DigestPolicy::Require;
@@ -210,7 +210,7 @@ fn a_target_begins_only_what_it_cannot_leave_at_its_default() {
 }
 
 #[test]
-fn a_required_digest_that_the_peer_does_not_have_fails() {
+fn unavailable_required_digest_fails() {
     let strict = || target(|offer| offer.data_digest = DigestPolicy::Require);
     let found = error(&mut strict(), Phase::Operational, "DataDigest=None");
     assert!(matches!(found, NegotiationError::NoCommonValue { key: Key::DataDigest, .. }), "{found}");
@@ -223,7 +223,7 @@ fn a_required_digest_that_the_peer_does_not_have_fails() {
 }
 
 #[test]
-fn an_answer_that_does_not_follow_from_the_offer_is_an_error() {
+fn inconsistent_reply_is_rejected() {
     for answer in
         ["MaxBurstLength=16777215", "ImmediateData=Perhaps", "HeaderDigest=MD5", "DefaultTime2Wait=x"]
     {
@@ -235,7 +235,7 @@ fn an_answer_that_does_not_follow_from_the_offer_is_an_error() {
 }
 
 #[test]
-fn an_answer_to_nothing_is_an_error() {
+fn unsolicited_reply_is_rejected() {
     for answer in [
         "MaxBurstLength=Reject",
         "TaskReporting=NotUnderstood",
@@ -248,38 +248,38 @@ fn an_answer_to_nothing_is_an_error() {
 }
 
 #[test]
-fn a_key_left_without_an_answer_is_an_error_unless_the_offer_alone_decides() {
-    let mut asks = initiator(|_| {});
-    asks.begin();
-    assert!(matches!(asks.finish(), Err(NegotiationError::Unanswered { .. })));
-    let mut asks = initiator(|offer| {
+fn missing_reply_fails_unless_optional() {
+    let mut offering = initiator(|_| {});
+    offering.begin();
+    assert!(matches!(offering.finish(), Err(NegotiationError::Unanswered { .. })));
+    let mut offering = initiator(|offer| {
         offer.immediate_data = false;
         offer.initial_r2t = true;
     });
-    asks.begin();
-    // All but ImmediateData=No (AND), InitialR2T=Yes and the two orders (OR, Yes).
+    offering.begin();
+    // Reply to all keys except ImmediateData=No (AND), and InitialR2T and the two InOrder keys (OR with Yes).
     let answered = "HeaderDigest=None DataDigest=None MaxConnections=1 MaxBurstLength=262144 FirstBurstLength=65536 \
                     DefaultTime2Wait=2 DefaultTime2Retain=0 MaxOutstandingR2T=1 ErrorRecoveryLevel=0";
-    answers(&mut asks, answered);
-    let (session, _) = asks.finish().unwrap();
+    answers(&mut offering, answered);
+    let (session, _) = offering.finish().unwrap();
     assert!(!session.immediate_data && session.initial_r2t && session.data_pdu_in_order);
 }
 
 #[test]
-fn answers_that_change_nothing_leave_the_defaults() {
-    let mut asks = initiator(|_| {});
-    asks.begin();
+fn rejected_keys_keep_defaults() {
+    let mut offering = initiator(|_| {});
+    offering.begin();
     let answered = "HeaderDigest=Reject DataDigest=None MaxConnections=Irrelevant InitialR2T=NotUnderstood ImmediateData=Yes \
                     MaxBurstLength=Reject FirstBurstLength=Irrelevant DefaultTime2Wait=2 DefaultTime2Retain=0 \
                     MaxOutstandingR2T=8 DataPDUInOrder=Yes DataSequenceInOrder=Yes ErrorRecoveryLevel=0";
-    answers(&mut asks, answered);
-    let (session, _) = asks.finish().unwrap();
+    answers(&mut offering, answered);
+    let (session, _) = offering.finish().unwrap();
     let expected = SessionParameters { default_time2retain: 0, max_outstanding_r2t: 8, ..Default::default() };
     assert_eq!(session, expected);
 }
 
 #[test]
-fn full_feature_text_takes_declarations_and_leaves_send_targets_to_the_session() {
+fn full_feature_text_accepts_declarations() {
     let mut target = target(|_| {});
     let received =
         target.receive(Phase::FullFeature, &pairs("SendTargets=All MaxRecvDataSegmentLength=4096 Foo=1"));
@@ -293,7 +293,7 @@ fn full_feature_text_takes_declarations_and_leaves_send_targets_to_the_session()
 }
 
 #[test]
-fn over_long_authentication_values_are_refused_before_anybody_looks_at_them() {
+fn long_authentication_values_are_rejected() {
     let challenge = |digits: usize| format!("CHAP_I=1 CHAP_C=0x{}", "a".repeat(digits));
     assert!(target(|_| {}).receive(Phase::Security, &pairs(&challenge(2046))).is_ok());
     let found = error(&mut target(|_| {}), Phase::Security, &challenge(2047));
@@ -301,7 +301,7 @@ fn over_long_authentication_values_are_refused_before_anybody_looks_at_them() {
 }
 
 #[test]
-fn an_offer_out_of_range_is_refused_by_name() {
+fn invalid_offer_names_the_key() {
     let refused = |change: fn(&mut Offer)| {
         let mut offer = Offer::target();
         change(&mut offer);

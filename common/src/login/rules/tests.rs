@@ -1,4 +1,4 @@
-//! The result of one key, at the edges of its range and for both roles.
+//! Boundary tests of the result functions, for both roles.
 
 use proptest::prelude::*;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::login::offer::Offer;
 use crate::text::keys::{KEYS, Key};
 
-/// Answer and outcome, as text.
+/// The reply and outcome for an offered value.
 fn respond(key: Key, ours: Rule, offered: &str) -> (String, Outcome) {
     let Reply { answer, outcome } = ours.respond(key.row(), offered);
     (answer, outcome)
@@ -17,7 +17,7 @@ fn yes_no(value: bool) -> &'static str {
 }
 
 #[test]
-fn every_negotiated_key_has_a_rule_and_it_is_the_one_of_its_row() {
+fn rules_match_key_table() {
     let offer = Offer::target();
     for row in KEYS {
         let rule = Rule::of(row.key, &offer);
@@ -26,7 +26,7 @@ fn every_negotiated_key_has_a_rule_and_it_is_the_one_of_its_row() {
             (Some(Rule::Minimum(_)), Kind::Minimum { .. }) => true,
             (Some(Rule::Maximum(_)), Kind::Maximum { .. }) => true,
             (Some(Rule::List(ours)), Kind::List(all)) => ours.iter().all(|value| all.contains(value)),
-            // AuthMethod belongs to the login machines.
+            // The login state machines negotiate AuthMethod themselves.
             (None, Kind::List(_)) => row.key == Key::AuthMethod,
             (None, Kind::Declaration(_) | Kind::Authentication { .. } | Kind::Obsolete { .. }) => true,
             _ => false,
@@ -36,7 +36,7 @@ fn every_negotiated_key_has_a_rule_and_it_is_the_one_of_its_row() {
 }
 
 #[test]
-fn booleans_join_by_their_rule() {
+fn boolean_result_functions() {
     for ours in [true, false] {
         for theirs in [true, false] {
             let and = respond(Key::ImmediateData, Rule::And(ours), yes_no(theirs));
@@ -48,7 +48,7 @@ fn booleans_join_by_their_rule() {
 }
 
 #[test]
-fn numbers_join_by_their_rule_and_may_be_hexadecimal() {
+fn numeric_result_functions() {
     let number = |n: u32| (n.to_string(), Outcome::Number(n));
     assert_eq!(respond(Key::MaxBurstLength, Rule::Minimum(65536), "0x8000"), number(32768));
     assert_eq!(respond(Key::MaxBurstLength, Rule::Minimum(65536), "262144"), number(65536));
@@ -57,7 +57,7 @@ fn numbers_join_by_their_rule_and_may_be_hexadecimal() {
 }
 
 #[test]
-fn a_value_outside_of_the_range_or_the_grammar_is_rejected() {
+fn invalid_values_get_reject() {
     let rejected = ("Reject".to_owned(), Outcome::Unchanged);
     for value in ["511", "16777216", "4294967808", "many", "-1", ""] {
         assert_eq!(respond(Key::MaxBurstLength, Rule::Minimum(65536), value), rejected, "{value}");
@@ -71,7 +71,7 @@ fn a_value_outside_of_the_range_or_the_grammar_is_rejected() {
 }
 
 #[test]
-fn a_list_ends_with_the_originators_first_value_that_the_responder_has() {
+fn list_picks_first_common_value() {
     let ours = || Rule::List(vec!["None", "CRC32C"]);
     let choice = |value: &'static str| (value.to_owned(), Outcome::Choice(value));
     assert_eq!(respond(Key::HeaderDigest, ours(), "CRC32C,None"), choice("CRC32C"));
@@ -82,7 +82,7 @@ fn a_list_ends_with_the_originators_first_value_that_the_responder_has() {
 }
 
 #[test]
-fn an_answer_that_the_offer_does_not_allow_is_no_outcome() {
+fn inconsistent_reply_has_no_outcome() {
     let conclude = |key: Key, ours: &Rule, answer: &str| ours.conclude(key.row(), answer);
     assert_eq!(conclude(Key::ImmediateData, &Rule::And(false), "Yes"), None);
     assert_eq!(conclude(Key::InitialR2T, &Rule::Or(true), "No"), None);
@@ -98,7 +98,7 @@ fn an_answer_that_the_offer_does_not_allow_is_no_outcome() {
 }
 
 #[test]
-fn a_side_raises_a_key_itself_only_when_the_default_does_not_do() {
+fn accepts_only_compatible_defaults() {
     assert!(Rule::And(true).accepts("Yes"));
     assert!(!Rule::And(false).accepts("Yes"));
     assert!(Rule::Or(false).accepts("Yes"));
@@ -110,9 +110,9 @@ fn a_side_raises_a_key_itself_only_when_the_default_does_not_do() {
 }
 
 proptest! {
-    /// What a responder answers is always something that the originator's side of the same rule takes, with one result.
+    /// The originator always accepts the responder's reply, and both get the same outcome.
     #[test]
-    fn both_sides_of_a_rule_come_to_the_same_result(ours in any::<bool>(), theirs in any::<bool>(), a in 512u32..1 << 24, b in 512u32..1 << 24) {
+    fn both_sides_agree_on_result(ours in any::<bool>(), theirs in any::<bool>(), a in 512u32..1 << 24, b in 512u32..1 << 24) {
         let cases = [
             (Key::ImmediateData, Rule::And(ours), Rule::And(theirs)),
             (Key::InitialR2T, Rule::Or(ours), Rule::Or(theirs)),

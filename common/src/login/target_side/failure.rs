@@ -1,4 +1,4 @@
-//! Why a login ends without a session, and what the initiator is told.
+//! Login errors on the target's side, and their status codes.
 
 use super::policy::LoginRefusal;
 use super::reply::Header;
@@ -16,27 +16,27 @@ use crate::text::pairs::{Pairs, TextError};
 /// Why a login failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TargetLoginError {
-    /// The header cannot be read.
+    /// The request's header is malformed.
     #[error("login request: {0}")]
     Pdu(#[from] PduError),
-    /// The text cannot be read.
+    /// The request's text is malformed.
     #[error("login text: {0}")]
     Text(#[from] TextError),
-    /// A key breaks a rule.
+    /// Key negotiation failed.
     #[error("login negotiation: {0}")]
     Negotiation(#[from] NegotiationError),
     /// CHAP failed.
     #[error("authentication: {0}")]
     Chap(#[from] ChapError),
-    /// The policy said no.
+    /// The policy refused the login.
     #[error("login to {} refused: {refusal}", target.as_ref().map_or("a discovery session", IscsiName::as_str))]
     Refused {
-        /// Why.
+        /// The reason.
         refusal: LoginRefusal,
-        /// The target that was asked for; `None` in a discovery session.
+        /// The requested target, or `None` in a discovery session.
         target: Option<IscsiName>,
     },
-    /// Version 0 is not among those that the initiator speaks.
+    /// The initiator does not support protocol version 0.
     #[error("the initiator supports protocol versions {min} to {max}; this target supports version 0")]
     Version {
         /// Version-min.
@@ -44,31 +44,31 @@ pub enum TargetLoginError {
         /// Version-max.
         max: u8,
     },
-    /// A key that the first request must have.
+    /// The first request lacks a required key.
     #[error("the first login request has no {key} (RFC 7143 6.3)")]
     Missing {
         /// The key.
         key: Key,
     },
-    /// The initiator's name is none.
+    /// InitiatorName is invalid.
     #[error("InitiatorName: {0}")]
     InitiatorName(NameError),
-    /// The target's name is none, so there is no such target.
+    /// TargetName is invalid, so there is no such target.
     #[error("TargetName: {0}")]
     TargetName(NameError),
-    /// Neither Normal nor Discovery.
+    /// SessionType is neither Normal nor Discovery.
     #[error("SessionType={value:?} is neither Normal nor Discovery")]
     SessionType {
         /// The value.
         value: String,
     },
-    /// A key of the first request came later.
+    /// An identity key changed after the first request.
     #[error("{key} changed after the first login request")]
     LateIdentity {
         /// The key.
         key: Key,
     },
-    /// A field that must stay the same did not.
+    /// A header field changed during the login.
     #[error("{field} changed during the login (RFC 7143 6.3)")]
     Changed {
         /// The field.
@@ -88,30 +88,30 @@ pub enum TargetLoginError {
         /// NSG.
         next: Stage,
     },
-    /// T and C together.
+    /// Both the T and C bits are set.
     #[error("a login request has both T and C (RFC 7143 11.12.2)")]
     TransitWithContinue,
-    /// Text where an empty request had to ask for the rest of ours.
+    /// The initiator sent text before our continued text was complete.
     #[error("a login request carries text before our text is complete (RFC 7143 6.2)")]
     TextInsteadOfContinuation,
-    /// The initiator does not offer the method that is needed.
+    /// The initiator does not offer the required authentication method.
     #[error("AuthMethod={offered} lacks {needed}, which this target requires")]
     NoCommonMethod {
-        /// What the initiator offers.
+        /// The initiator's list.
         offered: String,
-        /// What the target needs.
+        /// The required method.
         needed: &'static str,
     },
-    /// The initiator wants to go on without proving who it is.
+    /// The initiator tried to skip a required authentication.
     #[error("the initiator skipped the authentication that this target requires")]
     AuthenticationSkipped,
-    /// More requests than any honest login has.
+    /// The login exceeded its limit of exchanges.
     #[error("the login did not complete after {LOGIN_EXCHANGES_MAX} requests")]
     TooManyRequests,
-    /// A PDU that is no Login Request.
+    /// A PDU other than a Login Request arrived.
     #[error("expected a login request, received another PDU (RFC 7143 6.3)")]
     NotALoginRequest,
-    /// A request after the login ended.
+    /// A request arrived after the login ended.
     #[error("unexpected login request after the end of the login")]
     AfterTheEnd,
 }
@@ -133,7 +133,7 @@ impl TargetLoginError {
         }
     }
 
-    /// Who is at fault.
+    /// The category of the failure.
     #[must_use]
     pub const fn fault(&self) -> Fault {
         match self {
@@ -152,12 +152,13 @@ impl TargetLoginError {
     }
 }
 
-/// A login that ended without a session.
+/// A failed login.
 #[derive(Clone, Debug)]
 pub struct LoginFailure {
-    /// Why, for the log.
+    /// The cause, for the log.
     pub error: TargetLoginError,
-    /// What to send before closing. `None` when the connection is closed without a word (RFC 7143 §6.3).
+    /// The response to send before closing. `None` if the connection is to be closed silently (RFC 7143
+    /// §6.3).
     pub response: Option<Pdu<LoginResponse>>,
 }
 

@@ -1,4 +1,5 @@
-//! Who the first text of a login says it is from, and what it asks for (RFC 7143 §6.3, §13.4, §13.5, §13.21).
+//! The initiator's identity and the requested session, from a login's first text (RFC 7143 §6.3, §13.4,
+//! §13.5, §13.21).
 
 use super::failure::TargetLoginError;
 use super::policy::{LoginIdentity, RequestedSession};
@@ -10,7 +11,7 @@ use crate::text::pairs::Pairs;
 #[derive(Debug)]
 pub(super) struct Identity {
     pub(super) port: InitiatorPort,
-    /// InitiatorAlias, if it came with the names.
+    /// InitiatorAlias, if the first text had it.
     alias: Option<String>,
     /// The target of a normal session; `None` is a discovery session.
     pub(super) target: Option<IscsiName>,
@@ -47,8 +48,9 @@ impl Identity {
     }
 }
 
-/// A later text without the names of the first one. libiscsi says them again, its alias too, in the operational stage when it
-/// offered CHAP and the target wants none; the same value again is harmless, another one would be one that nobody admitted.
+/// Removes repeated identity keys from a later text. libiscsi repeats them, and its alias, in the operational
+/// stage if it offered CHAP and the target chose None. The same value is harmless, but a different one would
+/// bypass the admission check and is an error.
 pub(super) fn without_repetition(first: &Identity, text: &Pairs) -> Result<Pairs, TargetLoginError> {
     let name = |value: &str| IscsiName::foreign(value).ok();
     let session = if first.target.is_some() { "Normal" } else { "Discovery" };
@@ -95,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_said_again_unchanged_are_passed_over_and_the_rest_is_kept() {
+    fn repeated_identity_keys_are_dropped() {
         let normal = identity(Some("iqn.2026-11.org.example:t"));
         let again = text(&[
             ("InitiatorName", "iqn.2026-11.org.Example:i"),
@@ -110,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_changes_ends_the_login() {
+    fn changed_identity_keys_fail() {
         let normal = identity(Some("iqn.2026-11.org.example:t"));
         for (key, value) in [
             ("InitiatorName", "iqn.2026-11.org.example:j"),

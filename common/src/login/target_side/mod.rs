@@ -1,4 +1,5 @@
-//! The target's side of a login (RFC 7143 §6.3, §11.12, §11.13): requests in, responses and at last a result out.
+//! The target's login state machine (RFC 7143 §6.3, §11.12, §11.13). It consumes requests and produces
+//! responses, then a result.
 //!
 //! ```text
 //!              first request, CSG=1
@@ -11,20 +12,20 @@
 //!   any state ---- a request that breaks a rule, or that the policy refuses ----> Ended
 //! ```
 //!
-//! | in state | a request with | leads to |
+//! | State | Request | Next state |
 //! |---|---|---|
-//! | Start | InitiatorName, SessionType, TargetName, admitted by the [`TargetPolicy`] | the stage of its CSG |
-//! | Start, CSG=1 | an admission that asks for authentication | Ended, 0201 |
-//! | Security | T, and the authentication is done or not asked for | the stage of its NSG |
-//! | Security, Operational | T, and something is open: a CHAP step, an unanswered key of ours, text left to send | the same stage, T=0 |
-//! | any but Start | another ISID, TSIH, CID, task tag, CmdSN, version or stage than agreed | Ended, 0200 |
-//! | any | C | the same stage; the response has no text |
+//! | Start | InitiatorName, SessionType and TargetName, admitted by the [`TargetPolicy`] | The stage in CSG |
+//! | Start | CSG=1, but the policy requires authentication | Ended, 0201 |
+//! | Security | T, with authentication complete or not required | The stage in NSG |
+//! | Security, Operational | T, with a CHAP step, a reply or text still pending | Unchanged, T=0 |
+//! | Any but Start | A changed ISID, TSIH, CID, task tag, CmdSN, version or stage | Ended, 0200 |
+//! | Any | C | Unchanged; the response has no text |
 //!
-//! Invariants: a response never has T without a request that has it; the response of the final step is given only by who
-//! owns sessions ([`FinalReply`]), who supplies the TSIH; nothing is answered after the end.
+//! A response has T only if its request does. The session owner sends the final response ([`FinalReply`]) and
+//! supplies the TSIH. No request is accepted after the login has ended.
 //!
-//! Not here: sessions. Whether a TSIH exists, whether one more connection fits, and which session an old one is replaced
-//! by are the policy's and the engine's.
+//! The machine knows no sessions. The policy and the engine check the TSIH and the connection limit, and
+//! handle session reinstatement.
 
 mod failure;
 mod identity;
@@ -61,7 +62,7 @@ const VERSION: u8 = 0;
 pub enum TargetStep {
     /// Send this and wait for the next request.
     Send(Pdu<LoginResponse>),
-    /// The initiator's part is done: find or make the session, then let [`FinalReply`] write the last response.
+    /// Negotiation is complete. Find or create the session, then build the last response with [`FinalReply`].
     Complete(Box<CompletedLogin>),
 }
 
@@ -73,9 +74,9 @@ pub struct TargetLogin {
     negotiation: Negotiation,
     receiver: TextReceiver,
     sender: TextSender,
-    /// The first request's header: what must not change later.
+    /// The first request's header, whose fields must not change.
     first: Option<LoginRequest>,
-    /// Who asks, once the first text is complete.
+    /// The initiator's identity, once the first text is complete.
     identity: Option<Identity>,
     admitted: Option<Admitted>,
     stat_sn: StatSn,
@@ -90,7 +91,7 @@ enum State {
     Ended,
 }
 
-/// What the policy let in.
+/// The terms on which the policy admitted the login.
 #[derive(Debug)]
 struct Admitted {
     numbers: Option<SessionNumbers>,
@@ -100,11 +101,11 @@ struct Admitted {
 
 #[derive(Debug)]
 enum AuthenticationState {
-    /// None is asked for.
+    /// No authentication is required.
     NotRequired,
-    /// CHAP is asked for, and the initiator has not agreed to it yet.
-    Wanted(Box<ChapTarget>),
-    /// CHAP goes on, or is done.
+    /// CHAP is required, and the initiator has not yet agreed to it.
+    Required(Box<ChapTarget>),
+    /// CHAP is in progress or complete.
     Chap(Box<ChapTarget>),
 }
 
@@ -112,14 +113,14 @@ impl AuthenticationState {
     fn is_done(&self) -> bool {
         match self {
             Self::NotRequired => true,
-            Self::Wanted(_) => false,
+            Self::Required(_) => false,
             Self::Chap(chap) => chap.authenticated().is_some(),
         }
     }
 }
 
 impl TargetLogin {
-    /// A connection on which nothing came yet. `random` must be fresh for each connection.
+    /// Creates the machine for a new connection. `random` must be fresh for each connection.
     #[must_use]
     pub fn new(offer: ValidOffer, random: ChapRandom) -> Self {
         Self {
@@ -136,10 +137,11 @@ impl TargetLogin {
         }
     }
 
-    /// Takes a Login Request.
+    /// Processes a Login Request.
     ///
     /// # Errors
-    /// [`LoginFailure`]: send its response, if it has one, and close the connection.
+    /// Fails if the request violates the protocol or the login is refused. Send the failure's response, if
+    /// any, and close the connection.
     pub fn handle(
         &mut self,
         policy: &dyn TargetPolicy,
@@ -151,8 +153,8 @@ impl TargetLogin {
         })
     }
 
-    /// Takes a Login Request whose header or digest cannot be read. Whatever the state, the initiator is told so
-    /// with 0200, as far as its header names it.
+    /// Handles a Login Request with a malformed header or a bad digest. In any state the login fails with
+    /// 0200, using whatever identifiers the header provides.
     #[must_use]
     pub fn handle_undecodable(&mut self, bhs: &Bhs, error: PduError) -> LoginFailure {
         self.state = State::Ended;
@@ -173,10 +175,10 @@ impl TargetLogin {
         LoginFailure::new(error.into(), &request)
     }
 
-    /// Takes any other PDU that came in place of a Login Request, by its task tag.
+    /// Handles any PDU other than a Login Request, given its task tag.
     ///
-    /// Before the first Login Request there is nothing to answer: the connection is closed (RFC 7143 §6.3). Later the
-    /// login ends with 020b.
+    /// Before the first Login Request, the connection is closed silently (RFC 7143 §6.3). Afterwards the
+    /// login fails with 020b.
     #[must_use]
     pub fn handle_other(&mut self, itt: InitiatorTaskTag) -> LoginFailure {
         self.state = State::Ended;
@@ -187,7 +189,7 @@ impl TargetLogin {
         }
     }
 
-    /// What the initiator said of itself so far, for log lines: its port once that is known.
+    /// The initiator port, once it is known, for logging.
     #[must_use]
     pub fn initiator(&self) -> Option<&InitiatorPort> {
         self.identity.as_ref().map(|identity| &identity.port)
@@ -201,7 +203,7 @@ impl TargetLogin {
         let header = &request.header;
         self.check_header(header)?;
         if self.sender.is_pending() {
-            // The initiator asks for the rest of our text with an empty request (RFC 7143 §6.2).
+            // The initiator fetches the rest of our text with an empty request (RFC 7143 §6.2).
             if !request.data.is_empty() || header.continues {
                 return Err(TargetLoginError::TextInsteadOfContinuation);
             }
@@ -216,7 +218,7 @@ impl TargetLogin {
         }
     }
 
-    /// Checks what a header may be in this state, and enters the first stage.
+    /// Validates a header against the current state, and enters the first stage.
     fn check_header(&mut self, header: &LoginRequest) -> Result<(), TargetLoginError> {
         use TargetLoginError as E;
         if self.state == State::Ended {
@@ -263,7 +265,8 @@ impl TargetLogin {
             return Err(E::BadTransit { current, next });
         }
         if self.first.is_none() {
-            // What the initiator expects is as good a start as any, and a repeated login never goes back by it.
+            // Any initial StatSN is valid. Using the initiator's ExpStatSN keeps a repeated login from going
+            // backwards.
             self.stat_sn = header.exp_stat_sn;
             self.first = Some(header.clone());
         }
@@ -274,7 +277,7 @@ impl TargetLogin {
         Ok(())
     }
 
-    /// Takes a whole text and returns the text to answer.
+    /// Processes a complete text and returns the reply.
     fn take_text(
         &mut self,
         policy: &dyn TargetPolicy,
@@ -303,14 +306,14 @@ impl TargetLogin {
         if phase == Phase::Operational {
             reply.append(self.negotiation.declare());
             if header.transit {
-                // The initiator has no more keys, so what is missing is ours to begin.
+                // The initiator has no more keys, so originate any that we still need.
                 reply.append(self.negotiation.begin());
             }
         }
         Ok(reply)
     }
 
-    /// Reads who asks for what, and asks the policy.
+    /// Reads the initiator's identity and consults the policy.
     fn admit(
         &mut self,
         policy: &dyn TargetPolicy,
@@ -331,7 +334,7 @@ impl TargetLogin {
         let authentication = match admission.authentication {
             Authentication::NotRequired => AuthenticationState::NotRequired,
             Authentication::Chap(chap) => {
-                AuthenticationState::Wanted(Box::new(ChapTarget::new(chap, self.random.clone())))
+                AuthenticationState::Required(Box::new(ChapTarget::new(chap, self.random.clone())))
             }
         };
         if self.state == State::Operational && !authentication.is_done() {
@@ -354,7 +357,7 @@ impl TargetLogin {
         Ok(())
     }
 
-    /// AuthMethod, and the keys of the method.
+    /// Handles AuthMethod and the method's keys.
     fn authenticate(&mut self, keys: &[(Key, String)]) -> Result<Pairs, TargetLoginError> {
         let Some(admitted) = self.admitted.as_mut() else { return Ok(Pairs::new()) };
         let mut reply = Pairs::new();
@@ -365,7 +368,7 @@ impl TargetLogin {
             let state = std::mem::replace(&mut admitted.authentication, AuthenticationState::NotRequired);
             let (method, state) = match state {
                 AuthenticationState::NotRequired => ("None", AuthenticationState::NotRequired),
-                AuthenticationState::Wanted(chap) | AuthenticationState::Chap(chap) => {
+                AuthenticationState::Required(chap) | AuthenticationState::Chap(chap) => {
                     ("CHAP", AuthenticationState::Chap(chap))
                 }
             };
@@ -375,14 +378,14 @@ impl TargetLogin {
             admitted.authentication = state;
             reply.push(Key::AuthMethod, method);
             if let Some(&(key, _)) = keys.first() {
-                // The keys of a method follow once the method is agreed on (RFC 7143 §12.1).
+                // A method's keys may only follow once the method is agreed (RFC 7143 §12.1).
                 return Err(ChapError::Unexpected { key }.into());
             }
             return Ok(reply);
         }
         match &mut admitted.authentication {
             AuthenticationState::Chap(chap) => reply.append(chap.receive(&keys)?),
-            AuthenticationState::NotRequired | AuthenticationState::Wanted(_) => {
+            AuthenticationState::NotRequired | AuthenticationState::Required(_) => {
                 if let Some(&(key, _)) = keys.first() {
                     return Err(ChapError::Unexpected { key }.into());
                 }
@@ -391,7 +394,7 @@ impl TargetLogin {
         Ok(reply)
     }
 
-    /// Sends a text, or the rest of one, and moves on when both sides are ready.
+    /// Sends a text or its next piece, and changes the stage once both sides are ready.
     fn answer(&mut self, header: &LoginRequest, text: Option<Pairs>) -> Result<TargetStep, TargetLoginError> {
         if let Some(text) = text {
             self.sender.begin(&text);
@@ -415,10 +418,10 @@ impl TargetLogin {
         Ok(TargetStep::Send(self.respond(header, true, false, piece.data)))
     }
 
-    /// An initiator that wants to leave the stage without ever offering AuthMethod will not offer it later.
+    /// Fails an initiator that tries to leave the security stage without having offered AuthMethod.
     fn check_authentication_began(&self) -> Result<(), TargetLoginError> {
         match self.admitted.as_ref().map(|admitted| &admitted.authentication) {
-            Some(AuthenticationState::Wanted(_)) => Err(TargetLoginError::AuthenticationSkipped),
+            Some(AuthenticationState::Required(_)) => Err(TargetLoginError::AuthenticationSkipped),
             _ => Ok(()),
         }
     }
@@ -462,7 +465,7 @@ impl TargetLogin {
         Ok(TargetStep::Complete(Box::new(CompletedLogin { outcome, reply })))
     }
 
-    /// A response within the login, StatSN counted.
+    /// Builds an intermediate response and advances StatSN.
     fn respond(
         &mut self,
         header: &LoginRequest,

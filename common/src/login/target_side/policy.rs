@@ -1,4 +1,4 @@
-//! What the login asks of who owns targets and sessions.
+//! The interface through which a login consults the owner of the targets and sessions.
 
 use crate::login::chap::{ChapCredentials, ChapPolicy};
 use crate::name::{Cid, IscsiName, Isid, PortalGroupTag, Tsih};
@@ -6,51 +6,52 @@ use crate::pdu::login::LoginStatus;
 use crate::serial::CmdSn;
 use crate::text::address::TargetAddress;
 
-/// Who asks, and for what.
+/// The identity and request of an initiator that is logging in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoginIdentity<'a> {
-    /// The initiator's name; not proved yet.
+    /// The initiator's name, not yet authenticated.
     pub initiator: &'a IscsiName,
-    /// Its port.
+    /// The initiator port's ISID.
     pub isid: Isid,
-    /// What it wants.
+    /// The requested session.
     pub session: RequestedSession<'a>,
-    /// 0 for a new session; otherwise the session that the connection is to join, which the policy must check.
+    /// 0 for a new session; otherwise the session to join, which the policy must check.
     pub tsih: Tsih,
     /// The connection's ID.
     pub cid: Cid,
 }
 
-/// The session that an initiator asks for.
+/// The type of session that an initiator requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestedSession<'a> {
-    /// Commands to a target.
+    /// A normal session.
     Normal {
-        /// TargetName. Well formed, which does not mean that it exists.
+        /// TargetName. It is well-formed, but the target may not exist.
         target: &'a IscsiName,
     },
-    /// SendTargets only.
+    /// A discovery session, for SendTargets only.
     Discovery,
 }
 
 /// Decides who may log in.
 pub trait TargetPolicy {
-    /// Asked once in each login, when the names are known and before anything is proved.
+    /// Called once per login, when the names are known and before authentication.
     ///
-    /// A TSIH other than 0 names a session of this initiator port and target: answer
-    /// [`LoginRefusal::SessionDoesNotExist`] or [`LoginRefusal::TooManyConnections`] when that does not fit.
+    /// A non-zero TSIH must name a session of this initiator port and target that can take another
+    /// connection. Otherwise return [`LoginRefusal::SessionDoesNotExist`] or
+    /// [`LoginRefusal::TooManyConnections`].
     ///
     /// # Errors
-    /// [`LoginRefusal`] says what the initiator is told.
+    /// Returns the reason for refusing the login, which determines its status code.
     fn admit(&self, identity: &LoginIdentity<'_>) -> Result<Admission, LoginRefusal>;
 }
 
-/// The terms on which a login goes on.
+/// The terms on which a login may proceed.
 #[derive(Clone, Debug)]
 pub struct Admission {
-    /// What the initiator must prove.
+    /// The required authentication.
     pub authentication: Authentication,
-    /// The portal group of the portal that the connection came to. Needed for normal sessions (RFC 7143 §13.9).
+    /// The portal group of the receiving portal. Required for normal sessions (RFC 7143 §13.9).
     pub portal_group: Option<PortalGroupTag>,
     /// TargetAlias.
     pub target_alias: Option<String>,
@@ -59,7 +60,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Without authentication, for a new session.
+    /// Admits a new session without authentication.
     #[must_use]
     pub const fn open(portal_group: PortalGroupTag) -> Self {
         Self {
@@ -70,24 +71,24 @@ impl Admission {
         }
     }
 
-    /// With CHAP, for a new session.
+    /// Admits a new session subject to CHAP.
     #[must_use]
     pub fn chap(portal_group: PortalGroupTag, chap: ChapPolicy) -> Self {
         Self { authentication: Authentication::Chap(chap), ..Self::open(portal_group) }
     }
 }
 
-/// What an initiator must prove.
+/// The authentication that a target requires.
 #[derive(Clone, Debug)]
 pub enum Authentication {
-    /// Nothing: AuthMethod=None.
+    /// None: AuthMethod=None.
     NotRequired,
-    /// One of these accounts, by CHAP.
+    /// CHAP, with one of these accounts.
     Chap(ChapPolicy),
 }
 
 impl Authentication {
-    /// Whether it is enough to have proved this account, or with `None` nothing.
+    /// Whether a session that authenticated as `proved`, or not at all if `None`, meets this requirement.
     #[must_use]
     pub fn accepts(&self, proved: Option<&ChapCredentials>) -> bool {
         match self {
@@ -97,7 +98,7 @@ impl Authentication {
     }
 }
 
-/// ExpCmdSN and MaxCmdSN of a session that exists.
+/// ExpCmdSN and MaxCmdSN of an existing session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionNumbers {
     /// ExpCmdSN.
@@ -106,13 +107,13 @@ pub struct SessionNumbers {
     pub max_cmd_sn: CmdSn,
 }
 
-/// Why a login is refused although the initiator kept the rules.
+/// Why a valid login is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoginRefusal {
-    /// 0101: log in over there, this time.
+    /// 0101: temporary redirection to this address.
     #[error("the target moved temporarily to {0}")]
     MovedTemporarily(TargetAddress),
-    /// 0102: log in over there from now on.
+    /// 0102: permanent redirection to this address.
     #[error("the target moved permanently to {0}")]
     MovedPermanently(TargetAddress),
     /// 0202: this initiator may not use this target.
@@ -121,7 +122,7 @@ pub enum LoginRefusal {
     /// 0203: there is no such target.
     #[error("there is no such target")]
     NotFound,
-    /// 0204: the target was removed for good.
+    /// 0204: the target was permanently removed.
     #[error("the target was removed")]
     TargetRemoved,
     /// 0206: no more connections in this session.
@@ -130,7 +131,7 @@ pub enum LoginRefusal {
     /// 0208: this portal cannot serve a connection of that session.
     #[error("the connection cannot be included in the session")]
     CantIncludeInSession,
-    /// 0209: this kind of session is not served here.
+    /// 0209: the session type is not supported.
     #[error("unsupported session type")]
     SessionTypeNotSupported,
     /// 020a: the TSIH names no session of this initiator port.
@@ -139,13 +140,13 @@ pub enum LoginRefusal {
     /// 0300: an error on our side.
     #[error("internal target error")]
     TargetError,
-    /// 0301: not now; the initiator may try again.
+    /// 0301: temporarily unavailable; the initiator may retry.
     #[error("the service is unavailable")]
     ServiceUnavailable,
-    /// 0302: no memory, sessions or the like; the initiator may try again.
+    /// 0302: out of memory, sessions or other resources; the initiator may retry.
     #[error("the target is out of resources")]
     OutOfResources,
-    /// 0302 too: this initiator may have no more sessions now.
+    /// Also 0302: this initiator has reached its share of the sessions.
     #[error(
         "the initiator already uses half or more of the session limit; the remaining sessions are reserved for other initiators"
     )]

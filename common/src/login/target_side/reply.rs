@@ -1,4 +1,4 @@
-//! The result of a login, and its last response, which needs the session's numbers.
+//! The result of a login, and its final response, which needs the session's TSIH and command window.
 
 use bytes::Bytes;
 
@@ -13,31 +13,31 @@ use crate::pdu::login::{LoginRequest, LoginResponse, LoginStatus, Stage};
 use crate::serial::{CmdSn, StatSn};
 use crate::window::CommandWindow;
 
-/// A login in which the initiator did its part.
+/// A login whose negotiation is complete.
 #[derive(Debug)]
 pub struct CompletedLogin {
-    /// Who logged in, to what, on which terms.
+    /// The result.
     pub outcome: LoginOutcome,
-    /// Writes the last response.
+    /// Builds the final response.
     pub reply: FinalReply,
 }
 
-/// Who logged in, to what, on which terms.
+/// The initiator, session and parameters of a successful login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoginOutcome {
     /// The initiator port.
     pub initiator: InitiatorPort,
     /// InitiatorAlias, if it was sent.
     pub initiator_alias: Option<String>,
-    /// What it logged in to.
+    /// The session type and target.
     pub session: LoginSession,
     /// Whether the session is new.
     pub login: SessionLogin,
     /// The connection's ID.
     pub cid: Cid,
-    /// What holds for this connection from the next PDU on.
+    /// The connection's parameters, in effect from the next PDU.
     pub connection: ConnectionParameters,
-    /// The CHAP user that was proved, with the secret that proved it.
+    /// The authenticated CHAP account, with its secret.
     pub authenticated_as: Option<ChapCredentials>,
     /// The CmdSN of the first command that is not immediate: ExpCmdSN of a new session (RFC 7143 §11.12.8).
     pub initial_cmd_sn: CmdSn,
@@ -45,30 +45,32 @@ pub struct LoginOutcome {
     pub next_stat_sn: StatSn,
 }
 
-/// What an initiator logged in to.
+/// The type of session that an initiator logged in to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LoginSession {
-    /// A target.
+    /// A normal session.
     Normal {
-        /// Its name.
+        /// The target's name.
         target: IscsiName,
         /// The portal group, as the policy gave it.
         portal_group: Option<PortalGroupTag>,
     },
-    /// SendTargets only.
+    /// A discovery session, for SendTargets only.
     Discovery,
 }
 
-/// Whether a session begins.
+/// Whether a login creates or joins a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionLogin {
-    /// A new session; one of the same initiator port, target and portal group that exists is replaced (RFC 7143 §6.3.5).
+    /// A new session. It reinstates any existing one of the same initiator port, target and portal group (RFC
+    /// 7143 §6.3.5).
     New(SessionParameters),
-    /// A further connection of this session, or one in place of its connection with the same CID (RFC 7143 §6.3.4).
+    /// An additional connection of this session, or a replacement for its connection with the same CID (RFC
+    /// 7143 §6.3.4).
     Joins(Tsih),
 }
 
-/// The last response of a login, to be finished by who owns sessions.
+/// The final login response, which the session owner completes.
 #[derive(Debug)]
 pub struct FinalReply {
     header: Header,
@@ -81,7 +83,7 @@ impl FinalReply {
         Self { header, data, target }
     }
 
-    /// The login succeeds. `tsih` is the session's and not 0, `window` is the session's.
+    /// Builds the success response with the session's non-zero `tsih` and its command window.
     #[must_use]
     pub fn respond(self, tsih: Tsih, window: &CommandWindow) -> Pdu<LoginResponse> {
         let mut response = self.header.response(LoginStatus::Success);
@@ -93,14 +95,14 @@ impl FinalReply {
         Pdu::with_data(response, self.data)
     }
 
-    /// The login fails after all, for instance since no session can be made.
+    /// Refuses the login at this late point, for example because no session can be created.
     #[must_use]
     pub fn refuse(self, refusal: LoginRefusal) -> LoginFailure {
         LoginFailure::new(TargetLoginError::Refused { refusal, target: self.target }, &self.header.request)
     }
 }
 
-/// What every response takes from the request.
+/// The fields that every response copies from its request.
 #[derive(Clone, Debug)]
 pub(super) struct Header {
     pub(super) request: LoginRequest,
@@ -115,7 +117,7 @@ impl Header {
             transit: false,
             continues: false,
             current_stage: request.current_stage,
-            // Reserved without T.
+            // NSG is reserved when T is zero.
             next_stage: request.current_stage,
             version_max: VERSION,
             version_active: VERSION,

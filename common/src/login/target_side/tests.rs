@@ -1,4 +1,4 @@
-//! The target's side of a login against scripted initiators.
+//! Tests of the target's login against scripted initiators.
 
 mod known_mistakes;
 mod matrix;
@@ -49,7 +49,7 @@ fn status_of(policy: &Policy, request: &Pdu<LoginRequest>) -> LoginStatus {
 }
 
 #[test]
-fn the_first_request_needs_its_names() {
+fn first_request_requires_names() {
     let policy = Policy::open();
     let status = |pairs: &str| status_of(&policy, &request(Sec, Some(Op), pairs));
     assert_eq!(status(""), LoginStatus::MissingParameter);
@@ -67,7 +67,7 @@ fn the_first_request_needs_its_names() {
 }
 
 #[test]
-fn a_session_is_normal_unless_it_says_discovery() {
+fn session_type_defaults_to_normal() {
     let first = request(Op, Some(Full), &format!("InitiatorName={INITIATOR} TargetName={TARGET}"));
     let outcome = complete(&mut login(), &Policy::open(), &first).outcome;
     assert!(matches!(outcome.session, LoginSession::Normal { .. }));
@@ -79,7 +79,7 @@ fn a_session_is_normal_unless_it_says_discovery() {
 }
 
 #[test]
-fn the_portal_group_and_the_alias_come_with_the_first_response_only() {
+fn portal_group_only_in_first_response() {
     let (mut login, policy) = (login(), Policy::open());
     let first = send(&mut login, &policy, &request(Sec, None, &names()));
     assert!(shown(&first.data).starts_with("TargetPortalGroupTag=1 TargetAlias=first disk"));
@@ -108,7 +108,7 @@ fn authentication_cannot_be_skipped() {
     assert_eq!(status_of(&policy, &request(Sec, Some(Full), &names())), failed);
     assert_eq!(status_of(&policy, &request(Sec, Some(Op), &format!("{} AuthMethod=None", names()))), failed);
     assert_eq!(status_of(&policy, &request(Sec, None, &format!("{} AuthMethod=KRB5,SRP", names()))), failed);
-    // And half of it is not enough: the stage is not left before the response is right.
+    // Starting CHAP is not enough: the stage ends only after a correct response.
     let mut login = login();
     let first = request(Sec, Some(Op), &format!("{} AuthMethod=CHAP,None", names()));
     let answer = send(&mut login, &policy, &first);
@@ -123,7 +123,7 @@ fn authentication_cannot_be_skipped() {
 }
 
 #[test]
-fn a_target_that_asks_for_nothing_answers_none() {
+fn open_target_chooses_auth_none() {
     let (mut login, policy) = (login(), Policy::open());
     let first = request(Sec, Some(Op), &format!("{} AuthMethod=CHAP,None", names()));
     let answer = send(&mut login, &policy, &first);
@@ -132,13 +132,13 @@ fn a_target_that_asks_for_nothing_answers_none() {
     assert_eq!(status_of(&policy, &only_chap), LoginStatus::AuthenticationFailure);
 }
 
-/// AuthMethod and CHAP_A, up to the target's challenge.
+/// Sends AuthMethod and CHAP_A, and returns the target's challenge.
 fn challenged(login: &mut TargetLogin, policy: &Policy) -> Pdu<LoginResponse> {
     send(login, policy, &request(Sec, None, &format!("{} AuthMethod=CHAP", names())));
     send(login, policy, &request(Sec, None, "CHAP_A=7,5"))
 }
 
-/// CHAP_N and CHAP_R that are right for the challenge that `random(1)` makes.
+/// The correct CHAP_N and CHAP_R for the challenge from `random(1)`.
 fn proof(encoding: BinaryEncoding) -> String {
     use crate::login::chap::{ChapAlgorithm, ChapSecret};
     let response = ChapAlgorithm::Sha256.respond(1, &ChapSecret::new(SECRET), &[1; 32]);
@@ -146,7 +146,7 @@ fn proof(encoding: BinaryEncoding) -> String {
 }
 
 #[test]
-fn chap_ends_the_stage_with_the_right_response() {
+fn correct_chap_response_ends_stage() {
     for encoding in [BinaryEncoding::Hexadecimal, BinaryEncoding::Base64] {
         let (mut login, policy) = (login(), Policy::chap());
         challenged(&mut login, &policy);
@@ -158,7 +158,7 @@ fn chap_ends_the_stage_with_the_right_response() {
 }
 
 #[test]
-fn a_wrong_response_ends_the_login_with_0201_and_so_do_later_requests_with_020b() {
+fn wrong_chap_response_ends_login() {
     let (mut login, policy) = (login(), Policy::chap());
     challenged(&mut login, &policy);
     let wrong = format!("CHAP_N={USER} CHAP_R=0x{}", "00".repeat(32));
@@ -171,7 +171,7 @@ fn a_wrong_response_ends_the_login_with_0201_and_so_do_later_requests_with_020b(
 }
 
 #[test]
-fn the_policy_decides_about_sessions_that_the_initiator_wants_to_join() {
+fn policy_controls_joining_sessions() {
     let mut first = request(Op, Some(Full), &names());
     first.header.tsih = Tsih(7);
     let refused = Policy::refusing(LoginRefusal::SessionDoesNotExist);
@@ -194,7 +194,7 @@ fn the_policy_decides_about_sessions_that_the_initiator_wants_to_join() {
 }
 
 #[test]
-fn every_refusal_has_its_status_and_a_redirection_its_address() {
+fn refusals_map_to_status_codes() {
     let moved = Policy::moved;
     for (refusal, status) in [
         (LoginRefusal::MovedTemporarily(moved()), LoginStatus::TargetMovedTemporarily),
@@ -218,7 +218,7 @@ fn every_refusal_has_its_status_and_a_redirection_its_address() {
         assert!(!response.header.transit);
         let expected = if redirects { "TargetAddress=[2001:db8::7]:3261" } else { "" };
         assert_eq!(shown(&response.data), expected);
-        // The same, when only the engine finds out at the end.
+        // The result is the same if the engine refuses after negotiation.
         let done = complete(&mut login(), &Policy::open(), &request(Op, Some(Full), &names()));
         let late = done.reply.refuse(refusal).response.unwrap();
         assert_eq!((late.header.status, late.header.transit), (status, false));
@@ -227,7 +227,7 @@ fn every_refusal_has_its_status_and_a_redirection_its_address() {
 }
 
 #[test]
-fn a_refusal_names_the_target_and_the_initiator_for_the_log() {
+fn refusal_names_target_and_initiator() {
     let mut login = login();
     let failure =
         fail(&mut login, &Policy::refusing(LoginRefusal::NotFound), &request(Sec, Some(Op), &names()));
@@ -236,7 +236,7 @@ fn a_refusal_names_the_target_and_the_initiator_for_the_log() {
 }
 
 #[test]
-fn a_pdu_of_another_kind_is_answered_only_within_a_login() {
+fn other_pdu_answered_only_during_login() {
     let failure = login().handle_other(InitiatorTaskTag(9));
     assert!(failure.response.is_none(), "nothing came before it");
     let mut begun = login();
@@ -247,7 +247,7 @@ fn a_pdu_of_another_kind_is_answered_only_within_a_login() {
 }
 
 #[test]
-fn a_request_that_cannot_be_read_is_answered_as_far_as_it_names_itself() {
+fn undecodable_request_gets_initiator_error() {
     let error = || PduError::Contradiction { pdu: "Login Request", rule: "a test" };
     let bhs = request(Op, Some(Full), "").header.encode();
     let response = login().handle_undecodable(&bhs, error()).response.unwrap().header;
@@ -256,7 +256,7 @@ fn a_request_that_cannot_be_read_is_answered_as_far_as_it_names_itself() {
 }
 
 #[test]
-fn a_login_that_never_ends_is_ended() {
+fn endless_login_fails() {
     let (mut login, policy) = (login(), Policy::open());
     send(&mut login, &policy, &request(Sec, None, &names()));
     for _ in 1..LOGIN_EXCHANGES_MAX {
@@ -267,7 +267,7 @@ fn a_login_that_never_ends_is_ended() {
 }
 
 #[test]
-fn text_may_come_in_pieces_and_the_first_pieces_are_answered_without_text() {
+fn continued_request_is_reassembled() {
     let policy = Policy::open();
     let whole = request(Op, Some(Full), &names());
     for cut in [1, 20, whole.data.len() - 1] {
@@ -284,7 +284,7 @@ fn text_may_come_in_pieces_and_the_first_pieces_are_answered_without_text() {
 }
 
 #[test]
-fn a_long_answer_goes_out_in_pieces_and_the_stage_ends_after_the_last_one() {
+fn long_response_is_split() {
     let (mut login, policy) = (login(), Policy::open());
     let unknown: String = (0..200).map(|i| format!("X-{}{i}=1 ", "k".repeat(58))).collect();
     let mut answer = send(&mut login, &policy, &request(Op, Some(Full), &format!("{} {unknown}", names())));
@@ -306,7 +306,7 @@ fn a_long_answer_goes_out_in_pieces_and_the_stage_ends_after_the_last_one() {
 }
 
 #[test]
-fn text_in_place_of_a_request_for_the_rest_is_an_error() {
+fn text_during_continuation_fails() {
     let (mut login, policy) = (login(), Policy::open());
     let unknown: String = (0..200).map(|i| format!("X-{}{i}=1 ", "k".repeat(58))).collect();
     send(&mut login, &policy, &request(Op, Some(Full), &format!("{} {unknown}", names())));
@@ -315,7 +315,7 @@ fn text_in_place_of_a_request_for_the_rest_is_an_error() {
 }
 
 #[test]
-fn the_stage_does_not_end_while_a_key_of_ours_is_open() {
+fn pending_key_delays_transit() {
     let offer = Offer { header_digest: DigestPolicy::Require, ..Offer::target() };
     let mut login = TargetLogin::new(offer.validate().unwrap(), random(1));
     let policy = Policy::open();
@@ -328,7 +328,7 @@ fn the_stage_does_not_end_while_a_key_of_ours_is_open() {
 }
 
 #[test]
-fn a_login_may_skip_the_operational_stage_and_has_the_defaults_then() {
+fn skipped_operational_stage_uses_defaults() {
     let done = complete(&mut login(), &Policy::open(), &request(Sec, Some(Full), &names()));
     let SessionLogin::New(session) = done.outcome.login else { panic!("a new session") };
     assert_eq!(session, crate::login::SessionParameters::default());
@@ -340,7 +340,7 @@ fn a_login_may_skip_the_operational_stage_and_has_the_defaults_then() {
 }
 
 #[test]
-fn what_the_connection_may_send_and_receive_is_handed_over() {
+fn outcome_has_connection_parameters() {
     let pairs = format!("{} InitiatorAlias=one MaxRecvDataSegmentLength={DATA_SEGMENT_LEN_MIN}", names());
     let done = complete(&mut login(), &Policy::open(), &request(Op, Some(Full), &pairs)).outcome;
     assert_eq!(done.connection.max_recv_data_segment_length, 262_144);

@@ -1,4 +1,4 @@
-//! Every state by every event. A change of behaviour shows as a changed line of the snapshot.
+//! A snapshot of the result of every event in every state.
 
 use std::fmt::Write;
 
@@ -9,7 +9,7 @@ use crate::text::grammar::{BinaryEncoding, encode_binary};
 
 const CHALLENGE: &str = "CHAP_A=5 CHAP_I=9 CHAP_C=0x00112233445566778899aabbccddeeff";
 
-/// A machine in a state, and how many responses it has seen.
+/// A machine in the named state, with the number of responses that it has seen and its stage.
 fn state(name: &str) -> (InitiatorLogin, u32, Stage) {
     let one_way = || start(with_chap(config(Offer::initiator()), SECRET, None)).0;
     let mutual = || start(with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET))).0;

@@ -1,4 +1,4 @@
-//! What other targets are known to get wrong in a login.
+//! Tests for login bugs that other targets are known to have.
 
 use super::*;
 use crate::serial::StatSn;
@@ -16,7 +16,7 @@ fn responses() -> (Vec<LoginResponse>, LoginOutcome) {
 }
 
 #[test]
-fn every_response_has_the_isid_and_the_task_tag_of_the_request() {
+fn responses_echo_isid_and_tag() {
     for response in responses().0 {
         assert_eq!((response.isid, response.itt), (ISID, InitiatorTaskTag(0x11)));
     }
@@ -25,13 +25,13 @@ fn every_response_has_the_isid_and_the_task_tag_of_the_request() {
 }
 
 #[test]
-fn the_tsih_comes_with_the_last_response_and_not_before() {
+fn tsih_only_in_final_response() {
     let tsihs: Vec<_> = responses().0.iter().map(|response| response.tsih).collect();
     assert_eq!(tsihs, [Tsih(0), Tsih(0), Tsih(0), TSIH]);
 }
 
 #[test]
-fn stat_sn_counts_every_response_and_goes_on_after_the_login() {
+fn stat_sn_advances_per_response() {
     let (responses, outcome) = responses();
     let numbers: Vec<_> = responses.iter().map(|response| response.stat_sn).collect();
     assert_eq!(numbers, [StatSn(0x30), StatSn(0x31), StatSn(0x32), StatSn(0x33)]);
@@ -39,7 +39,7 @@ fn stat_sn_counts_every_response_and_goes_on_after_the_login() {
 }
 
 #[test]
-fn cmd_sn_does_not_advance_in_the_login() {
+fn login_does_not_advance_cmd_sn() {
     let (responses, outcome) = responses();
     assert!(responses.iter().all(|response| response.exp_cmd_sn == CmdSn(0x20)));
     assert_eq!(responses.last().unwrap().max_cmd_sn, CmdSn(0x20 + 31));
@@ -47,21 +47,21 @@ fn cmd_sn_does_not_advance_in_the_login() {
 }
 
 #[test]
-fn transit_from_the_security_stage_is_honoured() {
+fn security_stage_transit_is_honoured() {
     let answer = send(&mut login(), &Policy::open(), &request(Sec, Some(Op), &names())).header;
     assert!(answer.transit);
     assert_eq!((answer.current_stage, answer.next_stage), (Sec, Op));
 }
 
 #[test]
-fn a_response_has_no_transit_that_the_request_has_not() {
+fn no_unrequested_transit() {
     let (responses, _) = responses();
     let transits: Vec<_> = responses.iter().map(|response| response.transit).collect();
     assert_eq!(transits, [false, true, false, true]);
 }
 
 #[test]
-fn unknown_keys_are_answered_in_both_stages() {
+fn unknown_keys_answered_in_both_stages() {
     let (mut login, policy) = (login(), Policy::open());
     let pairs = format!("{} X-com.example.a=1", names());
     let answer = send(&mut login, &policy, &request(Sec, Some(Op), &pairs));
@@ -71,7 +71,7 @@ fn unknown_keys_are_answered_in_both_stages() {
 }
 
 #[test]
-fn stages_do_not_go_back_or_stand_still_with_t() {
+fn transit_must_move_forward() {
     for (current, next) in [(Sec, Sec), (Op, Op), (Op, Sec), (Full, Full)] {
         let failure = fail(&mut login(), &Policy::open(), &request(current, Some(next), &names()));
         assert_eq!(failure.error.status(), LoginStatus::InitiatorError, "{current:?} to {next:?}");
@@ -83,7 +83,7 @@ fn stages_do_not_go_back_or_stand_still_with_t() {
 }
 
 #[test]
-fn keys_of_another_stage_end_the_login() {
+fn wrong_stage_keys_end_login() {
     for (stage, key) in [(Sec, "HeaderDigest=None"), (Op, "AuthMethod=None"), (Op, "SendTargets=All")] {
         let pairs = format!("{} {key}", names());
         let failure = fail(&mut login(), &Policy::open(), &request(stage, None, &pairs));
@@ -94,7 +94,7 @@ fn keys_of_another_stage_end_the_login() {
 }
 
 #[test]
-fn what_must_not_change_during_a_login_is_watched() {
+fn changed_header_fields_end_login() {
     type Change = fn(&mut LoginRequest);
     let changes: [(&str, Change); 7] = [
         ("ISID", |header| header.isid = Isid([0; 6])),
@@ -117,7 +117,7 @@ fn what_must_not_change_during_a_login_is_watched() {
 }
 
 #[test]
-fn a_name_cannot_be_changed_after_it_was_admitted() {
+fn names_are_fixed_after_admission() {
     for late in
         ["InitiatorName=iqn.2026-11.org:other", "TargetName=iqn.2026-11.org:other", "SessionType=Discovery"]
     {

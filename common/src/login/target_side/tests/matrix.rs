@@ -1,10 +1,10 @@
-//! Every state by every event. A change of behaviour shows as a changed line of the snapshot.
+//! A snapshot of the result of every event in every state.
 
 use std::fmt::Write;
 
 use super::*;
 
-/// A machine that was brought into a state, with the policy that it talks to.
+/// A machine in a given state, with its policy.
 struct Case {
     login: TargetLogin,
     policy: Policy,
@@ -76,7 +76,7 @@ fn events(first: bool) -> Vec<(&'static str, Pdu<LoginRequest>)> {
         change(&mut pdu.header);
         pdu
     };
-    // In the states before the names are known, most events would only show that names are missing.
+    // Add the names in the first request, or most events would only report that they are missing.
     let with_names = |pairs: &str| if first { format!("{} {pairs}", names()) } else { pairs.into() };
     let plain = |current, next, pairs: &str| request(current, next, &with_names(pairs));
     let mut events = vec![

@@ -1,11 +1,11 @@
-//! The logins in `fixtures/login`; its README has the format.
+//! Replays the login transcripts in `testdata/login`.
 
 use std::fs;
 use std::path::Path;
 
 use super::*;
 
-/// A request line without its `> `.
+/// Parses a request line, without its `> ` prefix.
 fn parse(line: &str) -> Pdu<LoginRequest> {
     let (mut words, mut pieces) = (line.split(' ').peekable(), Vec::new());
     let mut pdu = request(Sec, None, "");
@@ -34,8 +34,8 @@ fn parse(line: &str) -> Pdu<LoginRequest> {
     pdu
 }
 
-/// A response line without its `< `.
-fn written(result: Result<TargetStep, Box<LoginFailure>>) -> String {
+/// Formats a response line, without its `< ` prefix.
+fn format_response(result: Result<TargetStep, Box<LoginFailure>>) -> String {
     let (head, data) = match result {
         Ok(TargetStep::Send(response)) => {
             let header = response.header;
@@ -75,7 +75,7 @@ fn replay(path: &Path) {
             Some((">", request)) => {
                 assert_eq!(answer, None, "{name}:{number}: the last answer is not in the file");
                 let policy = policy.as_ref().expect("policy: comes first");
-                answer = Some(written(login.handle(policy, &parse(request))));
+                answer = Some(format_response(login.handle(policy, &parse(request))));
             }
             Some(("<", expected)) => assert_eq!(answer.take().as_deref(), Some(expected), "{name}:{number}"),
             _ => panic!("{name}:{number}: {line}"),
@@ -85,9 +85,9 @@ fn replay(path: &Path) {
 }
 
 #[test]
-fn every_transcript_is_answered_as_it_is_written() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/login");
-    let mut paths: Vec<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+fn transcripts_replay_exactly() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/login");
+    let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     assert!(paths.len() >= 14, "only {} transcripts", paths.len());
     paths.iter().for_each(|path| replay(path));
