@@ -33,7 +33,7 @@ const EXTENDED_CDB: u8 = 1;
 const BIDIRECTIONAL_READ_LENGTH: u8 = 2;
 /// AHSLength and AHSType.
 const HEAD_LEN: usize = 3;
-/// CDB bytes that do not fit the basic header segment, at most.
+/// Maximum number of CDB bytes beyond the 16 in the basic header segment.
 const EXTENDED_CDB_MAX: usize = CDB_LEN_MAX - 16;
 
 impl Ahs {
@@ -47,11 +47,11 @@ impl Ahs {
         }
     }
 
-    /// Takes a chain apart. `chain` is what TotalAHSLength covers, so at most 1020 bytes.
+    /// Decodes a chain of segments. `chain` is the range that TotalAHSLength covers, at most 1020 bytes.
     ///
     /// # Errors
-    /// [`PduError::BadAhs`] for a segment of no length or past the end, a wrong length for its type, or a second
-    /// segment of a known type.
+    /// [`PduError::BadAhs`] if a segment is empty, is truncated, has the wrong length for its type, or
+    /// repeats a known type.
     pub fn decode_chain(chain: &Bytes) -> Result<Vec<Self>, PduError> {
         let mut segments: Vec<Self> = Vec::new();
         let mut rest = chain.clone();
@@ -97,7 +97,7 @@ impl Ahs {
         }
     }
 
-    /// Bytes that the segment takes on the wire, with padding.
+    /// The segment's length on the wire, including padding.
     #[must_use]
     pub fn wire_len(&self) -> usize {
         (HEAD_LEN + self.ahs_len()).next_multiple_of(4)
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_decodes_in_order_and_ignores_padding() {
+    fn chain_decodes_ignoring_padding() {
         let chain = decode(&[
             0, 17, 1, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, // a 32-byte CDB
             0, 5, 2, 0, 0, 1, 0, 0, // 64 KiB
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn each_malformed_segment_is_named() {
+    fn malformed_segments_are_rejected() {
         assert_eq!(fault(&[0, 0, 1, 0]), (0, AhsFault::ZeroLength));
         assert_eq!(
             fault(&[0, 5, 2, 0, 0, 0, 0, 1, 0, 9, 1, 0]),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_extended_cdb_passes_and_one_more_byte_does_not() {
+    fn extended_cdb_limit_is_exact() {
         let chain = |len: u8| {
             let mut bytes = vec![0, len + 1, 1, 0];
             bytes.resize(4 + usize::from(len).next_multiple_of(4), 7);
@@ -196,7 +196,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_decodes_to_the_same(chain in strategies::ahs_chain()) {
+        fn chains_round_trip(chain in strategies::ahs_chain()) {
             let mut out = BytesMut::new();
             chain.iter().for_each(|segment| segment.encode_into(&mut out));
             prop_assert_eq!(out.len(), chain.iter().map(Ahs::wire_len).sum::<usize>());
@@ -204,7 +204,7 @@ mod tests {
         }
 
         #[test]
-        fn no_chain_makes_the_decoder_panic(bytes in prop::collection::vec(any::<u8>(), 0..1021)) {
+        fn decoder_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..1021)) {
             let _ = Ahs::decode_chain(&Bytes::from(bytes));
         }
     }

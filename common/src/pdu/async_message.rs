@@ -20,22 +20,22 @@ use super::{Bhs, InitiatorTaskTag};
 use crate::scsi::Lun;
 use crate::serial::{CmdSn, StatSn};
 
-/// What happened (RFC 7143 §11.9.1).
+/// The AsyncEvent code (RFC 7143 §11.9.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AsyncEvent {
     /// 0: a SCSI asynchronous event; sense data follows.
     ScsiEvent,
-    /// 1: the target asks for a logout within `parameter3` seconds.
+    /// 1: the target requests a logout within `parameter3` seconds.
     LogoutRequested,
     /// 2: the target drops connection `parameter1`.
     ConnectionDropped,
     /// 3: the target drops all connections of the session.
     SessionDropped,
-    /// 4: the target asks for parameter negotiation.
+    /// 4: the target requests parameter negotiation.
     NegotiationRequested,
-    /// 5: all active tasks of the logical unit end (RFC 7143 §4.2.3.4, FastAbort).
+    /// 5: all active tasks of the logical unit are being terminated (RFC 7143 §4.2.3.4, FastAbort).
     TasksTerminated,
-    /// 255, vendor specific, and codes without a meaning here.
+    /// 255 (vendor specific) or an undefined code.
     Vendor(u8),
 }
 
@@ -63,7 +63,7 @@ pub struct AsyncMessage {
 }
 
 impl AsyncEvent {
-    /// The event of a code; codes that RFC 7143 does not define become [`Self::Vendor`], to be logged and ignored.
+    /// Decodes an event code. Undefined codes become [`Self::Vendor`], to be logged and ignored.
     #[must_use]
     pub const fn from_code(code: u8) -> Self {
         match code {
@@ -93,10 +93,10 @@ impl AsyncEvent {
 }
 
 impl AsyncMessage {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x32;
 
-    /// Reads the header. Every value of every field has a meaning.
+    /// Decodes the header. All field values are valid.
     #[must_use]
     pub fn decode(bhs: &Bhs) -> Self {
         Self {
@@ -112,7 +112,7 @@ impl AsyncMessage {
         }
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, FINAL)
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_stands_at_the_offsets_of_the_standard() {
+    fn message_layout_matches_rfc() {
         let message = AsyncMessage {
             event: AsyncEvent::SessionDropped,
             vendor_code: 0x77,
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn every_event_code_survives() {
+    fn event_codes_round_trip() {
         assert!((0..=255).all(|code| AsyncEvent::from_code(code).code() == code));
     }
 }

@@ -22,7 +22,8 @@ use super::{Bhs, InitiatorTaskTag, TargetTransferTag};
 use crate::scsi::{Lun, Status};
 use crate::serial::{CmdSn, DataSn, StatSn};
 
-/// Status that the last Data-In carries in place of a SCSI Response (RFC 7143 §11.7.3): never CHECK CONDITION.
+/// The status that the last Data-In may carry instead of a SCSI Response (RFC 7143 §11.7.3). Never CHECK
+/// CONDITION.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataInStatus {
     /// SCSI status.
@@ -36,7 +37,7 @@ pub struct DataInStatus {
 pub struct DataIn {
     /// F bit: last PDU of this sequence.
     pub is_final: bool,
-    /// A bit: the target asks for a DataACK SNACK (error recovery level 1 and up).
+    /// A bit: the target requests a DataACK SNACK (error recovery level 1 and up).
     pub acknowledge: bool,
     /// S bit with its status; StatSN is meaningful only then.
     pub status: Option<DataInStatus>,
@@ -46,7 +47,7 @@ pub struct DataIn {
     pub itt: InitiatorTaskTag,
     /// Tag for the DataACK; reserved when `acknowledge` is not set.
     pub ttt: TargetTransferTag,
-    /// StatSN; 0 on the wire and here when there is no status.
+    /// StatSN, or 0 if there is no status.
     pub stat_sn: StatSn,
     /// ExpCmdSN.
     pub exp_cmd_sn: CmdSn,
@@ -63,14 +64,14 @@ const STATUS: u8 = 0x01;
 const NAME: &str = "SCSI Data-In";
 
 impl DataIn {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x25;
 
-    /// Reads the header. Status, residual and StatSN are looked at only when S is set.
+    /// Decodes the header. Status, residual and StatSN are read only if S is set.
     ///
     /// # Errors
-    /// S without F; overflow and underflow together; a status other than GOOD, CONDITION MET and their like
-    /// (RFC 7143 §11.7.2, §11.7.3).
+    /// Fails if S is set without F, if both overflow and underflow are set, or if the status is undefined or
+    /// CHECK CONDITION (RFC 7143 §11.7.2, §11.7.3).
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         let is_final = fields::is_final(bhs);
         let has_status = bhs[1] & STATUS != 0;
@@ -110,7 +111,7 @@ impl DataIn {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         let flags = bit(self.is_final, FINAL) | bit(self.acknowledge, CONTINUE);
@@ -135,7 +136,7 @@ impl DataIn {
             .build()
     }
 
-    /// The SCSI Response that its status stands for.
+    /// The equivalent SCSI Response, if this PDU carries a status.
     #[must_use]
     pub fn response(&self) -> Option<ScsiResponse> {
         let DataInStatus { status, residual } = self.status?;
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn data_in_with_status_stands_at_the_offsets_of_the_standard() {
+    fn data_in_layout_matches_rfc() {
         let wire = bhs(
             "25830000 0 00010203 04050607 10111213 ffffffff 20212223 30313233 40414243 00000005 50515253 60616263",
         );
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn without_s_the_status_fields_are_neither_sent_nor_read() {
+    fn status_fields_ignored_without_s() {
         let plain = DataIn { status: None, stat_sn: StatSn(0), acknowledge: true, ..data_in() };
         let mut wire = plain.encode();
         assert_eq!(wire[1], 0xc0);
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_that_cannot_stand_here_is_an_error() {
+    fn invalid_status_is_rejected() {
         let with = |flags, status| {
             let mut wire = data_in().encode();
             (wire[1], wire[3]) = (flags, status);

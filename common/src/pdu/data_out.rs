@@ -25,7 +25,7 @@ pub struct DataOut {
     pub lun: Lun,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
-    /// Tag of the R2T that asked for the data; reserved for unsolicited data.
+    /// Tag of the R2T that requested the data; reserved for unsolicited data.
     pub ttt: TargetTransferTag,
     /// ExpStatSN.
     pub exp_stat_sn: StatSn,
@@ -36,10 +36,10 @@ pub struct DataOut {
 }
 
 impl DataOut {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x05;
 
-    /// Reads the header. Every value of every field has a meaning.
+    /// Decodes the header. All field values are valid.
     #[must_use]
     pub fn decode(bhs: &Bhs) -> Self {
         Self {
@@ -53,7 +53,7 @@ impl DataOut {
         }
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, bit(self.is_final, FINAL))
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_out_stands_at_the_offsets_of_the_standard() {
+    fn data_out_layout_matches_rfc() {
         let data = DataOut {
             is_final: true,
             lun: Lun(0x0001_0203_0405_0607),

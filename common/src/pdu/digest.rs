@@ -1,7 +1,7 @@
-//! Header and data digests, CRC32C (RFC 7143 §13.1).
+//! CRC32C header and data digests (RFC 7143 §13.1).
 //!
-//! The only place that names the checksum crate, so that it can be exchanged. A digest stands on the wire with its least
-//! significant byte first: RFC 3720 B.4 gives `aa 36 91 8a` for 32 bytes of zeroes.
+//! The PDU code reaches the checksum crate only through this module. Digests are little-endian on the wire:
+//! RFC 3720 B.4 gives `aa 36 91 8a` for 32 zero bytes.
 
 /// Length of a digest on the wire.
 pub const DIGEST_LEN: usize = 4;
@@ -22,24 +22,24 @@ impl Digests {
     pub const BOTH: Self = Self { header: true, data: true };
 }
 
-/// A CRC32C over bytes that come in pieces.
+/// An incremental CRC32C.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Crc32c(u32);
 
 impl Crc32c {
-    /// The checksum of no bytes.
+    /// The checksum of empty input.
     #[must_use]
     pub const fn new() -> Self {
         Self(0)
     }
 
-    /// The checksum of everything so far followed by `bytes`.
+    /// Extends the checksum with `bytes`.
     #[must_use]
     pub fn append(self, bytes: &[u8]) -> Self {
         Self(::crc32c::crc32c_append(self.0, bytes))
     }
 
-    /// The number, as formats other than iSCSI store it.
+    /// The checksum as a number, for formats other than iSCSI.
     #[must_use]
     pub const fn value(self) -> u32 {
         self.0
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_those_of_rfc_3720_appendix_b_4() {
+    fn digests_match_rfc_3720_vectors() {
         let ascending: Vec<u8> = (0..32).collect();
         let descending: Vec<u8> = (0..32).rev().collect();
         let read_10 = [
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_have_the_digest_of_the_whole() {
+    fn incremental_digest_matches_whole() {
         let bytes: Vec<u8> = (0..=255).collect();
         for cut in [0, 1, 7, 128, 255, 256] {
             let (a, b) = bytes.split_at(cut);

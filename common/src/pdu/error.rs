@@ -1,8 +1,8 @@
-//! What is wrong with a received PDU, and the Reject that says so (RFC 7143 §11.17, §7.8).
+//! PDU decoding errors with their Reject reasons (RFC 7143 §11.17, §7.8), and encoding errors.
 
 use super::RejectReason;
 
-/// Why a header, its additional header segments or its data segment cannot be used. Always the peer's fault.
+/// A protocol error in a received header, additional header segment or data segment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PduError {
     /// An opcode that RFC 7143 does not define for the peer's direction. On the wire: Reject 05h.
@@ -13,17 +13,17 @@ pub enum PduError {
         /// `an initiator` or `a target`.
         sender: &'static str,
     },
-    /// A field holds a value without a meaning. On the wire: Reject 09h.
+    /// A field has an undefined value. On the wire: Reject 09h.
     #[error("{pdu}: field {field} holds {value:#x}, which RFC 7143 leaves undefined")]
     UndefinedValue {
         /// Name of the PDU.
         pdu: &'static str,
         /// Name of the field.
         field: &'static str,
-        /// What was received.
+        /// The received value.
         value: u32,
     },
-    /// Fields that are fine alone contradict each other. On the wire: Reject 04h.
+    /// Individually valid fields contradict each other. On the wire: Reject 04h.
     #[error("{pdu}: {rule}")]
     Contradiction {
         /// Name of the PDU.
@@ -31,7 +31,7 @@ pub enum PduError {
         /// The rule that was broken, with its clause.
         rule: &'static str,
     },
-    /// Additional header segments on a PDU that has none. On the wire: Reject 09h.
+    /// Additional header segments on a PDU that allows none. On the wire: Reject 09h.
     #[error("{pdu}: carries {len} bytes of additional header segments; only SCSI Command has any")]
     UnexpectedAhs {
         /// Name of the PDU.
@@ -39,7 +39,7 @@ pub enum PduError {
         /// TotalAHSLength in bytes.
         len: usize,
     },
-    /// A data segment on a PDU that has none. On the wire: Reject 09h.
+    /// A data segment on a PDU that allows none. On the wire: Reject 09h.
     #[error("{pdu}: DataSegmentLength is {len}, but this PDU has no data segment")]
     UnexpectedData {
         /// Name of the PDU.
@@ -47,36 +47,37 @@ pub enum PduError {
         /// DataSegmentLength.
         len: usize,
     },
-    /// The data segment of a SCSI Response is not a length and that much sense. On the wire: nothing, targets send it.
+    /// The sense data of a SCSI Response is shorter than SenseLength. No Reject is sent, since only
+    /// initiators see this.
     #[error("SCSI Response: SenseLength is {sense_len}, but only {available} bytes follow it")]
     SenseTruncated {
-        /// SenseLength, or 2 when even that field is cut.
+        /// SenseLength, or 2 if that field itself is truncated.
         sense_len: usize,
-        /// Bytes there are.
+        /// Bytes available.
         available: usize,
     },
     /// The chain of additional header segments is malformed. On the wire: Reject 09h.
     #[error("SCSI Command: additional header segment {index}: {fault}")]
     BadAhs {
-        /// Place in the chain, from 0.
+        /// Zero-based index of the segment in the chain.
         index: usize,
-        /// What is wrong.
+        /// The cause.
         fault: AhsFault,
     },
 }
 
-/// What is wrong with one additional header segment (RFC 7143 §11.2.2).
+/// Why an additional header segment is malformed (RFC 7143 §11.2.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AhsFault {
-    /// AHSLength is zero: even the AHS-specific byte would be missing.
+    /// AHSLength is zero, which leaves no room for the AHS-specific byte.
     #[error("AHSLength is 0")]
     ZeroLength,
-    /// The segment reaches past TotalAHSLength.
+    /// The segment extends past TotalAHSLength.
     #[error("AHSLength {ahs_len} needs {needed} bytes, but {available} are left")]
     Truncated {
         /// AHSLength as received.
         ahs_len: usize,
-        /// Bytes that the segment takes with header and padding.
+        /// The segment's length with header and padding.
         needed: usize,
         /// Bytes left in the chain.
         available: usize,
@@ -89,7 +90,7 @@ pub enum AhsFault {
         /// AHSLength as received.
         ahs_len: usize,
     },
-    /// A type that may stand once stands twice.
+    /// A type that may appear only once is repeated.
     #[error("AHSType {kind} appears twice")]
     Duplicate {
         /// AHSType.
@@ -98,7 +99,7 @@ pub enum AhsFault {
 }
 
 impl PduError {
-    /// The reason code of the Reject that a target answers with (RFC 7143 §11.17.1).
+    /// The reason code of the Reject that a target sends for this error (RFC 7143 §11.17.1).
     #[must_use]
     pub const fn reject_reason(&self) -> RejectReason {
         match self {
@@ -113,10 +114,10 @@ impl PduError {
     }
 }
 
-/// A PDU that cannot be put on the wire. Always our caller's fault.
+/// A PDU that cannot be encoded, which is a bug in the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    /// The data segment is longer than 24 bits can state.
+    /// The data segment's length does not fit in 24 bits.
     #[error("a data segment of {len} bytes does not fit the 24 bits of DataSegmentLength")]
     DataTooLong {
         /// Its length in bytes.
@@ -142,7 +143,7 @@ pub enum EncodeError {
         /// Name of the PDU.
         pdu: &'static str,
     },
-    /// A data digest of bytes that this program does not have; they have to be read first.
+    /// A data digest was requested for mapped pages, which must be read into memory first.
     #[error("cannot compute the data digest of a zero-copy read")]
     DigestOfLent,
 }

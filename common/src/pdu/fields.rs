@@ -1,6 +1,7 @@
-//! Reading and writing the fields of a basic header segment at fixed offsets.
+//! Accessors for the fields of a basic header segment.
 //!
-//! Every offset here is a literal of the calling codec; a wrong one fails that codec's first test, not a peer's PDU.
+//! Offsets are literals in the calling codecs, so a wrong one fails that codec's tests and cannot be
+//! triggered by a peer.
 
 use super::{BHS_LEN, Bhs, InitiatorTaskTag, TargetTransferTag};
 use crate::scsi::Lun;
@@ -51,7 +52,7 @@ pub(super) fn bit(on: bool, mask: u8) -> u8 {
     if on { mask } else { 0 }
 }
 
-/// A header under construction: all bytes that nobody sets are zero, as reserved fields must be sent.
+/// A header builder. Unset bytes are zero, as reserved fields must be.
 pub(super) struct Fields(Bhs);
 
 impl Fields {

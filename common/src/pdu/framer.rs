@@ -1,17 +1,17 @@
-//! Cuts a byte stream into whole, digest-checked PDUs (RFC 7143 §11.2).
+//! Splits a byte stream into complete, digest-checked PDUs (RFC 7143 §11.2).
 //!
-//! The caller reads into [`Framer::room`] (or copies with [`Framer::push`]) and then takes PDUs with
-//! [`Framer::next_pdu`] until there is none. What comes out does not depend on how the stream was split.
-//!
-//! Invariants:
-//! * A length over a limit is found in the headers, before any byte of the data segment is waited for.
-//! * After `next_pdu` answered `None` the buffer holds less than one PDU within the limits, so memory is bounded by the
+//! The caller reads into [`Framer::room`] (or copies with [`Framer::push`]) and then calls
+//! [`Framer::next_pdu`] until it returns `None`. The result does not depend on how the stream was split into
+//! reads.
+//! * A length above a limit is detected in the header, without waiting for the data segment.
+//! * After `next_pdu` has returned `None`, the buffer holds less than one PDU, so memory is bounded by the
 //!   limits plus one read.
-//! * Data segments are slices of the receive buffer. A slice keeps that whole buffer alive; callers that store small
-//!   segments for long should copy them. Long ones can be received elsewhere ([`Framer::place`]).
+//! * Data segments are slices of the receive buffer and keep all of it alive. Callers should copy small
+//!   segments that they keep for long. Large ones can be received directly into other memory
+//!   ([`Framer::place`]).
 //!
-//! Deliberately not here: any idea of what a PDU means, and recovery. At ErrorRecoveryLevel 0 a header digest error ends
-//! the connection; at 1 it could be ridden out only with markers or a lucky length, so it is fatal here.
+//! The framer neither interprets PDUs nor resynchronises. A header digest error is fatal: ErrorRecoveryLevel
+//! 0 requires that, and at level 1 finding the next PDU would need markers or an intact length field.
 
 mod placed;
 
@@ -25,25 +25,26 @@ use super::{BHS_LEN, Bhs};
 use crate::limits::{AHS_LEN_MAX, DATA_SEGMENT_LEN_DEFAULT};
 use placed::Placed;
 
-/// Least spare room that [`Framer::room`] offers to a read, in bytes. Large enough to take many small PDUs with one
-/// system call, small enough that an idle connection costs little.
+/// The usual read size of [`Framer::room`], in bytes. Large enough for many small PDUs per system call, and
+/// small enough to keep idle connections cheap.
 pub const READ_CHUNK: usize = 64 * 1024;
 
-/// A PDU of at least this length is read into memory that it has for itself. What comes behind it would have to be copied out of there.
-const LARGE: usize = 32 * 1024;
+/// A PDU of at least this length gets a buffer of its own, so that following data need not be copied out of
+/// it.
+const LARGE_PDU: usize = 32 * 1024;
 
-/// What is read beyond a large PDU: the headers of the next one, which say how much memory that needs. And what is read at a time until that much has come
-/// at once: forty commands without data.
-const AHEAD: usize = 2 * 1024;
+/// Read-ahead beyond a large PDU, enough for the next PDU's headers and so its length. Also the read size on
+/// a quiet connection, about forty commands without data.
+const READ_AHEAD: usize = 2 * 1024;
 
-/// Buffers that are kept to be read into again: those of the large PDUs that initiators have under way at a time. A buffer that the allocator
-/// gets from the system anew costs a page fault for each page.
+/// Buffers kept for reuse, enough for the large PDUs that initiators keep in flight. A newly allocated buffer
+/// costs a page fault per page.
 const SPARES_MAX: usize = 8;
 
-/// Capacities are multiples of this, so that PDUs of similar lengths fit into each other's buffers.
-const GRANULE: usize = 64 * 1024;
+/// Capacities are multiples of this, so that PDUs of similar lengths can reuse each other's buffers.
+const CAPACITY_STEP: usize = 64 * 1024;
 
-/// A PDU whose lengths and digests are right and whose header nobody has looked into yet.
+/// A PDU whose lengths and digests are verified, but whose header is not yet decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawPdu {
     /// Basic header segment.
@@ -54,7 +55,7 @@ pub struct RawPdu {
     pub data: Bytes,
 }
 
-/// What this side takes from its peer.
+/// The limits on received PDUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameLimits {
     /// The MaxRecvDataSegmentLength that we declared, in bytes.
@@ -70,22 +71,22 @@ impl Default for FrameLimits {
     }
 }
 
-/// Why a stream gives no PDU. Always the peer's fault, or the network's.
+/// A framing error, caused by the peer or the network.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The data digest is wrong. The framing is intact, and the next call goes on with the next PDU. On the wire: a target
-    /// answers Reject 02h with this header (RFC 7143 §7.8).
+    /// The data digest is wrong. Framing is intact, so the next call continues with the next PDU. On the
+    /// wire: a target sends Reject 02h with this header (RFC 7143 §7.8).
     #[error("data digest of a PDU with opcode {:#04x} is {found:#010x}, computed {computed:#010x}", .bhs[0] & OPCODE_MASK)]
     DataDigest {
-        /// Header of the PDU, which is lost.
+        /// Header of the discarded PDU.
         bhs: Box<Bhs>,
         /// Digest received.
         found: u32,
         /// Digest of the data received.
         computed: u32,
     },
-    /// The header digest is wrong, so its lengths mean nothing: the connection must be dropped (RFC 7143 §7.7). On the
-    /// wire: nothing.
+    /// The header digest is wrong, so the lengths cannot be trusted and the connection must be dropped (RFC
+    /// 7143 §7.7). Nothing is sent.
     #[error("header digest is {found:#010x}, computed {computed:#010x}; PDU framing is lost")]
     HeaderDigest {
         /// Digest received.
@@ -93,8 +94,8 @@ pub enum FrameError {
         /// Digest of the headers received.
         computed: u32,
     },
-    /// DataSegmentLength is above what we declared. On the wire: a target may answer Reject 09h with this header before it
-    /// drops the connection.
+    /// DataSegmentLength exceeds our declared limit. On the wire: a target may send Reject 09h with this
+    /// header before it drops the connection.
     #[error(
         "PDU with opcode {:#04x}: DataSegmentLength {len} is above the {limit} bytes that MaxRecvDataSegmentLength allows",
         .bhs[0] & OPCODE_MASK
@@ -120,33 +121,33 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Whether no further PDU can be found in this stream. [`Framer::next_pdu`] repeats a fatal error for ever.
+    /// Whether framing is lost. [`Framer::next_pdu`] keeps returning a fatal error.
     #[must_use]
     pub const fn is_fatal(&self) -> bool {
         !matches!(self, Self::DataDigest { .. })
     }
 }
 
-/// The receiving half of a connection, without its socket.
+/// The receive buffer and framing state of a connection.
 #[derive(Debug, Default)]
 pub struct Framer {
     buffer: BytesMut,
-    /// Earlier buffers. Each can be used again when nobody has a slice of it any more.
+    /// Earlier buffers. Each can be reused once all slices of it are dropped.
     spares: Vec<BytesMut>,
     limits: FrameLimits,
     digests: Digests,
-    /// The headers at the front of the buffer have a right digest and lengths within the limits.
+    /// The headers at the front of the buffer have passed the digest and length checks.
     headers_checked: bool,
-    /// The last PDU was a large one, so the next probably is.
+    /// The last PDU was large, so the next one probably is too.
     after_large: bool,
-    /// So far little has come at a time.
-    relaxed: bool,
-    /// The PDU whose data segment is received elsewhere.
+    /// The connection has been quiet so far, so small reads suffice.
+    quiet: bool,
+    /// The PDU whose data segment is being received into the caller's memory.
     placed: Option<Placed>,
     fatal: Option<FrameError>,
 }
 
-/// Where the parts of the PDU at the front of the buffer end.
+/// The offsets of the parts of the PDU at the front of the buffer.
 struct Layout {
     headers: usize,
     data_start: usize,
@@ -155,10 +156,10 @@ struct Layout {
 }
 
 impl Framer {
-    /// A framer with the given limits and without digests, as a login begins.
+    /// Creates a framer with the given limits and without digests, as at the start of a login.
     #[must_use]
     pub fn new(limits: FrameLimits) -> Self {
-        Self { limits, relaxed: true, ..Self::default() }
+        Self { limits, quiet: true, ..Self::default() }
     }
 
     /// Sets the limits for every PDU that has not been returned yet.
@@ -167,8 +168,8 @@ impl Framer {
         self.headers_checked = false;
     }
 
-    /// Switches digests for every byte that has not been framed yet: to be called between the PDU that ends the login
-    /// and the next call of [`Framer::next_pdu`].
+    /// Sets the digests for all bytes that have not been framed yet. Call it between the last login PDU and
+    /// the next [`Framer::next_pdu`].
     pub fn set_digests(&mut self, digests: Digests) {
         self.digests = digests;
         self.headers_checked = false;
@@ -179,8 +180,10 @@ impl Framer {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Where to read what comes next, and how much of it at a time: the rest of a large PDU that has begun, or else as many small ones as
-    /// fit into [`READ_CHUNK`] bytes or the quarter of that which is left. Forty at most as long as no more have come together.
+    /// The buffer for the next read, limited to the preferred read size.
+    ///
+    /// That is the rest of a large PDU in progress, a small read on a quiet connection or after a large PDU,
+    /// and otherwise the free part of a [`READ_CHUNK`] buffer, which is at least a quarter of it.
     pub fn room(&mut self) -> Limit<&mut BytesMut> {
         let missing = self.placed.as_ref().map_or(0, Placed::missing);
         let limit = if missing > 0 { missing } else { self.prepare() };
@@ -190,20 +193,21 @@ impl Framer {
         }
     }
 
-    /// Has room in the buffer, and says how much of it is to be read into.
+    /// Ensures buffer space and returns the size of the next read.
     fn prepare(&mut self) -> usize {
-        // Before the header is checked its lengths may be anything, and must not make us allocate.
+        // Never allocate based on the lengths in an unchecked header.
         let begun = self.layout().filter(|_| self.headers_checked).map_or(0, |layout| layout.end);
-        let (least, wanted, limit) = if begun >= LARGE {
-            let rest = begun.saturating_sub(self.buffer.len()) + AHEAD;
+        let (least, wanted, limit) = if begun >= LARGE_PDU {
+            let rest = begun.saturating_sub(self.buffer.len()) + READ_AHEAD;
             (rest, rest, rest)
-        } else if begun == 0 && (self.after_large || self.relaxed) {
-            (AHEAD, AHEAD, AHEAD)
+        } else if begun == 0 && (self.after_large || self.quiet) {
+            (READ_AHEAD, READ_AHEAD, READ_AHEAD)
         } else {
             (READ_CHUNK / 4, READ_CHUNK, usize::MAX)
         };
         if self.buffer.is_empty() {
-            // Once nobody has anything of it any more it begins where it began: the processor has that memory at hand. Else it stays as it is.
+            // If no slices remain, rewind to the start of the buffer, which is probably still in the CPU
+            // cache.
             let _ = self.buffer.try_reclaim(self.buffer.capacity() + 1);
         }
         if self.buffer.capacity() - self.buffer.len() < least {
@@ -220,8 +224,8 @@ impl Framer {
         let free = self.spares.iter_mut().position(|spare| spare.try_reclaim(needed));
         let mut next = match free {
             Some(at) => self.spares.swap_remove(at),
-            None if self.relaxed => BytesMut::with_capacity(needed),
-            None => BytesMut::with_capacity(needed.next_multiple_of(GRANULE)),
+            None if self.quiet => BytesMut::with_capacity(needed),
+            None => BytesMut::with_capacity(needed.next_multiple_of(CAPACITY_STEP)),
         };
         next.extend_from_slice(&self.buffer);
         let mut old = std::mem::replace(&mut self.buffer, next);
@@ -232,30 +236,33 @@ impl Framer {
         self.spares.push(old);
     }
 
-    /// Gives memory back that is kept for what comes next: for a connection on which nothing has come for a while.
+    /// Frees spare memory. Call it when the connection has been idle for a while.
     pub fn relax(&mut self) {
         self.spares = Vec::new();
         if self.buffer.is_empty() {
             self.buffer = BytesMut::new();
-            self.relaxed = true;
+            self.quiet = true;
         }
     }
 
-    /// Bytes received and not yet returned. A connection that ends while this is not zero was cut inside a PDU.
+    /// Bytes received and not yet returned. If this is not zero when the connection ends, the last PDU was
+    /// truncated.
     #[must_use]
     pub fn buffered(&self) -> usize {
         self.buffer.len() + self.placed.as_ref().map_or(0, Placed::received)
     }
 
-    /// The next whole PDU, or `None` when more bytes are needed, or those that [`Framer::next_placed`] gives.
+    /// The next complete PDU. `None` if more bytes are needed, or if a PDU is pending for
+    /// [`Framer::next_placed`].
     ///
     /// # Errors
-    /// See [`FrameError`]; after one that is not [fatal](FrameError::is_fatal) the next call goes on with the next PDU.
+    /// Fails on a wrong digest or a length above the limits. Unless the error is
+    /// [fatal](FrameError::is_fatal), the next call continues with the next PDU.
     pub fn next_pdu(&mut self) -> Result<Option<RawPdu>, FrameError> {
         if let Some(error) = &self.fatal {
             return Err(error.clone());
         }
-        let taken = self.take();
+        let taken = self.split_pdu();
         if let Err(error) = &taken
             && error.is_fatal()
         {
@@ -265,19 +272,19 @@ impl Framer {
         taken
     }
 
-    fn take(&mut self) -> Result<Option<RawPdu>, FrameError> {
+    fn split_pdu(&mut self) -> Result<Option<RawPdu>, FrameError> {
         if self.placed.is_some() {
             return Ok(None);
         }
         let Some(layout) = self.layout() else { return Ok(None) };
         if !self.check_headers(&layout)? || self.buffer.len() < layout.end {
-            // One with data has begun.
-            self.relaxed &= !self.headers_checked;
+            // A PDU with data has begun, so the connection is no longer quiet.
+            self.quiet &= !self.headers_checked;
             return Ok(None);
         }
         self.headers_checked = false;
-        self.relaxed &= self.buffer.len() < AHEAD;
-        self.after_large = layout.end >= LARGE;
+        self.quiet &= self.buffer.len() < READ_AHEAD;
+        self.after_large = layout.end >= LARGE_PDU;
         let pdu = self.buffer.split_to(layout.end).freeze();
         let mut bhs = [0; BHS_LEN];
         bhs.copy_from_slice(&pdu[..BHS_LEN]);
@@ -298,7 +305,8 @@ impl Framer {
         }))
     }
 
-    /// Lengths of the PDU at the front, as its header states them; `None` before its basic header segment is whole.
+    /// The layout of the PDU at the front, according to its header. `None` until the basic header segment is
+    /// complete.
     fn layout(&self) -> Option<Layout> {
         let bhs = self.buffer.first_chunk::<BHS_LEN>()?;
         let headers = BHS_LEN + usize::from(bhs[4]) * 4;
@@ -309,10 +317,10 @@ impl Framer {
         Some(Layout { headers, data_start, data_len, end })
     }
 
-    /// Whether the headers are there and their digest and lengths are right; `false` when more bytes are needed to say.
+    /// Checks the headers' digest and lengths. Returns `false` if more bytes are needed.
     ///
-    /// Without a header digest the lengths are judged as soon as they are there. With one, they are the peer's word only
-    /// after the digest is seen to be right, which is at most 1024 bytes later.
+    /// Without a header digest, the lengths are checked as soon as they arrive. With one, they are checked
+    /// only after the digest, which is at most 1024 bytes later.
     fn check_headers(&mut self, layout: &Layout) -> Result<bool, FrameError> {
         if self.headers_checked {
             return Ok(true);
@@ -347,7 +355,7 @@ impl Framer {
     }
 }
 
-/// The digest that stands at `at`; the caller has made sure that it is there.
+/// The digest at offset `at`, which the caller has checked is in bounds.
 fn digest_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }

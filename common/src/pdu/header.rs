@@ -1,7 +1,7 @@
-//! The table of all PDUs: opcode, name, whether it has a data segment, and its codec.
+//! The table of all PDUs: opcode, name, allowed segments and codec.
 //!
-//! Which PDUs have a data segment is read off the figures of RFC 7143 §11; only SCSI Command has additional header
-//! segments (RFC 7143 §11.2.2: both types belong to a command).
+//! The figures of RFC 7143 §11 show which PDUs have a data segment. Only SCSI Command has additional header
+//! segments, since both types belong to a command (RFC 7143 §11.2.2).
 
 use super::fields::OPCODE_MASK;
 use super::{
@@ -11,7 +11,7 @@ use super::{
     TextRequest, TextResponse,
 };
 
-/// What every header knows about itself.
+/// The operations common to all PDU headers.
 pub trait Header {
     /// The PDU's name in RFC 7143.
     fn name(&self) -> &'static str;
@@ -22,7 +22,7 @@ pub trait Header {
     /// Whether the PDU may carry additional header segments.
     fn has_ahs(&self) -> bool;
 
-    /// The basic header segment with TotalAHSLength and DataSegmentLength still zero.
+    /// Encodes the basic header segment, with TotalAHSLength and DataSegmentLength zero.
     fn to_bhs(&self) -> Bhs;
 }
 
@@ -87,10 +87,10 @@ macro_rules! headers {
         }
 
         impl $all {
-            /// Reads a basic header segment, choosing by its opcode.
+            /// Decodes a basic header segment according to its opcode.
             ///
             /// # Errors
-            /// An opcode that this side does not send; whatever the chosen codec finds.
+            /// Fails if the opcode is invalid for this direction, or if the header is malformed.
             pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
                 match bhs[0] & OPCODE_MASK {
                     $($header::OPCODE => {
@@ -131,21 +131,22 @@ headers! { TargetHeader from "a target":
 }
 
 impl InitiatorPdu {
-    /// Types a PDU from an initiator.
+    /// Decodes a PDU from an initiator.
     ///
     /// # Errors
-    /// What the header's codec or the chain of additional header segments refuses; a segment that this PDU cannot have.
-    /// [`PduError::reject_reason`] is what to answer, with the PDU's header as data.
+    /// Fails if the header or its additional header segments are malformed, or if the PDU has a segment that
+    /// its type does not allow. Reply with a Reject that has [`PduError::reject_reason`] and the PDU's header
+    /// as data.
     pub fn decode(raw: RawPdu) -> Result<Self, PduError> {
         assemble(InitiatorHeader::decode(&raw.bhs)?, raw)
     }
 }
 
 impl TargetPdu {
-    /// Types a PDU from a target.
+    /// Decodes a PDU from a target.
     ///
     /// # Errors
-    /// As for [`InitiatorPdu::decode`]; there is no Reject in this direction, so the connection is at its end.
+    /// As for [`InitiatorPdu::decode`]. Initiators cannot send a Reject, so the connection must be closed.
     pub fn decode(raw: RawPdu) -> Result<Self, PduError> {
         assemble(TargetHeader::decode(&raw.bhs)?, raw)
     }
@@ -171,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_opcode_of_the_other_side_is_a_command_not_supported() {
+    fn wrong_direction_opcode_is_unsupported() {
         let initiators = [0x00, 0x01, 0x02, 0x03, 0x04, 0x05, 0x06, 0x10];
         let targets = [0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x31, 0x32, 0x3f];
         for opcode in 0..=0x3f {
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_that_a_pdu_cannot_have_are_refused() {
+    fn unexpected_segments_are_rejected() {
         let raw = |opcode: u8, ahs: &'static [u8], data: &'static [u8]| {
             let mut bhs = [0; BHS_LEN];
             (bhs[0], bhs[1]) = (opcode, 0x80);
@@ -204,18 +205,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_initiator_header_survives(header in strategies::initiator_header()) {
+        fn initiator_headers_round_trip(header in strategies::initiator_header()) {
             prop_assert_eq!(InitiatorHeader::decode(&header.to_bhs()), Ok(header));
         }
 
         #[test]
-        fn every_target_header_survives(header in strategies::target_header()) {
+        fn target_headers_round_trip(header in strategies::target_header()) {
             prop_assert_eq!(TargetHeader::decode(&header.to_bhs()), Ok(header));
         }
 
-        /// Whatever a peer puts into reserved bits, what we understood is what we would send, with those bits zero.
+        /// Decoding any header and encoding it again, with reserved bits zeroed, preserves its meaning.
         #[test]
-        fn reserved_bits_never_change_the_meaning(bytes in any::<[u8; 24]>(), rest in any::<[u8; 24]>()) {
+        fn reserved_bits_are_ignored(bytes in any::<[u8; 24]>(), rest in any::<[u8; 24]>()) {
             let mut bhs = [0; BHS_LEN];
             bhs[..24].copy_from_slice(&bytes);
             bhs[24..].copy_from_slice(&rest);

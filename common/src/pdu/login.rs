@@ -38,11 +38,11 @@ pub enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum LoginStatus {
-    /// Login goes on or is done.
+    /// The login is proceeding or complete.
     Success = 0x0000,
-    /// The target moved for now.
+    /// The target moved temporarily.
     TargetMovedTemporarily = 0x0101,
-    /// The target moved for good.
+    /// The target moved permanently.
     TargetMovedPermanently = 0x0102,
     /// Miscellaneous initiator error.
     InitiatorError = 0x0200,
@@ -52,7 +52,7 @@ pub enum LoginStatus {
     AuthorizationFailure = 0x0202,
     /// No such target.
     NotFound = 0x0203,
-    /// The target is gone for good.
+    /// The target was removed.
     TargetRemoved = 0x0204,
     /// No common version.
     UnsupportedVersion = 0x0205,
@@ -70,9 +70,9 @@ pub enum LoginStatus {
     InvalidDuringLogin = 0x020b,
     /// Target error.
     TargetError = 0x0300,
-    /// The service is not available now.
+    /// The service is temporarily unavailable.
     ServiceUnavailable = 0x0301,
-    /// No resources now.
+    /// The target is out of resources.
     OutOfResources = 0x0302,
 }
 
@@ -81,7 +81,7 @@ pub enum LoginStatus {
 pub struct LoginRequest {
     /// T bit: ready for the next stage.
     pub transit: bool,
-    /// C bit: the text goes on in the next request.
+    /// C bit: the text continues in the next request.
     pub continues: bool,
     /// CSG.
     pub current_stage: Stage,
@@ -99,7 +99,7 @@ pub struct LoginRequest {
     pub itt: InitiatorTaskTag,
     /// CID.
     pub cid: Cid,
-    /// CmdSN, the session's first when it is new.
+    /// CmdSN; the initial one for a new session.
     pub cmd_sn: CmdSn,
     /// ExpStatSN.
     pub exp_stat_sn: StatSn,
@@ -110,7 +110,7 @@ pub struct LoginRequest {
 pub struct LoginResponse {
     /// T bit: the next stage begins.
     pub transit: bool,
-    /// C bit: the text goes on in the next response.
+    /// C bit: the text continues in the next response.
     pub continues: bool,
     /// CSG.
     pub current_stage: Stage,
@@ -120,7 +120,7 @@ pub struct LoginResponse {
     pub version_max: u8,
     /// Version-active.
     pub version_active: u8,
-    /// ISID, as the request had it.
+    /// ISID, copied from the request.
     pub isid: Isid,
     /// TSIH; set in the final response.
     pub tsih: Tsih,
@@ -225,13 +225,14 @@ fn isid(bhs: &Bhs) -> Isid {
 }
 
 impl LoginRequest {
-    /// Opcode on the wire, without the I bit.
+    /// The opcode, without the I bit.
     pub const OPCODE: u8 = 0x03;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// An undefined stage; CSG that is FullFeaturePhase; T and C together; NSG that does not come after CSG.
+    /// Fails if a stage is undefined, CSG is FullFeaturePhase, T and C are both set, or NSG does not follow
+    /// CSG.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         let Flags { transit, continues, current_stage, next_stage } = Flags::decode("Login Request", bhs[1])?;
         Ok(Self {
@@ -250,7 +251,7 @@ impl LoginRequest {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         let &Self { transit, continues, current_stage, next_stage, .. } = self;
@@ -269,13 +270,13 @@ impl LoginRequest {
 }
 
 impl LoginResponse {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x23;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// Those of [`LoginRequest::decode`], and an undefined Status-Class and Status-Detail.
+    /// As for [`LoginRequest::decode`], and if the status is undefined.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         const NAME: &str = "Login Response";
         let Flags { transit, continues, current_stage, next_stage } = Flags::decode(NAME, bhs[1])?;
@@ -301,7 +302,7 @@ impl LoginResponse {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         let &Self { transit, continues, current_stage, next_stage, .. } = self;
@@ -343,14 +344,14 @@ mod tests {
     }
 
     #[test]
-    fn a_request_stands_at_the_offsets_of_the_standard() {
+    fn request_layout_matches_rfc() {
         let wire = bhs("43870201 0 80010203 04050607 10111213 14150000 20212223 30313233 0 0 0 0");
         assert_eq!(request().encode(), wire);
         assert_eq!(LoginRequest::decode(&wire), Ok(request()));
     }
 
     #[test]
-    fn a_response_stands_at_the_offsets_of_the_standard() {
+    fn response_layout_matches_rfc() {
         let response = LoginResponse {
             transit: false,
             continues: true,
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn only_forward_steps_between_defined_stages_pass() {
+    fn only_forward_transitions_decode() {
         let flags = |byte| {
             let mut wire = request().encode();
             wire[1] = byte;
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn every_login_status_survives() {
+    fn login_statuses_round_trip() {
         for status in LoginStatus::ALL {
             assert_eq!(LoginStatus::from_code(status.code()), Some(status));
         }

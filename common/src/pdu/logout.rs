@@ -31,7 +31,7 @@ pub enum LogoutReason {
     RemoveForRecovery = 2,
 }
 
-/// Answer to a logout (RFC 7143 §11.15.1).
+/// The result of a logout (RFC 7143 §11.15.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum LogoutResult {
@@ -82,13 +82,13 @@ pub struct LogoutResponse {
 }
 
 impl LogoutRequest {
-    /// Opcode on the wire, without the I bit.
+    /// The opcode, without the I bit.
     pub const OPCODE: u8 = 0x06;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// An undefined reason code.
+    /// Fails if the reason code is undefined.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         Ok(Self {
             immediate: fields::immediate(bhs),
@@ -108,7 +108,7 @@ impl LogoutRequest {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE | bit(self.immediate, IMMEDIATE), FINAL | self.reason as u8)
@@ -121,13 +121,13 @@ impl LogoutRequest {
 }
 
 impl LogoutResponse {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x26;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// An undefined Response.
+    /// Fails if the response code is undefined.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         Ok(Self {
             response: match bhs[2] {
@@ -149,7 +149,7 @@ impl LogoutResponse {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, FINAL)
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_and_response_stand_at_the_offsets_of_the_standard() {
+    fn logout_layouts_match_rfc() {
         let request = LogoutRequest {
             immediate: true,
             reason: LogoutReason::RemoveForRecovery,
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn undefined_codes_are_named() {
+    fn undefined_codes_are_rejected() {
         let wire = bhs("06830400 0 0 0 0 0 0 0 0 0 0 0");
         assert_eq!(LogoutRequest::decode(&wire), Err(undefined("Logout Request", "Reason Code", 3)));
         assert_eq!(LogoutResponse::decode(&wire), Err(undefined("Logout Response", "Response", 4)));

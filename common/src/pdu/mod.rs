@@ -1,14 +1,12 @@
-//! iSCSI protocol data units (RFC 7143 §11): one file per pair of PDUs.
+//! iSCSI protocol data units (RFC 7143 §11), with one file per request and response pair.
 //!
-//! A PDU is a basic header segment of 48 bytes, additional header segments, and a data segment. [`framer`] cuts a byte
-//! stream into whole, digest-checked PDUs; each header type here decodes its own 48 bytes at fixed offsets.
+//! A PDU consists of a 48-byte basic header segment, additional header segments and a data segment.
+//! * To receive, [`Framer`] splits the byte stream into digest-checked [`RawPdu`]s, and
+//!   [`InitiatorPdu::decode`] or [`TargetPdu::decode`] decodes them. A [`PduError`] knows its Reject reason.
+//! * To send, [`Pdu::encode`] produces a [`WirePdu`] of three slices for one vectored write.
 //!
-//! * In: [`Framer`] gives a [`RawPdu`], [`InitiatorPdu::decode`] or [`TargetPdu::decode`] gives it a type. What is wrong is a
-//!   [`PduError`], which knows its Reject reason.
-//! * Out: [`Pdu::encode`] gives a [`WirePdu`] of three slices for one vectored write.
-//!
-//! Reserved bits are ignored when received and zero when sent (RFC 7143 §11.1). Deliberately not here: rules that need more
-//! than one PDU to judge, such as sequence numbers; they belong to the sessions.
+//! Reserved bits are ignored when received and zero when sent (RFC 7143 §11.1). Rules that span several PDUs,
+//! such as sequence numbering, belong to the sessions.
 
 pub mod ahs;
 pub mod async_message;
@@ -64,7 +62,7 @@ pub use wire::WirePdu;
 /// Length of the basic header segment.
 pub const BHS_LEN: usize = 48;
 
-/// A basic header segment as it stands on the wire.
+/// A basic header segment in its wire form.
 pub type Bhs = [u8; BHS_LEN];
 
 /// Initiator task tag (RFC 7143 §11.2.1.8).
@@ -90,28 +88,28 @@ impl TargetTransferTag {
 pub struct Pdu<H, D = Bytes> {
     /// The typed header.
     pub header: H,
-    /// Additional header segments, in wire order; mostly empty.
+    /// Additional header segments, in wire order. Usually empty.
     pub ahs: Vec<Ahs>,
     /// The data segment without padding.
     pub data: D,
 }
 
 impl<H> Pdu<H> {
-    /// A PDU of a header alone.
+    /// Creates a PDU without data.
     pub fn new(header: H) -> Self {
         Self::with_data(header, Bytes::new())
     }
 }
 
 impl<H, D> Pdu<H, D> {
-    /// A PDU of a header and a data segment.
+    /// Creates a PDU with a data segment.
     pub fn with_data(header: H, data: D) -> Self {
         Self { header, ahs: Vec::new(), data }
     }
 }
 
 impl<H> Pdu<H, Segment> {
-    /// The PDU with its data in memory, as an initiator receives it.
+    /// Reads any mapped data into memory, which gives the PDU as an initiator would receive it.
     ///
     /// # Errors
     /// As [`Pages::read`].
@@ -126,7 +124,7 @@ impl<H> From<Pdu<H>> for Pdu<H, Segment> {
     }
 }
 
-/// What an initiator sends (opcodes 00h to 1Fh).
+/// The header of a PDU from an initiator (opcodes 00h to 1Fh).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitiatorHeader {
     /// 00h
@@ -147,7 +145,7 @@ pub enum InitiatorHeader {
     SnackRequest(SnackRequest),
 }
 
-/// What a target sends (opcodes 20h to 3Fh).
+/// The header of a PDU from a target (opcodes 20h to 3Fh).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetHeader {
     /// 20h
@@ -178,5 +176,5 @@ pub type InitiatorPdu = Pdu<InitiatorHeader>;
 /// A PDU from a target.
 pub type TargetPdu = Pdu<TargetHeader>;
 
-/// The same as the target sends it: its data may never have been in memory of the program.
+/// A PDU that a target is sending. Its data may be mapped file pages instead of a buffer.
 pub type OutgoingPdu = Pdu<TargetHeader, Segment>;

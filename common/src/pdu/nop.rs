@@ -21,11 +21,11 @@ use crate::serial::{CmdSn, StatSn};
 pub struct NopOut {
     /// I bit.
     pub immediate: bool,
-    /// Logical unit, copied from the NOP-In that is answered.
+    /// Logical unit, copied from the NOP-In that this replies to.
     pub lun: Lun,
-    /// Task tag when an answer is wanted; reserved otherwise.
+    /// Task tag if a reply is wanted; reserved otherwise.
     pub itt: InitiatorTaskTag,
-    /// Tag of the NOP-In that is answered; reserved otherwise.
+    /// Tag of the NOP-In that this replies to; reserved otherwise.
     pub ttt: TargetTransferTag,
     /// CmdSN.
     pub cmd_sn: CmdSn,
@@ -38,11 +38,11 @@ pub struct NopOut {
 pub struct NopIn {
     /// Logical unit, to be copied into the NOP-Out.
     pub lun: Lun,
-    /// Task tag of the NOP-Out that is answered; reserved otherwise.
+    /// Task tag of the NOP-Out that this replies to; reserved otherwise.
     pub itt: InitiatorTaskTag,
-    /// Tag when an answer is wanted; reserved otherwise.
+    /// Transfer tag if a reply is wanted; reserved otherwise.
     pub ttt: TargetTransferTag,
-    /// StatSN: consumed only when a NOP-Out is answered.
+    /// StatSN, which advances only in a reply to a NOP-Out.
     pub stat_sn: StatSn,
     /// ExpCmdSN.
     pub exp_cmd_sn: CmdSn,
@@ -51,10 +51,10 @@ pub struct NopIn {
 }
 
 impl NopOut {
-    /// Opcode on the wire, without the I bit.
+    /// The opcode, without the I bit.
     pub const OPCODE: u8 = 0x00;
 
-    /// Reads the header. Every value of every field has a meaning.
+    /// Decodes the header. All field values are valid.
     #[must_use]
     pub fn decode(bhs: &Bhs) -> Self {
         Self {
@@ -67,7 +67,7 @@ impl NopOut {
         }
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE | bit(self.immediate, IMMEDIATE), FINAL)
@@ -81,10 +81,10 @@ impl NopOut {
 }
 
 impl NopIn {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x20;
 
-    /// Reads the header. Every value of every field has a meaning.
+    /// Decodes the header. All field values are valid.
     #[must_use]
     pub fn decode(bhs: &Bhs) -> Self {
         Self {
@@ -97,7 +97,7 @@ impl NopIn {
         }
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, FINAL)
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ping_and_its_echo_stand_at_the_offsets_of_the_standard() {
+    fn nop_layouts_match_rfc() {
         let out = NopOut {
             immediate: true,
             lun: Lun(0x0001_0203_0405_0607),

@@ -46,13 +46,14 @@ pub struct R2t {
 const NAME: &str = "Ready To Transfer";
 
 impl R2t {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x31;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// A reserved Target Transfer Tag (RFC 7143 §11.8.5); a length of zero (RFC 7143 §11.8.4).
+    /// Fails if the Target Transfer Tag is the reserved value (RFC 7143 §11.8.5) or the length is zero
+    /// (§11.8.4).
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         let r2t = Self {
             lun: fields::lun(bhs),
@@ -79,7 +80,7 @@ impl R2t {
         Ok(r2t)
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, FINAL)
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_r2t_stands_at_the_offsets_of_the_standard() {
+    fn r2t_layout_matches_rfc() {
         let r2t = R2t {
             lun: Lun(0x0001_0203_0405_0607),
             itt: InitiatorTaskTag(0x1011_1213),

@@ -77,13 +77,13 @@ impl RejectReason {
 }
 
 impl Reject {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x3f;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// An undefined reason.
+    /// Fails if the reason is undefined.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         let reason = RejectReason::ALL.into_iter().find(|&reason| reason as u8 == bhs[2]);
         Ok(Self {
@@ -99,7 +99,7 @@ impl Reject {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, FINAL)
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reject_stands_at_the_offsets_of_the_standard() {
+    fn reject_layout_matches_rfc() {
         let reject = Reject {
             reason: RejectReason::InvalidPduField,
             stat_sn: StatSn(0x2021_2223),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_the_reasons_of_the_standard_decode() {
+    fn only_defined_reasons_decode() {
         for byte in 0..=255 {
             let mut wire = bhs("3f800000 0 0 0 ffffffff 0 0 0 0 0 0 0");
             wire[2] = byte;

@@ -23,22 +23,22 @@ use crate::serial::{CmdSn, StatSn};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum TaskAttribute {
-    /// 0, which targets treat as SIMPLE.
+    /// Untagged (0), which targets treat as SIMPLE.
     Untagged = 0,
-    /// 1
+    /// SIMPLE (1).
     Simple = 1,
-    /// 2
+    /// ORDERED (2).
     Ordered = 2,
-    /// 3
+    /// HEAD OF QUEUE (3).
     HeadOfQueue = 3,
-    /// 4
+    /// ACA (4).
     Aca = 4,
 }
 
 /// SCSI Command header, opcode 01h.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScsiCommand {
-    /// I bit: outside the command window's order.
+    /// I bit: immediate delivery, bypassing CmdSN order.
     pub immediate: bool,
     /// F bit: no unsolicited Data-Out follows.
     pub is_final: bool,
@@ -82,14 +82,14 @@ impl TaskAttribute {
 }
 
 impl ScsiCommand {
-    /// Opcode on the wire, without the I bit.
+    /// The opcode, without the I bit.
     pub const OPCODE: u8 = 0x01;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// An undefined ATTR; W and F both zero (RFC 7143 §11.3.1); an expected length without a direction
-    /// (RFC 7143 §11.3.1).
+    /// Fails if ATTR is undefined, if W and F are both zero, or if there is an expected length without a
+    /// direction (RFC 7143 §11.3.1).
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         let attribute = bhs[1] & 0x07;
         let [.., c0, c1, c2, c3, c4, c5, c6, c7, c8, c9, c10, c11, c12, c13, c14, c15] = *bhs;
@@ -122,7 +122,7 @@ impl ScsiCommand {
         Ok(command)
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         let flags = bit(self.is_final, FINAL) | bit(self.read, READ) | bit(self.write, WRITE);
@@ -136,8 +136,8 @@ impl ScsiCommand {
             .build()
     }
 
-    /// The whole CDB: the sixteen bytes of the header, joined with an extended CDB if there is one. At most
-    /// [`CDB_LEN_MAX`](crate::limits::CDB_LEN_MAX) bytes, and never fewer than sixteen: the padding of a shorter CDB stays.
+    /// The complete CDB: the header's 16 bytes followed by any extended CDB. It is 16 to
+    /// [`CDB_LEN_MAX`](crate::limits::CDB_LEN_MAX) bytes long, since a shorter CDB keeps its padding.
     #[must_use]
     pub fn full_cdb(&self, ahs: &[Ahs]) -> Cow<'_, [u8]> {
         let extension = ahs.iter().find_map(|segment| match segment {
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_stands_at_the_offsets_of_the_standard() {
+    fn command_layout_matches_rfc() {
         let wire = bhs(
             "01210000 00000000 00010000 00000000 0000002a 00010000 00000007 00000009 2a000000 00100000 80000000 0",
         );
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn an_undefined_attribute_is_an_invalid_field() {
+    fn undefined_attribute_is_rejected() {
         for attribute in 5..=7 {
             let mut wire = command().encode();
             wire[1] = 0xa0 | attribute;
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_or_unsolicited_data_without_a_direction_is_a_protocol_error() {
+    fn data_without_direction_is_rejected() {
         let reject = |flags: u8, len: u32| {
             let wire = ScsiCommand { expected_data_transfer_length: len, ..command() }.encode();
             let mut wire = wire;
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extended_cdb_continues_the_sixteen_bytes() {
+    fn extended_cdb_is_appended() {
         let mut pdu = Pdu::new(command());
         assert_eq!(pdu.full_cdb().len(), 16);
         pdu.ahs = vec![Ahs::BidirectionalReadLength(512), Ahs::ExtendedCdb(vec![0xee; 244].into())];

@@ -42,23 +42,23 @@ pub enum Residual {
     /// Neither O nor U.
     #[default]
     None,
-    /// O bit: so many bytes were not transferred because the expected length was too small.
+    /// O bit: this many bytes were not transferred because the expected length was too small.
     Overflow(u32),
-    /// U bit: so many bytes of the expected length were not transferred.
+    /// U bit: this many bytes of the expected length were not transferred.
     Underflow(u32),
 }
 
 /// SCSI Response header, opcode 21h.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScsiResponse {
-    /// Residual of the write, or only, direction.
+    /// The residual; for a bidirectional command, that of the write.
     pub residual: Residual,
     /// Residual of the read half of a bidirectional command.
     pub bidirectional_residual: Residual,
     /// iSCSI response.
     pub response: ServiceResponse,
-    /// SCSI status; meaningful with [`ServiceResponse::CommandCompleted`] only. Otherwise it is sent as 0 and decodes to
-    /// CHECK CONDITION, so that nobody takes a failure for GOOD.
+    /// SCSI status, valid only with [`ServiceResponse::CommandCompleted`]. Otherwise it is sent as 0 and
+    /// decoded as CHECK CONDITION, so that a failure cannot be mistaken for GOOD.
     pub status: Status,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
@@ -96,7 +96,7 @@ impl ServiceResponse {
 }
 
 impl Residual {
-    /// From the two bits of a header and the count that belongs to them; `None` when both bits are set.
+    /// Decodes the overflow and underflow bits with their count. `None` if both are set.
     pub(super) const fn from_bits(overflow: bool, underflow: bool, count: u32) -> Option<Self> {
         match (overflow, underflow) {
             (false, false) => Some(Self::None),
@@ -123,13 +123,14 @@ pub(super) const OVERFLOW: u8 = 0x04;
 pub(super) const UNDERFLOW: u8 = 0x02;
 
 impl ScsiResponse {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x21;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// An undefined Response or, when the command completed, an undefined Status; overflow and underflow together.
+    /// Fails if Response is undefined, if a completed command's Status is undefined, or if both overflow and
+    /// underflow are set.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         let undefined = |field, value: u8| PduError::UndefinedValue { pdu: NAME, field, value: value.into() };
         let response = ServiceResponse::from_byte(bhs[2]).ok_or_else(|| undefined("Response", bhs[2]))?;
@@ -158,7 +159,7 @@ impl ScsiResponse {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         let (flags, residual) = self.residual.to_bits(OVERFLOW, UNDERFLOW);
@@ -180,8 +181,8 @@ impl ScsiResponse {
     }
 }
 
-/// The data segment of a response with sense data: SenseLength and the sense itself (RFC 7143 §11.4.7). Empty for no
-/// sense. Sense beyond 65535 bytes cannot be stated and is cut; SPC-4 allows 252.
+/// Encodes a response's data segment: SenseLength and the sense data (RFC 7143 §11.4.7), or nothing for empty
+/// sense. Sense is truncated to 65535 bytes; SPC-4 allows only 252.
 #[must_use]
 pub fn sense_segment(sense: &[u8]) -> Bytes {
     if sense.is_empty() {
@@ -194,10 +195,11 @@ pub fn sense_segment(sense: &[u8]) -> Bytes {
     segment.freeze()
 }
 
-/// Splits the data segment of a response into sense and response data (RFC 7143 §11.4.7): both empty for an empty segment.
+/// Splits a response's data segment into sense and response data (RFC 7143 §11.4.7). An empty segment gives
+/// two empty parts.
 ///
 /// # Errors
-/// [`PduError::SenseTruncated`] when SenseLength reaches past the segment.
+/// [`PduError::SenseTruncated`] if SenseLength exceeds the segment.
 pub fn split_sense(segment: &Bytes) -> Result<(Bytes, Bytes), PduError> {
     if segment.is_empty() {
         return Ok((Bytes::new(), Bytes::new()));
@@ -243,14 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn a_response_stands_at_the_offsets_of_the_standard() {
+    fn response_layout_matches_rfc() {
         let wire = bhs("21820002 0 0 0 10111213 0 20212223 30313233 40414243 50515253 0 00000200");
         assert_eq!(response().encode(), wire);
         assert_eq!(ScsiResponse::decode(&wire), Ok(response()));
     }
 
     #[test]
-    fn residual_bits_go_with_their_own_counts() {
+    fn residual_bits_match_their_counts() {
         let wire =
             bhs("21940000 0 0 0 10111213 00000007 20212223 30313233 40414243 50515253 00000001 00000002");
         let decoded = ScsiResponse::decode(&wire).unwrap();
@@ -265,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_undefined_status_is_an_error_and_never_good() {
+    fn undefined_status_is_rejected() {
         for byte in 0..=255 {
             let mut wire = response().encode();
             wire[3] = byte;
@@ -280,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_failure_never_decodes_as_good() {
+    fn target_failure_is_never_good() {
         let failed = ScsiResponse { response: ServiceResponse::TargetFailure, ..response() };
         let wire = failed.encode();
         assert_eq!(&wire[2..4], [1, 0]);
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn sense_is_preceded_by_its_length() {
+    fn sense_has_length_prefix() {
         let segment = sense_segment(&[0x72, 0x06, 0x29]);
         assert_eq!(&segment[..], [0, 3, 0x72, 0x06, 0x29]);
         assert_eq!(&split_sense(&segment).unwrap().0[..], [0x72, 0x06, 0x29]);
@@ -301,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sense_length_past_the_segment_is_an_error() {
+    fn truncated_sense_is_rejected() {
         for segment in [&[0u8, 4, 1, 2, 3][..], &[0], &[0xff, 0xff]] {
             let error = split_sense(&Bytes::copy_from_slice(segment)).unwrap_err();
             assert!(matches!(error, PduError::SenseTruncated { .. }), "{segment:?}");

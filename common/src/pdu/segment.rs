@@ -1,4 +1,4 @@
-//! What the data segment of a PDU on its way out consists of: bytes, or pages of a file that are sent from where they lie.
+//! The data segment of an outgoing PDU: a buffer, or mapped file pages for a zero-copy send.
 
 use std::fmt::Debug;
 use std::io::{self, IoSlice};
@@ -12,15 +12,15 @@ pub trait Data: Clone {
     /// Its length in bytes.
     fn len(&self) -> usize;
 
-    /// Whether there is none.
+    /// Whether it is empty.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// What a system call is given to send it.
+    /// The slice to pass to a vectored write.
     fn io_slice(&self) -> IoSlice<'_>;
 
-    /// The bytes, if this program has them.
+    /// The bytes, unless they are mapped pages.
     fn bytes(&self) -> Option<&[u8]>;
 }
 
@@ -38,21 +38,22 @@ impl Data for Bytes {
     }
 }
 
-/// Pages of a file that are lent until the last copy of what refers to them is dropped.
+/// Mapped file pages, which stay mapped until the last reference is dropped.
 ///
-/// What is in them may change at any time, and the host may take them away. Only the kernel can cope with that.
+/// Their contents may change or become unavailable at any time, so only the kernel may access them directly.
 pub trait Pages: Debug + Send + Sync {
-    /// A part of them for a system call, which fails with `EFAULT` where the host has none of it any more. Nobody else may look into it.
+    /// A range of the pages, only for passing to a system call. That call fails with `EFAULT` if the pages
+    /// are gone.
     fn io_slice(&self, range: Range<usize>) -> IoSlice<'_>;
 
-    /// A copy of a part of them.
+    /// Copies a range of the pages into memory.
     ///
     /// # Errors
-    /// What the host reports.
+    /// Fails if the underlying file cannot be read.
     fn read(&self, range: Range<usize>) -> io::Result<Bytes>;
 }
 
-/// A part of lent pages.
+/// A range of mapped pages.
 #[derive(Clone, Debug)]
 pub struct Lent {
     pages: Arc<dyn Pages>,
@@ -62,9 +63,9 @@ pub struct Lent {
 /// The data segment of a PDU that a target sends.
 #[derive(Clone, Debug)]
 pub enum Segment {
-    /// Bytes that this program has.
+    /// A buffer in memory.
     Bytes(Bytes),
-    /// Bytes that it has not.
+    /// Mapped file pages.
     Lent(Lent),
 }
 
@@ -95,13 +96,13 @@ impl PartialEq for Segment {
 impl Eq for Segment {}
 
 impl Segment {
-    /// The first `len` bytes of lent pages.
+    /// Creates a segment from the first `len` bytes of mapped pages.
     #[must_use]
     pub fn lent(pages: Arc<dyn Pages>, len: usize) -> Self {
         Self::Lent(Lent { pages, range: 0..len })
     }
 
-    /// A part of it, which must lie within it.
+    /// A subrange, which must be in bounds.
     #[must_use]
     pub fn slice(&self, range: Range<usize>) -> Self {
         match self {
@@ -114,7 +115,7 @@ impl Segment {
         }
     }
 
-    /// Leaves at most the first `len` bytes.
+    /// Shortens the segment to at most `len` bytes.
     pub fn truncate(&mut self, len: usize) {
         match self {
             Self::Bytes(bytes) => bytes.truncate(len),
@@ -122,7 +123,7 @@ impl Segment {
         }
     }
 
-    /// The bytes: those of lent pages are read first, and the pages are given back.
+    /// Converts the segment into a buffer, copying and releasing any mapped pages.
     ///
     /// # Errors
     /// As [`Pages::read`].
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn lent_pages_are_cut_as_bytes_are() {
+    fn mapped_pages_slice_like_bytes() {
         let mut both = [Segment::lent(Arc::new(Letters), 8), Bytes::from_static(b"abcdefgh").into()];
         for segment in &mut both {
             segment.truncate(9);

@@ -17,17 +17,17 @@ use super::{Bhs, InitiatorTaskTag, TargetTransferTag};
 use crate::scsi::Lun;
 use crate::serial::StatSn;
 
-/// What is asked for again (RFC 7143 §11.16.1).
+/// The type of a SNACK (RFC 7143 §11.16.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum SnackKind {
-    /// Data-In or R2T PDUs.
+    /// Retransmit Data-In or R2T PDUs.
     DataOrR2t = 0,
-    /// Status PDUs.
+    /// Retransmit status PDUs.
     Status = 1,
     /// Positive acknowledgement of Data-In.
     DataAck = 2,
-    /// Data-In again, cut anew.
+    /// Retransmit Data-In with resegmentation.
     RData = 3,
 }
 
@@ -46,18 +46,18 @@ pub struct SnackRequest {
     pub exp_stat_sn: StatSn,
     /// BegRun.
     pub beg_run: u32,
-    /// RunLength; 0 is everything from BegRun on.
+    /// RunLength; 0 means everything from BegRun on.
     pub run_length: u32,
 }
 
 impl SnackRequest {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x10;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// An undefined type.
+    /// Fails if the type is undefined.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         Ok(Self {
             kind: match bhs[1] & 0x0f {
@@ -79,7 +79,7 @@ impl SnackRequest {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, FINAL | self.kind as u8)
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snack_stands_at_the_offsets_of_the_standard() {
+    fn snack_layout_matches_rfc() {
         let snack = SnackRequest {
             kind: SnackKind::DataAck,
             lun: Lun(0x0001_0203_0405_0607),
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn an_undefined_type_is_named() {
+    fn undefined_type_is_rejected() {
         let wire = bhs("10840000 0 0 0 0 0 0 0 0 0 0 0");
         assert_eq!(SnackRequest::decode(&wire), Err(undefined("SNACK Request", "Type", 4)));
     }

@@ -47,7 +47,7 @@ fn status() -> impl Strategy<Value = Status> {
     (0..=0xffu8).prop_filter_map("undefined", Status::from_byte)
 }
 
-/// T, C, CSG, NSG.
+/// Valid combinations of T, C, CSG and NSG.
 fn stages() -> impl Strategy<Value = (bool, bool, Stage, Stage)> {
     use Stage::*;
     select(vec![
@@ -60,7 +60,7 @@ fn stages() -> impl Strategy<Value = (bool, bool, Stage, Stage)> {
     ])
 }
 
-/// F, C.
+/// Valid combinations of F and C.
 fn text_flags() -> impl Strategy<Value = (bool, bool)> {
     select(vec![(false, false), (true, false), (false, true)])
 }
@@ -390,7 +390,7 @@ pub(super) fn ahs_chain() -> impl Strategy<Value = Vec<Ahs>> {
     (cdb, read, other).prop_map(|(a, b, c)| [a, b, c].into_iter().flatten().collect())
 }
 
-/// Whole PDUs of an initiator, with segments where their type has them.
+/// Complete initiator PDUs, with the segments that their type allows.
 pub(super) fn initiator_pdu() -> impl Strategy<Value = InitiatorPdu> {
     (initiator_header(), ahs_chain(), small_bytes(0..70)).prop_map(|(header, ahs, data)| Pdu {
         ahs: if header.has_ahs() { ahs } else { Vec::new() },

@@ -22,23 +22,23 @@ use crate::serial::{CmdSn, DataSn, StatSn};
 /// Function code (RFC 7143 §11.5.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TaskManagementFunction {
-    /// 1
+    /// ABORT TASK (1).
     AbortTask,
-    /// 2
+    /// ABORT TASK SET (2).
     AbortTaskSet,
-    /// 3
+    /// CLEAR ACA (3).
     ClearAca,
-    /// 4
+    /// CLEAR TASK SET (4).
     ClearTaskSet,
-    /// 5
+    /// LOGICAL UNIT RESET (5).
     LogicalUnitReset,
-    /// 6
+    /// TARGET WARM RESET (6).
     TargetWarmReset,
-    /// 7
+    /// TARGET COLD RESET (7).
     TargetColdReset,
-    /// 8
+    /// TASK REASSIGN (8).
     TaskReassign,
-    /// 9 and others: RFC 7144 functions and codes without a meaning here.
+    /// An RFC 7144 function or an undefined code.
     Other(u8),
 }
 
@@ -103,7 +103,7 @@ pub struct TaskManagementResponse {
 }
 
 impl TaskManagementFunction {
-    /// The function of a code of seven bits; codes without a meaning here become [`Self::Other`].
+    /// Decodes a 7-bit function code. Unknown codes become [`Self::Other`].
     #[must_use]
     pub const fn from_code(code: u8) -> Self {
         match code & 0x7f {
@@ -153,10 +153,10 @@ impl TaskManagementResult {
 }
 
 impl TaskManagementRequest {
-    /// Opcode on the wire, without the I bit.
+    /// The opcode, without the I bit.
     pub const OPCODE: u8 = 0x02;
 
-    /// Reads the header. An unknown function is for the session to answer (response 5), not a malformed PDU.
+    /// Decodes the header. An unknown function is not an error here: the session rejects it with response 5.
     #[must_use]
     pub fn decode(bhs: &Bhs) -> Self {
         Self {
@@ -172,7 +172,7 @@ impl TaskManagementRequest {
         }
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE | bit(self.immediate, IMMEDIATE), FINAL | self.function.code())
@@ -188,13 +188,13 @@ impl TaskManagementRequest {
 }
 
 impl TaskManagementResponse {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x22;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// An undefined Response.
+    /// Fails if the response code is undefined.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         Ok(Self {
             response: TaskManagementResult::from_byte(bhs[2]).ok_or(PduError::UndefinedValue {
@@ -209,7 +209,7 @@ impl TaskManagementResponse {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, FINAL)
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_stands_at_the_offsets_of_the_standard() {
+    fn request_layout_matches_rfc() {
         let request = TaskManagementRequest {
             immediate: true,
             function: TaskManagementFunction::AbortTask,
@@ -247,14 +247,14 @@ mod tests {
     }
 
     #[test]
-    fn every_function_code_survives() {
+    fn function_codes_round_trip() {
         for code in 0..=0x7f {
             assert_eq!(TaskManagementFunction::from_code(0x80 | code).code(), code, "the top bit is F");
         }
     }
 
     #[test]
-    fn a_response_stands_at_the_offsets_of_the_standard() {
+    fn response_layout_matches_rfc() {
         let response = TaskManagementResponse {
             response: TaskManagementResult::Rejected,
             itt: InitiatorTaskTag(0x1011_1213),
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn an_undefined_response_code_is_an_error() {
+    fn undefined_response_is_rejected() {
         let wire = bhs("22800700 0 0 0 0 0 0 0 0 0 0 0");
         let error = undefined("Task Management Function Response", "Response", 7);
         assert_eq!(TaskManagementResponse::decode(&wire), Err(error));

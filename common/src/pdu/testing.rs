@@ -1,4 +1,4 @@
-//! Writing wire vectors as the figures of RFC 7143 §11 show them: twelve words of four bytes.
+//! Helpers for writing test vectors as in the figures of RFC 7143 §11: twelve 4-byte words.
 
 use super::{BHS_LEN, Bhs, PduError};
 

@@ -24,13 +24,13 @@ pub struct TextRequest {
     pub immediate: bool,
     /// F bit: last request of the exchange.
     pub is_final: bool,
-    /// C bit: the text goes on in the next request.
+    /// C bit: the text continues in the next request.
     pub continues: bool,
     /// Logical unit, copied from the response when the tag is valid.
     pub lun: Lun,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
-    /// Tag that the target handed out, or reserved in the first request.
+    /// The tag from the target's last response, or reserved in the first request.
     pub ttt: TargetTransferTag,
     /// CmdSN.
     pub cmd_sn: CmdSn,
@@ -43,7 +43,7 @@ pub struct TextRequest {
 pub struct TextResponse {
     /// F bit: the exchange is over.
     pub is_final: bool,
-    /// C bit: the text goes on in the next response.
+    /// C bit: the text continues in the next response.
     pub continues: bool,
     /// Logical unit.
     pub lun: Lun,
@@ -67,13 +67,13 @@ fn check_flags(pdu: &'static str, bhs: &Bhs) -> Result<(), PduError> {
 }
 
 impl TextRequest {
-    /// Opcode on the wire, without the I bit.
+    /// The opcode, without the I bit.
     pub const OPCODE: u8 = 0x04;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// F and C together.
+    /// Fails if F and C are both set.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         check_flags("Text Request", bhs)?;
         Ok(Self {
@@ -88,7 +88,7 @@ impl TextRequest {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         let flags = bit(self.is_final, FINAL) | bit(self.continues, CONTINUE);
@@ -103,13 +103,13 @@ impl TextRequest {
 }
 
 impl TextResponse {
-    /// Opcode on the wire.
+    /// The opcode.
     pub const OPCODE: u8 = 0x24;
 
-    /// Reads the header.
+    /// Decodes the header.
     ///
     /// # Errors
-    /// F and C together.
+    /// Fails if F and C are both set.
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
         check_flags("Text Response", bhs)?;
         Ok(Self {
@@ -124,7 +124,7 @@ impl TextResponse {
         })
     }
 
-    /// The header with its lengths still zero.
+    /// Encodes the header, with its length fields zero.
     #[must_use]
     pub fn encode(&self) -> Bhs {
         Fields::new(Self::OPCODE, bit(self.is_final, FINAL) | bit(self.continues, CONTINUE))
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_and_response_stand_at_the_offsets_of_the_standard() {
+    fn text_layouts_match_rfc() {
         let request = TextRequest {
             immediate: true,
             is_final: true,
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_pdu_cannot_be_continued() {
+    fn final_with_continue_is_rejected() {
         let wire = bhs("04c00000 0 0 0 0 0 0 0 0 0 0 0");
         assert!(matches!(
             TextRequest::decode(&wire),

@@ -1,4 +1,4 @@
-//! A PDU ready to be sent: three slices for one vectored write, the data segment among them uncopied.
+//! Encodes a PDU as three slices for one vectored write, without copying its data segment.
 
 use std::io::{self, IoSlice};
 
@@ -12,7 +12,7 @@ use super::segment::{Data, Segment};
 use super::{Ahs, BHS_LEN, Pdu};
 use crate::limits::{AHS_LEN_MAX, DATA_SEGMENT_LEN_MAX};
 
-/// A PDU as it goes onto the wire.
+/// An encoded PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WirePdu<D = Bytes> {
     head: SmallVec<[u8; BHS_LEN + DIGEST_LEN]>,
@@ -28,7 +28,7 @@ struct Tail {
 }
 
 impl Tail {
-    /// Of a data segment of `len` bytes without a digest. An empty one has no padding.
+    /// The padding for a data segment of `len` bytes, without a digest.
     fn of(len: usize) -> Self {
         Self { len: padding(len), ..Self::default() }
     }
@@ -48,17 +48,18 @@ impl Tail {
     }
 }
 
-/// Zero bytes that bring a segment of `len` bytes to a multiple of four (RFC 7143 §11.1).
+/// The number of zero bytes that pad `len` to a multiple of four (RFC 7143 §11.1).
 #[must_use]
 pub const fn padding(len: usize) -> usize {
     len.wrapping_neg() & 3
 }
 
 impl<H: Header, D: Data> Pdu<H, D> {
-    /// Lays the PDU out with its lengths, padding and digests. The data segment is shared, not copied.
+    /// Encodes the PDU with its lengths, padding and digests. The data segment is shared, not copied.
     ///
     /// # Errors
-    /// A segment longer than its length field can state, or one that this PDU does not have; a data digest of lent pages.
+    /// Fails if a segment is too long for its length field or not allowed on this PDU, or if mapped pages
+    /// would need a data digest.
     pub fn encode(&self, digests: Digests) -> Result<WirePdu<D>, EncodeError> {
         let pdu = self.header.name();
         let ahs_len: usize = self.ahs.iter().map(Ahs::wire_len).sum();
@@ -100,20 +101,20 @@ impl<H: Header, D: Data> Pdu<H, D> {
 }
 
 impl<D: Data> WirePdu<D> {
-    /// Bytes on the wire.
+    /// The length on the wire, in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.head.len() + self.data.len() + self.tail.len
     }
 
-    /// Never: a PDU has a header.
+    /// Always false, since a PDU has a header.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Headers with their digest, the data segment, padding with the data digest: to be written in this order. The second
-    /// and the third may be empty.
+    /// The slices to write, in order: the headers with their digest, the data segment, and the padding with
+    /// the data digest. The last two may be empty.
     #[must_use]
     pub fn slices(&self) -> [IoSlice<'_>; 3] {
         [IoSlice::new(&self.head), self.data.io_slice(), IoSlice::new(self.tail.as_slice())]
@@ -121,16 +122,16 @@ impl<D: Data> WirePdu<D> {
 }
 
 impl WirePdu<Segment> {
-    /// Whether its data lies in lent pages.
+    /// Whether the data is in mapped pages.
     #[must_use]
     pub fn is_lent(&self) -> bool {
         matches!(self.data, Segment::Lent(_))
     }
 
-    /// Reads the data into memory if it lies in lent pages, and gives these back.
+    /// Copies any mapped data into memory and releases the pages.
     ///
     /// # Errors
-    /// As [`Pages::read`](super::Pages::read). The data lies where it did then.
+    /// As [`Pages::read`](super::Pages::read). The PDU is then unchanged.
     pub fn read(&mut self) -> io::Result<()> {
         self.data = self.data.clone().read()?.into();
         Ok(())
@@ -138,7 +139,7 @@ impl WirePdu<Segment> {
 }
 
 impl WirePdu {
-    /// All bytes in one piece, copied.
+    /// Copies the whole PDU into one buffer.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(self.len());
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_padded_to_four_bytes_and_its_length_is_stated_without_padding() {
+    fn data_is_padded_to_four_bytes() {
         for (data, wire_len) in
             [(&b""[..], 48), (b"a", 52), (b"ab", 52), (b"abc", 52), (b"abcd", 52), (b"abcde", 56)]
         {
@@ -183,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_cover_headers_and_padded_data_and_spare_empty_data() {
+    fn digests_cover_headers_and_padding() {
         let bytes = ping(b"abc").encode(Digests::BOTH).unwrap().to_bytes();
         assert_eq!(bytes.len(), 48 + 4 + 4 + 4);
         assert_eq!(bytes[48..52], crc32c(&bytes[..48]).to_wire());
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_data_segment_is_not_copied() {
+    fn data_segment_is_not_copied() {
         let data = Bytes::from(vec![7; 4096]);
         let pdu = Pdu::with_data(ping(b"").header, data.clone());
         let wire = pdu.encode(Digests::BOTH).unwrap();
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn additional_header_segments_count_in_words_and_belong_to_the_header_digest() {
+    fn header_digest_covers_ahs() {
         let mut pdu = Pdu::new(
             ScsiCommand::decode(&{
                 let mut bhs = [0; 48];
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn invalid_segments_fail_to_encode() {
         let too_long = Pdu::with_data(ping(b"").header, Bytes::from(vec![0; 1 << 24]));
         assert_eq!(too_long.encode(Digests::NONE), Err(EncodeError::DataTooLong { len: 1 << 24 }));
         let longest = Pdu::with_data(ping(b"").header, too_long.data.slice(1..));
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_additional_header_segments_are_refused() {
+    fn oversized_ahs_fails_to_encode() {
         let mut bhs = [0; 48];
         (bhs[0], bhs[1]) = (1, 0x81);
         let mut pdu = Pdu::new(ScsiCommand::decode(&bhs).unwrap());

@@ -1,7 +1,7 @@
-//! A data segment that is received where it will stay, and not in the framer's buffer.
+//! Direct data placement: receives a data segment into the caller's memory instead of the framer's buffer.
 //!
-//! For data that comes in several PDUs and belongs together, as that of a long read does: the operating system puts it into its
-//! final place, and nobody copies it.
+//! This lets the kernel put the Data-In PDUs of a long read into one contiguous buffer, without a further
+//! copy.
 
 use bytes::{Buf, BytesMut};
 
@@ -9,24 +9,24 @@ use super::{BHS_LEN, Bhs, FrameError, Framer};
 use crate::pdu::digest::{DIGEST_LEN, crc32c};
 use crate::pdu::wire::padding;
 
-/// The PDU whose data segment is received in place.
+/// A PDU whose data segment is being received in place.
 #[derive(Debug)]
 pub(super) struct Placed {
     bhs: Bhs,
     memory: BytesMut,
-    /// Bytes of the memory that were in use before.
+    /// Offset of the data segment in `memory`.
     start: usize,
-    /// Where the data segment ends in it.
+    /// Offset of its end.
     end: usize,
 }
 
 impl Placed {
-    /// Bytes of it that are here: its header and what came of its data.
+    /// Bytes received so far, including the header.
     pub(super) fn received(&self) -> usize {
         BHS_LEN + self.memory.len() - self.start
     }
 
-    /// Where the rest of it goes. Append to it only.
+    /// The destination of the remaining data. Only append to it.
     pub(super) const fn memory_mut(&mut self) -> &mut BytesMut {
         &mut self.memory
     }
@@ -37,13 +37,14 @@ impl Placed {
 }
 
 impl Framer {
-    /// Has the rest of the data segment whose header has come received behind what `memory` holds, if `least` bytes of it or more are
-    /// missing. `memory` is asked for with the header; without an answer the segment is received as any other.
+    /// Receives the current PDU's data segment in place, if at least `least` bytes of it are still missing.
+    /// `memory` is called with the header and returns the buffer to append to, or `None` to receive the
+    /// segment as usual.
     ///
-    /// To be called after [`Framer::next_pdu`] answered `None`. [`Framer::next_placed`] then gives the PDU, and [`Framer::room`] must be
-    /// where the next bytes are read to.
+    /// Call it after [`Framer::next_pdu`] has returned `None`. Further bytes must then be read into
+    /// [`Framer::room`], and [`Framer::next_placed`] returns the PDU.
     pub fn place(&mut self, least: usize, memory: impl FnOnce(&Bhs) -> Option<BytesMut>) {
-        // Before the header is checked its lengths may be anything, and must not make anybody allocate.
+        // Never allocate based on the lengths in an unchecked header.
         if !self.headers_checked || self.placed.is_some() {
             return;
         }
@@ -63,10 +64,12 @@ impl Framer {
         self.placed = Some(Placed { bhs, memory, start, end: start + layout.data_len });
     }
 
-    /// The PDU whose data segment is received in place, once it is whole: its header, and the memory with the data at its end.
+    /// The PDU that was received in place, once it is complete: its header, and the buffer with the data
+    /// appended.
     ///
     /// # Errors
-    /// [`FrameError::DataDigest`]: the PDU and the memory are lost, and the next call of [`Framer::next_pdu`] goes on behind it.
+    /// [`FrameError::DataDigest`] if the digest is wrong. The PDU and the buffer are dropped, and
+    /// [`Framer::next_pdu`] continues with the next PDU.
     pub fn next_placed(&mut self) -> Result<Option<(Bhs, BytesMut)>, FrameError> {
         let whole = |placed: &mut Placed| placed.missing() == 0;
         let Some(placed) = &self.placed else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! What the framer says about streams: whole, cut, over-long and spoiled ones.
+//! Tests of the framer with complete, split, oversized and corrupted streams.
 
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -13,7 +13,7 @@ const DIGEST_CHOICES: [Digests; 4] = [
     Digests::BOTH,
 ];
 
-/// A NOP-Out with the given data, as it stands on the wire.
+/// An encoded NOP-Out with the given data.
 fn ping(data: &[u8], digests: Digests) -> Vec<u8> {
     let mut bhs = [0; BHS_LEN];
     bhs[1] = 0x80;
@@ -27,8 +27,8 @@ fn framer(digests: Digests) -> Framer {
     framer
 }
 
-/// A basic header segment that states lengths.
-fn stating(ahs_words: u8, data_len: u32) -> Vec<u8> {
+/// A basic header segment with the given length fields.
+fn header_with_lengths(ahs_words: u8, data_len: u32) -> Vec<u8> {
     let mut bhs = vec![0; BHS_LEN];
     bhs[1] = 0x80;
     bhs[4..8].copy_from_slice(&data_len.to_be_bytes());
@@ -37,7 +37,7 @@ fn stating(ahs_words: u8, data_len: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_pdu_comes_out_when_its_last_byte_is_in_and_not_before() {
+fn pdu_completes_at_last_byte() {
     for digests in DIGEST_CHOICES {
         let wire = ping(b"hello", digests);
         let mut framer = framer(digests);
@@ -52,14 +52,14 @@ fn a_pdu_comes_out_when_its_last_byte_is_in_and_not_before() {
 }
 
 #[test]
-fn a_data_segment_at_the_limit_passes_and_one_more_byte_fails_on_the_header_alone() {
+fn oversized_data_fails_at_header() {
     let limit = DATA_SEGMENT_LEN_DEFAULT;
     let mut at_limit = framer(Digests::NONE);
-    at_limit.push(&stating(0, limit));
+    at_limit.push(&header_with_lengths(0, limit));
     assert_eq!(at_limit.next_pdu(), Ok(None));
 
     let mut over = framer(Digests::NONE);
-    let bhs = stating(0, limit + 1);
+    let bhs = header_with_lengths(0, limit + 1);
     over.push(&bhs[..BHS_LEN - 1]);
     assert_eq!(over.next_pdu(), Ok(None));
     over.push(&bhs[BHS_LEN - 1..]);
@@ -71,13 +71,13 @@ fn a_data_segment_at_the_limit_passes_and_one_more_byte_fails_on_the_header_alon
 }
 
 #[test]
-fn additional_header_segments_have_a_limit_of_their_own() {
+fn ahs_length_is_limited() {
     let limits = FrameLimits { ahs_len: 8, ..FrameLimits::default() };
     let mut framer = Framer::new(limits);
-    framer.push(&stating(2, 0));
+    framer.push(&header_with_lengths(2, 0));
     framer.push(&[0; 8]);
     assert_eq!(framer.next_pdu().unwrap().unwrap().ahs.len(), 8);
-    framer.push(&stating(3, 0));
+    framer.push(&header_with_lengths(3, 0));
     assert!(matches!(framer.next_pdu(), Err(FrameError::AhsTooLong { len: 12, limit: 8, .. })));
 }
 
@@ -85,58 +85,58 @@ fn additional_header_segments_have_a_limit_of_their_own() {
 fn limits_can_grow_after_login() {
     let mut framer = framer(Digests::NONE);
     framer.set_limits(FrameLimits { data_segment_len: 9000, ..FrameLimits::default() });
-    framer.push(&stating(0, 9000));
+    framer.push(&header_with_lengths(0, 9000));
     framer.push(&[5; 9000]);
     assert_eq!(framer.next_pdu().unwrap().unwrap().data.len(), 9000);
 }
 
 #[test]
-fn a_stated_length_reserves_memory_only_after_it_was_checked() {
+fn unchecked_length_allocates_nothing() {
     let mut framer = framer(Digests::NONE);
-    framer.push(&stating(0, (1 << 24) - 1));
+    framer.push(&header_with_lengths(0, (1 << 24) - 1));
     assert!(framer.room().get_ref().capacity() < 4 * READ_CHUNK);
     assert!(framer.next_pdu().is_err());
     assert_eq!(framer.buffered(), 0);
 }
 
 #[test]
-fn the_rest_of_a_large_pdu_is_read_at_once_and_of_the_next_its_headers() {
+fn large_pdu_takes_one_read() {
     let len = 1 << 20;
     let mut framer = Framer::new(FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() });
-    framer.push(&stating(0, len));
+    framer.push(&header_with_lengths(0, len));
     assert_eq!(framer.next_pdu(), Ok(None));
     let mut room = framer.room();
-    assert_eq!(room.remaining_mut(), len as usize + AHEAD);
+    assert_eq!(room.remaining_mut(), len as usize + READ_AHEAD);
     room.put_bytes(3, len as usize);
-    room.put_slice(&stating(0, len));
+    room.put_slice(&header_with_lengths(0, len));
     assert_eq!(framer.next_pdu().unwrap().unwrap().data.len(), len as usize);
     assert_eq!(framer.next_pdu(), Ok(None));
-    assert_eq!(framer.room().remaining_mut(), len as usize + AHEAD);
+    assert_eq!(framer.room().remaining_mut(), len as usize + READ_AHEAD);
 }
 
 #[test]
-fn after_a_small_pdu_the_next_read_takes_many() {
+fn small_pdu_restores_large_reads() {
     let mut framer = Framer::new(FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() });
     framer.push(&ping(&[7; 1 << 16], Digests::NONE));
     assert!(framer.next_pdu().unwrap().is_some());
-    assert_eq!(framer.room().remaining_mut(), AHEAD);
+    assert_eq!(framer.room().remaining_mut(), READ_AHEAD);
     framer.push(&ping(&[7; 64], Digests::NONE));
     assert!(framer.next_pdu().unwrap().is_some());
     assert!(framer.room().remaining_mut() >= READ_CHUNK / 4);
 }
 
 #[test]
-fn a_connection_has_room_for_a_few_commands_until_more_come_at_a_time_or_one_with_data() {
+fn quiet_connection_uses_small_buffer() {
     let mut framer = framer(Digests::NONE);
     let small = |framer: &mut Framer| {
         let room = framer.room();
-        (room.remaining_mut(), room.get_ref().capacity()) == (AHEAD, AHEAD)
+        (room.remaining_mut(), room.get_ref().capacity()) == (READ_AHEAD, READ_AHEAD)
     };
-    for more in [ping(&[7; 16], Digests::NONE).repeat(AHEAD / 64), stating(0, 4096)] {
+    for more in [ping(&[7; 16], Digests::NONE).repeat(READ_AHEAD / 64), header_with_lengths(0, 4096)] {
         assert!(small(&mut framer));
         framer.room().put_slice(&ping(b"", Digests::NONE));
         assert!(framer.next_pdu().unwrap().is_some());
-        assert_eq!(framer.room().remaining_mut(), AHEAD);
+        assert_eq!(framer.room().remaining_mut(), READ_AHEAD);
         framer.relax();
         framer.room().put_slice(&more);
         while framer.next_pdu().unwrap().is_some() {}
@@ -149,7 +149,7 @@ fn a_connection_has_room_for_a_few_commands_until_more_come_at_a_time_or_one_wit
 }
 
 #[test]
-fn data_is_a_slice_of_the_receive_buffer() {
+fn data_shares_the_receive_buffer() {
     let mut framer = framer(Digests::NONE);
     framer.push(&ping(&[7; 64], Digests::NONE));
     let expected = framer.buffer[BHS_LEN..].as_ptr();
@@ -157,10 +157,10 @@ fn data_is_a_slice_of_the_receive_buffer() {
 }
 
 #[test]
-fn memory_that_everybody_has_let_go_of_is_read_into_again() {
+fn released_buffer_is_reused() {
     let mut framer = framer(Digests::NONE);
-    // From here on there is room for many.
-    framer.room().put_slice(&ping(&[7; 16], Digests::NONE).repeat(AHEAD / 64));
+    // Make the connection busy, so that it uses a full-size buffer.
+    framer.room().put_slice(&ping(&[7; 16], Digests::NONE).repeat(READ_AHEAD / 64));
     while framer.next_pdu().unwrap().is_some() {}
     let mut read = || {
         framer.room().put_slice(&ping(&[7; 64], Digests::NONE));
@@ -176,7 +176,7 @@ fn memory_that_everybody_has_let_go_of_is_read_into_again() {
 }
 
 #[test]
-fn a_data_digest_error_costs_one_pdu() {
+fn data_digest_error_drops_one_pdu() {
     let digests = Digests { header: false, data: true };
     let mut bad = ping(b"spoiled", digests);
     bad[BHS_LEN] ^= 1;
@@ -190,7 +190,7 @@ fn a_data_digest_error_costs_one_pdu() {
 }
 
 #[test]
-fn the_data_digest_covers_the_padding() {
+fn data_digest_covers_padding() {
     let digests = Digests { header: false, data: true };
     let mut bad = ping(b"abc", digests);
     bad[BHS_LEN + 3] = 1;
@@ -200,7 +200,7 @@ fn the_data_digest_covers_the_padding() {
 }
 
 #[test]
-fn without_a_digest_padding_may_hold_anything() {
+fn padding_is_ignored_without_digest() {
     let mut wire = ping(b"abc", Digests::NONE);
     wire[BHS_LEN + 3] = 0xee;
     let mut framer = framer(Digests::NONE);
@@ -209,7 +209,7 @@ fn without_a_digest_padding_may_hold_anything() {
 }
 
 #[test]
-fn any_flipped_bit_of_a_header_is_fatal_under_a_header_digest() {
+fn header_bit_flip_is_fatal() {
     let wire = ping(b"", Digests::BOTH);
     for bit in 0..wire.len() * 8 {
         let mut wire = wire.clone();
@@ -224,7 +224,7 @@ fn any_flipped_bit_of_a_header_is_fatal_under_a_header_digest() {
 }
 
 #[test]
-fn digests_switched_after_login_apply_to_bytes_that_are_already_here() {
+fn new_digests_apply_to_buffered_bytes() {
     let mut framer = framer(Digests::NONE);
     framer.push(&ping(b"last of the login", Digests::NONE));
     framer.push(&ping(b"first of full feature", Digests::BOTH));
@@ -234,7 +234,7 @@ fn digests_switched_after_login_apply_to_bytes_that_are_already_here() {
 }
 
 #[test]
-fn a_header_that_was_looked_at_before_the_switch_is_looked_at_again() {
+fn digest_change_rechecks_header() {
     let wire = ping(b"data", Digests::BOTH);
     let mut spoiled = wire.clone();
     spoiled[BHS_LEN] ^= 1;
@@ -248,8 +248,8 @@ fn a_header_that_was_looked_at_before_the_switch_is_looked_at_again() {
     }
 }
 
-/// Everything the framer says about a stream that comes in pieces; data segments of which `place` bytes or more are missing when their
-/// header is there are received in place.
+/// Frames a stream that is split at `cuts` and returns all results. Data segments with at least `place` bytes
+/// missing after their header are received in place.
 fn frame(stream: &[u8], cuts: &[usize], digests: Digests, place: usize) -> Vec<Result<RawPdu, FrameError>> {
     let mut framer = framer(digests);
     let mut out = Vec::new();
@@ -277,10 +277,10 @@ fn frame(stream: &[u8], cuts: &[usize], digests: Digests, place: usize) -> Vec<R
     out
 }
 
-/// What is in the memory before a data segment is placed there.
+/// The buffer's contents before a data segment is placed in it.
 const BEFORE: &str = "what came before";
 
-/// The next PDU, wherever it was received.
+/// The next PDU, whether or not it was received in place.
 fn next(framer: &mut Framer) -> Result<Option<RawPdu>, FrameError> {
     let Some((bhs, memory)) = framer.next_placed()? else { return framer.next_pdu() };
     let data = memory.freeze();
@@ -289,13 +289,13 @@ fn next(framer: &mut Framer) -> Result<Option<RawPdu>, FrameError> {
 }
 
 #[test]
-fn a_long_data_segment_is_received_right_behind_what_belongs_before_it() {
+fn placed_segments_are_contiguous() {
     let limits = FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() };
     let mut framer = Framer::new(limits);
     let mut whole = BytesMut::with_capacity(300_000);
     let start = whole.as_ptr();
     for (value, len) in [(1, 100_000), (2, 200_000)] {
-        framer.room().put_slice(&stating(0, u32::try_from(len).unwrap()));
+        framer.room().put_slice(&header_with_lengths(0, u32::try_from(len).unwrap()));
         framer.room().put_slice(&[value; 100]);
         assert_eq!(framer.next_pdu(), Ok(None));
         framer.place(len, |_| panic!("so much is not missing any more"));
@@ -308,16 +308,16 @@ fn a_long_data_segment_is_received_right_behind_what_belongs_before_it() {
         whole.unsplit(data);
     }
     assert_eq!((whole.len(), whole.as_ptr()), (300_000, start), "the memory is the same, in one piece");
-    assert!(framer.room().remaining_mut() <= AHEAD, "another long segment most likely follows");
+    assert!(framer.room().remaining_mut() <= READ_AHEAD, "another long segment most likely follows");
     framer.push(&ping(b"", Digests::NONE));
     assert!(framer.next_pdu().unwrap().is_some());
     assert!(framer.room().remaining_mut() > READ_CHUNK);
 }
 
 #[test]
-fn nothing_is_placed_by_a_header_that_was_not_checked() {
+fn unchecked_header_is_not_placed() {
     let mut framer = framer(Digests { header: true, data: false });
-    framer.push(&stating(0, 8000));
+    framer.push(&header_with_lengths(0, 8000));
     assert_eq!(framer.next_pdu(), Ok(None));
     framer.place(1, |_| panic!("its digest is not there yet"));
 }
@@ -330,7 +330,7 @@ fn cuts(indices: &[Index], len: usize) -> Vec<usize> {
 
 proptest! {
     #[test]
-    fn whole_pdus_survive_any_split(
+    fn pdus_survive_any_split(
         pdus in prop::collection::vec(strategies::initiator_pdu(), 1..6),
         indices in prop::collection::vec(any::<Index>(), 0..12),
         choice in 0..4usize,
@@ -345,7 +345,7 @@ proptest! {
     }
 
     #[test]
-    fn spoiled_streams_give_the_same_answers_for_any_split(
+    fn errors_are_independent_of_split(
         pdus in prop::collection::vec(strategies::initiator_pdu(), 1..5),
         indices in prop::collection::vec(any::<Index>(), 0..12),
         flips in prop::collection::vec((any::<Index>(), 1..=255u8), 1..4),
