@@ -1,4 +1,4 @@
-//! Where initiators find a portal: a portal on every address of the host is told as the addresses that the host has.
+//! The addresses at which initiators reach a portal. A wildcard portal expands to the host's addresses.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -29,7 +29,7 @@ pub fn reachable(bound: SocketAddr, announce: Option<&Announce>, interfaces: &[I
     found.into_iter().map(shown).collect()
 }
 
-/// The addresses of the host's interfaces that are up; none when the host does not tell.
+/// The addresses of the host's interfaces that are up; empty if they cannot be listed.
 #[must_use]
 pub fn of_host() -> Vec<IpAddr> {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
@@ -58,20 +58,20 @@ mod tests {
     }
 
     #[test]
-    fn a_portal_on_every_address_is_reached_at_those_of_its_family_and_loopback_comes_last() {
+    fn wildcard_portal_lists_loopback_last() {
         assert_eq!(at("0.0.0.0:3260", None), ["192.168.1.10:3260", "127.0.0.1:3260"]);
         assert_eq!(at("[::]:3261", None), ["[fd00::10]:3261", "[::1]:3261"]);
         assert_eq!(reachable("0.0.0.0:1".parse().unwrap(), None, &[]), ["0.0.0.0:1"]);
     }
 
     #[test]
-    fn a_portal_on_one_address_is_reached_there() {
+    fn specific_address_is_kept() {
         assert_eq!(at("127.0.0.1:40001", None), ["127.0.0.1:40001"]);
         assert_eq!(at("[::1]:40001", None), ["[::1]:40001"]);
     }
 
     #[test]
-    fn an_announced_address_is_the_one_that_is_told() {
+    fn announced_address_takes_precedence() {
         assert_eq!(at("127.0.0.1:40001", Some("storage.example")), ["storage.example:40001"]);
         assert_eq!(at("0.0.0.0:40001", Some("10.0.2.2:3260")), ["10.0.2.2:3260"]);
     }

@@ -1,4 +1,4 @@
-//! Making a differencing disk, for `image create --parent`, and for snapshots and resets, whether the image is served or not.
+//! Creates differencing disks for `image create --parent`, snapshots and resets, online or offline.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::store::snapshots;
 /// Checks that `image` can have a child; `depth` is the number of files in its own chain.
 ///
 /// # Errors
-/// A sentence with the reason.
+/// Fails for a raw image, or if the chain is at its maximum depth.
 pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), String> {
     if format == Format::Raw {
         return Err(format!(
@@ -34,10 +34,11 @@ pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), 
     Ok(())
 }
 
-/// Brings in what a killed `serve` has left of `parent`, which gets a child now and so must not change any more.
+/// Recovers the unflushed writes that a killed `serve` left for `parent`. This must precede the creation of a
+/// child, after which the parent is immutable.
 ///
 /// # Errors
-/// A sentence that names the file.
+/// Fails if the file cannot be opened or recovered.
 pub fn make_whole(parent: &Path) -> Result<(), String> {
     let take_up = |access| {
         let file = Arc::new(HostFile::open(parent, access).map_err(|e| e.to_string())?);
@@ -48,15 +49,17 @@ pub fn make_whole(parent: &Path) -> Result<(), String> {
             format!("{}: cannot recover the unflushed writes of a killed `serve`: {e}", parent.display())
         })
     };
-    // Others may read it as long as nothing has to be done.
+    // Take the write lock only if recovery is needed, so that other readers are not an obstacle.
     if take_up(Access::ReadOnly)? { take_up(Access::ReadWrite).map(drop) } else { Ok(()) }
 }
 
-/// Makes `path` a child of `parent`, which is opened with all its own parents first. Answers the size of the disk, and its file, which stays
-/// locked while that lives. `proceed` is asked when the file is whole and has not got its name.
+/// Creates `path` as a child of `parent`, after opening the parent's whole chain. Returns the disk size and
+/// the file, which stays locked until dropped. `proceed` is called once the file is complete, before it gets
+/// its final name.
 ///
 /// # Errors
-/// A sentence that names the file; nothing is left behind then.
+/// Fails if the parent is unusable, the format or size does not match it, `proceed` fails, or the file cannot
+/// be written. No file is left behind.
 pub fn create(
     path: &Path,
     format: Format,
@@ -87,7 +90,7 @@ fn build(
     make_whole(parent)?;
     let file = HostFile::open(parent, Access::ReadOnly).map_err(|e| e.to_string())?;
     let lineage = parents.lineage(&file).map_err(|e| failed(&e))?;
-    // What takes the place of an image has its format. The parent of a new one is told by its name and content.
+    // A replacement has the format of the image it replaces. Otherwise detect the parent's format.
     let known = (existing == Existing::Replace).then_some(format);
     let found = decide(&file, parent, known).map_err(|e| failed(&e))?;
     if found != format {
@@ -104,7 +107,8 @@ fn build(
     may_have_child(parent, format, disk.chain_depth())?;
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);
-    // Hyper-V takes no other size for a VHD child. One that was resized all the same keeps its size when it is made anew.
+    // Hyper-V requires a VHD child to have its parent's size. A child that was resized anyway keeps its size
+    // when it is recreated.
     let as_parent = format == Format::Vhd && existing == Existing::Keep;
     if size < geometry.size || as_parent && size != geometry.size {
         return Err(format!(
@@ -138,7 +142,8 @@ fn build(
     Ok((size, new))
 }
 
-/// An image that is to give its name to an empty child, for a snapshot or a reset. Its file is locked for writing and its disk is closed.
+/// An image about to be replaced by an empty child, for a snapshot or a reset. Its file is locked for writing
+/// and its disk is closed.
 pub(crate) struct Current<'a> {
     pub(crate) path: &'a Path,
     pub(crate) format: Format,
@@ -149,7 +154,7 @@ pub(crate) struct Current<'a> {
 /// Why an image was not replaced.
 pub(crate) struct NotReplaced {
     pub(crate) message: String,
-    /// The image has its name again, durably, and may be written.
+    /// The image is durably back under its original name, and may be written.
     pub(crate) restored: bool,
 }
 
@@ -160,17 +165,18 @@ impl From<String> for NotReplaced {
 }
 
 impl Current<'_> {
-    /// Keeps the image as `base` and puts a child of that in its place. `proceed` is asked before the child gets the name, and `open` is given its
-    /// file and size afterwards. If either fails the snapshot is undone.
+    /// Keeps the image as `base` and puts a child of it in its place. `proceed` is called before the child is
+    /// renamed, and `open` afterwards with its file and size. If either fails the snapshot is undone.
     pub(crate) fn snapshot<T>(
         &self,
         base: &Path,
         proceed: impl FnOnce() -> Result<(), String>,
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
     ) -> Result<T, NotReplaced> {
-        // Before its name is touched: a device node cannot be replaced.
+        // Check before any rename: a device node cannot be replaced.
         new_file::place_of(self.path).map_err(|error| error.to_string())?;
-        // The child is made over it, which reads it. Nobody may write it, or give its name away, before the child has that name.
+        // Downgrade to a shared lock: creating the child reads the image, but no other process may write or
+        // rename it until the child is in place.
         self.file.share().map_err(|error| self.failed(error))?;
         let child = |swap: &mut Swap| {
             swap.back_up().map_err(|error| format!("{}: {error}", base.display()))?;
@@ -242,8 +248,8 @@ impl Current<'_> {
     }
 }
 
-/// For people, a line for each of `children`, which look for their parent under the name that it had before a snapshot. What they read does not
-/// change with its name, so nothing has to be compared.
+/// Formats one line of advice for each of `children`, which still refer to the parent's name before a
+/// snapshot. The parent's content is unchanged, so `rebase --unsafe` is sufficient.
 #[must_use]
 pub fn parent_has_moved(children: &[PathBuf], parent: &Path) -> String {
     let word = |path: &Path| shell(&path.to_string_lossy());
@@ -259,10 +265,11 @@ pub fn parent_has_moved(children: &[PathBuf], parent: &Path) -> String {
     children.iter().map(line).collect()
 }
 
-/// The file that keeps the state of `image` under `name`: IMAGE.NAME.EXTENSION. Without a name, the first number that is free.
+/// The path of the snapshot `name` of `image`: IMAGE.NAME.EXTENSION. The default name is the first free
+/// number.
 ///
 /// # Errors
-/// A sentence, when the name cannot be part of a file name or is taken.
+/// Fails if the name cannot be part of a file name, or the file exists.
 pub fn snapshot_path(image: &Path, name: Option<&str>) -> Result<PathBuf, String> {
     let named = |name: &str| snapshots::file_of(image, name);
     let path = match name {

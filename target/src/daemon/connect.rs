@@ -20,7 +20,7 @@ pub struct Connect {
     pub libiscsi: Vec<String>,
 }
 
-/// What the commands depend on.
+/// The inputs from which the commands are built.
 #[derive(Clone, Copy, Debug)]
 pub struct Connection<'a> {
     /// `HOST:PORT` of the portal.
@@ -37,7 +37,7 @@ pub struct Connection<'a> {
     pub access: &'a Access,
 }
 
-/// What stands in a command for a secret, which is never printed.
+/// Placeholder for a secret, which is never printed.
 const SECRET: &str = "SECRET";
 const OWN_SECRET: &str = "TARGET_SECRET";
 
@@ -137,7 +137,8 @@ fn windows(c: &Connection<'_>, portals: &[&str]) -> Vec<String> {
     lines
 }
 
-/// A note about the secrets that Windows's initiator refuses, if there are any. Shorter ones than it takes are refused here, too.
+/// A warning about secrets that are too long for the Windows initiator, if any. Secrets that are too short
+/// for it are already rejected.
 pub(crate) fn windows_secret_note(spec: &ServeSpec) -> Option<String> {
     let all = spec.targets.iter().map(|target| &target.authentication).chain([&spec.discovery]);
     let credentials = all.filter_map(|authentication| match authentication {
@@ -193,7 +194,7 @@ pub(super) fn url(portal: &str, target: &str, number: u16) -> String {
     lunkeep_common::text::url::format(portal, target, Lun::from_number(number).unwrap_or(Lun(u64::MAX)))
 }
 
-/// A word for PowerShell.
+/// Quotes a word for PowerShell.
 fn powershell(word: &str) -> String {
     if !word.is_empty() && word.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:".contains(&b)) {
         word.to_owned()
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn every_quote_that_powershell_knows_is_doubled() {
+    fn powershell_quotes_are_doubled() {
         for quote in ['\'', '\u{2018}', '\u{2019}', '\u{201a}', '\u{201b}'] {
             assert_eq!(powershell(&format!("a{quote};x")), format!("'a{quote}{quote};x'"));
         }

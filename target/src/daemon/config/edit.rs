@@ -22,7 +22,7 @@ pub(crate) struct Editor {
 }
 
 impl Editor {
-    /// Fails unless the file is valid and can be replaced. Also gives what it says.
+    /// Opens and parses the file. Fails unless it is valid and can be replaced.
     pub(crate) fn open(path: &Path) -> Result<(Self, (ServeSpec, IoSpec)), String> {
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         let place = place_of(path).map_err(|error| error.to_string())?;
@@ -37,7 +37,7 @@ impl Editor {
         Ok((Self { path: path.into(), original, has_crlf: text.contains("\r\n"), document }, read))
     }
 
-    /// What the edited file says.
+    /// Parses the edited text.
     pub(crate) fn parse(&self) -> Result<(ServeSpec, IoSpec), String> {
         parse(&self.path, &self.text())
     }
@@ -69,7 +69,7 @@ impl Editor {
     }
 
     pub(crate) fn add_target(&mut self, keys: InlineTable) {
-        // After all tables: the LUNs that followed it would become its own.
+        // Append after all tables, or the LUNs that follow would belong to the new target.
         let mut last = 0;
         each_table(self.document.as_table_mut(), &mut |table| last = last.max(table.position().unwrap_or(0)));
         push(self.document.as_table_mut(), "target", keys, Some(last + 1));
@@ -199,7 +199,7 @@ fn lun_index(target: &mut dyn TableLike, number: u16) -> Option<usize> {
     })
 }
 
-/// Gives the table that `key` was, if it was one with a header.
+/// Sets or removes `key`. Returns the old value if it was a table with a header.
 fn set(table: &mut dyn TableLike, key: &str, value: Option<Value>) -> Option<Table> {
     if let (Some(old), Some(new)) = (table.get_mut(key).and_then(Item::as_value_mut), &value) {
         let decor = old.decor().clone();
@@ -256,7 +256,7 @@ fn push_inline(values: &mut Array, value: Value) {
     }
 }
 
-/// Removes a table from the array `key`, and gives it if it had a header.
+/// Removes a table from the array `key`, and returns it if it had a header.
 fn remove(parent: &mut dyn TableLike, key: &str, index: usize) -> Option<Table> {
     let item = parent.get_mut(key)?;
     if let Some(tables) = item.as_array_of_tables_mut() {
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_lun_keeps_the_numbers_of_the_others_and_the_comments_above_it() {
+    fn lun_removal_keeps_numbers_and_comments() {
         let text = "[[target]]\nname = 'A'\n# alias = 'x'\n\n[[target.lun]]\npath = 'a'\n\n# data\n[[target.lun]]\npath = 'b' # big\n";
         assert_eq!(
             edited(text, |editor| editor.remove_lun(&lun(0))),
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn inline_arrays_keep_their_layout_and_each_comment_stays_with_its_line() {
+    fn inline_arrays_keep_layout() {
         let file = |luns: &str| format!("[[target]]\nname = 'A'\nlun = {luns} # end\n");
         let change = |luns: &str, edit: fn(&mut Editor), expected: &str| {
             assert_eq!(edited(&file(luns), edit), file(expected));
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_target_takes_no_table_of_the_one_before() {
+    fn new_target_is_appended_last() {
         let text = "[[target]]\nname = 'A'\n[[target.lun]]\npath = 'a'\n[target.redirect]\nto = 'b'\n[[target.lun]]\npath = 'b'\n";
         let other = "iqn.2026-11.org.example:b";
         let after = edited(text, |editor| {
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_key_keeps_its_comment_and_the_file_its_line_ends() {
+    fn edit_keeps_comments_and_crlf() {
         let text =
             "# Lab\r\n[[target]]\r\nname = 'A'\r\n[[target.lun]]\r\npath = 'a'\r\niops  = 5 # slow\r\n";
         let after = edited(text, |editor| editor.set_lun_key(&lun(0), "iops", Some(7.into())));
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_edited_meanwhile_is_not_overwritten() {
+    fn concurrent_edit_is_not_overwritten() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("lab.toml");
         std::fs::write(&path, format!("target = [{{ name = '{NAME}', lun = [{{ path = 'a' }}] }}]")).unwrap();

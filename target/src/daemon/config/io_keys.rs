@@ -41,7 +41,7 @@ pub(super) struct LunKeys {
 }
 
 impl IoKeys {
-    /// Tables of the wrong shape are left for the reader of the rest to report.
+    /// Removes these keys from `document`. Malformed tables are left for the main parser to report.
     pub(super) fn take(document: &mut DeTable<'_>) -> Result<Self, Error> {
         let ceph = CephKeys {
             gateway: take(document, "gateway")?,

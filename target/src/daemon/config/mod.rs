@@ -1,10 +1,10 @@
-//! The configuration file: TOML to [`super::spec::ServeSpec`].
+//! Parses the TOML configuration file into a [`super::spec::ServeSpec`].
 //!
-//! Two steps. [`tables`] is the shape of the file, read by serde with unknown keys denied; [`resolve`] checks what the shape
-//! cannot say (names, addresses, numbers that refer to each other, secrets) and collects every problem, so that one
-//! run shows all of them. [`ConfigError`] shows either kind with file, line, column, the key and what to do.
+//! [`tables`] defines the file's structure, which serde reads with unknown keys denied. [`resolve`] then
+//! validates names, addresses, cross-references and secrets, and collects all problems so that one run
+//! reports them. [`ConfigError`] shows either kind of error with file, line, column, key and advice.
 //!
-//! docs/serve.md describes every key; a test holds it and [`tables::KEYS`] together.
+//! docs/serve.md describes every key; a test checks it against [`tables::KEYS`].
 
 pub(crate) mod edit;
 mod io_keys;
@@ -55,7 +55,7 @@ pub(crate) fn load_with_io(
     parse_with_io(&name, &text, folder, variable)
 }
 
-/// Reads configuration `text`; `name` is what errors call it.
+/// Parses the configuration `text`; `name` is the file name in error messages.
 ///
 /// # Errors
 /// As [`load`].

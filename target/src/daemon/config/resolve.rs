@@ -1,4 +1,4 @@
-//! From the tables of the file to a [`ServeSpec`]: names, addresses, references between tables, secrets.
+//! Validates the parsed tables (names, addresses, cross-references, secrets) and builds a [`ServeSpec`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -34,10 +34,10 @@ use crate::limits::SESSION_MEMORY_MIN;
 use crate::server::config::{ColdResetPolicy, PortalGroups, Redirect, Settings};
 use crate::store::StateLocation;
 
-/// Checks the tables. Relative paths start at `folder`.
+/// Validates the tables. Paths are relative to `folder`.
 ///
 /// # Errors
-/// Every problem.
+/// Returns all problems found.
 pub fn resolve(
     file: File,
     folder: &Path,
@@ -69,7 +69,7 @@ struct Resolver<'a> {
     notes: Vec<String>,
     /// Portal groups of the portals.
     groups: BTreeSet<PortalGroupTag>,
-    /// Those that are not resolved yet.
+    /// The keys that are not resolved yet.
     io_keys: IoKeys,
     io: IoSpec,
 }
@@ -79,7 +79,7 @@ impl Resolver<'_> {
         self.problems.push(Problem::new(Some(at), message, help));
     }
 
-    /// Notes an error at its place and goes on without the value.
+    /// Returns the value, or records the error at its position.
     fn keep<T, E: Display>(&mut self, at: Range<usize>, result: Result<T, E>) -> Option<T> {
         result.map_err(|error| self.problem(at, error.to_string(), "")).ok()
     }
@@ -284,7 +284,7 @@ impl Resolver<'_> {
         };
     }
 
-    /// The control interface over TCP is there with a token only.
+    /// Resolves `[web]`, which requires a token.
     fn web(&mut self, table: &Web) -> Option<WebSpec> {
         let listen = self.keep(table.listen.span(), parse_web(table.listen.get_ref()));
         let token = match (&table.token_file, &table.token_env) {
@@ -401,7 +401,7 @@ impl Resolver<'_> {
         TargetSpec { name, alias, luns, authentication, access, portal_groups, redirect }
     }
 
-    /// Every one must be the group of a portal, or initiators would look for the target in vain.
+    /// Each group must have a portal, or the target would be unreachable through it.
     fn portal_groups(&mut self, groups: Option<&At<Vec<At<u16>>>>) -> PortalGroups {
         let Some(groups) = groups else { return PortalGroups::All };
         if groups.get_ref().is_empty() {
@@ -451,7 +451,7 @@ impl Resolver<'_> {
         }
     }
 
-    /// What says how an image is made or served has no place where a logical unit is that of another target.
+    /// Rejects image options on a `same_as` LUN.
     fn refuse_shape(&mut self, table: &Lun, io_keys: &LunKeys) {
         let keys = [
             table.format.as_ref().map(|key| key.span()),
@@ -510,7 +510,7 @@ impl Resolver<'_> {
         }
     }
 
-    /// What a target proves itself with must be the secret of no user, on any target.
+    /// Checks that no mutual CHAP secret equals a user's secret on any target.
     fn own_secrets(&mut self, file: &File, discovery: &Authentication, targets: &[TargetSpec]) {
         let all = || targets.iter().map(|target| &target.authentication).chain([discovery]);
         let of_discovery = file.discovery.as_ref().and_then(|discovery| discovery.mutual_chap.as_ref());
@@ -611,7 +611,7 @@ impl Resolver<'_> {
             Some(at) if self.problems.len() == before => {
                 self.keep(at, Authentication::chap(credentials, own)).unwrap_or(Authentication::None)
             }
-            // There is nothing to ask for, or a problem that keeps the server from starting.
+            // CHAP is not configured, or a problem already prevents the start.
             _ => Authentication::None,
         }
     }
@@ -659,7 +659,7 @@ impl Resolver<'_> {
     }
 }
 
-/// Where the table of a LUN is, for problems with the LUN as a whole.
+/// The span at which to report problems with the LUN as a whole.
 fn place_of(lun: &At<Lun>) -> Range<usize> {
     let named = lun.get_ref().path.as_ref().or(lun.get_ref().same_as.as_ref());
     named.map_or_else(|| lun.span(), At::span)

@@ -16,10 +16,10 @@ use crate::limits::CHAP_SECRET_LEN_MAX;
 /// Room for the longest secret in UTF-16, and for blank lines.
 const FILE_LEN_MAX: usize = 4 * CHAP_SECRET_LEN_MAX;
 
-/// The secret in a file: the text that was typed into it, or the bytes of a binary file without one line end at the end.
+/// Reads a secret from a file: the decoded text, or the bytes of a binary file without one trailing line end.
 ///
 /// # Errors
-/// A sentence that names the file.
+/// Fails if the file cannot be read or the secret has an invalid length.
 pub fn from_file(path: &Path) -> Result<Secret, String> {
     let content = content(path)?;
     from_content(&content, secret::verbatim(&content), &path.display().to_string())
@@ -57,10 +57,10 @@ pub(crate) fn warn_of_two_forms(own: &Credential) {
     }
 }
 
-/// The bytes of the secret in a file, as for [`from_file`].
+/// Reads the bytes of a secret from a file, as for [`from_file`].
 ///
 /// # Errors
-/// A sentence that names the file.
+/// Fails if the file cannot be read or is a named pipe.
 pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let content = content(path)?;
     let text = secret::typed(&content);
@@ -69,7 +69,7 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
 
 fn content(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let name = path.display();
-    // A named pipe may have no writer, now or when the configuration is read again. One that the shell has opened is fine.
+    // Opening a named pipe without a writer would block, now or at a reload. Process substitution is fine.
     let named = !["/dev", "/proc"].iter().any(|opened| path.starts_with(opened));
     if named && path.metadata().is_ok_and(|found| found.file_type().is_fifo()) {
         return Err(format!("cannot read the secret file {name}: it is a pipe"));
@@ -83,23 +83,23 @@ fn content(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     Ok(bytes)
 }
 
-/// The secret in an environment variable.
+/// Reads a secret from an environment variable.
 ///
 /// # Errors
-/// A sentence that names the variable.
+/// Fails if the variable is not set or the secret has an invalid length.
 pub fn from_variable(name: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<Secret, String> {
     let value = variable(name).ok_or_else(|| format!("the environment variable {name} is not set"))?;
     let value = Zeroizing::new(value.into_bytes());
     from_content(&value, &value, &format!("environment variable {name}"))
 }
 
-/// Whether others can read the file than those who need it.
+/// Whether the file's permissions let other users read it.
 #[must_use]
 pub fn is_exposed(path: &Path) -> bool {
     exposure(path).is_some()
 }
 
-/// The note for a file that is exposed.
+/// The warning for a file that [`is_exposed`].
 #[must_use]
 pub fn exposed_note(path: &Path) -> String {
     exposure(path).unwrap_or_default()
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn line_ends_and_a_byte_order_mark_are_no_part_of_the_secret() {
+    fn line_ends_and_bom_are_stripped() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("secret");
         for (content, secret) in [
@@ -140,14 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_is_not_set_is_named() {
+    fn unset_variable_is_reported() {
         let error = from_variable("LAB_SECRET", &|_| None).unwrap_err();
         assert!(error.contains("LAB_SECRET"));
         assert!(from_variable("X", &|name| Some(format!("{name}-long-enough"))).is_ok());
     }
 
     #[test]
-    fn a_file_that_others_can_read_is_exposed() {
+    fn readable_secret_file_is_exposed() {
         use std::os::unix::fs::PermissionsExt;
         let file = tempfile::NamedTempFile::new().unwrap();
         for (mode, exposed) in [(0o600, false), (0o400, false), (0o640, true), (0o604, true)] {

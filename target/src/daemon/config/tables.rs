@@ -1,4 +1,4 @@
-//! The shape of the configuration file. Every table denies keys that it does not have.
+//! The structure of the configuration file. Every table rejects unknown keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use toml::Spanned;
 
-/// A value and where it stands.
+/// A value with its position in the file.
 pub type At<T> = Spanned<T>;
 
 /// Every table with its keys, in the order of the documentation.
@@ -93,7 +93,7 @@ pub const KEYS: [(&str, &[&str]); 12] = [
     ("target.redirect", &["to", "permanent"]),
 ];
 
-/// What errors know of this file.
+/// The valid keys, and hints for common mistakes, for error messages.
 pub const WORDS: Dictionary = Dictionary {
     keys: &KEYS,
     elsewhere: &[
@@ -116,14 +116,14 @@ pub const WORDS: Dictionary = Dictionary {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct File {
-    /// Folder for identities.
+    /// State directory.
     pub state: Option<At<String>>,
     /// The control socket; empty: none.
     pub control: Option<At<String>>,
-    /// Folders that parents of differencing disks may be in.
+    /// Directories that may contain parents of differencing disks.
     #[serde(default)]
     pub parent_dirs: Vec<At<String>>,
-    /// Whether a lab may inject faults.
+    /// Whether fault injection is allowed.
     #[serde(default)]
     pub faults: bool,
     /// The control interface over TCP.
@@ -131,13 +131,13 @@ pub struct File {
     /// Where to listen.
     #[serde(default)]
     pub portal: Vec<Portal>,
-    /// Who may ask for targets.
+    /// Authentication for discovery sessions.
     pub discovery: Option<Discovery>,
     /// Bounds and timeouts.
     pub limits: Option<Limits>,
     /// Persistent reservations.
     pub reservations: Option<Reservations>,
-    /// What is served.
+    /// The targets to serve.
     #[serde(default)]
     pub target: Vec<Target>,
 }
@@ -160,7 +160,7 @@ pub struct Web {
 pub struct Portal {
     /// Address and port.
     pub listen: At<String>,
-    /// What initiators are told instead.
+    /// Address to announce to initiators instead of `listen`.
     pub announce: Option<At<String>>,
     /// Portal group tag.
     pub group: Option<At<u16>>,
@@ -173,7 +173,7 @@ pub struct Discovery {
     /// Users for discovery sessions.
     #[serde(default)]
     pub chap: Vec<At<Chap>>,
-    /// The target's own proof in discovery sessions.
+    /// The target's mutual CHAP credential for discovery sessions.
     pub mutual_chap: Option<At<Chap>>,
 }
 
@@ -191,13 +191,13 @@ pub struct Limits {
     pub max_connections: Option<At<u32>>,
     /// ErrorRecoveryLevel that is offered.
     pub error_recovery_level: Option<At<u32>>,
-    /// For a login to finish.
+    /// Time allowed for a login.
     pub login_timeout: Option<At<u32>>,
     /// Quiet time before a NOP-In.
     pub ping_interval: Option<At<u32>>,
-    /// For the answer to a NOP-In.
+    /// Time allowed for the reply to a NOP-In.
     pub ping_timeout: Option<At<u32>>,
-    /// For operations on the medium to end before an abort fails.
+    /// Time that an abort waits for I/O in flight before it fails.
     pub drain_timeout: Option<At<u32>>,
 }
 
@@ -205,7 +205,7 @@ pub struct Limits {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Reservations {
-    /// Keep them through restarts whatever APTPL says.
+    /// Persist reservations across restarts regardless of APTPL.
     pub force_aptpl: Option<bool>,
     /// Who may send TARGET COLD RESET: `everyone`, `harmless` or `nobody`.
     pub cold_reset: Option<At<String>>,
@@ -217,7 +217,7 @@ pub struct Reservations {
 pub struct Target {
     /// iSCSI name.
     pub name: At<String>,
-    /// Text for people.
+    /// Human-readable alias.
     pub alias: Option<At<String>>,
     /// Logical units.
     #[serde(default)]
@@ -225,14 +225,14 @@ pub struct Target {
     /// Users.
     #[serde(default)]
     pub chap: Vec<At<Chap>>,
-    /// The target's own proof.
+    /// The target's mutual CHAP credential.
     pub mutual_chap: Option<At<Chap>>,
     /// Allowed initiators; without any, all are.
     #[serde(default)]
     pub initiator: Vec<Initiator>,
-    /// Portal groups that lead to it; without them, all do.
+    /// Portal groups that expose the target; by default all.
     pub portal_groups: Option<At<Vec<At<u16>>>>,
-    /// Where it is instead.
+    /// Where logins are redirected.
     pub redirect: Option<Redirect>,
 }
 
@@ -242,7 +242,7 @@ pub struct Target {
 pub struct Redirect {
     /// `HOST:PORT`.
     pub to: At<String>,
-    /// From now on, or this time.
+    /// Permanent instead of temporary redirection.
     pub permanent: Option<bool>,
 }
 
@@ -250,17 +250,17 @@ pub struct Redirect {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lun {
-    /// Its number; without it its place among the target's LUNs.
+    /// LUN number; by default its position among the target's LUNs.
     pub number: Option<At<u16>>,
     /// The image.
     pub path: Option<At<String>>,
-    /// `TARGET/NUMBER` of the LUN whose logical unit this is, in place of an image.
+    /// `TARGET/NUMBER` of another target's LUN to export, instead of an image.
     pub same_as: Option<At<String>>,
     /// `raw`, `vhd` or `vhdx`.
     pub format: Option<At<String>>,
     /// Size of an image that is to be created when missing.
     pub size: Option<At<String>>,
-    /// Create it fixed.
+    /// Preallocate the image when creating it.
     pub fixed: Option<At<bool>>,
     /// Logical block size.
     pub block_size: Option<At<u32>>,
@@ -268,7 +268,7 @@ pub struct Lun {
     pub read_only: Option<At<bool>>,
     /// The medium can be ejected and loaded.
     pub removable: Option<At<bool>>,
-    /// Serial number in place of the kept one.
+    /// Serial number to use instead of the stored one.
     pub serial: Option<At<String>>,
 }
 
@@ -278,7 +278,7 @@ pub struct Lun {
 pub struct Initiator {
     /// iSCSI name.
     pub name: At<String>,
-    /// What it sees; without it everything.
+    /// The LUNs visible to it; by default all.
     pub luns: Option<At<LunMap>>,
 }
 

@@ -27,7 +27,7 @@ fn load_fixture(path: &Path) -> Result<ServeSpec, ConfigError> {
 }
 
 #[test]
-fn every_good_file_is_accepted() {
+fn good_files_are_accepted() {
     let files = fixtures("good");
     assert!(files.len() >= 2);
     for file in files {
@@ -36,12 +36,12 @@ fn every_good_file_is_accepted() {
 }
 
 #[test]
-fn every_bad_file_is_refused_with_its_message() {
+fn bad_files_match_error_snapshots() {
     let files = fixtures("bad");
     assert!(files.len() >= 20);
     for file in files {
         let error = load_fixture(&file).expect_err(&file.display().to_string()).to_string();
-        // What the host says about a missing file begins with the folder of the fixtures.
+        // The OS error for a missing file includes the fixture directory.
         let error = error.replace(&format!("{}/", file.parent().unwrap().display()), "");
         insta::assert_snapshot!(file.file_stem().unwrap().to_str().unwrap(), error);
     }
@@ -53,7 +53,7 @@ fn image(lun: &LunSource) -> &LunSpec {
 }
 
 #[test]
-fn every_key_of_the_full_file_arrives() {
+fn full_file_sets_every_key() {
     let path = fixtures("good").into_iter().find(|path| path.ends_with("full.toml")).unwrap();
     let folder = path.parent().unwrap().to_owned();
     let spec = load(&path, &variable).unwrap();
@@ -77,7 +77,7 @@ fn every_key_of_the_full_file_arrives() {
         tables::KEYS.iter().flat_map(|(table, keys)| keys.iter().map(move |key| (*table, *key)))
     {
         let has = |end| text.contains(&format!("{key}{end}"));
-        // There is one token.
+        // `token_env` cannot be combined with `token_file`.
         assert!(has(" =") || has("]") || (table, key) == ("web", "token_env"), "[{table}] {key}");
     }
 
@@ -136,7 +136,7 @@ fn every_key_of_the_full_file_arrives() {
 }
 
 #[test]
-fn the_table_of_keys_is_what_the_file_accepts() {
+fn key_table_matches_parser() {
     // Each key alone in its table, with a value of no accepted type: the error must not be "unknown".
     for (table, keys) in tables::KEYS {
         let header = match table {
@@ -161,7 +161,7 @@ fn the_table_of_keys_is_what_the_file_accepts() {
 }
 
 #[test]
-fn the_documentation_describes_every_key_in_its_table() {
+fn every_key_is_documented() {
     let page =
         std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/serve.md")).unwrap();
     let configuration = page.split("## Configuration file").nth(1).unwrap().split("\n## ").next().unwrap();
@@ -184,21 +184,21 @@ fn the_documentation_describes_every_key_in_its_table() {
 }
 
 #[test]
-fn a_secret_that_stands_in_the_file_is_not_shown() {
+fn errors_hide_inline_secrets() {
     for file in fixtures("bad").iter().filter(|path| path.to_str().unwrap().contains("/inline_secret")) {
         assert!(!load_fixture(file).unwrap_err().to_string().contains("horse"), "{}", file.display());
     }
 }
 
 #[test]
-fn the_library_does_not_drop_a_restriction_of_chap_algorithms() {
+fn public_parser_rejects_chap_algorithms() {
     let text = "chap_algorithms = ['sha256']\n[[target]]\nname = 'iqn.2026-11.org.example:t'\nlun = [{ path = 'a.vhdx' }]";
     let error = parse("x", text, Path::new(""), &variable).unwrap_err().to_string();
     assert!(error.contains("`chap_algorithms` is supported only by"), "{error}");
 }
 
 #[test]
-fn a_file_that_is_missing_or_far_too_long_is_named() {
+fn missing_or_oversized_file_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("lab.toml");
     assert!(load(&path, &variable).unwrap_err().to_string().contains("lab.toml: cannot read"));
@@ -207,7 +207,7 @@ fn a_file_that_is_missing_or_far_too_long_is_named() {
 }
 
 #[test]
-fn no_text_makes_the_reader_panic() {
+fn truncated_input_does_not_panic() {
     for file in fixtures("good").iter().chain(&fixtures("bad")) {
         let text = std::fs::read_to_string(file).unwrap();
         for end in (0..text.len()).filter(|&end| text.is_char_boundary(end)) {

@@ -1,4 +1,4 @@
-//! Takes connections in, by whichever door they come.
+//! The accept loop shared by the control socket and the TCP listener.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,16 +15,16 @@ use crate::iscsi::logins::{LoginPlace, Logins};
 use crate::limits::{CONTROL_STRANGERS_MAX, CONTROL_USERS_MAX};
 use crate::telemetry::log_limit::LogLimit;
 
-/// Pause after the host had no file or memory left for a connection.
+/// Delay after a failed accept, as when the host is out of descriptors or memory.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Where connections come from.
+/// A Unix or TCP listener.
 pub(super) trait Door {
     /// Its name in the log.
     const NAME: &'static str;
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
-    /// The next connection, and the address of its other end where that has one.
+    /// Accepts a connection, with the peer's address if it has one.
     fn next(&self) -> impl Future<Output = io::Result<(Self::Stream, Option<SocketAddr>)>> + Send;
 }
 
@@ -46,15 +46,15 @@ impl Door for TcpListener {
     }
 }
 
-/// What the connections of one door share.
+/// State shared by the connections of one listener.
 struct Hall {
     strangers: Arc<Logins>,
     users: Arc<Logins>,
-    /// Refusals of strangers, and of users.
+    /// Log rate limits for unauthenticated and for authenticated clients.
     refusals: [LogLimit; 2],
 }
 
-/// A connection, and its place among those like it.
+/// A connection and its slot in the unauthenticated or authenticated pool.
 pub(super) struct Visitor {
     hall: Arc<Hall>,
     peer: Option<SocketAddr>,
@@ -73,20 +73,20 @@ impl Visitor {
         self.place.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Who asks over this connection may do so: only others who may take its place from now on, once all of them have asked since.
+    /// Moves the connection to the most recently used end of the authenticated pool.
     pub(super) fn admit(&self) {
         let mut place = self.place();
-        // It must not push itself out.
+        // Release the old slot first, or the connection could evict itself.
         *place = None;
         *place = Some(self.hall.users.enter_as(self.displaced.clone()));
     }
 
-    /// Nobody takes its place until it is admitted again.
+    /// Protects the connection from eviction until the next `admit`.
     pub(super) fn stay(&self) {
         *self.place() = None;
     }
 
-    /// Puts a refusal into the log, unless there were too many.
+    /// Logs a refused request, subject to the rate limit.
     pub(super) fn log(&self, refusal: &Refusal, admitted: bool) {
         let [strangers, users] = &self.hall.refusals;
         let limit = if admitted { users } else { strangers };
@@ -97,8 +97,8 @@ impl Visitor {
     }
 }
 
-/// Answers questions over each connection that comes, until `stop`. What was begun then goes on by itself. Of too many connections the one that
-/// came, or was used, the longest ago gives way; strangers never take the place of users.
+/// Accepts connections until `stop`; those already accepted keep running. When a pool is full, its least
+/// recently used connection is evicted. Unauthenticated connections never evict authenticated ones.
 pub(super) async fn accept<D: Door>(door: &D, gate: Gate, manager: Arc<Manager>, stop: CancellationToken) {
     let hall = Arc::new(Hall {
         strangers: Arc::new(Logins::new(CONTROL_STRANGERS_MAX)),

@@ -1,30 +1,30 @@
-//! Where the control socket is.
+//! The address of the control socket.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// Name of the socket in a state folder.
+/// Name of the socket in a state directory.
 pub const NAME: &str = "control.sock";
 
-/// Longest path that fits into a socket address of Linux, with the zero that ends it.
+/// Size of `sun_path` on Linux, including the terminating NUL.
 const ADDRESS_LEN: usize = 108;
 
-/// A path that fits into a socket address: the path itself, or one through the open folder, which is as short whatever the folder is
-/// called.
+/// A path that fits into a socket address: the path itself, or if that is too long, one through
+/// `/proc/self/fd` and the open directory.
 #[derive(Debug)]
 pub struct Reachable {
     path: PathBuf,
-    /// `path` leads through it.
+    /// Keeps the descriptor in `path` open.
     _folder: Option<File>,
 }
 
 impl Reachable {
-    /// A way to the socket `path`.
+    /// Returns a short enough path to the socket `path`.
     ///
     /// # Errors
-    /// What the host says of its folder.
+    /// Fails if a long path has no file name or its directory cannot be opened.
     pub fn to(path: &Path) -> io::Result<Self> {
         if path.as_os_str().len() < ADDRESS_LEN {
             return Ok(Self { path: path.to_owned(), _folder: None });
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_in_a_folder_with_a_long_name_is_reached() {
+    fn long_socket_path_is_reachable() {
         let folder = tempfile::tempdir().unwrap();
         for name in ["short".to_owned(), "long".repeat(60)] {
             let path = folder.path().join(name).join(NAME);

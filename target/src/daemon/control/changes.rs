@@ -1,6 +1,7 @@
-//! Changes by the operator. Those of different things are made side by side: a disk that never answers holds up what was asked of its own LUN, and nothing
-//! else. Of two that touch the same thing the second is refused, since it was asked for by somebody who did not know of the first. No change waits for
-//! another.
+//! Mutual exclusion for administrative changes.
+//!
+//! Changes with disjoint scopes run concurrently, so a hung disk blocks only changes to its own LUN. A
+//! conflicting change is rejected rather than queued, because its requester did not know of the first.
 
 use std::future::poll_fn;
 use std::path::{Path, PathBuf};
@@ -17,19 +18,19 @@ use crate::daemon::images::real_name;
 use crate::daemon::spec::LunAddress;
 use crate::store::Naa;
 
-/// Between two looks at whether a change is over.
+/// Polling interval when waiting for a change to finish.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// What a change touches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// Which configuration is in force.
+    /// The active configuration as a whole.
     Configuration,
     /// A target with its LUNs.
     Target(IscsiName),
     /// Users, initiators, alias and redirection of a target.
     Settings(IscsiName),
-    /// What a target has under a number.
+    /// A LUN number of a target.
     Lun(LunAddress),
     /// The unit behind a LUN, which other targets may export too.
     Unit(Naa, LunAddress),
@@ -38,7 +39,7 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    /// The image at `path`. Its file system is asked, which may never answer.
+    /// The image at `path`. Resolving the path blocks if its file system hangs.
     pub(super) fn image(path: &Path) -> Self {
         Self::Image(real_name(path))
     }
@@ -71,7 +72,7 @@ impl std::fmt::Display for Scope {
     }
 }
 
-/// Why a change does not begin.
+/// Why a change cannot start.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NotNow {
     #[error("another change to {0} is in progress; nothing was changed. Check its result, then retry")]
@@ -86,14 +87,14 @@ impl From<NotNow> for Refusal {
     }
 }
 
-/// Makes a change. It may wait for files at every step, and a file system may never answer: the thread leaves whatever else it has to do, such as serving
-/// initiators, to another one.
+/// Runs a change. Any step may block on a hung file system, so each poll uses `block_in_place` to move the
+/// worker's other tasks, such as sessions, to another thread.
 pub(super) async fn make<C: Future>(change: C) -> C::Output {
     let mut change = pin!(change);
     poll_fn(|context| tokio::task::block_in_place(|| change.as_mut().poll(context))).await
 }
 
-/// The changes that are under way.
+/// The changes in progress.
 #[derive(Debug, Default)]
 pub(super) struct Changes(Mutex<State>);
 
@@ -109,13 +110,13 @@ struct UnderWay {
     id: u64,
     touches: Vec<Scope>,
     since: Instant,
-    /// What was taken away of that.
+    /// The scope that a removal has taken from this change.
     taken: Option<Scope>,
-    /// With the name of what it works on, if it takes long.
+    /// For a long-running change, the name of its subject and its progress.
     progress: Option<(String, Arc<Progress>)>,
 }
 
-/// How far a long change is, and whether it should stop.
+/// Progress and cancellation flag of a long-running change.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     done: AtomicU64,
@@ -143,7 +144,7 @@ impl UnderWay {
     }
 }
 
-/// A change that is being made. It is over when this is dropped.
+/// A change in progress. Dropping it releases its scopes.
 #[derive(Debug)]
 pub(super) struct Change<'a> {
     changes: &'a Changes,
@@ -151,7 +152,8 @@ pub(super) struct Change<'a> {
 }
 
 impl Change<'_> {
-    /// Makes it a long change. That is cancelled by a shutdown, and when something that it touches is taken away.
+    /// Marks the change as long-running. It is then cancelled by a shutdown or the removal of one of its
+    /// scopes.
     pub(super) fn report_progress(&self, name: &str) -> Arc<Progress> {
         let mut state = self.changes.state();
         let progress = Arc::new(Progress { cancelled: state.closed.into(), ..Progress::default() });
@@ -161,10 +163,10 @@ impl Change<'_> {
         progress
     }
 
-    /// Checks that nothing of what it touches has been taken away meanwhile.
+    /// Checks that the change is still valid.
     ///
     /// # Errors
-    /// A conflict.
+    /// Returns a conflict if one of its scopes has been removed.
     pub(super) fn stands(&self) -> Result<(), Refusal> {
         let state = self.changes.state();
         let own = state.under_way.iter().find(|own| own.id == self.id);
@@ -186,19 +188,19 @@ impl Changes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a change that touches all this.
+    /// Begins a change with the given scopes.
     ///
     /// # Errors
-    /// [`NotNow`]; nothing was changed.
+    /// Fails if a conflicting change is in progress or the server is shutting down.
     pub(super) fn begin(&self, touches: Vec<Scope>) -> Result<Change<'_>, NotNow> {
         self.begin_removal(touches, Duration::MAX)
     }
 
-    /// As [`Changes::begin`], for taking away what the change touches. One that has been under way for longer than `patience` does not keep anybody from that: it
-    /// may wait for a disk that never answers.
+    /// As [`Changes::begin`], for a removal. It overrides conflicting changes older than `patience`, which
+    /// may be stuck on a hung disk.
     ///
     /// # Errors
-    /// [`NotNow`]; nothing was changed.
+    /// As [`Changes::begin`].
     pub(super) fn begin_removal(
         &self,
         touches: Vec<Scope>,
@@ -225,14 +227,14 @@ impl Changes {
         Ok(Change { changes: self, id })
     }
 
-    /// Waits until no change under way touches this.
+    /// Waits until no change in progress conflicts with `scope`.
     pub(super) async fn over(&self, scope: &Scope) {
         while self.state().in_the_way(std::slice::from_ref(scope), Duration::MAX).is_some() {
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// How far the long change of `name` in `scope` is, from 0 to 1.
+    /// The progress, from 0 to 1, of the long-running change of `name` in `scope`.
     pub(super) fn progress(&self, scope: &Scope, name: &str) -> Option<f64> {
         let state = self.state();
         let change = state.under_way.iter().find(|change| change.touches.contains(scope))?;
@@ -240,14 +242,14 @@ impl Changes {
         Some(progress.done.load(Relaxed) as f64 / progress.total.load(Relaxed).max(1) as f64)
     }
 
-    /// Cancels long changes, and lets no change begin.
+    /// Cancels long-running changes and rejects new ones.
     pub(super) fn cancel(&self) {
         let mut state = self.state();
         state.closed = true;
         state.under_way.iter().for_each(UnderWay::cancel);
     }
 
-    /// Lets the changes that are being made come to their end, for as long as `patience` lasts, and none begin after them. Blocks.
+    /// Calls [`Self::cancel`], then blocks for up to `patience` until the changes in progress finish.
     pub(super) fn close(&self, patience: Duration) {
         self.cancel();
         let begun = Instant::now();
@@ -258,7 +260,7 @@ impl Changes {
 }
 
 impl State {
-    /// What a change touches of this that has been under way for less than `patience`.
+    /// Finds a scope that conflicts with `touches`, among the changes younger than `patience`.
     fn in_the_way(&self, touches: &[Scope], patience: Duration) -> Option<&Scope> {
         let counting = self.under_way.iter().filter(|other| other.since.elapsed() < patience);
         let mut others = counting.flat_map(|other| &other.touches);
@@ -283,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_changes_of_one_thing_at_once_the_second_is_refused_and_others_go_on() {
+    fn only_conflicting_changes_are_rejected() {
         let same = [
             (Scope::Configuration, Scope::Configuration),
             (Scope::Target(name("a")), Scope::Target(name("a"))),
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_lasts_too_long_keeps_nobody_from_taking_away_what_it_touches() {
+    fn removal_overrides_stuck_change() {
         let changes = Changes::default();
         let (touched, other) = (Scope::Lun(lun("a", 1)), Scope::Lun(lun("b", 1)));
         let hangs = changes.begin(vec![touched.clone()]).unwrap();
@@ -320,14 +322,14 @@ mod tests {
         drop(changes.begin_removal(vec![touched.clone()], Duration::ZERO).unwrap());
         assert!(hangs.stands().is_err() && goes_on.stands().is_ok());
         changes.begin(vec![touched]).unwrap();
-        // A LUN that is to be the same as another one, which is taken away.
+        // A new `same_as` LUN whose origin is removed.
         let shares = changes.begin(vec![Scope::Lun(lun("c", 1)), unit(1, "a")]).unwrap();
         drop(changes.begin_removal(vec![unit(1, "a")], Duration::ZERO).unwrap());
         assert!(shares.stands().is_err());
     }
 
     #[test]
-    fn nothing_begins_when_the_server_ends() {
+    fn shutdown_rejects_new_changes() {
         let changes = Changes::default();
         changes.close(Duration::from_secs(60));
         assert!(matches!(changes.begin(vec![Scope::Configuration]), Err(NotNow::Ending)));

@@ -1,8 +1,8 @@
-//! Who has claimed a LUN, by its claim record (`lunkeep_common::claim_format`). The server knows that of a whole-disk claim. The last MiB is read
-//! only while a key of that layout is registered: otherwise it is user data.
+//! Reports the holder of a LUN's claim from its claim record (`lunkeep_common::claim_format`).
 //!
-//! A medium may stall. Nobody waits for it longer than [`PATIENCE`], and one look at a time is at it; until that ends the record is told as it
-//! was read before.
+//! The server stores the record of a whole-disk claim. The last MiB is read only while a key of that layout
+//! is registered: otherwise it is user data. A disk may stall, so each LUN has at most one read in flight,
+//! and after [`PATIENCE`] the cached record is reported.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,10 +18,10 @@ use crate::server::ServerHandle;
 use crate::store::Naa;
 use crate::store::claims::ImageId;
 
-/// How long an answer waits for the media at most.
+/// How long a request waits for the records to be read.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The records as they were read last.
+/// Cache of claim records.
 #[derive(Debug)]
 pub(super) struct Claims {
     server: ServerHandle,
@@ -68,11 +68,11 @@ impl Claims {
         }
         let all = async {
             for look in looks {
-                // One that panicked has told nothing.
+                // After a panic the cached record stays.
                 let _ = look.await;
             }
         };
-        // What comes later is told the next time.
+        // A late result is reported by the next request.
         let _ = tokio::time::timeout(PATIENCE, all).await;
     }
 
@@ -92,7 +92,7 @@ impl Claims {
     }
 }
 
-/// Records which file has the LUN's content now, so that the next start can tell whether it serves the same. Blocks.
+/// Records which file now holds the LUN's content, so that the next start can detect a replacement. Blocks.
 pub(super) fn bind_content(lun: &PreparedLun) {
     let image = lun.image().clone();
     // The next start does not serve a medium that was inserted.
@@ -101,7 +101,7 @@ pub(super) fn bind_content(lun: &PreparedLun) {
     lun.folder.bind_content(file.and_then(|file| file.metadata().ok()).map(|found| ImageId::of(&found)));
 }
 
-/// The record at the end of a LUN; `None` where there is none, or none that can be read.
+/// Reads the claim record at the end of a LUN; `None` if it is absent or unreadable.
 fn read(lun: &PreparedLun) -> Option<ClaimRecord> {
     let geometry = lun.disk.geometry();
     let block_len = u64::from(geometry.logical_block);

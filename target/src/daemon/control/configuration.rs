@@ -1,4 +1,4 @@
-//! The configuration that is in force, and how to read it again.
+//! The active configuration, and how to reread it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,25 +10,25 @@ use super::temporary::Additions;
 use crate::daemon::io::IoSpec;
 use crate::daemon::spec::ServeSpec;
 
-/// What is to be served, as flags and file say it now.
+/// Rereads the flags and the configuration file.
 pub type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
 
 /// A [`Reader`] that also gives the I/O settings.
 pub(crate) type IoReader = Box<dyn Fn() -> Result<(ServeSpec, IoSpec), String> + Send + Sync>;
 
-/// The configuration that is in force.
+/// The active configuration.
 pub struct Configuration {
-    /// As it was read last, and put in force.
+    /// The configuration that was last applied.
     pub(super) in_force: Mutex<Arc<ServeSpec>>,
     io: Mutex<IoSpec>,
-    /// Targets whose initiators have yet to end sessions that it allows no more.
+    /// Targets that still have sessions which the configuration no longer allows.
     unsettled: Mutex<BTreeSet<IscsiName>>,
     additions: Mutex<Additions>,
     /// Where changes are saved.
     pub(super) file: Option<PathBuf>,
     /// Reads it again.
     pub(super) read: IoReader,
-    /// The name of a target that has none in it: flags serve one target, whose name may be a kept one.
+    /// The name for an unnamed target: flags serve one target, whose name may come from the stored state.
     kept: Option<IscsiName>,
 }
 
@@ -57,13 +57,13 @@ impl Configuration {
         self.additions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A copy of the one in force, in which every target has a name.
+    /// A copy of the active configuration, in which every target has a name.
     pub(super) fn current(&self) -> ServeSpec {
         let in_force = self.in_force.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.named(ServeSpec::clone(&in_force))
     }
 
-    /// Every target has a name in what this gives.
+    /// Fills in the name of an unnamed target.
     pub(super) fn named(&self, mut spec: ServeSpec) -> ServeSpec {
         for target in &mut spec.targets {
             target.name = target.name.take().or_else(|| self.kept.clone());

@@ -1,5 +1,5 @@
-//! Faults for labs. Nothing here is done unless the operator has allowed it when the server was started: a production server must not be
-//! broken by a slip.
+//! Fault injection for testing. It must be enabled at startup, so that a mistyped command cannot break a
+//! production server.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::device::Completion;
 use crate::server::faults::{Fault, FaultEffect, FaultOperation, FaultStatus};
 use crate::server::{FaultError, Which};
 
-/// Answers that are a status alone.
+/// Injectable statuses that have no sense data.
 const STATUSES: [(&str, Status); 3] = [
     ("busy", Status::Busy),
     ("task-set-full", Status::TaskSetFull),
@@ -36,13 +36,13 @@ impl Manager {
         ))
     }
 
-    /// Which faults commands meet now.
+    /// Lists the injected faults.
     pub(super) async fn faults(self: Arc<Self>, _: model::Nothing) -> Result<model::Faults, Refusal> {
         let faults = self.server.faults().iter().map(told).collect();
         Ok(model::Faults { allowed: self.are_faults_allowed(), faults })
     }
 
-    /// Has commands meet a fault.
+    /// Injects a command fault.
     pub(super) async fn add_fault(self: Arc<Self>, asked: model::AddFault) -> Result<model::Fault, Refusal> {
         self.faults_allowed()?;
         let lun = asked.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
@@ -61,7 +61,7 @@ impl Manager {
         added.ok_or_else(|| Refusal::conflict("it was removed immediately"))
     }
 
-    /// Takes one fault, or all of them, away.
+    /// Removes one fault, or all of them.
     pub(super) async fn remove_faults(
         self: Arc<Self>,
         asked: model::RemoveFaults,
@@ -89,7 +89,7 @@ impl Manager {
         Ok(model::SessionsHit { sessions })
     }
 
-    /// Cuts connections.
+    /// Drops connections.
     pub(super) async fn disconnect(
         self: Arc<Self>,
         asked: model::WhichSessions,
@@ -99,7 +99,7 @@ impl Manager {
         Ok(model::SessionsHit { sessions: self.server.disconnect(&which) })
     }
 
-    /// Has connections fall silent.
+    /// Freezes connections.
     pub(super) async fn freeze(
         self: Arc<Self>,
         asked: model::FreezeSessions,
@@ -110,7 +110,7 @@ impl Manager {
         Ok(model::SessionsHit { sessions: self.server.freeze(&which, time) })
     }
 
-    /// Plays a loss of power.
+    /// Simulates a power loss.
     pub(super) async fn power_cycle(
         self: Arc<Self>,
         asked: model::PowerCycle,
@@ -120,7 +120,7 @@ impl Manager {
         Ok(model::SessionsHit { sessions: self.server.power_cycle(outage, asked.only_aptpl).await? })
     }
 
-    /// Sessions that are there: exactly one of a handle and a target.
+    /// Selects an existing session or target. Exactly one of the two must be given.
     pub(super) fn which(&self, session: Option<u16>, target: Option<&str>) -> Result<Which, Refusal> {
         match (session, target) {
             (Some(tsih), None) => {
@@ -161,7 +161,7 @@ fn effect(asked: &model::AddFault) -> Result<FaultEffect, Refusal> {
     }
 }
 
-/// What a command is answered with: `KEY/ASC/ASCQ` in hexadecimal digits, or a status.
+/// Parses an injected completion: `KEY/ASC/ASCQ` in hexadecimal, or a status name.
 fn answer(text: &str) -> Result<Completion, Refusal> {
     if let Some((_, status)) = STATUSES.iter().find(|(name, _)| *name == text) {
         return Ok(Completion::without_data(*status));
@@ -191,13 +191,13 @@ fn operation(text: &str) -> Result<FaultOperation, Refusal> {
     })
 }
 
-/// Bytes that slashes divide.
+/// Parses `N` slash-separated hexadecimal bytes.
 fn hexadecimal<const N: usize>(text: &str) -> Option<[u8; N]> {
     let parts: Option<Vec<u8>> = text.split('/').map(|part| u8::from_str_radix(part, 16).ok()).collect();
     parts?.try_into().ok()
 }
 
-/// A fault for people and programs.
+/// Converts a fault to its API form.
 fn told(FaultStatus { number, fault, met, over }: &FaultStatus) -> model::Fault {
     let effect = match &fault.effect {
         FaultEffect::Delay(time) => format!("delay of {} ms", time.as_millis()),
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_a_sense_or_a_status() {
+    fn parses_sense_or_status() {
         let medium = answer("3/11/00").unwrap();
         let sense = medium.sense.unwrap();
         assert_eq!((sense.key, sense.asc), (SenseKey::MediumError, Asc::UNRECOVERED_READ_ERROR));
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_have_a_name_or_a_code() {
+    fn parses_operation_name_or_code() {
         assert_eq!(operation("write").unwrap(), FaultOperation::Write);
         assert_eq!(operation("0x2a").unwrap().to_string(), "0x2a");
         for wrong in ["", "writes", "2a", "0x", "0x100"] {

@@ -1,4 +1,4 @@
-//! One connection to the control interface: HTTP/1.1, a question at a time, whatever it came in by.
+//! Serves one HTTP/1.1 connection to the control interface, over either transport.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,17 +26,17 @@ use super::routes::{ROUTES, Route};
 use super::{Manager, Refusal, changes};
 use crate::limits::CONTROL_BODY_LEN_MAX;
 
-/// How long a client may take to send the header of a question.
+/// Time allowed for the request header.
 const HEADER_TIME: Duration = Duration::from_secs(10);
-/// How long a client may take to send the rest of it.
+/// Time allowed for the request body.
 const BODY_TIME: Duration = Duration::from_secs(10);
 
-/// Who may ask.
+/// How clients are authorized.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Gate {
-    /// Everyone who can open the socket.
+    /// Any client that can open the socket.
     Open,
-    /// Who knows the token.
+    /// Clients that present the bearer token.
     Token,
 }
 
@@ -54,7 +54,7 @@ impl Gate {
     }
 }
 
-/// Answers what comes over a connection, until it ends.
+/// Serves requests until the connection ends.
 pub(super) async fn converse<S>(stream: S, manager: Arc<Manager>, gate: Gate, visitor: Arc<Visitor>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -83,7 +83,7 @@ async fn answer(
     if admitted {
         visitor.admit();
     } else {
-        // Many questions may have come at once, and initiators are served by the same threads.
+        // A client may pipeline many requests, and the same threads serve initiators.
         tokio::task::yield_now().await;
     }
     let answer = answer_to(&head, body, manager, admitted.then_some(visitor)).await;
@@ -93,7 +93,7 @@ async fn answer(
     })
 }
 
-/// `user` is who may ask everything; others get only what is public.
+/// Routes a request. `user` is `None` for an unauthenticated client, which gets only public paths.
 async fn answer_to(
     head: &Parts,
     body: Incoming,
@@ -123,11 +123,11 @@ async fn answer_to(
     let question = question(route, head, body).await?;
     let is_change = route.method != Method::GET;
     if let Some(user) = user.filter(|_| is_change) {
-        // Who asked for a change learns what became of it.
+        // Do not evict a connection that is waiting for the result of a change.
         user.stay();
     }
     let work = (route.run)(manager, question);
-    // A change goes on when the client goes away.
+    // Spawned so that a change completes even if the client disconnects.
     let done = if is_change { tokio::spawn(changes::make(work)).await } else { tokio::spawn(work).await };
     if let Some(user) = user {
         user.admit();
@@ -139,14 +139,14 @@ async fn answer_to(
     Ok(respond(StatusCode::OK, &value))
 }
 
-/// What can be done with a path: `GET, POST`; nothing where there is none.
+/// The methods allowed for a path, such as `GET, POST`; empty for an unknown path.
 fn methods_of(path: &str) -> String {
     let pages = PAGES.iter().filter(|page| page.path == path).map(|_| "GET");
     let routes = ROUTES.iter().filter(|route| route.path == path).map(|route| route.method.as_str());
     pages.chain(routes).collect::<Vec<_>>().join(", ")
 }
 
-/// What is asked for, in the form that the route has.
+/// Reads the query or body and validates it against the route's schema.
 async fn question(route: &Route, head: &Parts, body: Incoming) -> Result<Value, Refusal> {
     let received = tokio::time::timeout(BODY_TIME, Limited::new(body, CONTROL_BODY_LEN_MAX).collect());
     let body = match received.await {
@@ -198,7 +198,7 @@ fn refused(refusal: &Refusal, path: &str) -> Response<Full<Bytes>> {
 }
 
 fn respond(status: StatusCode, value: &impl serde::Serialize) -> Response<Full<Bytes>> {
-    // What is serialized has text as keys only, so this cannot fail.
+    // All map keys are strings, so this cannot fail.
     let body = serde_json::to_vec(value).unwrap_or_default();
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
@@ -215,7 +215,7 @@ fn show(page: &Page, manager: &Manager) -> Response<Full<Bytes>> {
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    // All that the status page is made of is in it, and it asks nobody else.
+    // The status page is self-contained and contacts only this server.
     headers.insert(
         CONTENT_SECURITY_POLICY,
         HeaderValue::from_static(

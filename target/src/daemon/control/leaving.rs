@@ -1,4 +1,5 @@
-//! LUNs that no initiator sees any more, and whose images are not closed yet: each is when the last operation on it has ended, however long that takes.
+//! Removed LUNs whose images are still open. Each is closed once its last I/O completes, however long that
+//! takes.
 
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -13,10 +14,10 @@ use crate::daemon::images::real_name;
 use crate::daemon::prepare::{CloseError, PreparedLun};
 use crate::server::Remaining;
 
-/// How long one wait for the operations takes.
+/// Timeout of one attempt to drain I/O.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Those whose images are open still.
+/// The removed LUNs that are not closed yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leaving(Arc<Open>);
 
@@ -31,17 +32,17 @@ impl Leaving {
         self.0.luns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until every image is closed, but not longer than `until`, and gives those that are open then. Blocks.
+    /// Blocks until all images are closed or `until` passes. Returns the LUNs that are still open.
     pub(super) fn wait(&self, until: Instant) -> Vec<Arc<PreparedLun>> {
         let left = until.saturating_duration_since(Instant::now());
         let waited = self.0.closed.wait_timeout_while(self.lock(), left, |luns| !luns.is_empty());
         waited.unwrap_or_else(PoisonError::into_inner).0.clone()
     }
 
-    /// Checks that the image at `path` is not one that is still to be closed. Somebody who opened it now would be its second owner.
+    /// Prevents a second open of an image that is not closed yet.
     ///
     /// # Errors
-    /// A conflict.
+    /// Returns a conflict if `path` is such an image.
     pub(super) fn refuse(&self, path: &Path) -> Result<(), Refusal> {
         let path = real_name(path);
         let luns = self.lock().clone();
@@ -54,8 +55,8 @@ impl Leaving {
         )))
     }
 
-    /// Closes the image of a LUN, and gives its state back, as soon as the operations that remain have ended. Returns at once. Whoever keeps what this gives is
-    /// told of the end; else the log tells it.
+    /// Closes the LUN's image and releases its state directory in the background, once `remaining` has
+    /// drained. The result goes to the returned receiver, or to the log if that was dropped.
     pub(super) fn close(
         &self,
         lun: Arc<PreparedLun>,
@@ -65,23 +66,25 @@ impl Leaving {
         let (told, closing) = oneshot::channel();
         let (leaving, runtime) = (self.clone(), Handle::current());
         tokio::task::spawn_blocking(move || {
-            // A fence is not on the medium while its record is written. Whoever had the state before that would go on without the fence.
+            // A fence may still be writing its record. Releasing the state earlier would let the next owner
+            // miss the fence.
             runtime.block_on(remaining.ended());
-            // A close gives up on operations that take long, and then what was acknowledged before them could be lost.
+            // Retry until I/O has drained: closing with I/O in flight could lose acknowledged writes.
             let disk = loop {
                 match lun.disk.exchange(PATIENCE, |disk| (None, disk.close())) {
                     Err(ExchangeError::Busy(_)) => {}
                     closed => break closed,
                 }
             };
-            // The file is still held.
+            // The LUN still holds the file open.
             let file = lun.close();
-            // A change that waits for another disk may look at the LUN for ever.
+            // Release explicitly: a change stuck on another disk may hold a reference to the LUN
+            // indefinitely.
             lun.folder.let_go();
             let closed = if let Err(ExchangeError::Work(error)) = disk { Err(error.into()) } else { file };
             let path = lun.image().spec.path.clone();
             leaving.lock().retain(|other| !Arc::ptr_eq(other, &lun));
-            // Who reads that it is closed can open it.
+            // Drop before reporting, so that the image can be reopened as soon as it is reported closed.
             drop(lun);
             match told.send(closed) {
                 Ok(()) => {}
@@ -105,7 +108,7 @@ mod tests {
     use crate::store::StateLocation;
 
     #[test]
-    fn an_image_is_closed_when_nothing_holds_it_and_whoever_waits_for_that_waits_no_longer_than_he_wants() {
+    fn image_closes_after_pending_io() {
         let folder = tempfile::tempdir().unwrap();
         let DiskFlag(spec) = format!("{}/a.raw,size=1M", folder.path().display()).parse().unwrap();
         let parents = ParentFolders::new(&[]).unwrap();
@@ -132,7 +135,7 @@ mod tests {
         assert!(leaving.wait(Instant::now() + PATIENCE).is_empty());
         assert!(lun.image().file.is_none());
         leaving.refuse(&spec.path).unwrap();
-        // Somebody looks at the old LUN still.
+        // A reference to the old LUN still exists.
         OpenLun::open(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
         operation.join().unwrap().unwrap();
     }

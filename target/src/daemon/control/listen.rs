@@ -1,4 +1,4 @@
-//! The control socket: HTTP/1.1 for the user who runs `serve`, and for nobody else.
+//! The control socket: HTTP/1.1, accessible only to the user who runs `serve`.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -20,42 +20,42 @@ use crate::daemon::images::folder_of;
 /// Connections that the kernel holds between two accepts.
 const BACKLOG: i32 = 16;
 
-/// A bound control socket. Its name goes away with it.
+/// A bound control socket. Dropping it unlinks the path.
 #[derive(Debug)]
 pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
-    /// Device and inode of its name.
+    /// Device and inode of the socket file.
     id: (u64, u64),
 }
 
-/// Why there is no control socket.
+/// Why the control socket cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// Somebody answers there.
+    /// Another server is listening on it.
     #[error("another server is using the control socket {}; choose another path with --control PATH", .0.display())]
     InUse(PathBuf),
-    /// Something else has that name, such as an image.
+    /// The path exists and is not a socket.
     #[error("cannot create the control socket {}: the file exists and is not a socket; choose another path with --control PATH", .0.display())]
     NotASocket(PathBuf),
-    /// There is no folder to make it in.
+    /// The directory does not exist.
     #[error("cannot create the control socket {}: there is no directory {}", .0.display(), folder_of(.0).display())]
     NoFolder(PathBuf),
-    /// The host refused.
+    /// A system call failed.
     #[error("cannot create the control socket {}: {source}; choose another path with --control PATH, or disable it with --no-control", path.display())]
     Host {
-        /// Where.
+        /// The socket's path.
         path: PathBuf,
-        /// Why.
+        /// The OS error.
         source: io::Error,
     },
 }
 
 impl ControlSocket {
-    /// Makes the socket `path`, which only this user can open. A name that a server left behind when it was killed is taken over.
+    /// Creates the socket `path` with mode 0600, replacing a stale socket of a killed server.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if another server listens there, [`Self::check`] fails, or the socket cannot be bound.
     pub fn bind(path: &Path) -> Result<Self, ControlError> {
         let failed = |source| ControlError::Host { path: path.to_owned(), source };
         let way = Self::check(path)?;
@@ -70,10 +70,11 @@ impl ControlSocket {
         Ok(Self { listener, path: path.to_owned(), id: id(path).map_err(failed)? })
     }
 
-    /// Whether a socket can be made at `path`, unless somebody answers there; and the way to it. Nothing is touched.
+    /// Checks, without side effects, that `path` is usable for a socket, and returns the address to bind.
+    /// Does not check for another listener.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if the path is another kind of file, has no directory, or is not a valid socket address.
     pub fn check(path: &Path) -> Result<Reachable, ControlError> {
         let failed = |source| ControlError::Host { path: path.to_owned(), source };
         match path.symlink_metadata() {
@@ -88,13 +89,13 @@ impl ControlSocket {
         Ok(way)
     }
 
-    /// Where it is.
+    /// The socket's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Answers questions until `stop`. What was begun then goes on by itself.
+    /// Accepts connections until `stop`; those already accepted keep running.
     pub async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
         accept(&self.listener, Gate::Open, manager, stop).await;
     }
@@ -102,7 +103,7 @@ impl ControlSocket {
 
 impl Drop for ControlSocket {
     fn drop(&mut self) {
-        // By now it may be the name of something else.
+        // Another file may have replaced the socket.
         if id(&self.path).is_ok_and(|found| found == self.id) {
             let _ = std::fs::remove_file(&self.path);
         }
@@ -115,7 +116,7 @@ fn id(path: &Path) -> io::Result<(u64, u64)> {
 
 fn listen(way: &Reachable) -> io::Result<UnixListener> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // The name gets the mode that the socket has before it is bound, so there is no moment in which others could open it.
+    // The file inherits the mode that the socket has before `bind`, so other users never have access.
     rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
     socket.bind(&SockAddr::unix(way.path())?)?;
     rustix::fs::chmod(way.path(), Mode::RUSR | Mode::WUSR)?;

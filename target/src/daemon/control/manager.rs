@@ -1,7 +1,7 @@
-//! Does what is asked: opens and closes images, and has the engine serve them or not.
+//! Executes control requests: opens and closes images, and adds them to or removes them from the server.
 //!
-//! Changes of different things run side by side, and none holds a lock while it waits for a file. The inventory has every image that is served; one that the
-//! engine has let go of is `leaving` until it is closed.
+//! Unrelated changes run concurrently, and none holds a lock while it waits for a file. The inventory lists
+//! every served image; a removed one is in `leaving` until it is closed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -44,9 +44,9 @@ pub struct Manager {
     pub(super) state: StateLocation,
     pub(super) changes: Changes,
     inventory: Mutex<BTreeMap<IscsiName, PreparedTarget>>,
-    /// Held while what was opened comes to what is served, with which it must share no identity.
+    /// Serializes the duplicate-identity check with the addition of a LUN.
     additions: tokio::sync::Mutex<()>,
-    /// Held while users of targets change: what a target proves itself with must be the secret of none.
+    /// Held while CHAP users change: no mutual CHAP secret may equal a user's secret.
     pub(super) users: tokio::sync::Mutex<()>,
     pub(super) leaving: Leaving,
     pub(super) busy: BusyImages,
@@ -56,7 +56,7 @@ pub struct Manager {
     pub(super) configuration: Configuration,
 }
 
-/// A LUN that was named, and is there.
+/// An existing LUN, resolved from its name in a request.
 pub(super) struct Named {
     pub(super) target: IscsiName,
     pub(super) number: u16,
@@ -72,7 +72,7 @@ impl Named {
         self.address().to_string()
     }
 
-    /// What a change of it touches: also what other targets export under another name.
+    /// The scopes of a change to this LUN, including the unit, which other targets may export.
     pub(super) fn touched(&self) -> Vec<Scope> {
         vec![Scope::Lun(self.address()), self.unit()]
     }
@@ -87,11 +87,11 @@ impl Named {
     }
 }
 
-/// How long a removal waits until its image is closed. A disk may have much to write before that, and may never answer.
+/// How long a removal waits for the image to close. The disk may have much to flush, or may hang.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(120);
 
 impl Manager {
-    /// Takes over what was prepared and is served by `server`, which listens on `portals`.
+    /// Takes ownership of the prepared targets, which `server` serves on `portals`.
     #[must_use]
     pub fn new(
         server: ServerHandle,
@@ -146,7 +146,7 @@ impl Manager {
         all_ended(self.server.request_logout(&which, request.within).await)
     }
 
-    /// Serves one more target.
+    /// Adds a target.
     pub(super) async fn add_target(
         self: Arc<Self>,
         request: io::AddTarget,
@@ -206,11 +206,11 @@ impl Manager {
             portal_groups,
             redirect,
         };
-        // Whoever changes users waits for no file.
+        // Do file I/O before taking the `users` lock.
         let luns = opened.values().map(OpenLun::lun);
         let ports = self.keep_ports(&target.name, &target.portal_groups, luns);
         let _users = self.users.lock().await;
-        // Others may have come meanwhile.
+        // Check again: other users may have been added meanwhile.
         if let Err(refusal) = ports.and_then(|()| check(&target.name, &target.authentication)) {
             opened.into_values().for_each(OpenLun::give_up);
             return Err(refusal);
@@ -221,7 +221,7 @@ impl Manager {
         Ok(model::TargetChanged { name: request.name, sessions: model::SessionsEnded::default() })
     }
 
-    /// Sends initiators of a target elsewhere.
+    /// Redirects logins to a target.
     pub(super) async fn redirect_target(
         self: Arc<Self>,
         request: model::RedirectTarget,
@@ -247,7 +247,7 @@ impl Manager {
         Ok(model::TargetChanged { name: request.name, sessions })
     }
 
-    /// Serves one more LUN.
+    /// Adds a LUN.
     pub(super) async fn add_lun(self: Arc<Self>, request: io::AddLun) -> Result<model::LunChanged, Refusal> {
         let target = self.target(request.target.as_deref())?;
         let io = request.io.of(&request.lun)?;
@@ -296,7 +296,7 @@ impl Manager {
         Ok(named.changed())
     }
 
-    /// Keeps the state of a LUN.
+    /// Snapshots a LUN.
     pub(super) async fn snapshot_lun(
         self: Arc<Self>,
         request: model::SnapshotLun,
@@ -314,7 +314,7 @@ impl Manager {
         Ok(model::Snapshot { lun, path, parent, children })
     }
 
-    /// Throws away what a LUN holds beyond the parent of its image.
+    /// Discards a LUN's changes since its parent image.
     pub(super) async fn reset_lun(
         self: Arc<Self>,
         request: model::ForceLun,
@@ -426,7 +426,7 @@ impl Manager {
         }
     }
 
-    /// Closes the images of LUNs that are served no more, each whatever became of the others.
+    /// Closes the images of removed LUNs, continuing after errors.
     async fn close_all(&self, luns: Vec<Arc<PreparedLun>>) -> Result<(), Refusal> {
         let until = tokio::time::Instant::now() + CLOSE_PATIENCE;
         let close = |lun: Arc<PreparedLun>| {
@@ -437,7 +437,7 @@ impl Manager {
         for (path, closing) in luns.into_iter().map(close).collect::<Vec<_>>() {
             let reason = match tokio::time::timeout_at(until, closing).await {
                 Ok(Ok(Ok(()))) => continue,
-                // Whoever takes a LUN away whose image is gone has done so.
+                // The removal succeeds even if the image was deleted.
                 Ok(Ok(Err(gone @ CloseError::Gone))) => {
                     tracing::error!("{}: {gone}", path.display());
                     continue;
@@ -451,14 +451,14 @@ impl Manager {
         if failed.is_empty() { Ok(()) } else { Err(Refusal::failed(failed.join("; "))) }
     }
 
-    /// Takes a target out of the inventory, and gives its LUNs of these numbers.
+    /// Removes a target from the inventory, and returns its LUNs with the given numbers.
     fn take_out(&self, name: &IscsiName, numbers: &[u16]) -> Vec<Arc<PreparedLun>> {
         let taken = self.inventory().remove(name);
         let luns = taken.into_iter().flat_map(|target| target.luns);
         luns.filter(|(number, _)| numbers.contains(number)).map(|(_, lun)| lun).collect()
     }
 
-    /// Takes a LUN out of a target, and closes its image unless another target exports it. Tells whether it was closed.
+    /// Removes a LUN, and closes its image unless another target exports it. Returns whether it was closed.
     pub(super) async fn end_lun(&self, named: Named) -> Result<bool, Refusal> {
         hand_over(vec![named.lun.clone()]).await;
         let removed = self.server.remove_lun(&named.target, named.number).await;
@@ -490,7 +490,7 @@ impl Manager {
         Ok((self.still(named)?, change))
     }
 
-    /// What was named before a change of it began: another may have taken its place since.
+    /// Checks that the LUN was not replaced between its lookup and the start of the change.
     fn still(&self, before: Named) -> Result<Named, Refusal> {
         let now = self.named(&before.name())?;
         if Arc::ptr_eq(&now.lun, &before.lun) {
@@ -499,7 +499,7 @@ impl Manager {
         Err(Refusal::conflict(format!("another LUN was just added as {}; nothing was changed", now.name())))
     }
 
-    /// Begins the addition of a LUN, under the number that is wanted or the lowest that no LUN has or is about to have.
+    /// Begins the addition of a LUN, under the requested number or the lowest one not used or being added.
     fn begin_addition(&self, target: &IscsiName, new: &model::NewLun) -> Result<(u16, Change<'_>), Refusal> {
         let is_there =
             |number: u16| self.inventory().get(target).is_some_and(|own| own.luns.contains_key(&number));
@@ -519,7 +519,7 @@ impl Manager {
         }
     }
 
-    /// What a new LUN is made from: an image, which another change may be about to open, or a LUN that is served.
+    /// The scope of a new LUN's source: an image, which another change may be opening, or a served LUN.
     fn source(&self, new: &model::NewLun) -> Option<Scope> {
         match (&new.path, &new.same_as) {
             (Some(path), _) => Some(Scope::image(path)),
@@ -527,7 +527,7 @@ impl Manager {
         }
     }
 
-    /// What the removal of a target touches.
+    /// The scopes of a target's removal.
     pub(super) fn touched(&self, target: &IscsiName) -> Vec<Scope> {
         let inventory = self.inventory();
         let luns = inventory.get(target).into_iter().flat_map(|own| &own.luns);
@@ -536,7 +536,7 @@ impl Manager {
         [Scope::Target(target.clone())].into_iter().chain(named.map(|named| named.unit())).collect()
     }
 
-    /// The target of that name; without a name the only one.
+    /// Looks up a target by name; without a name, the only target.
     pub(super) fn target(&self, name: Option<&str>) -> Result<IscsiName, Refusal> {
         let inventory = self.inventory();
         match name {
@@ -576,7 +576,7 @@ impl Manager {
         self.served_where(|_| true)
     }
 
-    /// Those of these places.
+    /// The served LUNs whose address matches `wanted`.
     pub(super) fn served_where(
         &self,
         wanted: impl Fn(&LunAddress) -> bool,
@@ -595,8 +595,8 @@ impl Manager {
         all.collect()
     }
 
-    /// Compares what each target proves itself with to the secrets of all users, with `new` targets, or new users of old ones, and
-    /// without those that are `gone`. `discovery` is how initiators prove themselves who ask which targets there are.
+    /// Checks that no mutual CHAP secret would equal a user's secret once the `new` targets are added or
+    /// updated and those in `gone` are removed. `discovery` is the authentication of discovery sessions.
     pub(super) fn check_own_secrets<'a>(
         &self,
         new: impl IntoIterator<Item = (&'a IscsiName, &'a Authentication)>,
@@ -614,8 +614,8 @@ impl Manager {
         all().try_for_each(|one| one.check_own_secret(all())).map_err(Refusal::conflict)
     }
 
-    /// Serves one more target, whose [ports are kept](Self::keep_ports), with what was opened for it, if the `change` stands by then. When that fails, it is
-    /// closed again.
+    /// Serves a new target with its opened LUNs, if `change` is still valid. [`Self::keep_ports`] must have
+    /// been called. On failure the LUNs are closed.
     pub(super) async fn serve_target(
         &self,
         mut target: PreparedTarget,
@@ -643,7 +643,7 @@ impl Manager {
         added
     }
 
-    /// Serves one more LUN of a target, if the `change` stands by then. When that fails, it is closed again.
+    /// Serves an opened LUN, if `change` is still valid. On failure the LUN is closed.
     pub(super) async fn serve_lun(
         &self,
         target: &IscsiName,
@@ -675,13 +675,14 @@ impl Manager {
         }
     }
 
-    /// Checks that what was opened shares no identity with what is served by now.
+    /// Checks that `opened` shares no identifier with a LUN that is now served.
     fn refuse_twin(&self, target: &IscsiName, number: u16, opened: &OpenLun) -> Result<(), Refusal> {
         let place = LunAddress { target: target.clone(), number }.to_string();
         Ok(refuse_twin(opened, &place, &self.served())?)
     }
 
-    /// Numbers the ports of a target before LUNs are served through them, and keeps the numbers with the LUNs.
+    /// Assigns relative port identifiers to a target's ports and stores them in each LUN's state. Must
+    /// precede serving the LUNs.
     pub(super) fn keep_ports<'a>(
         &self,
         target: &IscsiName,
@@ -704,10 +705,10 @@ impl Manager {
     }
 }
 
-/// How sessions ended, all of which had to.
+/// Converts the result of a logout in which all sessions had to end.
 ///
 /// # Errors
-/// Some have not: what they have under way can still reach a medium.
+/// Fails if sessions remain: their I/O in flight can still reach a medium.
 pub(super) fn all_ended(ended: LoggedOut) -> Result<model::SessionsEnded, Refusal> {
     match ended.remaining {
         0 => Ok(sessions_ended(ended)),

@@ -1,8 +1,8 @@
-//! What is done to the image of a served LUN: it grows, gets a snapshot, is reset, gives way to another.
+//! Changes to the image of a served LUN: grow, snapshot, reset and media change.
 //!
-//! All of it happens while no operation is on the disk ([`SwappableDisk::exchange`](crate::backend::SwappableDisk::exchange)): what was written is made stable, the disk is
-//! closed, its file changed as the offline tools change it, and opened again. When something fails on the way, what was there before is
-//! served again.
+//! Each runs with I/O drained ([`SwappableDisk::exchange`](crate::backend::SwappableDisk::exchange)): the
+//! disk is flushed and closed, its file is changed as by the offline tools, and it is reopened. On failure
+//! the previous image is served again.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::server::ServerHandle;
 use crate::store::{LunFolder, StateLocation};
 
-/// How long operations on the disk may take to end before a change gives up. New ones wait that long at most.
+/// How long a change waits for I/O to drain. New I/O is held meanwhile.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Why the image of this LUN cannot be changed, before anything is begun.
+/// Returns the LUN's image and file, or an error if it is read-only or closed.
 pub(super) fn writable(lun: &PreparedLun) -> Result<(LunImage, Arc<HostFile>), String> {
     let image = lun.image().clone();
     if lun.disk.geometry().read_only {
@@ -34,7 +34,7 @@ pub(super) fn writable(lun: &PreparedLun) -> Result<(LunImage, Arc<HostFile>), S
     Ok((image, file))
 }
 
-/// Checks that the image still has its name, which another file is to take.
+/// Checks that the image's path still names `file`, before another file replaces it.
 pub(super) fn named(image: &LunImage, file: &HostFile) -> Result<(), String> {
     let path = &image.spec.path;
     if file.is_at(path) {
@@ -51,17 +51,18 @@ fn text<E: std::fmt::Display>(error: ExchangeError<E>) -> String {
     error.to_string()
 }
 
-/// Exchanges the disk of a LUN by `work`, which makes stable what was written. Most of that is done before, while commands go on.
+/// Exchanges the disk of a LUN by `work`, which must flush it. A first flush, while commands still run,
+/// shortens the pause.
 pub(super) fn exchange<T>(
     lun: &PreparedLun,
     work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, String>,
 ) -> Result<T, String> {
-    // What fails here fails again in `work`, and is told then.
+    // A failure recurs in `work`, which reports it.
     drop(lun.disk.flush());
     lun.disk.exchange(PATIENCE, work).map_err(text)
 }
 
-/// The way back to a disk that is closed for a change.
+/// Reopens a disk that was closed for a change.
 pub(super) struct WayBack<'a> {
     pub(super) image: &'a LunImage,
     pub(super) file: &'a Arc<HostFile>,
@@ -69,8 +70,8 @@ pub(super) struct WayBack<'a> {
 }
 
 impl WayBack<'_> {
-    /// Checks that there is one: an open disk goes on reading a parent that was moved or removed meanwhile, and finds it no more once it is closed.
-    /// Gives the parents, to which nobody can write as long as somebody has them.
+    /// Checks that the disk could be reopened: an open disk still reads a parent that was moved or deleted,
+    /// but would not find it again. Returns the parents, which are locked against writers while held.
     fn check(&self) -> Result<Vec<Member>, String> {
         let path = self.image.spec.path.display();
         let lineage = self.parents.lineage(self.file).map_err(|error| format!("{path}: {error}"))?;
@@ -81,13 +82,14 @@ impl WayBack<'_> {
 
     pub(super) fn open(&self) -> Result<Arc<dyn Disk>, String> {
         let path = self.image.spec.path.display();
-        // Others may read it since it was to become a parent.
+        // A failed snapshot may have downgraded the lock to shared.
         self.file.own().map_err(|error| format!("{path}: {error}"))?;
         let open = images::open_file(&self.image.spec, self.file.clone(), Access::ReadWrite, self.parents);
         open.map(|open| open.disk).map_err(|error| error.to_string())
     }
 
-    /// Makes what was written stable and closes the disk. Gives its parents, to be held until it is open again. In error, answers with a disk to go on with.
+    /// Flushes and closes the disk. Returns its parents, to be held until it is reopened. The error carries
+    /// the disk to keep serving, if there is one.
     pub(super) fn leave<T>(&self, disk: Arc<dyn Disk>) -> Result<Vec<Member>, Exchanged<T, String>> {
         let parents = match disk.flush().map_err(|error| error.to_string()).and_then(|()| self.check()) {
             Ok(parents) => parents,
@@ -101,7 +103,7 @@ impl WayBack<'_> {
         }
     }
 
-    /// The disk as it was, after a change that failed.
+    /// Reopens the disk after a failed change.
     pub(super) fn after<T>(&self, error: String) -> Exchanged<T, String> {
         match self.open() {
             Ok(disk) => (Some(disk), Err(error)),
@@ -110,10 +112,10 @@ impl WayBack<'_> {
     }
 }
 
-/// Checks that a LUN can be made `size` bytes long.
+/// Checks that a LUN can grow to `size` bytes.
 ///
 /// # Errors
-/// [`Refusal`] with the reason.
+/// Fails if `size` is smaller than the LUN or not a multiple of the block size.
 pub(super) fn may_grow(lun: &PreparedLun, size: u64) -> Result<(), Refusal> {
     let geometry = lun.disk.geometry();
     if size < geometry.size {
@@ -132,10 +134,11 @@ pub(super) fn may_grow(lun: &PreparedLun, size: u64) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Makes the image `size` bytes long.
+/// Grows the image to `size` bytes.
 ///
 /// # Errors
-/// A sentence. The image has its old size then, and is served as before unless the text says otherwise.
+/// Fails if the image cannot be drained, resized or reopened. It is then served with its old size, unless the
+/// message says otherwise.
 pub(super) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), String> {
     let (image, file) = writable(lun)?;
     let way_back = WayBack { image: &image, file: &file, parents };
@@ -155,15 +158,15 @@ pub(super) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -
         }
     };
     let grown = exchange(lun, work);
-    // One that failed may have changed the length all the same.
+    // Even a failed resize may have changed the file's length.
     lun.keep_image();
     grown
 }
 
-/// Checks that a LUN can get a snapshot, and says what its file will be called then.
+/// Checks that a LUN can be snapshotted, and returns the snapshot's path.
 ///
 /// # Errors
-/// [`Refusal`] with the reason.
+/// Fails if the image is read-only or cannot have a child, or the name is invalid or taken.
 pub(super) fn may_snapshot(lun: &PreparedLun, name: Option<&str>) -> Result<PathBuf, Refusal> {
     let (image, _) = writable(lun).map_err(Refusal::conflict)?;
     let path = &image.spec.path;
@@ -171,12 +174,11 @@ pub(super) fn may_snapshot(lun: &PreparedLun, name: Option<&str>) -> Result<Path
     child::snapshot_path(path, name).map_err(Refusal::conflict)
 }
 
-/// Keeps the state of the image: its file gets the second name `base`, and a new child of that takes its place under the old
-/// name. So the configuration, and the identity of the LUN, go on to mean what is served. Answers which images were children of that file under its
-/// old name.
+/// Keeps the image as `base` and puts a new child under the old name, so that the configuration and the LUN's
+/// identity stay valid. Returns the other children that refer to the image by its old name.
 ///
 /// # Errors
-/// A sentence. All is as before then, unless the text says otherwise.
+/// Fails if the image cannot be replaced. Nothing is changed, unless the message says otherwise.
 pub(super) fn snapshot(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -190,10 +192,10 @@ pub(super) fn snapshot(
     Ok(host_children::beside(&image.spec.path, image.format, &content))
 }
 
-/// Throws away what the image holds beyond its parent.
+/// Discards the image's changes since its parent.
 ///
 /// # Errors
-/// A sentence. All is as before then, unless the text says otherwise.
+/// As [`snapshot`].
 pub(super) fn reset(lun: &PreparedLun, parents: &Arc<ParentFolders>) -> Result<(), String> {
     replace(lun, parents, |current, open| current.reset(|| Ok(()), open))
 }
@@ -235,10 +237,10 @@ pub(super) fn is_child(lun: &PreparedLun) -> bool {
     lun.disk.chain_depth() > 1
 }
 
-/// Checks that the image of a LUN can be closed and opened again as `spec` says, as far as that can be told while it is in use.
+/// Checks that the LUN's image can be reopened with `spec`, as far as possible while it is in use.
 ///
 /// # Errors
-/// A sentence.
+/// Fails if the image or a parent has moved, or its format or block size contradicts `spec`.
 pub(super) fn may_reopen(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -256,7 +258,7 @@ pub(super) fn may_reopen(
         return Err(format!("{} is a {} image, not {format}", path.display(), image.format));
     }
     match spec.logical_block {
-        // A raw disk has the blocks that are asked for.
+        // A raw image takes any block size.
         Some(wanted)
             if format == image.format && format != Format::Raw && wanted != geometry.logical_block =>
         {
@@ -267,15 +269,15 @@ pub(super) fn may_reopen(
     }
 }
 
-/// Where it is kept who is registered with an image as a LUN of its own.
+/// Locates the reservation state that an image has as a LUN of its own.
 pub(super) struct Fences {
     pub(super) state: StateLocation,
     pub(super) server: ServerHandle,
 }
 
 impl Fences {
-    /// Checks that nobody who was shut out of the image that `spec` names can write to it as the medium of `lun`. To be called while it is locked:
-    /// nobody can register with it then.
+    /// Checks that no initiator fenced from the image in `spec` could write to it as the medium of `lun`.
+    /// Call with the image locked, so that no registration can be added.
     fn check(&self, lun: &PreparedLun, spec: &LunSpec) -> Result<(), String> {
         // The reservations of the LUN's own image are in force.
         if spec.read_only || spec.path == lun.path {
@@ -294,20 +296,20 @@ impl Fences {
     }
 }
 
-/// A medium that can be put in.
+/// A medium that is ready to be loaded.
 pub(super) enum Loadable {
-    /// It is in.
+    /// The current image, unchanged.
     Same,
-    /// It is in, and is to be opened once more.
+    /// The current image, to be reopened with other options.
     Again(LunSpec),
-    /// Another one, which is open.
+    /// Another image, already open.
     Other(LunSpec, OpenImage),
 }
 
-/// Looks for what is to be put in: the image that is `wanted`, or else the one that was ejected.
+/// Finds the medium to load: `wanted`, or else the ejected image.
 ///
 /// # Errors
-/// A sentence. Nothing was changed.
+/// Fails if the image cannot be opened, was replaced, or has registrations of its own. Nothing is changed.
 pub(super) fn find(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -320,12 +322,12 @@ pub(super) fn find(
         return if is_there { Ok(Loadable::Same) } else { Err(replaced(&now.path)) };
     };
     let path = wanted.path.canonicalize().map_err(|error| format!("{}: {error}", wanted.path.display()))?;
-    // What is reserved in a LUN that was opened for reading does not hold at the next start.
+    // A LUN that was opened read-only does not persist its reservations.
     let read_only = wanted.read_only || !lun.folder.counts();
     if path != now.path {
         return open_other(lun, parents, LunSpec { path, read_only, ..wanted }, fences);
     }
-    // The same image is what it was, unless somebody says otherwise.
+    // The same image keeps its options unless they are overridden.
     let format = wanted.format.or(now.format.filter(|_| is_there));
     let logical_block = wanted.logical_block.or(now.logical_block);
     let spec = LunSpec { format, logical_block, read_only, ..now.clone() };
@@ -340,10 +342,10 @@ pub(super) fn find(
     }
 }
 
-/// Puts a medium in that was found.
+/// Loads a medium returned by [`find`].
 ///
 /// # Errors
-/// A sentence. The old one is in then, unless the text says otherwise.
+/// Fails if the disk cannot be exchanged. The old medium stays, unless the message says otherwise.
 pub(super) fn load(lun: &PreparedLun, parents: &Arc<ParentFolders>, found: Loadable) -> Result<(), String> {
     match found {
         Loadable::Same => Ok(()),
@@ -360,10 +362,10 @@ fn replaced(path: &Path) -> String {
     )
 }
 
-/// Opens the image that is in once more, as `spec` says it now.
+/// Reopens the current image with `spec`.
 ///
 /// # Errors
-/// A sentence. It is in as before then, unless the text says otherwise.
+/// As [`load`].
 fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Result<(), String> {
     let before = lun.image().spec.clone();
     let open = |spec: &LunSpec| {
@@ -372,7 +374,7 @@ fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Res
     let work = |disk: Arc<dyn Disk>| {
         let closed = disk.close().map_err(|error| error.to_string());
         drop(disk);
-        // Its lock is one for what it was opened for.
+        // Release the lock, whose mode matches the old access.
         let file = lun.image().file.take();
         drop(file);
         match closed.and_then(|()| open(&spec)) {
@@ -392,7 +394,7 @@ fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Res
     Ok(())
 }
 
-/// Opens the image that `spec` names, to be put in place of the one that is in.
+/// Opens the image in `spec` to replace the current one.
 fn open_other(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -402,7 +404,7 @@ fn open_other(
     let (access, path) = (images::access_of(&spec), &spec.path);
     let file = Arc::new(HostFile::open(path, access).map_err(|error| error.to_string())?);
     fences.check(lun, &spec)?;
-    // Only its format is asked for. The LUN has state already.
+    // Only the recorded format is needed: the LUN has its own state.
     let before = LunFolder::peek_image(&fences.state, path, Access::ReadOnly);
     let before = before.map_err(|error| error.to_string())?;
     let open = images::as_before(&spec, before.as_ref(), &file)
@@ -411,10 +413,10 @@ fn open_other(
     Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))
 }
 
-/// Puts the image that `spec` names in place of the one that is in.
+/// Replaces the current image with `open`.
 ///
 /// # Errors
-/// A sentence; the old one is in then.
+/// Fails if I/O does not drain; the old image then stays.
 fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), String> {
     let (format, file) = (open.format, open.file);
     let work = |old: Arc<dyn Disk>| {

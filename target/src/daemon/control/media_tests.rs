@@ -1,4 +1,4 @@
-//! What changes of an image hold up, and for how long.
+//! Tests of what an image change blocks, and for how long.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
@@ -25,7 +25,7 @@ fn lun(folder: &Path, name: &str, parents: &Arc<ParentFolders>) -> Arc<PreparedL
     opened.unwrap().lun().clone()
 }
 
-/// A file whose close(2) returns when all that was written to it has been read from the other end.
+/// A file whose close(2) blocks until the returned peer has read all its data.
 fn closes_late() -> (HostFile, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -37,7 +37,7 @@ fn closes_late() -> (HostFile, TcpStream) {
 }
 
 #[test]
-fn a_medium_on_a_dead_file_system_gives_way_and_the_lun_can_be_looked_at() {
+fn hung_close_does_not_block_lun() {
     let folder = tempfile::tempdir().unwrap();
     let parents = ParentFolders::new(&[]).unwrap();
     let lun = lun(folder.path(), "a.raw", &parents);
@@ -57,7 +57,7 @@ fn a_medium_on_a_dead_file_system_gives_way_and_the_lun_can_be_looked_at() {
     inserting.join().unwrap();
 }
 
-/// A disk that notes at each flush whether commands go on meanwhile.
+/// A disk that records at each flush whether commands are still admitted.
 #[derive(Debug)]
 struct Watched {
     disk: Arc<dyn Disk>,
@@ -66,7 +66,7 @@ struct Watched {
     _writer: Writer,
 }
 
-/// Somebody who begins to write to these images as soon as a disk is gone.
+/// On drop, tries to open `images` for writing and records which ones it could.
 #[derive(Debug, Default)]
 struct Writer {
     images: Vec<PathBuf>,
@@ -102,7 +102,7 @@ impl Disk for Watched {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        // Without waiting a medium answers only while it holds nothing up.
+        // A non-blocking read succeeds only while the medium is not paused.
         let go_on = self.medium.read_cached_at(&mut [], 0)?;
         self.flushes.lock().unwrap_or_else(PoisonError::into_inner).push(go_on);
         self.disk.flush()
@@ -117,7 +117,7 @@ impl Disk for Watched {
     }
 }
 
-/// Has the disk of a LUN watched, and gives what is noted.
+/// Wraps the LUN's disk in a [`Watched`], and returns its flush record.
 fn watch(lun: &PreparedLun, writer: Writer) -> Arc<Mutex<Vec<bool>>> {
     let (medium, flushes) = (lun.disk.clone(), Arc::<Mutex<Vec<bool>>>::default());
     let noted = flushes.clone();
@@ -128,7 +128,7 @@ fn watch(lun: &PreparedLun, writer: Writer) -> Arc<Mutex<Vec<bool>>> {
 }
 
 #[test]
-fn what_was_written_is_made_stable_before_commands_are_held_and_only_the_rest_while_they_are() {
+fn change_flushes_before_pausing_io() {
     type Change = fn(&PreparedLun, &Arc<ParentFolders>, &Path) -> Result<(), String>;
     let changes: [Change; 3] = [
         |lun, parents, _| grow(lun, parents, 2 << 20),
@@ -146,7 +146,7 @@ fn what_was_written_is_made_stable_before_commands_are_held_and_only_the_rest_wh
 }
 
 #[test]
-fn nobody_can_write_to_a_parent_while_its_child_is_changed() {
+fn parents_stay_locked_during_change() {
     let folder = tempfile::tempdir().unwrap();
     let parents = ParentFolders::new(&[]).unwrap();
     let lun = lun(folder.path(), "a.vhdx", &parents);

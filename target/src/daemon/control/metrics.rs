@@ -1,7 +1,7 @@
-//! Metrics in the text format of Prometheus, version 0.0.4. Every value is made when it is asked for.
+//! Metrics in the Prometheus text format, version 0.0.4, computed at each scrape.
 //!
-//! The number of series is bounded: none has the name of an initiator, LUNs have some each up to
-//! [`METRICS_LUNS_MAX`] of them, and the latency histograms are sums over all LUNs.
+//! Cardinality is bounded: no series is labelled by initiator, only the first [`METRICS_LUNS_MAX`] LUNs have
+//! their own series, and the latency histograms are sums over all LUNs.
 
 use lunkeep_console::metrics::Text;
 
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_are_sums() {
+    fn histogram_buckets_are_cumulative() {
         let mut text = Text::default();
         let mut totals = OperationTotals { count: 3, nanos: 1_500_000_000, ..OperationTotals::default() };
         totals.buckets[0] = 2;

@@ -1,22 +1,23 @@
-//! The control interface of a running `serve`: HTTP/1.1 with JSON over a Unix socket that only the user who runs it can open.
+//! The control interface of a running `serve`: JSON over HTTP/1.1, on a Unix socket that only its user can
+//! open.
 //!
-//! * [`routes`] is the one table of what can be asked: method, path, and the function that does it. [`schema`] has the tables of what
-//!   questions and answers are made of; the OpenAPI document comes from both.
-//! * `http` is a connection, `views` what is looked at, `metrics` and `pages` what is no JSON.
-//! * [`model`] is what goes over the wire, the same types for both ends.
-//! * [`Manager`] does it: it owns the open images, and brings the engine and the files together. [`media`] has what is done to the image
-//!   of a LUN.
-//! * `faults` has what labs do to it, when the operator allows that; `claims` who has claimed a LUN.
+//! * [`routes`] lists each method, path and handler, and [`schema`] describes requests and responses. The
+//!   OpenAPI document is generated from both.
+//! * `http` serves a connection, `views` the read-only routes, and `metrics` and `pages` the other content.
+//! * [`model`] has the wire types, shared by server and client.
+//! * [`Manager`] owns the open images and executes requests. [`media`] changes the image of a served LUN.
+//! * `faults` injects faults, if enabled. `claims` reports the holder of a LUN's claim.
 //! * `monitor` checks the health of LUNs, `health` reports it, and `reopen` recovers a failed LUN.
 //! * `snapshots` creates, reverts and deletes snapshots of all LUNs of a target.
 //! * `io` has the cache modes and limits of LUNs.
 //! * `leaving` closes the images of removed LUNs, `shutdown` all others.
-//! * `changes` keeps two changes of one thing apart; `reload` puts a `configuration` in force that was read again, by the `plan` of what
-//!   is different. `writable` tells whether an image that was only read can be written.
-//! * [`listen`] is the socket, [`address`] where it is; [`web`] the listener for the network, which only a [`token`] opens; `accept` is what
-//!   both do.
+//! * `changes` excludes conflicting changes. `reload` applies a reread `configuration`, following the `plan`
+//!   of differences. `writable` checks whether a read-only image can be reopened for writing.
+//! * [`listen`] is the Unix socket and [`address`] its path. [`web`] is the TCP listener, which requires a
+//!   [`token`]. Both use `accept`.
 //!
-//! A change is `temporary`, except in the images themselves, until `save` writes it to the configuration file. `registry` lists the user's servers.
+//! A change is `temporary`, except in the images themselves, until `save` writes it to the configuration
+//! file. `registry` lists the user's servers.
 
 mod accept;
 pub mod address;

@@ -24,7 +24,7 @@ use crate::lun::health::{Block, Finding, Health, Report, State};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long I/O in flight is given to leave a disk that has to be dropped.
+/// How long to wait for I/O to drain from a disk that has to be dropped.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Controls the monitor's thread.
@@ -62,7 +62,8 @@ impl Manager {
         self.monitor.wake();
     }
 
-    /// One round. A unit is known by the address of its health, so one that two targets export is checked once.
+    /// Runs one round. Units are keyed by the address of their `Health`, so one that two targets export is
+    /// checked once.
     fn check_luns(
         &self,
         mut before: HashMap<*const Health, Watched>,
@@ -173,7 +174,7 @@ impl Manager {
     }
 }
 
-/// What the monitor keeps about one unit. It holds no file open.
+/// The monitor's state for one unit. It holds no file open.
 struct Watched {
     health: Arc<Health>,
     path: PathBuf,

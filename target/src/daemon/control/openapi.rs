@@ -10,7 +10,7 @@ use super::routes::{ROUTES, Route};
 use super::schema::{Field, Schema, Shape};
 use super::schemas;
 
-/// What an answer that is no success may be, and what it says.
+/// The error statuses and their descriptions.
 pub(super) const REFUSALS: [(u16, &str); 7] = [
     (400, "Invalid request: not JSON, or a field is unknown, missing or of the wrong type"),
     (401, "Over the network: the token is missing or wrong"),
@@ -21,7 +21,7 @@ pub(super) const REFUSALS: [(u16, &str); 7] = [
     (500, "The operation failed after it started; the message describes the resulting state"),
 ];
 
-/// The document, with a line for each member, so that changes can be read.
+/// The document, pretty-printed so that diffs are readable.
 #[must_use]
 pub(super) fn document() -> String {
     let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
@@ -61,7 +61,7 @@ pub(super) fn document() -> String {
             "schemas": schemas,
         },
     });
-    // What is made of text and numbers is always JSON.
+    // Serializing a `Value` cannot fail.
     let mut text = serde_json::to_string_pretty(&document).unwrap_or_default();
     text.push('\n');
     text
@@ -163,9 +163,9 @@ fn object(schema: &Schema) -> Value {
 mod tests {
     use super::*;
 
-    /// `LUNKEEP_WRITE=1` writes it anew.
+    /// `LUNKEEP_WRITE=1` regenerates the file.
     #[test]
-    fn the_document_in_the_repository_is_that_of_the_routes() {
+    fn openapi_document_is_current() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/openapi.json");
         if std::env::var_os("LUNKEEP_WRITE").is_some() {
             std::fs::write(path, document()).unwrap();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_leads_somewhere() {
+    fn references_resolve() {
         let text = document();
         let document: Value = serde_json::from_str(&text).unwrap();
         for part in text.split("\"$ref\": \"#").skip(1) {

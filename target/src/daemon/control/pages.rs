@@ -1,4 +1,4 @@
-//! What is not asked for as JSON: the status page, metrics, and the description of the interface.
+//! Content outside the JSON API: the status page, metrics and the OpenAPI document.
 
 use std::sync::LazyLock;
 
@@ -6,36 +6,36 @@ use bytes::Bytes;
 
 use super::{Manager, metrics, openapi};
 
-/// Something that is fetched.
+/// A resource served by GET.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Page {
     /// Path.
     pub path: &'static str,
-    /// What it is.
+    /// Summary for the OpenAPI document.
     pub summary: &'static str,
     /// Its media type.
     pub content_type: &'static str,
-    /// What is in it.
+    /// The body.
     pub content: Content,
 }
 
-/// What is in a page.
+/// The source of a page's body.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Content {
-    /// It tells nothing of this server, so it is answered over the network to who has no token; and it is made once, since strangers may ask for it
-    /// as often as they like.
+    /// Reveals nothing about this server, so it needs no token. Built once, since unauthenticated clients can
+    /// request it at any rate.
     Public(&'static LazyLock<Bytes>),
-    /// Made anew each time.
+    /// Needs the token, and is built for each request.
     Private(fn(&Manager) -> String),
 }
 
 impl Page {
-    /// Whether it is answered over the network to who has no token.
+    /// Whether it is served over TCP without a token.
     pub(super) const fn is_public(&self) -> bool {
         matches!(self.content, Content::Public(_))
     }
 
-    /// The page as it is now.
+    /// The current body.
     pub(super) fn bytes(&self, manager: &Manager) -> Bytes {
         match self.content {
             Content::Public(bytes) => LazyLock::force(bytes).clone(),
@@ -47,7 +47,7 @@ impl Page {
 static STATUS: LazyLock<Bytes> = LazyLock::new(|| Bytes::from_static(include_bytes!("status.html")));
 static DESCRIPTION: LazyLock<Bytes> = LazyLock::new(|| openapi::document().into());
 
-/// Every one.
+/// All pages.
 pub(super) static PAGES: &[Page] = &[
     Page {
         path: "/",

@@ -1,7 +1,7 @@
-//! What a new configuration changes of an old one: the difference, before anything is done about it.
+//! Computes the difference between two configurations, without applying it.
 //!
-//! A LUN whose image or options differ is taken out and added again; so is one that is `same_as` it. What cannot change while the server
-//! runs is named, all of it, and then there is no plan.
+//! A LUN whose image or options differ is removed and added again, as is any LUN that is `same_as` it. If
+//! settings that need a restart differ, all of them are reported and there is no plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,19 +16,19 @@ use crate::daemon::spec::{LunAddress, LunSource, LunSpec, ServeSpec, TargetSpec}
 /// The difference between two configurations.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
-    /// Targets that are no more.
+    /// Targets to remove.
     pub(super) removed_targets: Vec<IscsiName>,
-    /// Targets that are new. Of their LUNs those with an image; the others are in `added_luns`.
+    /// New targets, with only their image LUNs; `same_as` LUNs are in `added_luns`.
     pub(super) added_targets: Vec<(IscsiName, TargetSpec)>,
     /// Targets whose users, initiators, source addresses, alias or redirection are different.
     pub(super) changed_targets: Vec<(IscsiName, TargetSpec)>,
-    /// LUNs, of targets that stay, that are no more, or are something else now.
+    /// Removed or replaced LUNs of the remaining targets.
     pub(super) removed_luns: Vec<LunAddress>,
-    /// LUNs that are new, or are something else now.
+    /// New or replaced LUNs.
     pub(super) added_luns: Vec<(LunAddress, LunSource)>,
-    /// LUNs with an image that are new, are something else now, or have other I/O settings.
+    /// Image LUNs that are new, replaced, or have other I/O settings.
     pub(super) io: Vec<IoChange>,
-    /// All lists of the new configuration, changed or not.
+    /// All `allow_from` lists of the new configuration, changed or not.
     pub(super) sources: SourceLists,
     /// All golden images of the new configuration.
     pub(super) goldens: Goldens,
@@ -81,10 +81,10 @@ impl Plan {
         !self.removed_targets.contains(&lun.target) && !self.removed_luns.contains(lun)
     }
 
-    /// From `old` to `new`, in which every target has a name.
+    /// The plan from `old` to `new`, in which every target must have a name.
     ///
     /// # Errors
-    /// What is different and needs a restart, each by its place in the configuration.
+    /// Returns the keys that differ and need a restart.
     pub(super) fn between(old: &ServeSpec, new: &ServeSpec) -> Result<Self, Vec<String>> {
         let restart = needs_restart(old, new);
         if !restart.is_empty() {
@@ -130,7 +130,7 @@ impl Plan {
                 }
             }
         }
-        // Those that are the same as another come after it.
+        // A `same_as` LUN must be added after its origin.
         plan.added_luns.sort_by_key(|(_, source)| matches!(source, LunSource::SameAs(_)));
         Ok(plan)
     }
@@ -140,7 +140,7 @@ fn by_name(spec: &ServeSpec) -> BTreeMap<&IscsiName, &TargetSpec> {
     spec.targets.iter().filter_map(|target| Some((target.name.as_ref()?, target))).collect()
 }
 
-/// LUNs of targets in both, that are in both and not the same.
+/// The LUNs that exist in both configurations but differ.
 fn replaced<'a>(
     old: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
     new: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
@@ -174,7 +174,7 @@ fn replaced<'a>(
     replaced
 }
 
-/// How an image would be created says nothing about one that is there.
+/// Ignores creation options, which do not affect an existing image.
 fn same_lun(one: &LunSource, other: &LunSource) -> bool {
     match (one, other) {
         (LunSource::Image(one), LunSource::Image(other)) => {
@@ -191,7 +191,7 @@ fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
         && one.redirect == other.redirect
 }
 
-/// Tables whose users or secrets are different. Whoever comes next meets the new ones.
+/// The tables whose credentials or address lists differ. The new ones apply to subsequent clients.
 pub(super) fn guards_changed(
     old: &ServeSpec,
     new: &ServeSpec,

@@ -1,4 +1,4 @@
-//! Differences of configurations, written as people write them.
+//! Tests of reload plans, from TOML text.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ fn between(old: &str, new: &str) -> Result<Plan, Vec<String>> {
     Plan::between(&spec(old), &spec(new))
 }
 
-/// What there is to do, in short.
+/// The plan in short form: `-` removed, `~` changed, `+` added.
 fn told(plan: &Plan) -> Vec<String> {
     let short = |text: String| text.rsplit(':').next().unwrap_or_default().to_owned();
     let mut all = Vec::new();
@@ -36,14 +36,14 @@ fn told(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn only_what_is_different_is_in_the_plan() {
+fn plan_contains_only_differences() {
     for (replace, by, expected) in [
         ("", "", vec![]),
         (r#", { path = "a1.raw" }"#, "", vec!["-a/1"]),
         (r#", { path = "b1.raw" }"#, r#", { path = "b1.raw" }, { path = "b2.raw" }"#, vec!["+b/2"]),
         (r#"path = "b1.raw""#, r#"path = "b1.raw", read_only = true"#, vec!["-b/1", "+b/1"]),
         (r#"path = "a1.raw""#, r#"path = "a1.raw", size = "2G""#, vec![]),
-        // What is the same as a LUN that is replaced is replaced after it.
+        // A `same_as` LUN is replaced after its origin.
         ("a0.raw", "other.raw", vec!["-a/0", "-b/0", "+a/0", "+b/0"]),
     ] {
         let plan = between(OLD, &OLD.replace(replace, by)).unwrap();
@@ -52,7 +52,7 @@ fn only_what_is_different_is_in_the_plan() {
 }
 
 #[test]
-fn targets_come_go_and_change() {
+fn targets_are_added_removed_changed() {
     let third = "[[target]]\nname = \"iqn.2026-11.org.example:c\"\nlun = [{ path = \"c.raw\" }, { same_as = \"iqn.2026-11.org.example:b/1\" }]\n";
     let with = format!("{OLD}{third}");
     assert_eq!(told(&between(OLD, &with).unwrap()), ["+c", "+c/1"]);
@@ -64,7 +64,7 @@ fn targets_come_go_and_change() {
 }
 
 #[test]
-fn what_needs_a_restart_is_named_as_a_whole() {
+fn all_restart_keys_are_reported() {
     let new = format!(
         "state = \"elsewhere\"\nparent_dirs = [\"p\"]\n[limits]\nsessions = 5\n[[portal]]\nlisten = \"127.0.0.1\"\n{OLD}"
     );

@@ -1,4 +1,4 @@
-//! Why something that was asked for was not done.
+//! Errors of the control API.
 
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -7,12 +7,12 @@ use crate::daemon::prepare::PrepareError;
 use crate::server::ChangeError;
 use crate::store::{StoreError, TooManyPorts};
 
-/// An answer that is no success.
+/// An error with its HTTP status.
 #[derive(Clone, Debug)]
 pub struct Refusal {
-    /// The status of the answer.
+    /// The HTTP status.
     pub status: StatusCode,
-    /// Why, for people.
+    /// The error message.
     pub reason: String,
 }
 
@@ -25,22 +25,22 @@ pub struct Body {
 }
 
 impl Refusal {
-    /// 400: the question makes no sense.
+    /// 400: the request is invalid.
     pub fn malformed(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::BAD_REQUEST, reason: reason.into() }
     }
 
-    /// 404: there is no such thing.
+    /// 404: the object does not exist.
     pub fn absent(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::NOT_FOUND, reason: reason.into() }
     }
 
-    /// 409: it cannot be done as things are.
+    /// 409: the request conflicts with the current state.
     pub fn conflict(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::CONFLICT, reason: reason.into() }
     }
 
-    /// 500: it was begun and failed.
+    /// 500: the operation failed after it started.
     pub fn failed(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::INTERNAL_SERVER_ERROR, reason: reason.into() }
     }

@@ -1,10 +1,11 @@
-//! Puts the configuration in force as it is now: only what is different from the one that was in force is touched.
+//! Rereads the configuration and applies the differences from the active one.
 //!
-//! Images that are new are opened first; when one cannot be served, nothing was changed. One that another LUN gives up is opened when it
-//! has. What `ctl` changed in between stays, unless the configuration now says something else about the same LUN or target. What `ctl` added
-//! is never replaced: where the configuration has something else, the operator removes it first.
+//! New images are opened first, so that nothing is changed if one cannot be served. An image that moves
+//! between LUNs is opened once the old LUN has released it. Changes made by `ctl` stay, unless the
+//! configuration of the same LUN or target has changed too. A LUN or target added by `ctl` is never replaced:
+//! the operator must remove it first.
 //!
-//! `ctl` can change meanwhile what is the same in both. What is different is known before anything of it is looked at, and nobody else touches it from then on.
+//! The reload reserves the scopes that differ before it inspects them. Meanwhile `ctl` can change the rest.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -29,17 +30,17 @@ use crate::daemon::spec::{LunAddress, LunSource, LunSpec, Serial, ServeSpec, Tar
 use crate::image::{Disk as _, Format, raw};
 use crate::iscsi::sources::Sources;
 
-/// How long the images of a new configuration may be looked at. Of many each takes its time, and a disk may never answer.
+/// Time allowed for checking the images of a new configuration: there may be many, and a disk may hang.
 const LOOK_PATIENCE: Duration = Duration::from_secs(120);
 
-/// Of an image that was looked at for that long.
+/// The error when that time runs out.
 const NO_ANSWER: &str = "the storage of a new or changed image does not respond";
 
-/// What a LUN has in use of an image that is to be served.
+/// How an existing LUN uses an image that is to be served.
 enum Use {
-    /// All of it.
+    /// The image is its medium.
     Medium(Arc<PreparedLun>),
-    /// Its state: another medium is in.
+    /// It holds only the image's state directory; another medium is loaded.
     State,
 }
 
@@ -52,12 +53,13 @@ fn lines(reasons: &[String]) -> String {
 }
 
 impl Manager {
-    /// Reads the configuration again and puts it in force.
+    /// Rereads and applies the configuration.
     pub(crate) async fn reload(self: Arc<Self>, request: model::Reload) -> Result<model::Reloaded, Refusal> {
         self.try_reload(request).await?
     }
 
-    /// The same after changes of what is different, for a signal: nobody is told that it has to come again.
+    /// As [`Self::reload`], but waits for conflicting changes: the sender of a signal cannot be asked to
+    /// retry.
     pub(crate) async fn reload_when_possible(self: Arc<Self>) -> Result<model::Reloaded, Refusal> {
         let reload = async {
             loop {
@@ -89,7 +91,7 @@ impl Manager {
         Ok(self.put_in_force(request, &old, new, plan).await)
     }
 
-    /// The images that are opened for these changes.
+    /// The scopes of the images that the plan opens.
     async fn images_touched_by(&self, plan: &Plan) -> Result<Vec<Scope>, Refusal> {
         let paths: Vec<_> = images_of(plan).map(|(.., image)| image.path.clone()).collect();
         let finding =
@@ -100,7 +102,7 @@ impl Manager {
         }
     }
 
-    /// What else making these changes touches.
+    /// The plan's other scopes.
     fn touched_by(&self, plan: &Plan) -> Vec<Scope> {
         let targets = plan.removed_targets.iter().flat_map(|name| self.touched(name));
         let added = plan.added_targets.iter().map(|(name, _)| Scope::Target(name.clone()));
@@ -118,7 +120,7 @@ impl Manager {
         targets.chain(added).chain(changed).chain(origins).chain(luns).collect()
     }
 
-    /// Reads the configuration again. Gives the one that is in force, the new one, and what is different.
+    /// Rereads the configuration. Returns the active one, the new one and the plan.
     async fn read_again(self: &Arc<Self>) -> Result<(ServeSpec, ServeSpec, Plan), Refusal> {
         let reader = self.clone();
         let reading = tokio::task::spawn_blocking(move || (reader.configuration.read)());
@@ -149,7 +151,7 @@ impl Manager {
             let (manager, plan, new) = (self.clone(), plan.clone(), new.clone());
             changes::make(async move { manager.look_at_images(&plan, &new).await })
         };
-        // On a task of its own: it may wait for files at every step.
+        // Spawned so that the timeout fires even if the check blocks on a file.
         let looked = match tokio::time::timeout(LOOK_PATIENCE, tokio::spawn(looking)).await {
             Ok(looked) => looked.map_err(|error| Refusal::failed(error.to_string()))?,
             Err(_) => Err(Refusal::conflict(NO_ANSWER)),
@@ -158,7 +160,7 @@ impl Manager {
         let users = plan.changed_targets.iter().chain(&plan.added_targets);
         // Targets that `ctl` added stay, and the file does not know their users.
         let users: Vec<_> = users.map(|(name, spec)| (name, &spec.authentication)).collect();
-        // Disks are waited for below. Who changes no users keeps nobody from it meanwhile.
+        // The lock is held across disk I/O below, so take it only if users change.
         let are_same = users.is_empty() && old.discovery == new.discovery;
         let _users = if are_same { None } else { Some(self.users.lock().await) };
         self.check_own_secrets(users, &plan.removed_targets, &new.discovery)
@@ -189,7 +191,7 @@ impl Manager {
         Ok(report)
     }
 
-    /// Puts in force who may ask which targets there are, and what opens the control interface to the network.
+    /// Applies the new discovery authentication, address lists and web token.
     fn admit_by(&self, new: &ServeSpec, sources: &SourceLists) {
         self.server.set_discovery_sources(sources.discovery.clone());
         self.configuration.io().sources = sources.clone();
@@ -199,16 +201,16 @@ impl Manager {
         *in_force = Arc::new(ServeSpec { discovery, web, ..ServeSpec::clone(&in_force) });
     }
 
-    /// Whether this is the token that opens the control interface to the network.
+    /// Whether `given` is the current web token.
     pub(super) fn is_token(&self, given: &[u8]) -> bool {
         let in_force = self.configuration.in_force.lock().unwrap_or_else(PoisonError::into_inner).clone();
         in_force.web.as_ref().is_some_and(|web| web.token.is(given))
     }
 
-    /// Looks at the images, without making or changing any.
+    /// Checks the images without creating or changing any.
     ///
     /// # Errors
-    /// [`Refusal`] with all of those that could not be served.
+    /// Lists every image that could not be served.
     async fn look_at_images(&self, plan: &Plan, config: &ServeSpec) -> Result<(), Refusal> {
         let (mut new, mut open, mut wrong) = (Vec::new(), Vec::new(), Vec::new());
         let mut served = self.served_where(|own| plan.keeps(own));
@@ -314,10 +316,10 @@ impl Manager {
         Ok(())
     }
 
-    /// What has the image open: the LUN that is to have it, or one that goes before it is needed.
+    /// Finds a LUN that uses the image: `to` itself, or one that the plan removes first.
     ///
     /// # Errors
-    /// It is in use by another one, which stays.
+    /// Fails if another LUN uses the image and stays.
     fn in_use(&self, wanted: &LunSpec, plan: &Plan, to: (&IscsiName, u16)) -> Result<Option<Use>, Refusal> {
         let path = real_name(&wanted.path);
         let inventory = self.inventory();
@@ -327,7 +329,7 @@ impl Manager {
         };
         let to = LunAddress { target: to.0.clone(), number: to.1 };
         let mut luns: Vec<_> = inventory.iter().flat_map(luns_of).collect();
-        // Where it is to be it may be served already, and by other targets too.
+        // Check `to` first: it may already serve the image, shared with other targets.
         luns.sort_by_key(|(own, _)| *own != to);
         let mut user = None;
         for (own, lun) in luns {
@@ -353,7 +355,7 @@ impl Manager {
         Ok(user)
     }
 
-    /// Whether what is served as this LUN is the image that a configuration has there. Another medium can be in.
+    /// Whether the LUN was opened with the image that `config` names, or has that image loaded.
     fn has(&self, lun: &LunAddress, config: &ServeSpec) -> bool {
         let (Ok(named), Some(wanted)) = (self.named(&lun.to_string()), config.image(lun)) else {
             return false;
@@ -362,7 +364,7 @@ impl Manager {
         named.lun.path == path || named.lun.image().spec.path == path
     }
 
-    /// Makes the changes from `old` to `new`. Each is tried whatever became of the others; `new` is then what came of them.
+    /// Applies the plan, continuing after errors. Updates `new` to what was actually applied.
     async fn apply(
         &self,
         mut plan: Plan,
@@ -378,12 +380,13 @@ impl Manager {
             refusal.is_some()
         };
         for lun in &plan.removed_luns {
-            // One that `ctl` has removed is gone.
+            // `ctl` may already have removed it.
             let Ok(named) = self.named(&lun.to_string()) else { continue };
             let (was, comes_again) = (self.has(lun, old), self.has(lun, &wanted));
             if fails(lun, self.end_lun(named).await.map(drop)) {
                 let stays = self.named(&lun.to_string()).is_ok();
-                // Otherwise another image can take its place, but not its own, which is open still or may lack what was written last.
+                // After a failed removal another image can take its place, but not the same one, which is
+                // still open or may lack the last writes.
                 if stays || comes_again {
                     plan.added_luns.retain(|(added, _)| added != lun);
                     new.put_lun(lun, old.lun(lun).filter(|_| stays).cloned());
@@ -442,7 +445,7 @@ impl Manager {
         )))
     }
 
-    /// Gives a target other settings than those of `before`. Where `ctl` has sent its initiators they are sent still, unless that is different too.
+    /// Updates a target's settings. A redirection set by `ctl` stays, unless the configured one has changed.
     async fn set(
         &self,
         name: &IscsiName,
@@ -501,12 +504,12 @@ impl Manager {
         self.serve_target(target, sources, luns, None).await
     }
 
-    /// Serves a LUN of a target that is there as a configuration has it, with what was opened for it `early`.
+    /// Adds a LUN to an existing target as `config` describes it, using `early` if it is already open.
     async fn put(&self, lun: &LunAddress, config: &ServeSpec, early: Option<OpenLun>) -> Result<(), Refusal> {
         let (target, number) = (&lun.target, lun.number);
         let open = match (early, config.lun(lun)) {
             (Some(open), _) => open,
-            // `ctl` has added it, as it is to be.
+            // `ctl` has already added an identical LUN.
             (None, _) if self.named(&lun.to_string()).is_ok() => return Ok(()),
             (None, Some(LunSource::Image(image))) => {
                 self.open_image(
@@ -534,13 +537,14 @@ fn unchanged(reason: String) -> Refusal {
     Refusal::conflict(format!("{reason}\nnothing was changed"))
 }
 
-/// Whether a LUN is what it would be after a start with `wanted`.
+/// Whether a LUN matches what a restart with `wanted` would serve.
 fn is_as(lun: &PreparedLun, wanted: &LunSpec) -> bool {
     let now = lun.image().spec.clone();
     let path = real_name(&wanted.path);
     let serial = wanted.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
     let block = lun.disk.geometry().logical_block;
-    // Nothing but the configuration tells the blocks of a raw file; those of a block device or an RBD image are remembered.
+    // The block size of a raw file comes from the configuration alone; that of a block device or RBD image is
+    // recorded.
     let is_device = lun.image().file.as_ref().is_some_and(|file| file.sector_size().is_some());
     let is_remembered = is_device || gateway_of(lun).is_some();
     let usual = if lun.format == Format::Raw && !is_remembered { raw::USUAL_BLOCK } else { block };

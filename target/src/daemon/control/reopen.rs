@@ -72,7 +72,8 @@ fn plan(
             "{path} does not exist. Put an image there first; `lunkeep-initiator copy` can still read a deleted one from the LUN"
         ));
     }
-    // What initiators wrote to a file that a restart puts aside would be lost.
+    // Finish an interrupted snapshot operation first: a restart could otherwise set this file aside, and lose
+    // later writes.
     super::snapshots::settle(&spec.path).map_err(|error| error.to_string())?;
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(&spec.path));
     let objection = if is_other {

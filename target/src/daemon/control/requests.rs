@@ -1,4 +1,4 @@
-//! From what was asked for to what the daemon understands, with a refusal that says what is wrong.
+//! Validates request fields and converts them to the daemon's types.
 
 use std::path::Path;
 
@@ -60,7 +60,7 @@ pub(super) fn lun_spec(path: &Path, new: &model::NewLun) -> Result<LunSpec, Refu
     })
 }
 
-/// A medium for a LUN that is there.
+/// The spec of a medium to insert into an existing LUN.
 pub(super) fn medium_spec(path: &Path, asked: &model::InsertMedium) -> Result<LunSpec, Refusal> {
     if is_rbd(path) {
         return Err(Refusal::malformed("an RBD image cannot be a removable medium; serve it with `lun add`"));
@@ -93,7 +93,7 @@ pub(super) fn authentication(request: &io::AddTarget) -> Result<Authentication, 
         (None, None) => Vec::new(),
         (Some(name), Some(path)) => {
             absolute(path)?;
-            // Whoever reads a pipe waits for its writer, and all other changes would wait too.
+            // Reading a pipe would block until it has a writer, and delay other changes.
             if path.metadata().is_ok_and(|found| !found.is_file()) {
                 return Err(Refusal::conflict(format!("{} is not a regular file", path.display())));
             }

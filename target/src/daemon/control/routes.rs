@@ -1,4 +1,4 @@
-//! The one table of what can be asked over the control socket. docs/control.md and docs/openapi.json are held to it by tests.
+//! The route table of the control API. Tests check docs/control.md and docs/openapi.json against it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,29 +13,29 @@ use super::schemas as s;
 use super::snapshots::model as snapshots;
 use super::{Manager, Refusal, gateways, health, io, model, save};
 
-/// What a question is answered with.
+/// The future that a handler returns.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
 
-/// A question and what is done for it.
+/// An endpoint and its handler.
 #[derive(Clone, Debug)]
 pub struct Route {
     /// Method: GET changes nothing.
     pub method: Method,
     /// Path.
     pub path: &'static str,
-    /// What it is for.
+    /// Summary for the OpenAPI document.
     pub summary: &'static str,
     /// The parameters of a GET, or the body of a POST.
     pub question: &'static Schema,
-    /// The body of a success.
+    /// The body of a successful response.
     pub answer: &'static Schema,
-    /// Whether it is answered over the network to who has no token.
+    /// Whether it is served over TCP without a token.
     pub public: bool,
-    /// Does it, with a question of that form.
+    /// The handler. Takes a request that matches `question`.
     pub run: fn(Arc<Manager>, Value) -> Answer,
-    /// A question read as its type and written again: for the test that holds the two together.
+    /// Round-trips a request through its Rust type, to test the type against the schema.
     pub question_type: fn(Value) -> Result<Value, serde_json::Error>,
-    /// The same for an answer.
+    /// The same for a response.
     pub answer_type: fn(Value) -> Result<Value, serde_json::Error>,
 }
 
@@ -60,7 +60,7 @@ macro_rules! route {
     };
 }
 
-/// Everything that can be asked.
+/// All routes.
 pub static ROUTES: &[Route] = &[
     Route {
         public: true,
@@ -155,7 +155,7 @@ mod tests {
     use crate::daemon::control::schema::Shape;
 
     #[test]
-    fn the_documentation_lists_every_route_and_no_other() {
+    fn documentation_lists_exactly_the_routes() {
         let page =
             std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/control.md")).unwrap();
         let told = page.lines().filter_map(|line| line.strip_prefix("| `"));
@@ -176,7 +176,7 @@ mod tests {
         }
     }
 
-    /// A value of a shape, with every member.
+    /// An example value with every field set.
     fn example(shape: &Shape) -> Value {
         match shape {
             Shape::Text => json!("text"),
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn each_table_has_the_members_of_its_type_and_no_others() {
+    fn schemas_match_their_types() {
         for route in ROUTES {
             for (schema, typed) in [(route.question, route.question_type), (route.answer, route.answer_type)]
             {

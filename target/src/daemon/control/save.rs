@@ -293,7 +293,8 @@ impl Manager {
         }
     }
 
-    /// Makes the saved part of the file the configuration in force, so that a reload finds no difference there.
+    /// Copies the saved part of the file into the active configuration, so that a reload finds no difference
+    /// there.
     fn adopt(&self, change: &Temporary, (saved, saved_io): &Config) {
         let (mut spec, mut io) = (self.configuration.current(), self.configuration.io());
         match change {
@@ -323,7 +324,7 @@ impl Manager {
     }
 }
 
-/// Whether the file still has what is in force where `change` is to be written.
+/// Whether the file still matches the active configuration where `change` is to be written.
 fn is_unedited(change: &Temporary, (file, file_io): &Config, (in_force, io): &Config) -> bool {
     match change {
         Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {
@@ -359,7 +360,7 @@ fn redirect_value(redirect: &Redirect) -> Value {
     table([("to", Some(redirect.to.to_string().into())), ("permanent", permanent)]).into()
 }
 
-/// Exact, in the largest unit that divides it.
+/// Formats a size exactly, in the largest unit that divides it.
 fn size_value(bytes: NonZeroU64) -> Value {
     let units = [(30, "G"), (20, "M"), (10, "K")];
     let (shift, unit) =

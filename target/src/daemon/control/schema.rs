@@ -1,17 +1,17 @@
-//! The form of questions and answers, as tables: what a question is checked against before it is looked at, and what the OpenAPI document
-//! is made from. The tables are generated from the types in [`model`](super::model).
+//! Schemas of requests and responses, used to validate requests and to build the OpenAPI document. They are
+//! generated from the types in [`model`](super::model).
 
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use lunkeep_common::config::nearest;
 
-/// What a value is.
+/// The type of a JSON value.
 #[derive(Clone, Copy, Debug)]
 pub enum Shape {
     /// Text.
     Text,
-    /// A whole number from 0 to this.
+    /// An integer from 0 to this maximum.
     Number(u64),
     /// A number with a fraction.
     Fraction,
@@ -28,11 +28,11 @@ pub enum Shape {
 pub struct Field {
     /// Its name.
     pub name: &'static str,
-    /// What its value is.
+    /// Its type.
     pub shape: Shape,
-    /// Whether a question must have it, or an answer has a value for it that is not `null`.
+    /// Whether it must be present and not `null`.
     pub required: bool,
-    /// What it means.
+    /// Its description.
     pub about: &'static str,
 }
 
@@ -41,7 +41,7 @@ pub struct Field {
 pub struct Schema {
     /// Its name in the OpenAPI document.
     pub name: &'static str,
-    /// What it is.
+    /// Its description.
     pub about: &'static str,
     /// Its members; there are no others.
     pub fields: &'static [Field],
@@ -102,10 +102,10 @@ fn kind_of(value: &Value) -> &'static str {
 }
 
 impl Schema {
-    /// Checks an object.
+    /// Validates an object.
     ///
     /// # Errors
-    /// A sentence that names the member that is unknown, missing or of the wrong type.
+    /// Names the first field that is unknown, missing or of the wrong type.
     pub fn check(&self, value: &Value) -> Result<(), String> {
         match value {
             Value::Object(members) => self.check_members(members, ""),
@@ -142,10 +142,10 @@ impl Schema {
         }
     }
 
-    /// The parameters of a question, from the query of its URL, as an object.
+    /// Parses and validates a query string as an object.
     ///
     /// # Errors
-    /// As [`Schema::check`].
+    /// Fails on invalid percent-encoding or a repeated parameter, and as [`Schema::check`].
     pub fn parameters(&self, query: &str) -> Result<Value, String> {
         let mut members = Map::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -167,7 +167,7 @@ impl Schema {
     }
 }
 
-/// A part of a URL without its percent signs.
+/// Percent-decodes a query component.
 fn decoded(text: &str) -> Result<String, String> {
     let wrong = || format!("{text:?} is not valid percent-encoded UTF-8");
     // The decoder would pass a stray `%` through.
@@ -197,7 +197,7 @@ mod tests {
     };
 
     #[test]
-    fn what_is_wrong_with_a_question_is_named() {
+    fn errors_name_the_field() {
         for (value, parts) in [
             (json!({"lun": "0", "size": 1, "inner": [{"to": "x"}], "on": null}), ""),
             (json!([]), "expected an object, not a list"),
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_of_a_url_have_the_types_of_their_table() {
+    fn query_parameters_are_typed() {
         assert_eq!(
             OUTER.parameters("lun=iqn.2026%2Fa%2f0&size=7&on=true"),
             Ok(json!({"lun": "iqn.2026/a/0", "size": 7, "on": true}))

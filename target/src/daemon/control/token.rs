@@ -1,4 +1,4 @@
-//! The token that opens the control interface to those who come over the network.
+//! The bearer token for the control interface over TCP.
 
 use std::fmt;
 use std::path::Path;
@@ -9,10 +9,10 @@ use zeroize::Zeroizing;
 
 use crate::daemon::config::secret;
 
-/// Fewest bytes of a token: 96 bits of a random one in Base64.
+/// Minimum token length: 96 random bits in Base64.
 pub const TOKEN_LEN_MIN: usize = 16;
 
-/// A token. Only its hash is kept: what is compared has one length whatever is given, and takes one time wherever it differs.
+/// A token. Only its hash is kept, so that a comparison takes constant time for any input length.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token([u8; 32]);
 
@@ -23,10 +23,10 @@ impl fmt::Debug for Token {
 }
 
 impl Token {
-    /// A token of printable ASCII characters, as a header can carry it.
+    /// Creates a token.
     ///
     /// # Errors
-    /// A sentence.
+    /// Fails if it is too short, or is not printable ASCII without spaces, as a header requires.
     pub fn new(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() < TOKEN_LEN_MIN {
             return Err(format!("the token has {} bytes; it needs at least {TOKEN_LEN_MIN}", bytes.len()));
@@ -37,16 +37,16 @@ impl Token {
         Ok(Self(hash(bytes)))
     }
 
-    /// The token in a text file.
+    /// Reads a token from a text file.
     ///
     /// # Errors
-    /// A sentence that names the file.
+    /// Fails if the file cannot be read, and as [`Token::new`].
     pub fn from_file(path: &Path) -> Result<Self, String> {
         let bytes: Zeroizing<Vec<u8>> = secret::read(path)?;
         Self::new(&bytes).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Whether this is it.
+    /// Whether `given` equals the token, in constant time.
     #[must_use]
     pub fn is(&self, given: &[u8]) -> bool {
         self.0.ct_eq(&hash(given)).into()
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_token_is_it() {
+    fn only_exact_token_matches() {
         let token = Token::new(b"0123456789abcdef").unwrap();
         assert!(token.is(b"0123456789abcdef"));
         for other in [&b""[..], b"0123456789abcde", b"0123456789abcdef0", b"0123456789abcdeF"] {
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_is_short_or_cannot_be_sent_is_refused() {
+    fn invalid_token_is_rejected() {
         for bad in [&b"0123456789abcde"[..], b"0123456789 abcdef", b"0123456789abcdef\x7f"] {
             assert!(Token::new(bad).is_err());
         }

@@ -22,7 +22,8 @@ impl Manager {
         found.ok_or_else(|| Refusal::absent(format!("there is no target {target}")))
     }
 
-    /// Opens what is to be LUN `number` of `target`; beside what is served there are `others` that are about to be.
+    /// Opens LUN `number` of `target`. `others` are opened but not yet served, and are checked for duplicates
+    /// too.
     pub(super) async fn open(
         &self,
         (target, logins): (&IscsiName, &Logins),
@@ -78,7 +79,7 @@ impl Manager {
         Ok(OpenLun::Shared(named.lun))
     }
 
-    /// Opens the image of what is to be LUN `number` of `target`.
+    /// Opens the image for LUN `number` of `target`.
     pub(crate) async fn open_image(
         &self,
         (target, logins): (&IscsiName, &Logins),
@@ -93,7 +94,7 @@ impl Manager {
         self.open_beside((target, logins), number, spec, golden, served).await
     }
 
-    /// The same, beside what will be `served` then.
+    /// As [`Self::open_image`], checking for duplicates against `served`.
     pub(crate) async fn open_beside(
         &self,
         (target, logins): (&IscsiName, &Logins),

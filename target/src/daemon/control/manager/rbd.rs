@@ -60,8 +60,8 @@ impl Manager {
         opening.await.map_err(|error| Refusal::failed(error.to_string()))?
     }
 
-    /// Refuses other logins for a target that is shared with other gateways. The group would still record the old ones, and refuse this
-    /// gateway at its next start.
+    /// Rejects changes to the CHAP users or initiators of a target shared with other gateways. The group
+    /// would still record the old ones, and refuse this gateway at its next start.
     pub(crate) fn check_group_logins(&self, name: &IscsiName, spec: &TargetSpec) -> Result<(), Refusal> {
         let is_gateway = self.configuration.io().ceph.gateway.is_some();
         let luns = self.served_where(|lun| lun.target == *name);

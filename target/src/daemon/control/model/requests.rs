@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Nothing {}
 
-/// `POST /v1/luns`: serve one more LUN.
+/// `POST /v1/luns`: add a LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AddLun {
     /// The target; may be absent where there is only one.
     pub target: Option<String>,
-    /// What it is.
+    /// The LUN to add.
     #[serde(flatten)]
     pub lun: NewLun,
 }
@@ -120,13 +120,13 @@ pub struct InsertMedium {
     pub read_only: bool,
 }
 
-/// `POST /v1/targets`: serve one more target.
+/// `POST /v1/targets`: add a target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AddTarget {
     /// iSCSI name.
     pub name: String,
-    /// A text for people.
+    /// Human-readable alias.
     pub alias: Option<String>,
     /// Its LUNs.
     pub luns: Vec<NewLun>,
@@ -136,9 +136,9 @@ pub struct AddTarget {
     pub chap_secret_file: Option<PathBuf>,
     /// Initiators that may log in; empty: every one.
     pub initiators: Vec<String>,
-    /// Portal groups that lead to it; empty: all of them.
+    /// Portal groups that expose the target; empty: all.
     pub portal_groups: Vec<u16>,
-    /// Where it is instead.
+    /// Where logins are redirected.
     pub redirect: Option<Redirect>,
 }
 

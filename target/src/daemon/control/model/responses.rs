@@ -185,15 +185,15 @@ pub struct TargetChanged {
 /// `GET /v1/status`
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// Of the program.
+    /// Program version.
     pub version: String,
     /// Process id.
     pub pid: u32,
-    /// Whether initiators are kept out.
+    /// Whether logins are refused.
     pub draining: bool,
     /// The addresses that are listened on.
     pub portals: Vec<String>,
-    /// What is served.
+    /// The served targets.
     pub targets: Vec<Target>,
 }
 
@@ -202,13 +202,13 @@ pub struct Status {
 pub struct Target {
     /// iSCSI name.
     pub name: String,
-    /// A text for people.
+    /// Human-readable alias.
     pub alias: Option<String>,
-    /// Portal groups that lead to it; absent: all of them.
+    /// Portal groups that expose the target; absent: all.
     pub portal_groups: Option<Vec<u16>>,
-    /// Where initiators are sent.
+    /// Where logins are redirected.
     pub redirect: Option<Redirect>,
-    /// Sessions of it.
+    /// Number of sessions.
     pub sessions: usize,
     /// Its LUNs.
     pub luns: Vec<Lun>,

@@ -1,6 +1,7 @@
-//! Checks whether one open image file has been deleted, replaced, truncated or written by another process.
+//! Checks whether an open image file has been deleted, replaced, truncated or written by another process.
 //!
-//! Network file systems get the benefit of the doubt: their inode numbers, sizes and times can change without a change of the file.
+//! The checks are more lenient on network file systems, where inode numbers, sizes and times can change
+//! although the file has not.
 
 use std::fs::{self, File, OpenOptions};
 use std::hash::{DefaultHasher, Hasher};
@@ -32,13 +33,13 @@ const SAMPLES: [u64; 3] = [0, 64 << 10, 128 << 10];
 /// What NFS, FUSE and SMB rename a deleted file to while it is open.
 const SILLY_NAMES: [&str; 3] = [".nfs", ".fuse_hidden", ".__smb"];
 
-/// What a file is to its LUN.
+/// A file's role in its LUN.
 pub(super) enum Role {
     Image {
-        /// Of the virtual disk.
+        /// Size of the virtual disk.
         size: u64,
         is_raw: bool,
-        /// Tells when this process writes the file; `None` if it never does.
+        /// Tracks this process's writes to the file; `None` if it never writes.
         writer: Option<Arc<Health>>,
     },
     Parent,
@@ -164,7 +165,7 @@ impl Watch {
         self.file.strong_count() > 0
     }
 
-    /// What a reason calls the file.
+    /// The file's name in messages.
     pub(super) fn name(&self) -> String {
         match self.role {
             Role::Image { .. } => "the image".into(),
@@ -264,8 +265,8 @@ impl Watch {
         Ok(findings.into_iter().flatten().max_by_key(|found| (found.block, found.state)).unwrap_or_default())
     }
 
-    /// No format shortens its file while it is served, except to roll back a failed extension. So a length is remembered only if it
-    /// `is_settled`: no write was in flight when it was read.
+    /// No format shortens its file while it is served, except to roll back a failed extension. So a length is
+    /// remembered only if it `is_settled`: no write was in flight when it was read.
     fn is_truncated(
         &self,
         len: u64,
@@ -344,7 +345,8 @@ impl Watch {
                 let name = current.file_name().unwrap_or_default().to_string_lossy();
                 let is_silly = SILLY_NAMES.iter().any(|prefix| name.starts_with(prefix));
                 let is_moved = look_up(&current).is_ok_and(|named| is_same_file(own, &named, file_system));
-                // The count is read again because the file may have been deleted since. SMB's says nothing.
+                // Reread the link count, since the file may have been deleted meanwhile. On SMB it is
+                // meaningless.
                 let is_linked =
                     file_system != FileSystem::Smb && stat(file, StatxFlags::NLINK)?.stx_nlink > 0;
                 Ok(Some(match (is_silly, is_moved, is_linked) {
@@ -403,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silly_rename_is_a_deletion_and_any_other_is_not() {
+    fn only_silly_rename_is_deletion() {
         let folder = tempfile::tempdir().unwrap();
         for (name, block) in [(".nfs00000012", Block::Writes), ("b", Block::Nothing)] {
             let (_file, watch) = watch(&folder.path().join("a"), FileSystem::Remote);
@@ -413,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_timestamp_or_one_stale_length_on_a_network_file_system_is_no_failure() {
+    fn stale_remote_attributes_are_tolerated() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
         let (_file, watch) = watch(&path, FileSystem::Remote);
@@ -427,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_modification_time_alone_is_a_warning() {
+    fn mtime_change_alone_warns() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
         let (_file, watch) = watch(&path, FileSystem::Local);
@@ -439,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_found_when_the_content_cannot_be_read() {
+    fn unreadable_file_deletion_is_detected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
         let (_file, mut watch) = watch(&path, FileSystem::Local);
@@ -452,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn our_rollback_of_an_extension_is_no_truncation() {
+    fn extension_rollback_is_not_truncation() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
         let (_file, mut watch) = watch(&path, FileSystem::Local);
@@ -473,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hung_check_stalls_only_its_own_file_system_and_is_not_started_again() {
+    fn hung_check_stalls_one_volume() {
         let folder = tempfile::tempdir().unwrap();
         let (_hung_file, mut hung) = watch(&folder.path().join("a"), FileSystem::Local);
         hung.key.device += 1;

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn space_is_low_only_when_images_can_fill_it_and_recovers_with_a_margin() {
+    fn low_space_has_hysteresis() {
         for (free, unallocated, was_low, expected) in [
             (900, 5000, false, true),
             (1100, 5000, false, false),
