@@ -22,7 +22,7 @@ pub(crate) struct DiskOptions {
     pub(crate) golden: Option<Golden>,
 }
 
-/// Options by name, each with how it is written.
+/// Each option's name and an example of its syntax.
 const OPTIONS: [(&str, &str); 12] = [
     ("size", "size=10G"),
     ("format", "format=vhdx"),
@@ -102,10 +102,10 @@ impl FromStr for DiskOptions {
     }
 }
 
-/// A logical block size.
+/// Parses a logical block size.
 ///
 /// # Errors
-/// A sentence that gives the two values.
+/// Fails unless it is 512 or 4096.
 fn logical_block(text: &str) -> Result<u32, String> {
     match text {
         "512" => Ok(512),
@@ -151,14 +151,14 @@ mod tests {
     }
 
     #[test]
-    fn a_path_alone_is_an_existing_image() {
+    fn bare_path_has_no_options() {
         let lun = parse("dir/shared.vhdx").unwrap();
         assert_eq!(lun.path.to_str(), Some("dir/shared.vhdx"));
         assert_eq!((lun.format, lun.create, lun.read_only, lun.serial), (None, None, false, None));
     }
 
     #[test]
-    fn options_come_in_any_order() {
+    fn options_parse_in_any_order() {
         let lun = parse("a.img,fixed,block=4096,serial=S 1,size=10G,format=raw,ro").unwrap();
         assert_eq!(lun.format, Some(Format::Raw));
         let create = CreateSpec { size: 10 << 30, allocation: Allocation::Fixed };
@@ -168,20 +168,20 @@ mod tests {
     }
 
     #[test]
-    fn a_block_size_needs_no_size_since_a_raw_disk_does_not_record_it() {
+    fn block_size_needs_no_size() {
         let lun = parse("a.raw,block=4096").unwrap();
         assert_eq!((lun.create, lun.logical_block), (None, Some(4096)));
     }
 
     #[test]
-    fn a_doubled_comma_belongs_to_the_path() {
+    fn doubled_comma_is_literal() {
         let lun = parse("a,,b.raw,ro").unwrap();
         assert_eq!(lun.path.to_str(), Some("a,b.raw"));
         assert!(lun.read_only);
     }
 
     #[test]
-    fn errors_name_the_option_and_the_nearest_one() {
+    fn errors_suggest_nearest_option() {
         for (text, part) in [
             ("", "path"),
             (",ro", "path"),

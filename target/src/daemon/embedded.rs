@@ -37,10 +37,10 @@ pub struct EmbeddedTarget {
 }
 
 impl EmbeddedTarget {
-    /// Serves `size` bytes of zeros in blocks of 512 bytes. Only what is written takes memory.
+    /// Serves `size` bytes of zeros in blocks of 512 bytes. Only written blocks use memory.
     ///
     /// # Errors
-    /// `InvalidInput` if `size` is not a positive multiple of 512, or what the host reports.
+    /// `InvalidInput` if `size` is not a positive multiple of 512, or an OS error from starting the server.
     pub fn memory(size: u64) -> io::Result<Self> {
         if size == 0 || !size.is_multiple_of(raw::USUAL_BLOCK.into()) {
             let reason = format!("invalid disk size {size}: it must be a positive multiple of 512 bytes");
@@ -124,7 +124,7 @@ impl Drop for EmbeddedTarget {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.running.take() {
             drop(stop);
-            // A panic of the thread has been printed.
+            // A panic in the thread has already been printed.
             drop(thread.join());
         }
     }

@@ -1,4 +1,4 @@
-//! What is being served, for programs (as JSON) and for people (as text). Both say the same.
+//! The startup report of `serve`, as JSON and as equivalent text.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,16 +18,16 @@ use crate::image::advice::shell;
 use crate::image::{Disk as _, Format};
 use crate::server::config::PortalGroups;
 
-/// All facts. The JSON document of `serve --json` is this; docs/serve.md describes it.
+/// The document that `serve --json` prints; docs/serve.md describes it.
 #[derive(Clone, Debug, Serialize)]
 pub struct Facts {
-    /// `serving`.
+    /// Always `serving`.
     pub event: &'static str,
     /// Version of the program.
     pub version: &'static str,
     /// Process id.
     pub pid: u32,
-    /// Where it listens.
+    /// The portals.
     pub portals: Vec<PortalFacts>,
     /// How initiators log in to discovery: `none`, `chap` or `mutual chap`.
     pub discovery_authentication: &'static str,
@@ -35,7 +35,7 @@ pub struct Facts {
     pub control: Option<PathBuf>,
     /// The control interface over TCP, with the status page.
     pub web: Option<String>,
-    /// What it serves.
+    /// The targets.
     pub targets: Vec<TargetFacts>,
 }
 
@@ -55,15 +55,15 @@ pub struct PortalFacts {
 pub struct TargetFacts {
     /// iSCSI name.
     pub name: String,
-    /// Text for people.
+    /// Human-readable alias.
     pub alias: Option<String>,
     /// `none`, `chap` or `mutual chap`.
     pub authentication: &'static str,
     /// Initiators that may log in; `null`: every one.
     pub initiators: Option<Vec<String>>,
-    /// Portal groups that lead to it; `null`: all of them.
+    /// Portal groups that expose the target; `null`: all.
     pub portal_groups: Option<Vec<u16>>,
-    /// The address to which initiators are sent.
+    /// The address to which logins are redirected.
     pub redirect: Option<String>,
     /// Logical units.
     pub luns: Vec<LunFacts>,
@@ -90,28 +90,28 @@ pub struct LunFacts {
     pub thin: bool,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// Whether the image was created just now.
+    /// Whether this start created the image.
     pub created: bool,
     /// Serial number.
     pub serial: String,
     /// NAA designator, in hexadecimal digits.
     pub naa: String,
-    /// State folder.
+    /// State directory.
     pub state: PathBuf,
 }
 
-/// Where the control interface is.
+/// The endpoints of the control interface.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Doors<'a> {
     /// The socket.
     pub socket: Option<&'a Path>,
-    /// The listener for the network.
+    /// The TCP listener.
     pub web: Option<SocketAddr>,
 }
 
 impl Facts {
-    /// The facts about `prepared`, served on `portals` (each with the address it is bound to) of a host with the addresses
-    /// `interfaces`.
+    /// Describes `prepared`, served on `portals` (each with its bound address). `interfaces` are the host's
+    /// addresses.
     #[must_use]
     pub fn new(
         prepared: &Prepared,
@@ -317,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_for_the_control_socket_can_be_pasted_into_a_shell() {
+    fn control_socket_path_is_quoted() {
         let facts = Facts {
             event: "serving",
             version: "",

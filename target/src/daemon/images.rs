@@ -39,13 +39,13 @@ pub enum ImageError {
         /// The file.
         path: PathBuf,
     },
-    /// The name of a file that is to be created stands for no format.
+    /// The format of a new image cannot be inferred from its extension.
     #[error("cannot create {}: cannot infer the format from the extension; specify format=vhdx, vhd or raw", path.display())]
     NoFormat {
         /// The file.
         path: PathBuf,
     },
-    /// There is no folder to create it in.
+    /// The directory for a new image does not exist.
     #[error("cannot create {}: there is no directory {}", path.display(), folder_of(path).display())]
     NoFolder {
         /// The file.
@@ -56,10 +56,10 @@ pub enum ImageError {
     Create {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: CreateError,
     },
-    /// The host's file could not be opened.
+    /// The file could not be opened.
     #[error(transparent)]
     File(#[from] HostFileError),
     /// Its content cannot be served.
@@ -67,7 +67,7 @@ pub enum ImageError {
     Open {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: OpenError,
     },
     /// A block size was given that an existing image does not have.
@@ -78,24 +78,25 @@ pub enum ImageError {
     OtherBlockSize {
         /// The file.
         path: PathBuf,
-        /// What it has.
+        /// The image's block size.
         found: u32,
-        /// What was asked for.
+        /// The requested block size.
         wanted: u32,
     },
 }
 
-/// Creates the image of `lun` when it is missing. Gives the file that was made.
+/// Creates the image of `lun` if it is missing, and returns the new file's key.
 ///
 /// # Errors
-/// [`ImageError`]; nothing is left behind then.
+/// Fails if no size was given, the options are invalid, or the file cannot be written. No file is left
+/// behind.
 pub fn create_if_missing(lun: &LunSpec) -> Result<Option<FileKey>, ImageError> {
     if exists(&lun.path)? {
         return Ok(None);
     }
     let (format, options) = how_to_create(lun)?;
     match create_image(&lun.path, format, &options) {
-        // Another process was faster; its image is opened like any that was there before.
+        // Another process created it first; treat it as an existing image.
         Err(ImageError::File(HostFileError::Io { source, .. }))
             if source.kind() == io::ErrorKind::AlreadyExists =>
         {
@@ -105,11 +106,11 @@ pub fn create_if_missing(lun: &LunSpec) -> Result<Option<FileKey>, ImageError> {
     }
 }
 
-/// Opens the image of `lun`, which exists. `access` is read-only for a look at it without changing it. When `lun` says no format, it has that
-/// in which it was served `before`.
+/// Opens the existing image of `lun`. Read-only `access` leaves the file unchanged. The format defaults to
+/// the one recorded in `before`.
 ///
 /// # Errors
-/// [`ImageError`].
+/// Fails if the file cannot be opened and locked, and as [`open_file`].
 pub fn open(
     lun: &LunSpec,
     before: Option<&ServedImage>,
@@ -120,10 +121,10 @@ pub fn open(
     open_file(&as_before(lun, before, &file)?, file, access, parents)
 }
 
-/// `lun` with the format of the image in `file`, as far as that is known.
+/// Returns `lun` with the format recorded in `before`, if it has none and `file` is still that image.
 ///
 /// # Errors
-/// [`ImageError::File`].
+/// [`ImageError::File`] if the file cannot be examined.
 pub fn as_before(
     lun: &LunSpec,
     before: Option<&ServedImage>,
@@ -136,10 +137,10 @@ pub fn as_before(
     Ok(LunSpec { format, ..lun.clone() })
 }
 
-/// What to keep of an image in `file` that is served as `format`.
+/// The record by which a later start recognizes `file` as an image of `format`.
 ///
 /// # Errors
-/// [`ImageError::File`].
+/// [`ImageError::File`] if the file's length or inode cannot be read.
 pub fn served(format: Format, file: &HostFile) -> Result<ServedImage, ImageError> {
     let facts = || {
         let raw_length = if format == Format::Raw { Some(file.len()?) } else { None };
@@ -148,7 +149,7 @@ pub fn served(format: Format, file: &HostFile) -> Result<ServedImage, ImageError
     facts().map_err(|source| HostFileError::Io { path: file.path().into(), source }.into())
 }
 
-/// Whether `file` is the image that was served `before`, and has not been written over by another one.
+/// Whether `file` is still the image that was served `before`, and was not overwritten by another one.
 fn is_still(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
     let marked = before.format.may_be_in(file);
     let marked = marked.map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
@@ -161,10 +162,11 @@ fn is_still(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
     Ok(marked && same_length && now.inode == before.inode)
 }
 
-/// As [`open`], for a file that is open and locked already.
+/// As [`open`], for a file that is already open and locked.
 ///
 /// # Errors
-/// [`ImageError`].
+/// Fails if the image or a parent is invalid, a qcow2 image is opened for writing, or the block size differs
+/// from the requested one.
 pub fn open_file(
     lun: &LunSpec,
     file: Arc<HostFile>,
@@ -223,7 +225,8 @@ fn is_iso(file: &HostFile) -> bool {
         || file.read_exact_at(&mut identifier, (32 << 10) + 1).is_ok() && identifier == *b"CD001"
 }
 
-/// Whether a killed `serve` has left changes that the image in `file` lacks. Opened for writing, it gets them.
+/// Whether a killed `serve` left unflushed changes for the image in `file`. With write access they are
+/// applied.
 ///
 /// # Errors
 /// As [`Format::take_up`].
@@ -239,14 +242,14 @@ pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<b
     left
 }
 
-/// What a LUN is opened for.
+/// The access mode for a LUN's image.
 #[must_use]
 pub const fn access_of(lun: &LunSpec) -> Access {
     if lun.read_only { Access::ReadOnly } else { Access::ReadWrite }
 }
 
-/// Checks without changing anything that the image can be opened, or created. One that is there is given, locked as it will be: two that exclude
-/// each other are found while both are open.
+/// Checks, without changing anything, that the image can be opened or created. An existing image is returned
+/// with the lock that serving would take, so that conflicts between images are detected.
 ///
 /// # Errors
 /// As [`create_if_missing`] and [`open`].
@@ -261,15 +264,15 @@ pub fn check(
     let file = Arc::new(HostFile::open(&lun.path, access_of(lun))?);
     let lun = as_before(lun, before, &file)?;
     let access = match decide(&*file, &lun.path, lun.format) {
-        // It is never written, and says so.
+        // Use the real mode, so that a writable qcow2 LUN is rejected.
         Ok(Format::Qcow2) => access_of(&lun),
-        // Opening a disk for writing mends what a crash left behind.
+        // Opening for writing would run crash recovery.
         _ => Access::ReadOnly,
     };
     open_file(&lun, file, access, parents).map(Some)
 }
 
-/// The format of the missing image of `lun`, and the rest of what it is created with, as that format allows it.
+/// The format and validated options with which to create the missing image of `lun`.
 fn how_to_create(lun: &LunSpec) -> Result<(Format, CreateOptions), ImageError> {
     super::mistakes::refuse(&lun.path)?;
     let create = lun.create.ok_or_else(|| ImageError::Missing { path: lun.path.clone() })?;
@@ -306,7 +309,7 @@ fn exists(path: &Path) -> Result<bool, ImageError> {
     path.try_exists().map_err(|source| HostFileError::Io { path: path.into(), source }.into())
 }
 
-/// The format that was asked for, or the one that the name stands for, or VHDX for a name without an extension.
+/// The requested format, else that of the extension, or VHDX for a name without one.
 pub(super) fn format_of_new(lun: &LunSpec) -> Result<Format, ImageError> {
     match (lun.format.or_else(|| Format::of_extension(&lun.path)), lun.path.extension()) {
         (Some(format), _) => Ok(format),
@@ -315,12 +318,12 @@ pub(super) fn format_of_new(lun: &LunSpec) -> Result<Format, ImageError> {
     }
 }
 
-/// The folder that a name is in.
+/// The directory that contains `path`.
 pub(super) fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// The name of an image without links, which it can have before it is there.
+/// The canonical path of an image, which need not exist yet.
 pub(super) fn real_name(path: &Path) -> PathBuf {
     if is_rbd(path) {
         return path.into();
@@ -336,7 +339,8 @@ pub(crate) fn is_rbd(path: &Path) -> bool {
     path.to_str().is_some_and(|text| text.starts_with(crate::ceph::ImageName::PREFIX)) && !path.exists()
 }
 
-/// The image gets its name when it is whole and durable, so that a crash leaves no half of one. Nothing is overwritten.
+/// Creates the image under a temporary name and renames it once it is durable, so that a crash leaves no
+/// partial image. Never overwrites.
 fn create_image(path: &Path, format: Format, options: &CreateOptions) -> Result<FileKey, ImageError> {
     let new = NewFile::beside(path)?;
     let key = new.file().key().map_err(|source| HostFileError::Io { path: path.into(), source })?;
@@ -369,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_image_with_a_size_is_created_once_and_leaves_no_other_file() {
+    fn missing_image_is_created_once() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         assert!(create_if_missing(&lun(&path, Some(1 << 20))).unwrap().is_some());
@@ -380,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_image_without_a_size_is_an_error_with_the_fix() {
+    fn missing_size_error_suggests_fix() {
         let error = create_if_missing(&lun(Path::new("no/such.vhdx"), None)).unwrap_err().to_string();
         assert!(error.contains("--disk no/such.vhdx,size=10G"), "{error}");
         assert!(matches!(
@@ -390,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_cannot_be_created_leaves_nothing_behind() {
+    fn failed_creation_leaves_no_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         let error = create_if_missing(&lun(&path, Some(1000))).unwrap_err();
@@ -406,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_of_a_new_image_comes_from_its_name() {
+    fn extension_selects_new_format() {
         let format = |name: &str| format_of_new(&lun(Path::new(name), None));
         assert_eq!(format("a.vhd").unwrap(), Format::Vhd);
         assert_eq!(format("a.img").unwrap(), Format::Raw);
@@ -415,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_changes_nothing() {
+    fn check_creates_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         assert!(check(&lun(&path, Some(1 << 20)), None, &parents()).unwrap().is_none());
@@ -423,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_size_that_an_existing_image_does_not_have_is_refused() {
+    fn mismatched_block_size_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.vhdx");
         create_if_missing(&lun(&path, Some(4 << 20))).unwrap();
@@ -436,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raw_disk_has_the_block_size_that_is_given_when_it_is_made_and_each_time_it_is_opened() {
+    fn raw_disk_uses_given_block_size() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         let with_blocks = |block, size| LunSpec { logical_block: Some(block), ..lun(&path, size) };

@@ -25,7 +25,7 @@ pub(crate) struct IoSpec {
     pub(crate) engine: Engine,
     pub(crate) memory_budget: u64,
     pub(crate) ceph: CephSpec,
-    /// Those that logins may use, in any order.
+    /// The algorithms that logins may use.
     pub(crate) chap_algorithms: BTreeSet<ChapAlgorithm>,
     /// The LUNs that have an image, by target and number. The target of `--disk` has no name without `--iqn`.
     pub(crate) luns: BTreeMap<(Option<IscsiName>, u16), LunIo>,
@@ -46,7 +46,8 @@ impl SourceLists {
         self.targets.get(&target.cloned()).cloned().unwrap_or_default()
     }
 
-    /// For the public readers of a configuration, whose result cannot hold these lists: dropping them would admit everybody.
+    /// Rejects lists that the public configuration readers cannot return: dropping them would admit every
+    /// address.
     fn must_be_empty(&self) -> Result<(), &'static str> {
         let is_empty = self.discovery.is_any() && self.targets.values().all(Sources::is_any);
         is_empty.then_some(()).ok_or("`allow_from` is supported only by `lunkeep-target serve`")
@@ -72,7 +73,7 @@ impl IoSpec {
         (Some(lun.target.clone()), lun.number)
     }
 
-    /// For the public readers of a configuration, which would drop these restrictions without a word.
+    /// Rejects settings that the public configuration readers would silently drop.
     pub(crate) fn must_be_unrestricted(&self) -> Result<(), &'static str> {
         if self.chap_algorithms.len() < ChapAlgorithm::ALL.len() {
             return Err("`chap_algorithms` is supported only by `lunkeep-target serve`");

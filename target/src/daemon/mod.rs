@@ -1,9 +1,9 @@
-//! Configuration and what `serve` does around the engine.
+//! Configuration, and everything that `serve` does around the engine.
 //!
-//! Flags ([`disk_flag`]) and the configuration file ([`config`]) both become a [`spec::ServeSpec`]: checked for form,
-//! nothing opened. [`prepare`] creates and opens the images and their state folders. [`server_config`] turns them
-//! into what the engine is started with. [`facts`], [`addresses`] and [`connect`] tell people and programs what is served and how to
-//! reach it. [`notify`] tells the service manager. [`trace`] puts PDUs into words, and into a file for Wireshark.
+//! Flags ([`disk_flag`]) and the configuration file ([`config`]) both become a validated [`spec::ServeSpec`].
+//! [`prepare`] creates and opens the images and their state directories, and [`server_config`] builds the
+//! engine's configuration from them. [`facts`], [`addresses`] and [`connect`] report what is served and how
+//! to reach it. [`notify`] reports to the service manager. [`trace`] formats PDUs as text and as pcap files.
 
 pub mod addresses;
 pub mod child;

@@ -1,14 +1,14 @@
-//! The name of a target that was given none.
+//! Generates the default target name.
 
 use std::path::Path;
 
 use lunkeep_common::limits::ISCSI_NAME_LEN_MAX;
 
-/// What every made-up name begins with.
+/// Prefix of generated names.
 const PREFIX: &str = "iqn.2026-11.org.lunkeep:";
 
-/// A name out of the host's name and the image of the first LUN: `iqn.2026-11.org.lunkeep:HOST:IMAGE`. Characters that an iSCSI
-/// name may not have become `-`.
+/// Builds `iqn.2026-11.org.lunkeep:HOST:IMAGE` from the host name and the first LUN's image. Characters that
+/// are invalid in an iSCSI name become `-`.
 #[must_use]
 pub fn proposal(host: &str, image: &Path) -> String {
     let host = clean(host.split('.').next().unwrap_or_default(), 63);
@@ -46,7 +46,7 @@ mod tests {
     use lunkeep_common::name::IscsiName;
 
     #[test]
-    fn a_name_is_made_of_host_and_image_and_is_always_valid() {
+    fn generated_name_is_always_valid() {
         for (host, image, name) in [
             ("lab-1", "shared.vhdx", "iqn.2026-11.org.lunkeep:lab-1:shared"),
             ("LAB.example.org", "dir/My Disk_2.vhdx", "iqn.2026-11.org.lunkeep:lab:my-disk-2"),

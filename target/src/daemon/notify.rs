@@ -1,7 +1,6 @@
-//! Tells the service manager how the server does (sd_notify(3)): that it serves, that it stops, and that it is alive.
+//! Reports readiness, shutdown and liveness to the service manager (sd_notify(3)).
 //!
-//! Without a service manager, that is without `NOTIFY_SOCKET`, nothing is told. A manager that cannot be told is none of the server's business:
-//! it ends what does not answer by itself.
+//! Nothing is sent without `NOTIFY_SOCKET`. Send errors are ignored: the manager has its own timeouts.
 
 use std::ffi::OsString;
 use std::os::linux::net::SocketAddrExt;
@@ -14,12 +13,12 @@ use std::time::Duration;
 pub struct ServiceManager {
     socket: UnixDatagram,
     address: SocketAddr,
-    /// How often it wants to hear that the process is alive.
+    /// The watchdog timeout.
     watchdog: Option<Duration>,
 }
 
 impl ServiceManager {
-    /// The one that started this process, where there is one. `variable` looks up an environment variable.
+    /// The manager that started this process, if any. `variable` looks up an environment variable.
     #[must_use]
     pub fn of_process(variable: &dyn Fn(&str) -> Option<OsString>) -> Option<Self> {
         let name = variable("NOTIFY_SOCKET")?;
@@ -37,23 +36,23 @@ impl ServiceManager {
         Some(Self { socket, address: address.ok()?, watchdog })
     }
 
-    /// How often to call [`ServiceManager::alive`]: twice in the time after which the process is taken for dead.
+    /// How often to call [`ServiceManager::alive`]: half the watchdog timeout.
     #[must_use]
     pub fn pace(&self) -> Option<Duration> {
         self.watchdog.map(|limit| limit / 2)
     }
 
-    /// Initiators can log in.
+    /// Reports that initiators can log in.
     pub fn ready(&self, status: &str) {
         self.tell(&format!("READY=1\nSTATUS={status}\n"));
     }
 
-    /// The end has begun.
+    /// Reports that shutdown has begun.
     pub fn stopping(&self) {
         self.tell("STOPPING=1\nSTATUS=ending sessions and closing images\n");
     }
 
-    /// The process is alive.
+    /// Resets the watchdog.
     pub fn alive(&self) {
         self.tell("WATCHDOG=1\n");
     }
@@ -70,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manager_hears_by_path_and_by_abstract_name() {
+    fn notifies_path_and_abstract_sockets() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let name = format!("lunkeep-notify-{}", std::process::id());
@@ -94,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_that_does_not_read_blocks_nothing() {
+    fn full_socket_does_not_block() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let deaf = UnixDatagram::bind(&path).unwrap();
@@ -104,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_manager_or_with_the_watchdog_of_another_process_nothing_is_told() {
+    fn foreign_watchdog_is_ignored() {
         assert!(ServiceManager::of_process(&|_| None).is_none());
         let other = |asked: &str| match asked {
             "NOTIFY_SOCKET" => Some("/nowhere".into()),

@@ -1,7 +1,8 @@
-//! From what is to be served to open disks with identities: the last step before the engine.
+//! Opens the disks and identities of a `ServeSpec`: the last step before the engine starts.
 //!
-//! Creates missing images, opens every image and its state folder, and refuses what must not be: one image as two LUNs (unless one says that it is the other), two
-//! LUNs with one identity, two targets with one name. When anything fails, what was opened before is closed again.
+//! Creates missing images, and opens every image and its state directory. Rejects one image as two LUNs
+//! (except by `same_as`), two LUNs with one identity, and two targets with one name. On failure, everything
+//! opened so far is closed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -37,30 +38,31 @@ mod seen;
 pub struct Prepared {
     /// The targets.
     pub targets: Vec<PreparedTarget>,
-    /// Relative target port identifiers of all target ports, kept with the LUNs that they lead to.
+    /// Relative target port identifiers of all target ports. They are stored with the LUNs that the ports
+    /// export.
     pub port_numbers: PortNumbers,
-    /// What a person should know and nobody asked for, in sentences.
+    /// Warnings for the operator.
     pub notes: Vec<String>,
-    /// Where the parents of differencing disks may be.
+    /// The directories that may contain parents of differencing disks.
     pub parents: Arc<ParentFolders>,
 }
 
 /// A target with open disks.
 #[derive(Debug)]
 pub struct PreparedTarget {
-    /// Its name, given or kept.
+    /// Its name, configured or stored.
     pub name: IscsiName,
-    /// A text for people.
+    /// Human-readable alias.
     pub alias: Option<String>,
     /// Its logical units, by number. Targets that export the same unit hold the same `Arc`.
     pub luns: BTreeMap<u16, Arc<PreparedLun>>,
     /// How initiators log in.
     pub authentication: Authentication,
-    /// Which initiators may, and what they see.
+    /// The allowed initiators and their LUN maps.
     pub access: Access,
-    /// Where it can be reached.
+    /// Portal groups that expose it.
     pub portal_groups: PortalGroups,
-    /// Where it is instead.
+    /// Where logins are redirected.
     pub redirect: Option<Redirect>,
 }
 
@@ -71,9 +73,9 @@ pub struct PreparedLun {
     pub path: PathBuf,
     /// Its format.
     pub format: Format,
-    /// The image that is in now.
+    /// The currently loaded image.
     pub image: Mutex<LunImage>,
-    /// Whether it was created just now.
+    /// Whether the image was created when this LUN was opened.
     pub created: bool,
     /// NAA designator.
     pub naa: Naa,
@@ -81,18 +83,18 @@ pub struct PreparedLun {
     pub serial: String,
     /// Whether the medium can be ejected and loaded.
     pub removable: bool,
-    /// The disk, in whose place another can come.
+    /// The disk, which can be exchanged while it is served.
     pub disk: Arc<SwappableDisk>,
-    /// What the engine makes the logical unit from.
+    /// The engine's configuration of the logical unit.
     pub unit: Arc<UnitConfig>,
-    /// The state folder, held open.
+    /// The state directory, held open.
     pub folder: LunFolder,
 }
 
-/// The image in a medium, and how it was opened.
+/// A loaded image, and how it was opened.
 #[derive(Clone, Debug)]
 pub struct LunImage {
-    /// How it was asked for, with an absolute path.
+    /// Its options, with an absolute path.
     pub spec: LunSpec,
     /// Its format.
     pub format: Format,
@@ -101,26 +103,27 @@ pub struct LunImage {
 }
 
 impl PreparedLun {
-    /// The image that is in now.
+    /// Locks the currently loaded image.
     pub fn image(&self) -> MutexGuard<'_, LunImage> {
         self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Device and inode of the image that is in now, unless it is closed.
+    /// Device and inode of the current image, unless it is closed.
     fn key(&self) -> Option<(u64, u64)> {
-        // Whoever looks at the LUN waits for this lock, and a file system may take for ever to answer.
+        // Release the lock before the system call, which may hang.
         let file = self.image().file.clone();
         file.and_then(|file| file.key().ok()).map(|key| (key.device, key.inode))
     }
 
-    /// Has this image be the one that is in now. Who looks at it does not wait until the file of the one before is closed: its file system may be dead.
+    /// Replaces the current image. The old file is closed outside the lock, since its file system may hang.
     pub fn set_image(&self, image: LunImage) {
         let before = std::mem::replace(&mut *self.image(), image);
         drop(before);
     }
 
-    /// Keeps what the image is for the next start, unless it is one that was put in later. To be called when it has another length, or another
-    /// file. A start without this looks at the content, so a failure ends nothing.
+    /// Records the image's format, inode and length for the next start, unless it is an inserted medium. Call
+    /// after a resize or replacement. A failure is only logged: without the record, the format is detected
+    /// from the content.
     pub fn keep_image(&self) {
         let image = self.image().clone();
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
@@ -132,10 +135,10 @@ impl PreparedLun {
         }
     }
 
-    /// Closes the disk and lets go of the image, so that others can open it.
+    /// Closes the disk and unlocks the image.
     ///
     /// # Errors
-    /// [`CloseError`].
+    /// Fails if the disk cannot be closed, or a writable image was replaced or deleted while it was served.
     pub fn close(&self) -> Result<(), CloseError> {
         let closed = self.disk.close();
         rbd::gateway_of(self).iter().for_each(|gateway| gateway.leave());
@@ -150,33 +153,33 @@ impl PreparedLun {
     }
 }
 
-/// Why what was written to a LUN may not be there when its image is opened again.
+/// Why data written to a LUN may be missing when its image is reopened.
 #[derive(Debug, thiserror::Error)]
 pub enum CloseError {
     /// The disk could not be closed.
     #[error("{0}; recent writes may be lost")]
     Disk(#[from] DiskError),
-    /// Its LUN was removed, and something is on its medium still.
+    /// The LUN was removed, but still has I/O in flight.
     #[error("I/O on it has not completed; recent writes may be lost")]
     Held,
-    /// Its path leads to another file, or to none.
+    /// The image was replaced or deleted.
     #[error("it was replaced or removed while being served: the data that initiators wrote to it is lost")]
     Gone,
 }
 
-/// Why something cannot be served.
+/// Why the configuration cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
-    /// An image.
+    /// An image cannot be created or opened.
     #[error(transparent)]
     Image(#[from] ImageError),
-    /// A folder for parents of differencing disks.
+    /// A directory for parents of differencing disks is invalid.
     #[error("invalid directory for parent images: {0}")]
     ParentFolder(String),
-    /// Durable state.
+    /// A LUN's persistent state cannot be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// An image that was served before is not there, and an empty one would take its place.
+    /// A previously served image is missing, and would be replaced by an empty one.
     #[error(
         "{} was served before and is missing now: is its file system mounted? If the image was moved, move {}.lunkeep \
          with it. To create an empty disk in its place, rename {}, which holds its identity and reservations, to {}, \
@@ -186,15 +189,15 @@ pub enum PrepareError {
     Vanished {
         /// The image.
         image: PathBuf,
-        /// Its state folder.
+        /// Its state directory.
         folder: PathBuf,
-        /// What that can be called to be found by a moved image only.
+        /// The name to give the state directory so that only a moved image finds it.
         aside: PathBuf,
     },
-    /// The host gives no random bytes for an identity.
+    /// The OS provided no random bytes for an identity.
     #[error("cannot get random bytes: {0}")]
     Random(getrandom::Error),
-    /// One image twice.
+    /// Two LUNs have the same image.
     #[error(
         "{} is given twice, as {first} and as {second}; an image can back only one LUN. To export it through several \
          targets, give it once and write `same_as = \"TARGET/NUMBER\"` in the other targets",
@@ -203,57 +206,57 @@ pub enum PrepareError {
     SameImage {
         /// The image.
         path: PathBuf,
-        /// One place.
+        /// The first LUN.
         first: String,
-        /// The other place.
+        /// The second LUN.
         second: String,
     },
-    /// One identity twice.
+    /// Two LUNs have the same serial number or NAA designator.
     #[error(
         "{first} and {second} have the same {what}; give one of them a different serial number or its own identity"
     )]
     SameIdentity {
-        /// One place.
+        /// The first LUN.
         first: String,
-        /// The other place.
+        /// The second LUN.
         second: String,
-        /// What is the same, with its value.
+        /// The duplicate identifier, with its value.
         what: String,
     },
-    /// A LUN that is to be that of another target, which has none such.
+    /// A `same_as` names no image LUN of another target, or is repeated within a target.
     #[error(
         "{place} has `same_as` {named}, which is not an image-backed LUN of another target, or is exported here twice"
     )]
     SameAs {
-        /// The place.
+        /// The LUN that has the `same_as`.
         place: String,
-        /// What it names.
+        /// The LUN that it names.
         named: LunAddress,
     },
-    /// The control socket.
+    /// The control socket cannot be created.
     #[error(transparent)]
     Control(#[from] ControlError),
-    /// More target ports than there are numbers for.
+    /// There are more target ports than relative port identifiers.
     #[error(transparent)]
     Ports(#[from] TooManyPorts),
     /// Two targets with one name.
     #[error("two targets have the name {0}")]
     SameName(IscsiName),
-    /// The name in a state folder is not one.
+    /// The target name in a state directory is invalid.
     #[error("invalid target name stored in {}: {source}", folder.display())]
     KeptName {
-        /// The state folder.
+        /// The state directory.
         folder: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         source: NameError,
     },
 }
 
 impl Prepared {
-    /// Opens all that `spec` names.
+    /// Opens all images and state directories of `spec`.
     ///
     /// # Errors
-    /// [`PrepareError`], with everything closed again. An image that was created stays.
+    /// Returns the first error, with everything closed again. Images that were created stay.
     pub fn open(spec: &ServeSpec) -> Result<Self, PrepareError> {
         Self::open_with(spec, &CephSpec::default(), &Goldens::new())
     }
@@ -281,15 +284,14 @@ impl Prepared {
         }
     }
 
-    /// The state folder of the first LUN, where no other is.
+    /// The state directory of the first LUN.
     #[must_use]
     pub fn first_state(&self) -> Option<&Path> {
         let mut luns = self.targets.iter().flat_map(|target| target.luns.values());
         luns.next().map(|lun| lun.folder.path())
     }
 
-    /// Closes every disk, so that all that was written is on stable storage and each image is clean. Answers with the disks
-    /// that could not be closed.
+    /// Flushes and cleanly closes every disk. Returns those that could not be closed.
     #[must_use]
     pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
         let mut seen = HashSet::new();
@@ -299,10 +301,10 @@ impl Prepared {
     }
 }
 
-/// Checks all that [`Prepared::open`] would do, without creating or changing anything. Images are locked meanwhile as they would be.
+/// A dry run of [`Prepared::open`] that creates and changes nothing. Images are locked for its duration.
 ///
 /// # Errors
-/// Every [`PrepareError`].
+/// Returns all problems found.
 pub fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
     check_with(spec, &Goldens::new())
 }
@@ -332,7 +334,7 @@ pub(crate) fn check_with(spec: &ServeSpec, goldens: &Goldens) -> Result<(), Vec<
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// Checks all that opening these images would do, each to be served at its place beside what is `seen`.
+/// A dry run of opening `images`, each with its LUN's name. `seen` has the identifiers already in use.
 pub(super) fn check_images<'a>(
     images: impl IntoIterator<Item = (String, &'a LunSpec)>,
     goldens: &Goldens,
@@ -350,7 +352,7 @@ pub(super) fn check_images<'a>(
     errors
 }
 
-/// Gives what keeps the files locked as they would be.
+/// Checks one LUN. The result keeps its files locked as serving would.
 fn check_lun(
     lun: &LunSpec,
     golden: Option<&Golden>,
@@ -389,8 +391,8 @@ fn check_lun(
     Ok((image, None))
 }
 
-/// An image is not made anew where one was served before: initiators would take the empty disk for the one that they know, and what they write to it
-/// would be gone when the right one is back.
+/// Refuses to recreate a previously served image. Initiators would mistake the empty disk for the old one,
+/// and their writes would be lost when the real image returns.
 fn refuse_to_replace(
     lun: &LunSpec,
     golden: Option<&Golden>,
@@ -408,7 +410,8 @@ fn refuse_to_replace(
     }
 }
 
-/// Folders that a start makes are there before the socket is: those of states, and below /run those of the service manager.
+/// Checks the control socket's path. Its directory may be missing if the start creates it as a state
+/// directory, or if it is below /run, where the service manager does.
 fn check_control(spec: &ServeSpec) -> Result<(), PrepareError> {
     let states = spec.targets.iter().flat_map(sources).filter_map(|(.., source)| match source {
         LunSource::Image(lun) => Some(absolute(&spec.state.folder_of(&absolute(&lun.path)))),
@@ -424,7 +427,7 @@ fn check_control(spec: &ServeSpec) -> Result<(), PrepareError> {
     }
 }
 
-/// What is open so far.
+/// The state of an open in progress.
 struct Opening {
     parents: Arc<ParentFolders>,
     seen: Seen,
@@ -435,7 +438,7 @@ struct Opening {
 }
 
 impl Opening {
-    /// Opens every image, and then gives each unit to the other targets that export it.
+    /// Opens every image, and then resolves the `same_as` LUNs.
     fn targets(
         &mut self,
         spec: &ServeSpec,
@@ -516,7 +519,8 @@ impl Opening {
         self.made = Made::make(spec, golden, state, &self.parents)?;
         let created = self.made.is_some();
         self.seen.image(place, &spec.path)?;
-        // Damaged state is found before the image is touched, and an image that cannot be opened gets no state.
+        // In this order, damaged state is found before the image is touched, and an image that cannot be
+        // opened gets no state.
         let access = images::access_of(spec);
         let before = LunFolder::peek_image(state, &spec.path, access)?;
         let given = &spec.path;
@@ -527,7 +531,7 @@ impl Opening {
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
         let state = LunFolder::settle(state, given, access, random)?;
-        // With its identity the LUN is no longer new, even if this start fails.
+        // Record it now: with an identity the LUN is no longer new, even if this start fails.
         if before.is_none() && image.format == Format::Raw && image.file.is_device() {
             state.keep_sector_size(disk.geometry().logical_block)?;
         }
@@ -535,7 +539,7 @@ impl Opening {
         let serial = spec.serial.as_ref().map_or(&*identity.serial, |serial| serial.as_str()).to_owned();
         self.seen.naa(place, identity.naa)?;
         self.seen.serial(place, Some(serial.clone()))?;
-        // A device has its own name here, and another one in its state.
+        // For a device this is the real node, which differs from the name in its state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&identity.image));
 
         let found = disk.geometry().size;
@@ -551,7 +555,7 @@ impl Opening {
     }
 }
 
-/// A LUN with its open disk and its state, of which older copies may still count.
+/// A LUN with its open disk and its state, older copies of which may still be valid.
 struct OpenedLun<'a> {
     spec: LunSpec,
     path: PathBuf,
@@ -593,18 +597,18 @@ impl OpenedLun<'_> {
 /// A LUN that is open and about to be served.
 #[derive(Debug)]
 pub enum OpenLun {
-    /// Opened for this, with the image that was created for it.
+    /// Newly opened, with the image if that was created for it.
     New(Arc<PreparedLun>, Option<Made>),
-    /// Served already, elsewhere.
+    /// Already served by another target.
     Shared(Arc<PreparedLun>),
 }
 
 impl OpenLun {
-    /// Opens one more image, with the state that it has in `state`, to be served at `place`. It must share no identity with what is
-    /// `served`.
+    /// Opens an image and its state in `state`, to be served as `place`.
     ///
     /// # Errors
-    /// [`PrepareError`], with everything closed again, and nothing left that was created and is nobody else's by now.
+    /// Fails if either cannot be opened, or the LUN duplicates one in `served`. Everything is closed again,
+    /// and a newly created image is removed unless another process uses it.
     pub fn open(
         spec: &LunSpec,
         state: &StateLocation,
@@ -630,7 +634,8 @@ impl OpenLun {
             Ok(lun) => Ok(Self::New(Arc::new(lun), opening.made)),
             Err(error) => {
                 opening.disks.iter().for_each(|(path, disk)| log_close(path, disk.close()));
-                // Whoever has the state serves the image. Not every file system tells that he has it open.
+                // The process that holds the state serves the image. Not every file system would show its
+                // lock on it.
                 if !matches!(error, PrepareError::Store(StoreError::InUse { .. })) {
                     opening.made.iter().for_each(Made::remove);
                 }
@@ -647,7 +652,7 @@ impl OpenLun {
         }
     }
 
-    /// It is not served after all: closes what was opened for it, and removes what was created.
+    /// Undoes the open: closes the LUN, and removes the image if it was created for it.
     pub fn give_up(self) {
         if let Self::New(lun, made) = self {
             log_close(&lun.path, lun.close());
@@ -683,7 +688,7 @@ fn prepared(
     })
 }
 
-/// The name that was given, or the one kept beside the identity of the first LUN.
+/// The configured name, or the one stored with the identity of the first LUN.
 fn name_of(spec: &TargetSpec, luns: &BTreeMap<u16, Arc<PreparedLun>>) -> Result<IscsiName, PrepareError> {
     let first = match (&spec.name, luns.values().next()) {
         (Some(name), _) => return Ok(name.clone()),
@@ -706,8 +711,8 @@ fn refuse_same_names(targets: Vec<PreparedTarget>) -> Result<Vec<PreparedTarget>
     }
 }
 
-/// Gives every target port its relative identifier, and keeps it with every LUN that the port leads to. What a LUN remembers of ports
-/// that do not lead to it any more stays, because registrations may name them.
+/// Assigns each target port its relative identifier, and stores it with every LUN that the port exports.
+/// Stored identifiers of former ports stay, because registrations may name them.
 fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<PortNumbers, PrepareError> {
     let groups: BTreeSet<_> = portals.iter().map(|portal| portal.group).collect();
     let ports_of = |target: &PreparedTarget| -> BTreeSet<TargetPort> {
@@ -725,7 +730,7 @@ fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<Po
     for (lun, ports) in luns.into_values() {
         kept.push((lun, ports, lun.folder.port_numbers()?));
     }
-    // The same whatever order they are found in.
+    // Make the result independent of the hash order.
     kept.sort_by_key(|(lun, ..)| lun.naa);
     let known =
         || kept.iter().flat_map(|(.., known)| known.iter()).map(|(port, number)| (port.clone(), number));

@@ -91,7 +91,8 @@ pub(crate) struct Export {
     pub(crate) logins: Logins,
 }
 
-/// Who may log in to a target, which must be equal on all gateways. Secrets are left out, since this is stored in RADOS.
+/// A target's login settings, which must be equal on all gateways. Secrets are left out, since this is stored
+/// in RADOS.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Logins(BTreeMap<String, String>);
 
@@ -140,7 +141,8 @@ pub(crate) fn image_of(spec: &LunSpec) -> Result<ImageName, PrepareError> {
     spec.path.to_string_lossy().parse().map_err(|error| refused(spec, error))
 }
 
-/// Checks that Ceph answers and has the RBD images among `luns`, unless they are to be created. Changes nothing. Blocks.
+/// Checks that Ceph is reachable and has the RBD images among `luns`, unless they are to be created. Changes
+/// nothing. Blocks.
 pub(crate) fn probe<'a>(luns: impl Iterator<Item = &'a LunSpec>, ceph: &CephSpec) -> Vec<PrepareError> {
     // `image_of` has reported the malformed ones.
     let images = luns.filter(|lun| is_rbd(&lun.path)).filter_map(|lun| Some((lun, image_of(lun).ok()?)));
@@ -161,7 +163,8 @@ pub(crate) fn probe<'a>(luns: impl Iterator<Item = &'a LunSpec>, ceph: &CephSpec
     probed.into_iter().filter_map(Result::err).collect()
 }
 
-/// Moves the RBD LUNs among `luns` to other gateways, while initiators can still be told where they went.
+/// Moves the RBD LUNs among `luns` to other gateways, while initiators are still connected and can learn the
+/// new path.
 pub(crate) async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
     luns.retain(|lun| gateway_of(lun).is_some());
     if !luns.is_empty() {

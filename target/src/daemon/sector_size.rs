@@ -1,6 +1,7 @@
 //! The sector size of a raw LUN on a block device.
 //!
-//! Partition tables count in sectors, so the size must never change unasked. A new LUN takes the device's, and the state directory keeps it.
+//! Partition tables count in sectors, so the size must never change implicitly. A new LUN takes the device's,
+//! and the state directory records it.
 
 use std::fs::File;
 use std::os::unix::fs::FileTypeExt;
@@ -11,11 +12,11 @@ use crate::image::raw::USUAL_BLOCK;
 use crate::image::{Access, Format};
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 
-/// `lun` with its sector size filled in, if it is a raw disk on a block device and does not give one. A LUN that has an identity may have been served
-/// before, even without a record of its image (`before`).
+/// Returns `lun` with its sector size filled in, if it is a raw disk on a block device and specifies none. A
+/// LUN that has an identity may have been served before, even without a record of its image (`before`).
 ///
 /// # Errors
-/// [`StoreError`] when its state cannot be read.
+/// Fails if the LUN's state cannot be read.
 pub(super) fn resolve(
     lun: &LunSpec,
     before: Option<&ServedImage>,

@@ -1,4 +1,4 @@
-//! From open disks to what the engine is started with.
+//! Builds the engine's configuration from the opened disks.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ use crate::server::config::{
 use crate::server::{TargetSettings, shape_of};
 use crate::store::{AlwaysOwner, LunFolder, Naa};
 
-/// T10 vendor identification. T10 keeps a list; this one is not on it, and nobody else's is taken.
+/// T10 vendor identification. It is not registered with T10, and collides with no registered one.
 const VENDOR: &str = "LUNKEEP";
 const PRODUCT: &str = "Virtual Disk";
 
-/// What the engine needs to serve `prepared` as `spec` says.
+/// The engine's configuration for serving `prepared` with the settings of `spec`.
 #[must_use]
 pub fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
     ServerConfig {
@@ -41,7 +41,7 @@ fn portal(spec: &PortalSpec) -> PortalConfig {
     PortalConfig { listen: spec.listen, announce, group: spec.group }
 }
 
-/// One target of it.
+/// The engine's configuration of one target.
 pub(super) fn target_config(target: &PreparedTarget) -> TargetConfig {
     TargetConfig {
         name: target.name.clone(),
@@ -58,7 +58,7 @@ pub(super) fn target_config(target: &PreparedTarget) -> TargetConfig {
     }
 }
 
-/// What of a target can change while it is served.
+/// The settings of a target that can change while it is served.
 pub(super) fn target_settings(spec: &TargetSpec) -> TargetSettings {
     TargetSettings {
         alias: spec.alias.clone(),
@@ -84,7 +84,7 @@ fn map(view: &LunView) -> Option<std::collections::BTreeMap<u16, u16>> {
     }
 }
 
-/// What the engine makes a logical unit from. Its state stays that of `folder`, whatever medium is in.
+/// The engine's configuration of a logical unit. Its state stays in `folder` across media changes.
 pub(super) fn unit_config(
     disk: &Arc<SwappableDisk>,
     folder: &LunFolder,
@@ -124,7 +124,7 @@ pub(super) fn device_config(
     }
 }
 
-/// For the engine.
+/// Converts to the engine's login policy.
 pub(super) fn authentication(authentication: &Authentication) -> LoginAuthentication {
     match authentication {
         Authentication::None => LoginAuthentication::NotRequired,

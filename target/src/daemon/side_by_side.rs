@@ -1,10 +1,11 @@
-//! The same for many images, several at a time.
+//! A parallel map for blocking work on many images.
 
 use std::sync::{Mutex, PoisonError};
 
 use crate::limits::SIDE_BY_SIDE_MAX;
 
-/// Does `work` for each of `items`, and answers in their order. Those that wait for one disk share the waiting, and one that hangs keeps none of the others.
+/// Runs `work` on `items` in a bounded number of threads, and returns the results in order. Waits for I/O
+/// overlap, and one hung item does not keep the others from running.
 pub(super) fn side_by_side<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let threads = items.len().min(SIDE_BY_SIDE_MAX);
     let left = Mutex::new(items.into_iter().enumerate());
@@ -32,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_are_done_at_once_and_answered_in_order() {
+    fn runs_concurrently_and_keeps_order() {
         let numbers: Vec<usize> = (0..SIDE_BY_SIDE_MAX).collect();
         let together = Barrier::new(numbers.len());
         let done = side_by_side(numbers.clone(), |number| {

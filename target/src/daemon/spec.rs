@@ -1,4 +1,4 @@
-//! What is to be served, as the flags or the configuration say it: checked for form, nothing opened yet.
+//! The validated settings from flags or the configuration file, before anything is opened.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,30 +22,30 @@ use crate::store::StateLocation;
 /// The port that IANA assigned to iSCSI targets; above 1024, so no privilege is needed.
 pub const DEFAULT_PORT: u16 = 3260;
 
-/// All that `serve` serves.
+/// The settings of `serve`.
 #[derive(Clone, Debug)]
 pub struct ServeSpec {
     /// Where to listen; at least one.
     pub portals: Vec<PortalSpec>,
     /// Whether the portals are the default ones, so that a host without IPv6 is no error.
     pub default_portals: bool,
-    /// Where identities are kept.
+    /// Where LUN identities and reservations are stored.
     pub state: StateLocation,
-    /// Folders, beside the image's own, in which the parents of differencing disks may be.
+    /// Directories, besides the image's own, that may contain parents of differencing disks.
     pub parent_dirs: Vec<PathBuf>,
     /// The targets; at least one, with different names.
     pub targets: Vec<TargetSpec>,
-    /// Who may ask which targets there are.
+    /// Authentication for discovery sessions.
     pub discovery: Authentication,
     /// Bounds and timeouts of all sessions.
     pub settings: Settings,
     /// Where the control socket is.
     pub control: Control,
-    /// The control interface over TCP; there is none without this.
+    /// The control interface over TCP, if enabled.
     pub web: Option<WebSpec>,
-    /// Whether a lab may inject faults over the control interface.
+    /// Whether the control interface may inject faults.
     pub faults: bool,
-    /// What a person should know and nobody asked for, in sentences.
+    /// Warnings for the operator.
     pub notes: Vec<String>,
 }
 
@@ -58,13 +58,13 @@ impl ServeSpec {
         self.targets.iter().find(|target| target.name.as_ref() == Some(name))
     }
 
-    /// What that LUN is.
+    /// Looks up a LUN.
     #[must_use]
     pub fn lun(&self, lun: &LunAddress) -> Option<&LunSource> {
         self.target(&lun.target)?.luns.get(&lun.number)
     }
 
-    /// The image of a LUN, also of one that is the same as another.
+    /// The image of a LUN, following `same_as`.
     #[must_use]
     pub fn image(&self, lun: &LunAddress) -> Option<&LunSpec> {
         match self.lun(lun)? {
@@ -76,7 +76,7 @@ impl ServeSpec {
         }
     }
 
-    /// Makes a LUN this, or with `None` nothing, if its target is there.
+    /// Sets a LUN, or with `None` removes it. Does nothing if the target does not exist.
     pub fn put_lun(&mut self, lun: &LunAddress, source: Option<LunSource>) {
         let target = self.targets.iter_mut().find(|target| target.name.as_ref() == Some(&lun.target));
         if let Some(target) = target {
@@ -85,7 +85,8 @@ impl ServeSpec {
         }
     }
 
-    /// Where the control socket is, if there is to be one. `first_state` is the state folder of the first LUN.
+    /// The control socket's path, unless it is disabled. `first_state` is the state directory of the first
+    /// LUN.
     #[must_use]
     pub fn control_path(&self, first_state: Option<&Path>) -> Option<PathBuf> {
         let folder = match (&self.control, &self.state) {
@@ -97,17 +98,17 @@ impl ServeSpec {
         Some(absolute(&folder.join(address::NAME)))
     }
 
-    /// Refuses addresses that the host would not let us listen at beside each other.
+    /// Checks that all listen addresses can be bound together.
     ///
     /// # Errors
-    /// A sentence that names two of them.
+    /// Names two addresses that conflict.
     pub fn check_addresses(&self) -> Result<(), String> {
         let mut portals = self.portals.iter().map(|portal| portal.listen);
         while let Some(portal) = portals.next() {
             if let Some(other) = portals.clone().find(|other| exclude_each_other(portal, *other)) {
                 return Err(format!("two portals cannot listen on {portal} and on {other}: {OTHER_PORT}"));
             }
-            // The control interface takes IPv4 too at [::].
+            // The control interface's [::] is dual-stack.
             let excludes = |web: &SocketAddr| {
                 exclude_each_other(portal, *web)
                     || web.ip() == Ipv6Addr::UNSPECIFIED && web.port() == portal.port()
@@ -122,7 +123,7 @@ impl ServeSpec {
     }
 }
 
-/// Whether the host refuses to listen at both addresses.
+/// Whether binding both addresses would conflict.
 #[must_use]
 pub fn exclude_each_other(one: SocketAddr, other: SocketAddr) -> bool {
     let all = one.ip().is_unspecified() || other.ip().is_unspecified();
@@ -140,7 +141,7 @@ const fn scope(address: SocketAddr) -> u32 {
     }
 }
 
-/// `ctl` may be called from elsewhere.
+/// Makes a path absolute, since `ctl` may run in another directory.
 pub(super) fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
@@ -150,19 +151,19 @@ pub(super) fn absolute(path: &Path) -> PathBuf {
 pub struct WebSpec {
     /// Address and port to listen on; port 0 takes any free one.
     pub listen: SocketAddr,
-    /// What opens it.
+    /// The token that clients must present.
     pub token: Token,
 }
 
 /// Where the control socket is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Control {
-    /// `control.sock` in the state folder, or where each image has its own, in that of the first LUN.
+    /// `control.sock` in the state directory, or if each image has its own, in that of the first LUN.
     #[default]
     InState,
-    /// There.
+    /// At this path.
     At(PathBuf),
-    /// There is none.
+    /// Disabled.
     Absent,
 }
 
@@ -171,7 +172,7 @@ pub enum Control {
 pub struct PortalSpec {
     /// Address and port to listen on; port 0 takes any free one.
     pub listen: SocketAddr,
-    /// What SendTargets tells instead of the address.
+    /// The address that SendTargets reports instead of `listen`.
     pub announce: Option<Announce>,
     /// The portal group.
     pub group: PortalGroupTag,
@@ -180,28 +181,28 @@ pub struct PortalSpec {
 /// A target node.
 #[derive(Clone, Debug)]
 pub struct TargetSpec {
-    /// Its name; without one it is made up at the first start and kept.
+    /// Its name; by default one is generated at the first start and stored.
     pub name: Option<IscsiName>,
-    /// A text for people (TargetAlias).
+    /// Human-readable alias (TargetAlias).
     pub alias: Option<String>,
-    /// Its logical units by number; at least one, unless it is elsewhere.
+    /// Its logical units by number; at least one, unless it is redirected.
     pub luns: BTreeMap<u16, LunSource>,
-    /// How initiators prove who they are.
+    /// How initiators authenticate.
     pub authentication: Authentication,
     /// Which initiators may log in, and what they see.
     pub access: Access,
-    /// Where it can be reached.
+    /// Portal groups that expose it.
     pub portal_groups: PortalGroups,
-    /// Where it is instead.
+    /// Where logins are redirected.
     pub redirect: Option<Redirect>,
 }
 
-/// What a LUN of a target is.
+/// What backs a LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LunSource {
     /// A logical unit of its own.
     Image(LunSpec),
-    /// The logical unit that another target has already.
+    /// A logical unit of another target.
     SameAs(LunAddress),
 }
 
@@ -237,18 +238,19 @@ impl FromStr for LunAddress {
 pub struct LunSpec {
     /// The image.
     pub path: PathBuf,
-    /// Its format; without one that in which it was served before, or else name and content decide.
+    /// Its format; by default the one it was last served with, else detected from name and content.
     pub format: Option<Format>,
     /// How to create the image when it is missing; without this a missing image is an error.
     pub create: Option<CreateSpec>,
-    /// Logical block size in bytes, 512 or 4096: of a new image, and of a raw disk whenever it is served, since its file does
-    /// not record it. An existing image of another format must have it. Without this, what the image says.
+    /// Logical block size in bytes, 512 or 4096; by default the image's. Applies to a new image, and to a raw
+    /// disk whenever it is served, since its file does not record it. An existing image of another format
+    /// must match it.
     pub logical_block: Option<u32>,
     /// Refuse writes.
     pub read_only: bool,
     /// The medium can be ejected and loaded.
     pub removable: bool,
-    /// A serial number in place of the one that is kept.
+    /// A serial number to use instead of the stored one.
     pub serial: Option<Serial>,
 }
 
@@ -269,26 +271,26 @@ pub struct CreateSpec {
     pub allocation: Allocation,
 }
 
-/// How one side proves who it is.
+/// The authentication required at login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Authentication {
-    /// No proof is asked for.
+    /// No authentication.
     None,
     /// CHAP (RFC 7143 §12.1.3).
     Chap {
         /// The users that may log in; at least one, with different names.
         users: Vec<Credential>,
-        /// How the target proves itself when the initiator asks.
+        /// The target's credential, if the initiator requests mutual CHAP.
         mutual: Option<Credential>,
     },
 }
 
 impl Authentication {
-    /// CHAP with these users, after the rules that concern more than one of them. [`Self::check_own_secret`] has the one that
-    /// concerns other targets too.
+    /// CHAP with these users, or no authentication if there are none. [`Self::check_own_secret`] has the
+    /// check that spans targets.
     ///
     /// # Errors
-    /// A sentence that names the user at fault.
+    /// Fails on a duplicate user, or mutual CHAP without a user.
     pub fn chap(users: Vec<Credential>, mutual: Option<Credential>) -> Result<Self, String> {
         for (n, user) in users.iter().enumerate() {
             if users.iter().take(n).any(|other| other.name == user.name) {
@@ -302,14 +304,16 @@ impl Authentication {
         }
     }
 
-    /// Compares the target's own secret with that of every user in `all`: on this target, on the others, and for discovery.
+    /// Checks the mutual CHAP secret against that of every user in `all`: on this target, on the others, and
+    /// for discovery.
     ///
     /// # Errors
-    /// A sentence that names the user who has the same.
+    /// Names a user who has the same secret.
     pub fn check_own_secret<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
         let Self::Chap { mutual: Some(own), .. } = self else { return Ok(()) };
         let mut users = all.into_iter().flat_map(Self::users);
-        // RFC 7143 §9.2.1: whoever may log in here could have the target answer what that user is asked, and pass for the user.
+        // RFC 7143 §9.2.1: an initiator could reflect that user's challenge to this target, and replay the
+        // response.
         users.find(|user| user.secret.for_login().overlaps(&own.secret.for_login())).map_or(Ok(()), |user| {
             Err(format!(
                 "the secret of CHAP user {:?} is also the mutual CHAP secret of {:?}: they must differ, even across \
@@ -348,7 +352,7 @@ impl Secret {
     /// A secret of 12 to 255 bytes.
     ///
     /// # Errors
-    /// A sentence that says which bound was passed.
+    /// Fails for any other length.
     pub fn new(bytes: Zeroizing<Vec<u8>>) -> Result<Self, String> {
         match bytes.len() {
             n if n < CHAP_SECRET_LEN_MIN => Err(format!(
@@ -411,7 +415,7 @@ impl Access {
 pub enum LunView {
     /// All, under their own numbers.
     All,
-    /// Only some: the number that the initiator sees, and the LUN that it stands for.
+    /// Only some: maps the number that the initiator sees to the target's LUN.
     Map(BTreeMap<u16, u16>),
 }
 
@@ -441,12 +445,12 @@ impl FromStr for Serial {
     }
 }
 
-/// The address of a portal as initiators shall use it: a host and perhaps a port.
+/// The address of a portal as announced to initiators: a host and an optional port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announce {
     /// A name or an address; an IPv6 address in brackets.
     pub host: String,
-    /// The port; without one that on which the portal listens.
+    /// The port; by default the one on which the portal listens.
     pub port: Option<u16>,
 }
 
@@ -474,7 +478,7 @@ impl FromStr for Announce {
     }
 }
 
-/// The portals without configuration: every address of the host.
+/// The default portals: the IPv4 and IPv6 wildcard addresses.
 #[must_use]
 pub fn default_portals() -> Vec<PortalSpec> {
     let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
@@ -486,7 +490,7 @@ pub fn default_portals() -> Vec<PortalSpec> {
     .into()
 }
 
-/// The host part of a portal: an IPv6 address stands in brackets.
+/// Formats the host part of a portal, with brackets around an IPv6 address.
 #[must_use]
 pub fn host_of(ip: IpAddr) -> String {
     match ip {
@@ -495,10 +499,10 @@ pub fn host_of(ip: IpAddr) -> String {
     }
 }
 
-/// An address to listen on: `ADDR:PORT`, or `ADDR` for port 3260.
+/// Parses a listen address: `ADDR:PORT`, or `ADDR` for port 3260.
 ///
 /// # Errors
-/// A sentence that says how it is written.
+/// Fails unless the address is numeric and the port valid.
 pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     HostPort::parse(text).and_then(|address| address.into_socket(DEFAULT_PORT)).ok_or_else(|| {
         format!("{text:?} is not a valid listen address: expected ADDR:PORT with a numeric address, such as 0.0.0.0:3260 or [::]:3260")
@@ -508,12 +512,12 @@ pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
 /// The port of the control interface over TCP when none is given.
 pub const WEB_PORT: u16 = 9260;
 
-/// An address for the control interface: `ADDR:PORT`, or `ADDR` for port 9260.
+/// Parses an address for the control interface: `ADDR:PORT`, or `ADDR` for port 9260.
 ///
 /// # Errors
-/// A sentence that says how it is written.
+/// Fails unless the address is numeric and the port valid.
 pub fn parse_web(text: &str) -> Result<SocketAddr, String> {
-    // As `serve` prints it.
+    // Also accept the URL that `serve` prints.
     let bare = text.strip_prefix("http://").map_or(text, |rest| rest.trim_end_matches('/'));
     HostPort::parse(bare).and_then(|address| address.into_socket(WEB_PORT)).ok_or_else(|| {
         format!(
@@ -522,10 +526,10 @@ pub fn parse_web(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// A TargetAlias, as it can be told at a login.
+/// Validates a TargetAlias.
 ///
 /// # Errors
-/// A sentence that says what one is.
+/// Fails if it is empty, too long for a login key, or has control characters.
 pub fn alias(text: &str) -> Result<String, String> {
     if text.is_empty() || text.len() > KEY_VALUE_LEN_MAX || text.chars().any(char::is_control) {
         return Err(format!("an alias has 1 to {KEY_VALUE_LEN_MAX} bytes and no control characters"));
@@ -533,10 +537,10 @@ pub fn alias(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Where initiators are sent: `HOST:PORT`, or `HOST` for port 3260; an IPv6 address in brackets.
+/// Parses a redirection address: `HOST:PORT`, or `HOST` for port 3260; an IPv6 address in brackets.
 ///
 /// # Errors
-/// A sentence that says how it is written.
+/// Fails if the text has neither form.
 pub fn redirect_to(text: &str) -> Result<TargetAddress, String> {
     lunkeep_common::text::url::portal(text)
         .map_err(|_| format!("{text:?} is not HOST or HOST:PORT (an IPv6 address in brackets)"))
@@ -551,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn listen_addresses_take_the_iscsi_port_by_default() {
+    fn listen_port_defaults_to_3260() {
         for (text, address) in [
             ("127.0.0.1", "127.0.0.1:3260"),
             ("127.0.0.1:0", "127.0.0.1:0"),
@@ -567,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn every_address_of_the_host_is_no_other_beside_one_of_them() {
+    fn wildcard_conflicts_with_specific_address() {
         let excluded =
             |one: &str, other: &str| exclude_each_other(one.parse().unwrap(), other.parse().unwrap());
         for other in ["0.0.0.0:1", "127.0.0.1:1"] {
@@ -600,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_have_bounds_and_are_never_shown() {
+    fn secrets_are_bounded_and_redacted() {
         assert!(Secret::new(Zeroizing::new(vec![b'x'; 11])).is_err());
         assert!(Secret::new(Zeroizing::new(vec![b'x'; 12])).is_ok());
         assert!(Secret::new(Zeroizing::new(vec![b'x'; 255])).is_ok());
@@ -609,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn chap_refuses_doubled_users_and_a_proof_in_one_direction_only() {
+    fn invalid_chap_users_are_rejected() {
         let user = credential("a", "secret-of-user-a");
         assert_eq!(Authentication::chap(vec![], None), Ok(Authentication::None));
         assert!(Authentication::chap(vec![user.clone()], None).is_ok());

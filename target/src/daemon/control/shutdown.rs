@@ -1,4 +1,4 @@
-//! Flushes and closes the images when the server stops, and knows which of them it is waiting for.
+//! Flushes and closes the images when the server stops, and tracks which of them delay the shutdown.
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -42,7 +42,7 @@ impl BusyImages {
 }
 
 impl Manager {
-    /// Closes every image. Answers with those that could not be closed. Blocks.
+    /// Closes every image, and returns those that could not be closed. Blocks.
     #[must_use]
     pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
         self.stop_monitor();
@@ -51,7 +51,7 @@ impl Manager {
         let closed = side_by_side(self.units(), |(lun, health)| {
             let path = lun.image().spec.path.clone();
             let closed = self.busy.during(&lun, || {
-                // A close waits for operations, but not for as long as a disk may need that has much to write.
+                // Flush first: the close has a timeout, which a disk with much dirty data could exceed.
                 drop(lun.disk.flush());
                 lun.close()
             });
@@ -67,7 +67,7 @@ impl Manager {
         failed
     }
 
-    /// Moves RBD LUNs to other gateways while initiators can still be told where they went.
+    /// Moves RBD LUNs to other gateways while initiators are still connected and can learn the new path.
     pub(crate) async fn hand_over(&self) {
         rbd::hand_over(self.units().into_iter().map(|(lun, _)| lun).collect()).await;
     }
@@ -76,7 +76,7 @@ impl Manager {
     pub(crate) async fn flush(&self) {
         let (mut units, busy) = (self.units(), self.busy.clone());
         units.retain(|(lun, _)| !lun.disk.geometry().read_only);
-        // What fails here fails again when the image is closed, and is reported then.
+        // A failure recurs when the image is closed, and is reported then.
         let flush = move || side_by_side(units, |(lun, _)| drop(busy.during(&lun, || lun.disk.flush())));
         drop(tokio::task::spawn_blocking(flush).await);
     }

@@ -1,8 +1,9 @@
 //! `ctl snapshot`: snapshots of all writable LUNs of a target.
 //!
-//! The snapshot NAME of a LUN is the file that `lun snapshot` makes, IMAGE.NAME.EXTENSION, and a [`Catalog`] says which were taken together.
-//! This module checks a request, `transaction` applies it to all LUNs or none, `replace` and `delete` change one LUN, and `recovery` ends what
-//! was interrupted.
+//! The snapshot NAME of a LUN is the file that `lun snapshot` creates, IMAGE.NAME.EXTENSION, and a
+//! [`Catalog`] records which were taken together. This module validates a request, `transaction` applies it
+//! to all LUNs or none, `replace` and `delete` change one LUN, and `recovery` resolves interrupted
+//! transactions.
 
 mod delete;
 pub(crate) mod model;
@@ -47,7 +48,7 @@ struct Member {
 }
 
 impl Member {
-    /// Why a writable LUN cannot be one.
+    /// Checks that a writable LUN can have snapshots.
     fn check(named: &Named) -> Result<(), Refusal> {
         let LunImage { spec, format, file } = named.lun.image().clone();
         let reason = match file {
@@ -64,7 +65,8 @@ impl Member {
         )))
     }
 
-    /// Reads the catalog and corrects it by the files, which `lun snapshot` and the `image` commands change without it.
+    /// Reads the catalog and reconciles it with the files, which `lun snapshot` and the `image` commands
+    /// change without updating it.
     fn load(named: Named, parents: &ParentFolders) -> Result<Self, Refusal> {
         let LunImage { spec, format, file } = named.lun.image().clone();
         let image = spec.path;
@@ -105,7 +107,7 @@ impl Member {
 struct Group {
     target: IscsiName,
     members: Vec<Member>,
-    /// Why the other writable LUNs are no members.
+    /// Why each remaining writable LUN cannot have snapshots.
     excluded: Vec<Refusal>,
 }
 
@@ -141,7 +143,7 @@ impl Group {
     /// Writes back most of the cached data, so that no LUN waits for another's while its I/O is paused.
     fn flush(&self) {
         let luns = self.members.iter().map(|member| &member.named.lun).collect();
-        // What fails here fails again in the transaction.
+        // A failure recurs in the transaction.
         side_by_side(luns, |lun| drop(lun.disk.flush()));
     }
 
@@ -152,7 +154,8 @@ impl Group {
 }
 
 impl Manager {
-    /// Blocks. With `settles` it first ends transactions that an error has left pending.
+    /// Collects the target's writable LUNs. With `settles`, first resolves transactions that an error left
+    /// pending. Blocks.
     fn group(&self, target: IscsiName, settles: bool) -> Result<Group, Refusal> {
         let (mut members, mut excluded) = (Vec::new(), Vec::new());
         let luns = self.inventoried().into_iter();
@@ -344,7 +347,7 @@ impl Manager {
 
     async fn resume_merge(&self, target: &IscsiName, name: &str) -> Result<SnapshotChanged, Refusal> {
         let (mut group, change) = self.begin_group(Some(target.as_str()))?;
-        // Another LUN may have a snapshot of that name that nobody has deleted.
+        // Another LUN may have a snapshot of that name which is not being deleted.
         group.members.retain(|member| member.catalog.entry(name).is_some_and(|entry| entry.deleting));
         self.delete(group, &change, name.into()).await
     }

@@ -1,4 +1,5 @@
-//! Temporary changes: how what is served differs from the configuration in force. Finding them touches no file.
+//! Temporary changes: the differences between what is served and the active configuration. Finding them needs
+//! no file I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +16,7 @@ use crate::daemon::prepare::PreparedLun;
 use crate::daemon::prepare::clone::Golden;
 use crate::daemon::spec::{LunAddress, LunSource, LunSpec, ServeSpec};
 
-/// What `ctl` has added and not saved, as it was asked for.
+/// Unsaved additions by `ctl`, with their requested options.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Additions {
     /// Each with the file of its CHAP secret.
@@ -55,14 +56,14 @@ impl Additions {
         self.luns.retain(|(target, _), _| target.as_ref() != Some(name));
     }
 
-    /// Forgets what a reloaded configuration defines now.
+    /// Drops the additions that a reloaded configuration now defines.
     pub(super) fn adopt(&mut self, plan: &Plan) {
         plan.added_targets.iter().for_each(|(name, _)| self.forget_target(name));
         plan.added_luns.iter().for_each(|(lun, _)| drop(self.luns.remove(&IoSpec::key(lun))));
     }
 }
 
-/// One temporary change. An addition may take the place of what the configuration has.
+/// One temporary change. An addition may replace a configured LUN or target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Temporary {
     TargetAdded(IscsiName),
@@ -135,7 +136,7 @@ impl Manager {
         changes.extend(targets.cloned().map(Temporary::TargetAdded));
         for (address, lun) in served {
             if added.targets.contains_key(&address.target) {
-                // Part of its target.
+                // Covered by `TargetAdded`.
             } else if added.lun(&address, &lun).is_some() {
                 changes.push(Temporary::LunAdded(address.clone()));
             } else if self.has_other_limits(&address, &config) {

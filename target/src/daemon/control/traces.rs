@@ -1,4 +1,4 @@
-//! What a session's connections carry, PDU by PDU.
+//! The PDU trace of a session.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ use crate::server::trace::{Standing, TracedPdu};
 use crate::store::audit::timestamp;
 
 impl Manager {
-    /// What passed lately; the first question begins the trace.
+    /// Returns recent PDUs; the first request starts the trace.
     pub(super) async fn trace(self: Arc<Self>, asked: model::TraceAsked) -> Result<model::Trace, Refusal> {
         let wait = Duration::from_secs(asked.wait.unwrap_or(0).min(EVENTS_WAIT_MAX));
         let after = asked.after.unwrap_or(0);
@@ -54,7 +54,7 @@ fn told(pdu: &TracedPdu, data: bool) -> model::TracedPdu {
     }
 }
 
-/// How the sender of a command stands to the reservations of the LUN.
+/// Describes the sender's registration and the LUN's reservation.
 fn standing(Standing { relation, reservation }: &Standing) -> String {
     let sender = match (relation, reservation) {
         (Relation::Stranger, _) => "the sender is not registered",

@@ -1,4 +1,4 @@
-//! Looks at what is served, by whom it is used, and what happened. Nothing here changes anything, but for keeping initiators out.
+//! The read-only routes (status, sessions, reservations, history, events), and `drain`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::server::counters::{Operation, Totals};
 use crate::server::{LunStatus, TargetStatus};
 use crate::store::audit::timestamp;
 
-/// Entries of a history when nobody says how many.
+/// Default number of history entries.
 const HISTORY_DEFAULT: usize = 100;
 
 impl Manager {
@@ -30,7 +30,7 @@ impl Manager {
         self.inventory().values().map(|target| target.luns.len()).sum()
     }
 
-    /// What is served now.
+    /// Reports the targets and LUNs.
     pub(super) async fn status(self: Arc<Self>, _: model::Nothing) -> Result<health::Status, Refusal> {
         let targets = self.server.targets();
         self.look_for_claims(&targets).await;
@@ -46,7 +46,7 @@ impl Manager {
         })
     }
 
-    /// Looks at the claim records of what these targets serve.
+    /// Refreshes the claim records of these targets' LUNs.
     async fn look_for_claims(&self, targets: &[TargetStatus]) {
         let luns: Vec<_> = {
             let inventory = self.inventory();
@@ -111,7 +111,7 @@ impl Manager {
         }
     }
 
-    /// Who is logged in.
+    /// Lists the sessions.
     pub(super) async fn sessions(self: Arc<Self>, _: model::Nothing) -> Result<model::Sessions, Refusal> {
         let sessions = self.server.sessions().into_iter().map(|session| {
             let totals = session.totals;
@@ -138,7 +138,7 @@ impl Manager {
         Ok(model::Sessions { sessions: sessions.collect() })
     }
 
-    /// Who has registered for which LUN, and who holds it.
+    /// Lists the registrations and reservation holder of each LUN.
     pub(super) async fn reservations(
         self: Arc<Self>,
         request: model::ReservationsAsked,
@@ -172,7 +172,7 @@ impl Manager {
         Ok(model::Reservations { luns })
     }
 
-    /// Who changed the reservations of a LUN, and when.
+    /// Reads a LUN's reservation audit trail.
     pub(super) async fn history(
         self: Arc<Self>,
         request: model::HistoryAsked,
@@ -202,12 +202,12 @@ impl Manager {
                 aborted_commands: usize::try_from(number("aborted_commands")?).ok()?,
             })
         };
-        // A line that a full disk cut short is left out.
+        // Skip lines that were truncated by a full disk.
         let lun = LunAddress { target: named.target, number: named.number }.to_string();
         Ok(model::History { lun, entries: lines.iter().filter_map(entry).collect() })
     }
 
-    /// What happened lately.
+    /// Lists recent events, optionally waiting for one.
     pub(super) async fn events(
         self: Arc<Self>,
         request: model::EventsAsked,
@@ -216,7 +216,7 @@ impl Manager {
         let after = request.after.unwrap_or(0);
         if let Some(wait) = request.wait {
             let patience = Duration::from_secs(wait.min(EVENTS_WAIT_MAX));
-            // Without one the answer is an empty list.
+            // After a timeout the list is empty.
             let _ = tokio::time::timeout(patience, events.wait(after)).await;
         }
         let mut found = events.named_after(after);
@@ -236,7 +236,7 @@ impl Manager {
         Ok(model::Events { events: events.collect(), last })
     }
 
-    /// Keeps initiators out, or takes them in again.
+    /// Starts or ends draining.
     pub(super) async fn drain(self: Arc<Self>, request: model::Drain) -> Result<model::Drained, Refusal> {
         if request.off && request.within.is_some() {
             return Err(Refusal::malformed("`within` cannot be combined with `off`"));
@@ -297,7 +297,7 @@ fn holder_of(record: &Record) -> Option<String> {
     record.reservation.as_ref().map(holder_name)
 }
 
-/// Who holds a reservation.
+/// The name of a reservation's holder.
 pub(super) fn holder_name(reservation: &Reservation) -> String {
     match &reservation.holder {
         Holder::AllRegistrants => "all registrants".into(),

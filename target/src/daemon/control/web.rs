@@ -1,6 +1,6 @@
-//! The control interface over TCP, with a token: for browsers, Prometheus and other hosts. There is none unless the operator asks for it.
+//! The optional control interface over TCP, with a token: for browsers, Prometheus and other hosts.
 //!
-//! Not here: encryption. On a network that others share it belongs behind a tunnel or a proxy that has TLS.
+//! It is not encrypted. On a shared network, put it behind a tunnel or a TLS proxy.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::Manager;
 use super::accept::accept;
 use super::http::Gate;
 
-/// A bound listener. The token of the configuration that is in force opens it.
+/// A bound listener. Clients need the token of the active configuration.
 #[derive(Debug)]
 pub struct WebListener {
     listener: TcpListener,
@@ -20,10 +20,10 @@ pub struct WebListener {
 }
 
 impl WebListener {
-    /// Listens.
+    /// Binds the listener.
     ///
     /// # Errors
-    /// A sentence that names the address.
+    /// Fails if the address cannot be bound.
     pub async fn bind(listen: SocketAddr) -> Result<Self, String> {
         let failed = |error| {
             format!(
@@ -35,13 +35,13 @@ impl WebListener {
         Ok(Self { listener, address })
     }
 
-    /// Where it listens.
+    /// The bound address.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Answers questions until `stop`. What was begun then goes on by itself.
+    /// Accepts connections until `stop`; those already accepted keep running.
     pub async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
         accept(&self.listener, Gate::Token, manager, stop).await;
     }

@@ -1,6 +1,6 @@
-//! Whether an image that is only read now can be written, as far as that can be told while it is in use.
+//! Checks whether a read-only image can be reopened for writing, as far as possible while it is in use.
 //!
-//! Not here: whether another program reads it. That shows when it is opened.
+//! A lock held by another program is detected only by the actual open.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::image::{Access, BlockFile, chain};
 use crate::store::files::can_write;
 use crate::store::{LunFolder, StateLocation};
 
-/// Checks that the image of a LUN can be written if `spec` says so and it was only read, beside those that are `served` then.
+/// If `spec` makes a read-only LUN writable, checks that this is possible alongside the `served` LUNs.
 ///
 /// # Errors
-/// A sentence.
+/// Fails if the image or its state is not writable, or the image is a parent of a served LUN.
 pub(super) fn may_write(
     lun: &PreparedLun,
     spec: &LunSpec,
@@ -41,7 +41,7 @@ pub(super) fn may_write(
     }
 }
 
-/// Whether the image of a LUN lacks what is in the one at `path`.
+/// Whether `path` is an ancestor of the LUN's image.
 fn descends_from(lun: &PreparedLun, parents: &Arc<ParentFolders>, path: &Path) -> bool {
     let image = lun.image().clone();
     let Some(file) = image.file.filter(|_| is_child(lun)) else { return false };

@@ -21,11 +21,11 @@ use crate::image::{
 };
 use crate::store::snapshots;
 
-/// What `from` names.
+/// The golden image that `from` names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Golden {
     pub(crate) path: PathBuf,
-    /// `None`: name and content decide.
+    /// `None`: detected from name and content.
     pub(crate) format: Option<Format>,
 }
 
@@ -157,7 +157,7 @@ impl Source {
     fn can_be_parent(&self, format: Format, options: &CreateOptions) -> bool {
         let fits = match format {
             Format::Vhdx => true,
-            // Hyper-V takes no other size for a VHD child.
+            // Hyper-V requires a VHD child to have its parent's size.
             Format::Vhd => options.size == self.disk.geometry().size,
             Format::Raw | Format::Qcow2 => false,
         };

@@ -1,4 +1,4 @@
-//! Images that were created for LUNs, and go with them when these are not served after all.
+//! Tracks newly created images, so that they can be removed if their LUN is not served.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::store::StateLocation;
 pub struct Made {
     path: PathBuf,
     key: FileKey,
-    /// Where its state is or would be.
+    /// The location of its state.
     state: StateLocation,
-    /// State folders that were there before.
+    /// State directories that already existed.
     older: Vec<PathBuf>,
 }
 
@@ -31,7 +31,7 @@ impl Made {
     ) -> Result<Option<Self>, ImageError> {
         let path = real_name(&lun.path);
         let mut older = states_of(&path, state);
-        // A folder that cannot be looked at may be there, and must not be removed as ours.
+        // A directory that cannot be examined may exist, and must not be removed as ours.
         older.retain(|folder| folder.try_exists().unwrap_or(true));
         let made = match golden {
             Some(golden) => golden.clone_if_missing(lun, parents)?,
@@ -40,8 +40,8 @@ impl Made {
         Ok(made.map(|key| Self { path, key, state: state.clone(), older }))
     }
 
-    /// Removes it again with its state, since it is not served after all: a file that is in nobody's configuration would take room. It stays when somebody else has it
-    /// open by now.
+    /// Removes the image and its new state, so that no unconfigured file wastes space. Does nothing if
+    /// another process has opened it.
     pub(super) fn remove(&self) {
         let Ok(held) = HostFile::open(&self.path, Access::ReadWrite) else { return };
         if held.key().ok() != Some(self.key) {
@@ -59,7 +59,7 @@ impl Made {
     }
 }
 
-/// Folders that the state of an image is in, or that lead to it.
+/// The directories that may hold the image's state or point to it.
 fn states_of(image: &Path, state: &StateLocation) -> Vec<PathBuf> {
     vec![state.folder_of(image), StateLocation::BesideImage.folder_of(image)]
 }

@@ -9,10 +9,10 @@ use super::{OpenLun, PrepareError, PreparedLun};
 use crate::daemon::images::real_name;
 use crate::store::Naa;
 
-/// Checks that what was opened to be served at `place` shares nothing with what is `served`: it may have come there meanwhile.
+/// Checks `opened` against `served`, which may have changed since the open.
 ///
 /// # Errors
-/// [`PrepareError::SameImage`], [`PrepareError::SameIdentity`].
+/// [`PrepareError::SameImage`] or [`PrepareError::SameIdentity`] for a duplicate.
 pub(in crate::daemon) fn refuse_twin(
     opened: &OpenLun,
     place: &str,
@@ -27,18 +27,18 @@ pub(in crate::daemon) fn refuse_twin(
     seen.serial(place, Some(lun.serial.clone()))
 }
 
-/// What two LUNs must not share, and who has it.
+/// The images and identifiers in use, each with its LUN's name.
 #[derive(Default)]
 pub(in crate::daemon) struct Seen {
     images: BTreeMap<(u64, u64), String>,
-    /// Those that are not there yet, by the names that they will have.
+    /// Images that do not exist yet, by canonical path.
     new_images: BTreeMap<PathBuf, String>,
     naas: BTreeMap<Naa, String>,
     serials: BTreeMap<String, String>,
 }
 
 impl Seen {
-    /// What will be served, under serial numbers that may be others than now.
+    /// As [`Self::of`], with the serial numbers that the LUNs will have after a reload.
     pub(in crate::daemon) fn with_serials(
         served: &[(String, Arc<PreparedLun>)],
         serials: BTreeMap<String, String>,
@@ -46,7 +46,7 @@ impl Seen {
         Self { serials, ..Self::of(served) }
     }
 
-    /// What is served already.
+    /// The images and identifiers of the served LUNs.
     pub(super) fn of(served: &[(String, Arc<PreparedLun>)]) -> Self {
         let mut seen = Self::default();
         for (place, lun) in served {

@@ -1,4 +1,4 @@
-//! Opening what is to be served.
+//! Tests of opening and checking a configuration.
 
 use super::*;
 use crate::backend::file::new_file::Existing;
@@ -47,7 +47,7 @@ fn error(spec: &ServeSpec) -> String {
 }
 
 #[test]
-fn identities_and_the_made_up_name_stay_the_same() {
+fn identities_survive_reopening() {
     let folder = tempfile::tempdir().unwrap();
     let spec = spec(folder.path(), &[(None, &["a.raw,size=1M", "b.raw,size=1M"])]);
     check(&spec).unwrap();
@@ -71,7 +71,7 @@ fn identities_and_the_made_up_name_stay_the_same() {
 }
 
 #[test]
-fn one_image_is_one_lun_also_under_another_name() {
+fn symlinked_duplicate_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("a.raw"), [0; 512]).unwrap();
     std::os::unix::fs::symlink("a.raw", folder.path().join("b.raw")).unwrap();
@@ -80,7 +80,7 @@ fn one_image_is_one_lun_also_under_another_name() {
 }
 
 #[test]
-fn a_new_image_that_cannot_be_made_is_found_by_a_check_too() {
+fn check_finds_uncreatable_image() {
     let folder = tempfile::tempdir().unwrap();
     for (disk, part) in [
         ("a.vhd,size=3T", "to 2040 GiB"),
@@ -100,7 +100,7 @@ fn a_new_image_that_cannot_be_made_is_found_by_a_check_too() {
 }
 
 #[test]
-fn a_state_folder_that_cannot_be_made_is_found_by_a_check_too() {
+fn check_finds_uncreatable_state() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("file"), "").unwrap();
     for name in ["file", "file/below"] {
@@ -111,7 +111,7 @@ fn a_state_folder_that_cannot_be_made_is_found_by_a_check_too() {
 }
 
 #[test]
-fn an_image_that_was_served_and_is_missing_is_not_made_anew() {
+fn vanished_image_is_not_recreated() {
     let folder = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(folder.path().join("state"));
     let images = folder.path().join("images");
@@ -156,7 +156,7 @@ fn with_same(mut spec: ServeSpec, named: &str) -> ServeSpec {
 }
 
 #[test]
-fn a_lun_of_two_targets_is_opened_and_closed_once_whichever_comes_first() {
+fn shared_lun_is_opened_once() {
     let folder = tempfile::tempdir().unwrap();
     let own = [(Some(B), &["b.raw,size=1M"][..]), (Some(A), &["a.raw,size=1M"][..])];
     let spec = with_same(spec(folder.path(), &own), "iqn.2026-11.org.example:a/0");
@@ -167,14 +167,14 @@ fn a_lun_of_two_targets_is_opened_and_closed_once_whichever_comes_first() {
     assert!(!Arc::ptr_eq(&b.luns[&0], &a.luns[&0]));
     let numbers: Vec<_> = prepared.port_numbers.iter().map(|(port, n)| (port.name.as_str(), n)).collect();
     assert_eq!(numbers, [(A, 1), (B, 2)]);
-    // A LUN remembers the ports that lead to it and no others.
+    // A LUN stores only the ports that export it.
     assert_eq!(b.luns[&0].folder.port_numbers().unwrap().iter().map(|(_, n)| n).collect::<Vec<_>>(), [2]);
     assert_eq!(a.luns[&0].folder.port_numbers().unwrap(), prepared.port_numbers);
     assert!(prepared.close().is_empty());
 }
 
 #[test]
-fn a_lun_that_is_to_be_the_same_as_none_is_refused() {
+fn invalid_same_as_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let own = [(Some(A), &["a.raw,size=1M"][..]), (Some(B), &["b.raw,size=1M"][..])];
     drop(Prepared::open(&spec(folder.path(), &own)).unwrap());
@@ -186,7 +186,7 @@ fn a_lun_that_is_to_be_the_same_as_none_is_refused() {
 }
 
 #[test]
-fn images_of_different_servers_come_together_with_different_port_numbers() {
+fn colliding_port_numbers_are_reassigned() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = ((Some(A), &["a.raw,size=1M"][..]), (Some(B), &["b.raw,size=1M"][..]));
     for alone in [a, b] {
@@ -202,7 +202,7 @@ fn images_of_different_servers_come_together_with_different_port_numbers() {
 }
 
 #[test]
-fn two_luns_never_share_an_identity() {
+fn duplicate_serial_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     for name in ["a.raw", "b.raw"] {
         std::fs::write(folder.path().join(name), [0; 512]).unwrap();
@@ -213,7 +213,7 @@ fn two_luns_never_share_an_identity() {
 }
 
 #[test]
-fn two_targets_never_share_a_name() {
+fn duplicate_target_name_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let same = Some("iqn.2026-11.org.example:x");
     let spec = spec(folder.path(), &[(same, &["a.raw,size=1M"]), (same, &["b.raw,size=1M"])]);
@@ -221,7 +221,7 @@ fn two_targets_never_share_a_name() {
 }
 
 #[test]
-fn after_a_failure_everything_is_closed_again() {
+fn failure_closes_opened_images() {
     let folder = tempfile::tempdir().unwrap();
     let bad = spec(folder.path(), &[(None, &["a.raw,size=1M", "missing.raw"])]);
     assert!(error(&bad).contains("missing.raw does not exist"));
@@ -230,7 +230,7 @@ fn after_a_failure_everything_is_closed_again() {
 }
 
 #[test]
-fn a_check_opens_images_as_they_will_be_served() {
+fn check_uses_serving_access_mode() {
     let folder = tempfile::tempdir().unwrap();
     let own = |disks: &[&str]| spec(folder.path(), &[(None, disks)]);
     std::fs::write(folder.path().join("a.qcow2"), b"QFI\xfb").unwrap();
@@ -254,7 +254,7 @@ fn a_check_opens_images_as_they_will_be_served() {
 }
 
 #[test]
-fn an_image_that_is_being_served_is_refused() {
+fn served_image_is_locked() {
     let folder = tempfile::tempdir().unwrap();
     let spec = spec(folder.path(), &[(None, &["a.raw,size=1M"])]);
     let held = Prepared::open(&spec).unwrap();
@@ -265,7 +265,7 @@ fn an_image_that_is_being_served_is_refused() {
 }
 
 #[test]
-fn a_new_image_whose_state_somebody_else_has_by_then_is_his() {
+fn new_image_with_locked_state_stays() {
     let folder = tempfile::tempdir().unwrap();
     let image = folder.path().join("a.raw");
     let DiskFlag(spec) = format!("{},size=1M", image.display()).parse().unwrap();
@@ -280,7 +280,7 @@ fn a_new_image_whose_state_somebody_else_has_by_then_is_his() {
 }
 
 #[test]
-fn an_image_that_cannot_be_opened_gets_no_state_and_damaged_state_keeps_the_image_untouched() {
+fn bad_image_or_state_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("bad.vhdx"), "no image").unwrap();
     let bad = spec(folder.path(), &[(None, &["bad.vhdx"])]);
@@ -294,7 +294,7 @@ fn an_image_that_cannot_be_opened_gets_no_state_and_damaged_state_keeps_the_imag
 }
 
 #[test]
-fn a_size_that_is_not_used_is_noted() {
+fn ignored_size_is_noted() {
     let folder = tempfile::tempdir().unwrap();
     assert_eq!(
         Prepared::open(&spec(folder.path(), &[(None, &["a.raw,size=1M"])])).unwrap().notes,

@@ -1,4 +1,4 @@
-//! The trace of a session for people ([`pdu_text`]) and for Wireshark ([`pcap`]). What passed comes from the engine.
+//! Formats the engine's trace of a session as text ([`pdu_text`]) and for Wireshark ([`pcap`]).
 
 pub mod pcap;
 pub mod pdu_text;

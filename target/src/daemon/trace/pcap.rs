@@ -1,11 +1,11 @@
-//! A packet capture of PDUs, as Wireshark opens it: the bytes that passed, in segments and packets that are made for it. They are not those that the
-//! network carried; digests are left out.
+//! Writes traced PDUs as a pcap file. The TCP segments and IP packets are synthesized, and digests are
+//! omitted.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
 
-/// Payload of one packet: what an IPv4 packet can have beside its headers, with room to spare.
+/// Maximum payload per packet, safely below the IPv4 limit.
 const SEGMENT: usize = 60_000;
 
 /// Raw IP packets (LINKTYPE_RAW).
@@ -14,7 +14,7 @@ const LINK_TYPE: u32 = 101;
 /// Flags PSH and ACK.
 const FLAGS: u8 = 0x18;
 
-/// The beginning of a file: times in microseconds, whole packets.
+/// The file header: microsecond timestamps, untruncated packets.
 #[must_use]
 pub fn header() -> Vec<u8> {
     let mut file = Vec::new();
@@ -24,18 +24,18 @@ pub fn header() -> Vec<u8> {
     file
 }
 
-/// The bytes that each direction of each connection has had.
+/// The TCP sequence number of each direction of each connection.
 #[derive(Debug, Default)]
 pub struct Capture {
     sent: HashMap<(SocketAddr, SocketAddr), u32>,
 }
 
 impl Capture {
-    /// Packets with these bytes from one address to another.
+    /// Encodes `bytes` as pcap records of packets from one address to another.
     pub fn packets(&mut self, time: SystemTime, from: SocketAddr, to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
         let mut all = Vec::new();
         for part in bytes.chunks(SEGMENT) {
-            // 1, as if the connection had begun with the trace.
+            // Sequence numbers start at 1, as if the connection had begun with the trace.
             let acknowledged = self.sent.get(&(to, from)).copied().unwrap_or(1);
             let sequence = self.sent.entry((from, to)).or_insert(1);
             let packet = packet(from, to, (*sequence, acknowledged), part);
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sequence_numbers_count_the_bytes_of_each_direction_and_checksums_come_out_even() {
+    fn sequence_numbers_and_checksums_are_valid() {
         let (a, b) = ("127.0.0.1:40000".parse().unwrap(), "127.0.0.1:3260".parse().unwrap());
         let mut capture = Capture::default();
         let first = capture.packets(SystemTime::UNIX_EPOCH, a, b, &[7; 48]);

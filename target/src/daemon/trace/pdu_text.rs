@@ -1,4 +1,4 @@
-//! A PDU in words, for who reads a trace.
+//! One-line descriptions of PDUs for traces.
 
 use bytes::Bytes;
 use lunkeep_common::pdu::{
@@ -8,7 +8,7 @@ use lunkeep_common::scsi::opcode_table::{Lookup, MediumAccess, lookup};
 use lunkeep_common::scsi::persistent::Key;
 use lunkeep_common::scsi::{Sense, Status};
 
-/// What a PDU without digests says.
+/// Describes a PDU, given without digests.
 pub fn text(bytes: &Bytes, from_initiator: bool) -> String {
     let Some(raw) = raw(bytes) else { return "shorter than a header".into() };
     let told = if from_initiator {
@@ -23,7 +23,7 @@ pub fn text(bytes: &Bytes, from_initiator: bool) -> String {
     }
 }
 
-/// The parts of a PDU.
+/// Splits a PDU into BHS, AHS and data.
 fn raw(bytes: &Bytes) -> Option<RawPdu> {
     let bhs: &Bhs = bytes.first_chunk()?;
     let [ahs_words, data @ ..] = [bhs[4], 0, bhs[5], bhs[6], bhs[7]];
@@ -119,13 +119,13 @@ fn keys(data: &[u8]) -> String {
     String::from_utf8_lossy(data).trim_end_matches('\0').replace('\0', " ").escape_debug().to_string()
 }
 
-/// A CDB in words: what it is, where, and for a change of reservations with which keys.
+/// Describes a CDB: its name, its block range, and for PERSISTENT RESERVE OUT its keys.
 fn command(command: &ScsiCommand, data: &[u8]) -> String {
     let cdb = &command.cdb;
     let Lookup::Found(info) = lookup(cdb[0], cdb[1] & 0x1f) else { return format!("unknown {cdb:02x?}") };
     let number =
         |from: usize, to: usize| cdb[from..to].iter().fold(0, |sum, &byte| sum << 8 | u64::from(byte));
-    // The group code gives a CDB its length, and so its fields their places (SPC-4 §4.2.5.1).
+    // The group code determines a CDB's length and field layout (SPC-4 §4.2.5.1).
     let place = match (info.access, cdb[0] >> 5) {
         (MediumAccess::None | MediumAccess::Erase, _) => None,
         (_, 0) => Some((number(1, 4) & 0x1f_ffff, number(4, 5))),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_tell_their_place_and_their_keys() {
+    fn commands_show_range_and_keys() {
         let write =
             pdu(&[(0, &[1, 0xa1]), (16, &[0, 0, 0, 9]), (32, &[0x2a, 0, 0, 0, 1, 0, 0, 0, 8, 0])], &[7; 5]);
         let told = text(&write, true);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_told_as_what_it_is() {
+    fn malformed_pdus_are_labelled() {
         assert_eq!(text(&Bytes::from_static(&[1]), true), "shorter than a header");
         assert!(text(&pdu(&[(0, &[0x1f])], &[]), true).starts_with("malformed"));
         let mut long = pdu(&[(0, &[0])], &[]).to_vec();

@@ -101,7 +101,7 @@ fn source() -> String {
 }
 
 #[test]
-fn the_schemas_match_the_types() {
+fn generated_schemas_are_current() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/daemon/control/schemas.rs");
     if std::env::var_os("LUNKEEP_WRITE").is_some() {
         std::fs::write(path, source()).unwrap();

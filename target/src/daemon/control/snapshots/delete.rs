@@ -1,7 +1,8 @@
-//! What one LUN does to delete a snapshot.
+//! Deletes a snapshot of one LUN.
 //!
-//! A snapshot without a child is removed. Otherwise its only child, the image or a later snapshot, is merged into it as by `image merge --replace`.
-//! I/O pauses twice: to open the snapshot for writing, and to give it the child's name.
+//! A snapshot without a child is removed. Otherwise its only child, the image or a later snapshot, is merged
+//! into it as by `image merge --replace`. I/O pauses twice: to open the snapshot for writing, and to give it
+//! the child's name.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,4 @@
-//! Ends the transaction that an image has pending: completes it if it was committed, and otherwise undoes it.
+//! Resolves an image's pending transaction: completes it if it was committed, and otherwise undoes it.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -18,7 +18,7 @@ use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of};
 /// An image that is not served, with its locked file.
 type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);
 
-/// Ends what a crash has left pending, before the image at `path` is opened.
+/// Resolves a transaction left pending by a crash, before the image at `path` is opened.
 pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<(), PrepareError> {
     let image = real_name(path);
     let Some(pending) = Catalog::load(&image)?.and_then(|catalog| catalog.pending) else { return Ok(()) };
@@ -91,7 +91,7 @@ fn complete(image: &Path, pending: &Pending, catalog: &mut Catalog) -> io::Resul
     found(&backup)?.map_or(Ok(()), |_| fs::remove_file(&backup))
 }
 
-/// Gives the replaced file its name back.
+/// Renames the backup of the replaced file back into place.
 fn undo(image: &Path, pending: &Pending, idle: Option<Idle<'_>>) -> io::Result<()> {
     let backup = pending.backup(image);
     let path = match &pending.action {

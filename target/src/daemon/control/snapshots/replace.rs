@@ -1,4 +1,4 @@
-//! What one LUN does for a create or a revert: a new differencing disk takes the place of its image.
+//! Creates or reverts a snapshot of one LUN: a new differencing disk replaces its image.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -53,7 +53,7 @@ pub(super) fn revert(
     })
 }
 
-/// An error undoes the replacement, which a transaction in doubt must not.
+/// Commits. Returning an error undoes the replacement, so a transaction in doubt must return `Ok`.
 fn commit(participant: &Participant, new: OpenImage) -> Result<OpenImage, String> {
     match participant.commit() {
         Err(reason) if participant.doubt().is_none() => {

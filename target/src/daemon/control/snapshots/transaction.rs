@@ -45,7 +45,7 @@ struct Transaction {
 
 #[derive(Default)]
 struct State {
-    /// Counts on over both rounds.
+    /// Cumulative over both barriers.
     arrivals: usize,
     outcome: Option<Outcome>,
 }
@@ -72,7 +72,7 @@ impl Transaction {
     }
 }
 
-/// The part of one LUN. Dropping it before the commit aborts the transaction.
+/// One LUN's role in the transaction. Dropping it before the commit aborts the transaction.
 pub(super) struct Participant {
     transaction: Arc<Transaction>,
     pub(super) pending: Pending,
@@ -89,7 +89,7 @@ impl Participant {
         self.arrive(true)
     }
 
-    /// Why the LUN must not be written in either state, if it must not.
+    /// The reason if the transaction is in doubt. The LUN must then not be written in either state.
     pub(super) fn doubt(&self) -> Option<String> {
         match &self.transaction.state().outcome {
             Some(Outcome::InDoubt(reason)) => Some(reason.clone()),
@@ -174,14 +174,14 @@ impl Manager {
         if !matches!(outcome, Some(Outcome::InDoubt(_))) {
             let unsettled: Vec<_> = members.iter().filter_map(|member| settle(&member.image).err()).collect();
             if matches!(outcome, Some(Outcome::Committed)) && unsettled.is_empty() {
-                // An identifier that stays does no harm.
+                // A leftover identifier is harmless.
                 drop(transaction.forget());
             }
             let later =
                 |error| Refusal::failed(format!("{error}; the next snapshot command or restart cleans up"));
             errors.extend(unsettled.into_iter().map(later));
         }
-        // The cause first.
+        // Report the root cause first.
         errors.sort_by_key(|error| error.reason.contains(ABORTED));
         let Some(Refusal { status, .. }) = errors.first().cloned() else { return Ok(()) };
         let reasons =
