@@ -1,4 +1,5 @@
-//! `lunkeep-target generate`, which `--help` does not list: manual pages and shell completions out of the definitions of the command line.
+//! The hidden command `lunkeep-target generate`: builds manual pages and shell completions from the clap
+//! definitions.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,7 @@ enum What {
     },
 }
 
-/// Makes it.
+/// Runs `generate`.
 #[must_use]
 pub fn run(args: &GenerateArgs) -> Exit {
     match &args.what {
@@ -43,7 +44,7 @@ pub fn run(args: &GenerateArgs) -> Exit {
         What::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut super::command(), "lunkeep-target", &mut text);
-            // clap_complete calls the program by two names in what it makes for bash, and finds no command then.
+            // clap_complete's bash script spells the program's name in two ways, and then matches no command.
             let text = String::from_utf8_lossy(&text).replace("lunkeep__subcmd__target", "lunkeep__target");
             output::line(text.trim_end());
             Exit::Success
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_command_that_is_listed_has_a_page_with_its_options() {
+    fn visible_commands_have_man_pages() {
         let folder = tempfile::tempdir().unwrap();
         pages(folder.path()).unwrap();
         let page = |name: &str| std::fs::read_to_string(folder.path().join(format!("{name}.1"))).unwrap();

@@ -1,7 +1,7 @@
 //! The command line of `lunkeep-target`.
 //!
-//! Each command is a module with its arguments (a clap `Args`) and a `run` that answers with an [`Exit`]. Printing is in
-//! [`output`]; what a command does is in the floors below.
+//! Each command is a module with its arguments (a clap `Args`) and a `run` that returns an [`Exit`]. Printing
+//! is in [`output`]; the lower layers do the work.
 
 pub(crate) mod ceph_flags;
 pub mod ctl;
@@ -69,7 +69,7 @@ fn run() -> ExitCode {
         }
     };
     let ended = match cli.command {
-        // What it is for is no text.
+        // A server's job is not its output, so it must not block or fail on that.
         Command::Serve(args) if !args.check => {
             let _console = lunkeep_console::detach();
             return serve::run_with_io(&args, &io).into();
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definition_of_the_command_line_is_sound() {
+    fn clap_definition_is_valid() {
         command().debug_assert();
     }
 }

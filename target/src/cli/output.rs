@@ -1,14 +1,15 @@
 //! The only place that prints. Results go to standard output, errors and notes to standard error.
 //!
-//! A reader that went away (`lunkeep-target ... | head`) is not an error: what it did not want is dropped.
+//! A closed pipe (`lunkeep-target ... | head`) is not an error: the remaining output is dropped.
 //!
-//! Control characters are escaped here. Where a function keeps line ends, its caller passes each name through [`escape`].
+//! Control characters are escaped here. Where a function keeps line ends, its caller passes each name through
+//! [`escape`].
 
 use std::fmt::Display;
 
 use lunkeep_common::text::escape;
 
-/// Whether a part of the result could not be written, though somebody wanted it.
+/// Whether writing to standard output has failed, other than by a closed pipe.
 #[must_use]
 pub fn is_lost() -> bool {
     lunkeep_console::stdout_failed()
@@ -24,7 +25,7 @@ pub(crate) fn row(text: impl Display) {
     line(escape(text));
 }
 
-/// Prints `text` in place of what a terminal shows; elsewhere after it. Keeps line ends.
+/// Prints `text`, after clearing the screen if standard output is a terminal. Keeps line ends.
 pub fn screen(text: impl Display) {
     lunkeep_console::screen(&text.to_string());
 }
@@ -32,7 +33,7 @@ pub fn screen(text: impl Display) {
 /// Prints `document` as JSON to standard output.
 ///
 /// # Errors
-/// When it cannot be JSON.
+/// Fails if it cannot be serialized.
 pub fn json(document: &impl serde::Serialize) -> Result<(), String> {
     line(serde_json::to_string_pretty(document).map_err(|e| e.to_string())?);
     Ok(())

@@ -16,44 +16,44 @@ use crate::daemon::control::address::Reachable;
 use crate::daemon::control::refusal::Body;
 use crate::limits::CONTROL_ANSWER_LEN_MAX;
 
-/// Why a question was not answered with a success.
+/// Why a `ctl` command failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     /// The command line is wrong.
     #[error("{0}")]
     Usage(String),
-    /// Nobody answers.
+    /// No server is listening.
     #[error("cannot connect to the server at {}: {source}. Check that it is running; `serve` prints its control socket at startup", path.display())]
     Unreachable {
         /// The socket.
         path: PathBuf,
-        /// What the host said.
+        /// The OS error.
         source: io::Error,
     },
-    /// Only another user may ask.
+    /// The socket belongs to another user.
     #[error(
         "{}: Permission denied. Only root and the user who runs the server can use the control socket; try sudo",
         .0.display()
     )]
     Forbidden(PathBuf),
-    /// A file of this command.
+    /// A local file of this command could not be written.
     #[error("{}: {source}", path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// What the host said.
+        /// The OS error.
         source: io::Error,
     },
     /// The server refused, or failed.
     #[error("{0}")]
     Refused(String),
-    /// It ended, or its connection did, before the answer was there.
+    /// The connection closed before the response arrived.
     #[error("the server closed the connection before responding{}", if *.change { "; the request may have been applied: see `ctl status`" } else { "" })]
     Cut {
-        /// Whether something was to be changed.
+        /// Whether the request was a change.
         change: bool,
     },
-    /// What came is no answer.
+    /// The response is malformed.
     #[error("invalid response from the server: {0}")]
     Nonsense(String),
 }
@@ -75,13 +75,13 @@ impl Failure {
         }
     }
 
-    /// Whether there is no server now.
+    /// Whether the server is not running.
     pub(super) const fn is_absence(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Cut { .. })
     }
 }
 
-/// Asks the server behind one control socket.
+/// An HTTP client for one control socket.
 #[derive(Debug)]
 pub(super) struct Client {
     socket: PathBuf,
@@ -92,10 +92,10 @@ impl Client {
         Self { socket }
     }
 
-    /// The body of the answer.
+    /// Sends a request and returns the response body.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the server is unreachable, or its response is missing, malformed or an error.
     pub(super) fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|source| self.unreachable(source))?;
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_of_another_user_is_not_taken_for_a_server_that_does_not_run() {
+    fn permission_denied_is_not_unreachable() {
         let told = |kind: io::ErrorKind| Client::new("/run/x.sock".into()).unreachable(kind.into());
         assert!(told(io::ErrorKind::ConnectionRefused).to_string().contains("Check that it is running"));
         let forbidden = told(io::ErrorKind::PermissionDenied);

@@ -78,7 +78,7 @@ impl CloneArgs {
         }
         let golden = Golden::new(path, Some(self.golden.clone()), self.from_format);
         let golden = golden.map_err(|reason| Failure::Usage(reason.into()))?;
-        // The server would serve it as it is.
+        // The server would serve the existing file instead of cloning.
         if path.exists() {
             return Err(Failure::Refused(format!(
                 "{} exists already; serve it with `lun add`",
@@ -262,12 +262,12 @@ fn current_size(asking: &Asking, lun: &str) -> Result<u64, Failure> {
     Ok(luns.find(|found| Some(found.lun.number) == number).map_or(0, |found| found.lun.size))
 }
 
-/// The name of an image for the server, which has another working directory.
+/// Makes a file's path absolute, since the server has another working directory.
 fn image_path(path: &Path) -> Result<PathBuf, Failure> {
     if rbd::is_rbd(path) { Ok(path.into()) } else { absolute(path) }
 }
 
-/// What a `--disk` says, for the server.
+/// Converts a `--disk` flag to a request.
 pub(super) fn new_lun(DiskOptions { spec, io, golden }: &DiskOptions) -> Result<NewLun, Failure> {
     let lun = model::NewLun {
         number: None,

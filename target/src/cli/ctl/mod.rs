@@ -1,4 +1,4 @@
-//! `lunkeep-target ctl`: looks at a running `serve` and changes what it serves, over its control socket.
+//! `lunkeep-target ctl`: inspects and reconfigures a running `serve` over its control socket.
 
 mod client;
 mod fault;
@@ -53,10 +53,10 @@ pub struct CtlArgs {
     command: Command,
 }
 
-/// Seconds that one question for events, or for PDUs, waits.
+/// Long-poll timeout for events and traced PDUs, in seconds.
 const EVENTS_WAIT: u64 = 30;
 
-/// Between two looks for a server that went away.
+/// Delay between attempts to reconnect to the server.
 const ABSENCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Environment variable with the control socket.
@@ -181,7 +181,7 @@ fn only_server() -> Result<PathBuf, String> {
     ))
 }
 
-/// A question to the server, and how its answer is shown.
+/// The client and output options of a `ctl` command.
 struct Asking {
     client: Client,
     json: bool,
@@ -190,7 +190,7 @@ struct Asking {
 }
 
 impl Asking {
-    /// Asks, and prints the answer: as it came, or as `show` puts it for people.
+    /// Sends a request and prints the response, as JSON or formatted by `show`.
     fn ask<A: DeserializeOwned>(
         &self,
         method: Method,
@@ -228,7 +228,7 @@ impl Asking {
         Ok(())
     }
 
-    /// Looks, once or again and again.
+    /// Prints the response to a GET, once or with `--watch` whenever it changes.
     fn get<A: DeserializeOwned>(&self, path: &str, show: impl Fn(&A) -> String) -> Result<(), Failure> {
         let Some(pause) = self.watch else { return self.ask(Method::GET, path, None::<&()>, show) };
         let mut last = None;
@@ -250,13 +250,14 @@ impl Asking {
         }
     }
 
-    /// Looks once, for what is shown in its own way.
+    /// Sends a GET and returns the response without printing it.
     fn look<A: DeserializeOwned>(&self, path: &str) -> Result<A, Failure> {
         self.refuse_save()?;
         self.send(Method::GET, path, None::<&()>)
     }
 
-    /// As [`Asking::look`], for who watches. A server that went away may be started again: it is waited for, and asked for `anew`.
+    /// As [`Asking::look`], for `--watch`. If the server is gone, waits for its restart and then requests the
+    /// path `anew` instead.
     fn look_again<A: DeserializeOwned>(&self, path: &str, anew: &str) -> Result<A, Failure> {
         let mut answer = self.look(path);
         if answer.as_ref().is_err_and(Failure::is_absence) {
@@ -269,7 +270,7 @@ impl Asking {
         answer
     }
 
-    /// Shows the events of `path`, and then others as they come.
+    /// Prints the events of `path`, and then new ones as they arrive.
     fn follow(&self, path: &str) -> Result<(), Failure> {
         let mut answer: model::Events = self.look(path)?;
         loop {
@@ -280,13 +281,13 @@ impl Asking {
                     output::row(show::event(event));
                 }
             }
-            // A server that was started again numbers anew.
+            // Event numbers start over when the server restarts.
             let path = format!("/v1/events?after={}&wait={EVENTS_WAIT}", answer.last);
             answer = self.look_again(&path, "/v1/events")?;
         }
     }
 
-    /// That this has no `--watch`.
+    /// Rejects `--watch`.
     fn once(&self) -> Result<(), Failure> {
         match self.watch {
             None => Ok(()),
@@ -361,7 +362,7 @@ pub fn run(args: &CtlArgs) -> Exit {
     }
 }
 
-/// Escapes the control characters in every string of an answer, before it is laid out in lines and columns.
+/// Escapes the control characters in every string of a response, before it is laid out in lines and columns.
 fn printable(value: serde_json::Value) -> serde_json::Value {
     use serde_json::Value;
     match value {
@@ -372,14 +373,14 @@ fn printable(value: serde_json::Value) -> serde_json::Value {
     }
 }
 
-/// A LUN's name as a parameter of a URL.
+/// Percent-encodes a name for a query string.
 fn escaped(text: &str) -> String {
     const ESCAPED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':').remove(b'/');
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-/// A path as the server, which runs in another folder, understands it.
+/// Makes a path absolute, since the server has another working directory.
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
 }

@@ -46,7 +46,7 @@ impl Asking {
         Ok(())
     }
 
-    /// For the commands that have nothing to save.
+    /// Rejects `--save`, for the commands that have nothing to save.
     pub(super) fn refuse_save(&self) -> Result<(), Failure> {
         const USAGE: &str =
             "--save works only with lun add, clone, remove and limit, and target add, redirect and remove";

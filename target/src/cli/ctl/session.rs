@@ -105,7 +105,7 @@ fn trace(asking: &Asking, args: &TraceArgs) -> Result<(), Failure> {
     }
 }
 
-/// A packet capture that is whole after each PDU.
+/// A pcap file that is valid after each PDU.
 struct PcapFile {
     path: PathBuf,
     file: File,
@@ -132,7 +132,7 @@ impl PcapFile {
     }
 }
 
-/// Bytes out of hexadecimal digits.
+/// Decodes hexadecimal digits.
 fn bytes(text: &str) -> Option<Vec<u8>> {
     data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }

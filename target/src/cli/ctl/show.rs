@@ -1,4 +1,4 @@
-//! Answers of the server as text for people.
+//! Formats the server's responses as text.
 
 use crate::daemon::child::parent_has_moved;
 use crate::daemon::control::io::LunLimits;
@@ -41,7 +41,7 @@ pub(super) fn sessions(sessions: &model::Sessions) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// What became of a LUN.
+/// Formats a changed LUN; `became` describes the change.
 pub(super) fn lun_changed(became: &'static str) -> impl FnOnce(&model::LunChanged) -> String {
     move |changed| {
         format!("{}: {became}: {}, {}", changed.lun, changed.path.display(), size::display(changed.size))
@@ -193,7 +193,7 @@ pub(super) fn pdu(pdu: &model::TracedPdu) -> String {
     format!("{} {arrow} {}  {}{reservation}", pdu.time, pdu.connection, pdu.text)
 }
 
-/// What was done to sessions at once.
+/// Formats the number of sessions that a fault affected.
 pub(super) fn hit(hit: &model::SessionsHit) -> String {
     format!("done; sessions {}", hit.sessions)
 }

@@ -93,7 +93,7 @@ fn row(Lun { lun, health, io, .. }: &Lun) -> [String; HEADINGS.len()] {
     ]
 }
 
-/// What is too long for a column.
+/// The lines below the table, for details that are too long for a column.
 fn notes(Lun { lun, health, gateway, .. }: &Lun) -> Vec<String> {
     let problem = health.as_ref().and_then(|health| {
         let refused = match (health.reads_refused, health.writes_refused && !lun.read_only) {

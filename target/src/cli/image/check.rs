@@ -35,7 +35,7 @@ pub(super) struct CheckArgs {
     parents: ParentArgs,
 }
 
-/// How a check ended; the exit codes of `qemu-img check`.
+/// The result of a check, with the exit codes of `qemu-img check`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum CheckExit {

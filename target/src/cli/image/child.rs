@@ -1,4 +1,4 @@
-//! Making a differencing disk, with the arguments of a command.
+//! Creates a differencing disk from command-line arguments.
 
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
@@ -10,10 +10,10 @@ use crate::backend::file::new_file::Existing;
 use crate::daemon::child;
 use crate::image::Format;
 
-/// As [`child::create`]; until the name appears it can be stopped.
+/// As [`child::create`]; `stop` cancels it until the file gets its final name.
 ///
 /// # Errors
-/// A sentence that names the file; nothing is left behind then.
+/// As [`child::create`], or if `stop` is set. No file is left behind.
 pub(super) fn create(
     path: &Path,
     format: Format,

@@ -68,12 +68,12 @@ impl Input {
                 CopyError::Stopped => format!("interrupted; {to} was not created"),
             }
         })?;
-        // Reading takes no lock in RBD, so a writer may have come meanwhile.
+        // Reading takes no lock in RBD, so a writer may have opened the image meanwhile.
         self.rbd.as_ref().map_or(Ok(()), rbd::Source::must_be_unused)
     }
 }
 
-/// The conversion itself; `stop` ends it between two steps.
+/// Runs the conversion; `stop` cancels it between two steps.
 pub(super) fn convert(args: &ConvertArgs, stop: &AtomicBool) -> Result<(), String> {
     let (from, to) = (&args.input, &args.output);
     let (format, geometry) = match rbd::name_of(to)? {
@@ -126,7 +126,8 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
         must_not_exist(to, "; --force replaces it")?;
     }
     let input = Input::open(args)?;
-    // The lock of a file that is to be replaced: nobody may be using it, not even as the source. What gets the name later is kept.
+    // Lock the file to be replaced: it must not be in use, even as the source. A file that appears later is
+    // never overwritten.
     let (existing, replaced) = if args.force && to.exists() {
         (Existing::Replace, Some(HostFile::open(to, Access::ReadWrite).map_err(|e| e.to_string())?))
     } else {

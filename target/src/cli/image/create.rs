@@ -32,7 +32,7 @@ pub(super) struct CreateArgs {
     output: OutputArgs,
 }
 
-/// Makes the image; `stop` keeps it from getting its name.
+/// Creates the image; `stop` cancels it before the file gets its final name.
 pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result<(), String> {
     let path = &args.path;
     if crate::daemon::rbd::is_rbd(path) {
@@ -67,7 +67,7 @@ pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result<(), String>
         .map_err(|e| format!("{}: {e}", path.display()))?;
     work::unless_stopped(stop, path)?;
     new.commit(Existing::Keep).map_err(|e| e.to_string())?;
-    // Raw has no kinds: the host decides what takes space.
+    // Raw has no subformats: the file system decides what is allocated.
     let kind = match (format, args.new.fixed) {
         (Format::Raw, _) => None,
         (_, true) => Some("fixed"),

@@ -89,7 +89,7 @@ fn vmdk(args: &InfoArgs, size: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Name and value of each line for people.
+/// The label and value of each line of the text output.
 fn lines(document: &Document<'_>) -> Vec<(String, String)> {
     let info = document.info;
     let subformat = info.subformat.as_deref().unwrap_or_default();

@@ -31,16 +31,16 @@ pub(super) struct MeasureArgs {
     output: OutputArgs,
 }
 
-/// What was found; all in bytes.
+/// The result; sizes are in bytes.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Measured {
     format: Format,
     virtual_size: u64,
     /// Length of the file that a conversion makes.
     pub(super) required: u64,
-    /// Length of the file when every block has space.
+    /// Length of the file with every block allocated.
     pub(super) fully_allocated: u64,
-    /// What of the disk is not zero, in pieces of 4096.
+    /// Non-zero data, counted in 4096-byte units.
     pub(super) data: u64,
 }
 

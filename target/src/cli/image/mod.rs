@@ -1,4 +1,4 @@
-//! `lunkeep-target image`: makes, describes, checks, converts and changes images.
+//! `lunkeep-target image`: creates, inspects, checks, converts and modifies images.
 
 mod check;
 mod child;
@@ -49,7 +49,7 @@ enum Command {
     Measure(measure::MeasureArgs),
 }
 
-/// Runs an `image` command. What goes wrong is printed and names the file.
+/// Runs an `image` command, and prints any error.
 #[must_use]
 pub fn run(args: &ImageArgs) -> ExitCode {
     let ended = match &args.command {
@@ -94,12 +94,12 @@ struct OutputArgs {
 }
 
 impl OutputArgs {
-    /// Says `text`, or with `--json` prints `document`.
+    /// Prints `text`, or with `--json` `document`.
     fn say(self, document: &serde_json::Value, text: impl std::fmt::Display) -> Result<(), String> {
         if self.json {
             return output::json(document);
         }
-        // `text` may have several lines. The names in it are those of `document`.
+        // `text` may have several lines, so escape only the names in it, which are the strings of `document`.
         let values = document.as_object().into_iter().flat_map(serde_json::Map::values);
         let values =
             values.flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
@@ -130,7 +130,7 @@ struct NewImageArgs {
 }
 
 impl NewImageArgs {
-    /// The format, asked for or by the name.
+    /// The requested format, or else that of the extension.
     fn format(&self, path: &Path) -> Result<Format, String> {
         self.format.or_else(|| Format::of_extension(path)).ok_or_else(|| {
             format!(
@@ -150,14 +150,15 @@ impl NewImageArgs {
         }
     }
 
-    /// For a copy of a disk like `source`, with its sectors: partition tables and file systems reckon in them. A raw image records none.
+    /// Options for a copy of `source` with the same sector size, on which partition tables and file systems
+    /// depend. A raw image records none.
     fn options_of_copy(&self, format: Format, source: Geometry) -> CreateOptions {
         let sector = (format != Format::Raw).then_some(source.logical_block);
         CreateOptions { logical_sector: self.sector_size.or(sector), ..self.options(source.size) }
     }
 }
 
-/// Refuses a name that is taken, before work is done for nothing.
+/// Fails early if `path` exists.
 fn must_not_exist(path: &Path, advice: &str) -> Result<(), String> {
     match path.try_exists() {
         Ok(false) => Ok(()),

@@ -24,7 +24,7 @@ pub(super) struct ParentArgs {
 /// An open, locked file and its format.
 pub(super) struct Opened {
     pub(super) file: Arc<dyn BlockFile>,
-    /// The same, for its lock and its name.
+    /// The same file, for its lock and its path.
     pub(super) host: Arc<HostFile>,
     pub(super) format: Format,
     pub(super) environment: Arc<dyn Environment>,
@@ -44,19 +44,19 @@ impl Opened {
         self.format.open_in(self.content(), access, &self.environment, &self.lineage)
     }
 
-    /// The disk in the file, for changes after which it reads as before.
+    /// Opens the disk for maintenance that preserves its content.
     pub(super) fn disk_for_upkeep(&self) -> Result<Arc<dyn Disk>, OpenError> {
         self.format.open_for_upkeep(self.content(), &self.environment, &self.lineage)
     }
 }
 
-/// Why it did not work, for people, and whether the format is one that is not served.
+/// An error message, and whether the cause is an unsupported format.
 pub(super) struct Refused {
     pub(super) message: String,
     pub(super) unsupported: bool,
 }
 
-/// The disk of a VMDK image, which has no [`Format`]. `None` for any other file, and if `format` says what the file is.
+/// Opens a VMDK image, which has no [`Format`]. `None` for any other file, or if `format` is given.
 pub(super) fn open_vmdk(
     path: &Path,
     format: Option<Format>,
@@ -81,7 +81,7 @@ pub(super) fn read(
     opened.disk(Access::ReadOnly).map_err(|e| format!("{}: {e}", path.display()))
 }
 
-/// Opens the file and decides on its format. Nothing of the image is read but its mark; a parent is not looked for yet.
+/// Opens the file and detects its format from the signature. Parents are not opened yet.
 pub(super) fn open(
     path: &Path,
     format: Option<Format>,
@@ -104,7 +104,8 @@ pub(super) fn open(
     })?;
     let (file, environment) = (host.clone(), Arc::new(HostEnvironment));
     let opened = Opened { file, host, format, environment, lineage, folders, key };
-    // A killed server may have acknowledged writes to the image that were not flushed. Whoever changes it brings them in first.
+    // A killed server may have acknowledged writes that it did not flush. Recover them before modifying the
+    // image.
     match (access, images::take_up(&opened.host, format, access)) {
         (Access::ReadWrite, Ok(_)) | (Access::ReadOnly, Ok(false)) => {}
         (Access::ReadWrite, Err(error)) => {
@@ -114,7 +115,7 @@ pub(super) fn open(
             );
             return Err(failed(detail));
         }
-        // Who may not look is told all the same.
+        // Warn too if the unflushed writes cannot be examined, as without permission.
         (Access::ReadOnly, Ok(true) | Err(_)) => output::note(format_args!(
             "{}: the `serve` that had it open was killed; unflushed writes are not visible until the image is served \
              or modified again",

@@ -33,7 +33,7 @@ pub(super) fn name_of(path: &Path) -> Result<Option<ImageName>, String> {
         .transpose()
 }
 
-/// Refuses a flag that is about files.
+/// Rejects flags that apply only to files.
 pub(super) fn refuse_flags(name: &ImageName, flags: &[(&str, bool)]) -> Result<(), String> {
     match flags.iter().find(|(_, given)| *given) {
         Some((flag, _)) => Err(format!("{name}: {flag} does not apply to an RBD image")),
@@ -113,7 +113,7 @@ impl Source {
     }
 }
 
-/// An image that has a temporary name until it is complete, and is removed if it never is.
+/// An image that has a temporary name until it is complete, and is removed if it is dropped earlier.
 pub(super) struct NewImage {
     // Dropped in this order: an open image cannot be removed.
     image: Image,
@@ -168,7 +168,7 @@ impl NewImage {
         })
     }
 
-    /// Gives the image its name, unless another has taken that meanwhile.
+    /// Renames the image to its final name, unless that has been taken meanwhile.
     pub(super) fn commit(mut self) -> Result<(), String> {
         self.drain_to(0).map_err(|error| format!("{}: {error}", self.name))?;
         let Self { image, mut temporary, name, .. } = self;

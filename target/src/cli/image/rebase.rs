@@ -29,7 +29,8 @@ pub(super) struct RebaseArgs {
     output: OutputArgs,
 }
 
-/// Refuses a parent in whose chain the image is. To be called before the image is locked for writing, which would be in the way.
+/// Rejects a parent whose chain contains the image. Call before taking the image's write lock, which would
+/// prevent opening that chain.
 fn refuse_circle(args: &RebaseArgs) -> Result<(), String> {
     let image = args.image.open(Access::ReadOnly)?;
     let parent =

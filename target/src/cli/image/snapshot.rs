@@ -1,4 +1,4 @@
-//! `image snapshot`, `reset`, `merge`: the life of a differencing disk.
+//! `image snapshot`, `reset` and `merge`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
     let base = snapshot_path(&path, args.name.as_deref())?;
-    // A log that a crash left is replayed now: a parent is never written.
+    // Replay any log left by a crash now: a parent is never written.
     let format = opened.format;
     let disk = opened.disk(Access::ReadWrite).map_err(|e| image.failed(e))?;
     disk.close().map_err(|e| image.failed(e))?;
@@ -150,7 +150,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     }
 }
 
-/// Lets `file`, which comes to `folder`, say where its own parent is from there, if it has one.
+/// Rewrites the parent locator of `file`, if it has one, for its move to `folder`.
 fn name_parent_from(
     folder: &Path,
     opened: &Opened,

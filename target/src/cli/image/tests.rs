@@ -49,7 +49,7 @@ fn names(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_new_image_is_sound_and_never_replaces_a_file() {
+fn create_never_overwrites() {
     let folder = tempfile::tempdir().unwrap();
     for (name, more) in
         [("a.vhd", ""), ("b.vhd", "--fixed"), ("c.raw", ""), ("d.img", "--fixed"), ("e", "--format=vhd")]
@@ -67,7 +67,7 @@ fn a_new_image_is_sound_and_never_replaces_a_file() {
 }
 
 #[test]
-fn what_cannot_be_made_names_the_option_and_leaves_nothing() {
+fn invalid_options_leave_no_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("a.vhd");
     for (args, word) in [
@@ -88,7 +88,7 @@ fn what_cannot_be_made_names_the_option_and_leaves_nothing() {
 }
 
 #[test]
-fn a_copy_has_the_same_content_in_every_format() {
+fn convert_preserves_content() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let mut bytes = vec![0; 3 << 20];
@@ -117,7 +117,7 @@ fn a_copy_has_the_same_content_in_every_format() {
 }
 
 #[test]
-fn an_interrupted_copy_leaves_nothing() {
+fn interrupted_convert_leaves_no_file() {
     let folder = tempfile::tempdir().unwrap();
     let (from, to) = (folder.path().join("a.raw"), folder.path().join("b.vhd"));
     std::fs::write(&from, vec![1; 1 << 20]).unwrap();
@@ -128,7 +128,7 @@ fn an_interrupted_copy_leaves_nothing() {
 }
 
 #[test]
-fn checks_end_as_those_of_qemu_do() {
+fn check_exit_codes_match_qemu() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("a.vhd");
     execute(&["create", "--size=1M"], &[&path]).unwrap();
@@ -138,7 +138,7 @@ fn checks_end_as_those_of_qemu_do() {
     };
     assert_eq!(exit(&["check"], &path), check::CheckExit::Sound);
     let good = std::fs::read(&path).unwrap();
-    // A tail that nothing refers to, with the footer behind it.
+    // Append unreferenced space, followed by the footer.
     let footer = good[..512].to_vec();
     std::fs::write(&path, [&good[..], &[7; 1 << 20], &footer].concat()).unwrap();
     assert_eq!(exit(&["check"], &path), check::CheckExit::Leaks);
@@ -165,7 +165,7 @@ fn write(path: &Path, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn the_life_of_a_disk_with_snapshots() {
+fn snapshot_merge_and_reset() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -185,7 +185,7 @@ fn the_life_of_a_disk_with_snapshots() {
         let raw = std::fs::read(&whole).unwrap();
         assert_eq!((raw[0], raw[512], raw[1024], raw[4096], raw[8192]), (1, 3, 1, 2, 0), "{extension}");
         execute(&["map"], &[&active]).unwrap();
-        // A parent that is in use by another process' child, or is one's own, is left alone.
+        // An existing snapshot is not overwritten.
         let error = execute(&["snapshot", "--name=two"], &[&active]).unwrap_err();
         assert!(error.contains("exists already"), "{error}");
         execute(&["merge", "--replace"], &[&active]).unwrap();
@@ -204,7 +204,7 @@ fn the_life_of_a_disk_with_snapshots() {
 }
 
 #[test]
-fn disks_grow_and_shrink_and_keep_their_content() {
+fn resize_preserves_content() {
     for (name, more) in
         [("a.vhd", ""), ("b.vhd", "--fixed"), ("c.vhd", "--block-size=4096"), ("d.vhdx", ""), ("e.raw", "")]
     {
@@ -231,7 +231,7 @@ fn disks_grow_and_shrink_and_keep_their_content() {
 }
 
 #[test]
-fn compacting_gives_back_what_is_zero() {
+fn compact_reclaims_zeroed_blocks() {
     use std::os::unix::fs::MetadataExt;
     for name in ["a.vhd", "b.vhdx", "c.raw"] {
         let folder = tempfile::tempdir().unwrap();
@@ -248,7 +248,7 @@ fn compacting_gives_back_what_is_zero() {
 }
 
 #[test]
-fn what_is_stopped_before_it_has_its_name_leaves_all_as_it_was() {
+fn interrupted_commands_change_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let stopped = AtomicBool::new(true);
@@ -270,7 +270,7 @@ fn what_is_stopped_before_it_has_its_name_leaves_all_as_it_was() {
     assert_eq!(names(folder.path()).len(), 2);
 }
 
-/// A base, a copy of it that was changed since, and a child of the base.
+/// A base, a modified copy of it, and a child of the base.
 fn family(extension: &str) -> (tempfile::TempDir, impl Fn(&str) -> PathBuf) {
     let folder = tempfile::tempdir().unwrap();
     let (root, extension) = (folder.path().to_owned(), extension.to_owned());
@@ -290,7 +290,7 @@ fn family(extension: &str) -> (tempfile::TempDir, impl Fn(&str) -> PathBuf) {
 }
 
 #[test]
-fn a_rebased_disk_reads_as_before_over_its_new_parent() {
+fn rebase_preserves_content() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let before = folder.path().join("before.raw");
@@ -301,7 +301,7 @@ fn a_rebased_disk_reads_as_before_over_its_new_parent() {
         execute(&["check"], &[&path("child")]).unwrap();
         std::fs::remove_file(path("base")).unwrap();
         execute(&["compare"], &[&path("child"), &before]).unwrap();
-        // Back to a base that has no byte in common.
+        // Rebase onto a parent with no data in common.
         execute(&["create", "--size=20M"], &[&path("empty")]).unwrap();
         execute(&["rebase", &to("empty")], &[&path("child")]).unwrap();
         std::fs::remove_file(path("other")).unwrap();
@@ -314,7 +314,7 @@ fn a_rebased_disk_reads_as_before_over_its_new_parent() {
 }
 
 #[test]
-fn an_unsafe_rebase_changes_the_name_and_nothing_else() {
+fn unsafe_rebase_changes_only_parent() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let to = format!("--parent={}", path("other").display());
@@ -331,7 +331,7 @@ fn an_unsafe_rebase_changes_the_name_and_nothing_else() {
 }
 
 #[test]
-fn what_is_measured_is_what_a_conversion_makes() {
+fn measure_matches_convert() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let mut bytes = vec![0; 9 << 20];
@@ -358,7 +358,7 @@ fn what_is_measured_is_what_a_conversion_makes() {
         };
         let found = measure::measured(&args, &AtomicBool::new(false)).unwrap();
         assert_eq!(std::fs::metadata(&to).unwrap().len(), found.required, "{more:?}");
-        // Five stamps, all in pieces of their own.
+        // Five written sectors, each in its own 4096-byte unit.
         assert_eq!(found.data, 5 * 4096, "{more:?}");
         assert!(found.fully_allocated >= found.required);
     }
@@ -366,19 +366,19 @@ fn what_is_measured_is_what_a_conversion_makes() {
     assert!(execute(&["measure", "--size=3T", "--format=vhd"], &[]).unwrap_err().contains("size"));
 }
 
-/// `--parent=` with that path.
+/// The `--parent` flag for `path`.
 fn parent(path: &Path) -> String {
     format!("--parent={}", path.display())
 }
 
 #[test]
-fn a_parent_that_is_compacted_or_rebased_keeps_its_children() {
+fn compact_and_rebase_keep_children() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let before = folder.path().join("before.raw");
         execute(&["create", &parent(&path("child"))], &[&path("grandchild")]).unwrap();
         execute(&["convert"], &[&path("grandchild"), &before]).unwrap();
-        // It holds zeros, which are given back.
+        // The child has zeroed blocks to reclaim.
         execute(&["compact"], &[&path("child")]).unwrap();
         execute(&["check"], &[&path("grandchild")]).unwrap();
         execute(&["rebase", &parent(&path("other"))], &[&path("child")]).unwrap();
@@ -388,7 +388,7 @@ fn a_parent_that_is_compacted_or_rebased_keeps_its_children() {
 }
 
 #[test]
-fn a_parent_grows_when_a_larger_child_is_merged() {
+fn merge_grows_smaller_parent() {
     for (extension, kind) in [("vhd", ""), ("vhd", "--fixed"), ("vhdx", ""), ("vhdx", "--fixed")] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -409,7 +409,7 @@ fn a_parent_grows_when_a_larger_child_is_merged() {
 }
 
 #[test]
-fn a_child_that_grew_keeps_its_size_when_it_is_reset() {
+fn reset_keeps_grown_size() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let larger = folder.path().join("larger.raw");
@@ -427,7 +427,7 @@ fn a_child_that_grew_keeps_its_size_when_it_is_reset() {
 }
 
 #[test]
-fn the_other_children_of_a_merged_parent_are_refused() {
+fn merge_invalidates_siblings() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let whole = folder.path().join("whole.raw");
@@ -442,7 +442,7 @@ fn the_other_children_of_a_merged_parent_are_refused() {
 }
 
 #[test]
-fn a_disk_that_is_merged_in_place_of_itself_keeps_its_children() {
+fn merge_replace_keeps_children() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -461,7 +461,7 @@ fn a_disk_that_is_merged_in_place_of_itself_keeps_its_children() {
 }
 
 #[test]
-fn no_chain_gets_longer_than_can_be_opened() {
+fn chain_depth_is_limited() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     execute(&["create", "--size=1M"], &[&path("disk.vhd")]).unwrap();
@@ -480,7 +480,7 @@ fn no_chain_gets_longer_than_can_be_opened() {
 }
 
 #[test]
-fn a_raw_image_that_shall_have_a_snapshot_is_named() {
+fn raw_snapshot_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("x.raw");
     execute(&["create", "--size=1M"], &[&path]).unwrap();
@@ -490,7 +490,7 @@ fn a_raw_image_that_shall_have_a_snapshot_is_named() {
 }
 
 #[test]
-fn a_disk_does_not_become_a_child_of_its_own_child() {
+fn rebase_rejects_loops() {
     for extension in ["vhd", "vhdx"] {
         let (_folder, path) = family(extension);
         execute(&["create", &parent(&path("child"))], &[&path("grandchild")]).unwrap();
@@ -505,7 +505,7 @@ fn a_disk_does_not_become_a_child_of_its_own_child() {
 }
 
 #[test]
-fn of_several_files_with_the_name_of_the_parent_the_right_one_is_taken() {
+fn parent_search_skips_wrong_files() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -519,7 +519,8 @@ fn of_several_files_with_the_name_of_the_parent_the_right_one_is_taken() {
         }
         std::fs::rename(path("gold/disk"), path("moved/disk")).unwrap();
         let there = format!("--parent-dir={}", folder.path().join("moved").display());
-        // Of the two beside it with that name one is the child itself, and the other a stranger to it. Both are read and written.
+        // The file with the parent's name in the child's directory is the child itself, or an unrelated
+        // image. Test read-only and writable opens.
         for child in ["vm/disk", "vm/other"] {
             for command in ["digest", "compact"] {
                 execute(&[command, &there], &[&path(child)]).unwrap();
@@ -530,7 +531,7 @@ fn of_several_files_with_the_name_of_the_parent_the_right_one_is_taken() {
     }
 }
 
-/// What a `serve` leaves that is killed before anybody flushes what it has written.
+/// Leaves the image as a `serve` would that is killed after an unflushed write.
 fn write_and_be_killed(path: &Path, at: u64, bytes: &[u8]) {
     let opened = open::open(path, None, Access::ReadWrite, &open::ParentArgs::default());
     let opened = opened.map_err(|e| e.message).unwrap();
@@ -539,11 +540,11 @@ fn write_and_be_killed(path: &Path, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn a_parent_whose_server_was_killed_is_made_whole_before_it_gets_a_child() {
+fn new_parent_recovers_unflushed_writes() {
     let (folder, path) = family("vhdx");
     let (before, copy) = (folder.path().join("before.raw"), folder.path().join("copy.raw"));
     execute(&["convert"], &[&path("child"), &before]).unwrap();
-    // Each write is to a block that the disk did not have.
+    // Each write allocates a new block.
     execute(&["create", "--size=20M", "--block-size=1M"], &[&path("killed")]).unwrap();
     write_and_be_killed(&path("killed"), 9 << 20, &[7; 4096]);
     execute(&["create", &parent(&path("killed"))], &[&path("new")]).unwrap();
@@ -556,7 +557,7 @@ fn a_parent_whose_server_was_killed_is_made_whole_before_it_gets_a_child() {
 }
 
 #[test]
-fn a_child_whose_server_was_killed_finds_its_parent_under_a_new_name() {
+fn unsafe_rebase_recovers_unflushed_writes() {
     let (folder, path) = family("vhdx");
     write_and_be_killed(&path("child"), 3 << 20, &[8; 4096]);
     std::fs::rename(path("base"), path("moved")).unwrap();
@@ -567,9 +568,10 @@ fn a_child_whose_server_was_killed_finds_its_parent_under_a_new_name() {
     assert_eq!((bytes[0], bytes[3 << 20], bytes[12 << 20]), (1, 8, 5));
 }
 
-/// The new footer is in its place before the file is cut off, and so it lies within the disk as long as the old one counts.
+/// A shrink writes the new footer before it truncates the file, so a kill leaves that footer inside the old
+/// disk's data.
 #[test]
-fn a_fixed_vhd_shrinks_after_an_attempt_that_was_killed() {
+fn killed_vhd_shrink_can_be_retried() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("fixed.vhd");
     execute(&["create", "--size=4M", "--fixed"], &[&path]).unwrap();
@@ -588,7 +590,7 @@ fn a_fixed_vhd_shrinks_after_an_attempt_that_was_killed() {
 }
 
 #[test]
-fn a_copy_goes_where_a_link_leads_and_never_in_place_of_a_device() {
+fn convert_follows_symlinks_rejects_special_files() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     std::fs::write(path("a.raw"), [7; 4096]).unwrap();
@@ -606,7 +608,7 @@ fn a_copy_goes_where_a_link_leads_and_never_in_place_of_a_device() {
 }
 
 #[test]
-fn a_copy_has_the_sectors_of_its_source() {
+fn convert_keeps_sector_size() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     execute(&["create", "--size=8M", "--sector-size=4096"], &[&path("a.vhdx")]).unwrap();
@@ -624,7 +626,7 @@ fn a_copy_has_the_sectors_of_its_source() {
 }
 
 #[test]
-fn a_merged_parent_in_place_of_its_child_is_for_the_same_users_and_finds_its_own_parent() {
+fn merge_replace_keeps_mode_and_parent() {
     use std::os::unix::fs::PermissionsExt;
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
@@ -637,13 +639,13 @@ fn a_merged_parent_in_place_of_its_child_is_for_the_same_users_and_finds_its_own
         std::fs::set_permissions(path("tree/disk"), PermissionsExt::from_mode(0o600)).unwrap();
         execute(&["merge", "--replace"], &[&path("tree/disk")]).unwrap();
         assert_eq!(path("tree/disk").metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        // Only the relative name leads there now.
+        // Only the relative parent locator is valid now.
         std::fs::rename(folder.path().join("tree"), folder.path().join("moved")).unwrap();
         execute(&["compare"], &[&path("moved/disk"), &path("moved/old/base")]).unwrap();
     }
 }
 
-/// A differencing VHD, and the place in it of the last name of its parent's, as the header has it.
+/// A differencing VHD whose last parent locator entry has been changed by `edit`.
 fn vhd_with_locator(edit: impl Fn(&mut [u8])) -> (tempfile::TempDir, PathBuf) {
     let (folder, path) = family("vhd");
     std::fs::remove_file(path("child")).unwrap();
@@ -659,7 +661,7 @@ fn vhd_with_locator(edit: impl Fn(&mut [u8])) -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn a_name_of_the_parent_behind_the_end_of_a_vhd_is_refused() {
+fn locator_beyond_eof_is_rejected() {
     let (_folder, child) =
         vhd_with_locator(|locator| locator[16..].copy_from_slice(&(10_u64 << 40).to_be_bytes()));
     let error = execute(&["digest"], &[&child]).unwrap_err();
@@ -667,10 +669,10 @@ fn a_name_of_the_parent_behind_the_end_of_a_vhd_is_refused() {
 }
 
 #[test]
-fn blocks_of_a_vhd_stay_out_of_the_space_for_longer_names_of_its_parent() {
+fn vhd_blocks_avoid_locator_space() {
     let (_folder, child) =
         vhd_with_locator(|locator| locator[4..8].copy_from_slice(&0x1_0000_u32.to_be_bytes()));
-    // The space is in the file, as Windows makes it.
+    // Allocate the locator's space in the file, as Windows does.
     let mut bytes = std::fs::read(&child).unwrap();
     let footer = bytes.split_off(bytes.len() - 512);
     let space = u64::from_be_bytes(bytes[1136 + 16..1136 + 24].try_into().unwrap());

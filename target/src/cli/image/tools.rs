@@ -40,7 +40,7 @@ impl ImageArg {
         read(&self.path, self.format, &self.parents)
     }
 
-    /// The file itself, which is to be replaced, and not a link to it.
+    /// The image's path with a symbolic link resolved, so that the file is replaced and not the link.
     pub(super) fn real(&self) -> Result<PathBuf, String> {
         if self.path.is_symlink() {
             return self.path.canonicalize().map_err(|e| self.failed(e));
@@ -169,7 +169,7 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     if let (true, NewSize::Absolute(size)) = (args.shrink, args.size) {
         opened.format.undo_shrink(&opened.file, size).map_err(|e| failed(&e))?;
     }
-    // With its parents, so that what cannot be served is not changed either.
+    // Open the whole chain, so that an image that cannot be served is not modified.
     let disk = opened.disk(Access::ReadWrite).map_err(|e| failed(&e))?;
     let old = disk.geometry().size;
     let size = args.size.of(old);
@@ -224,7 +224,7 @@ pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result<(), Strin
     };
     let before = sizes();
     let opened = image.open(Access::ReadWrite)?;
-    // With its parents, so that what cannot be served is not changed either.
+    // Open the whole chain, so that an image that cannot be served is not modified.
     let disk = opened.disk_for_upkeep().map_err(|e| image.failed(e))?;
     if !disk.geometry().thin {
         return Err(image.failed(match opened.format {

@@ -1,4 +1,4 @@
-//! Work that takes long: it shows how far it is, and ends between two steps at SIGINT or SIGTERM.
+//! Long-running commands: progress bars, and cancellation by SIGINT or SIGTERM.
 
 use std::io::IsTerminal;
 use std::ops::ControlFlow;
@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Runs `work`, and sets what it is given at a signal.
+/// Runs `work` with a flag that SIGINT and SIGTERM set.
 ///
 /// # Errors
-/// What `work` says.
+/// Returns the error of `work`, or of installing the signal handlers.
 pub(super) fn run(
     work: impl FnOnce(&AtomicBool) -> Result<(), String> + Send + 'static,
 ) -> Result<(), String> {
@@ -34,10 +34,10 @@ pub(super) fn run(
     })
 }
 
-/// Before something gets its name: whether it still shall.
+/// The last cancellation point before `path` is created.
 ///
 /// # Errors
-/// A sentence that says that it was not made.
+/// Fails if `stop` is set.
 pub(super) fn unless_stopped(stop: &AtomicBool, path: &Path) -> Result<(), String> {
     if stop.load(Ordering::Relaxed) {
         return Err(format!("interrupted; {} was not created", path.display()));
@@ -45,7 +45,7 @@ pub(super) fn unless_stopped(stop: &AtomicBool, path: &Path) -> Result<(), Strin
     Ok(())
 }
 
-/// On a terminal a bar, otherwise nothing.
+/// A progress bar, hidden unless standard error is a terminal.
 pub(super) fn progress_bar(size: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -57,7 +57,7 @@ pub(super) fn progress_bar(size: u64) -> ProgressBar {
     bar
 }
 
-/// Runs `step` with a progress that moves a bar and breaks when `stop` is set.
+/// Runs `step` with a callback that advances a progress bar and breaks when `stop` is set.
 pub(super) fn with_progress<T>(
     size: u64,
     stop: &AtomicBool,

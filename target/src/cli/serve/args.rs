@@ -1,4 +1,4 @@
-//! The arguments of `serve`, and what they say is to be served.
+//! The arguments of `serve`, and their conversion to a `ServeSpec`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -115,17 +115,18 @@ pub struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// What is to be served.
+    /// Builds the settings from the flags and the configuration file.
     ///
     /// # Errors
-    /// A text for the user, of one or more lines.
+    /// Fails, with a message of one or more lines, if they are invalid or have restrictions that a
+    /// [`ServeSpec`] cannot hold.
     pub fn spec(&self) -> Result<ServeSpec, String> {
         let (spec, io) = self.spec_with_io()?;
         io.must_be_unrestricted()?;
         Ok(spec)
     }
 
-    /// Also gives the I/O settings of the configuration file.
+    /// As [`Self::spec`], also returning the I/O settings of the configuration file.
     pub(super) fn spec_with_io(&self) -> Result<(ServeSpec, IoSpec), String> {
         let (mut spec, io) = match &self.config {
             Some(path) => config::load_with_io(path, &|name| std::env::var(name).ok())
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_are_numbered_in_their_order() {
+    fn disks_are_numbered_in_order() {
         let spec = args("--disk a.vhdx,size=1G --disk b.img,ro").unwrap().spec().unwrap();
         let [target] = &spec.targets[..] else { panic!("one target") };
         let luns: Vec<_> = target
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_replace_the_portals_and_the_state_folder_of_a_file() {
+    fn flags_override_portals_and_state() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("lab.toml");
         std::fs::write(
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_and_allowed_initiators_arrive() {
+    fn chap_and_initiator_flags_apply() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("secret");
         std::fs::write(&file, "correct horse battery\n").unwrap();
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documentation_describes_every_flag() {
+    fn every_flag_is_documented() {
         let page =
             std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/serve.md")).unwrap();
         let command = super::super::IoArgs::add_to(<Serve as clap::CommandFactory>::command());

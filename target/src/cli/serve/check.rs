@@ -1,4 +1,4 @@
-//! `serve --check`: looks at all that would be served, and tells everything that is in the way.
+//! `serve --check`: a dry run that reports all problems.
 
 use std::path::Path;
 
@@ -44,7 +44,8 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Checks what flags, or the file `config`, say. Errors go to standard error, with `json` too.
+/// Checks the settings, which come from flags or the file `config`. Errors go to standard error, even with
+/// `json`.
 pub(super) fn run(spec: &ServeSpec, io: &IoSpec, config: Option<&Path>, json: bool) -> Exit {
     let mut errors = prepare::check_with(spec, &io.goldens).err().unwrap_or_default();
     let images =

@@ -60,7 +60,7 @@ impl IoArgs {
         Ok(Self { disks, ..Self::from_arg_matches(serve)? })
     }
 
-    /// Puts the flags over the settings of the configuration file.
+    /// Overrides the settings of the configuration file with the flags.
     pub(super) fn over(&self, mut io: IoSpec, spec: &ServeSpec) -> IoSpec {
         if !self.chap_algorithms.is_empty() {
             io.chap_algorithms = self.chap_algorithms.iter().copied().collect();

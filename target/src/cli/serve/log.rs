@@ -2,7 +2,7 @@
 
 use tracing_subscriber::EnvFilter;
 
-/// Logs what passes `filter`.
+/// Starts logging with `filter`.
 pub(super) fn start(filter: &str) -> Result<(), String> {
     let filter = EnvFilter::try_new(filter)
         .map_err(|error| format!("--log {filter:?}: {error}; write error, warn, info, debug or trace"))?;

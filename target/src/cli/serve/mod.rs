@@ -1,4 +1,4 @@
-//! `lunkeep-target serve`: opens what is to be served, serves it until a signal comes, and closes it again.
+//! `lunkeep-target serve`: opens the images, serves them until a signal arrives, and closes them.
 
 mod args;
 mod check;
@@ -31,10 +31,10 @@ use crate::daemon::{addresses, connect, rbd};
 use crate::limits::LOGOUT_SECONDS;
 use crate::server::{ShutdownReport, StartError};
 
-/// How long the sessions of the others get to end after that.
+/// How long the sessions that did not log out get to end.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// What was written is made stable for so long before they are asked to leave.
+/// Time allowed for flushing the images before initiators are asked to log out.
 const EARLY_FLUSH: Duration = Duration::from_secs(20);
 
 /// When a slow shutdown first says what it is waiting for, and how often it repeats that.
@@ -62,7 +62,7 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
     if args.check {
         return check::run(&spec, &io, args.config.as_deref(), args.json);
     }
-    // Before any image is created.
+    // Check the I/O engine before any image is created.
     if let Err(error) = io.config() {
         output::error(error);
         return Exit::Failure;
@@ -76,12 +76,12 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
         }
     };
     let exit = runtime.block_on(serve(&Arc::new(spec), io, args, io_args));
-    // A media operation that hangs in the host must not keep the process.
+    // Hung I/O must not keep the process from exiting.
     runtime.shutdown_background();
     exit
 }
 
-/// What flags and configuration say now.
+/// Reads the settings from the flags and the configuration file.
 fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<(ServeSpec, IoSpec), String> {
     let (mut spec, io) = args.spec_with_io()?;
     let io = io_args.over(io, &spec);
@@ -114,7 +114,7 @@ async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &Io
             return Exit::Failure;
         }
     };
-    // Before anything else takes long: a SIGHUP that comes early is not to end the process.
+    // Install the handler before the slow steps, so that an early SIGHUP does not kill the process.
     let hangups = match args.config.as_ref().map(|_| Hangups::new()).transpose() {
         Ok(hangups) => hangups,
         Err(error) => {
@@ -213,7 +213,8 @@ async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &Io
     let handle = server.handle();
     let ending = async {
         manager.hand_over().await;
-        // Initiators go on meanwhile, and those that flush before they leave are done soon. A disk that hangs keeps nobody waiting for longer.
+        // Flush while initiators still run, so that their own flush before logout is quick. The timeout
+        // covers a hung disk.
         drop(tokio::time::timeout(EARLY_FLUSH, manager.flush()).await);
         handle.take_leave(LOGOUT_SECONDS).await;
         server.shutdown(GRACE).await
@@ -223,19 +224,19 @@ async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &Io
         return Exit::Killed;
     }
     let exit = close(Closing::Served(manager), failure, &mut signals).await;
-    // Images may take long to become stable, and that is no reason to end the process.
+    // Feed the watchdog until now: the final flush may be slow.
     if let Some(alive) = alive {
         alive.abort();
     }
     exit
 }
 
-/// Tells the service manager that tasks run and that what is served can be looked at, as often as it wants to hear it.
+/// Feeds the service manager's watchdog as long as tasks run and the inventory can be locked.
 async fn stay_alive(service: Arc<ServiceManager>, manager: Arc<Manager>) {
     let Some(pace) = service.pace() else { return };
     loop {
         tokio::time::sleep(pace).await;
-        // It stands still where somebody holds a lock for good.
+        // Blocks if the inventory is deadlocked, so that the watchdog fires.
         let _ = manager.luns();
         service.alive();
     }
@@ -254,7 +255,7 @@ async fn report_waits(manager: Arc<Manager>) {
     }
 }
 
-/// Puts the configuration in force as it is then, at each SIGHUP.
+/// Reloads the configuration at each SIGHUP.
 async fn reload_at(mut hangups: Hangups, manager: Arc<Manager>) {
     while hangups.next().await {
         if let Err(refusal) = manager.clone().reload_when_possible().await {
@@ -263,7 +264,7 @@ async fn reload_at(mut hangups: Hangups, manager: Arc<Manager>) {
     }
 }
 
-/// Makes the control socket, if there is to be one.
+/// Binds the control socket, unless it is disabled.
 fn bind_control(spec: &ServeSpec, prepared: &Prepared) -> Result<Option<ControlSocket>, ControlError> {
     spec.control_path(prepared.first_state()).as_deref().map(ControlSocket::bind).transpose()
 }
@@ -275,7 +276,7 @@ enum Closing {
     Served(Arc<Manager>),
 }
 
-/// Closes every image. `failure` is what is certain already.
+/// Closes every image. `failure`, if set, overrides the exit code.
 async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -> Exit {
     let never_served = matches!(closing, Closing::Prepared(_));
     let work = tokio::task::spawn_blocking(move || match closing {
@@ -293,7 +294,7 @@ async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -
     }
 }
 
-/// Says what is served, to whoever waits for it.
+/// Prints the startup report, and publishes the portals to the gateway groups.
 fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: Doors<'_>, json: bool) {
     let portals: Vec<(PortalSpec, SocketAddr)> =
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
@@ -311,7 +312,7 @@ fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: 
     }
 }
 
-/// Waits until the sessions are ended, or until a signal comes `again`. `Some`: the exit code that this makes certain.
+/// Waits for `shutdown`. Returns an exit code if a second signal (`again`) comes first.
 async fn stop(
     shutdown: impl Future<Output = ShutdownReport>,
     again: impl Future<Output = ()>,
@@ -327,7 +328,7 @@ async fn stop(
     }
 }
 
-/// Says which images could not be closed.
+/// Reports the images that could not be closed.
 fn report_closed(closed: Result<Vec<(PathBuf, CloseError)>, String>) -> Exit {
     match closed {
         Ok(failed) if failed.is_empty() => Exit::Success,
@@ -349,7 +350,7 @@ fn killed() -> Exit {
     Exit::Killed
 }
 
-/// What to do about a server that did not start.
+/// Formats a start error, with advice.
 fn explain(error: &StartError) -> String {
     let StartError::Bind { address, source } = error else { return error.to_string() };
     let advice = match source.kind() {
@@ -371,26 +372,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_second_signal_ends_a_shutdown_that_hangs() {
+    async fn second_signal_aborts_hung_shutdown() {
         assert_eq!(stop(pending(), ready(())).await, Some(Exit::Killed));
     }
 
     #[tokio::test]
-    async fn a_shutdown_that_ends_lets_the_images_be_closed() {
+    async fn finished_shutdown_sets_no_exit_code() {
         for complete in [true, false] {
             assert_eq!(stop(ready(ShutdownReport { sessions: 1, complete }), pending()).await, None);
         }
     }
 
     #[test]
-    fn an_image_that_cannot_be_closed_is_a_failure() {
+    fn close_error_fails_exit() {
         assert_eq!(report_closed(Ok(vec![])), Exit::Success);
         assert_eq!(report_closed(Ok(vec![("a.vhdx".into(), CloseError::Gone)])), Exit::Failure);
         assert_eq!(report_closed(Err("gone".into())), Exit::Failure);
     }
 
     #[test]
-    fn a_port_in_use_is_told_with_its_address_and_what_to_do() {
+    fn port_in_use_error_gives_advice() {
         let address = "127.0.0.1:3260".parse().unwrap();
         let error = StartError::Bind { address, source: ErrorKind::AddrInUse.into() };
         let text = explain(&error);

@@ -1,11 +1,12 @@
-//! SIGINT and SIGTERM, and when two of them are one; SIGHUP, which asks for the configuration to be read again where there is one, and else ends too.
+//! Signal handling. SIGINT and SIGTERM stop the server. SIGHUP reloads the configuration file, or without one
+//! also stops it.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// A signal that follows another one within this time is the same one: timeout(1), for example, signals the process and then its
+/// Signals within this interval count as one: timeout(1), for example, signals the process and then its
 /// group.
 const SAME_SIGNAL: Duration = Duration::from_millis(500);
 
@@ -19,10 +20,10 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// From now on the signals come here and do not end the process. With `hangup` SIGHUP is one of them: the terminal went away in which all of it was
-    /// started.
+    /// Installs the handlers. With `hangup`, SIGHUP (the terminal was closed) stops the server too.
     pub(super) fn new(hangup: bool) -> io::Result<Self> {
-        // A write past RLIMIT_FSIZE is to fail, and not to end the process. Tokio keeps a handler installed.
+        // A write past RLIMIT_FSIZE must fail rather than kill the process. Tokio keeps the handler
+        // installed.
         drop(signal(SignalKind::from_raw(libc::SIGXFSZ))?);
         let hangup = (hangup && !ignores_hangup()).then(|| signal(SignalKind::hangup())).transpose()?;
         Ok(Self {
@@ -33,7 +34,7 @@ impl Signals {
         })
     }
 
-    /// Returns with the next of them that does not repeat the last.
+    /// Waits for the next signal that is not a repetition of the last.
     pub(super) async fn next(&mut self) {
         loop {
             let hangup = async {
@@ -48,7 +49,7 @@ impl Signals {
                 _ = hangup => {}
             }
             if self.repetition.is_new(Instant::now()) {
-                // A terminal that is closed during an orderly end does not hurry it.
+                // Closing the terminal during a shutdown does not count as a second signal.
                 self.hangup = None;
                 return;
             }
@@ -56,24 +57,24 @@ impl Signals {
     }
 }
 
-/// Whether this was started to go on without its terminal, by nohup(1) for example.
+/// Whether SIGHUP is ignored, as under nohup(1).
 fn ignores_hangup() -> bool {
     // proc_pid_stat(5): SIGHUP is the lowest bit of the mask.
     let stat = procfs::process::Process::myself().and_then(|process| process.stat());
     stat.is_ok_and(|stat| stat.sigignore & 1 == 1)
 }
 
-/// SIGHUP, where it asks for the configuration.
+/// SIGHUP as a reload request.
 #[derive(Debug)]
 pub(super) struct Hangups(Signal);
 
 impl Hangups {
-    /// From now on the signal comes here and does not end the process.
+    /// Installs the handler.
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self(signal(SignalKind::hangup())?))
     }
 
-    /// Returns with the next one; false: none can come any more.
+    /// Waits for the next SIGHUP; false if no more can arrive.
     pub(super) async fn next(&mut self) -> bool {
         self.0.recv().await.is_some()
     }
@@ -84,7 +85,7 @@ impl Hangups {
 struct Repetition(Option<Instant>);
 
 impl Repetition {
-    /// Whether a signal at `now` is another one than the last.
+    /// Records a signal at `now`, and returns whether it is distinct from the last.
     fn is_new(&mut self, now: Instant) -> bool {
         self.0.replace(now).is_none_or(|last| now.saturating_duration_since(last) >= SAME_SIGNAL)
     }
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_close_together_are_one() {
+    fn rapid_signals_count_once() {
         let start = Instant::now();
         let mut repetition = Repetition::default();
         let news: Vec<_> =
