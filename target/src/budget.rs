@@ -1,12 +1,14 @@
-//! The server-wide memory budget for data in flight. Pure accounting: it allocates no buffers and does no I/O.
+//! The server-wide memory budget for data in flight. Pure accounting: it allocates no buffers and does no
+//! I/O.
 //!
-//! Each session has an [`Account`] and holds a [`Lease`] for every buffer. The budget has two equal pools, so that a write never waits for memory of
-//! the pool in which it already holds some:
+//! Each session has an [`Account`] and holds a [`Lease`] for every buffer. The budget has two equal pools, so
+//! that a write never waits for memory of the pool in which it already holds some:
 //!
-//! * data that the target asks for ([`Kind::Read`], [`Kind::Solicited`]), for which commands wait;
-//! * data that initiators send unasked ([`Kind::Unsolicited`]), whose commands are refused when there is no room.
+//! * data that the target requests ([`Kind::Read`], [`Kind::Solicited`]), for which commands wait;
+//! * unsolicited data ([`Kind::Unsolicited`]), whose commands are refused when the pool is full.
 //!
-//! A stalled session does not return its memory, so each pool keeps room for the sessions that come later. See [`Pool::threshold`].
+//! A stalled session does not return its memory, so each pool keeps headroom for later sessions. See
+//! [`Pool::threshold`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
@@ -74,7 +76,7 @@ impl Pool {
     }
 }
 
-/// What one session holds and waits for.
+/// The memory that one session holds and waits for.
 #[derive(Debug, Default)]
 struct Usage {
     /// By pool.
@@ -112,7 +114,7 @@ impl Usage {
         within_session.then(|| pools[kind.pool()].threshold(self.held[kind.pool()], bytes, first))
     }
 
-    /// Takes the memory if it may be had now.
+    /// Takes the memory if it is available now.
     fn take(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) -> bool {
         let kind = class.0;
         if self.threshold(pools, class, bytes).is_none_or(|threshold| pools[kind.pool()].used > threshold) {
@@ -152,7 +154,7 @@ impl State {
             && let Some((_, class)) = usage.rank
             && let Some(waiter) = usage.classes.get_mut(&class).and_then(|queue| queue.waiters.pop_front())
         {
-            // It fits: that is what its rank says.
+            // This succeeds, since the rank's threshold was just checked.
             usage.take(&mut self.pools, class, waiter.bytes);
             usage.waiters -= 1;
             usage.update_rank(id, &self.pools, &mut self.waiting);
@@ -239,7 +241,7 @@ pub(crate) struct Lease {
     account: Arc<Account>,
     class: Class,
     bytes: u64,
-    /// Its place in the queue, unless it is known to be granted.
+    /// Its ticket in the queue; `None` once it is known to be granted.
     ticket: Option<u64>,
 }
 

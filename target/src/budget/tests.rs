@@ -18,7 +18,7 @@ fn stall(budget: &Arc<Budget>, class: Class, bytes: u64) -> Vec<Lease> {
 }
 
 #[test]
-fn stalled_sessions_leave_room_for_a_newcomer() {
+fn stalled_sessions_leave_headroom() {
     // Number of stalled sessions, length of their requests, and what the next session still gets.
     for (sessions, bytes, next) in
         [(100, MIB, MIB), (1000, 32 * MIB, MIB), (1023, MIB, 64 << 10), (1023, 4096, 64 << 10)]
@@ -31,7 +31,7 @@ fn stalled_sessions_leave_room_for_a_newcomer() {
 }
 
 #[test]
-fn a_hung_lun_leaves_room_for_the_other_luns_of_its_session() {
+fn hung_lun_spares_other_luns() {
     let account = Budget::new(1024 * MIB, 1024).open(64 * MIB);
     let hung: Vec<_> = (0..128).map(|_| account.take(READ, MIB)).collect();
     assert_eq!(hung.iter().filter(|lease| lease.is_granted()).count(), 64);
@@ -74,7 +74,7 @@ fn deep_queues_cannot_starve_the_longest_command() {
 }
 
 #[test]
-fn unsolicited_data_does_not_take_the_room_of_solicited_data() {
+fn unsolicited_data_has_own_pool() {
     let budget = Budget::new(256 * MIB, 8);
     let accounts: Vec<_> = (0..8).map(|_| budget.open(64 * MIB)).collect();
     let fill = |account| std::iter::from_fn(move || Account::try_take(account, 0, 256 << 10));
@@ -85,7 +85,7 @@ fn unsolicited_data_does_not_take_the_room_of_solicited_data() {
 
 proptest! {
     #[test]
-    fn the_budget_is_never_exceeded_and_every_lease_is_granted_in_the_end(
+    fn leases_are_bounded_and_eventually_granted(
         steps in prop::collection::vec((0..6_usize, 0..3_u64, 9..=25_u32, prop::option::of(0..400_usize)), 1..400),
     ) {
         let budget = Budget::new(256 * MIB, 6);

@@ -11,10 +11,10 @@ use super::error::{CephError, Errno};
 use super::ffi::{self, Change, Cluster, IoCtx};
 use super::{Image, ImageName, Result};
 
-/// How long the monitors get for one call.
+/// Timeout of one call to the monitors.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Calls of one client that may go on waiting for the monitors after their timeout.
+/// Maximum number of timed-out calls per client that may still be waiting for the monitors.
 const MONITOR_CALLS_MAX: usize = 8;
 
 const WATCH_TIMEOUT_SECONDS: u32 = 10;
@@ -38,7 +38,7 @@ const CLIENT_OPTIONS: [(&str, &str); 5] = [
     // A write that timed out could still land after a fence.
     ("rados_osd_op_timeout", "0"),
     ("rados_mon_op_timeout", "5"),
-    // Ends the attempt that `connect` has given up. librados makes up to ten.
+    // Ends the attempt that `connect` has abandoned. librados makes up to ten.
     ("client_mount_timeout", "5"),
     // The server bounds its requests. This throttle would hold shared state behind data that waits for one slow OSD.
     ("objecter_inflight_ops", "0"),
@@ -303,7 +303,8 @@ fn unreadable(what: &str, path: &Path, error: &std::io::Error) -> CephError {
     CephError::new(format!("cannot read the Ceph {what} {}: {error}", path.display()))
 }
 
-/// Runs `call` on a thread, which is left behind after a timeout. Several of librados's calls to the monitors ignore its own timeouts.
+/// Runs `call` on a thread, which is detached after a timeout. Several of librados's calls to the monitors
+/// ignore its own timeouts.
 fn with_timeout<T: Send + 'static>(
     call: impl FnOnce() -> std::result::Result<T, Errno> + Send + 'static,
 ) -> std::result::Result<T, Errno> {

@@ -1,8 +1,8 @@
-//! Which cluster to connect to, and as whom.
+//! Which cluster to connect to, and as which user.
 
 use std::path::PathBuf;
 
-/// What is not set here comes from `CEPH_ARGS`, `CEPH_CONF` and Ceph's defaults.
+/// Unset fields default to `CEPH_ARGS`, `CEPH_CONF` and Ceph's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClientConfig {
     pub(crate) conf: Option<PathBuf>,

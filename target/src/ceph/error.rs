@@ -9,7 +9,7 @@ pub(super) struct Errno(pub(super) i32);
 /// Ceph's `EBLOCKLISTED`.
 const BLOCKLISTED: i32 = libc::ESHUTDOWN;
 
-/// What failed and, where that is known, what to do about it.
+/// A failed operation, with advice where there is any.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct CephError {

@@ -26,7 +26,7 @@ pub(crate) struct Image {
     name: ImageName,
     id: String,
     has_exclusive_lock: bool,
-    /// Its size is outdated.
+    /// The geometry at open; `size` has the current size.
     geometry: Geometry,
     size: Arc<AtomicU64>,
     /// The bytes of one set of objects that data is striped over.
@@ -103,12 +103,13 @@ impl Image {
         self.has_exclusive_lock
     }
 
-    /// Who held the exclusive lock or an advisory lock when the image was opened. For display, and for read-only images.
+    /// The holder of the exclusive lock or an advisory lock when the image was opened. For display, and for
+    /// read-only images.
     pub(crate) fn last_seen_locker(&self) -> Result<Option<String>> {
         self.rbd.locker().map_err(self.failed("list the locks of"))
     }
 
-    /// Asks the OSD. Like the methods below it fails on an image that was opened read-only.
+    /// Queries the OSD. Like the methods below it fails on an image that was opened read-only.
     pub(crate) fn lock_owners(&self) -> Result<Vec<String>> {
         match self.rbd.lock_owners() {
             Err(Errno(libc::ENOENT)) => Ok(Vec::new()),
@@ -116,7 +117,7 @@ impl Image {
         }
     }
 
-    /// Does not blocklist the owner; do that first. Succeeds if nobody has the lock.
+    /// Does not blocklist the owner; do that first. Succeeds if the image is not locked.
     pub(crate) fn break_lock(&self, owner: &str) -> Result<()> {
         match self.rbd.break_lock(owner) {
             Err(Errno(libc::ENOENT)) => Ok(()),
@@ -126,7 +127,8 @@ impl Image {
 
     /// Takes the lock and refuses to hand it to other clients.
     ///
-    /// If another client has it, librbd waits for that one's answer, and breaks the lock without a fence once its watch has expired.
+    /// If another client has it, librbd waits for that client's reply, and breaks the lock without a fence
+    /// once its watch has expired.
     pub(crate) fn acquire_lock(&self) -> Result<()> {
         self.rbd.acquire_lock().map_err(|errno| match errno.0 {
             libc::EROFS | libc::EBUSY if !self.geometry.read_only => {

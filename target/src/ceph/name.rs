@@ -12,7 +12,7 @@ pub(crate) struct ImageName {
 }
 
 impl ImageName {
-    /// What distinguishes the name of an RBD image from a path.
+    /// The prefix that distinguishes the name of an RBD image from a path.
     pub(crate) const PREFIX: &str = "rbd:";
 }
 

@@ -69,7 +69,7 @@ fn run() -> ExitCode {
         }
     };
     let ended = match cli.command {
-        // A server's job is not its output, so it must not block or fail on that.
+        // Make output non-blocking, and keep a failure to print out of the server's exit code.
         Command::Serve(args) if !args.check => {
             let _console = lunkeep_console::detach();
             return serve::run_with_io(&args, &io).into();

@@ -1,4 +1,4 @@
-//! What a gateway is asked to serve, and the port numbers that follow from its name.
+//! A gateway's configuration of a LUN, and the port numbers derived from its name.
 
 use std::collections::BTreeMap;
 

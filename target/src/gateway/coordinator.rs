@@ -1,4 +1,5 @@
-//! The thread that follows a LUN's shared state: it evicts silent gateways, takes and hands over the LUN, and joins again after a fence.
+//! The thread that follows a LUN's shared state: it evicts silent gateways, takes and hands over the LUN, and
+//! rejoins after a fence.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,7 @@ const MOVE_DELAY: u64 = 4;
 /// How long a planned move may hold requests back.
 const HOLD_MAX: Duration = Duration::from_secs(3);
 
-/// One instance at work.
+/// The coordinator of one instance.
 pub(super) struct Coordinator {
     shared: Arc<Shared>,
     link: Arc<Link>,
@@ -135,7 +136,7 @@ impl Coordinator {
         result.and_then(|()| self.share_local_changes())
     }
 
-    /// Shows the state to the logical unit and to status requests.
+    /// Publishes the state to the logical unit and to status requests.
     fn publish_state(&self) {
         let before = std::mem::replace(&mut *lock(&self.shared.state), Arc::new(self.state.clone()));
         self.shared.gate.set_size(self.state.size);
@@ -194,7 +195,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Does what the owner has to do, if this gateway is the owner.
+    /// If this gateway is the owner: activates the LUN, hands it over, or blocklists evicted clients.
     fn own(&mut self, attributes: &Attributes) -> Result<()> {
         if !self.state.is_owner(&self.link.name) || self.holding_since.is_some() {
             return Ok(());
@@ -309,7 +310,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Sends initiators to the new owner once it serves, or to a transition if that takes long.
+    /// Ends the hold on requests once the new owner serves, or reports the transitioning state if that takes
+    /// too long.
     fn finish_hand_over(&mut self) -> Result<()> {
         let Some(since) = self.holding_since else { return Ok(()) };
         let mut result = Ok(());

@@ -1,7 +1,8 @@
 //! The LUN's backend. It passes requests to the image while this gateway owns it, and rejects them otherwise.
 //!
-//! When contact with Ceph is lost, requests in flight fail at once so that initiators can change paths. They may still reach the image, which is
-//! safe only because no gateway serves the LUN or answers a fence before their client is blocklisted.
+//! When contact with Ceph is lost, requests in flight fail at once so that initiators can change paths. They
+//! may still reach the image, which is safe only because no gateway serves the LUN or completes a fence
+//! before their client is blocklisted.
 
 use std::io;
 use std::num::NonZeroU128;
@@ -75,7 +76,7 @@ pub(super) struct Gate {
     open: RwLock<Option<OpenImage>>,
     /// Requests that find the image closed wait for this before they fail.
     hold: Mutex<Option<CancellationToken>>,
-    /// For when the image is closed here.
+    /// The last known geometry, reported while the image is closed here.
     geometry: Mutex<Geometry>,
     unmap_zeroes: bool,
     /// For callers outside a runtime.

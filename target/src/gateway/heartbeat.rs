@@ -1,4 +1,4 @@
-//! Writes this gateway's heartbeats, and stops serving when Ceph stops answering.
+//! Writes this gateway's heartbeats, and stops serving when Ceph stops responding.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,8 @@ use super::shared::{PERIOD, Shared};
 use super::sync::lock;
 use crate::device::AccessState;
 
-/// Periods after which a gateway that cannot write its heartbeat gives up its requests. The others have evicted it by then.
+/// Periods after which a gateway that cannot write its heartbeat fails its requests. The others have evicted
+/// it by then.
 const HEARTBEAT_STALL_MAX: u32 = 8;
 /// The same for a coordinator that is stuck, for example on an image that does not drain or open.
 const COORDINATOR_STALL_MAX: u32 = 60;

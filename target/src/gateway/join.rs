@@ -52,7 +52,7 @@ pub(super) fn check_lun_number(object: &StateObject, config: &LunConfig, image_i
     Ok(())
 }
 
-/// Joins, evicting members that stand in the way and are dead. `previous` is this process's last instance.
+/// Joins the group, evicting conflicting members that are dead. `previous` is this process's last instance.
 pub(super) fn join(
     object: StateObject,
     config: &LunConfig,
@@ -138,7 +138,8 @@ fn difference(state: &State, config: &LunConfig) -> Option<String> {
     Some(format!("{key} is {here} here, but {there} there"))
 }
 
-/// One of the `chosen` members that sends heartbeats. Takes as long as a failure takes to detect if all of them are dead.
+/// Finds one of the `chosen` members that sends heartbeats. If all are dead, this takes the failure detection
+/// time.
 fn running(object: &StateObject, state: &State, chosen: impl Fn(&str) -> bool) -> Result<Option<String>> {
     let members: Vec<_> = state.instances().filter(|(name, _)| chosen(name)).collect();
     if members.is_empty() {

@@ -18,7 +18,8 @@ const SWAP_ATTEMPTS_MAX: u32 = 100;
 const BLOCKLIST_SECONDS: u32 = 10 * 365 * 24 * 3600;
 const HEARTBEAT_PREFIX: &str = "gateway.";
 
-/// What a gateway writes into an attribute of the state object: periodically, and to acknowledge a reservation change.
+/// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
+/// reservation change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Heartbeat {
     pub(super) instance: u64,

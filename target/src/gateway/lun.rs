@@ -1,4 +1,4 @@
-//! An RBD LUN as the daemon sees it.
+//! The daemon's interface to an RBD LUN.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,7 +61,7 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
     spawned.map(drop).map_err(|error| GatewayError::Refused(format!("cannot start a thread: {error}")))
 }
 
-/// Runs `work` on a thread that stays behind if Ceph hangs.
+/// Runs `work` with a timeout, on a thread that is detached if Ceph hangs.
 fn bounded<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce() -> Result<T> + Send + 'static,
@@ -144,7 +144,7 @@ impl GatewayLun {
         self.shared.coordinator.wake();
     }
 
-    /// What has happened in the group since the last call.
+    /// The group's events since the last call.
     pub(crate) fn take_events(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.shared.events))
     }

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lun_moves_only_where_its_initiators_can_follow() {
+    fn move_keeps_initiators_connected() {
         assert_eq!(better([&[1, 2], &[1, 2]], 1), Some("b"));
         assert_eq!(better([&[1, 2], &[2]], 1), None);
         assert_eq!(better([&[], &[2]], 1), Some("b"));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_accrues_only_while_our_own_heartbeats_arrive() {
+    fn silence_counts_own_heartbeats() {
         let mut state = State::new(Naa::from_random([0; 8]), 0, 512);
         for id in [1, 2] {
             let instance = Some(Instance { id, address: String::new() });

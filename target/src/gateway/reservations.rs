@@ -1,6 +1,7 @@
 //! Shares a LUN's reservation record between its gateways.
 //!
-//! A change is stored by compare-and-swap. It is answered when every member in the state has acknowledged it in its heartbeat or is blocklisted.
+//! A change is stored by compare-and-swap. It completes when every member in the state has acknowledged it in
+//! its heartbeat or is blocklisted.
 
 use std::io;
 use std::sync::Arc;

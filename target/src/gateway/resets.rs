@@ -1,6 +1,8 @@
-//! Carries resets and CLEAR TASK SET to the other gateways, since they apply to the tasks of all ports (SAM-5 §6.3.3, §7.5).
+//! Propagates resets and CLEAR TASK SET to the other gateways, since they apply to the tasks of all ports
+//! (SAM-5 §6.3.3, §7.5).
 //!
-//! The shared state counts them. One is answered when every member has acknowledged the count or is blocklisted.
+//! The shared state counts them. Each completes when every member has acknowledged the count or is
+//! blocklisted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +20,7 @@ pub(super) fn start_at(shared: &Shared, state: &State) {
     shared.resets.drained.store(state.aborts, Ordering::SeqCst);
 }
 
-/// Has the other gateways repeat what the local unit has just done. Blocks.
+/// Makes the other gateways repeat the local unit's reset or CLEAR TASK SET. Blocks.
 pub(super) fn publish(shared: &Shared, abort: Abort) -> Result<()> {
     if shared.config.gateway.is_none() {
         return Ok(());
@@ -38,7 +40,7 @@ pub(super) fn publish(shared: &Shared, abort: Abort) -> Result<()> {
     members::wait_for(&link, |beat| beat.aborts >= state.aborts)
 }
 
-/// Repeats on the local unit what other gateways have done.
+/// Repeats the other gateways' resets and CLEAR TASK SETs on the local unit.
 pub(super) fn follow(shared: &Arc<Shared>, state: &State) {
     let count = state.aborts;
     let Some(mut seen) = shared.resets.seen.try_lock().ok().filter(|seen| **seen < count) else { return };

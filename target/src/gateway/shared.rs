@@ -1,4 +1,4 @@
-//! What the threads of one LUN on one gateway have in common.
+//! State shared by the threads of one LUN on one gateway.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,8 @@ pub(super) const SILENCE_MAX: u64 = 4;
 #[derive(Debug, Default)]
 pub(super) struct Following {
     pub(super) follower: Option<Arc<dyn Follower>>,
-    /// The unit has begun to load a record. Before that it serves nobody, so every change can be acknowledged.
+    /// The unit has begun to load a record. Before that it serves no commands, so every change can be
+    /// acknowledged.
     pub(super) loaded: bool,
     pub(super) applied: u64,
     /// The unit is applying a change.
@@ -55,7 +56,7 @@ pub(super) struct Shared {
     pub(super) trouble: Mutex<Option<String>>,
     pub(super) events: Mutex<Vec<String>>,
     pub(super) takeovers: AtomicU64,
-    /// This gateway wants no LUN any more.
+    /// This gateway is shutting down, and must not be given the LUN.
     pub(super) retiring: AtomicBool,
     pub(super) leaving: AtomicBool,
     pub(super) left: AtomicBool,
@@ -113,7 +114,7 @@ impl Shared {
         lock(&self.unit).clone()
     }
 
-    /// Tells the logical unit the ALUA states. A lost instance knows only that it is unavailable itself.
+    /// Passes the ALUA states to the logical unit. A lost instance knows only that it is unavailable itself.
     pub(super) fn announce_ports(&self) {
         let (unit, Some(name)) = (lock(&self.unit), &self.config.gateway) else { return };
         let (own, mut groups) = (portal_group(name).0, self.state().port_groups());
@@ -134,7 +135,7 @@ impl Shared {
         lock(&self.events).push(text);
     }
 
-    /// Records why the LUN is not in order, and reports each reason once.
+    /// Records an error as the LUN's current problem, and logs it unless it is a repetition.
     pub(super) fn complain(&self, error: &GatewayError) {
         let text = error.to_string();
         if lock(&self.trouble).replace(text.clone()).as_ref() != Some(&text) {

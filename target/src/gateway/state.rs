@@ -31,7 +31,8 @@ pub(super) struct State {
     pub(super) preferred: Option<String>,
     /// That move has not happened yet.
     pub(super) move_requested: bool,
-    /// Evicted clients that may not be blocklisted yet. Until this is empty no gateway starts serving and no fence is answered.
+    /// Evicted clients that may not be blocklisted yet. Until this is empty no gateway starts serving and no
+    /// fence completes.
     pub(super) to_blocklist: BTreeSet<String>,
     /// Clients of present and former owners, whose RBD lock may be broken.
     pub(super) lock_holders: BTreeSet<String>,
@@ -141,7 +142,7 @@ impl State {
         self.owner.as_ref().filter(|owner| !owner.serving)?.from.as_deref()
     }
 
-    /// Makes `name` the owner, or nobody if it is not a member.
+    /// Makes `name` the owner, or clears the owner if `name` is not a member.
     pub(super) fn assign(&mut self, name: Option<&str>) {
         let member = self.instances().find(|(member, _)| Some(*member) == name);
         let member = member.map(|(name, instance)| (name.to_owned(), instance.address.clone()));
@@ -169,10 +170,10 @@ impl State {
         self.to_blocklist.extend(address);
     }
 
-    /// The answer to REPORT TARGET PORT GROUPS, which is the same on every gateway.
+    /// The data for REPORT TARGET PORT GROUPS, which is the same on every gateway.
     pub(super) fn port_groups(&self) -> Vec<PortGroup> {
         let group = |(name, gateway): (&String, &Gateway)| {
-            // Linux waits a second or more after it meets a transition, so a planned move shows none.
+            // Linux waits a second or more after it sees a transition, so a planned move shows none.
             let state = match self.active().or_else(|| self.moving_from()) {
                 _ if gateway.instance.is_none() => AccessState::Unavailable,
                 None => AccessState::Transitioning,

@@ -62,7 +62,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // SAFETY: whatever uses the handle owns it, and is gone.
+        // SAFETY: every user of the handle owns it, so none remains.
         unsafe { (self.api.rados_shutdown)(self.raw.0) }
     }
 }
@@ -131,7 +131,7 @@ impl IoCtx {
     }
 
     pub(in super::super) fn read(&self, object: &str, offset: u64, len: usize) -> Result<Vec<u8>> {
-        // RADOS takes a length of zero for the whole object.
+        // RADOS treats a length of zero as the whole object.
         let (object, mut data) = (c_string(object)?, vec![0_u8; len.max(1)]);
         // SAFETY: the handle is live and the buffer has the given length.
         let read = check(unsafe {
@@ -267,7 +267,7 @@ struct Watcher {
 pub(in super::super) struct Watch {
     io: Arc<IoCtx>,
     cookie: u64,
-    /// Lent to librados.
+    /// Kept alive for librados's callbacks.
     _watcher: Arc<Watcher>,
 }
 

@@ -95,7 +95,8 @@ impl Drop for Closer {
     }
 }
 
-/// Calls `list` with an array that grows while it answers `ERANGE`. The second argument is the length, and then the length that is needed.
+/// Calls `list` with an array that grows while it returns `ERANGE`. The second argument passes the length in,
+/// and the required length out.
 fn listed<T: Copy>(empty: T, list: impl Fn(*mut T, *mut c_int) -> c_int) -> Result<(Vec<T>, c_int)> {
     let mut len: c_int = 16;
     loop {

@@ -76,7 +76,7 @@ fn concurrent_replacements_lose_no_update() {
 }
 
 #[test]
-fn a_watch_is_notified_until_it_is_dropped() {
+fn watch_is_notified_until_dropped() {
     let Some(lab) = Lab::shared() else { return };
     let (client, (sender, notified)) = (lab.client(), mpsc::channel());
     assert!(client.watch("o", || ()).unwrap_err().is_not_found());
@@ -97,7 +97,7 @@ fn a_watch_is_notified_until_it_is_dropped() {
 }
 
 #[test]
-fn a_takeover_fences_the_old_owner() {
+fn takeover_fences_old_owner() {
     let Some(lab) = Lab::shared() else { return };
     let (a, b) = (lab.client(), lab.client());
     a.create_image("disk", 8 * MIB).unwrap();
@@ -133,7 +133,7 @@ fn a_takeover_fences_the_old_owner() {
 }
 
 #[test]
-fn a_full_pool_fails_writes_and_a_lost_monitor_fails_fences() {
+fn full_pool_and_lost_monitor_fail() {
     let Some(lab) = Lab::own() else { return };
     let (client, other) = (lab.client(), lab.client());
     client.create_image("disk", 64 * MIB).unwrap();
@@ -152,7 +152,7 @@ fn a_full_pool_fails_writes_and_a_lost_monitor_fails_fences() {
     assert!(matches!(refused, Err(BackendError::Storage(DiskError::NoSpace))), "{refused:?}");
     assert!(client.create_image("more", MIB).unwrap_err().to_string().contains("pool is full"));
 
-    // Reading, shared state, a move to another gateway and freeing space go on.
+    // Reads, shared state, a move to another gateway and freeing space still work.
     assert!(client.replace("record", None, 1, b"fence").unwrap());
     let _watch = other.watch("record", || ()).unwrap();
     drop(image);

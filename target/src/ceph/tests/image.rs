@@ -1,4 +1,4 @@
-//! An image as a backend. `rbd export` and `rbd diff` are the judges.
+//! An image as a backend, verified with `rbd export` and `rbd diff`.
 
 use bytes::Bytes;
 
@@ -68,7 +68,7 @@ fn dropping_an_image_completes_its_writes() {
 }
 
 #[test]
-fn unmapped_and_zeroed_parts_of_objects_read_as_zero() {
+fn unmapped_ranges_read_as_zero() {
     let Some(lab) = Lab::shared() else { return };
     let (image, mut expected) = (create(&lab, "--size 16M"), pattern(4 * OBJECT));
     write(&image, 0, &expected);
@@ -89,10 +89,10 @@ fn unmapped_and_zeroed_parts_of_objects_read_as_zero() {
 }
 
 #[test]
-fn compare_and_write_works_at_any_length_and_across_objects() {
+fn compare_and_write_spans_objects() {
     let Some(lab) = Lab::shared() else { return };
     let (image, mut content) = (create(&lab, "--size 12M"), vec![0; 12 << 20]);
-    // The first two meet objects that do not exist.
+    // The first two cover objects that do not exist.
     let ranges =
         [(512, 512), (2 * OBJECT - 512, 1024), (4096, 4096), (0, 255 * 4096), (OBJECT - 4096, 255 * 512)];
     for ((offset, len), byte) in ranges.into_iter().zip(1..) {
@@ -149,13 +149,13 @@ fn block_status_finds_all_data() {
 }
 
 #[test]
-fn an_image_grows_and_has_snapshots() {
+fn image_resize_and_snapshots() {
     let Some(lab) = Lab::shared() else { return };
     let image = create(&lab, "--size 1000100B");
     assert_eq!(image.geometry().size, 999_936);
     image.acquire_lock().unwrap();
     write(&image, 0, &[1; 512]);
-    // More than the first attempt to list them has room for.
+    // More than fit into the first buffer that lists them.
     let names: Vec<_> = (0..17).map(|n| format!("s{n}")).collect();
     names.iter().for_each(|name| image.create_snapshot(name).unwrap());
     assert!(image.create_snapshot("s0").unwrap_err().to_string().contains("exists already"));
@@ -174,7 +174,7 @@ fn an_image_grows_and_has_snapshots() {
 }
 
 #[test]
-fn an_image_that_turns_the_cache_on_is_refused() {
+fn cache_override_is_rejected() {
     let Some(lab) = Lab::shared() else { return };
     drop(create(&lab, "--size 1M"));
     lab.tool("rbd", "config image set ~/disk rbd_cache true");

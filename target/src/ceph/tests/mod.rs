@@ -15,11 +15,11 @@ const MIB: u64 = 1 << 20;
 struct Lab {
     dir: PathBuf,
     namespace: String,
-    /// The folder of a cluster that this test started.
+    /// The directory of a cluster that this test started.
     own: Option<tempfile::TempDir>,
 }
 
-/// The folder of the shared cluster.
+/// The directory of the shared cluster.
 fn cluster() -> Option<PathBuf> {
     let dir = std::env::var_os("LUNKEEP_CEPH");
     if dir.is_none() {
