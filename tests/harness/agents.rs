@@ -9,7 +9,7 @@ use crate::{foreign, report};
 pub struct Agents(PathBuf);
 
 impl Agents {
-    /// `None`: the test is skipped.
+    /// Finds the package, or reports the test as skipped and returns `None`.
     #[must_use]
     pub fn find() -> Option<Self> {
         let agents = Self(foreign::root().join(".build/tools/resource-agents"));
@@ -32,7 +32,7 @@ impl Agents {
         self.0.join("usr/libexec/heartbeat")
     }
 
-    /// The folder with the DTD of the agents' metadata.
+    /// The directory with the DTD of the agents' metadata.
     #[must_use]
     pub fn schemas(&self) -> PathBuf {
         self.0.join("usr/share/resource-agents")
@@ -45,7 +45,7 @@ impl Agents {
     }
 }
 
-/// The folder with `postgres`, `initdb`, `pg_ctl` and `psql`. `None`: the test is skipped.
+/// The directory with `postgres`, `initdb`, `pg_ctl` and `psql`; `None` if the test was reported as skipped.
 ///
 /// The account `postgres` exists only where the package is installed, so tests run the server as `nobody`.
 #[must_use]

@@ -100,19 +100,19 @@ impl Cluster {
         process::run(command.args(arguments), LIMIT)
     }
 
-    /// What `ceph` prints. It must succeed.
+    /// Runs `ceph`, which must succeed, and returns its output.
     #[track_caller]
     pub fn ceph(&self, arguments: &[&str]) -> String {
         self.run("ceph", arguments).expect_success()
     }
 
-    /// What `rbd` prints. It must succeed.
+    /// Runs `rbd`, which must succeed, and returns its output.
     #[track_caller]
     pub fn rbd(&self, arguments: &[&str]) -> String {
         self.run("rbd", arguments).expect_success()
     }
 
-    /// What `rbd --format json` prints.
+    /// Runs `rbd --format json` and parses its output.
     #[track_caller]
     pub fn rbd_json(&self, arguments: &[&str]) -> Value {
         serde_json::from_str(&self.rbd(&[arguments, &["--format", "json"]].concat())).expect("JSON")

@@ -1,4 +1,4 @@
-//! Chains of images in memory: each file has a name, under which its children find it.
+//! In-memory image chains, in which children find their parents by file name.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Puts `file` there under `name`, in place of another.
+    /// Adds or replaces the file `name`.
     pub fn put(&self, name: &str, file: Arc<dyn BlockFile>) {
         self.files.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), file);
     }
@@ -34,17 +34,17 @@ impl Folder {
         self.find(name).map(|(_, file)| file)
     }
 
-    /// The lineage of the file `name`; of a name that is not there, that of a file that nobody else has.
+    /// The lineage of the file `name`. An unknown name gets a file key that no other file has.
     #[must_use]
     pub fn lineage(&self, name: &str) -> Lineage {
         let inode = self.find(name).map_or(u64::MAX, |(place, _)| place);
         Lineage::new(Arc::new(Source { folder: self.clone(), child: FileKey { device: 1, inode } }))
     }
 
-    /// An empty child of the file `parent`.
+    /// Creates an empty child of the file `parent`.
     ///
     /// # Panics
-    /// When it cannot be made.
+    /// If the parent is missing or invalid.
     #[must_use]
     pub fn child_of(
         &self,

@@ -1,6 +1,4 @@
-//! A headless Chromium, driven by the DevTools protocol: a page as people see it.
-//!
-//! Not here: anything that a test of one page does not need. One page is open at a time.
+//! A minimal driver for headless Chromium over the DevTools protocol. One page is open at a time.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,10 +10,10 @@ use serde_json::{Value, json};
 
 use super::process::{Daemon, PATIENCE};
 
-/// The names that the program has.
+/// Names under which the browser is installed.
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
-/// The program, where it is installed.
+/// The browser's program name, if it is installed.
 pub fn program() -> Option<&'static str> {
     let is_there = |name: &&&str| {
         std::env::var_os("PATH")
@@ -30,7 +28,7 @@ pub struct Browser {
     stream: TcpStream,
     session: String,
     next: u64,
-    /// Errors that the page told of.
+    /// Exceptions and errors that the page has logged.
     pub complaints: Vec<String>,
 }
 
@@ -58,7 +56,7 @@ impl Browser {
         let (address, path) = url.split_once('/').expect("a path");
         let mut stream = TcpStream::connect(address).expect("the browser's port");
         stream.set_read_timeout(Some(PATIENCE)).expect("socket option");
-        // RFC 6455: any key of 16 bytes does; the answer is of no interest.
+        // RFC 6455: any 16-byte key is valid. The response is ignored.
         let request = format!(
             "GET /{path} HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -81,7 +79,7 @@ impl Browser {
         browser
     }
 
-    /// Goes to a page, in a window of so many pixels and a scheme (`light` or `dark`).
+    /// Opens `url` with the given window size in pixels and colour scheme (`light` or `dark`).
     pub fn open(&mut self, url: &str, (width, height): (u32, u32), scheme: &str) {
         let metrics =
             json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
@@ -106,10 +104,11 @@ impl Browser {
         self.call("Runtime.evaluate", json!({"expression": expression, "returnByValue": true}))
     }
 
-    /// Waits until an expression in the page is true. One that throws is not, as where the page is not there yet.
+    /// Waits until an expression in the page is true. An exception counts as false, since the page may still
+    /// be loading.
     ///
     /// # Panics
-    /// When it does not become true.
+    /// On timeout.
     #[track_caller]
     pub fn wait(&mut self, expression: &str) {
         let end = Instant::now() + PATIENCE;
@@ -123,10 +122,10 @@ impl Browser {
         }
     }
 
-    /// A picture of the whole page, as PNG.
+    /// A PNG screenshot of the whole page.
     ///
     /// # Panics
-    /// When there is none.
+    /// If the browser returns none.
     pub fn picture(&mut self) -> Vec<u8> {
         let answer =
             self.call("Page.captureScreenshot", json!({"format": "png", "captureBeyondViewport": true}));
@@ -159,7 +158,7 @@ impl Browser {
         }
     }
 
-    /// One text frame, masked as a client's must be (RFC 6455 §5.2); a mask of zeroes is one.
+    /// Sends one text frame. A client must mask it (RFC 6455 §5.2); the mask is all zeros.
     fn send(&mut self, text: &[u8]) {
         let mut frame = vec![0x81];
         match u16::try_from(text.len()) {
@@ -178,7 +177,7 @@ impl Browser {
         self.stream.write_all(&frame).unwrap_or_else(|error| panic!("{error}: {}", self.process));
     }
 
-    /// One message, of as many frames as it has.
+    /// Receives one message, which may span several frames.
     fn receive(&mut self) -> Vec<u8> {
         let mut message = Vec::new();
         loop {
@@ -193,7 +192,7 @@ impl Browser {
             self.stream
                 .read_exact(&mut message[from..])
                 .unwrap_or_else(|error| panic!("{error}: {}", self.process));
-            // Anything but text and its continuation is of no interest.
+            // Ignore all but text and continuation frames.
             if first & 0x0f > 1 {
                 message.truncate(from);
             } else if first & 0x80 != 0 {
@@ -226,7 +225,7 @@ fn base64(text: &str) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn base64_is_read() {
+    fn decodes_base64() {
         assert_eq!(super::base64("TWFu"), b"Man");
         assert_eq!(super::base64("TWE="), b"Ma");
         assert_eq!(super::base64("/+8A"), [0xff, 0xef, 0]);

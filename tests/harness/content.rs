@@ -1,4 +1,4 @@
-//! Disk content to write and to compare: pseudo-random, sparse, the same for the same seed.
+//! Reproducible pseudo-random sparse disk content, and file comparison.
 
 use std::fs::File;
 use std::io::Read;
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sparse_disk_is_the_same_for_the_same_seed_and_holds_data_zeros_and_holes() {
+    fn sparse_disk_is_reproducible() {
         use std::os::unix::fs::MetadataExt as _;
         let folder = tempfile::tempdir().unwrap();
         let [a, b, c] = ["a", "b", "c"].map(|name| folder.path().join(name));
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "differ first at byte 1500000")]
-    fn a_single_wrong_byte_is_found() {
+    fn single_wrong_byte_is_found() {
         let folder = tempfile::tempdir().unwrap();
         let [a, b] = ["a", "b"].map(|name| folder.path().join(name));
         let mut bytes = vec![7; 2_000_000];

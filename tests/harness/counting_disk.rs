@@ -1,5 +1,5 @@
-//! A disk that counts how often each tagged write reached it, which shows that a command was carried out once, and
-//! how many questions and changes of ranges there were.
+//! A disk that counts how often each tagged write reaches it, to show that a command was executed exactly
+//! once. It also counts block status and zeroing calls.
 
 use std::collections::HashMap;
 use std::io::IoSlice;
@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 
 use lunkeep_target::image::{BlockStatus, Disk, DiskError, Geometry};
 
-/// Bytes at the beginning of a write that tell it from every other.
+/// Length of the unique prefix that identifies a write.
 pub const TAG_LEN: usize = 16;
 
 /// The first bytes of a write.
 pub type Tag = [u8; TAG_LEN];
 
-/// Passes everything on, and notes the tag of each write.
+/// Forwards every call, and records the tag of each write.
 #[derive(Debug)]
 pub struct CountingDisk {
     inner: Arc<dyn Disk>,
@@ -23,22 +23,22 @@ pub struct CountingDisk {
 }
 
 impl CountingDisk {
-    /// Counts what reaches `inner`.
+    /// Wraps `inner`.
     pub fn new(inner: Arc<dyn Disk>) -> Self {
         Self { inner, writes: Mutex::default(), ranges: AtomicUsize::new(0) }
     }
 
-    /// How often the write with this tag came.
+    /// The number of writes with this tag.
     pub fn times(&self, tag: &Tag) -> u32 {
         self.writes.lock().unwrap().get(tag).copied().unwrap_or_default()
     }
 
-    /// How often its status was asked for, or zeros were to be made.
+    /// The number of `block_status` and `write_zeroes` calls.
     pub fn ranges(&self) -> usize {
         self.ranges.load(Ordering::Relaxed)
     }
 
-    /// Writes that came more than once.
+    /// The tags that were written more than once.
     pub fn repeated(&self) -> Vec<Tag> {
         self.writes.lock().unwrap().iter().filter(|(_, times)| **times > 1).map(|(tag, _)| *tag).collect()
     }

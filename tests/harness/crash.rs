@@ -1,8 +1,9 @@
-//! Drives a disk through a script over a [`CrashFile`], then looks at every file that a power cut could have left.
+//! Runs a script of disk operations over a [`CrashFile`], then verifies the files that a power cut could have
+//! left.
 //!
-//! Required of each: the check finds no error (leaks are allowed), the image opens, every sector holds what it held at the
-//! last answered flush or something written to *this* sector since, a block that is written for the first time afterwards
-//! does not bring old bytes to light, and the image is sound again after it was closed.
+//! For each file: the check finds no error (leaks are allowed), the image opens, every sector holds its
+//! content at the last completed flush or data written to *this* sector since, a later first write to a block
+//! exposes no stale data, and the image passes the check again after it is closed.
 
 use std::io::IoSlice;
 use std::ops::ControlFlow;
@@ -14,10 +15,10 @@ use crate::crash_file::{CrashFile, CrashImage, Syncs};
 use crate::random::Random;
 use crate::test_environment::TestEnvironment;
 
-/// One thing that is done to the disk. Positions and lengths are in logical blocks.
+/// One disk operation. Positions and lengths are in logical blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Writes bytes that tell their block and that no other step writes.
+    /// Writes a pattern that identifies the block and the step.
     Write {
         /// First block.
         at: u64,
@@ -41,14 +42,14 @@ pub enum Step {
     Kill,
 }
 
-/// How to search.
+/// Parameters of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct Search {
     /// Which syncs work.
     pub syncs: Syncs,
-    /// Images for each stretch between two syncs.
+    /// Maximum number of crash images per interval between two syncs.
     pub per_stretch: usize,
-    /// Seed of what is chosen at random.
+    /// Seed of the random choices.
     pub seed: u64,
 }
 
@@ -77,10 +78,10 @@ pub fn random_script(blocks: u64, unit: u64, steps: usize, random: &mut Random) 
     script
 }
 
-/// Runs `script` on the image in `image` and searches the power cuts. Answers how many were looked at.
+/// Runs `script` on `image` and verifies the possible crash images. Returns how many were verified.
 ///
 /// # Errors
-/// What was violated, and how to get there.
+/// Describes the first violation, and how to reproduce it.
 pub fn search(format: Format, image: &MemoryFile, script: &[Step], how: Search) -> Result<usize, String> {
     search_in(format, &Lineage::none(), image, script, how)
 }
@@ -99,8 +100,8 @@ pub fn search_in(
     search_with(format, lineage, image, script, how, Eyes::Open)
 }
 
-/// As [`search_in`], but the disk is not read before it is written, neither in the script nor after a crash: a read brings tables
-/// and bitmaps into memory, and what is wrong with them may show only without.
+/// As [`search_in`], but the disk is not read before it is written, neither in the script nor after a crash.
+/// A read loads tables and bitmaps, which can hide bugs in the write path.
 ///
 /// # Errors
 /// As [`search`].
@@ -147,16 +148,17 @@ fn search_with(
     }
 }
 
-/// What the script did, as far as a power cut has to respect it.
+/// The history of a script, from which the allowed content after a crash follows.
 struct Record {
     block: usize,
-    /// For each answered flush: changes asked for by then, and the content of the disk.
+    /// For each completed flush: the number of file changes by then, and the content of the disk.
     flushed: Vec<(usize, Vec<u8>)>,
-    /// For each block that a step may have changed: changes asked for before the step, the block, what it may hold.
+    /// For each block that a step may have changed: the number of file changes before the step, the block,
+    /// and its new content.
     written: Vec<(usize, u64, Vec<u8>)>,
 }
 
-/// What a copy of `file` reads as.
+/// The disk content of `file`, read through a separate open.
 fn content_apart(format: Format, lineage: &Lineage, file: MemoryFile) -> Result<Vec<u8>, String> {
     let env = TestEnvironment::shared();
     let disk = format
@@ -285,7 +287,7 @@ impl Record {
             .map_or(Ok(()), |wrong| Err(format!("block {wrong} changed by closing and opening")))
     }
 
-    /// The first thing that happens to the image is that it is opened for writing and written.
+    /// Verifies a crash image whose first access is a write.
     fn verify_blind(&self, format: Format, lineage: &Lineage, image: &CrashImage) -> Result<(), String> {
         let env = TestEnvironment::shared();
         let mut expected = content_apart(format, lineage, image.file.clone())?;
@@ -295,7 +297,7 @@ impl Record {
             .open_in(Arc::clone(&file), Access::ReadWrite, &env, lineage)
             .map_err(|e| format!("cannot open for writing: {e}"))?;
         let geometry = disk.geometry();
-        // From the end: what lies behind is written first.
+        // Write the last unit first.
         let unit = u64::from(geometry.allocation_unit);
         for at in (0..geometry.size.div_ceil(unit)).rev().map(|number| number * unit) {
             let bytes = stamp(at / self.block as u64, u64::MAX, self.block);
@@ -310,7 +312,8 @@ impl Record {
             .map_or(Ok(()), |wrong| Err(format!("block {wrong} changed by writing others")))
     }
 
-    /// Whether each block holds what it held at the last flush answered before the crash, or what was written to it since.
+    /// Checks that each block holds its content at the last flush completed before the crash, or data written
+    /// to it since.
     fn allowed(&self, after: usize, seen: &[u8]) -> Result<(), String> {
         let flushed = self.flushed.iter().rev().find(|(at, _)| *at <= after);
         let Some((since, base)) = flushed else {
@@ -347,8 +350,8 @@ fn sound(
     if report.is_sound() { Ok(()) } else { Err(format!("check of {what} found {:?}", report.findings)) }
 }
 
-/// Writes the first block of every unit that has no space yet, where old bytes would come to light. With a parent the status
-/// does not tell that, so every unit is written.
+/// Writes the first block of every unallocated unit, which could expose stale data. With a parent the block
+/// status does not show which those are, so every unit is written.
 fn fill_first_blocks(disk: &dyn Disk, mut content: Vec<u8>, block: usize) -> Result<Vec<u8>, String> {
     let geometry = disk.geometry();
     let unit = u64::from(geometry.allocation_unit);
@@ -366,17 +369,17 @@ fn fill_first_blocks(disk: &dyn Disk, mut content: Vec<u8>, block: usize) -> Res
     Ok(content)
 }
 
-/// All bytes of the disk.
+/// Reads the whole disk.
 ///
 /// # Errors
-/// What the disk says.
+/// Fails if the read does.
 pub fn content(disk: &dyn Disk) -> Result<Vec<u8>, String> {
     let mut bytes = vec![0; usize::try_from(disk.geometry().size).map_err(|e| e.to_string())?];
     disk.read_at(&mut bytes, 0).map_err(|e| format!("cannot read: {e}"))?;
     Ok(bytes)
 }
 
-/// Bytes for `block` that no other block and no other `generation` has.
+/// A pattern that is unique to `block` and `generation`.
 #[must_use]
 pub fn stamp(block: u64, generation: u64, len: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(len);

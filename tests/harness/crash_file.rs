@@ -1,7 +1,7 @@
-//! A file that remembers every change, and can say what a power cut at any moment may have left of it.
+//! A file that records every change, and enumerates the states that a power cut at any moment could leave.
 //!
-//! Killing a process proves nothing about syncs: the page cache survives. Here everything since the last completed
-//! [`BlockFile::sync_data`] may be there, be missing, or be torn between two sectors, each change for itself.
+//! Killing a process proves nothing about syncs: the page cache survives. Here each change since the last
+//! completed [`BlockFile::sync_data`] may independently be present, missing, or torn at sector boundaries.
 
 use std::collections::HashSet;
 use std::io::{self, IoSlice};
@@ -15,7 +15,7 @@ use crate::random::Random;
 /// Sectors are written whole or not at all, even by a failing disk.
 const SECTOR: usize = 512;
 
-/// Which syncs do what they promise.
+/// Which syncs are effective.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syncs {
     /// All of them.
@@ -24,9 +24,9 @@ pub enum Syncs {
     None,
     /// All but those whose number, counted from zero, leaves `remainder` when divided by `divisor`.
     AllBut {
-        /// What the number is divided by; not zero.
+        /// The modulus; not zero.
         divisor: u64,
-        /// What must be left.
+        /// The remainder of the ignored syncs.
         remainder: u64,
     },
 }
@@ -50,7 +50,7 @@ pub(crate) enum Change {
     Sync,
 }
 
-/// A file in memory that records.
+/// An in-memory file that records its changes.
 #[derive(Debug)]
 pub struct CrashFile {
     syncs: Syncs,
@@ -65,14 +65,14 @@ struct State {
     asked_to_sync: u64,
 }
 
-/// What a power cut left, and when it happened.
+/// A possible state of the file after a power cut.
 #[derive(Debug)]
 pub struct CrashImage {
     /// The file as the next start finds it.
     pub file: MemoryFile,
-    /// How many changes had been asked for when the power went.
+    /// The number of changes issued before the power cut.
     pub after: usize,
-    /// Which of them are there, for the message of a failing test.
+    /// Which of them survived, for failure messages.
     pub story: String,
 }
 
@@ -85,27 +85,27 @@ impl CrashFile {
         Self { syncs, state: Mutex::new(state) }
     }
 
-    /// How many changes were asked for so far. A moment between two changes, to compare with [`CrashImage::after`].
+    /// The number of changes so far, to compare with [`CrashImage::after`].
     #[must_use]
     pub fn changes(&self) -> usize {
         self.lock().changes.len()
     }
 
-    /// The file as it is now, apart from this one.
+    /// A copy of the current content.
     #[must_use]
     pub fn now(&self) -> MemoryFile {
         self.lock().now.clone()
     }
 
-    /// How many syncs were asked for so far, honest or not.
+    /// The number of sync calls so far, effective or not.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.lock().asked_to_sync
     }
 
-    /// Shows `visit` what power cuts may leave: for every stretch between two syncs each prefix whole, with each single
-    /// change missing, each single change alone, torn writes, and random choices. `per_stretch` bounds the images of a
-    /// stretch; what is beyond is chosen at random. Answers how many there were.
+    /// Calls `visit` with possible crash images, and returns their number. For every interval between two
+    /// syncs these are: each prefix whole or with one change missing, each change alone, torn writes, and
+    /// random subsets. `per_stretch` bounds the images per interval; beyond it they are sampled at random.
     pub fn crash_images<B>(
         &self,
         per_stretch: usize,
@@ -150,7 +150,7 @@ impl CrashFile {
     }
 }
 
-/// What is left of a change.
+/// How much of a change survives.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Kept {
     Whole,
@@ -161,7 +161,7 @@ pub(crate) enum Kept {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Choice {
-    /// The power goes after this many changes of the stretch.
+    /// The power fails after this many changes of the interval.
     until: usize,
     /// One for each change before that.
     kept: Vec<Kept>,
@@ -203,7 +203,7 @@ fn choices(stretch: &[Change], most: usize, random: &mut Random) -> Vec<Choice> 
         take(choice.clone());
     }
     if !all {
-        // The whole, the nothing and a fair choice of the rest.
+        // All, none, and a random sample of the rest.
         take(Choice { until: len, kept: vec![Kept::Whole; len] });
         take(Choice { until: len, kept: vec![Kept::Nothing; len] });
         for _ in 0..most / 2 {
@@ -228,7 +228,8 @@ fn choices(stretch: &[Change], most: usize, random: &mut Random) -> Vec<Choice> 
     picked
 }
 
-/// Memory does not fail in these calls, and what it holds was accepted once already.
+/// Applies the surviving part of a change. This cannot fail: the file is in memory, and has accepted the
+/// change before.
 pub(crate) fn apply(file: &MemoryFile, change: &Change, kept: &Kept) {
     let done = match (change, kept) {
         (_, Kept::Nothing) | (Change::Sync, _) => Ok(()),
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_is_in_every_image_and_what_was_not_is_in_some() {
+    fn only_unsynced_writes_are_torn() {
         let file = CrashFile::new(&MemoryFile::with_len(1024), Syncs::Honest);
         file.write_all_at(&[1; 512], 0).unwrap();
         file.sync_data().unwrap();
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_that_does_nothing_lets_an_earlier_write_vanish_behind_a_later_one() {
+    fn ignored_sync_allows_reordering() {
         for (syncs, vanishes) in [(Syncs::Honest, false), (Syncs::None, true)] {
             let file = CrashFile::new(&MemoryFile::with_len(1024), syncs);
             file.write_all_at(&[1; 512], 0).unwrap();

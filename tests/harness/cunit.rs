@@ -1,7 +1,8 @@
-//! `iscsi-test-cu`, libiscsi's conformance tests: run suite by suite, and what it printed turned into results.
+//! Runs `iscsi-test-cu`, libiscsi's conformance tests, suite by suite, and parses its output.
 //!
-//! The tool ends with exit code 0 even when tests failed, counts a skipped test as passed, and takes all later tests along when one
-//! hangs or leaves a reservation behind: hence the parsing, and a process with a time limit for each suite.
+//! The tool exits with 0 even when tests fail, and counts a skipped test as passed. A test that hangs or
+//! leaves a reservation breaks all later ones. Hence the parsing, and a process with a time limit for each
+//! suite.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -17,11 +18,11 @@ pub enum Verdict {
     Passed,
     /// It found something wrong.
     Failed,
-    /// It said that it does not apply, or that the target lacks what it tests.
+    /// It does not apply, or the target lacks the feature.
     Skipped,
 }
 
-/// What came of one suite.
+/// The results of one suite.
 #[derive(Debug)]
 pub struct SuiteResult {
     /// Its name, without the family.
@@ -35,7 +36,7 @@ pub struct SuiteResult {
 }
 
 impl SuiteResult {
-    /// Number of tests that ended so.
+    /// Number of tests with this verdict.
     pub fn count(&self, verdict: Verdict) -> usize {
         self.tests.iter().filter(|(_, v)| *v == verdict).count()
     }
@@ -54,10 +55,10 @@ fn suites_of(listed: &str) -> Vec<String> {
     names.filter(|name| name.starts_with("ALL.") && seen.insert(*name)).map(str::to_owned).collect()
 }
 
-/// Runs one suite with everything allowed that destroys data. `urls` are one or two paths to the same LUN.
+/// Runs one suite with destructive tests enabled. `urls` are one or two paths to the same LUN.
 pub fn run(suite: &str, urls: &[&str], limit: Duration) -> SuiteResult {
     let mut command = Command::new("sh");
-    // Line buffering, or a run that is killed loses what it printed; both outputs as one, or their order is lost.
+    // Line-buffer, or a killed run loses its output. Merge both streams to keep their order.
     command
         .args(["-c", "exec stdbuf -oL \"$0\" \"$@\" 2>&1"])
         .arg(foreign::command("iscsi-test-cu").get_program())
@@ -133,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts_are_read_as_the_tool_prints_them() {
+    fn parses_verdicts() {
         let output = "Suite: GetLBAStatus\n  Test: Simple ...\n    [OK] x\npassed\n  Test: BeyondEol ...\n    [FAILED] y\n\
                       FAILED\n    1. file.c:38\n  Test: UnmapSingle ...    [SKIPPED] Logical unit is fully provisioned.\n\
                       passed\n  Test: Late ...\n    [SKIPPED] z is not implemented.\npassed    Send PRIN/READ_KEYS\n  Test: Mute ...passed\n  Test: Bad ...FAILED\n  Test: Hangs ...\n";

@@ -1,5 +1,5 @@
-//! A relay between an initiator and a target whose network a test takes away and gives back: cut, so that both sides see their
-//! connections end, or silent, so that neither sees anything.
+//! A TCP relay that simulates network outages: either connections are closed, or traffic stalls without
+//! notice.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -10,9 +10,9 @@ use std::thread;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Network {
     Up,
-    /// Connections end; new ones end at once.
+    /// Connections are closed, new ones immediately.
     Cut,
-    /// Connections stay, and nothing goes through.
+    /// Connections stay open, but no data passes.
     Silent,
 }
 
@@ -66,19 +66,19 @@ impl CutRelay {
         Self { portal, shared }
     }
 
-    /// Where to connect.
+    /// The address to connect to.
     #[must_use]
     pub const fn portal(&self) -> SocketAddr {
         self.portal
     }
 
-    /// Bytes that went through so far, both ways.
+    /// Bytes relayed so far, in both directions.
     #[must_use]
     pub fn passed(&self) -> u64 {
         self.shared.passed.load(Ordering::Relaxed)
     }
 
-    /// Ends all connections, and new ones as they come.
+    /// Closes all connections, and new ones as they arrive.
     pub fn cut(&self) {
         self.set(Network::Cut);
         for connection in self.shared.connections.lock().unwrap().drain(..) {
@@ -86,12 +86,12 @@ impl CutRelay {
         }
     }
 
-    /// Lets nothing through, and nobody know.
+    /// Stalls all traffic without closing connections.
     pub fn silence(&self) {
         self.set(Network::Silent);
     }
 
-    /// Everything goes through again, and what was held back first.
+    /// Resumes relaying, starting with the data that was held back.
     pub fn heal(&self) {
         self.set(Network::Up);
     }
@@ -103,7 +103,7 @@ impl CutRelay {
 }
 
 impl Shared {
-    /// Passes one direction on until it ends.
+    /// Relays one direction until it ends.
     fn pump(self: Arc<Self>, mut from: TcpStream, mut to: TcpStream) {
         thread::spawn(move || {
             let mut buffer = vec![0; 1 << 16];

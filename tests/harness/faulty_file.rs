@@ -1,4 +1,4 @@
-//! A file in memory that counts syncs and fails when a test wants it to.
+//! An in-memory file that counts syncs and injects errors.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 
 use lunkeep_target::image::{BlockFile, MemoryFile};
 
-/// What is done to the file.
+/// A file operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Reading a range.
@@ -26,7 +26,7 @@ pub enum Operation {
 
 type Rule = Box<dyn Fn(&Operation) -> Option<io::ErrorKind> + Send + Sync>;
 
-/// A file that asks a rule before each operation whether it fails.
+/// A file that consults a rule before each operation to decide whether it fails.
 pub struct FaultyFile {
     file: MemoryFile,
     rule: Mutex<Rule>,
@@ -40,17 +40,17 @@ impl std::fmt::Debug for FaultyFile {
 }
 
 impl FaultyFile {
-    /// A file with this content where nothing fails yet.
+    /// Wraps `file`, initially without faults.
     pub fn new(file: MemoryFile) -> Self {
         Self { file, rule: Mutex::new(Box::new(|_| None)), syncs: AtomicU64::new(0) }
     }
 
-    /// From now on `rule` says what fails, and how.
+    /// Sets the rule, which returns the error for an operation that should fail.
     pub fn fail(&self, rule: impl Fn(&Operation) -> Option<io::ErrorKind> + Send + Sync + 'static) {
         *self.rule.lock().unwrap_or_else(PoisonError::into_inner) = Box::new(rule);
     }
 
-    /// Nothing fails any more.
+    /// Removes the rule.
     pub fn heal(&self) {
         self.fail(|_| None);
     }

@@ -1,9 +1,9 @@
-//! A relay between an initiator and a target that does to PDUs what a bad network does, while digests are in use: it damages their
-//! data, damages their headers, loses them, and cuts connections. It knows where PDUs begin and end, so every fault hits what it is
-//! meant to hit.
+//! A PDU-aware relay that injects network faults into sessions with digests: corrupt data, corrupt headers,
+//! lost PDUs and dropped connections.
 //!
-//! Faults come by chance from a seed; which PDU they hit depends on timing too, so a seed makes a run likely, not certain, to repeat.
-//! The login is left alone: it has no digests, and nothing recovers it but another login.
+//! Faults are drawn from a seed, but which PDU they hit also depends on timing, so a seed makes a run likely,
+//! not certain, to repeat. The login is left alone: it has no digests, and no recovery other than a new
+//! login.
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
@@ -14,7 +14,7 @@ use std::thread;
 
 use super::random::Random;
 
-/// How often what happens: to one PDU in so many; 0 for never.
+/// Fault rates, each as one PDU in so many; 0 for never.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// The data segment or its digest is damaged.
@@ -27,26 +27,26 @@ pub struct Faults {
     pub cut: u64,
 }
 
-/// A safeguard of the two sides that a control takes away, by keeping its PDUs from arriving.
+/// A recovery mechanism that a control test disables by dropping its PDUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Without {
-    /// Nothing is taken away.
+    /// Nothing is disabled.
     Nothing,
     /// SNACK, of every kind.
     Snacks,
-    /// The status that a target keeps and sends again.
+    /// Retransmitted status.
     StatusAgain,
-    /// The Data-In that a target keeps and sends again.
+    /// Retransmitted Data-In.
     DataAgain,
-    /// The R2T for data that did not come.
+    /// Recovery R2Ts.
     RecoveryR2ts,
-    /// Commands that are sent again.
+    /// Retried commands.
     Retries,
     /// TASK REASSIGN.
     Reassigns,
 }
 
-/// What happened so far.
+/// Counts of injected faults.
 #[derive(Debug, Default)]
 pub struct Counts {
     /// PDUs with damaged data.
@@ -66,9 +66,9 @@ struct Shared {
     random: Mutex<Random>,
     calm: AtomicBool,
     counts: Counts,
-    /// What went through before, for what is told by its second coming: (opcode, one number, another).
+    /// The PDUs seen so far, by opcode and identifying fields, to recognize retransmissions.
     seen: Mutex<HashSet<(u8, u32, u32, u32)>>,
-    /// Where the data of each task was asked for up to, by its tag.
+    /// By task tag, the end of the data that R2Ts have requested.
     asked: Mutex<std::collections::HashMap<u32, u32>>,
 }
 
@@ -79,11 +79,11 @@ pub struct FaultyRelay {
     shared: Arc<Shared>,
 }
 
-/// What becomes of a PDU.
+/// The action taken on a PDU.
 enum Fate {
     Passes,
     IsLost,
-    /// The connection is cut after so many bytes of it.
+    /// The connection is dropped after this many bytes of it.
     Cut(usize),
 }
 
@@ -120,18 +120,18 @@ impl FaultyRelay {
         Self { portal, shared }
     }
 
-    /// Where to connect.
+    /// The address to connect to.
     #[must_use]
     pub const fn portal(&self) -> SocketAddr {
         self.portal
     }
 
-    /// No faults any more.
+    /// Stops injecting faults.
     pub fn calm(&self) {
         self.shared.calm.store(true, Ordering::SeqCst);
     }
 
-    /// What happened so far.
+    /// The faults injected so far.
     #[must_use]
     pub fn counts(&self) -> &Counts {
         &self.shared.counts
@@ -144,7 +144,7 @@ struct Pump {
     /// The login is over.
     full_feature: Arc<AtomicBool>,
     up: bool,
-    /// Of the connection, since status numbers are each connection's own.
+    /// The connection's number, since StatSN is per connection.
     number: u32,
 }
 
@@ -174,7 +174,7 @@ impl Pump {
         drop((from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both)));
     }
 
-    /// Length of the PDU at the front, and where its data begins; `None` when it is not whole.
+    /// Length and data offset of the first PDU; `None` if it is incomplete.
     fn layout(&self, held: &[u8]) -> Option<(usize, usize)> {
         let bhs = held.first_chunk::<48>()?;
         let digest = if self.full_feature.load(Ordering::SeqCst) { 4 } else { 0 };

@@ -1,5 +1,5 @@
-//! Other people's programs: QEMU, libiscsi's tools, tgt. `tests/run` installs them; where one is missing, the test is skipped by
-//! name.
+//! External programs: QEMU, libiscsi's tools, tgt. `tests/run` installs them; if one is missing, the test is
+//! reported as skipped.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +11,7 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ has a parent")
 }
 
-/// Where `program` is: among the tools that `tests/run` unpacked, in `PATH`, or in a folder for daemons.
+/// Finds `program` among the tools that `tests/run` unpacked, in `PATH`, or in an sbin directory.
 pub fn find(program: &str) -> Option<PathBuf> {
     let unpacked = root().join(".build/tools/bin");
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -22,7 +22,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
         .find(|candidate| candidate.is_file())
 }
 
-/// Whether every one of `programs` is there; if not, the running test is reported as skipped.
+/// Whether all `programs` are installed; if not, the running test is reported as skipped.
 pub fn available(programs: &[&str]) -> bool {
     available_for("", programs)
 }
@@ -36,10 +36,10 @@ pub fn available_for(what: &str, programs: &[&str]) -> bool {
     missing.is_empty()
 }
 
-/// A command line that begins with `program`.
+/// A command that runs `program`.
 ///
 /// # Panics
-/// When the program is missing: ask [`available`] first.
+/// If the program is missing: check with [`available`] first.
 pub fn command(program: &str) -> Command {
     Command::new(find(program).unwrap_or_else(|| panic!("{program} not found")))
 }

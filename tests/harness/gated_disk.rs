@@ -1,4 +1,5 @@
-//! A disk whose writes, and reads if a test wants it, wait at a gate: what a slow or dying medium looks like, under a test's control.
+//! A disk that blocks writes, and optionally reads, until the test releases them. It simulates slow or
+//! failing storage.
 
 use std::io::IoSlice;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use lunkeep_target::image::{BlockStatus, Disk, DiskError, Geometry};
 
-/// How long a write may be waited for. Generous: it only bounds a failure.
+/// Timeout for waiting on I/O. Generous: it only bounds a failure.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -19,7 +20,7 @@ struct Counts {
     readers: usize,
 }
 
-/// Lets everything through but writes, which wait until the gate is opened.
+/// Forwards every call, but blocks writes until the gate is opened.
 #[derive(Debug)]
 pub struct GatedDisk {
     inner: Arc<dyn Disk>,
@@ -43,7 +44,7 @@ impl GatedDisk {
         }
     }
 
-    /// Lets the writes that wait, and all later ones, through.
+    /// Releases the blocked writes and all later ones.
     pub fn open(&self) {
         self.counts.lock().unwrap().open = true;
         self.changed.notify_all();
@@ -65,10 +66,10 @@ impl GatedDisk {
         self.changed.notify_all();
     }
 
-    /// Returns when a read waits.
+    /// Waits until a read is blocked.
     ///
     /// # Panics
-    /// When none comes.
+    /// On timeout.
     pub fn await_read(&self) {
         let counts = self.counts.lock().unwrap();
         let come = self.changed.wait_timeout_while(counts, PATIENCE, |counts| counts.readers == 0).unwrap();
@@ -80,15 +81,15 @@ impl GatedDisk {
         self.broken.store(true, Ordering::SeqCst);
     }
 
-    /// Makes writes panic, or no longer.
+    /// Sets whether writes panic.
     pub fn set_defective(&self, defective: bool) {
         self.defective.store(defective, Ordering::SeqCst);
     }
 
-    /// Returns when `count` writes wait at the gate.
+    /// Waits until `count` writes are blocked at the gate.
     ///
     /// # Panics
-    /// When they do not come.
+    /// On timeout.
     pub fn await_writes(&self, count: usize) {
         let counts = self.counts.lock().unwrap();
         let enough =

@@ -1,4 +1,4 @@
-//! A client of the control interface that says what it likes, and a check of answers against the OpenAPI document.
+//! A raw HTTP client for the control interface, and validation of responses against the OpenAPI document.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,12 +6,12 @@ use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Reply {
     /// Its status.
     pub status: u16,
-    /// Its header, as it came.
+    /// Its raw header.
     pub head: String,
     /// Its body.
     pub body: String,
@@ -21,7 +21,7 @@ impl Reply {
     /// The body as JSON.
     ///
     /// # Panics
-    /// When it is none.
+    /// If it is not JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
@@ -37,20 +37,20 @@ impl Reply {
     }
 }
 
-/// Where to ask.
+/// An endpoint of the control interface.
 #[derive(Clone, Copy, Debug)]
 pub enum Door<'a> {
     /// The control socket.
     Socket(&'a str),
-    /// The listener for the network, and a token.
+    /// The TCP listener, and a token.
     Web(SocketAddr, Option<&'a str>),
 }
 
 impl Door<'_> {
-    /// Asks one question.
+    /// Sends one request.
     ///
     /// # Panics
-    /// When nobody answers.
+    /// If there is no response.
     #[track_caller]
     pub fn ask(self, method: &str, path: &str, body: Option<&str>) -> Reply {
         let token = match self {
@@ -77,17 +77,17 @@ impl Door<'_> {
 }
 
 fn exchange(mut stream: impl Read + Write, request: &str) -> String {
-    // A server that has seen enough may close before all is written.
+    // The server may reject the request and close before it is fully written.
     let _ = stream.write_all(request.as_bytes());
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// Checks `value` against a schema of an OpenAPI document, as far as ours go.
+/// Validates `value` against a schema of an OpenAPI document. Supports only the keywords that ours uses.
 ///
 /// # Errors
-/// Where and how it differs.
+/// Describes the first mismatch.
 pub fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let target = document.pointer(reference.trim_start_matches('#')).ok_or("a reference to nowhere")?;

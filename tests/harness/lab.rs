@@ -1,8 +1,9 @@
-//! The interoperability lab: guests that run the Linux kernel's own initiator, in a network namespace together with the target.
+//! The interoperability lab: guests that run the Linux kernel's initiator, in a network namespace together
+//! with the target.
 //!
-//! `tests/lab/` has the parts in shell: the image, the network, the boot of one guest. A [`Lab`] owns the namespace, its [`Guest`]s
-//! are processes in it. All ends with the test, also when that is killed: guests and whatever else was started in the namespace die
-//! with the thread that started them, and a namespace without processes is gone, with its bridges.
+//! The shell scripts in `tests/lab/` build the image, set up the network and boot a guest. A [`Lab`] owns the
+//! namespace, and its [`Guest`]s are processes in it. Nothing outlives the test, even if it is killed: the
+//! processes die with the thread that started them, and the empty namespace disappears with its bridges.
 
 mod capture;
 mod guest;
@@ -32,25 +33,25 @@ pub const A: &str = "10.30.1.1";
 /// The target's address in the second storage network; guests know it as `$B`.
 pub const B: &str = "10.30.2.1";
 
-/// What a guest takes of `/dev/shm`, where User Mode Linux keeps its memory, in bytes.
+/// Bytes that a guest needs in `/dev/shm`, where User Mode Linux keeps its memory.
 const GUEST_MEMORY: u64 = 400 << 20;
 
-/// Gives thread `$ARGV[0]`, and what it starts from then on, the shortest time slice there is (sched_setattr, since Linux 6.12). At each of its
-/// system calls a guest is two processes that wait for each other. With this they run as soon as they are woken, for the same share of the
-/// processors: on a busy host a guest is three times faster.
+/// Gives thread `$ARGV[0]` and its future children the shortest time slice (sched_setattr, since Linux 6.12).
+/// Each system call of a guest switches between two host processes. With a short slice they run as soon as
+/// they are woken, for the same CPU share: on a busy host a guest is three times faster.
 const SHORT_SLICE: &str =
     "syscall(314, $ARGV[0], pack('LLQlLQQQ', 48, 0, 0, getpriority(0, $ARGV[0]), 0, 100_000, 0, 0), 0)";
 
-/// A network namespace with two storage networks and one for clusters, and a folder for files.
+/// A network namespace with two storage networks and a cluster network, and a directory for files.
 pub struct Lab {
     /// Files of the test: images, logs.
     pub folder: Folder,
     programs: Programs,
     image: PathBuf,
     holder: Daemon,
-    /// The holder of the namespace ends with its input, so with this process whatever happens.
+    /// The process that holds the namespace exits when this pipe closes, and so never outlives the test.
     _input: ChildStdin,
-    /// Every test is captured, and fails when something on the wire is wrong.
+    /// Every test's traffic is captured, and a protocol error in it fails the test.
     capture: Option<Capture>,
 }
 
@@ -72,7 +73,7 @@ impl Lab {
                 return None;
             }
         };
-        // Where the slice cannot be had, all is only slower.
+        // A failure here only makes the guests slower.
         let thread = std::fs::read_link("/proc/thread-self").unwrap_or_default();
         let thread = thread.file_name().unwrap_or_default();
         drop(Command::new("perl").args(["-e", SHORT_SLICE]).arg(thread).output());
@@ -107,26 +108,26 @@ impl Lab {
         Target::start(command)
     }
 
-    /// Runs `lunkeep-target` with these arguments to its end, and gives what it printed.
+    /// Runs `lunkeep-target` with these arguments to completion, and returns its output.
     #[track_caller]
     pub fn target<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> String {
         self.programs.target(arguments).expect_success()
     }
 
-    /// Runs `lunkeep-initiator` in the lab's network to its end, and gives what it printed.
+    /// Runs `lunkeep-initiator` in the lab's network to completion, and returns its output.
     #[track_caller]
     pub fn initiator<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> String {
         run(self.initiator_command().args(arguments), PATIENCE * 2).expect_success()
     }
 
-    /// A command line that begins with `lunkeep-initiator`, in the lab's network and with its identity in the lab's folder.
+    /// A `lunkeep-initiator` command in the lab's network, with its state in the lab's directory.
     pub fn initiator_command(&self) -> Command {
         let mut command = self.command(self.programs.initiator);
         command.env("LUNKEEP_INITIATOR_STATE", self.folder.file("initiator"));
         command
     }
 
-    /// Runs `work` in the lab's network, and so every program that it starts.
+    /// Runs `work`, and every program that it starts, in the lab's network.
     pub fn inside<T>(&self, work: impl FnOnce() -> T) -> T {
         let open = |path: &str| File::open(path).expect("a network namespace");
         let outside = open("/proc/thread-self/ns/net");
@@ -156,7 +157,7 @@ impl Lab {
         self.ip(&["link", "set", &format!("lab-{network}{number}"), "nomaster"]);
     }
 
-    /// Mends what [`Lab::cut`] cut.
+    /// Undoes [`Lab::cut`].
     pub fn mend(&self, number: u32, network: char) {
         self.ip(&["link", "set", &format!("lab-{network}{number}"), "master", &format!("lab-{network}")]);
     }
@@ -180,7 +181,7 @@ fn script(name: &str) -> PathBuf {
     foreign::root().join("tests/lab").join(name)
 }
 
-/// The folder of the guests' image, or why no guest can run here.
+/// The directory of the guests' image, or why no guest can run here.
 fn image(guests: u64) -> Result<PathBuf, String> {
     if !rustix::process::geteuid().is_root() {
         return Err("guests need root, for network namespaces".to_owned());

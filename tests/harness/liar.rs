@@ -1,7 +1,7 @@
-//! A relay that lies: it changes what passes between an initiator and a target, so that a correct target looks like a wrong one.
+//! A relay that rewrites PDUs, so that a correct target appears to misbehave.
 //!
-//! It cuts the stream into PDUs by itself and knows just enough of them: the CDB of each command, where the status stands, and
-//! where sense data and parameter data are. Connections without digests only.
+//! It does its own framing, and parses only the CDB, the status, and the position of sense and parameter
+//! data. It does not support digests.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -34,7 +34,7 @@ impl Lie {
     /// Makes a SCSI Response end with this status and without sense data.
     pub fn set_status(&mut self, status: u8) {
         self.header[3] = status;
-        // No residual either.
+        // Clear the residual too.
         self.header[1] = 0x80;
         self.header[44..48].fill(0);
         self.data.clear();
@@ -47,20 +47,20 @@ impl Lie {
     }
 }
 
-/// What to change, for each direction.
+/// A function that rewrites the PDUs of one direction.
 pub type Twist = Box<dyn FnMut(&mut Lie) + Send>;
 
-/// A running liar. It serves until the process ends.
+/// A running relay. It serves until the process ends.
 #[derive(Debug)]
 pub struct Liar {
     portal: SocketAddr,
 }
 
 impl Liar {
-    /// Relays to `target`; `requests` sees what goes there, `responses` what comes back.
+    /// Relays to `target`, rewriting PDUs with `requests` and `responses`.
     ///
     /// # Panics
-    /// When the loopback interface has no free port.
+    /// If the loopback interface has no free port.
     #[must_use]
     pub fn to(target: SocketAddr, requests: Twist, responses: Twist) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -80,10 +80,11 @@ impl Liar {
         Self { portal }
     }
 
-    /// Makes of `target` one that has no FUA, and refuses commands that ask for it. The second value has the operation codes that were sent.
+    /// Makes `target` appear to lack FUA and reject commands that set it. Also returns the operation codes
+    /// sent.
     ///
     /// # Panics
-    /// When the loopback interface has no free port.
+    /// If the loopback interface has no free port.
     #[must_use]
     pub fn without_fua(target: SocketAddr) -> (Self, Arc<Mutex<Vec<u8>>>) {
         let sent = Arc::new(Mutex::new(Vec::new()));
@@ -105,7 +106,7 @@ impl Liar {
         (Self::to(target, Box::new(requests), Box::new(responses)), sent)
     }
 
-    /// Where to connect.
+    /// The address to connect to.
     #[must_use]
     pub const fn portal(&self) -> SocketAddr {
         self.portal

@@ -1,7 +1,7 @@
-//! What the suites share: starting the programs under test and foreign ones, a scripted iSCSI peer, disk content, power cuts.
+//! Shared test support: process control, a scripted iSCSI peer, disk content and simulated power cuts.
 //!
-//! Nothing here sleeps and hopes: readiness is a message of the process, and every wait has a limit after which the test fails
-//! with what the process said. A helper that cannot do its part panics, since that is how a test reports.
+//! Helpers wait for events rather than sleeping: a process reports its readiness, and every wait has a
+//! timeout that fails the test with the process's output. A helper reports failure by panicking.
 
 pub mod agents;
 pub mod ceph;

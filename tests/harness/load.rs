@@ -1,5 +1,5 @@
-//! Load on a block device that is verified: writes, zeroes, unmapped ranges and reads of many sizes, from several tasks at once, each
-//! with a region of its own and a model of what it holds.
+//! A self-verifying workload for a block device: writes, zeroing, unmaps and reads of many sizes from several
+//! tasks. Each task has its own region and a model of its content.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,13 +11,13 @@ use tokio::task::JoinHandle;
 
 use super::random::Random;
 
-/// Tasks.
+/// Number of tasks.
 const WORKERS: u64 = 4;
 
-/// Requests that a task has under way at a time, each in a part of its region.
+/// Requests in flight per task, each in its own part of the region.
 const SLOTS: u64 = 8;
 
-/// For how long a request may keep the load from going on.
+/// How long the load may stall.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A load that runs until [`Load::end`].
@@ -27,10 +27,10 @@ pub struct Load {
     done: Arc<AtomicU64>,
 }
 
-/// What a task needs.
+/// The state of one task.
 struct Worker {
     device: Arc<dyn BlockDevice>,
-    /// Where its region begins, and its bytes.
+    /// Offset and length of its region.
     start: u64,
     len: u64,
     random: Random,
@@ -40,11 +40,11 @@ struct Worker {
 }
 
 impl Load {
-    /// Begins on the first `size` bytes of a device, which become zero first. With `restarts` a flush may say that the device's cache is lost;
-    /// the test then knows that it is not. Must be called within a tokio runtime.
+    /// Zeroes the first `size` bytes of a device and starts the load on them. With `restarts`, a flush may
+    /// report a lost cache, which the test knows to be intact. Must be called within a tokio runtime.
     ///
     /// # Panics
-    /// In its tasks, and so at [`Load::end`], when a request fails or what was written is not there.
+    /// In its tasks, and so at [`Load::end`], if a request fails or data does not verify.
     #[must_use]
     pub fn start(device: &Arc<dyn BlockDevice>, size: u64, seed: u64, restarts: bool) -> Self {
         let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -58,10 +58,10 @@ impl Load {
         Self { workers: workers.collect(), stop, done }
     }
 
-    /// Waits until so many more requests are done.
+    /// Waits until `more` further requests have completed.
     ///
     /// # Panics
-    /// When they take more than two minutes.
+    /// If they take more than two minutes.
     pub async fn progress(&self, more: u64) {
         let goal = self.done.load(Ordering::SeqCst) + more;
         let reached = async {
@@ -74,7 +74,7 @@ impl Load {
         tokio::time::timeout(PATIENCE, reached).await.expect("the load goes on");
     }
 
-    /// Waits for so long, in which the load must go on all the time.
+    /// Waits for `time`, during which the load must keep making progress.
     ///
     /// # Panics
     /// As [`Load::progress`].
@@ -85,16 +85,16 @@ impl Load {
         }
     }
 
-    /// Requests that are done.
+    /// The number of completed requests.
     #[must_use]
     pub fn done(&self) -> u64 {
         self.done.load(Ordering::SeqCst)
     }
 
-    /// Ends the load and gives what must be on the device now.
+    /// Stops the load, and returns the content that the device must now have.
     ///
     /// # Panics
-    /// When a request failed, or what was written was not there.
+    /// If a request failed or data did not verify.
     pub async fn end(self) -> Vec<u8> {
         self.stop.store(true, Ordering::SeqCst);
         let mut all = Vec::new();
@@ -114,7 +114,7 @@ impl Worker {
         let zeroes = Io::WriteZeroes { offset, len, may_unmap: false, force_unit_access: false };
         self.device.submit(zeroes).await.expect("the region becomes zero");
         while !self.stop.load(Ordering::SeqCst) {
-            // Many at once, of which none touches what another one does.
+            // Submit concurrent changes that do not overlap.
             let changes: Vec<_> = (0..SLOTS).map(|slot| self.change(slot, &mut model)).collect();
             for answer in changes {
                 answer.await.expect("a change gets through");
@@ -183,10 +183,10 @@ pub async fn event(events: &mut broadcast::Receiver<Event>, wanted: impl Fn(&Eve
     tokio::time::timeout(PATIENCE, found).await.expect("an event")
 }
 
-/// Reads all of `expected` back from the beginning of the device.
+/// Checks that the device starts with `expected`.
 ///
 /// # Panics
-/// When something else is there.
+/// If the content differs.
 pub async fn verify(device: &dyn BlockDevice, expected: &[u8]) {
     for (number, piece) in expected.chunks(1 << 20).enumerate() {
         let io = Io::Read { offset: (number as u64) << 20, len: piece.len() as u64 };

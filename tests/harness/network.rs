@@ -165,7 +165,7 @@ impl Host {
         self.namespace.command(program)
     }
 
-    /// Drops all packets between the host and one network. Neither end is told.
+    /// Silently drops all packets between the host and one network.
     pub fn cut(&self, side: Side) {
         self.set_link(side, &["nomaster"]);
     }

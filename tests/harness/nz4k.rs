@@ -10,7 +10,7 @@ const ZEROS: [u8; PIECE] = [0; PIECE];
 /// The digest of `disk`, in hexadecimal.
 ///
 /// # Errors
-/// What the disk says.
+/// Fails if the disk cannot be read.
 pub fn nz4k(disk: &dyn Disk) -> Result<String, DiskError> {
     let size = disk.geometry().size;
     let mut hasher = Sha256::new();
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_digest_is_that_of_the_definition() {
+    fn digest_matches_definition() {
         let file = Arc::new(MemoryFile::with_len((3 << 20) + 512));
         let disk = open_with_blocks(file, Access::ReadWrite, 512).unwrap();
         for (at, fill) in [(8192, 7), ((1 << 20) + 512, 8), (3 << 20, 9)] {

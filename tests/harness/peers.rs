@@ -1,7 +1,7 @@
-//! One set of scenarios of our initiator for any target: our own, Debian's tgt, LIO in the Linux kernel.
+//! Scenarios that run our initiator against any target: our own, Debian's tgt, or the kernel's LIO.
 //!
-//! What a target refuses stands in the table of `docs/interoperability.md` that begins with "Scenario". [`judge`] holds the target
-//! against its column: a scenario that passes where the table says "no" is a failure like the other way round.
+//! The table in `docs/interoperability.md` that begins with "Scenario" lists what each target supports.
+//! [`judge`] checks a target against its column: an unexpected pass fails too.
 
 mod block;
 mod reservations;
@@ -23,18 +23,18 @@ use super::target::{Folder, Programs};
 /// Bytes at the beginning of a LUN that the scenarios use.
 const SIZE: u64 = 16 << 20;
 
-/// A LUN of some target, whose content and reservations nobody needs.
+/// A scratch LUN of the target under test.
 struct Peer {
     programs: Programs,
     url: String,
     portal: SocketAddr,
     target: IscsiName,
     lun: LunNumber,
-    /// With the initiator's identity.
+    /// Holds the initiator's identity.
     folder: Folder,
 }
 
-/// The target does not have what a scenario is about, and says so.
+/// The target reports that it does not support the scenario's feature.
 struct Refused(String);
 
 type Verdict = Result<(), Refused>;
@@ -59,10 +59,11 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("PREEMPT AND ABORT", |peer| Box::pin(reservations::preempt_and_abort(peer))),
 ];
 
-/// Runs all scenarios at the LUN `iscsi://ADDRESS:PORT/TARGET/LUN`, and compares what comes of them with a column of the table.
+/// Runs all scenarios on the LUN `iscsi://ADDRESS:PORT/TARGET/LUN`, and compares the results with a column of
+/// the table.
 ///
 /// # Panics
-/// When a scenario fails, or the table says something else.
+/// If a scenario fails or contradicts the table.
 #[track_caller]
 pub fn judge(programs: Programs, column: &str, url: &str) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -70,7 +71,7 @@ pub fn judge(programs: Programs, column: &str, url: &str) {
     let mut wrong = Vec::new();
     for (name, scenario) in SCENARIOS {
         eprintln!("{column}: {name}");
-        // Each begins with an identity of its own, so that nothing of the one before is in its way.
+        // Each gets a new identity, so that state left by earlier ones does not interfere.
         let verdict = runtime.block_on(scenario(&Peer::of(programs, url)));
         let expected = told.iter().find(|(row, _)| row == name).map(|(_, cell)| cell.as_str());
         let found = match &verdict {
@@ -115,7 +116,7 @@ impl Peer {
         }
     }
 
-    /// What the LUN is opened with, as the initiator port of a path slot, through `portal`.
+    /// The configuration for opening the LUN through `portal`, as the initiator port of path slot `slot`.
     fn config(&self, slot: u16, portal: SocketAddr) -> LunConfig {
         let state = StateFolder::open(&self.folder.file("state")).expect("a state folder");
         let slot = state.take_slot(Some(slot)).expect("a free slot");
@@ -123,7 +124,7 @@ impl Peer {
         let portal = portal.to_string().parse().expect("a portal");
         let mut config = LunConfig::new(engine, portal, self.target.clone(), self.lun);
         config.slot = Some(slot);
-        // Scenarios end sessions by the dozen.
+        // Scenarios end many sessions in quick succession.
         config.reconnect.short_sessions_max = 0;
         config
     }
@@ -132,7 +133,7 @@ impl Peer {
         Lun::open(self.config(0, self.portal)).await.expect("the LUN can be opened")
     }
 
-    /// As another node, of another name.
+    /// Opens the LUN as a second node with another initiator name.
     async fn open_elsewhere(&self) -> Lun {
         let mut config = self.config(1, self.portal);
         let name = &mut config.engine.identity.name;
@@ -141,7 +142,7 @@ impl Peer {
     }
 }
 
-/// Runs a command until it was processed: unit attentions are taken.
+/// Runs a command, retrying after unit attentions.
 async fn order<O: Operation>(lun: &Lun, operation: &O) -> Result<O::Output, Error> {
     for _ in 0..16 {
         match lun.run(operation).await {
@@ -152,7 +153,7 @@ async fn order<O: Operation>(lun: &Lun, operation: &O) -> Result<O::Output, Erro
     panic!("unit attentions do not end")
 }
 
-/// The result of a command that a target may not have.
+/// Converts "not supported" into [`Refused`], and panics on other errors.
 fn supported<T>(result: Result<T, Error>) -> Result<T, Refused> {
     match result {
         Ok(value) => Ok(value),
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_scenario_is_in_the_table_and_nothing_else() {
+    fn table_lists_exactly_the_scenarios() {
         for column in ["Lunkeep", "tgt", "LIO"] {
             let rows = column_of(&documentation(), column);
             let known = rows.iter().all(|(_, cell)| ["yes", "no"].iter().any(|word| cell.starts_with(word)));

@@ -1,4 +1,4 @@
-//! Processes that a test starts: short ones with a hard time limit, and daemons that are watched and never outlive the test.
+//! Child processes of tests: short ones with a hard time limit, and daemons that never outlive the test.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -7,10 +7,10 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a daemon may take to say something that a test waits for. Generous: it only bounds a failure.
+/// Timeout for output that a test waits for. Generous: it only bounds a failure.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a short process left behind.
+/// The result of a short process.
 #[derive(Debug)]
 pub struct Outcome {
     /// The command line, for messages.
@@ -156,8 +156,8 @@ impl Log {
         self.lines.lock().expect("log").0.join("\n")
     }
 
-    /// What `find` makes of the lines as soon as it makes something, or `None` when the process closed its output or `limit`
-    /// has passed.
+    /// Waits until `find` returns a value for the lines so far. `None` if the process closes its output or
+    /// `limit` passes first.
     fn wait<T>(&self, limit: Duration, mut find: impl FnMut(&[String]) -> Option<T>) -> Option<T> {
         let end = Instant::now() + limit;
         let mut lines = self.lines.lock().expect("log");
@@ -182,10 +182,10 @@ impl Log {
     }
 }
 
-/// Waits until the process with this number, which is nobody's of this program, is gone.
+/// Waits for the exit of a process that is not a child of this one.
 ///
 /// # Panics
-/// When it is still there after [`PATIENCE`].
+/// If it still exists after [`PATIENCE`].
 #[track_caller]
 pub fn wait_for_end_of(process: i32) {
     let end = Instant::now() + PATIENCE;
@@ -204,7 +204,7 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts `command` without input; what it prints is collected.
+    /// Starts `command` without input, and collects its output.
     pub fn start(command: &mut Command) -> Self {
         Self::spawn(command.stdin(Stdio::null()))
     }
@@ -233,34 +233,34 @@ impl Daemon {
         self.child.id()
     }
 
-    /// Everything that it wrote to standard error so far.
+    /// Its standard error so far.
     pub fn log(&self) -> String {
         self.stderr.text()
     }
 
-    /// Everything that it wrote to standard output so far.
+    /// Its standard output so far.
     pub fn output(&self) -> String {
         self.stdout.text()
     }
 
-    /// What `find` makes of standard output, waiting for it.
+    /// Waits until `find` returns a value for the lines of standard output.
     ///
     /// # Panics
-    /// When the process ends or [`PATIENCE`] does before `find` makes anything of it.
+    /// If the process ends or [`PATIENCE`] passes first.
     #[track_caller]
     pub fn wait_for_output<T>(&self, find: impl FnMut(&[String]) -> Option<T>) -> T {
         self.stdout.wait(PATIENCE, find).unwrap_or_else(|| panic!("did not become ready: {self}"))
     }
 
-    /// What `find` makes of standard output; `None` when the process ends or `limit` does before it makes anything of it.
+    /// As [`Daemon::wait_for_output`], but returns `None` if the process ends or `limit` passes first.
     pub fn find_output<T>(&self, limit: Duration, find: impl FnMut(&[String]) -> Option<T>) -> Option<T> {
         self.stdout.wait(limit, find)
     }
 
-    /// Waits until a line of standard error contains `text` and gives that line.
+    /// Waits until a line of standard error contains `text`, and returns that line.
     ///
     /// # Panics
-    /// When it does not come.
+    /// If the process ends or [`PATIENCE`] passes first.
     #[track_caller]
     pub fn wait_for_log(&self, text: &str) -> String {
         let find = |lines: &[String]| lines.iter().find(|line| line.contains(text)).cloned();
@@ -282,13 +282,13 @@ impl Daemon {
     /// Waits for the process to end by itself, for at most `limit`. Everything that it wrote is collected then.
     pub fn wait(&mut self, limit: Duration) -> Option<ExitStatus> {
         let status = wait(&mut self.child, limit)?;
-        // A child of its own may hold the pipes open: then what came until now has to do.
+        // A grandchild may hold the pipes open, so do not wait for them indefinitely.
         self.stdout.wait_for_end(Duration::from_secs(5));
         self.stderr.wait_for_end(Duration::from_secs(5));
         Some(status)
     }
 
-    /// Sends SIGINT until the process ends, as somebody at a terminal does, for at most `limit`.
+    /// Sends SIGINT repeatedly until the process ends, for at most `limit`.
     pub fn interrupt(&mut self, limit: Duration) -> Option<ExitStatus> {
         let end = Instant::now() + limit;
         while Instant::now() < end {
@@ -300,7 +300,7 @@ impl Daemon {
         None
     }
 
-    /// Kills the process as a power cut of the program would.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
@@ -334,7 +334,7 @@ impl Daemon {
 impl std::fmt::Display for Daemon {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let log = self.stderr.text();
-        // A daemon that logs each mishap of a hostile peer fills pages; its last words matter.
+        // The log can be very long; show only its end.
         let tail = log.char_indices().rev().nth(20_000).map_or(0, |(at, _)| at);
         write!(f, "{}\n{}\n{}", self.line, self.stdout.text(), &log[tail..])
     }
@@ -357,20 +357,20 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_hangs_is_killed_and_told_from_one_that_fails() {
+    fn hang_is_distinct_from_failure() {
         let hung = run(&mut shell("echo begun; exec sleep 60"), Duration::from_millis(200));
         assert!(hung.status.is_none() && hung.stdout == "begun\n", "{hung}");
         assert_eq!(run(&mut shell("exit 3"), PATIENCE).code(), Some(3));
     }
 
     #[test]
-    fn output_larger_than_a_pipe_does_not_block_the_process() {
+    fn large_output_does_not_block() {
         let outcome = run(&mut shell("head -c 1000000 /dev/zero | tr '\\0' x; echo late >&2"), PATIENCE);
         assert_eq!((outcome.stdout.len(), outcome.stderr.as_str()), (1_000_000, "late\n"));
     }
 
     #[test]
-    fn a_daemon_is_waited_for_by_what_it_says_and_dies_with_its_handle() {
+    fn daemon_is_killed_on_drop() {
         let mut daemon = Daemon::start(&mut shell("echo ready; echo first >&2; exec sleep 60"));
         daemon.wait_for_output(|lines| lines.iter().any(|line| line == "ready").then_some(()));
         assert_eq!(daemon.wait_for_log("fir"), "first");
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_a_process_said_is_there_when_it_has_ended() {
+    fn output_is_complete_after_exit() {
         for _ in 0..20 {
             let mut daemon = Daemon::start(&mut shell("seq 1 2000 >&2; echo last words >&2; exit 4"));
             assert_eq!(daemon.wait(PATIENCE).and_then(|status| status.code()), Some(4));
@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "no line with `never`")]
-    fn a_daemon_that_ends_without_the_awaited_line_fails_the_test_at_once() {
+    fn missing_log_line_fails_test() {
         Daemon::start(&mut shell("echo other >&2")).wait_for_log("never");
     }
 }

@@ -1,4 +1,4 @@
-//! Random numbers that can be repeated: every random test prints its seed, and takes it back from `LUNKEEP_SEED`.
+//! Reproducible random numbers: every randomized test prints its seed, which `LUNKEEP_SEED` overrides.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,7 +9,7 @@ use crate::report::full;
 pub struct Random(u64);
 
 impl Random {
-    /// The generator that `seed` starts.
+    /// A generator with this seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
@@ -47,10 +47,11 @@ impl Random {
     }
 }
 
-/// The seed that `LUNKEEP_SEED` gives; without it the test's own, the same in every run, or with `--full` a new one. It is
-/// printed either way, so that a failure can be repeated.
+/// The seed from `LUNKEEP_SEED`; by default a fixed one derived from `test`, or with `--full` a new one. It
+/// is printed so that a failure can be reproduced.
 ///
-/// What a quick run finds depends on the change under test alone; new seeds are for the long runs, which look for the rare.
+/// Fixed seeds make a quick run depend only on the change under test; long runs use new ones to find rare
+/// bugs.
 #[must_use]
 #[expect(clippy::print_stdout, reason = "the test runner shows it when the test fails")]
 pub fn seed(test: &str) -> u64 {

@@ -1,5 +1,5 @@
-//! A relay between an initiator and a target that notes every PDU, in the order of cause and effect: a PDU is noted before it is
-//! passed on, so whatever one side does because of it is noted later.
+//! A relay that records every PDU in causal order: a PDU is recorded before it is forwarded, so any reaction
+//! to it is recorded later.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use lunkeep_common::pdu::{
     FrameLimits, Framer, InitiatorHeader, InitiatorPdu, RawPdu, TargetHeader, TargetPdu,
 };
 
-/// A PDU that went through.
+/// A relayed PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Passed {
     /// From the initiator.
@@ -52,23 +52,23 @@ impl Relay {
         Self { portal, passed }
     }
 
-    /// Where to connect.
+    /// The address to connect to.
     #[must_use]
     pub const fn portal(&self) -> SocketAddr {
         self.portal
     }
 
-    /// Everything that went through so far.
+    /// The PDUs relayed so far.
     ///
     /// # Panics
-    /// When a relay thread panicked.
+    /// If a relay thread panicked.
     #[must_use]
     pub fn passed(&self) -> Vec<Passed> {
         self.passed.lock().unwrap().clone()
     }
 }
 
-/// Passes one direction on until it ends.
+/// Relays one direction until it ends.
 fn pump(
     mut from: TcpStream,
     mut to: TcpStream,

@@ -1,4 +1,4 @@
-//! What a test tells the reader of `tests/run` besides passing and failing: that it was skipped and why, and tables.
+//! Reports skipped tests and result tables to `tests/run`.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -9,8 +9,8 @@ pub fn test_name() -> String {
     std::thread::current().name().unwrap_or("main").to_owned()
 }
 
-/// Says that the running test, or the part `what` of it, does not run here. `tests/run` collects these lines in its table; a
-/// test that returns early without calling this would count as passed.
+/// Reports that the running test, or its part `what`, is skipped. `tests/run` lists these; a test that
+/// returned early without this call would count as passed.
 pub fn skip(what: &str, reason: &str) {
     let name = if what.is_empty() { test_name() } else { format!("{} ({what})", test_name()) };
     println!("SKIPPED {name}: {reason}");
@@ -23,7 +23,7 @@ pub fn table(name: &str, text: &str) {
     append("LUNKEEP_REPORTS", name, &format!("{}\n", text.trim_end()));
 }
 
-/// Whether the long variants of the suites were asked for (`tests/run --full`).
+/// Whether the long variants of the suites are enabled (`tests/run --full`).
 pub fn full() -> bool {
     std::env::var_os("LUNKEEP_FULL").is_some()
 }
@@ -34,7 +34,7 @@ fn append(variable: &str, file: &str, text: &str) {
     if !file.is_empty() {
         path.push(file);
     }
-    // One write call, so that the lines of tests that run side by side do not mix.
+    // One write call, so that the lines of concurrent tests do not mix.
     OpenOptions::new()
         .create(true)
         .append(true)

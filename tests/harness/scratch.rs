@@ -1,12 +1,12 @@
-//! Folders for tests that make many small images and care for their content, not for the disk: there each sync of each tool would wait
-//! for the writes of everything else that runs on the machine.
+//! In-memory directories for tests that create many small images. On disk, each sync would wait for the
+//! writes of everything else on the machine.
 
 use std::path::Path;
 
-/// An empty folder in memory, where the host has one that is open to all, else on disk. It goes away with the value.
+/// A temporary directory in `/dev/shm` if possible, else on disk.
 ///
 /// # Panics
-/// When there is no place for it.
+/// If neither can be created.
 #[must_use]
 pub fn folder() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");

@@ -1,7 +1,8 @@
-//! What simulations of clusters have in common: virtual time, what is on its way in it, and the hosts on which nodes run. [`network`] is what lies
-//! between nodes, [`members`] are nodes that agree on who is there, and [`runs`] has many runs and what takes a safeguard away.
+//! A discrete-event simulator for clusters: virtual time, an event queue, and the nodes' hosts. [`network`]
+//! models the links, [`members`] runs the membership protocol, and [`runs`] executes many seeds and control
+//! runs.
 //!
-//! Times are in microseconds. Whatever happens in a run comes from its seed.
+//! Times are in microseconds. A run is determined by its seed.
 
 pub mod members;
 pub mod network;
@@ -14,14 +15,14 @@ use std::time::Duration;
 use crate::random::Random;
 use runs::Findings;
 
-/// The microseconds of a millisecond.
+/// Microseconds per millisecond.
 pub const MS: u64 = 1_000;
 const SECOND: u64 = 1_000 * MS;
 const DAY: u64 = 86_400 * SECOND;
 
-/// How long something takes: always the same, or by chance.
+/// A fixed or random delay.
 pub trait Delay {
-    /// The time that it takes now.
+    /// Draws the delay.
     fn choose(self, random: &mut Random) -> u64;
 }
 
@@ -37,24 +38,24 @@ impl Delay for Range<u64> {
     }
 }
 
-/// The machine on which a node runs: it dies and starts again, stands still, and has its own idea of the time.
+/// A node's host, which can crash, restart and pause, and has its own clock.
 #[derive(Clone, Debug, Default)]
 struct Host {
     alive: bool,
-    /// Counts the starts.
+    /// The incarnation: the number of starts.
     life: u32,
-    /// When it stands still, and whether its clock does too.
+    /// The last pause, and whether the clock stops during it.
     paused: Range<u64>,
     clock_stops: bool,
-    /// What its clock has not seen of the time, and how much it is ahead.
+    /// The time that its clock has missed, and its offset.
     missed: u64,
     ahead: u64,
-    /// By how many parts in a million it is fast.
+    /// Clock drift in parts per million.
     fast: u64,
 }
 
 impl Host {
-    /// What the clock has missed in the last pause.
+    /// The time that the clock has missed in the last pause.
     fn stood_still(&self, now: u64) -> u64 {
         if self.clock_stops { now.min(self.paused.end) - self.paused.start } else { 0 }
     }
@@ -62,29 +63,29 @@ impl Host {
 
 #[derive(Debug)]
 struct Due<E> {
-    /// To whom it happens, and in which life alone.
+    /// The node that receives the event, and the incarnation to which it is restricted.
     node: Option<usize>,
     life: Option<u32>,
     event: E,
 }
 
-/// A run. `E` is what can happen in it, and iterating gives that in its order.
+/// A run with events of type `E`. Iterating yields them in time order.
 #[derive(Debug)]
 pub struct Simulation<E> {
-    /// Decides whatever is left to chance.
+    /// The source of all randomness.
     pub random: Random,
     /// The time since the beginning.
     pub now: u64,
-    /// What the run has shown so far.
+    /// The results so far.
     pub found: Findings,
     hosts: Vec<Host>,
-    /// By time, and then in the order in which it was set going.
+    /// By time, and then in the order of scheduling.
     due: BTreeMap<(u64, u64), Due<E>>,
     serial: u64,
 }
 
 impl<E> Simulation<E> {
-    /// A run with so many hosts, on which nothing runs yet. Their clocks run alike to within 2 %.
+    /// A run with `hosts` hosts, none started yet. Their clock rates agree to within 2 %.
     #[must_use]
     pub fn new(seed: u64, hosts: usize) -> Self {
         let mut random = Random::new(seed);
@@ -99,28 +100,28 @@ impl<E> Simulation<E> {
         self.due.insert((time, self.serial), Due { node, life, event: event.into() });
     }
 
-    /// Something happens after this time.
+    /// Schedules a global event.
     pub fn at(&mut self, after: impl Delay, event: impl Into<E>) {
         self.set_going(after, None, None, event);
     }
 
-    /// Something reaches a node after this time, whoever runs there by then. Nothing comes of it when nobody does.
+    /// Schedules an event for any incarnation of a node. It is dropped if the node is down by then.
     pub fn reach(&mut self, node: usize, after: impl Delay, event: impl Into<E>) {
         self.set_going(after, Some(node), None, event);
     }
 
-    /// A node does something after this time, unless it has died by then.
+    /// Schedules an event for the current incarnation of a node.
     pub fn own(&mut self, node: usize, after: impl Delay, event: impl Into<E>) {
         self.set_going(after, Some(node), Some(self.hosts[node].life), event);
     }
 
-    /// A promise was broken. The first one counts.
+    /// Records an invariant violation. Only the first is kept.
     pub fn wrong(&mut self, what: impl std::fmt::Display) {
         let now = self.now;
         self.found.wrong.get_or_insert_with(|| format!("{what} (after {now} us)"));
     }
 
-    /// A node starts on its host, which was booted just now or long ago.
+    /// Starts a node, with a random host uptime.
     pub fn start(&mut self, node: usize) {
         let ahead = if self.random.one_in(2) { 0..60 * SECOND } else { 0..90 * DAY }.choose(&mut self.random);
         let Host { life, fast, .. } = self.hosts[node];
@@ -128,30 +129,30 @@ impl<E> Simulation<E> {
             Host { alive: true, life: life + 1, missed: self.now, ahead, fast, ..Host::default() };
     }
 
-    /// A node dies.
+    /// Kills a node.
     pub fn kill(&mut self, node: usize) {
         self.hosts[node].alive = false;
     }
 
-    /// Whether a node runs, or stands still.
+    /// Whether a node is running or paused.
     #[must_use]
     pub fn is_alive(&self, node: usize) -> bool {
         self.hosts[node].alive
     }
 
-    /// The number of a node's life.
+    /// A node's incarnation number.
     #[must_use]
     pub fn life(&self, node: usize) -> u32 {
         self.hosts[node].life
     }
 
-    /// Whether nothing will be heard of a node for so long.
+    /// Whether a node is dead, or stays paused for longer than `time`.
     #[must_use]
     pub fn is_silent(&self, node: usize, time: u64) -> bool {
         !self.is_alive(node) || self.hosts[node].paused.end > self.now + time
     }
 
-    /// A node stands still until then, with its clock or without it. What reaches it meanwhile is there when it goes on, in its order.
+    /// Pauses a node, and optionally its clock, until `until`. Its events are deferred in order.
     pub fn pause(&mut self, node: usize, until: u64, clock_stops: bool) {
         if !self.is_silent(node, 0) {
             let (now, host) = (self.now, &mut self.hosts[node]);
@@ -160,7 +161,7 @@ impl<E> Simulation<E> {
         }
     }
 
-    /// A node that stands still goes on now.
+    /// Resumes a paused node now.
     pub fn wake(&mut self, node: usize) {
         if self.hosts[node].paused.end <= self.now {
             return;
@@ -176,7 +177,7 @@ impl<E> Simulation<E> {
         }
     }
 
-    /// The time as a node sees it. It does not go back while the node lives.
+    /// A node's clock, which is monotonic within an incarnation.
     #[must_use]
     pub fn clock(&self, node: usize) -> Duration {
         let host = &self.hosts[node];
@@ -184,12 +185,12 @@ impl<E> Simulation<E> {
         Duration::from_micros(host.ahead + seen + seen * host.fast / 1_000_000)
     }
 
-    /// A node's clock jumps ahead.
+    /// Advances a node's clock.
     pub fn leap(&mut self, node: usize, time: u64) {
         self.hosts[node].ahead += time;
     }
 
-    /// Some of so many nodes, more than half and often all of them. `last` is there only when all are.
+    /// A random majority of `nodes` nodes, often all. It includes `last` only if it includes all.
     pub fn most(&mut self, nodes: usize, last: usize) -> BTreeSet<usize> {
         let half = nodes / 2 + 1;
         let len = if self.random.one_in(2) { nodes } else { half + self.random.index(nodes - half + 1) };
@@ -221,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_stood_still_meets_everything_in_its_order_and_one_that_died_nothing_of_its_own() {
+    fn pause_defers_and_restart_drops_events() {
         let mut sim = Simulation::<&str>::new(1, 2);
         (0..2).for_each(|node| sim.start(node));
         sim.pause(0, u64::MAX, true);

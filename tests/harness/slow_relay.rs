@@ -1,4 +1,4 @@
-//! A relay that carries a fixed number of bits per second in each direction, with a deep buffer before it.
+//! A relay with a bandwidth limit in each direction, behind a deep buffer.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const CHUNK_LEN: usize = 16 << 10;
-/// Up to 16 MiB, as in a router with too much memory.
+/// Up to 16 MiB, to simulate bufferbloat.
 const CHUNKS_BUFFERED: usize = 1024;
 
 /// A running relay. It serves until the process ends.
@@ -42,7 +42,7 @@ impl SlowRelay {
         relay
     }
 
-    /// Where to connect.
+    /// The address to connect to.
     #[must_use]
     pub const fn portal(&self) -> SocketAddr {
         self.portal

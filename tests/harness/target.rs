@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::process::{self, Daemon, Outcome, PATIENCE};
 
-/// The programs under test, which Cargo builds for a suite: `Programs { … env!("CARGO_BIN_EXE_…") }`, by [`crate::programs!`].
+/// Paths of the programs under test, which Cargo builds for a suite. Create it with [`crate::programs!`].
 #[derive(Clone, Copy, Debug)]
 pub struct Programs {
     /// `lunkeep-target`
@@ -20,7 +20,7 @@ pub struct Programs {
     pub initiator: &'static str,
 }
 
-/// The programs under test, from within a suite (Cargo tells only suites where they are).
+/// The programs under test. A macro, because Cargo provides their paths only when it compiles a suite.
 #[macro_export]
 macro_rules! programs {
     () => {
@@ -32,17 +32,17 @@ macro_rules! programs {
 }
 
 impl Programs {
-    /// Runs `lunkeep-target` to its end.
+    /// Runs `lunkeep-target` to completion.
     pub fn target<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Outcome {
         process::run(Command::new(self.target).args(arguments), PATIENCE * 2)
     }
 
-    /// Runs `lunkeep-initiator` to its end.
+    /// Runs `lunkeep-initiator` to completion.
     pub fn initiator<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Outcome {
         process::run(Command::new(self.initiator).args(arguments), PATIENCE * 2)
     }
 
-    /// Runs `lunkeep-target ctl` against a target, which must do what it is told, and gives what it says.
+    /// Runs `lunkeep-target ctl`, which must succeed, and returns its JSON response.
     #[track_caller]
     pub fn ctl(&self, target: &Target, arguments: &[&str]) -> Value {
         let socket = target.text(&target.document["control"]);
@@ -59,14 +59,15 @@ pub struct Target {
 }
 
 impl Target {
-    /// Serves what the flags say on a free port of the loopback interface.
+    /// Starts `serve` with these flags on a free loopback port.
     pub fn serve<A: AsRef<OsStr>>(programs: Programs, arguments: impl IntoIterator<Item = A>) -> Self {
         let mut command = Command::new(programs.target);
         command.args(["serve", "--json", "--listen", "127.0.0.1:0"]).args(arguments);
         Self::start(command)
     }
 
-    /// Serves what a configuration file says, with these environment variables. The file must name its portals.
+    /// Starts `serve` with a configuration file, which must name its portals, and these environment
+    /// variables.
     pub fn configured(programs: Programs, config: &Path, variables: &[(&str, &str)]) -> Self {
         let mut command = Command::new(programs.target);
         command.args(["serve", "--json"]).arg(config).envs(variables.iter().copied());
@@ -81,7 +82,7 @@ impl Target {
         Self { daemon, document, finished: false }
     }
 
-    /// What `serve --json` printed.
+    /// The document that `serve --json` printed.
     pub fn document(&self) -> &Value {
         &self.document
     }
@@ -111,7 +112,7 @@ impl Target {
         &mut self.daemon
     }
 
-    /// What it logged so far.
+    /// Its log so far.
     pub fn log(&self) -> String {
         self.daemon.log()
     }
@@ -171,18 +172,18 @@ impl Drop for Target {
     }
 }
 
-/// A folder for one test, with paths as text for command lines. It goes away with the value.
+/// A temporary directory for one test, with paths as text for command lines. It is removed on drop.
 #[derive(Debug)]
 pub struct Folder(tempfile::TempDir);
 
 impl Folder {
-    /// A new, empty folder.
+    /// Creates an empty directory.
     #[expect(clippy::new_without_default, reason = "a default should not touch the disk")]
     pub fn new() -> Self {
         Self(tempfile::Builder::new().prefix("lunkeep-").tempdir().expect("a folder for temporary files"))
     }
 
-    /// The folder itself.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         self.0.path()
     }
@@ -197,7 +198,7 @@ impl Folder {
         self.file(name).to_str().expect("a UTF-8 path").to_owned()
     }
 
-    /// Writes a file and gives its path.
+    /// Writes a file and returns its path.
     pub fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         let path = self.file(name);
         std::fs::write(&path, content).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
@@ -205,5 +206,5 @@ impl Folder {
     }
 }
 
-/// How long one run of a foreign tool may take.
+/// Timeout for one run of an external tool.
 pub const TOOL_LIMIT: Duration = Duration::from_secs(120);

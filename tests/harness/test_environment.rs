@@ -1,4 +1,4 @@
-//! Identifiers and time for the image room that are the same in every run.
+//! Deterministic identifiers and time for the image formats.
 
 use std::io;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use uuid::{Builder, Uuid};
 
 use crate::random::Random;
 
-/// Identifiers counted from one, and a clock that stands still.
+/// GUIDs derived from a counter, and a fixed clock.
 #[derive(Debug, Default)]
 pub struct TestEnvironment {
     made: AtomicU64,
 }
 
 impl TestEnvironment {
-    /// A new one, as formats want it.
+    /// A new environment, as the trait object that the formats take.
     #[must_use]
     pub fn shared() -> Arc<dyn Environment> {
         Arc::new(Self::default())

@@ -1,4 +1,4 @@
-//! Debian's tgt as a foreign target, in a process of its own that disturbs no other: own port, own control socket, no root.
+//! Runs Debian's tgt as a third-party target, isolated by its own port and control socket, and without root.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -14,15 +14,15 @@ pub const IQN: &str = "iqn.2024-01.invalid.lunkeep:tgt";
 /// The LUN of the disk; LUN 0 is tgt's own controller.
 pub const LUN: u16 = 1;
 
-/// A running `tgtd` that serves one disk image to everybody.
+/// A running `tgtd` that serves one disk image to any initiator.
 pub struct Tgt {
     daemon: Daemon,
     socket: std::path::PathBuf,
     portal: SocketAddr,
 }
 
-/// It keeps the memory of long commands. Otherwise glibc gives some of it back each time, depending on what came before, and tgt is then slower by
-/// half and more: nothing that a comparison should depend on.
+/// Keeps glibc from returning the memory of large commands to the kernel. That depends on earlier allocations
+/// and can slow tgt by half or more, which would distort comparisons.
 const KEEPS_MEMORY: [(&str, &str); 2] =
     [("MALLOC_MMAP_THRESHOLD_", "33554432"), ("MALLOC_TRIM_THRESHOLD_", "268435456")];
 
@@ -30,7 +30,7 @@ impl Tgt {
     /// Serves the raw image `disk`, with control socket and lock in `folder`.
     ///
     /// # Panics
-    /// When tgt is missing (ask [`foreign::available`] for `tgtd` and `tgtadm` first) or refuses a command.
+    /// If tgt is missing (check [`foreign::available`] for `tgtd` and `tgtadm` first) or refuses a command.
     pub fn serve(folder: &Path, disk: &Path) -> Self {
         // tgtd cannot choose a port by itself. Another process may take the free one in between: then try another.
         for _ in 0..10 {
@@ -95,7 +95,7 @@ impl Tgt {
         self.admin(&["--lld", "iscsi", "--op", "bind", "--mode", "account", "--tid", "1", "--user", user]);
     }
 
-    /// Answers initiators that ask for mutual CHAP.
+    /// Sets the target's credential for mutual CHAP.
     pub fn prove_itself(&self, user: &str, secret: &str) {
         let new =
             ["--lld", "iscsi", "--op", "new", "--mode", "account", "--user", user, "--password", secret];
@@ -130,7 +130,7 @@ impl Tgt {
         self.daemon.is_alive()
     }
 
-    /// Runs `tgtadm` and gives what it printed.
+    /// Runs `tgtadm` and returns its output.
     pub fn admin(&self, arguments: &[&str]) -> String {
         let mut command: Command = foreign::command("tgtadm");
         command.args(["-C", "1"]).args(arguments).env("TGT_IPC_SOCKET", &self.socket);

@@ -1,8 +1,9 @@
-//! What a program does to the files and names of a folder, followed by strace, and what a power cut at any moment of it may leave.
+//! Records a program's changes to a directory with strace, and enumerates the states that a power cut could
+//! leave.
 //!
-//! [`CrashFile`](crate::crash_file::CrashFile) does that for one file below the library. This is for whole programs: several files, and the
-//! names by which they are found, which are durable only after the folder was synced. Everything that no completed sync covers may be there,
-//! be missing or be torn between two sectors, each change for itself, names included.
+//! [`CrashFile`](crate::crash_file::CrashFile) does this for one file in-process. This module covers whole
+//! programs: several files, and directory entries, which are durable only after the directory is synced. Each
+//! change that no completed sync covers may independently be present, missing, or torn at sector boundaries.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{ControlFlow, Range};
@@ -18,11 +19,11 @@ use crate::random::Random;
 use crate::test_environment::TestEnvironment;
 use crate::{crash, foreign, process, report};
 
-/// Calls that change files or names, say which file a number is, or sync.
+/// System calls that change files or names, create descriptors, or sync.
 const CALLS: &str = "?open,openat,?dup,?dup2,?dup3,fcntl,pwrite64,pwritev,?pwritev2,write,ftruncate,fallocate,fdatasync,fsync,\
                      ?link,linkat,?rename,?renameat,renameat2,?unlink,unlinkat";
 
-/// Whether strace is there and may trace; if not, the running test is reported as skipped.
+/// Whether strace is installed and permitted; if not, the running test is reported as skipped.
 #[must_use]
 pub fn available() -> bool {
     if !foreign::available(&["strace"]) {
@@ -36,26 +37,26 @@ pub fn available() -> bool {
     may.success()
 }
 
-/// A folder of images, and the file that strace writes about it.
+/// A directory of images, and its strace output file.
 #[derive(Debug)]
 pub struct Recording {
     folder: PathBuf,
     trace: PathBuf,
-    /// The files as they were before, durable.
+    /// The initial, durable content of the files.
     before: BTreeMap<String, MemoryFile>,
 }
 
 impl Recording {
-    /// Takes the files in `folder` for durable. The trace goes to `trace`, outside of it.
+    /// Takes the files in `folder` as the durable initial state. `trace` must be outside of it.
     ///
     /// # Panics
-    /// When they cannot be read.
+    /// If they cannot be read.
     #[must_use]
     pub fn of(folder: &Path, trace: &Path) -> Self {
         Self::new(folder, trace, true)
     }
 
-    /// As [`Recording::of`], but with empty files: for who only counts what is done.
+    /// As [`Recording::of`], but treats the files as empty: for tests that only count operations.
     ///
     /// # Panics
     /// As [`Recording::of`].
@@ -84,7 +85,7 @@ impl Recording {
         Self { folder: folder.to_owned(), trace: trace.to_owned(), before }
     }
 
-    /// The program under strace. It is the process that is started; strace is a child of it.
+    /// A command that runs `program` under strace. The program is the direct child, and strace a child of it.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut strace = foreign::command("strace");
@@ -105,16 +106,17 @@ impl Recording {
         strace
     }
 
-    /// This moment, for [`Cut::moments`]: everything that a program did before it answered somebody comes before it.
+    /// The current position in the trace, for [`Cut::moments`]. It follows every call that preceded a
+    /// response already received.
     #[must_use]
     pub fn now(&self) -> usize {
         std::fs::metadata(&self.trace).map_or(0, |m| usize::try_from(m.len()).unwrap_or(usize::MAX))
     }
 
-    /// What happened, when the process `id` has ended.
+    /// Waits for the trace of process `id` to end, and parses it.
     ///
     /// # Panics
-    /// When that does not come to be in time, or the trace makes no sense.
+    /// On timeout, or if the trace is malformed.
     #[must_use]
     pub fn finish(self, id: u32) -> History {
         let until = std::time::Instant::now() + process::PATIENCE;
@@ -126,7 +128,7 @@ impl Recording {
         History::parse(&self.folder, self.before, &text)
     }
 
-    /// Whether the end of the trace is that of the process `id`: its first thread ends last.
+    /// Whether the trace ends with the exit of process `id`, whose main thread exits last.
     fn ended(&self, id: u32) -> bool {
         let Ok(file) = std::fs::File::open(&self.trace) else { return false };
         let from = file.metadata().map_or(0, |m| m.len()).saturating_sub(4096);
@@ -140,10 +142,10 @@ impl Recording {
     }
 }
 
-/// What a sync is of, for those who leave one out.
+/// The object of a sync, for controls that ignore some syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Synced<'a> {
-    /// The names in the folder.
+    /// The directory entries.
     Folder,
     /// A file, by the name that it was first seen under.
     File(&'a str),
@@ -152,7 +154,7 @@ pub enum Synced<'a> {
 #[derive(Clone, Debug)]
 enum Change {
     File(usize, FileChange),
-    /// Names that come to mean a file, and names that are gone.
+    /// A directory entry that is set, and one that is removed.
     Names {
         set: Option<(String, usize)>,
         gone: Option<String>,
@@ -168,39 +170,39 @@ enum Target {
 #[derive(Debug)]
 enum Event {
     Change(Change),
-    /// A sync that has ended, of what was done before the event `covers`.
+    /// A completed sync, which covers the events before number `covers`.
     Sync {
         of: Target,
         covers: usize,
     },
 }
 
-/// What a program did to a folder.
+/// A program's changes to a directory.
 #[derive(Debug)]
 pub struct History {
-    /// The files, by number: those from before, then new ones, which are empty at first. With the first name of each.
+    /// The files with their first names, by number: the initial ones, then new ones, which start empty.
     files: Vec<(String, MemoryFile)>,
     names: BTreeMap<String, usize>,
-    /// Events with the moments at which they had ended.
+    /// Events with the trace positions at which they completed.
     events: Vec<(usize, Event)>,
 }
 
-/// What a power cut left.
+/// A possible state of the directory after a power cut.
 #[derive(Debug)]
 pub struct Cut {
     /// The files by name, as the next start finds them.
     pub names: BTreeMap<String, MemoryFile>,
-    /// The moments at which the power may have gone.
+    /// The trace positions at which the power may have failed.
     pub moments: Range<usize>,
-    /// What is there and what is not, for the message of a failing test.
+    /// Which changes survived, for failure messages.
     pub story: String,
 }
 
-/// Follows a trace line by line.
+/// Parses a trace line by line.
 struct Follower<'a> {
     folder: &'a Path,
     history: History,
-    /// What a number of an open file means.
+    /// The object of each open descriptor.
     open: HashMap<i64, Target>,
     /// The names as the program sees them.
     now: BTreeMap<String, usize>,
@@ -261,9 +263,9 @@ impl History {
         self.events.is_empty()
     }
 
-    /// Shows `visit` what power cuts may leave: after each change and sync everything, nothing, each single change missing and alone,
-    /// torn writes and random choices of what is not durable; at most `per_event`, chosen at random where there are more. Only syncs
-    /// for which `works` says so do what they promise. Answers how many there were.
+    /// Calls `visit` with possible states after a power cut, and returns their number. After each event, of
+    /// the changes that are not durable: all, none, each one missing or alone, torn writes and random
+    /// subsets. At most `per_event` are sampled. Only syncs for which `works` is true are effective.
     pub fn cuts<B>(
         &self,
         works: impl Fn(Synced<'_>) -> bool,
@@ -351,7 +353,7 @@ impl Change {
         }
     }
 
-    /// Files may share their bytes with other cuts: who changes one takes a copy.
+    /// Applies the surviving part of the change. Files are copy-on-write, so other cuts are unaffected.
     fn make(&self, kept: &Kept, files: &mut [MemoryFile], names: &mut BTreeMap<String, usize>) {
         match self {
             _ if *kept == Kept::Nothing => {}
@@ -398,7 +400,7 @@ fn choices(pending: &[(usize, &Change)], most: usize, random: &mut Random) -> Ve
         };
         all.push((0..len).map(|_| kept(random)).collect());
     }
-    // Everything and nothing always; of the rest a fair choice.
+    // Always all and none, and a random sample of the rest.
     while all.len() > most.max(2) {
         let victim = 2 + random.index(all.len() - 2);
         all.swap_remove(victim);
@@ -407,7 +409,8 @@ fn choices(pending: &[(usize, &Change)], most: usize, random: &mut Random) -> Ve
 }
 
 impl Follower<'_> {
-    /// One whole call, `name(arguments) = result`, that had ended at `at`, and began when there were `covers` events.
+    /// Handles one complete call, `name(arguments) = result`, that ended at `at` and began after `covers`
+    /// events.
     fn call(&mut self, call: &str, at: usize, covers: usize) {
         let Some((name, rest)) = call.split_once('(') else { return };
         let Some((arguments, result)) = rest.rsplit_once(" = ") else { return };
@@ -434,7 +437,7 @@ impl Follower<'_> {
             }
             "pwrite64" | "pwritev" | "pwritev2" => {
                 if let Some(Target::File(file)) = target {
-                    // The offset is behind the bytes and their number; pwritev2 has flags behind it.
+                    // The offset follows the data and its length; pwritev2 has flags after it.
                     let last = words.len() - if name == "pwritev2" { 2 } else { 1 };
                     let mut bytes: Vec<u8> = strings.concat();
                     bytes.truncate(usize::try_from(result).unwrap_or(0));
@@ -445,7 +448,7 @@ impl Follower<'_> {
                     )));
                 }
             }
-            // Of the programs here, who gives no offset appends: to a log, or to a new file.
+            // The traced programs use write(2) only to append, to a log or a new file.
             "write" => {
                 if let Some(Target::File(file)) = target {
                     let len = || self.history.files[file].1.len().expect("memory");
@@ -489,7 +492,7 @@ impl Follower<'_> {
             "rename" | "renameat" | "renameat2" => {
                 if let [Some(from), Some(to)] = [self.name(&strings, 0), self.name(&strings, 1)]
                     && let Some(file) = self.now.get(&from).copied()
-                    // One name of a file over another of the same file changes nothing.
+                    // Renaming over another link to the same file does nothing.
                     && self.now.get(&to) != Some(&file)
                 {
                     self.names(Some((to, file)), Some(from), at);
@@ -514,7 +517,7 @@ impl Follower<'_> {
         self.history.events.push((at, Event::Change(Change::Names { set, gone })));
     }
 
-    /// The name in the folder that the path in `strings` is.
+    /// The file name of the path `strings[index]`, if it is in the directory.
     fn name(&self, strings: &[Vec<u8>], index: usize) -> Option<String> {
         let path = PathBuf::from(String::from_utf8(strings.get(index)?.clone()).ok()?);
         (path.parent() == Some(self.folder)).then(|| path.file_name()?.to_str().map(str::to_owned)).flatten()
@@ -556,10 +559,11 @@ fn strings(arguments: &str) -> Vec<Vec<u8>> {
 }
 
 impl Cut {
-    /// Opens the image `name` with its parents, which must be sound, and answers what it reads as: read-only, and then as a writer finds it.
+    /// Checks the image `name` with its parents, and returns its content, which must be the same when opened
+    /// read-only and writable.
     ///
     /// # Errors
-    /// What is wrong.
+    /// Fails if the image is missing or damaged, or the two opens differ.
     pub fn reads(&self, format: Format, name: &str) -> Result<Vec<u8>, String> {
         let folder = Folder::default();
         for (name, file) in &self.names {
@@ -597,7 +601,7 @@ mod tests {
         text.bytes().map(|byte| format!("\\x{byte:02x}")).collect()
     }
 
-    /// A new file gets its content and its name; thread 8 comes in between.
+    /// A new file is written, synced and renamed; thread 8 writes during the sync.
     fn history() -> History {
         let (old, new, folder) = (hex("/f/old"), hex("/f/new"), hex("/f"));
         let trace = format!(
@@ -617,7 +621,7 @@ mod tests {
         History::parse(Path::new("/f"), BTreeMap::from([("old".to_owned(), MemoryFile::with_len(1))]), &trace)
     }
 
-    /// What "old" may be after a cut: its length, whether `ab` is in it, whether `c` is.
+    /// The possible states of "old" after a cut: its length, and whether it contains `ab` and `c`.
     fn seen(
         history: &History,
         works: impl Fn(Synced<'_>) -> bool,
@@ -639,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_sync_covers_is_there_once_the_name_is_and_what_came_during_it_may_not_be() {
+    fn sync_covers_only_earlier_writes() {
         let history = history();
         assert_eq!(history.len(), 6, "{history:?}");
         assert_eq!(
@@ -649,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_sync_of_the_file_its_name_may_be_there_before_its_content() {
+    fn unsynced_rename_can_lose_content() {
         let without = seen(&history(), |synced| synced != Synced::File("new"));
         assert!(without.contains(&(0, false, false)), "{without:?}");
     }

@@ -3,7 +3,7 @@
 use lunkeep_target::device::{CommandLimits, Identity, LogicalUnitConfig, MediumShape, TaskLimits};
 use lunkeep_target::image::Disk;
 
-/// The unit of `disk`, as the program would make it of an image without settings.
+/// The default configuration of a logical unit for `disk`.
 #[must_use]
 pub fn device(disk: &dyn Disk, naa: Vec<u8>, serial: String) -> LogicalUnitConfig {
     let shape = disk.geometry();

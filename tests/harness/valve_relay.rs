@@ -1,12 +1,12 @@
-//! A relay between an initiator and a target that can be shut, as a network goes away: with a word (connections break, new ones are
-//! refused) or without one (nothing comes through, and nobody is told). What was sent into a silent one arrives when it is opened again.
+//! A TCP relay that simulates network outages: either connections are closed and refused, or traffic stalls
+//! without notice. Stalled data is delivered when the relay is reopened.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 
-/// How it is shut.
+/// The state of the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Valve {
     /// Everything passes.
@@ -52,7 +52,7 @@ impl ValveRelay {
         relay
     }
 
-    /// Where to connect.
+    /// The address to connect to.
     #[must_use]
     pub const fn portal(&self) -> SocketAddr {
         self.portal
@@ -119,7 +119,7 @@ impl ValveRelay {
                     break;
                 }
             }
-            // The end of a connection is news too.
+            // Hold back the close too.
             relay.wait_until_not_silent();
             drop((from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both)));
         });

@@ -1,7 +1,7 @@
 //! A scripted iSCSI peer: PDUs as bytes, well-formed or not, over a real socket.
 //!
-//! Written without the code under test, so that a mistake there cannot hide itself, and without its rules, so that it can say what
-//! no initiator would. RFC 7143 §11 has the layouts.
+//! It shares no code with the product, so that a bug there cannot cancel out, and enforces no rules, so that
+//! it can send invalid PDUs. RFC 7143 §11 has the layouts.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
 
-/// How long a target may take to answer a peer. Generous: it only bounds a failure.
+/// Timeout for a response. Generous: it only bounds a failure.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The initiator name of a peer that was not told another.
+/// The default initiator name.
 pub const INITIATOR: &str = "iqn.2024-01.invalid.lunkeep:peer";
 
 /// Opcodes (RFC 7143 §11.2.1.2).
@@ -37,8 +37,8 @@ pub mod opcode {
     pub const REJECT: u8 = 0x3f;
 }
 
-/// A PDU: basic header segment, additional header segments and data segment. The two length fields are filled in when it is
-/// sent, unless [`Frame::lie`] was told other lengths.
+/// A PDU: basic header segment, additional header segments and data segment. The two length fields are filled
+/// in when it is sent, unless [`Frame::lie`] overrides them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     /// The basic header segment.
@@ -146,13 +146,13 @@ pub struct Digests {
 /// Status class and detail of a login that was refused (RFC 7143 §11.13.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// 1 redirection, 2 the initiator's fault, 3 the target's.
+    /// 1 redirection, 2 initiator error, 3 target error.
     pub class: u8,
-    /// What exactly.
+    /// Status-Detail.
     pub detail: u8,
 }
 
-/// How a command ended.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// SCSI status; 00h is GOOD.
@@ -189,18 +189,18 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Connects and says nothing.
+    /// Connects without logging in.
     ///
     /// # Panics
-    /// When nobody listens.
+    /// If the connection fails.
     pub fn connect(portal: SocketAddr) -> Self {
         Self::over(TcpStream::connect(portal).unwrap_or_else(|error| panic!("connect to {portal}: {error}")))
     }
 
-    /// A peer on a connection that was made with other socket options.
+    /// A peer on an existing connection, for custom socket options.
     ///
     /// # Panics
-    /// When the socket takes no options.
+    /// If the timeouts cannot be set.
     pub fn over(stream: TcpStream) -> Self {
         stream.set_read_timeout(Some(PATIENCE)).expect("socket option");
         stream.set_write_timeout(Some(PATIENCE)).expect("socket option");
@@ -208,10 +208,11 @@ impl Peer {
         Self { stream, digests: Digests::default(), cmd_sn: 1, exp_stat_sn: 0, tag: 1, tsih: 0 }
     }
 
-    /// A normal session of [`INITIATOR`] with `target`, without authentication and digests. `isid` tells sessions apart.
+    /// Logs in to `target` as [`INITIATOR`], without authentication and digests. `isid` distinguishes
+    /// sessions.
     ///
     /// # Panics
-    /// When the target refuses.
+    /// If the target refuses.
     pub fn login(portal: SocketAddr, target: &str, isid: u16) -> Self {
         Self::login_with(portal, target, isid, &[]).expect("login")
     }
@@ -232,7 +233,7 @@ impl Peer {
         Self::log_in(portal, target, isid, (0, 0), None, keys)
     }
 
-    /// As [`Peer::login_with`], once a user's name and secret are proved by CHAP.
+    /// As [`Peer::login_with`], after CHAP authentication with a user name and secret.
     ///
     /// # Errors
     /// When the target refuses with a status.
@@ -246,8 +247,8 @@ impl Peer {
         Self::log_in(portal, target, isid, (0, 0), Some(user), keys)
     }
 
-    /// A further connection of a session, or one in place of its connection with this CID: the `isid` and `tsih` of the session
-    /// name it. Command numbers are the session's: copy them from the other connection's peer.
+    /// Adds a connection to the session with this `isid` and `tsih`, or reinstates its connection `cid`.
+    /// CmdSN belongs to the session: copy it from the other connection's peer.
     ///
     /// # Errors
     /// When the target refuses with a status.
@@ -262,7 +263,7 @@ impl Peer {
         Self::log_in(portal, target, isid, (tsih, cid), None, keys)
     }
 
-    /// As [`Peer::join`], once a user's name and secret are proved by CHAP.
+    /// As [`Peer::join`], after CHAP authentication with a user name and secret.
     ///
     /// # Errors
     /// When the target refuses with a status.
@@ -352,8 +353,8 @@ impl Peer {
                 self.digests = digests;
                 return Ok(());
             }
-            // The target offers keys of its own first. It gets no digest that the test did not ask for, and its own way
-            // in all else.
+            // The target has offered keys of its own. Decline digests that the test did not request, and
+            // accept the rest.
             let open =
                 said.into_iter().filter(|(key, _)| !offered(keys, key) && !DECLARED.contains(&key.as_str()));
             replies = open
@@ -362,13 +363,14 @@ impl Peer {
         }
     }
 
-    /// One request of a login, and its answer. `session` is its TSIH, 0 for a new one, and the CID.
+    /// Sends one login request and returns the response. The pair is the TSIH (0 for a new session) and the
+    /// CID.
     ///
     /// # Errors
     /// When the target refuses with a status.
     ///
     /// # Panics
-    /// When the target answers with anything else than a login response.
+    /// If the reply is not a Login Response.
     pub fn login_step(
         &mut self,
         flags: u8,
@@ -394,7 +396,8 @@ impl Peer {
         self.send_bytes(&bytes);
     }
 
-    /// Sends bytes as they are. A target that has already closed the connection is no error: what it answered tells more.
+    /// Sends raw bytes. Write errors are ignored: if the target has closed the connection, its response is
+    /// more informative.
     pub fn send_bytes(&mut self, bytes: &[u8]) {
         drop(self.stream.write_all(bytes));
     }
@@ -404,15 +407,15 @@ impl Peer {
         self.stream.local_addr().expect("a connected socket")
     }
 
-    /// Sends a PDU as long as the target takes bytes. `false` when it has not taken all of it for a while: it holds the peer
-    /// back, and the connection is of no more use for sending.
+    /// Sends a PDU with a short timeout. `false` if the target applies back-pressure; part of the PDU may
+    /// have been sent, so nothing more can follow.
     pub fn send_what_fits(&mut self, frame: &Frame) -> bool {
         self.stream.set_write_timeout(Some(Duration::from_millis(300))).expect("socket option");
         let bytes = frame.bytes(self.digests);
         self.stream.write_all(&bytes).is_ok()
     }
 
-    /// Reads until the target has said nothing for a while or has closed the connection, and gives what it sent.
+    /// Reads until the target is silent for a while or closes the connection, and returns the PDUs.
     pub fn until_quiet(&mut self) -> Vec<Frame> {
         let mut frames = Vec::new();
         loop {
@@ -475,10 +478,10 @@ impl Peer {
         }
     }
 
-    /// The next PDU with this opcode; unasked NOP-Ins on the way are skipped.
+    /// The next PDU with this opcode, skipping unsolicited NOP-Ins.
     ///
     /// # Panics
-    /// When another comes or the connection ends.
+    /// If another PDU arrives or the connection ends.
     pub fn expect(&mut self, opcode: u8) -> Frame {
         loop {
             let frame = self.receive().unwrap_or_else(|| panic!("closed instead of sending {opcode:#04x}"));
@@ -489,10 +492,10 @@ impl Peer {
         }
     }
 
-    /// Reads until the target closes the connection and gives what it still sent.
+    /// Reads until the target closes the connection, and returns the PDUs.
     ///
     /// # Panics
-    /// When it keeps the connection.
+    /// If the connection stays open.
     pub fn until_closed(&mut self) -> Vec<Frame> {
         let end = Instant::now() + PATIENCE;
         let mut frames = Vec::new();
@@ -526,14 +529,14 @@ impl Peer {
         self.answer(&[])
     }
 
-    /// Runs a command with Data-Out: nothing immediate, all on request.
+    /// Runs a command with Data-Out, all of it solicited by R2T.
     pub fn command_out(&mut self, lun: u8, cdb: &[u8], data: &[u8]) -> Answer {
         let frame = self.command_frame(lun, cdb, 0xa1, u32::try_from(data.len()).expect("a short transfer"));
         self.send(&frame);
         self.answer(data)
     }
 
-    /// Collects what answers the command that was sent last, giving `data` on request.
+    /// Collects the result of the last command, sending `data` in response to R2Ts.
     fn answer(&mut self, data: &[u8]) -> Answer {
         let mut received = Vec::new();
         loop {
@@ -559,7 +562,7 @@ impl Peer {
         }
     }
 
-    /// Sends what the R2T asks for, in one Data-Out PDU for each 8 KiB.
+    /// Sends the data that the R2T requests, in Data-Out PDUs of 8 KiB.
     pub fn give(&mut self, r2t: &Frame, data: &[u8]) {
         let (offset, length) = (r2t.word_at(40) as usize, r2t.word_at(44) as usize);
         let asked = &data[offset..offset + length];
@@ -599,12 +602,12 @@ impl Peer {
         self.command_out(lun, &rw16(0x8a, lba, blocks), data)
     }
 
-    /// Clears the unit attentions that a new session finds and says whether the unit is ready then.
+    /// Clears a new session's unit attentions, and returns whether the unit is ready.
     pub fn is_ready(&mut self, lun: u8) -> bool {
         (0..5).any(|_| self.command_in(lun, &[0; 6], 0).status == 0)
     }
 
-    /// Sends a NOP-Out that asks for an answer, and waits for it: everything sent before has been looked at.
+    /// Sends a NOP-Out and waits for the reply, after which the target has received all earlier PDUs.
     pub fn ping(&mut self) {
         let frame = Frame::new(opcode::NOP_OUT | 0x40)
             .word(16, 0xfeed)
@@ -623,7 +626,7 @@ impl Peer {
         }
     }
 
-    /// Logs out and waits for the answer.
+    /// Logs out and waits for the response.
     pub fn logout(mut self) {
         let frame = Frame::new(opcode::LOGOUT | 0x40)
             .word(16, self.tag)
@@ -662,7 +665,7 @@ pub fn login_request(flags: u8, isid: u16, keys: &[(&str, &str)]) -> Frame {
     Frame::new(opcode::LOGIN | 0x40).flags(flags).put(8, &[0x80, 0, 0, 0, high, low]).word(24, 1).data(text)
 }
 
-/// Keys that are declared and get no answer (RFC 7143 §13).
+/// Declarative keys, which get no response (RFC 7143 §13).
 const DECLARED: [&str; 4] =
     ["TargetPortalGroupTag", "TargetAlias", "TargetAddress", "MaxRecvDataSegmentLength"];
 
@@ -682,7 +685,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_states_its_lengths_pads_its_data_and_carries_its_digests() {
+    fn frame_encodes_lengths_padding_digests() {
         let frame = Frame::new(0x05).data(*b"12345");
         let plain = frame.bytes(Digests::default());
         assert_eq!((plain.len(), &plain[4..8], &plain[48..]), (56, &[0, 0, 0, 5][..], &b"12345\0\0\0"[..]));

@@ -1,7 +1,7 @@
 //! Bodies of the fuzz targets, as plain functions.
 //!
-//! `tests/fuzz` wraps each in a libFuzzer target; the suite `corpora` runs each over its folder in `fixtures/fuzz`, so that
-//! a finding of the fuzzer becomes a test by adding the file. A body panics when a property fails.
+//! `tests/fuzz` wraps each in a libFuzzer target. The suite `corpora` runs each over its directory in
+//! `fixtures/fuzz`, so adding a file there turns a finding into a test. A body panics when a property fails.
 
 pub mod pdu;
 pub mod text;
@@ -9,11 +9,11 @@ pub mod vhdx;
 
 /// A fuzz target: its body, and the inputs that it starts from.
 pub struct Target {
-    /// Name of the folder in `fixtures/fuzz` and of the libFuzzer target.
+    /// Name of the directory in `fixtures/fuzz` and of the libFuzzer target.
     pub name: &'static str,
     /// Runs one input.
     pub body: fn(&[u8]),
-    /// The first inputs, by file name. More files may lie beside them.
+    /// The seed inputs, by file name. The corpus may contain more.
     pub seeds: fn() -> Vec<(String, Vec<u8>)>,
 }
 

@@ -8,9 +8,11 @@ use lunkeep_common::pdu::{
     RawPdu, TargetHeader, TargetPdu,
 };
 
-/// Frames a stream in one piece and in small ones: the answers are the same, and the buffer stays within its bound.
+/// Frames a stream in one piece and in small ones: the results must be the same, and the buffer must stay
+/// bounded.
 ///
-/// Byte 0 chooses the digests (bits 0 and 1) and the data segment limit (bits 2 and 3), byte 1 the size of the pieces.
+/// Byte 0 chooses the digests (bits 0 and 1) and the data segment limit (bits 2 and 3), byte 1 the size of
+/// the pieces.
 pub fn framer(input: &[u8]) {
     let [choice, piece, stream @ ..] = input else { return };
     let digests = Digests { header: choice & 1 != 0, data: choice & 2 != 0 };
@@ -20,7 +22,7 @@ pub fn framer(input: &[u8]) {
     let pieces = frame(stream, usize::from(*piece).max(1), limits, digests);
     assert_eq!(whole, pieces, "the answers depend on the split");
     for pdu in whole.into_iter().flatten() {
-        // Whatever a decoder says, it says it; the next target looks closer.
+        // Only check for panics here; `decode` checks the results.
         let _ = InitiatorPdu::decode(pdu.clone());
         let _ = TargetPdu::decode(pdu);
     }
@@ -64,7 +66,7 @@ fn frame(
     answers
 }
 
-/// Decodes one PDU as either side's: what is understood is sent again such that it is understood in the same way.
+/// Decodes one PDU as either side's, and checks that a valid one survives a round trip.
 ///
 /// The input is a basic header segment, then as many additional header segments as it states, then data.
 pub fn decode(input: &[u8]) {

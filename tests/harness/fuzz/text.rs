@@ -15,9 +15,9 @@ use lunkeep_common::text::address::{TargetAddress, decode_listing};
 use lunkeep_common::text::grammar::{BinaryEncoding, binary, boolean, encode_binary, list, number, range};
 use lunkeep_common::text::{Pairs, Phase, Role, TextReceiver};
 
-/// Decodes a text whole and cut in two, writes it again, reads each value in every way, and negotiates it.
+/// Decodes a text whole and split in two, re-encodes it, parses each value as every type, and negotiates it.
 ///
-/// Byte 0 says where the text is cut.
+/// Byte 0 selects the split point.
 pub fn text(input: &[u8]) {
     let [cut, text @ ..] = input else { return };
     let whole = Pairs::decode(text);
@@ -70,7 +70,7 @@ fn value(text: &str) {
     let _ = boolean(text);
 }
 
-/// A target that asks for a secret which no input knows.
+/// A target policy with a CHAP secret that no input knows.
 struct Guarded;
 
 impl TargetPolicy for Guarded {
@@ -80,10 +80,10 @@ impl TargetPolicy for Guarded {
     }
 }
 
-/// Plays requests against the login of a target that asks for CHAP: nobody gets past the security stage.
+/// Sends requests to the login of a target that requires CHAP: none may get past the security stage.
 ///
-/// Each request is a byte of flags (bits 0 and 1 CSG, bits 2 and 3 NSG, bit 4 T, bit 5 C), two bytes of length (least
-/// significant first) and that many bytes of text.
+/// Each request is a byte of flags (bits 0 and 1 CSG, bits 2 and 3 NSG, bit 4 T, bit 5 C), two bytes of
+/// length (least significant first) and that many bytes of text.
 pub fn login(input: &[u8]) {
     let Ok(offer) = Offer::target().validate() else { panic!("the usual offer is valid") };
     let mut login = TargetLogin::new(offer, ChapRandom { identifier: 7, challenge: [7; 32] });
@@ -121,12 +121,12 @@ pub fn login(input: &[u8]) {
             }
         }
         assert!(sent <= TEXT_LEN_MAX, "more text was taken than a login may have");
-        // An unknown key is answered with at most 14 bytes more than it has.
+        // The response to an unknown key is at most 14 bytes longer than the request.
         assert!(answered <= sent + TEXT_PAIRS_MAX * 64 + 1024, "{sent} bytes were answered with {answered}");
     }
 }
 
-/// The request that a failure answered, as far as the response tells.
+/// A request with the task tag of the failed one.
 fn last(failure: &lunkeep_common::login::target_side::LoginFailure) -> LoginRequest {
     let itt = failure.response.as_ref().map_or(InitiatorTaskTag::RESERVED, |response| response.header.itt);
     LoginRequest {
@@ -161,7 +161,7 @@ const PROOF: &str = "CHAP_N=node\0CHAP_R=0x00112233445566778899aabbccddeeff\0CHA
 const LISTING: &str =
     "TargetName=iqn.2026-11.org.example:b\0TargetAddress=[2001:db8::1]:3260,1\0TargetAddress=a,2\0";
 
-/// The first inputs of [`text`].
+/// Seeds of [`text`].
 pub fn text_seeds() -> Vec<(String, Vec<u8>)> {
     let seeds = [
         ("names", NAMES.to_owned()),
@@ -183,7 +183,7 @@ pub fn text_seeds() -> Vec<(String, Vec<u8>)> {
     seeds
 }
 
-/// The first inputs of [`login`].
+/// Seeds of [`login`].
 pub fn login_seeds() -> Vec<(String, Vec<u8>)> {
     let request = |flags: u8, text: &str| {
         let len = u16::try_from(text.len()).unwrap_or(u16::MAX).to_le_bytes();

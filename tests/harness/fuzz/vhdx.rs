@@ -1,4 +1,4 @@
-//! VHDX files with wrong fields and right checksums.
+//! Fuzzes VHDX files with corrupt fields and valid checksums.
 
 use std::io::IoSlice;
 use std::sync::{Arc, OnceLock};
@@ -9,12 +9,12 @@ use crate::crash::stamp;
 use crate::test_environment::TestEnvironment;
 
 const MIB: u64 = 1 << 20;
-/// The ring of the files made here.
+/// Offset of the log in the generated files.
 const LOG: u64 = MIB;
 const HEADERS: [u64; 2] = [64 << 10, 128 << 10];
 const REGION_TABLES: [u64; 2] = [192 << 10, 256 << 10];
 
-/// Structures that a patch may change: where they are (a patch goes to each place) and how long they are.
+/// Structures that a patch may change: name, offsets (a patch is applied at each) and length.
 pub const STRUCTURES: [(&str, &[u64], u64); 10] = [
     ("identifier", &[0], 520),
     ("both headers", &HEADERS, 80),
@@ -33,7 +33,7 @@ pub const STRUCTURES: [(&str, &[u64], u64); 10] = [
 pub struct Patch {
     /// Index in [`STRUCTURES`].
     pub structure: usize,
-    /// Where in the structure.
+    /// Offset within the structure.
     pub offset: u64,
     /// The new bytes, as many as the width.
     pub value: u64,
@@ -64,7 +64,7 @@ pub fn base(closed: bool) -> MemoryFile {
     FILES.get_or_init(|| [make(false), make(true)])[usize::from(closed)].clone()
 }
 
-/// Changes the file as `patch` says.
+/// Applies `patch` to the file.
 pub fn apply(file: &MemoryFile, patch: Patch) {
     let Some((_, places, length)) = STRUCTURES.get(patch.structure) else { return };
     let bytes = patch.value.to_le_bytes();
@@ -74,7 +74,7 @@ pub fn apply(file: &MemoryFile, patch: Patch) {
     }
 }
 
-/// Makes the checksums of headers, region tables and log entries right.
+/// Recomputes the checksums of headers, region tables and log entries.
 pub fn repair_checksums(file: &MemoryFile) {
     let len = file.len().expect("memory");
     let structures = [(HEADERS, 4096_usize), (REGION_TABLES, 64 << 10)];
@@ -102,11 +102,11 @@ fn sum(file: &MemoryFile, offset: u64, length: usize) {
     file.write_all_at(&crc32c::crc32c(&bytes).to_le_bytes(), offset + 4).expect("memory");
 }
 
-/// Does everything with the file that can be done with an image. Nothing may panic; and if the check finds it sound and it
-/// opens for writing, then what is written is there after a close, and the file is still sound.
+/// Runs every image operation on the file. None may panic. If the check passes and the image opens for
+/// writing, written data must survive a close, and the check must still pass.
 ///
 /// # Panics
-/// When one of these is not so.
+/// If one of these properties fails.
 pub fn exercise(file: &MemoryFile) {
     let env = TestEnvironment::shared();
     let shared: Arc<dyn BlockFile> = Arc::new(file.clone());
@@ -205,7 +205,7 @@ pub fn open(input: &[u8]) {
     exercise(&file);
 }
 
-/// The first inputs.
+/// Seeds of [`open`].
 #[must_use]
 pub fn open_seeds() -> Vec<(String, Vec<u8>)> {
     let patch = |structure: u8, offset: u16, width: u8, value: u64| {

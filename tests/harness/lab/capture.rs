@@ -1,4 +1,4 @@
-//! What went over the storage networks, and what another decoder of iSCSI makes of it.
+//! Captures the storage networks, and checks the traffic with tshark's iSCSI dissector.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use super::Lab;
 use crate::process::{Daemon, PATIENCE, run};
 use crate::{foreign, report};
 
-/// How many packets of a network are captured: the beginning of what a test does, in at most 64 KiB each.
+/// Packets captured per network: the beginning of a test, at most 64 KiB each.
 const PACKETS: &str = "10000";
 
-/// What the decoder is asked for of each packet with PDUs.
+/// The fields that tshark prints for each iSCSI packet.
 const FIELDS: [&str; 6] = [
     "tcp.stream",
     "iscsi.statsn",
@@ -26,13 +26,14 @@ const FIELDS: [&str; 6] = [
 /// How tshark writes the severity of an error.
 const ERROR: &str = "8388608";
 
-/// The packets of a lab: of both storage networks, and of QEMU, which is an initiator beside the target.
+/// The captures of a lab: both storage networks, and loopback for QEMU, whose initiator runs beside the
+/// target.
 pub(super) struct Capture {
     parts: Vec<(Daemon, PathBuf)>,
 }
 
 impl Capture {
-    /// Captures from now on, where tshark and tcpdump are there to look at it.
+    /// Starts capturing, if tcpdump and tshark are installed.
     pub(super) fn start(lab: &Lab) -> Self {
         if !foreign::available_for("packet capture", &["tcpdump", "tshark"]) {
             return Self { parts: Vec::new() };
@@ -40,8 +41,8 @@ impl Capture {
         let parts = ["lab-a", "lab-b", "lo"].map(|network| {
             let file = lab.folder.file(&format!("{network}.pcap"));
             let mut command = lab.command("tcpdump");
-            // Whole frames, and room for what comes while tcpdump waits for the processor: a lost one would look like a fault. It stays
-            // root, since a process that changes its user does not end with its parent any more (PR_SET_PDEATHSIG).
+            // Capture whole frames with a large buffer: a dropped packet would look like a protocol error.
+            // Stay root, since changing the user clears PR_SET_PDEATHSIG.
             command.args(["-i", network, "-n", "-U", "-s", "0", "-B", "65536", "-Z", "root"]);
             command.args(["-c", PACKETS, "-w"]).arg(&file).arg("tcp port 3260");
             (Daemon::start(&mut command), file)
@@ -80,15 +81,15 @@ fn decoded(file: &Path) -> String {
     run(&mut command, PATIENCE * 4).expect_success()
 }
 
-/// What is wrong with the PDUs of a capture; nothing, if all is well.
+/// The protocol errors in a decoded capture; empty if there are none.
 fn complaints(decoded: &str) -> String {
     let mut found = String::new();
     for line in decoded.lines() {
         let [.., malformed, severity, _] = line.split('\t').collect::<Vec<_>>()[..] else {
             panic!("tshark prints `{line}`")
         };
-        // What the decoder of SCSI calls malformed is no PDU: that is parameter data which the ALLOCATION LENGTH has cut (SPC-4
-        // §4.2.5.6), such as the four bytes with which the kernel begins to read a VPD page.
+        // Ignore "malformed" from the SCSI dissector: that is parameter data truncated by the ALLOCATION
+        // LENGTH (SPC-4 §4.2.5.6), such as the kernel's first four-byte read of a VPD page.
         let bad = malformed.replace("[Malformed Packet: SCSI]", "").contains("Malformed Packet");
         if bad || malformed.is_empty() && severity.split(',').any(|severity| severity == ERROR) {
             writeln!(found, "{line}").expect("text");
@@ -100,9 +101,9 @@ fn complaints(decoded: &str) -> String {
     found + &out_of_order(decoded)
 }
 
-/// The lines, each with a connection and the StatSNs of one packet, whose StatSN goes back (RFC 7143 §4.2.2.2). Zero stands where
-/// a PDU has no status, and all ones in those of LIO. One may be missing: behind parameter data that the decoder of SCSI takes for
-/// malformed, nothing of a packet is decoded.
+/// Reports StatSNs that go backwards or far ahead (RFC 7143 §4.2.2.2). Each line has a connection and the
+/// StatSNs of one packet. A PDU without status has zero, or all ones from LIO. Gaps are allowed: tshark stops
+/// decoding a packet at parameter data that it considers malformed.
 fn out_of_order(decoded: &str) -> String {
     let mut last = std::collections::HashMap::new();
     let mut found = String::new();
@@ -130,7 +131,7 @@ mod tests {
     use super::{complaints, out_of_order};
 
     #[test]
-    fn a_pdu_that_cannot_be_decoded_is_found_but_not_parameter_data_that_was_cut() {
+    fn reports_malformed_pdus_only() {
         let line = |malformed, severity| format!("0\t5\t17\t{malformed}\t{severity}\tmessage\n");
         assert_eq!(complaints(&line("", "")), "");
         assert_eq!(complaints(&line("", "6291456")), "", "a warning");
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statsn_that_goes_back_or_far_ahead_is_found_for_each_connection_by_itself() {
+    fn statsn_is_checked_per_connection() {
         assert_eq!(out_of_order("0\t5\n1\t9\n0\t5,0,6\n1\t9\n0\t8"), "");
         assert!(out_of_order("0\t5\n0\t700").contains("StatSN 700 after 5"));
         assert!(out_of_order("0\t5\n1\t1\n0\t4").contains("connection 0: StatSN 4 after 5"));

@@ -1,7 +1,8 @@
-//! One guest: what it is told to run, over its serial line, and what it answers.
+//! Runs scripts in a guest over its serial line.
 //!
-//! A script is one line to the guest's agent (`tests/lab/guest/init`), which answers with the script's output and a line with its exit
-//! code. Scripts run one after another; what a script leaves running in the background goes on beside the next.
+//! A script is sent as one line to the guest's agent (`tests/lab/guest/init`), which replies with the
+//! script's output and a line with its exit code. Scripts run one at a time; background processes keep
+//! running during later ones.
 
 use std::io::Write as _;
 use std::process::{ChildStdin, Command};
@@ -11,13 +12,13 @@ use rustix::process::Signal;
 
 use crate::process::{Daemon, PATIENCE};
 
-/// How a line of the agent itself begins.
+/// Prefix of the agent's own lines.
 const MARK: &str = "@@lab ";
 
-/// How many times the limit of a script may pass while it goes on saying something.
+/// How many times a script's timeout is renewed while it keeps producing output.
 const WINDOWS: usize = 30;
 
-/// What a script left behind.
+/// The result of a script.
 #[derive(Debug)]
 pub struct Said {
     /// Its exit code.
@@ -26,7 +27,7 @@ pub struct Said {
     pub text: String,
 }
 
-/// A running guest. Dropping it ends it as a power cut does.
+/// A running guest. Dropping it kills it, like a power cut.
 pub struct Guest {
     number: u32,
     daemon: Daemon,
@@ -40,45 +41,45 @@ impl Guest {
         Self { number, daemon, input: Some(input), scripts: 0 }
     }
 
-    /// Waits until it takes scripts.
+    /// Waits until it accepts scripts.
     ///
     /// # Panics
-    /// When it does not boot.
+    /// If it does not boot.
     pub fn ready(self) -> Self {
         let ready = format!("{MARK}ready");
-        // The kernel's first words may stand before it on the line.
+        // Kernel output may precede it on the line.
         let find = |lines: &[String]| lines.iter().any(|line| line.ends_with(&ready)).then_some(());
         let found = self.daemon.find_output(PATIENCE * 2, find);
         assert!(found.is_some(), "guest {} did not boot: {}", self.number, self.daemon);
         self
     }
 
-    /// Runs a script of bash that must succeed and never be silent for longer than a minute, and gives its output.
+    /// As [`Guest::run_within`], with a limit of one minute.
     #[track_caller]
     pub fn run(&mut self, script: &str) -> String {
         self.run_within(script, PATIENCE)
     }
 
-    /// Runs a script of bash that must succeed, and gives its output. On a busy host a guest is slow, and only what it says tells slow from
-    /// stuck: `limit` is how long it may be silent.
+    /// Runs a bash script that must succeed, and returns its output. `limit` bounds the time without output
+    /// rather than the total, since a guest is slow on a busy host.
     #[track_caller]
     pub fn run_within(&mut self, script: &str, limit: Duration) -> String {
         self.begin(script);
         self.finish(limit)
     }
 
-    /// Runs a script of bash that must end, with whatever exit code, and never be silent for longer than a minute.
+    /// As [`Guest::run`], but accepts any exit code.
     #[track_caller]
     pub fn attempt(&mut self, script: &str) -> Said {
         self.begin(script);
         self.end(PATIENCE)
     }
 
-    /// Lets a script begin. The next call must be one that waits for its end.
+    /// Starts a script. The next call must be one that waits for its end.
     ///
     /// # Panics
-    /// When the script is longer than what the guest's line takes at once (4096 bytes, after which it is stuck): such a one belongs
-    /// into `tests/lab/guest`.
+    /// If the script does not fit the serial line's buffer (4096 bytes, beyond which it hangs). Put long
+    /// scripts in `tests/lab/guest`.
     #[track_caller]
     pub fn begin(&mut self, script: &str) {
         self.scripts += 1;
@@ -88,7 +89,7 @@ impl Guest {
         input.write_all(line.as_bytes()).unwrap_or_else(|error| panic!("{error}: {}", self.daemon));
     }
 
-    /// The output of the script that [`Guest::begin`] began; it must succeed, and never be silent for longer than `limit`.
+    /// As [`Guest::end`], for a script that must succeed. Returns its output.
     #[track_caller]
     pub fn finish(&mut self, limit: Duration) -> String {
         let said = self.end(limit);
@@ -103,7 +104,7 @@ impl Guest {
         said.text
     }
 
-    /// What the script that [`Guest::begin`] began left behind; it must end, and never be silent for longer than `limit`.
+    /// Waits for the script that [`Guest::begin`] started. `limit` bounds the time without output.
     #[track_caller]
     pub fn end(&mut self, limit: Duration) -> Said {
         let (from, to) = (self.scripts - 1, format!("{MARK}{} ", self.scripts));
@@ -129,34 +130,34 @@ impl Guest {
         said.unwrap_or_else(|| panic!("guest {} is gone or hangs: {}", self.number, self.daemon))
     }
 
-    /// What the kernel said on the console.
+    /// The kernel's console output.
     pub fn console(&self) -> String {
         self.daemon.log()
     }
 
-    /// Waits until a line of the console contains `text` and gives that line.
+    /// Waits until a line of the console contains `text`, and returns that line.
     #[track_caller]
     pub fn wait_for_console(&self, text: &str) -> String {
         self.daemon.wait_for_log(text)
     }
 
-    /// Stops a guest in QEMU, with the host that it runs on: nobody else can tell it from a dead one.
+    /// Suspends a QEMU guest together with its host's initiator, so that it looks dead to the others.
     pub fn freeze(&self) {
         self.daemon.signal(Signal::STOP);
     }
 
-    /// Lets a frozen guest go on as if nothing had happened.
+    /// Resumes a frozen guest.
     pub fn thaw(&self) {
         self.daemon.signal(Signal::CONT);
     }
 
-    /// The kernel's log since the boot. Lines of a guest's own start are left out.
+    /// The guest's `dmesg` output.
     #[track_caller]
     pub fn kernel_log(&mut self) -> String {
         self.run("dmesg")
     }
 
-    /// Ends the guest as a power cut does: nothing that it has not sent yet is sent any more.
+    /// Kills the guest, like a power cut: unsent data is lost.
     pub fn kill(&mut self) {
         self.input = None;
         self.daemon.kill();
@@ -192,7 +193,7 @@ mod tests {
     use super::base64;
 
     #[test]
-    fn base64_is_that_of_rfc_4648() {
+    fn base64_matches_rfc_4648() {
         let vectors = [
             ("", ""),
             ("f", "Zg=="),

@@ -1,5 +1,5 @@
-//! Guests in QEMU: for what User Mode Linux lacks, and for those whose root disk is a LUN. Of the latter QEMU is the initiator, and the
-//! guest knows of none.
+//! Guests in QEMU: for features that User Mode Linux lacks, and for root disks on a LUN. For those, QEMU is
+//! the initiator and the guest sees a virtio disk.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -8,14 +8,15 @@ use super::{A, Guest, IQN, Lab, script};
 use crate::process::{PATIENCE, run};
 use crate::report;
 
-/// One command for QEMU's monitor at port `$0`, which answers once the machine and its disks are there.
+/// Sends one command to QEMU's monitor at port `$0`, which responds once the machine and its disks are set
+/// up.
 const MONITOR: &str = "until { exec 3<>/dev/tcp/127.0.0.1/$0; } 2>/dev/null; do sleep 0.1; done
     read -r -d ')' <&3
     echo \"$1\" >&3
     read -r -d ')' <&3 || [[ $1 == quit ]]";
 
-/// What a host runs while it has the disk: QEMU, which ends with the claim whatever happens to that. Without a geometry QEMU reads the disk to guess
-/// one, also where the guest is still to come.
+/// The command that runs under a claim: QEMU, which dies with the claim's process. The geometry is given
+/// because QEMU would otherwise read the disk to guess it, even while waiting for an incoming guest.
 const CLAIMED: &str = "exec setpriv --pdeathsig KILL \"$0\" \"$1\" /sbin/init -m 128M $2 \\
     -drive \"if=none,id=disk,driver=raw,file.driver=nbd,file.server.type=unix,file.server.path=$NBD_SOCKET\" \\
     -device virtio-blk-pci,drive=disk,cyls=130,heads=16,secs=63";
@@ -26,7 +27,7 @@ pub fn host(number: u32) -> String {
 }
 
 impl Lab {
-    /// Whether QEMU is there for guests; if not, the test is reported as skipped.
+    /// Whether QEMU guests can run; if not, the test is reported as skipped.
     pub fn has_qemu(&self) -> bool {
         let outcome = run(Command::new(script("build-qemu")).arg("--check"), PATIENCE);
         if !outcome.success() {
@@ -60,8 +61,9 @@ impl Lab {
         guest.ready()
     }
 
-    /// Starts a guest at host `number` whose root disk is LUN 0 of [`IQN`], which the host claims: QEMU has it through the claim's socket.
-    /// `claim` are flags of that, `more` are QEMU's. Killing the guest is the death of its host.
+    /// Starts a guest at host `number` whose root disk is LUN 0 of [`IQN`]. The host claims the LUN, and QEMU
+    /// uses the claim's NBD socket. `claim` are flags for the claim, `more` for QEMU. Killing the guest
+    /// simulates the death of its host.
     pub fn claim_for_guest(&self, number: u32, claim: &[&str], more: &str) -> Guest {
         let folder = self.folder.file(&format!("host{number}"));
         std::fs::create_dir_all(&folder).expect("a folder for a guest");
@@ -71,7 +73,7 @@ impl Lab {
         Guest::start(command.arg(script("qemu")).arg(folder).arg(more), number)
     }
 
-    /// Gives an order to the monitor of a QEMU of the lab, at this port.
+    /// Sends a command to the QEMU monitor at `port`.
     pub fn order(&self, port: u32, order: &str) {
         let port = port.to_string();
         run(self.command("bash").args(["-c", MONITOR, &port, order]), PATIENCE).expect_success();

@@ -79,7 +79,7 @@ pub(super) async fn durable(peer: &Peer) -> Verdict {
     Ok(())
 }
 
-/// Written, then made nothing by `io` but for a block at each end.
+/// Writes 1 MiB and submits `io`, which must spare the first and last 4 KiB. Returns the data in between.
 async fn emptied(lun: &Lun, io: Io) -> Bytes {
     lun.submit(write(0, vec![0xee; 1 << 20].into())).await.expect("a write");
     lun.submit(io).await.expect("it is done");
@@ -155,7 +155,7 @@ pub(super) async fn cuts(peer: &Peer) -> Verdict {
     let lun = Lun::open(config).await.expect("the LUN can be opened");
     let device: Arc<dyn BlockDevice> = Arc::new(lun.clone());
     let mut events = lun.events();
-    // tgt tells every new session that it may have been restarted, and so the flush after a cut fails.
+    // tgt reports a possible restart to every new session, so the flush after a disconnect fails.
     let load = Load::start(&device, SIZE, seed(&test_name()), true);
     for round in 0..if full() { 20 } else { 2 } {
         load.progress(40).await;
@@ -189,7 +189,7 @@ pub(super) async fn paths(peer: &Peer) -> Verdict {
     let device: Arc<dyn BlockDevice> = Arc::new(several.clone());
     let load = Load::start(&device, SIZE, seed(&test_name()), true);
     load.progress(40).await;
-    // It never comes back.
+    // This path stays down.
     relays[0].set(Valve::Closed);
     load.progress(80).await;
     verify(&*device, &load.end().await).await;

@@ -52,7 +52,7 @@ pub(super) async fn basic(peer: &Peer) -> Verdict {
     Ok(())
 }
 
-/// The registration is that of the initiator port, which is the same again after a cut and after a logout.
+/// A registration belongs to the initiator port, so it survives a disconnect and a logout.
 pub(super) async fn outlives(peer: &Peer) -> Verdict {
     let relay = ValveRelay::to(peer.portal);
     let first = Lun::open(peer.config(0, relay.portal())).await.expect("the LUN can be opened");
@@ -81,7 +81,7 @@ pub(super) async fn outlives(peer: &Peer) -> Verdict {
     }
 }
 
-/// Whether the port may reserve with this key, which it then does not keep.
+/// Whether the port can reserve with this key. The reservation is released again.
 async fn is_registered(lun: &Lun, key: u64) -> bool {
     match order(lun, &PersistentReserveOut::Reserve(list(key, 0), KIND)).await {
         Ok(()) => {

@@ -1,4 +1,4 @@
-//! Nodes that agree on who is in the cluster: the membership of the initiator over simulated networks.
+//! The initiator's membership protocol over simulated networks.
 
 use bytes::Bytes;
 use lunkeep_initiator::cluster::membership::{Config, Durable, Event as Told, Machine, Secret};
@@ -6,30 +6,30 @@ use lunkeep_initiator::cluster::membership::{Config, Durable, Event as Told, Mac
 use super::network::Network;
 use super::{MS, Simulation};
 
-/// What happens to a node.
+/// An event for a node.
 #[derive(Debug)]
 pub enum Word {
     /// A datagram arrives.
     Arrives {
-        /// At which node.
+        /// The receiver.
         to: usize,
-        /// Over which network.
+        /// The network that carried it.
         network: u8,
-        /// What it says.
+        /// Its content.
         datagram: Bytes,
     },
-    /// The time has come that the machine asked for.
+    /// The state machine's timer fires.
     Timer {
-        /// Of which node.
+        /// The node.
         node: usize,
-        /// When that was to be, which tells it from timers that are out of date.
+        /// The deadline, which distinguishes it from stale timers.
         due: u64,
     },
-    /// What a node must remember is on its disk.
+    /// A node's durable state has been written.
     Stored {
-        /// Of which node.
+        /// The node.
         node: usize,
-        /// What it is.
+        /// The stored state.
         durable: Durable,
     },
 }
@@ -41,23 +41,23 @@ struct Member {
     due: u64,
 }
 
-/// All nodes, and what is between them.
+/// All nodes and their networks.
 #[derive(Debug)]
 pub struct Members {
-    /// What is between them.
+    /// The networks between the nodes.
     pub network: Network,
     members: Vec<Member>,
 }
 
 impl Members {
-    /// So many nodes, none of which has started.
+    /// Creates `nodes` nodes, none started yet.
     #[must_use]
     pub fn new(nodes: usize, networks: u8) -> Self {
         let members = (0..nodes).map(|_| Member::default()).collect();
         Self { network: Network::new(nodes, networks), members }
     }
 
-    /// The node that `config` names begins a life. `forgets` changes what it remembers of those before.
+    /// Starts the node that `config` names. `forgets` may modify its stored state first.
     pub fn start<E>(&mut self, sim: &Simulation<E>, config: Config, forgets: impl Fn(&mut Durable)) {
         let node = usize::from(config.node.number());
         let member = &mut self.members[node];
@@ -72,23 +72,23 @@ impl Members {
         &mut self.members[node].durable
     }
 
-    /// A node is gone.
+    /// Stops a node.
     pub fn stop(&mut self, node: usize) {
         self.members[node].machine = None;
     }
 
-    /// A node's machine, while there is one.
+    /// A node's state machine, if it is running.
     #[must_use]
     pub fn machine(&self, node: usize) -> Option<&Machine> {
         self.members[node].machine.as_ref()
     }
 
-    /// The same, to change it. `converse` follows.
+    /// The same, mutable. Call `converse` afterwards.
     pub fn machine_mut(&mut self, node: usize) -> Option<&mut Machine> {
         self.members[node].machine.as_mut()
     }
 
-    /// Something happens to a node, which is named if its machine has noticed. `converse` follows.
+    /// Delivers an event, and returns the node if its state machine handled it. Call `converse` afterwards.
     pub fn happen<E>(&mut self, sim: &Simulation<E>, word: Word) -> Option<usize> {
         let (Word::Arrives { to: node, .. } | Word::Timer { node, .. } | Word::Stored { node, .. }) = word;
         let (now, member) = (sim.clock(node), &mut self.members[node]);
@@ -110,7 +110,8 @@ impl Members {
         Some(node)
     }
 
-    /// Does what a node's machine asks for, and gives what it tells.
+    /// Schedules the stores, datagrams and timer that a node's state machine requests, and returns its
+    /// events.
     pub fn converse<E: From<Word>>(&mut self, sim: &mut Simulation<E>, node: usize) -> Vec<Told> {
         let member = &mut self.members[node];
         let Some(machine) = &mut member.machine else { return Vec::new() };

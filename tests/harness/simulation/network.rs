@@ -1,4 +1,4 @@
-//! The networks between nodes: datagrams are lost, late, and cut off in any shape.
+//! Simulated networks with datagram loss, delay and arbitrary partitions.
 
 use std::ops::Range;
 
@@ -10,16 +10,16 @@ use crate::random::Random;
 pub struct Network {
     nodes: usize,
     networks: u8,
-    /// Until when nothing arrives: by network, sender and receiver.
+    /// The end time of each link's outage, by network, sender and receiver.
     cuts: Vec<u64>,
-    /// Until when many datagrams are lost.
+    /// The end time of heavy packet loss.
     pub lossy_until: u64,
-    /// Until when many are late.
+    /// The end time of long delays.
     pub slow_until: u64,
 }
 
 impl Network {
-    /// So many networks for so many nodes.
+    /// Creates `networks` networks between `nodes` nodes.
     #[must_use]
     pub fn new(nodes: usize, networks: u8) -> Self {
         let cuts = vec![0; usize::from(networks) * nodes * nodes];
@@ -30,7 +30,7 @@ impl Network {
         (usize::from(network) * self.nodes + from) * self.nodes + to
     }
 
-    /// Nothing arrives until then that one node sends to another, where `lost` says so.
+    /// Cuts each link for which `lost(from, to)` holds, until `until`.
     pub fn cut(&mut self, until: u64, lost: impl Fn(usize, usize) -> bool) {
         self.cut_some(until, 0..self.networks, lost);
     }
@@ -46,7 +46,7 @@ impl Network {
         }
     }
 
-    /// They fall apart until then, in one of many shapes.
+    /// Creates a random partition until `until`.
     pub fn part(&mut self, random: &mut Random, until: u64) {
         let count = self.nodes;
         let (a, b) = (random.index(count), random.index(count));
@@ -56,7 +56,7 @@ impl Network {
                 let side: Vec<bool> = (0..count).map(|_| random.one_in(2)).collect();
                 self.cut(until, |from, to| side[from] != side[to]);
             }
-            // One network alone: nothing should come of it.
+            // One network fails, which should have no effect.
             3 => {
                 let network = u8::try_from(random.below(self.networks.into())).unwrap();
                 self.cut_some(until, network..network + 1, |_, _| true);
@@ -64,9 +64,9 @@ impl Network {
             // One way.
             4 | 5 => self.cut(until, |from, to| from == a && to == b),
             6 => self.cut(until, |from, _| from == a),
-            // Two do not hear each other, and all others hear both.
+            // Two nodes lose each other, but all others reach both.
             7 | 8 => self.cut(until, |from, to| (from, to) == (a, b) || (from, to) == (b, a)),
-            // Any shape.
+            // Random links.
             _ => {
                 let links: Vec<bool> = (0..count * count).map(|_| random.one_in(3)).collect();
                 self.cut(until, |from, to| links[from * count + to]);
@@ -74,13 +74,13 @@ impl Network {
         }
     }
 
-    /// Everything arrives again, and soon.
+    /// Ends all partitions, heavy loss and long delays.
     pub fn heal(&mut self) {
         self.cuts.fill(0);
         (self.lossy_until, self.slow_until) = (0, 0);
     }
 
-    /// How long a datagram takes that is sent now, if it arrives.
+    /// The latency of a datagram sent now; `None` if it is lost.
     pub fn carry(&self, random: &mut Random, now: u64, network: u8, from: usize, to: usize) -> Option<u64> {
         let lost = now < self.cuts[self.link(network, from, to)]
             || now < self.lossy_until && random.one_in(3)

@@ -1,4 +1,5 @@
-//! Many runs of a simulation, side by side: with everything in place, where all promises must hold, and without a safeguard, which must be missed.
+//! Runs a simulation with many seeds in parallel: either normally, where all invariants must hold, or as a
+//! control without a safeguard, where one must break.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -12,27 +13,27 @@ use super::MS;
 use crate::random::seed;
 use crate::report::{full, table};
 
-/// What runs have shown.
+/// The results of one or more runs.
 #[derive(Clone, Debug, Default)]
 pub struct Findings {
-    /// The first promise that was broken.
+    /// The first invariant violation.
     pub wrong: Option<String>,
     counts: BTreeMap<&'static str, u64>,
     times: BTreeMap<&'static str, Vec<u64>>,
 }
 
 impl Findings {
-    /// Something has happened once more.
+    /// Increments a counter.
     pub fn count(&mut self, what: &'static str) {
         *self.counts.entry(what).or_default() += 1;
     }
 
-    /// Something took so many microseconds.
+    /// Records a duration, given in microseconds.
     pub fn took(&mut self, what: &'static str, time: u64) {
         self.times.entry(what).or_default().push(time / MS);
     }
 
-    /// Adds what other runs have shown.
+    /// Merges the results of other runs.
     pub fn add(&mut self, other: Self) {
         self.wrong = self.wrong.take().or(other.wrong);
         other.counts.into_iter().for_each(|(what, count)| *self.counts.entry(what).or_default() += count);
@@ -43,7 +44,7 @@ impl Findings {
 impl Index<&str> for Findings {
     type Output = u64;
 
-    /// How often something has happened.
+    /// The value of a counter.
     fn index(&self, what: &str) -> &u64 {
         self.counts.get(what).unwrap_or(&0)
     }
@@ -67,7 +68,7 @@ impl fmt::Display for Findings {
     }
 }
 
-/// Does so many things on all processors, until one of them says that this is enough.
+/// Runs `work` for `0..count` on all processors, until one call returns false.
 fn side_by_side(count: u64, work: impl Fn(u64) -> bool + Sync) {
     let next = AtomicU64::new(0);
     let worker = || {
@@ -87,7 +88,7 @@ fn side_by_side(count: u64, work: impl Fn(u64) -> bool + Sync) {
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(worker))));
 }
 
-/// What a run with a seed shows. A panic is a broken promise too.
+/// Runs one seed. A panic counts as a violation.
 fn see(run: &(impl Fn(u64) -> Findings + Sync), seed: u64) -> Findings {
     let broken = |panic: Box<dyn Any + Send>| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -97,11 +98,10 @@ fn see(run: &(impl Fn(u64) -> Findings + Sync), seed: u64) -> Findings {
     catch_unwind(AssertUnwindSafe(|| run(seed))).unwrap_or_else(broken)
 }
 
-/// Runs a simulation with so many seeds, in a quick run and with `--full`, and adds up what they show. Fails when one breaks a promise, and says which:
-/// with `LUNKEEP_SEED` set to it, it is the first that runs.
+/// Runs a simulation with `runs[0]` seeds, or `runs[1]` with `--full`, and sums the results.
 ///
 /// # Panics
-/// When a promise was broken.
+/// On a violation. The message has its seed; with `LUNKEEP_SEED` set to that, it runs first.
 pub fn hold(title: &str, row: &str, runs: [u64; 2], run: impl Fn(u64) -> Findings + Sync) -> Findings {
     let runs = runs[usize::from(full())];
     if runs == 0 {
@@ -123,11 +123,11 @@ pub fn hold(title: &str, row: &str, runs: [u64; 2], run: impl Fn(u64) -> Finding
     total
 }
 
-/// Runs a simulation that lacks a safeguard until its oracle says that a promise is broken which begins with `promise`; again and again, and the table has
-/// the median of how many runs that takes.
+/// Runs a simulation that lacks a safeguard until it reports a violation that begins with `promise`. With
+/// `--full` this is repeated; the table shows the median number of runs needed.
 ///
 /// # Panics
-/// When nobody misses the safeguard.
+/// If no such violation occurs.
 pub fn missed(title: &str, safeguard: &str, promise: &str, run: impl Fn(u64) -> Findings + Sync) {
     let (first, most) = (seed(title), 5_000);
     let finds = if full() { 51 } else { 1 };
