@@ -1,5 +1,5 @@
-//! QEMU and libiscsi as initiators against `serve`, for every format that is served: what a foreign client writes over iSCSI is in
-//! the file, what is in the file is what it reads, and the files open elsewhere.
+//! QEMU and libiscsi as initiators against `serve`, for every served format: data written over iSCSI is in
+//! the file, data in the file is read over iSCSI, and other tools can open the files.
 
 mod interop {
     mod chap;

@@ -1,7 +1,8 @@
-//! The Linux kernel's own initiator, in emulated guests, against `serve`; and our initiator against other targets in guests.
+//! The Linux kernel's initiator, in emulated guests, against `serve`; and our initiator against other targets
+//! in guests.
 //!
-//! Every test boots its guests, in a network of its own; `tests/lab/shell` gives the same to a person. docs/interoperability.md is
-//! the matrix of what is shown here.
+//! Every test boots its guests in its own network; `tests/lab/shell` provides the same setup interactively.
+//! docs/interoperability.md lists what these tests cover.
 
 mod lab {
     mod claims;

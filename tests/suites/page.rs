@@ -1,4 +1,5 @@
-//! The status page in a real browser: its values are those of the interface, it changes while a takeover happens, and it asks nobody else.
+//! The status page in a real browser: it matches the API, follows a takeover live, and contacts no other
+//! server.
 
 use lunkeep_tests::chromium::{self, Browser};
 use lunkeep_tests::http::Door;
@@ -72,7 +73,7 @@ fn reserve(peer: &mut Peer, lun: u8, action: u8, key: u64, new: u64) {
 
 const HOLDER: &str = "document.querySelector('[data-lun$=\"cluster/0\"] [data-holder]').dataset.holder";
 
-/// Keeps a picture where `LUNKEEP_PICTURES` says, to be looked at.
+/// Checks a screenshot, and saves it in `LUNKEEP_PICTURES` if that is set.
 fn keep(name: &str, picture: &[u8]) {
     assert!(picture.starts_with(b"\x89PNG") && picture.len() > 10_000, "{name}: {} bytes", picture.len());
     if let Some(folder) = std::env::var_os("LUNKEEP_PICTURES") {
@@ -81,7 +82,7 @@ fn keep(name: &str, picture: &[u8]) {
 }
 
 #[test]
-fn the_page_shows_what_the_interface_tells_and_follows_a_takeover() {
+fn page_follows_takeover() {
     let lab = Lab::new();
     let Some(mut browser) = lab.browser() else { return lab.target.stop() };
     let (mut a, mut b) = (lab.login("node-a", 1), lab.login("node-b", 2));
@@ -114,7 +115,7 @@ fn the_page_shows_what_the_interface_tells_and_follows_a_takeover() {
     let sessions = lab.ask("/v1/sessions")["sessions"].as_array().unwrap().len();
     assert_eq!(browser.value("document.querySelectorAll('[data-session]').length"), sessions);
     assert_eq!(browser.value("document.getElementById('about').textContent.includes('process ' )"), true);
-    // The other node takes over: the page that is open changes by itself.
+    // The other node takes over, and the open page updates itself.
     for lba in 0..64 {
         assert_eq!(a.write_blocks(0, lba * 8, &[7; 4096], 512).status, GOOD);
         assert_eq!(a.read_blocks(0, lba * 8, 8, 512).status, GOOD);
@@ -164,7 +165,7 @@ fn the_page_shows_what_the_interface_tells_and_follows_a_takeover() {
 }
 
 #[test]
-fn the_page_asks_for_the_token_and_nobody_but_the_server_is_asked() {
+fn page_is_self_contained_and_needs_token() {
     let lab = Lab::new();
     let page = include_str!("../../target/src/daemon/control/status.html");
     for outside in ["src=", "<link rel=\"stylesheet", "@import", "innerHTML", "url(http", "cdn"] {
@@ -189,7 +190,7 @@ fn the_page_asks_for_the_token_and_nobody_but_the_server_is_asked() {
 }
 
 #[test]
-fn a_server_that_went_away_and_came_back_is_followed() {
+fn page_reconnects_after_restart() {
     let folder = Folder::new();
     folder.write("token", TOKEN);
     let Some(program) = chromium::program() else {

@@ -1,4 +1,4 @@
-//! `lunkeep-target serve` as a process: what it says, whom it lets see what, how it ends, and how it fails.
+//! `lunkeep-target serve` as a process: output, access control, shutdown and errors.
 
 #[path = "serve/api.rs"]
 mod api;
@@ -58,7 +58,7 @@ fn initiator(folder: &Folder, arguments: &[&str]) -> Outcome {
     PROGRAMS.initiator(arguments.iter().copied().chain(["--state", &state, "--timeout", "20"]))
 }
 
-/// What `info --json` says about `url`.
+/// The output of `info --json` for `url`.
 fn info(folder: &Folder, url: &str, more: &[&str]) -> Value {
     let text = initiator(folder, &[&["info", url, "--json"], more].concat()).expect_success();
     serde_json::from_str(&text).unwrap()
@@ -71,7 +71,7 @@ fn refused(arguments: &[&str], code: i32) -> String {
 }
 
 #[test]
-fn what_was_written_is_in_the_file_and_the_lun_is_the_same_after_a_restart() {
+fn data_and_identity_survive_restart() {
     let folder = Folder::new();
     let disk = folder.name("disk.raw");
     let content: Vec<u8> = (0u32..1 << 18).flat_map(u32::to_le_bytes).collect();
@@ -99,7 +99,7 @@ fn what_was_written_is_in_the_file_and_the_lun_is_the_same_after_a_restart() {
 }
 
 #[test]
-fn people_get_the_url_and_the_commands_to_connect_and_sigterm_ends_it_cleanly() {
+fn prints_connect_commands_and_stops() {
     let folder = Folder::new();
     let disk = format!("{},size=4M", folder.name("disk.vhdx"));
     let mut command = Command::new(PROGRAMS.target);
@@ -123,9 +123,9 @@ fn people_get_the_url_and_the_commands_to_connect_and_sigterm_ends_it_cleanly() 
     assert_eq!(daemon.wait(PATIENCE).and_then(|status| status.code()), Some(0), "{daemon}");
 }
 
-/// What was answered and not flushed is in the image too, however the server comes to its end.
+/// Acknowledged but unflushed writes reach the image in each kind of shutdown.
 #[test]
-fn it_ends_in_order_when_its_terminal_goes_away_and_when_nothing_takes_its_log() {
+fn clean_shutdown_without_terminal_or_log() {
     let folder = Folder::new();
     for (byte, redirected, end) in
         [(1, "", Signal::HUP), (2, "2> /dev/full", Signal::INT), (3, "2> /dev/full", Signal::HUP)]
@@ -137,7 +137,7 @@ fn it_ends_in_order_when_its_terminal_goes_away_and_when_nothing_takes_its_log()
         let target = Target::start(command);
         let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
         assert!(peer.is_ready(0));
-        // Each time a block of the image that was not there.
+        // Each write allocates a new block.
         let lba = u32::from(byte) * 20_000;
         assert_eq!(peer.write_blocks(0, lba, &[byte; 512], 512).status, 0);
         target.stop_by(end);
@@ -151,7 +151,7 @@ fn it_ends_in_order_when_its_terminal_goes_away_and_when_nothing_takes_its_log()
 }
 
 #[test]
-fn a_connection_that_never_logs_in_does_not_keep_it_from_ending() {
+fn idle_connection_does_not_block_shutdown() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=4M", folder.name("disk.vhdx"))]);
     let idle = std::net::TcpStream::connect(target.portal()).unwrap();
@@ -159,7 +159,7 @@ fn a_connection_that_never_logs_in_does_not_keep_it_from_ending() {
     drop(idle);
 }
 
-/// Two portals of which one is announced, two targets, CHAP, masks.
+/// Two targets, with CHAP and LUN masking.
 fn lab(folder: &Folder) -> Target {
     folder.write("alice.secret", "correct horse battery\n");
     folder.write("target.secret", "staple of the target\n");
@@ -205,7 +205,7 @@ fn lab(folder: &Folder) -> Target {
 }
 
 #[test]
-fn each_initiator_sees_the_luns_that_the_file_gives_it() {
+fn initiators_see_their_mapped_luns() {
     let folder = Folder::new();
     let target = lab(&folder);
     let portal = target.portal();
@@ -238,7 +238,7 @@ fn each_initiator_sees_the_luns_that_the_file_gives_it() {
 }
 
 #[test]
-fn discovery_asks_for_its_own_user_and_tells_each_initiator_its_targets() {
+fn discovery_authenticates_and_filters_targets() {
     let folder = Folder::new();
     let target = lab(&folder);
     let portal = target.portal().to_string();
@@ -258,7 +258,7 @@ fn discovery_asks_for_its_own_user_and_tells_each_initiator_its_targets() {
 }
 
 #[test]
-fn who_is_offered_no_target_is_told_under_which_name_it_has_asked() {
+fn empty_discovery_shows_initiator_name() {
     let folder = Folder::new();
     let disk = format!("{},size=1M", folder.name("disk.raw"));
     let allowed = ["--allow-initiator", "iqn.2026-11.org.example:other"];
@@ -270,7 +270,7 @@ fn who_is_offered_no_target_is_told_under_which_name_it_has_asked() {
 }
 
 #[test]
-fn a_check_finds_what_the_servers_user_cannot_write() {
+fn check_finds_permission_errors() {
     const NOBODY: u32 = 65534;
     let folder = Folder::new();
     folder.write("a.raw", [0; 512]);
@@ -298,7 +298,7 @@ fn a_check_finds_what_the_servers_user_cannot_write() {
 }
 
 #[test]
-fn initiators_are_told_the_announced_address() {
+fn discovery_reports_announced_address() {
     let folder = Folder::new();
     let disk = format!("{},size=1M", folder.name("disk.raw"));
     let target = Target::serve(PROGRAMS, ["--disk", &disk, "--announce", "storage.example:3333"]);
@@ -311,7 +311,7 @@ fn initiators_are_told_the_announced_address() {
 }
 
 #[test]
-fn a_port_in_use_is_named_with_what_to_do_and_harms_nobody() {
+fn port_in_use_is_reported() {
     let folder = Folder::new();
     let mut first = Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M", folder.name("a.raw"))]);
     let portal = first.portal().to_string();
@@ -325,7 +325,7 @@ fn a_port_in_use_is_named_with_what_to_do_and_harms_nobody() {
 }
 
 #[test]
-fn an_image_that_is_being_served_is_refused_to_another_process() {
+fn served_image_is_locked() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     let first = Target::serve(PROGRAMS, ["--disk", &format!("{disk},size=1M")]);
@@ -336,7 +336,7 @@ fn an_image_that_is_being_served_is_refused_to_another_process() {
 }
 
 #[test]
-fn a_wrong_command_line_or_configuration_ends_with_2_and_names_the_culprit() {
+fn usage_errors_exit_with_2() {
     let folder = Folder::new();
     let config = folder.write("lab.toml", "[[target]]\nname = \"iqn.2026-11.org.example:t\"\nlnu = []\n");
     let error = refused(&["serve", config.to_str().unwrap()], 2);
@@ -351,7 +351,7 @@ fn a_wrong_command_line_or_configuration_ends_with_2_and_names_the_culprit() {
 }
 
 #[test]
-fn an_image_that_is_missing_or_malformed_ends_with_1_and_is_named() {
+fn bad_image_exits_with_1() {
     let folder = Folder::new();
     let missing = folder.name("missing.vhdx");
     let error = refused(&["serve", "--disk", &missing], 1);
@@ -363,7 +363,7 @@ fn an_image_that_is_missing_or_malformed_ends_with_1_and_is_named() {
 }
 
 #[test]
-fn a_check_tells_everything_that_is_wrong_and_changes_nothing() {
+fn check_reports_all_errors() {
     let folder = Folder::new();
     let good = format!("{},size=1M", folder.name("new.vhdx"));
     let outcome = PROGRAMS.target(["serve", "--check", "--disk", &good]);
@@ -387,7 +387,7 @@ fn a_check_tells_everything_that_is_wrong_and_changes_nothing() {
 }
 
 #[test]
-fn a_check_refuses_addresses_that_exclude_each_other() {
+fn check_rejects_conflicting_addresses() {
     let folder = Folder::new();
     let (disk, token) =
         (format!("{},size=1M", folder.name("a.raw")), folder.write("token", "0123456789abcdef"));
@@ -402,7 +402,7 @@ fn a_check_refuses_addresses_that_exclude_each_other() {
 }
 
 #[test]
-fn a_check_tells_programs_what_was_checked_and_what_is_wrong() {
+fn check_prints_json() {
     let folder = Folder::new();
     let config = folder.write(
         "lab.toml",
@@ -440,7 +440,7 @@ fn a_check_tells_programs_what_was_checked_and_what_is_wrong() {
 }
 
 #[test]
-fn damaged_state_is_named_and_nothing_is_served() {
+fn damaged_state_prevents_start() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     Target::serve(PROGRAMS, ["--disk", &format!("{disk},size=1M")]).stop();

@@ -1,4 +1,5 @@
-//! Logs, descriptors and the state directory neither stop the service nor leak.
+//! Blocked logs, exhausted descriptors and a failing state directory do not stop the service, and no secret
+//! leaks.
 
 #[path = "side_channels/leaks.rs"]
 mod leaks;

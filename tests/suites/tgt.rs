@@ -1,5 +1,5 @@
-//! Debian's tgt as the other end: our initiator against a foreign target, beside our own. The scripted peer of the harness is tried on it too,
-//! so that what the robustness suite says with it is known to be iSCSI.
+//! Our initiator against Debian's tgt and against our own target. The harness's scripted peer is tested on
+//! tgt too, to show that the robustness suite sends valid iSCSI with it.
 
 use lunkeep_tests::content::sparse_disk;
 use lunkeep_tests::foreign;
@@ -23,7 +23,7 @@ fn serve(folder: &Folder) -> Option<Tgt> {
 }
 
 #[test]
-fn our_initiator_does_at_tgt_what_the_table_says() {
+fn tgt_matches_interop_table() {
     let folder = Folder::new();
     let Some(mut tgt) = serve(&folder) else { return };
     tgt.allow_digests();
@@ -32,7 +32,7 @@ fn our_initiator_does_at_tgt_what_the_table_says() {
 }
 
 #[test]
-fn our_initiator_does_at_our_target_what_the_table_says() {
+fn lunkeep_matches_interop_table() {
     let folder = Folder::new();
     let disk = format!("{},size=64M", folder.name("disk.vhdx"));
     let target = Target::serve(programs!(), ["--disk", &disk]);
@@ -41,7 +41,7 @@ fn our_initiator_does_at_our_target_what_the_table_says() {
 }
 
 #[test]
-fn the_scripted_peer_logs_in_reads_and_writes_with_and_without_digests() {
+fn scripted_peer_works_with_tgt() {
     let folder = Folder::new();
     let Some(mut tgt) = serve(&folder) else { return };
     tgt.allow_digests();

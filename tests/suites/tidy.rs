@@ -1,8 +1,7 @@
-//! Rules about the source tree itself: the import direction, the build folder, text that must not be in it, and the
-//! packages that it depends on.
+//! Rules about the source tree: import direction, the build directory, forbidden text, and dependencies.
 //!
-//! Each rule is a function from text to a list of violations, so that a test beside it can feed it a bad snippet: a rule
-//! that cannot fail protects nothing. The tests here apply the rules to the tree as it is.
+//! Each rule is a function from text to a list of violations, so that a unit test can show that it fails on a
+//! bad snippet. The tests here apply the rules to the real tree.
 
 mod tidy {
     pub(crate) mod build_folder;
@@ -18,7 +17,7 @@ use std::fs;
 use tidy::source::{self, Tree};
 use tidy::{build_folder, cycles, floors, packages, text};
 
-/// Fails with all violations at once: one run shows everything that is to be mended.
+/// Fails with all violations at once.
 fn assert_none(violations: &[String]) {
     assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
@@ -33,13 +32,13 @@ fn imports_go_down_only() {
 }
 
 #[test]
-fn architecture_md_shows_the_floors_that_are_enforced() {
+fn architecture_md_matches_layers() {
     let page = fs::read_to_string(source::root().join("ARCHITECTURE.md")).unwrap();
     assert_none(&floors::table_violations(&page));
 }
 
 #[test]
-fn build_output_never_lands_in_the_crate_folder() {
+fn build_output_stays_outside_crate() {
     let root = source::root();
     let tmpdir = std::path::Path::new(env!("CARGO_TARGET_TMPDIR"));
     assert_none(&build_folder::output_violations(&root, tmpdir));
@@ -56,7 +55,7 @@ fn build_output_never_lands_in_the_crate_folder() {
 }
 
 #[test]
-fn sources_hold_no_unfinished_code_and_no_path_of_one_machine() {
+fn no_unfinished_code_or_machine_paths() {
     let mut violations = Vec::new();
     for file in &Tree::read().files {
         violations.extend(text::machine_path_violations(&file.name(), &file.text));
@@ -68,7 +67,7 @@ fn sources_hold_no_unfinished_code_and_no_path_of_one_machine() {
 }
 
 #[test]
-fn source_files_hold_one_idea_and_say_which() {
+fn files_are_short_and_documented() {
     let mut violations = Vec::new();
     for file in Tree::read().files.iter().filter(|file| file.is_rust()) {
         violations.extend(text::length_violations(&file.name(), &file.text));
@@ -78,7 +77,7 @@ fn source_files_hold_one_idea_and_say_which() {
 }
 
 #[test]
-fn published_crates_read_no_file_outside_themselves() {
+fn published_crates_are_self_contained() {
     let tree = Tree::read();
     let files = tree.files.iter().filter(|file| file.is_rust() && !file.path.starts_with("tests"));
     assert_none(
@@ -87,7 +86,7 @@ fn published_crates_read_no_file_outside_themselves() {
 }
 
 #[test]
-fn the_lock_file_is_committed_and_names_only_the_public_registry() {
+fn lock_file_uses_public_registry() {
     let root = source::root();
     assert_none(&packages::lock_violations(&fs::read_to_string(root.join("Cargo.lock")).unwrap_or_default()));
     if !root.join(".git").exists() {
@@ -107,13 +106,13 @@ fn dependencies_have_permissive_licences() {
 }
 
 #[test]
-fn the_initiator_library_alone_has_few_dependencies() {
+fn initiator_library_has_few_dependencies() {
     assert_none(&packages::library_violations(&packages::initiator_dependencies(&["--no-default-features"])));
     let with_program = packages::library_violations(&packages::initiator_dependencies(&[]));
     assert!(with_program.iter().any(|violation| violation.contains("clap")), "{with_program:?}");
 }
 
 #[test]
-fn common_depends_on_no_runtime_clock_or_randomness() {
+fn common_has_no_impure_dependencies() {
     assert_none(&packages::common_violations(&packages::metadata()));
 }

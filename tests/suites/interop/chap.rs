@@ -1,4 +1,4 @@
-//! CHAP, one-way and mutual, with foreign clients.
+//! One-way and mutual CHAP with third-party initiators.
 
 use std::process::Command;
 
@@ -48,7 +48,7 @@ fn url(target: &Target, secret: &str) -> String {
 }
 
 #[test]
-fn the_right_secret_gets_in_and_others_do_not() {
+fn only_correct_secret_logs_in() {
     if !foreign::available(&TOOLS) {
         return;
     }
@@ -74,13 +74,13 @@ fn the_right_secret_gets_in_and_others_do_not() {
     tool("iscsi-readcapacity16", &[&without]).expect_failure();
     tool("iscsi-ls", &[&format!("iscsi://{portal}")]).expect_failure();
     tool("iscsi-ls", &[&format!("iscsi://bob%{SECRET}@{portal}")]).expect_failure();
-    // All that harmed nobody.
+    // The failed logins have not affected the target.
     tool("iscsi-readcapacity16", &[&url(&target, SECRET)]).expect_success();
     target.stop();
 }
 
 #[test]
-fn the_target_proves_itself_when_asked() {
+fn mutual_chap_authenticates_target() {
     if !foreign::available(&TOOLS) {
         return;
     }
@@ -128,7 +128,8 @@ fn qemu_writes_and_reads_with_chap() {
     target.stop();
 }
 
-/// The target's answer to `CHAP_A=offer` in a normal session and in discovery, which must be the same; `None` if it refuses.
+/// The algorithm that the target selects for `CHAP_A=offer`, which must be the same in a normal session and
+/// in discovery; `None` if it refuses.
 fn chosen(target: &Target, offer: &str) -> Option<String> {
     let iqn = target.iqn();
     let [normal, discovery] = [("TargetName", iqn.as_str()), ("SessionType", "Discovery")].map(|session| {
@@ -143,7 +144,7 @@ fn chosen(target: &Target, offer: &str) -> Option<String> {
 }
 
 #[test]
-fn the_initiators_first_allowed_algorithm_is_chosen() {
+fn first_allowed_algorithm_is_chosen() {
     let folder = Folder::new();
     let restricted = "chap_algorithms = [\"sha3-256\", \"SHA256\"]";
     for (key, flags, expected) in [

@@ -1,4 +1,4 @@
-//! The formats that are served, each with how it is made here and how QEMU opens it.
+//! The served formats, with their creation options and QEMU drivers.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +7,7 @@ use lunkeep_tests::process::run;
 use lunkeep_tests::target::TOOL_LIMIT;
 use lunkeep_tests::{foreign, programs};
 
-/// A format as the suites go through them.
+/// One format under test.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Format {
     pub(super) name: &'static str,
@@ -57,7 +57,7 @@ impl Format {
         self.options.iter().fold(format!("{path},size={size}"), |text, option| text + "," + option)
     }
 
-    /// The value of `--disk` for an image that exists. A raw file does not say its block size.
+    /// The value of `--disk` for an existing image. A raw file does not record its block size.
     pub(super) fn disk(&self, path: &str) -> String {
         if self.records_nothing() { format!("{path},block={}", self.block) } else { path.to_owned() }
     }
@@ -76,7 +76,8 @@ impl Format {
         programs!().target(arguments).expect_success();
     }
 
-    /// Has QEMU check the image, where it can, and turn it into the raw file `out`. `false` when QEMU cannot open the format.
+    /// Checks the image with QEMU, where supported, and converts it to the raw file `out`. `false` if QEMU
+    /// cannot open the format.
     pub(super) fn read_with_qemu(&self, path: &str, out: &Path) -> bool {
         let Some(driver) = self.qemu else { return false };
         if driver == "vhdx" {

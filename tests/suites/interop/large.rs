@@ -1,4 +1,4 @@
-//! The largest disk: a dynamic VHDX of 64 TiB is served at once, and its block table does not fill the memory.
+//! The largest disk: a dynamic VHDX of 64 TiB is served promptly, without loading its whole block table.
 
 use std::time::Instant;
 
@@ -8,11 +8,11 @@ use lunkeep_tests::report::{self, test_name};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::Peer;
 
-/// What `serve` may hold in memory for one disk of any size and one session that reads and writes all over it.
+/// Memory limit of `serve` for one disk of any size and one session with random I/O.
 const MEMORY: u64 = 96 << 20;
 
 #[test]
-fn a_dynamic_vhdx_of_64_tib_is_served_at_once_and_in_bounded_memory() {
+fn huge_vhdx_uses_bounded_memory() {
     const BLOCK: u64 = 512;
     const BLOCKS: u64 = (64 << 40) / BLOCK;
     let folder = Folder::new();

@@ -22,7 +22,7 @@ fn value<'a>(text: &'a str, key: &str) -> &'a str {
 }
 
 #[test]
-fn every_format_is_listed_with_its_size_and_its_identity() {
+fn every_format_reports_size_and_type() {
     if !foreign::available(&TOOLS) {
         return;
     }
@@ -50,7 +50,7 @@ fn every_format_is_listed_with_its_size_and_its_identity() {
 }
 
 #[test]
-fn every_vital_product_data_page_of_the_list_can_be_read() {
+fn listed_vpd_pages_are_readable() {
     if !foreign::available(&TOOLS) {
         return;
     }
@@ -78,7 +78,7 @@ fn every_vital_product_data_page_of_the_list_can_be_read() {
     let written_protected = tool("iscsi-swp", &[&url]).expect_success();
     assert!(written_protected.contains("SWP:0"), "{written_protected}");
     target.stop();
-    // Identities never change: the same after a restart.
+    // The serial number survives a restart.
     let target = Target::serve(programs!(), ["--disk", &folder.name("disk.vhdx")]);
     let url = target.url(0);
     assert_eq!(tool("iscsi-inq", &["-e", "1", "-c", "128", &url]).expect_success(), serial);
@@ -101,7 +101,7 @@ fn tools_work_with_header_digests() {
 }
 
 #[test]
-fn a_lun_that_does_not_exist_and_a_target_that_does_not_exist_are_refused() {
+fn unknown_lun_and_target_are_refused() {
     if !foreign::available(&TOOLS) {
         return;
     }

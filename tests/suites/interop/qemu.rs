@@ -31,7 +31,7 @@ fn qemu_io(url: &str, commands: &[&str]) {
     assert!(outcome.success() && !bad, "{outcome}");
 }
 
-/// Our own check, which must find the image clean.
+/// Runs `image check`, which must find the image clean.
 fn check(path: &str) {
     programs!().target(["image", "check", path]).expect_success();
 }
@@ -83,7 +83,7 @@ fn patterns_survive_rewriting_discarding_and_a_restart(format: &Format) {
             "read -P 0x11 0 1000",
             "read -P 0x22 1000 3000",
             "read -P 0x11 4000 61536",
-            // Across a block of 2 MiB and one of 32 MiB would-be borders, and up to the end.
+            // Across a 2 MiB block boundary, and up to the end of the disk.
             "write -P 0x33 2093056 8192",
             "read -P 0x33 2093056 8192",
             "write -P 0x44 25169920 8192",
@@ -135,21 +135,21 @@ macro_rules! for_every_format {
             const FORMAT: Format = FORMATS[$row];
 
             #[test]
-            fn what_qemu_img_writes_is_in_the_file() {
+            fn qemu_img_writes_reach_file() {
                 if foreign::available(&["qemu-img"]) {
                     written_over_iscsi_is_in_the_file(&FORMAT);
                 }
             }
 
             #[test]
-            fn qemu_img_reads_what_is_in_the_file() {
+            fn qemu_img_reads_file_content() {
                 if foreign::available(&["qemu-img"]) {
                     written_to_the_file_is_read_over_iscsi(&FORMAT);
                 }
             }
 
             #[test]
-            fn patterns_of_qemu_io_survive_rewriting_discarding_and_a_restart() {
+            fn qemu_io_patterns_survive_restart() {
                 if foreign::available(&["qemu-io"]) {
                     patterns_survive_rewriting_discarding_and_a_restart(&FORMAT);
                 }
@@ -185,7 +185,7 @@ fn qemu_reads_and_writes_with_header_digests() {
     sparse_disk(&source, SIZE, &mut Random::new(seed(&test_name())));
     let disk = FORMATS[5].new_disk(&folder.name("disk.vhdx"), SIZE);
     let target = Target::serve(programs!(), ["--disk", &disk]);
-    // QEMU then offers CRC32C alone: without it there is no login.
+    // QEMU then offers only CRC32C, so a login proves that digests are in use.
     let options = format!(
         "driver=iscsi,transport=tcp,portal={},target={},lun=0,header-digest=crc32c",
         target.portal(),
@@ -199,7 +199,7 @@ fn qemu_reads_and_writes_with_header_digests() {
 }
 
 #[test]
-fn disks_of_one_target_are_lun_0_and_1_and_do_not_mix() {
+fn two_luns_are_independent() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -215,7 +215,7 @@ fn disks_of_one_target_are_lun_0_and_1_and_do_not_mix() {
 }
 
 #[test]
-fn a_read_only_disk_is_read_and_refuses_writes() {
+fn read_only_disk_refuses_writes() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

@@ -1,4 +1,5 @@
-//! What `serve` prints for Windows, and what its class driver (classpnp) relies on. No real Windows takes part.
+//! The commands that `serve` prints for Windows, and behaviour that its class driver (classpnp) relies on. No
+//! real Windows is involved.
 
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Target};
@@ -29,7 +30,7 @@ fn several_portals_are_connected_with_mpio() {
 }
 
 #[test]
-fn a_secret_that_is_too_long_for_windows_gets_a_note() {
+fn long_secret_gets_windows_note() {
     let folder = Folder::new();
     let (disk, secret) = (folder.name("disk.raw,size=1M"), folder.name("secret"));
     for (len, noted) in [(16, false), (17, true)] {
@@ -44,7 +45,7 @@ fn a_secret_that_is_too_long_for_windows_gets_a_note() {
 }
 
 #[test]
-fn a_slab_of_a_differencing_disk_with_one_written_sector_is_mapped() {
+fn partly_written_slab_is_mapped() {
     for extension in ["vhdx", "vhd"] {
         let folder = Folder::new();
         let [base, child] = ["base", "child"].map(|name| folder.name(&format!("{name}.{extension}")));

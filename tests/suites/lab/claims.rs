@@ -1,4 +1,4 @@
-//! Guests in QEMU whose disk is a claimed LUN, through the claim's socket: their hosts die, and running guests move from host to host.
+//! QEMU guests whose disk is a claimed LUN, through the claim's NBD socket: host failure and live migration.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::full;
 use lunkeep_tests::target::Target;
 
-/// Records that the guest has called written, the last of them.
+/// The last record that the guest has reported as synced.
 fn acknowledged(guest: &Guest) -> u32 {
     let console = guest.console();
     let numbers = console.lines().filter_map(|line| line.strip_prefix("record ")?.parse().ok());
@@ -22,7 +22,7 @@ fn serve(lab: &Lab) -> (String, Target) {
     (disk, target)
 }
 
-/// Counts the records that are there, at a host that takes the disk from its last owner, and ends the guest in order.
+/// Takes over the disk at host `number`, counts the records on it, and shuts the guest down cleanly.
 fn count(lab: &Lab, number: u32, disk: &str, target: Target) -> u32 {
     let mut guest = lab.claim_for_guest(number, &["--force"], "").ready();
     assert!(guest.run("dmesg").contains("EXT4-fs (vda): recovery complete"), "{}", guest.run("dmesg"));
@@ -35,7 +35,7 @@ fn count(lab: &Lab, number: u32, disk: &str, target: Target) -> u32 {
 }
 
 #[test]
-fn a_guest_whose_host_dies_has_every_synced_file_at_the_next_host() {
+fn synced_files_survive_host_failure() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     if !lab.has_qemu() {
         return;
@@ -58,7 +58,7 @@ fn a_guest_whose_host_dies_has_every_synced_file_at_the_next_host() {
 }
 
 #[test]
-fn a_running_guest_moves_to_another_host_and_no_request_of_it_fails() {
+fn live_migration_fails_no_request() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     if !lab.has_qemu() {
         return;
@@ -72,7 +72,7 @@ fn a_running_guest_moves_to_another_host_and_no_request_of_it_fails() {
     let incoming = format!("{} -incoming tcp:127.0.0.1:5700", monitor(5602));
     let second = lab.claim_for_guest(2, &["--wait", "--early"], &incoming);
     lab.order(5602, "info status");
-    // It returns when the guest is there; then QEMU ends here, and with it the claim.
+    // `migrate` returns when the migration is complete. Quitting QEMU then releases the claim.
     lab.order(5601, "migrate tcp:127.0.0.1:5700");
     lab.order(5601, "quit");
     let moved = acknowledged(&first);

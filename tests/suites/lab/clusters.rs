@@ -1,5 +1,6 @@
-//! A cluster of two guests that loses a node: it is fenced by fence_scsi, and what it did goes on at the other, with everything that fsync had
-//! acknowledged. The nodes take turns with the disk (corosync and pacemaker), or share it (GFS2 and the kernel's lock manager).
+//! A cluster of two guests loses a node: fence_scsi fences it, and the other takes over with all data that
+//! fsync had acknowledged. The nodes use the disk in turn (corosync and pacemaker), or share it (GFS2 and the
+//! kernel's lock manager).
 
 use lunkeep_tests::lab::{IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
@@ -8,7 +9,7 @@ use lunkeep_tests::report::{full, skip};
 use crate::lab::restarts::progress;
 
 #[test]
-fn a_cluster_fences_a_node_that_dies_and_mounts_its_file_system_elsewhere() {
+fn pacemaker_fences_and_fails_over() {
     if !full() {
         skip("", "only with --full: a cluster takes its time");
         return;
@@ -22,7 +23,7 @@ fn a_cluster_fences_a_node_that_dies_and_mounts_its_file_system_elsewhere() {
     for guest in [&mut first, &mut second] {
         guest.run(&format!("cluster {disk} start"));
     }
-    // Pacemaker writes a log that tells why something does not come about.
+    // On a timeout, print the cluster's status and logs.
     let wait = |condition: &str| {
         format!(
             "condition() {{ {condition}; }}
@@ -49,7 +50,7 @@ fn a_cluster_fences_a_node_that_dies_and_mounts_its_file_system_elsewhere() {
 }
 
 #[test]
-fn two_nodes_share_a_gfs2_and_when_one_dies_the_other_fences_it_and_goes_on() {
+fn gfs2_survives_node_failure() {
     if !full() {
         skip("", "only with --full: a cluster takes its time");
         return;
@@ -80,7 +81,7 @@ fn two_nodes_share_a_gfs2_and_when_one_dies_the_other_fences_it_and_goes_on() {
     let acknowledged: u64 = first.run("cat /run/acknowledged").trim().parse().unwrap();
     first.kill();
 
-    // What needs a lock of the dead node waits until that is fenced and its journal replayed.
+    // Access that needs a lock of the dead node waits until that is fenced and its journal replayed.
     let there = second.run_within("records count /mnt/lab/node1", PATIENCE * 3);
     assert!(there.trim().parse::<u64>().unwrap() >= acknowledged, "{there} of {acknowledged}");
     let keys = second.run("sg_persist --in --read-keys $(disk 0)");

@@ -31,7 +31,7 @@ fn boot(lab: &Lab, number: u32) -> Guest {
 }
 
 #[test]
-fn kernel_nbd_passes_the_checks_of_block_devices() {
+fn kernel_nbd_passes_device_checks() {
     let Some(lab) = Lab::new(PROGRAMS, 2) else { return };
     let mut guest = boot(&lab, 1);
     let more: &[&str] = if full() { &["failback", "signals", "paths", "takeover", "group"] } else { &[] };
@@ -45,7 +45,7 @@ fn kernel_nbd_passes_the_checks_of_block_devices() {
 }
 
 #[test]
-fn pacemaker_without_stonith_moves_a_claimed_file_system_from_a_dead_node() {
+fn pacemaker_fails_over_without_stonith() {
     if !full() {
         return skip("", "only with --full: a cluster takes its time");
     }

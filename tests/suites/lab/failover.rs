@@ -20,7 +20,7 @@ const TWO_GROUPS: &str = "
     done";
 
 #[test]
-fn a_claim_follows_the_alua_states_of_lio() {
+fn claim_follows_lio_alua_states() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

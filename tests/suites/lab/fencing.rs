@@ -1,20 +1,20 @@
-//! `fence_scsi` fences a node whose writes are under way: they stop, and none of them lands later.
+//! `fence_scsi` fences a node that has writes in flight: they stop, and none of them lands later.
 
 use lunkeep_tests::lab::{Guest, Lab};
 use lunkeep_tests::process::PATIENCE;
 use lunkeep_tests::report::{full, skip};
 
-/// What both nodes write to, in MiB.
+/// Size of the area that both nodes write, in MiB.
 const AREA: usize = 8;
 
-/// Good and failed writes of the node that is fenced, so far.
+/// The successful and failed writes so far of the node to be fenced.
 fn writes(guest: &mut Guest) -> (u64, u64) {
     let text = guest.run("cat /run/hammer");
     let mut words = text.split_whitespace().map(|word| word.parse().unwrap());
     (words.next().unwrap(), words.next().unwrap())
 }
 
-/// Waits until more than `count` writes of the hammer were good (`column` 1) or failed (`column` 2).
+/// Waits until more than `count` writes of `hammer` have succeeded (`column` 1) or failed (`column` 2).
 fn wait_for_writes(guest: &mut Guest, column: u32, count: u64) {
     guest.run(&format!(
         "beyond() {{ (( $(cut -d ' ' -f {column} /run/hammer) > {count} )); }}
@@ -29,8 +29,8 @@ fn fence(aptpl: &str) {
     let mut target = lab.serve(["--disk", &disk, "--no-force-aptpl"]);
     let [mut owner, mut other] = [1, 2].map(|number| lab.boot_with(number, &[("APTPL", aptpl)]));
     for guest in [&mut owner, &mut other] {
-        // What is under way at a PREEMPT AND ABORT is never answered (TAS is zero, SPC-4 §7.5.8): Linux waits for it to time out,
-        // usually for 30 seconds, and for everything else of the host meanwhile.
+        // Commands aborted by PREEMPT AND ABORT get no response (TAS is zero, SPC-4 §7.5.8). Linux waits for
+        // their timeout, usually 30 seconds, and blocks the SCSI host's other commands meanwhile.
         guest.run(
             "login
             fence_scsi -o metadata | grep -q 'name=\"fence_scsi\"'
@@ -50,7 +50,7 @@ TXT
     let same = format!("dd if=$D bs=1M count={AREA} iflag=direct status=none | cmp - /run/marker");
     owner.run(&format!("hammer $D {AREA} >/run/hammer.log 2>&1 & eventually 20 test -s /run/hammer"));
     wait_for_writes(&mut owner, 1, 200);
-    // The control: as long as the node is not fenced, nothing of what the other writes is safe from it.
+    // The control: until it is fenced, the owner overwrites the other node's data.
     other.run(&mark);
     let (good, _) = writes(&mut owner);
     wait_for_writes(&mut owner, 1, good + 200);
@@ -66,7 +66,7 @@ TXT
     other.run(&same);
     other.run("fence node1 monitor");
 
-    // A reservation that was made with APTPL is there after a power cut; one without it is not.
+    // A reservation survives a power cut only if it was made with APTPL.
     target.kill();
     target = lab.serve(["--disk", &disk, "--no-force-aptpl"]);
     let keys = other.run_within("eventually 50 sg_turs $D; sg_persist --in --read-keys $D", PATIENCE);
@@ -80,19 +80,19 @@ TXT
     owner.run("touch /run/stop");
     target.stop();
     if !aptpl.is_empty() {
-        // What is on the disk of the host, too.
+        // Verify the image file too.
         let content = std::fs::read(&image).unwrap();
         assert!(content[..AREA << 20].chunks(7).all(|chunk| b"marker\n".starts_with(chunk)));
     }
 }
 
 #[test]
-fn no_write_of_a_node_that_fence_scsi_fenced_lands_later() {
+fn fence_scsi_stops_writes() {
     fence("");
 }
 
 #[test]
-fn a_node_that_fence_scsi_fenced_with_aptpl_stays_fenced_through_a_power_cut_of_the_target() {
+fn aptpl_fence_survives_power_cut() {
     if !full() {
         return skip("", "a variant of the test without APTPL: tests/run --full");
     }

@@ -52,7 +52,7 @@ fn serve(lab: &Lab, disk: &str) -> Target {
     ])
 }
 
-/// Runs the lab's QEMU until the machine ends itself.
+/// Runs the lab's QEMU until the machine powers off.
 fn boot(lab: &Lab, arguments: &[&str]) -> Outcome {
     let parts = run(Command::new(foreign::root().join("tests/lab/build-qemu")).arg("--check"), PATIENCE);
     let parts = PathBuf::from(parts.expect_success().trim());
@@ -70,7 +70,7 @@ fn boot(lab: &Lab, arguments: &[&str]) -> Outcome {
 }
 
 #[test]
-fn ipxe_boots_from_a_lun_and_writes_to_it() {
+fn ipxe_boots_and_writes() {
     let Some(lab) = lab() else { return };
     let disk = lab.folder.name("disk.raw");
     let data: Vec<u8> = (0_u32..64 * 128).flat_map(u32::to_le_bytes).collect();
@@ -95,7 +95,7 @@ fn ipxe_boots_from_a_lun_and_writes_to_it() {
 }
 
 #[test]
-fn ovmf_boots_grub_from_a_lun_and_writes_to_it() {
+fn ovmf_boots_grub_and_writes() {
     let Some(lab) = lab() else { return };
     let tools = foreign::root().join(".build/tools");
     let firmware = tools.join("ovmf/usr/share/OVMF");

@@ -1,8 +1,8 @@
-//! Discovery, login, a file system, and what was written is there.
+//! Smoke test: discovery, login, and a file system that keeps its data.
 
 use lunkeep_tests::lab::Lab;
 
-/// Writes, drops the caches, reads back and checks file system `$1`, made on LUN 0.
+/// Creates file system `$FS` on LUN 0, writes, drops the caches, reads back and runs fsck.
 const FILE_SYSTEM: &str = "
     login
     disk=$(disk 0)
@@ -38,12 +38,12 @@ fn file_system(disk: &str, variables: &[(&str, &str)]) {
 }
 
 #[test]
-fn a_guest_makes_an_ext4_on_a_vhdx_and_reads_back_what_it_wrote() {
+fn ext4_on_vhdx_keeps_data() {
     let ext4 = [("FS", "ext4"), ("MKFS", "-q"), ("FSCK", "fsck.ext4 -f -n"), ("UDEV", "all")];
     file_system("disk.vhdx,size=256M", &ext4);
 }
 
 #[test]
-fn a_guest_makes_an_xfs_on_a_vhd_and_reads_back_what_it_wrote() {
+fn xfs_on_vhd_keeps_data() {
     file_system("disk.vhd,size=512M", &[("FS", "xfs"), ("MKFS", "-q"), ("FSCK", "xfs_repair -n")]);
 }

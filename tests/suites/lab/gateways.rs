@@ -137,14 +137,14 @@ fn ride_out(lab: &Lab, variables: &[(&str, &str)], handler: &str) {
 }
 
 #[test]
-fn ext4_on_dm_multipath_survives_a_killed_gateway_and_planned_moves() {
+fn multipath_survives_gateway_failover() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     // User Mode Linux has no ALUA handler.
     ride_out(&lab, &[("UDEV", "all")], "hwhandler=");
 }
 
 #[test]
-fn the_alua_handler_of_the_kernel_follows_the_owner() {
+fn kernel_alua_handler_follows_owner() {
     if !full() {
         return skip("", "only with --full: the guest's processor is emulated");
     }
@@ -155,7 +155,7 @@ fn the_alua_handler_of_the_kernel_follows_the_owner() {
 }
 
 #[test]
-fn sg_persist_through_the_standby_fences_a_writer_on_the_owner() {
+fn standby_gateway_fences_writer() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     let Some(ceph) = lab.inside(|| Cluster::start(&[])) else { return };
     let (a, b) = (gateway(&lab, &ceph, "a"), gateway(&lab, &ceph, "b"));

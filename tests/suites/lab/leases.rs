@@ -1,11 +1,12 @@
-//! sanlock, which keeps its leases on the LUN itself: two nodes never hold one at once, and a dead node's is free again.
+//! sanlock, which keeps its leases on the LUN itself: two nodes never hold one at once, and a dead node's
+//! lease expires.
 
 use lunkeep_tests::lab::Lab;
 use lunkeep_tests::process::PATIENCE;
 use lunkeep_tests::report::{full, skip};
 
 #[test]
-fn a_sanlock_lease_is_held_by_one_of_two_nodes_and_goes_to_the_other_when_that_one_dies() {
+fn sanlock_lease_fails_over() {
     if !full() {
         skip("", "only with --full: a lease of a dead node is held for more than a minute");
         return;
@@ -38,7 +39,7 @@ TXT
         eventually 20 held",
     );
     let refused = second.attempt("hold /bin/true");
-    // SANLK_ACQUIRE_IDLIVE: its owner lives.
+    // SANLK_ACQUIRE_IDLIVE: the owner is alive.
     assert!(refused.code != 0 && refused.text.contains("acquire done -243"), "{refused:?}");
     first.kill();
     second.run_within("eventually 150 hold /bin/true", PATIENCE * 3);

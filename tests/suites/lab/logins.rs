@@ -1,10 +1,10 @@
-//! Who may log in, and what the two ends agree on: CHAP, digests, and the corners of open-iscsi's node settings.
+//! Login with open-iscsi: CHAP, digests, and extreme values of its node settings.
 
 use lunkeep_tests::lab::{A, Guest, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
 use lunkeep_tests::report::full;
 
-/// A target whose users must prove who they are, and which proves itself when it is asked to; for discovery the same.
+/// A target with CHAP and optional mutual CHAP, for normal sessions and discovery.
 fn guarded(lab: &Lab) -> lunkeep_tests::target::Target {
     lab.folder.write("user", "secret of the user");
     lab.folder.write("target", "secret of the target");
@@ -24,8 +24,8 @@ fn guarded(lab: &Lab) -> lunkeep_tests::target::Target {
     ))
 }
 
-/// open-iscsi ends with 24 after a login that was refused for want of authentication, and with 19 when it is the target's own proof
-/// that is wrong.
+/// iscsiadm exits with 24 if the target rejects the authentication, and with 19 if the target's own response
+/// is wrong.
 const CHAP: &str = r#"
     discover() {
         iscsiadm -m discoverydb -t sendtargets -p $A -o new
@@ -66,14 +66,14 @@ const CHAP: &str = r#"
 "#;
 
 #[test]
-fn chap_with_each_algorithm_one_way_and_mutual_lets_in_who_knows_the_secrets_and_nobody_else() {
+fn chap_works_with_each_algorithm() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = guarded(&lab);
     boot(&lab).run_within(CHAP, PATIENCE * 4);
     target.stop();
 }
 
-/// A guest whose scripts take `$MORE` for every combination.
+/// Boots a guest. With `--full`, `$MORE` makes the scripts try every combination.
 fn boot(lab: &Lab) -> Guest {
     lab.boot_with(1, &[("MORE", if full() { "yes" } else { "" })])
 }
@@ -87,7 +87,7 @@ fn with_a_disk(script: &str) {
 }
 
 #[test]
-fn header_and_data_digests_are_agreed_on_in_every_combination_and_data_arrives_with_each() {
+fn all_digest_combinations_work() {
     with_a_disk(
         r#"
         iscsiadm -m discovery -t sendtargets -p $A
@@ -108,7 +108,7 @@ fn header_and_data_digests_are_agreed_on_in_every_combination_and_data_arrives_w
 }
 
 #[test]
-fn data_arrives_at_every_corner_of_the_node_settings() {
+fn extreme_node_settings_work() {
     with_a_disk(
         r#"
         iscsiadm -m discovery -t sendtargets -p $A

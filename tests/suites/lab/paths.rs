@@ -1,4 +1,4 @@
-//! Two paths to a LUN under dm-multipath: one is cut, then the other, and the file system notices nothing.
+//! Two paths to a LUN under dm-multipath: each is cut in turn, and the file system sees no error.
 
 use lunkeep_tests::lab::{A, B, Guest, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
@@ -6,7 +6,7 @@ use lunkeep_tests::report::{full, skip};
 
 use crate::lab::restarts::progress;
 
-/// A guest that has the udev rules of multipath-tools, and soon notices that a path is cut.
+/// Enables the udev rules of multipath-tools, and a short ping timeout.
 const VARIABLES: [(&str, &str); 2] = [("UDEV", "all"), ("PING", "2")];
 
 const MULTIPATH: &str = r#"
@@ -37,7 +37,7 @@ TXT
     multipath -ll
 "#;
 
-/// A guest finds two paths; `look` looks at what it has made of them, and what that printed. Then each path is cut and mended under load.
+/// Sets up multipath in a guest and passes the output to `look`. Then cuts and restores each path under load.
 fn ride_out(lab: &Lab, variables: &[(&str, &str)], look: impl FnOnce(&mut Guest, &str)) {
     let target = lab.configured(&format!(
         r#"
@@ -92,7 +92,7 @@ fn ride_out(lab: &Lab, variables: &[(&str, &str)], look: impl FnOnce(&mut Guest,
 }
 
 #[test]
-fn dm_multipath_rides_out_the_loss_of_each_of_two_paths_and_takes_them_up_again() {
+fn multipath_survives_path_loss() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     ride_out(&lab, &VARIABLES, |guest, _| {
         let wwids = guest.run(
@@ -106,7 +106,7 @@ fn dm_multipath_rides_out_the_loss_of_each_of_two_paths_and_takes_them_up_again(
 }
 
 #[test]
-fn the_alua_handler_of_the_kernel_knows_the_state_of_each_path_and_rides_out_its_loss() {
+fn alua_handler_survives_path_loss() {
     if !full() {
         skip("", "only with --full: a processor that is emulated takes its time");
         return;
@@ -119,7 +119,7 @@ fn the_alua_handler_of_the_kernel_knows_the_state_of_each_path_and_rides_out_its
     let variables = [&VARIABLES[..], &[("KERNEL", "debian"), ("MEMORY", "512M")]].concat();
     ride_out(&lab, &variables, |guest, said| {
         assert!(said.contains("hwhandler='1 alua'"), "{said}");
-        // It has asked for the groups (REPORT TARGET PORT GROUPS) of every path.
+        // The handler has sent REPORT TARGET PORT GROUPS on every path.
         let states = guest.run("cat /sys/block/sd[ab]/device/{dh_state,access_state}");
         assert_eq!(
             states.lines().collect::<Vec<_>>(),
@@ -131,7 +131,7 @@ fn the_alua_handler_of_the_kernel_knows_the_state_of_each_path_and_rides_out_its
 }
 
 #[test]
-fn mpathpersist_registers_reserves_and_fences_on_every_path_at_once() {
+fn mpathpersist_reserves_on_all_paths() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let mut guest = lab.boot_with(1, &VARIABLES);

@@ -1,4 +1,5 @@
-//! Persistent reservations of two guests, with sg_persist: every service action, every type, and what they do to reads and writes.
+//! Persistent reservations of two guests, with sg_persist: every service action and type, and their effect on
+//! reads and writes.
 
 use lunkeep_tests::lab::{Guest, Lab};
 
@@ -17,13 +18,13 @@ impl Nodes {
     fn new(lab: &Lab) -> Self {
         let mut guests = [1, 2].map(|number| lab.boot(number));
         for guest in &mut guests {
-            // udev reads a disk whenever somebody who could write closes it, and would take unit attentions away.
+            // Stop udev: it rereads a disk after each close for writing, which would consume unit attentions.
             guest.run("login; echo D=$(disk 0) >>/lab/env; udevadm control --exit");
         }
         Self { guests, checks: 0 }
     }
 
-    /// Runs a command on node 1 or 2. A unit attention is taken first and kept in `/run/attention`.
+    /// Runs a command on node 1 or 2, after consuming a unit attention into `/run/attention`.
     #[track_caller]
     fn on(&mut self, node: usize, command: &str, code: i32) -> String {
         self.checks += 1;
@@ -40,7 +41,7 @@ impl Nodes {
         self.on(node, &format!("sg_persist --no-inquiry --out {arguments} $D"), code);
     }
 
-    /// What a service action of PERSISTENT RESERVE IN tells, which must contain every one of `words`.
+    /// Runs a PERSISTENT RESERVE IN service action, whose output must contain all `words`.
     #[track_caller]
     fn tells(&mut self, node: usize, arguments: &str, words: &[&str]) -> String {
         let said = self.on(node, &format!("sg_persist --no-inquiry --in {arguments} $D"), GOOD);
@@ -50,7 +51,7 @@ impl Nodes {
         said
     }
 
-    /// Whether a node can read and write.
+    /// Asserts whether a node can read and write.
     #[track_caller]
     fn access(&mut self, node: usize, reads: bool, writes: bool) {
         let code = |works: bool| if works { 0 } else { 1 };
@@ -61,7 +62,7 @@ impl Nodes {
 }
 
 #[test]
-fn two_nodes_go_through_every_service_action_and_type_of_persistent_reservations() {
+fn all_service_actions_and_types() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let mut nodes = Nodes::new(&lab);
@@ -89,7 +90,7 @@ fn two_nodes_go_through_every_service_action_and_type_of_persistent_reservations
     nodes.out(2, "--register --param-rk=0x9 --param-sark=0x2", CONFLICT);
     nodes.tells(2, "--read-keys", &["0x1\n", "0x2"]);
     nodes.tells(2, "--read-full-status", &["node1,i,0x", "node2,i,0x", "Key=0x1", "Key=0x2"]);
-    // Type, and whether a node that is registered, and one that is not, reads and writes beside the holder (SPC-4 §5.13.1).
+    // For each type: whether a registered and an unregistered non-holder may read and write (SPC-4 §5.13.1).
     let types: [(&str, [bool; 4]); 6] = [
         ("1", [true, false, true, false]),
         ("3", [false, false, false, false]),
@@ -102,7 +103,7 @@ fn two_nodes_go_through_every_service_action_and_type_of_persistent_reservations
         nodes.out(1, &format!("--reserve --param-rk=0x1 --prout-type={kind}"), GOOD);
         nodes.access(1, true, true);
         nodes.access(2, reads, writes);
-        // Under types 7 and 8 every registered node is a holder: it may ask for the same again.
+        // Under types 7 and 8 every registrant is a holder, so its RESERVE succeeds.
         let again = if kind == "7" || kind == "8" { GOOD } else { CONFLICT };
         nodes.out(2, &format!("--reserve --param-rk=0x2 --prout-type={kind}"), again);
         nodes.out(2, "--register-ignore --param-sark=0x0", GOOD);
@@ -122,7 +123,7 @@ fn two_nodes_go_through_every_service_action_and_type_of_persistent_reservations
     nodes.out(1, "--preempt-abort --param-rk=0x1 --param-sark=0x2 --prout-type=3", GOOD);
     nodes.access(2, false, false);
     nodes.tells(2, "--read-keys", &["0x1"]);
-    // The reservation moves to the port of node 2, which is told by name and session (RFC 7143 §4.2.7.1 gives it its form).
+    // Move the reservation to node 2's port, identified by name and ISID (RFC 7143 §4.2.7.1).
     nodes.out(2, "--register-ignore --param-sark=0x2", GOOD);
     let status = nodes.tells(1, "--read-full-status", &["Key=0x2"]);
     let port = status.split_whitespace().find(|word| word.contains("node2,i,0x")).unwrap().to_owned();

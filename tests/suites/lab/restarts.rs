@@ -1,4 +1,5 @@
-//! The target is killed under load and comes back: no error reaches the file system, and nothing that fsync acknowledged is lost.
+//! The target is killed under load and restarted: the file system sees no error, and nothing that fsync
+//! acknowledged is lost.
 
 use lunkeep_tests::lab::{Guest, Lab};
 use lunkeep_tests::process::PATIENCE;
@@ -18,7 +19,7 @@ pub(crate) fn progress(guest: &mut Guest, more: u32) {
 }
 
 #[test]
-fn a_target_that_is_killed_and_restarted_under_fsync_loses_nothing_and_no_error_reaches_the_file_system() {
+fn target_restart_loses_no_data() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let image = lab.folder.name("disk.vhdx");
     let disk = format!("{image},size=512M");

@@ -1,4 +1,5 @@
-//! A guest in QEMU whose root disk is a LUN, by QEMU's own iSCSI driver. Its host stops answering, and another one goes on with the guest.
+//! A QEMU guest whose root disk is a LUN, through QEMU's iSCSI driver. Its host hangs, and another host
+//! restarts the guest.
 
 use std::process::Command;
 
@@ -6,14 +7,14 @@ use lunkeep_tests::lab::{A, Guest, IQN, Lab, host};
 use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::full;
 
-/// The last record that the guest has called written.
+/// The last record that the guest has reported as synced.
 fn acknowledged(guest: &Guest) -> u32 {
     let console = guest.console();
     let numbers = console.lines().filter_map(|line| line.strip_prefix("record ")?.parse().ok());
     numbers.max().unwrap_or(0)
 }
 
-/// Host `number` registers its QEMU with key `number`, and takes the disk: from nobody, or from host `victim`.
+/// Registers the QEMU of host `number` with key `number`, and reserves the disk or preempts host `victim`.
 fn take(lab: &Lab, number: u32, victim: Option<u32>) {
     let (state, key, url) =
         (lab.folder.name(&format!("state{number}")), number.to_string(), format!("iscsi://{A}/{IQN}/0"));
@@ -28,7 +29,7 @@ fn take(lab: &Lab, number: u32, victim: Option<u32>) {
 }
 
 #[test]
-fn a_guest_whose_root_disk_is_a_lun_goes_on_at_another_host_and_the_first_can_write_no_more() {
+fn root_disk_takeover_fences_old_host() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     if !lab.has_qemu() {
         return;
@@ -50,7 +51,7 @@ fn a_guest_whose_root_disk_is_a_lun_goes_on_at_another_host_and_the_first_can_wr
         assert!(there >= acknowledged, "{there} of {acknowledged} acknowledged records");
         owner.thaw();
         owner.wait_for_console(" failed: ");
-        // What the first still has in its memory has not come to the disk.
+        // The old host's cached writes must not have reached the disk.
         next.run("echo 3 >/proc/sys/vm/drop_caches");
         assert_eq!(next.run(count).trim(), there.to_string());
         owner = next;

@@ -1,4 +1,4 @@
-//! The other way round: our initiator against LIO, the target in the Linux kernel, in a guest.
+//! Our initiator against LIO, the Linux kernel's target, in a guest.
 
 use std::process::Command;
 
@@ -12,20 +12,20 @@ use serde_json::Value;
 const URL: &str = "10.30.1.101/iqn.2003-01.org.linux-iscsi:lio/0";
 
 #[test]
-fn our_initiator_discovers_lio_and_reads_back_what_it_wrote_there() {
+fn lio_discovery_and_io() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     guest.run("lio");
     let url = format!("iscsi://{URL}");
     assert!(lab.initiator(["discover", "10.30.1.101"]).contains("iqn.2003-01.org.linux-iscsi:lio"));
     assert!(lab.initiator(["info", &url]).contains("LIO-ORG"));
-    // Credentials that other targets ask for do not keep us out.
+    // Offering credentials to a target that requires none must work.
     let secret = lab.folder.write("secret", "secret-of-alice");
     for place in [["discover", "10.30.1.101"], ["info", &url]] {
         let credentials = ["--chap-user", "alice", "--chap-secret-file", secret.to_str().unwrap()];
         lab.initiator([&place[..], &credentials].concat());
     }
-    // Another target for the same disk. LIO knows only this spelling of its name.
+    // A second target for the same disk. LIO matches its name case-sensitively.
     let nas = "iqn.2003-01.org.example:NAS";
     guest.run(&format!(
         "cd /sys/kernel/config/target; mkdir iscsi/{nas}; mkdir iscsi/{nas}/tpgt_1; cd iscsi/{nas}/tpgt_1; \
@@ -40,7 +40,7 @@ fn our_initiator_discovers_lio_and_reads_back_what_it_wrote_there() {
     lab.initiator(["write", "--data-digest", "crc32c", "--input", from.to_str().unwrap(), &url]);
     lab.initiator(["read", "--length", "8M", "--output", &to, &url]);
     assert!(std::fs::read(&to).unwrap() == content, "LIO gives back something else");
-    // And it is where LIO keeps it.
+    // Verify LIO's backing file too.
     let sum = run(Command::new("md5sum").arg(&from), PATIENCE).expect_success();
     let there = guest.run("head -c 8M /run/disk.img | md5sum");
     assert_eq!(sum.split_whitespace().next(), there.split_whitespace().next());
@@ -51,10 +51,10 @@ fn our_initiator_discovers_lio_and_reads_back_what_it_wrote_there() {
     }
 }
 
-/// With `LUNKEEP_PEER='COLUMN=iscsi://ADDRESS/TARGET/LUN'` it holds that target against the column in place of LIO. It overwrites the LUN and
-/// ends its reservations.
+/// With `LUNKEEP_PEER='COLUMN=iscsi://ADDRESS/TARGET/LUN'` it checks that target against the column instead
+/// of LIO. This overwrites the LUN and clears its reservations.
 #[test]
-fn our_initiator_does_at_lio_what_the_table_says() {
+fn lio_matches_interop_table() {
     if let Ok(peer) = std::env::var("LUNKEEP_PEER") {
         let (column, url) = peer.split_once('=').expect("LUNKEEP_PEER is COLUMN=URL");
         return peers::judge(lunkeep_tests::programs!(), column, url);
@@ -62,9 +62,9 @@ fn our_initiator_does_at_lio_what_the_table_says() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     guest.run("lio");
-    // The guest is reached from the lab's network alone, so this very test runs there once more.
+    // The guest is reachable only from the lab's network, so rerun this test there.
     let mut command = lab.command(std::env::current_exe().unwrap());
-    command.args(["--exact", "lab::targets::our_initiator_does_at_lio_what_the_table_says", "--nocapture"]);
+    command.args(["--exact", "lab::targets::lio_matches_interop_table", "--nocapture"]);
     command.env("LUNKEEP_PEER", format!("LIO=iscsi://{URL}"));
     let said = run(&mut command, PATIENCE * if full() { 10 } else { 4 }).expect_success();
     assert!(said.contains("1 passed"), "{said}");
@@ -72,7 +72,7 @@ fn our_initiator_does_at_lio_what_the_table_says() {
 }
 
 #[test]
-fn a_standby_at_lio_leaves_a_healthy_owner_alone_and_replaces_a_killed_or_stopped_one() {
+fn lio_standby_replaces_only_dead_owner() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     // LIO hides the capacity of a claimed LUN from a standby, which must not assume blocks of 512 bytes.
@@ -125,7 +125,8 @@ fn a_standby_at_lio_leaves_a_healthy_owner_alone_and_replaces_a_killed_or_stoppe
     guest.run("! dmesg | grep -E 'BUG|WARNING'");
 }
 
-/// What the reservation conformance suite makes of LIO. Its failures are LIO's own; that every case comes to an end is ours.
+/// Runs the reservation conformance suite against LIO. Failed cases are LIO's; this checks that the suite
+/// completes.
 fn judge(lab: &Lab, url: &str) {
     let mut command = lab.initiator_command();
     command.args(["conformance", "reservations", url, "--destructive", "--json"]);
@@ -147,7 +148,7 @@ fn judge(lab: &Lab, url: &str) {
 }
 
 #[test]
-fn our_initiator_and_lio_prove_themselves_by_chap_and_wrong_secrets_are_refused() {
+fn lio_mutual_chap() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     guest.run("lio alice 'secret-of-alice' lio 'secret-of-lio'");

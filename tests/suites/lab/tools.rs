@@ -1,4 +1,5 @@
-//! sg3-utils and sdparm: every page, every command that they know and we have, and what they do to the medium.
+//! sg3-utils and sdparm: every page and command that both they and the target support, and their effect on
+//! the medium.
 
 use lunkeep_tests::lab::Lab;
 use lunkeep_tests::process::PATIENCE;
@@ -11,7 +12,7 @@ fn with_two_disks(script: &str) {
     let target = lab.serve(["--disk", &disks[0], "--disk", &disks[1]]);
     let said =
         lab.boot(1).run_within(&format!("login\nD=$(disk 0) E=$(disk 1)\n{script}\nlogout"), PATIENCE * 2);
-    // sg3-utils write these words for answers that they do not understand.
+    // sg3-utils print these words for responses that they cannot parse.
     for complaint in ["malformed", "truncated", "too short", "bad response", "unexpected", "fails"] {
         assert!(!said.to_lowercase().contains(complaint), "`{complaint}`: {said}");
     }
@@ -19,7 +20,7 @@ fn with_two_disks(script: &str) {
 }
 
 #[test]
-fn sg3_utils_understand_every_page_and_report_of_a_lun() {
+fn sg3_utils_parse_all_pages() {
     with_two_disks(
         r#"
         for disk in $D $E; do
@@ -64,7 +65,7 @@ fn sg3_utils_understand_every_page_and_report_of_a_lun() {
 }
 
 #[test]
-fn sg3_utils_change_the_medium_as_they_are_told() {
+fn sg3_utils_modify_medium() {
     if !full() {
         return skip("", "takes a minute: tests/run --full");
     }

@@ -1,4 +1,4 @@
-//! Disks as a guest sees them: space given back, growth, blocks of 4096 bytes, many LUNs, many sessions, verified load.
+//! Disks as a guest sees them: discard, growth, 4096-byte blocks, many LUNs, many sessions, verified load.
 
 use std::fmt::Write as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -7,13 +7,13 @@ use lunkeep_tests::lab::{A, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
 use lunkeep_tests::report::full;
 
-/// What the file takes on the host's disk, in bytes.
+/// The file's disk usage in bytes.
 fn allocated(path: &std::path::Path) -> u64 {
     std::fs::metadata(path).unwrap().blocks() * 512
 }
 
 #[test]
-fn space_that_a_guest_trims_or_discards_leaves_the_image_smaller() {
+fn trim_and_discard_shrink_image() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let images = ["thin.vhdx", "thin.img"].map(|name| lab.folder.file(name));
     let disks = images.each_ref().map(|image| format!("{},size=256M", image.display()));
@@ -31,7 +31,7 @@ fn space_that_a_guest_trims_or_discards_leaves_the_image_smaller() {
         ));
         let filled = allocated(image);
         assert!(filled >= 96 << 20, "{} takes {filled}", image.display());
-        // A VHDX gives back some of what it has free with each flush.
+        // A VHDX releases part of its free space at each flush.
         let said = guest.run(&format!(
             "rm /mnt/{lun}/large; sync -f /mnt/{lun}; fstrim -v /mnt/{lun}
             for flush in $(seq 20); do sg_sync $(disk {lun}); done"
@@ -53,7 +53,7 @@ fn space_that_a_guest_trims_or_discards_leaves_the_image_smaller() {
 }
 
 #[test]
-fn a_mounted_file_system_grows_with_its_lun() {
+fn mounted_file_system_grows() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let image = lab.folder.name("disk.vhdx");
     let target = lab.serve(["--disk", &format!("{image},size=64M")]);
@@ -87,7 +87,7 @@ fn a_mounted_file_system_grows_with_its_lun() {
 }
 
 #[test]
-fn a_lun_with_blocks_of_4096_bytes_holds_file_systems() {
+fn file_systems_on_4k_blocks() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let disks = ["a.img", "b.vhdx"].map(|name| lab.folder.name(&format!("{name},size=512M,block=4096")));
     let target = lab.serve(["--disk", &disks[0], "--disk", &disks[1]]);
@@ -119,7 +119,7 @@ fn a_lun_with_blocks_of_4096_bytes_holds_file_systems() {
 }
 
 #[test]
-fn a_guest_finds_each_of_many_luns_under_its_own_number_and_identity() {
+fn many_luns_keep_their_identity() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut config = format!("[[portal]]\nlisten = \"{A}\"\n[[target]]\nname = \"{IQN}\"\nlun = [\n");
     // Numbers beyond 255 need the flat address format (SAM-5 §4.7.7.4).
@@ -160,7 +160,7 @@ fn a_guest_finds_each_of_many_luns_under_its_own_number_and_identity() {
 }
 
 #[test]
-fn a_guest_uses_a_lun_through_many_sessions_at_one_time() {
+fn many_sessions_share_one_lun() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let sessions = if full() { 64 } else { 16 };
@@ -195,7 +195,7 @@ fn a_guest_uses_a_lun_through_many_sessions_at_one_time() {
 }
 
 #[test]
-fn fio_finds_what_it_wrote_at_depth_in_every_size() {
+fn fio_verifies_all_block_sizes() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=512M")]);
     let (size, loops) = if full() { ("64M", 4) } else { ("8M", 1) };

@@ -1,4 +1,4 @@
-//! The control interface as its description says it: answers, refusals, the door to the network, metrics and events.
+//! The control API against its OpenAPI document: responses, errors, the TCP listener, metrics and events.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ const TOKEN: &str = "a-token-for-tests-only";
 const IQN: &str = "iqn.2026-11.org.example:api";
 const GOOD: u8 = 0;
 
-/// A server with a door to the network.
+/// A server with a TCP listener.
 struct Lab {
     folder: Folder,
     target: Target,
@@ -56,7 +56,7 @@ impl Lab {
 }
 
 #[test]
-fn another_token_and_other_users_of_discovery_count_after_a_reload() {
+fn reload_applies_token_and_discovery_users() {
     let lab = Lab::new();
     let finder = lab.folder.write("finder.secret", "a secret for finding");
     let portal = lab.target.portal().to_string();
@@ -93,7 +93,7 @@ fn description() -> Value {
     serde_json::from_str(text).unwrap()
 }
 
-/// The answer must be one that the description has, in the form that it says.
+/// Asserts that the response's status and body match the OpenAPI document.
 #[track_caller]
 fn described(method: &str, path: &str, reply: &Reply) {
     let document = description();
@@ -106,7 +106,7 @@ fn described(method: &str, path: &str, reply: &Reply) {
 }
 
 #[test]
-fn every_route_answers_in_the_form_that_its_description_has() {
+fn every_route_matches_openapi() {
     let lab = Lab::new();
     let mut peer = lab.login(1);
     assert_eq!(reserve(&mut peer, 0, 0, 0, 0, 0xabc), GOOD, "REGISTER");
@@ -211,7 +211,7 @@ fn every_route_answers_in_the_form_that_its_description_has() {
 }
 
 #[test]
-fn misuse_gets_a_clear_error_in_the_form_of_the_description_and_changes_nothing() {
+fn invalid_requests_change_nothing() {
     let lab = Lab::new();
     lab.local().ask("POST", "/v1/luns/eject", Some(r#"{"lun": "1"}"#));
     let before = lab.local().ask("GET", "/v1/status", None).body;
@@ -277,7 +277,7 @@ fn misuse_gets_a_clear_error_in_the_form_of_the_description_and_changes_nothing(
 }
 
 #[test]
-fn the_door_to_the_network_opens_to_the_token_only() {
+fn tcp_listener_requires_token() {
     let lab = Lab::new();
     let ask = |token, path| Door::Web(lab.web, token).ask("GET", path, None);
     for token in [
@@ -311,7 +311,7 @@ fn the_door_to_the_network_opens_to_the_token_only() {
         page.head
     );
     lab.target.stop();
-    // Without a token it does not even start.
+    // `[web]` without a token prevents the start.
     let folder = Folder::new();
     let config = folder.write(
         "bare.toml",
@@ -328,7 +328,7 @@ fn the_door_to_the_network_opens_to_the_token_only() {
     assert!(!folder.file("a.raw").exists());
 }
 
-/// Connections over which a question was asked with the token, and no more.
+/// Opens connections that each send one authenticated request and do not read the response.
 fn pages(lab: &Lab, path: &str, count: usize) -> Vec<TcpStream> {
     let question = format!("GET {path} HTTP/1.1\r\nHost: lunkeep\r\nAuthorization: Bearer {TOKEN}\r\n\r\n");
     let ask = |_| {
@@ -340,11 +340,11 @@ fn pages(lab: &Lab, path: &str, count: usize) -> Vec<TcpStream> {
 }
 
 #[test]
-fn pages_that_are_open_keep_nobody_out_and_cut_no_change_off() {
+fn long_polls_do_not_evict_changes() {
     let lab = Lab::new();
     let waiting = pages(&lab, "/v1/events?after=999&wait=60", 60);
     assert_eq!(lab.remote().ask("GET", "/metrics", None).status, 200);
-    // A change that takes its time is older than all that come meanwhile.
+    // A slow change has the oldest connection, and must still not be evicted.
     let _peer = lab.login(1);
     let web = lab.web;
     let change = std::thread::spawn(move || {
@@ -359,7 +359,7 @@ fn pages_that_are_open_keep_nobody_out_and_cut_no_change_off() {
 }
 
 #[test]
-fn who_is_refused_is_in_the_log_and_does_not_fill_it() {
+fn refusals_are_logged_with_rate_limit() {
     let lab = Lab::new();
     for _ in 0..300 {
         assert_eq!(Door::Web(lab.web, None).ask("GET", "/v1/status", None).status, 401);
@@ -369,13 +369,13 @@ fn who_is_refused_is_in_the_log_and_does_not_fill_it() {
     assert!(log.contains("peer=127.0.0.1:"), "{log}");
     let log = lab.target.log();
     let refused: Vec<_> = log.lines().filter(|line| line.contains("Bearer TOKEN")).collect();
-    // The minute may have changed meanwhile.
+    // The rate limit's minute may have rolled over.
     assert!((60..=120).contains(&refused.len()) && refused[0].contains("peer=127.0.0.1:"), "{log}");
     lab.target.stop();
 }
 
 #[test]
-fn who_knows_no_token_writes_no_lines_of_his_own_into_the_log() {
+fn log_lines_cannot_be_forged() {
     let lab = Lab::new();
     let path = "/health?x%0A2026-12-24T00:00:00Z%20ERROR%20forged%1b[31m=1";
     assert_eq!(Door::Web(lab.web, None).ask("GET", path, None).status, 400);
@@ -385,7 +385,7 @@ fn who_knows_no_token_writes_no_lines_of_his_own_into_the_log() {
 }
 
 #[test]
-fn connections_that_say_nothing_keep_nobody_out() {
+fn idle_connections_do_not_block_clients() {
     let lab = Lab::new();
     let silent: Vec<_> = (0..100).map(|_| std::net::TcpStream::connect(lab.web).unwrap()).collect();
     assert_eq!(Door::Web(lab.web, None).ask("GET", "/health", None).status, 200);
@@ -403,7 +403,7 @@ fn metric(text: &str, series: &str) -> f64 {
 }
 
 #[test]
-fn metrics_count_what_was_done_and_go_on_when_a_session_has_ended() {
+fn metrics_outlive_sessions_and_luns() {
     let lab = Lab::new();
     let mut peer = lab.login(1);
     for lba in 0..5 {
@@ -438,7 +438,7 @@ fn metrics_count_what_was_done_and_go_on_when_a_session_has_ended() {
         );
     }
     peer.logout();
-    // The session may not be gone in the moment in which its logout was answered.
+    // The session may outlive its logout response briefly.
     let after = loop {
         let text = lab.remote().ask("GET", "/metrics", None).body;
         if metric(&text, "lunkeep_sessions") == 0.0 {
@@ -454,7 +454,7 @@ fn metrics_count_what_was_done_and_go_on_when_a_session_has_ended() {
 }
 
 #[test]
-fn who_owns_a_lun_and_how_that_came_about_is_told_to_who_waits_for_it() {
+fn events_report_holder_change() {
     let lab = Lab::new();
     let (mut a, mut b) = (lab.login(1), lab.login(2));
     assert_eq!((reserve(&mut a, 0, 0, 0, 0, 0xa), reserve(&mut b, 0, 0, 0, 0, 0xb)), (GOOD, GOOD));
@@ -494,7 +494,7 @@ fn who_owns_a_lun_and_how_that_came_about_is_told_to_who_waits_for_it() {
 }
 
 #[test]
-fn a_drain_keeps_initiators_out_until_it_is_taken_back() {
+fn drain_refuses_logins_until_off() {
     let lab = Lab::new();
     let mut peer = lab.login(1);
     let drained = ctl(&lab.target, &["drain", "--within", "0"]);
@@ -513,7 +513,7 @@ fn a_drain_keeps_initiators_out_until_it_is_taken_back() {
 }
 
 #[test]
-fn watching_shows_what_is_different_and_nothing_else() {
+fn watch_prints_only_changes() {
     let lab = Lab::new();
     let mut command = Command::new(PROGRAMS.target);
     command.args(["ctl", "--json", "--watch", "1", "--socket", &lab.socket, "session", "list"]);
@@ -535,7 +535,7 @@ fn watching_shows_what_is_different_and_nothing_else() {
     let wrong = ask(&lab.target, &["reload", "--watch"]);
     assert_eq!(wrong.code(), Some(2), "{wrong}");
     drop(peer);
-    // Who watches goes on when the server comes back.
+    // `--watch` reconnects after a restart.
     let Lab { folder, target, .. } = lab;
     target.stop();
     events.wait_for_log("lost the connection to the server; retrying");

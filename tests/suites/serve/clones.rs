@@ -52,7 +52,8 @@ fn distinct(luns: &[Value], field: &str) -> BTreeSet<String> {
     luns.iter().map(|lun| lun[field].to_string()).collect()
 }
 
-/// Each of the first `count` LUNs has the golden content, and in block 1 its own number, after `write` has put it there.
+/// Checks that each of the first `count` LUNs has the golden content, and its own number in block 1. With
+/// `write`, writes that block first.
 fn verify(target: &Target, count: usize, write: bool) {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     for lun in 0..u8::try_from(count).unwrap() {
@@ -71,7 +72,7 @@ fn verify(target: &Target, count: usize, write: bool) {
 }
 
 #[test]
-fn clones_of_every_format_are_writable_and_independent_and_leave_the_golden_images_alone() {
+fn clones_are_writable_and_independent() {
     let folder = goldens();
     image(&["create", "--parent", &folder.name("gold/g.vhdx"), &folder.name("gold/child.vhdx")]);
     // Clone, golden image, further keys, and the length of the clone's chain.
@@ -114,7 +115,7 @@ fn clones_of_every_format_are_writable_and_independent_and_leave_the_golden_imag
 }
 
 #[test]
-fn fifty_clones_of_a_10_gib_vhdx_are_served_and_survive_a_restart() {
+fn fifty_clones_survive_restart() {
     let folder = Folder::new();
     raw_golden(&folder.name("g.raw"), 10 << 30);
     image(&["convert", &folder.name("g.raw"), &folder.name("g.vhdx")]);
@@ -135,7 +136,7 @@ fn fifty_clones_of_a_10_gib_vhdx_are_served_and_survive_a_restart() {
 }
 
 #[test]
-fn a_running_server_clones_on_request_and_at_a_reload() {
+fn clone_by_ctl_and_reload() {
     let folder = goldens();
     let mut keys = vec!["path = 'vm/a.raw', from = 'gold/g.raw'".to_owned()];
     let target = Target::configured(PROGRAMS, &config(&folder, &keys), &[]);
@@ -163,7 +164,7 @@ fn a_running_server_clones_on_request_and_at_a_reload() {
 }
 
 #[test]
-fn a_clone_that_has_gone_missing_is_not_created_again() {
+fn missing_clone_is_not_recreated() {
     let folder = goldens();
     let disk = format!("{},from={}", folder.name("vm/a.vhdx"), folder.name("gold/g.vhdx"));
     let arguments = ["--disk", &disk, "--state", &folder.name("state")];
@@ -173,7 +174,7 @@ fn a_clone_that_has_gone_missing_is_not_created_again() {
 }
 
 #[test]
-fn a_copy_that_is_killed_midway_is_never_served() {
+fn interrupted_clone_is_never_served() {
     let folder = goldens();
     let clone = folder.name("vm/a.raw");
     let disk = format!("{clone},from={}", folder.name("gold/g.vhdx"));
@@ -197,7 +198,7 @@ fn a_copy_that_is_killed_midway_is_never_served() {
 }
 
 #[test]
-fn a_raw_clone_shares_the_blocks_of_its_golden_image_on_xfs() {
+fn raw_clone_reflinks_on_xfs() {
     let folder = Folder::new();
     let backing = folder.name("xfs.img");
     std::fs::File::create(&backing).unwrap().set_len(320 << 20).unwrap();

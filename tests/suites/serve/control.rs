@@ -1,4 +1,5 @@
-//! Changes of a running `serve` by `ctl`: what initiators see, what is in the files afterwards, and what is refused.
+//! Changes to a running `serve` by `ctl`: their effect on initiators and files, and the requests that are
+//! refused.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -14,14 +15,14 @@ use super::*;
 const GOOD: u8 = 0;
 const BLOCK: usize = 512;
 
-/// Runs `ctl` against a target, which must do what it is told.
+/// Runs `ctl`, which must succeed, and returns its JSON response.
 pub(super) fn ctl(target: &Target, arguments: &[&str]) -> Value {
     let outcome = ask(target, arguments);
     assert!(outcome.success(), "{arguments:?}: {outcome}");
     serde_json::from_str(&outcome.stdout).unwrap()
 }
 
-/// Runs `ctl` against a target, which must refuse, and gives the reason.
+/// Runs `ctl`, which must fail, and returns the error message.
 pub(super) fn ctl_refused(target: &Target, arguments: &[&str]) -> String {
     let outcome = ask(target, arguments);
     assert_eq!(outcome.code(), Some(1), "{arguments:?}: {outcome}");
@@ -60,7 +61,7 @@ fn image(arguments: &[&str]) -> Outcome {
 }
 
 #[test]
-fn every_format_grows_while_it_is_served_and_keeps_its_size_and_content() {
+fn every_format_grows_online() {
     let folder = Folder::new();
     let names = ["a.raw", "b.vhd", "c.vhd,fixed", "d.vhdx", "e.vhdx,fixed"];
     let disks: Vec<String> = names.iter().map(|name| format!("{},size=4M", folder.name(name))).collect();
@@ -94,7 +95,7 @@ fn every_format_grows_while_it_is_served_and_keeps_its_size_and_content() {
     target.stop();
 }
 
-/// Writes counting numbers to one block, one after another, until told to stop; none may fail.
+/// Writes an increasing counter to one block until `stop` is set. No write may fail.
 fn count_up(peer: &mut Peer, acknowledged: &AtomicU32, stop: &AtomicBool) {
     let mut number = 0u32;
     while !stop.load(Ordering::SeqCst) {
@@ -106,7 +107,7 @@ fn count_up(peer: &mut Peer, acknowledged: &AtomicU32, stop: &AtomicBool) {
     }
 }
 
-/// The number in that block of an image.
+/// The counter in that block of an image.
 fn number_in(folder: &Folder, path: &str) -> u32 {
     let raw = folder.name("number.raw");
     let converted = image(&["convert", path, &raw, "--format", "raw"]);
@@ -120,7 +121,7 @@ fn number_in(folder: &Folder, path: &str) -> u32 {
 }
 
 #[test]
-fn a_snapshot_under_load_holds_all_that_was_acknowledged_before_it_and_fails_no_command() {
+fn snapshot_under_load_is_consistent() {
     for format in ["vhdx", "vhd"] {
         let folder = Folder::new();
         let disk = folder.name(&format!("disk.{format}"));
@@ -146,13 +147,13 @@ fn a_snapshot_under_load_holds_all_that_was_acknowledged_before_it_and_fails_no_
         });
         let status = ctl(&target, &["status"]);
         assert_eq!(status["targets"][0]["luns"][0]["chain"], 4);
-        // What was acknowledged and flushed outlives a kill; the configuration still means what was served.
+        // Flushed writes survive a kill, and the configured path still names the served image.
         assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, GOOD);
         let last = acknowledged.load(Ordering::SeqCst);
         target.kill();
         for (parent, before, after) in &marks {
             let number = number_in(&folder, parent);
-            // One more may have been on its way when the answer came.
+            // One more write may have been in flight when `ctl` returned.
             assert!((*before..=after + 1).contains(&number), "{format}: {before} <= {number} <= {after} + 1");
         }
         let target = serve(std::slice::from_ref(&disk));
@@ -163,14 +164,14 @@ fn a_snapshot_under_load_holds_all_that_was_acknowledged_before_it_and_fails_no_
 }
 
 #[test]
-fn a_snapshot_that_cannot_be_made_leaves_the_image_served_as_it_was() {
+fn failed_snapshot_keeps_image_served() {
     let folder = Folder::new();
     let target =
         serve(&[format!("{},size=4M", folder.name("a.vhdx")), format!("{},size=4M", folder.name("b.raw"))]);
     let mut peer = login(&target, 1);
     assert!(peer.is_ready(0) && peer.is_ready(1));
     assert_eq!(write(&mut peer, 0, 1, 0x11).status, GOOD);
-    // Too long for a name of the file system: found out when the image has been closed already.
+    // The name is too long for the file system, which is detected only after the image is closed.
     let long = "n".repeat(300);
     let reason = ctl_refused(&target, &["lun", "snapshot", "0", "--name", &long]);
     assert!(reason.contains("long"), "{reason}");
@@ -185,7 +186,7 @@ fn a_snapshot_that_cannot_be_made_leaves_the_image_served_as_it_was() {
 }
 
 #[test]
-fn children_of_a_disk_that_gets_a_snapshot_are_named_and_can_be_told_of_it_at_once() {
+fn snapshot_lists_children_to_rebase() {
     let folder = Folder::new();
     let (disk, child) = (folder.name("a.vhdx"), folder.name("child.vhdx"));
     assert!(image(&["create", "--size=4M", &disk]).success());
@@ -199,7 +200,7 @@ fn children_of_a_disk_that_gets_a_snapshot_are_named_and_can_be_told_of_it_at_on
 }
 
 #[test]
-fn a_disk_that_could_not_be_opened_again_is_not_closed_for_a_change() {
+fn missing_parent_prevents_changes() {
     for format in ["vhdx", "vhd"] {
         let folder = Folder::new();
         let target = serve(&[format!("{},size=4M", folder.name(&format!("a.{format}")))]);
@@ -223,7 +224,7 @@ fn a_disk_that_could_not_be_opened_again_is_not_closed_for_a_change() {
 }
 
 #[test]
-fn an_image_that_was_replaced_while_it_is_served_is_not_touched() {
+fn replaced_image_is_not_modified() {
     let folder = Folder::new();
     let (disk, restored) = (folder.name("a.vhdx"), folder.name("restored"));
     let target = serve(&[format!("{disk},size=4M")]);
@@ -247,7 +248,7 @@ fn an_image_that_was_replaced_while_it_is_served_is_not_touched() {
 }
 
 #[test]
-fn a_server_whose_image_went_away_does_not_end_as_if_all_were_kept() {
+fn deleted_image_fails_exit() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     let mut command = Command::new(PROGRAMS.target);
@@ -261,7 +262,7 @@ fn a_server_whose_image_went_away_does_not_end_as_if_all_were_kept() {
 }
 
 #[test]
-fn an_answer_that_cannot_be_written_is_no_success() {
+fn stdout_write_error_fails_command() {
     let folder = Folder::new();
     let target = serve(&[format!("{},size=1M", folder.name("a.raw"))]);
     let socket = target.document()["control"].as_str().unwrap().to_owned();
@@ -283,7 +284,7 @@ fn an_answer_that_cannot_be_written_is_no_success() {
 }
 
 #[test]
-fn a_reset_brings_the_parent_back_and_every_initiator_is_told() {
+fn reset_restores_parent_and_notifies() {
     let folder = Folder::new();
     for (format, lun) in [("vhdx", "disk.vhdx"), ("vhd", "disk.vhd")] {
         let disk = folder.name(lun);
@@ -305,7 +306,7 @@ fn a_reset_brings_the_parent_back_and_every_initiator_is_told() {
         assert_eq!(peer.command_in(0, &[0x16, 0, 0, 0, 0, 0], 0).status, GOOD, "RESERVE(6)");
         assert!(ctl_refused(&target, &["lun", "reset", "0"]).contains("reserved"));
         ctl(&target, &["lun", "reset", "0", "--force"]);
-        // It does not get smaller by that either.
+        // A reset does not undo a grow.
         ctl(&target, &["lun", "grow", "0", "12M"]);
         assert_eq!(ctl(&target, &["lun", "reset", "0", "--force"])["size"], 12 << 20, "{format}");
         drop((peer, other));
@@ -315,7 +316,7 @@ fn a_reset_brings_the_parent_back_and_every_initiator_is_told() {
 }
 
 #[test]
-fn a_removed_lun_gives_its_image_back_and_comes_again_with_its_identity() {
+fn readded_lun_keeps_identity() {
     let folder = Folder::new();
     let target =
         serve(&[format!("{},size=4M", folder.name("a.vhdx")), format!("{},size=4M", folder.name("b.vhdx"))]);
@@ -348,7 +349,7 @@ fn a_removed_lun_gives_its_image_back_and_comes_again_with_its_identity() {
 }
 
 #[test]
-fn the_medium_of_a_removable_lun_is_exchanged_by_eject_and_insert() {
+fn eject_and_insert_change_medium() {
     let folder = Folder::new();
     let other = folder.name("other.raw");
     std::fs::write(&other, [0x99; 1 << 20]).unwrap();
@@ -373,7 +374,7 @@ fn the_medium_of_a_removable_lun_is_exchanged_by_eject_and_insert() {
 }
 
 #[test]
-fn a_medium_that_is_put_in_again_by_its_path_is_served_as_was_said_then() {
+fn reinsert_applies_new_options() {
     let folder = Folder::new();
     let disk = folder.name("a.vhdx");
     let target = serve(&[format!("{disk},size=4M,removable")]);
@@ -401,7 +402,7 @@ fn a_medium_that_is_put_in_again_by_its_path_is_served_as_was_said_then() {
 }
 
 #[test]
-fn a_file_in_the_place_of_an_ejected_one_is_served_when_its_path_is_given() {
+fn replaced_medium_needs_explicit_path() {
     let folder = Folder::new();
     let (disk, new) = (folder.name("a.raw"), folder.write("new.raw", vec![0x99; 1 << 20]));
     let target = serve(&[format!("{disk},size=1M,removable")]);
@@ -422,7 +423,7 @@ fn a_file_in_the_place_of_an_ejected_one_is_served_when_its_path_is_given() {
 }
 
 #[test]
-fn who_was_shut_out_of_an_image_cannot_write_to_it_as_the_medium_of_another_lun() {
+fn insert_cannot_bypass_fence() {
     for more in [&[][..], &["--no-force-aptpl"]] {
         let folder = Folder::new();
         let disk = folder.name("b.raw");
@@ -447,7 +448,7 @@ fn who_was_shut_out_of_an_image_cannot_write_to_it_as_the_medium_of_another_lun(
 }
 
 #[test]
-fn an_image_whose_reservations_are_out_of_reach_is_no_medium_to_be_written() {
+fn missing_state_prevents_writable_insert() {
     let folder = Folder::new();
     let (disk, state) = (folder.name("b.raw"), folder.name("state"));
     Target::serve(PROGRAMS, ["--state", &state, "--disk", &format!("{disk},size=1M")]).stop();
@@ -461,7 +462,7 @@ fn an_image_whose_reservations_are_out_of_reach_is_no_medium_to_be_written() {
 }
 
 #[test]
-fn a_lun_that_is_served_read_only_stays_so_whatever_medium_is_put_in() {
+fn read_only_lun_stays_read_only() {
     let folder = Folder::new();
     let disk = folder.write("a.raw", vec![0; 1 << 20]).to_str().unwrap().to_owned();
     let other = folder.write("other.raw", vec![0; 1 << 20]).to_str().unwrap().to_owned();
@@ -484,7 +485,7 @@ fn a_lun_that_is_served_read_only_stays_so_whatever_medium_is_put_in() {
 }
 
 #[test]
-fn targets_come_and_go_and_initiators_are_asked_to_log_out() {
+fn target_removal_requests_logout() {
     let folder = Folder::new();
     let target = serve(&[format!("{},size=4M", folder.name("a.vhdx"))]);
     let name = "iqn.2026-11.org.example:late";
@@ -517,7 +518,7 @@ fn targets_come_and_go_and_initiators_are_asked_to_log_out() {
 }
 
 #[test]
-fn the_control_socket_is_its_users_alone_and_outlives_a_kill_by_nothing() {
+fn control_socket_is_private_and_reusable() {
     let folder = Folder::new();
     let disk = format!("{},size=1M", folder.name("a.raw"));
     let first = serve(std::slice::from_ref(&disk));
@@ -540,7 +541,7 @@ fn the_control_socket_is_its_users_alone_and_outlives_a_kill_by_nothing() {
 }
 
 #[test]
-fn a_control_socket_takes_no_name_that_is_not_its_own() {
+fn control_socket_spares_other_files() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     folder.write("a.raw", [7; 512]);
@@ -551,7 +552,7 @@ fn a_control_socket_takes_no_name_that_is_not_its_own() {
         }
     }
     assert_eq!(std::fs::read(&disk).unwrap(), [7; 512]);
-    // Nor does it take one away that is somebody else's by now.
+    // On exit it does not remove a file that has replaced its socket.
     let socket = folder.name("state/c.sock");
     let serve = ["--disk", &disk, "--state", &folder.name("state"), "--control", &socket];
     for new_state in [&serve[..], &["--disk", &disk, "--state", "not-there-yet"]] {
@@ -565,10 +566,10 @@ fn a_control_socket_takes_no_name_that_is_not_its_own() {
     assert_eq!(std::fs::read(&socket).unwrap(), b"mine");
 }
 
-/// One exchange with the control socket, as bytes.
+/// Sends raw bytes to the control socket, and returns the response.
 fn exchange(target: &Target, request: &[u8]) -> String {
     let mut stream = UnixStream::connect(target.document()["control"].as_str().unwrap()).unwrap();
-    // A server that has seen enough may close before all is written.
+    // The server may reject the request and close before it is fully written.
     let _ = stream.write_all(request);
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
@@ -576,7 +577,7 @@ fn exchange(target: &Target, request: &[u8]) -> String {
 }
 
 #[test]
-fn nonsense_at_the_control_socket_is_answered_and_harms_nobody() {
+fn malformed_requests_get_errors() {
     let folder = Folder::new();
     let mut target = serve(&[format!("{},size=1M", folder.name("a.raw"))]);
     let post = |path: &str, body: &str| {
@@ -611,7 +612,7 @@ fn nonsense_at_the_control_socket_is_answered_and_harms_nobody() {
 }
 
 #[test]
-fn initiators_are_sent_to_where_the_target_is_by_the_file_and_by_ctl() {
+fn redirect_by_file_and_ctl() {
     let folder = Folder::new();
     let iqn = "iqn.2026-11.org.example:moved";
     let there = Target::serve(

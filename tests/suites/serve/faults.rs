@@ -1,4 +1,4 @@
-//! Faults that a lab injects: who meets them, that they end, and that none of them lets a fenced node write.
+//! Fault injection: the scope and expiry of faults, and that none of them lets a fenced node write.
 
 use std::thread;
 
@@ -13,7 +13,7 @@ const IQN: &str = "iqn.2026-11.org.example:faults";
 const GOOD: u8 = 0;
 const BLOCK: usize = 512;
 
-/// Two LUNs, and more time for a fence than any test takes.
+/// Two LUNs, and a drain timeout longer than any test.
 fn lab(folder: &Folder) -> Target {
     let config = folder.write(
         "lab.toml",
@@ -49,13 +49,13 @@ pub(super) fn reserve(peer: &mut Peer, lun: u8, action: u8, key: u64, new: u64, 
     peer.command_out(lun, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list).status
 }
 
-/// Sends a command without waiting for its answer.
+/// Sends a command without waiting for its response.
 pub(super) fn send(peer: &mut Peer, cdb: &[u8], flags: u8, length: u32, data: &[u8]) {
     let frame = peer.command_frame(0, cdb, flags, length).data(data);
     peer.send(&frame);
 }
 
-/// Waits until LUN 0 has so many commands that have not ended.
+/// Waits until LUN 0 has `wanted` commands in flight.
 pub(super) fn until_tasks(target: &Target, wanted: u64) {
     while ctl(target, &["status"])["targets"][0]["luns"][0]["tasks"] != wanted {}
 }
@@ -69,7 +69,7 @@ fn session(target: &Target, node: &str) -> Option<String> {
 }
 
 #[test]
-fn a_server_that_was_not_told_so_takes_no_faults() {
+fn faults_are_disabled_by_default() {
     let folder = Folder::new();
     let disk = format!("{},size=4M", folder.name("disk.raw"));
     let target = Target::serve(PROGRAMS, ["--disk", &disk]);
@@ -93,7 +93,7 @@ fn a_server_that_was_not_told_so_takes_no_faults() {
 }
 
 #[test]
-fn commands_meet_the_faults_that_are_for_them_as_often_as_was_said() {
+fn faults_respect_scope_and_count() {
     let folder = Folder::new();
     let target = lab(&folder);
     let (mut a, mut b) = (login(&target, 1), login(&target, 2));
@@ -140,9 +140,9 @@ fn commands_meet_the_faults_that_are_for_them_as_often_as_was_said() {
 }
 
 #[test]
-fn a_read_that_outlives_its_connection_keeps_nobody_waiting() {
+fn orphaned_read_blocks_no_command() {
     let folder = Folder::new();
-    // In the page cache.
+    // Load the image into the page cache.
     std::fs::write(folder.file("a.raw"), vec![1; 8 << 20]).unwrap();
     let target = lab(&folder);
     let [mut a, mut b] = [1, 2].map(|node| login(&target, node));
@@ -154,16 +154,17 @@ fn a_read_that_outlives_its_connection_keeps_nobody_waiting() {
     let ordered = 0xa2;
     send(&mut b, &rw10(0x2a, 0, 1), ordered, 512, &[2; BLOCK]);
     assert_eq!(b.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
-    // The read is there all the time.
+    // The read is still in flight.
     until_tasks(&target, 1);
     ctl(&target, &["fault", "remove"]);
     drop(b);
     target.stop();
 }
 
-/// A fence must wait for a write that a fault holds up; that it waits for nothing else shows that this test could see it not wait.
+/// A fence must wait for a delayed write. The delayed read is the control: it shows that the test can see a
+/// fence that does not wait.
 #[test]
-fn a_fence_waits_for_a_write_that_is_delayed_and_not_for_a_read() {
+fn fence_waits_only_for_writes() {
     let folder = Folder::new();
     let target = lab(&folder);
     let (mut a, mut b) = (login(&target, 1), login(&target, 2));
@@ -183,7 +184,7 @@ fn a_fence_waits_for_a_write_that_is_delayed_and_not_for_a_read() {
     send(&mut a, &rw10(0x2a, 0, 1), 0xa1, 512, &[7; BLOCK]);
     until_tasks(&target, 1);
     let fence = thread::spawn(move || (reserve(&mut b, 0, 4, 0xb, 0xa, 0), byte(&mut b, 0), b));
-    // Both are there now: the fence waits for the write.
+    // Both are in flight now: the fence waits for the write.
     until_tasks(&target, 2);
     assert!(!fence.is_finished());
     ctl(&target, &["fault", "remove"]);
@@ -199,7 +200,7 @@ fn a_fence_waits_for_a_write_that_is_delayed_and_not_for_a_read() {
 }
 
 #[test]
-fn a_command_that_is_lost_ends_with_the_reset_that_the_initiator_sends_for_it() {
+fn lun_reset_ends_dropped_command() {
     let folder = Folder::new();
     let target = lab(&folder);
     let mut a = login(&target, 1);
@@ -217,7 +218,7 @@ fn a_command_that_is_lost_ends_with_the_reset_that_the_initiator_sends_for_it() 
 }
 
 #[test]
-fn connections_are_cut_without_a_word_and_frozen_ones_hear_and_say_nothing() {
+fn disconnect_and_freeze_are_silent() {
     let folder = Folder::new();
     let target = lab(&folder);
     let (mut a, mut b) = (login(&target, 1), login(&target, 2));
@@ -234,7 +235,7 @@ fn connections_are_cut_without_a_word_and_frozen_ones_hear_and_say_nothing() {
     ctl(&target, &["fault", "freeze", &frozen, "--for", "86400"]);
     send(&mut b, &[0; 6], 0x81, 0, &[]);
     assert!(a.is_ready(0), "others go on");
-    // It ends all the same, and what was sent meanwhile was never answered.
+    // A frozen session can still be dropped, and its command never gets a response.
     assert_eq!(ctl(&target, &["session", "kick", &frozen])["dropped"], 1);
     assert!(b.until_closed().iter().all(|frame| frame.opcode() == opcode::ASYNC_MESSAGE));
     ctl(&target, &["fault", "freeze", "--target", IQN, "--for", "1"]);
@@ -244,7 +245,7 @@ fn connections_are_cut_without_a_word_and_frozen_ones_hear_and_say_nothing() {
 }
 
 #[test]
-fn a_loss_of_power_leaves_the_reservations_that_were_to_last_also_at_the_next_start() {
+fn power_cycle_keeps_persistent_reservations() {
     let folder = Folder::new();
     let target = lab(&folder);
     let mut a = login(&target, 1);
@@ -274,7 +275,7 @@ fn a_loss_of_power_leaves_the_reservations_that_were_to_last_also_at_the_next_st
 }
 
 #[test]
-fn a_claim_record_tells_who_has_claimed_a_lun() {
+fn status_reports_claim_record() {
     let folder = Folder::new();
     let target = lab(&folder);
     let mut a = login(&target, 1);
@@ -300,7 +301,7 @@ fn a_claim_record_tells_who_has_claimed_a_lun() {
 }
 
 #[test]
-fn initiators_are_asked_to_log_out_before_the_server_ends_and_dropped_when_they_do_not() {
+fn shutdown_requests_logout_then_drops() {
     let folder = Folder::new();
     let mut target = lab(&folder);
     let mut a = login(&target, 1);
@@ -314,7 +315,7 @@ fn initiators_are_asked_to_log_out_before_the_server_ends_and_dropped_when_they_
 }
 
 #[test]
-fn an_orderly_discovery_leaves_no_warning_in_the_log() {
+fn discovery_logout_logs_no_warning() {
     let folder = Folder::new();
     let target = lab(&folder);
     let portal = target.portal();
@@ -323,7 +324,7 @@ fn an_orderly_discovery_leaves_no_warning_in_the_log() {
         let mut peer = Peer::login_with(portal, IQN, 9, &keys).unwrap();
         let logout = Frame::new(opcode::LOGOUT | 0x40).flags(0x80).word(16, 0x99);
         peer.send(&logout.word(24, peer.cmd_sn).word(28, peer.exp_stat_sn));
-        // The answer may meet a socket that is closed.
+        // The Logout Response may hit a closed socket.
         drop(peer);
     }
     while !ctl(&target, &["session", "list"])["sessions"].as_array().unwrap().is_empty() {}

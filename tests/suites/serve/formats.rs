@@ -1,4 +1,4 @@
-//! Which format an image has is for whoever gives it to say, never for those who write to the LUN: they can write the start of any
+//! An image's format must come from the operator, never from initiators: they can write the signature of any
 //! other format.
 
 use super::control::{ctl, ctl_refused};
@@ -12,7 +12,7 @@ const VHD: &[u8] = b"conectix";
 /// The last block of a disk of 32 MiB. The block of a VHDX with it ends the file.
 const LAST: u32 = 65535;
 
-/// Images without the options that they are made with, the options, and what initiators write where.
+/// For each image: its name, its creation options, and the LBA and signature that an initiator writes.
 const LUNS: [(&str, &str, u32, &[u8]); 6] = [
     ("a.img", ",size=32M", 0, GZIP),
     ("b.img", ",size=32M", 0, VHDX),
@@ -38,7 +38,7 @@ fn shapes(target: &Target) -> Vec<(Value, Value)> {
     luns.iter().map(|lun| (lun["format"].clone(), lun["size"].clone())).collect()
 }
 
-/// Writes the starts of other formats, once with `read` false; else checks that they are read.
+/// Writes the signatures of other formats, or with `read` verifies them.
 fn foreign_blocks(target: &Target, read: bool) {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     for (lun, (name, _, lba, start)) in (0..).zip(LUNS) {
@@ -53,7 +53,7 @@ fn foreign_blocks(target: &Target, read: bool) {
 }
 
 #[test]
-fn what_initiators_write_does_not_change_the_format_of_their_lun_at_the_next_start() {
+fn written_signature_does_not_change_format() {
     let folder = Folder::new();
     let again = || LUNS.map(|(name, ..)| folder.name(name));
     let target = serve(LUNS.map(|(name, options, ..)| folder.name(name) + options));
@@ -69,7 +69,7 @@ fn what_initiators_write_does_not_change_the_format_of_their_lun_at_the_next_sta
     assert_eq!(shapes(&target), shapes_before);
     foreign_blocks(&target, true);
 
-    // Another length, or another file, made by the server itself.
+    // The server itself changes the length or the file.
     for lun in ["0", "1", "3"] {
         ctl(&target, &["lun", "grow", lun, "40M"]);
     }
@@ -86,7 +86,7 @@ fn what_initiators_write_does_not_change_the_format_of_their_lun_at_the_next_sta
 }
 
 #[test]
-fn the_format_of_an_image_is_not_that_of_another_file_of_its_name() {
+fn replaced_file_is_detected_again() {
     let folder = Folder::new();
     let (raw, plain, other) = (folder.name("a.img"), folder.name("b"), folder.name("other.vhd"));
     serve([format!("{raw},size=4M"), format!("{plain},size=4M")]).stop();
@@ -107,7 +107,7 @@ fn the_format_of_an_image_is_not_that_of_another_file_of_its_name() {
 }
 
 #[test]
-fn a_medium_that_was_put_in_keeps_its_format_while_it_is_in() {
+fn inserted_medium_keeps_format() {
     let folder = Folder::new();
     let other = folder.write("other.raw", vec![0; 1 << 20]);
     let target = serve([format!("{},size=4M,removable", folder.name("a.vhdx"))]);
@@ -126,7 +126,7 @@ fn a_medium_that_was_put_in_keeps_its_format_while_it_is_in() {
 }
 
 #[test]
-fn an_image_that_is_put_in_again_has_the_format_it_was_served_in() {
+fn reinserted_image_keeps_format() {
     let folder = Folder::new();
     let (own, other) = (folder.name("d"), folder.write("other.raw", vec![0; 1 << 20]));
     let target = serve([format!("{own},size=4M,format=raw,removable")]);
@@ -157,7 +157,7 @@ fn suggested_disks(image: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_commands_suggested_for_a_qcow2_image_serve_it() {
+fn suggested_qcow2_commands_work() {
     if !lunkeep_tests::foreign::available(&["qemu-img"]) {
         return;
     }
@@ -181,7 +181,7 @@ fn the_commands_suggested_for_a_qcow2_image_serve_it() {
 }
 
 #[test]
-fn the_backing_file_of_a_served_qcow2_image_is_locked_and_watched() {
+fn qcow2_backing_file_is_protected() {
     if !lunkeep_tests::foreign::available(&["qemu-img"]) {
         return;
     }
@@ -199,7 +199,7 @@ fn the_backing_file_of_a_served_qcow2_image_is_locked_and_watched() {
 }
 
 #[test]
-fn an_iso_image_that_is_served_writable_gets_a_warning() {
+fn writable_iso_gets_warning() {
     let folder = Folder::new();
     let mut iso = vec![0; 1 << 20];
     for name in ["named.ISO", "plain.img"] {

@@ -27,7 +27,7 @@ fn login(target: &Target, isid: u16, lun: u8) -> Peer {
     peer
 }
 
-/// Sends a write of 4 KiB and returns when the target has taken it up.
+/// Sends a 4 KiB write and returns when the target has received it.
 fn begin_write(peer: &mut Peer, lun: u8, lba: u32, byte: u8) {
     let write = peer.command_frame(lun, &rw10(0x2a, lba, 8), 0xa1, 4096).data([byte; 4096]);
     peer.send(&write);
@@ -53,7 +53,7 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     assert!(held, "timed out waiting until {what}");
 }
 
-/// Threads of the target that sleep uninterruptibly, as those do that wait for a frozen file system.
+/// The target's threads in uninterruptible sleep, as when waiting for a frozen file system.
 fn hung_threads(target: &mut Target) -> usize {
     let threads = fs::read_dir(format!("/proc/{}/task", target.daemon().id())).unwrap();
     let stats = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
@@ -61,7 +61,7 @@ fn hung_threads(target: &mut Target) -> usize {
 }
 
 #[test]
-fn a_fence_waits_for_a_write_that_hangs_in_the_kernel() {
+fn fence_waits_for_hung_write() {
     for engine in ENGINES {
         let folder = Folder::new();
         let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
@@ -90,7 +90,7 @@ fn a_fence_waits_for_a_write_that_hangs_in_the_kernel() {
 }
 
 #[test]
-fn many_hung_luns_do_not_stall_a_healthy_one() {
+fn hung_luns_spare_healthy_one() {
     // More than the kernel has hash buckets for buffered writes, and with 8 writes each more than the shared threads.
     const HUNG: u8 = 70;
     for engine in ENGINES {
@@ -117,7 +117,7 @@ fn many_hung_luns_do_not_stall_a_healthy_one() {
 }
 
 #[test]
-fn a_write_that_outlives_a_killed_target_keeps_the_next_one_out() {
+fn orphaned_write_blocks_restart() {
     if let Some(error) = IoEngine::io_uring_error() {
         return report::skip("", &format!("no io_uring: {error}"));
     }
@@ -152,7 +152,8 @@ fn a_write_that_outlives_a_killed_target_keeps_the_next_one_out() {
     assert!(refused(&arguments, 1).contains("is in use"));
     assert!(started.elapsed() >= Duration::from_secs(5), "it did not wait for the lock");
     drop(frozen);
-    // The control: the write does land after the death of its process, so a fence answered meanwhile would have been false.
+    // The control: the write does land after the death of its process, so a fence completed meanwhile would
+    // have been broken.
     let target = serve(&folder, "io_uring", &disk);
     assert_eq!(login(&target, 1, 0).read_blocks(0, 0, 8, 512).data, [7; 4096]);
     target.stop();

@@ -22,7 +22,7 @@ fn serve(folder: &Folder, keys: &str) -> Target {
 }
 
 #[test]
-fn a_foreign_name_passes_the_acl_and_keeps_its_reservation_across_a_restart() {
+fn nonstandard_name_keeps_reservation() {
     const NAME: &str = r#"iqn.PC79:Windows 10 <b>"it's"\,i,0x"#;
     let folder = Folder::new();
     let keys = format!("lun = [{{ path = 'a.raw', size = '1 MiB' }}]\ninitiator = [{{ name = {NAME:?} }}]");
@@ -58,7 +58,7 @@ fn a_foreign_name_passes_the_acl_and_keeps_its_reservation_across_a_restart() {
 }
 
 #[test]
-fn the_url_of_a_lun_above_255_works_in_both_initiators() {
+fn high_lun_url_works() {
     let folder = Folder::new();
     let target = serve(&folder, "lun = [{ path = 'a.raw', size = '1.5MB', number = 300 }]");
     let url = target.url(0);
@@ -89,7 +89,7 @@ fn mutual_url(target: &Target, secret: &str, own: &str) -> String {
 }
 
 #[test]
-fn secret_files_from_windows_give_the_secret_that_was_typed() {
+fn windows_secret_files_are_decoded() {
     let encodings: [fn(&str) -> Vec<u8>; 3] = [
         |secret| utf16(&format!("{secret}\n")),
         |secret| format!("\u{feff}{secret}\r\n").into(),
@@ -106,7 +106,7 @@ fn secret_files_from_windows_give_the_secret_that_was_typed() {
 }
 
 #[test]
-fn libiscsi_and_our_initiator_agree_on_urls_and_on_secrets_that_include_a_byte_order_mark() {
+fn urls_and_secrets_match_libiscsi() {
     let folder = Folder::new();
     let target = serve_with_chap(&folder, |secret| format!("\u{feff}{secret}\n").into());
     target.wait_for_log("save it as UTF-8");
@@ -131,7 +131,7 @@ fn libiscsi_and_our_initiator_agree_on_urls_and_on_secrets_that_include_a_byte_o
 }
 
 #[test]
-fn a_plus_sign_grows_a_disk_online_and_offline() {
+fn plus_sign_grows_disk() {
     let folder = Folder::new();
     let target =
         serve(&folder, "lun = [{ path = 'a.raw', size = '1MB' }, { path = 'b.raw', size = '4 MiB' }]");
@@ -145,7 +145,7 @@ fn a_plus_sign_grows_a_disk_online_and_offline() {
 }
 
 #[test]
-fn a_mistake_never_creates_a_disk_silently() {
+fn typo_never_silently_creates_disk() {
     let folder = Folder::new();
     let start = ["serve", "--listen", "127.0.0.1:0", "--disk"];
     for (name, cause) in
@@ -156,7 +156,7 @@ fn a_mistake_never_creates_a_disk_silently() {
         assert_eq!(folder.path().read_dir().unwrap().count(), 0);
     }
     folder.write("Data.raw", [0; 512]);
-    // An image that exists is served whatever its name.
+    // An existing image is served whatever its name.
     folder.write("file=b.raw", [0; 512]);
     let disks = [folder.name("data.raw,size=1024"), folder.name("file=b.raw,size=1M")];
     let target = Target::serve(PROGRAMS, disks.iter().flat_map(|disk| ["--disk", disk]));
@@ -165,7 +165,7 @@ fn a_mistake_never_creates_a_disk_silently() {
 }
 
 #[test]
-fn configuration_errors_name_the_table_and_the_cause() {
+fn configuration_errors_name_cause() {
     let folder = Folder::new();
     for (line, told) in [
         (&b"lun = [{ path = 'a.raw', siz = '1M' }]"[..], "did you mean `size`? Valid keys are `number`"),

@@ -72,7 +72,7 @@ fn qemu_img(arguments: &[&str]) {
 }
 
 #[test]
-fn flags_and_ctl_set_what_status_and_metrics_show() {
+fn io_settings_appear_in_status() {
     let folder = Folder::new();
     if !has_direct_io(&folder) {
         return;
@@ -117,7 +117,7 @@ fn flags_and_ctl_set_what_status_and_metrics_show() {
 }
 
 #[test]
-fn bad_values_are_refused_by_name() {
+fn invalid_io_values_are_rejected() {
     let folder = Folder::new();
     let disk = format!("{},size=1M", folder.name("a.raw"));
     for (options, flags, part) in [
@@ -148,7 +148,7 @@ fn bad_values_are_refused_by_name() {
 }
 
 #[test]
-fn a_reload_changes_cache_and_limits_without_reopening_the_lun() {
+fn reload_changes_io_without_reopen() {
     let folder = Folder::new();
     if !has_direct_io(&folder) {
         return;
@@ -171,7 +171,7 @@ fn a_reload_changes_cache_and_limits_without_reopening_the_lun() {
     assert_eq!(changed(ctl(&target, &["reload"])), expected);
     assert_eq!(settings(&target), json!([["none", 800, null]]));
     assert!(is_direct(&target, &folder.name("a.raw")));
-    // A reopened LUN would answer with a unit attention.
+    // A reopened LUN would report a unit attention.
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
     assert_eq!(changed(ctl(&target, &["reload"])), json!([[], [], []]));
 
@@ -201,7 +201,7 @@ fn a_reload_changes_cache_and_limits_without_reopening_the_lun() {
 }
 
 #[test]
-fn a_limit_set_online_holds_requests_until_it_is_removed() {
+fn online_limit_throttles_until_removed() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M,iops=9000", folder.name("a.raw"))]);
     let mut peer = login(&target);
@@ -231,7 +231,7 @@ fn a_limit_set_online_holds_requests_until_it_is_removed() {
 }
 
 #[test]
-fn an_image_that_cannot_bypass_the_cache_is_refused_by_name() {
+fn unsupported_direct_io_is_rejected() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }
@@ -264,7 +264,7 @@ fn an_image_that_cannot_bypass_the_cache_is_refused_by_name() {
 }
 
 #[test]
-fn without_the_cache_flushed_writes_survive_grow_snapshot_and_kill() {
+fn direct_io_survives_grow_snapshot_kill() {
     let folder = Folder::new();
     if !foreign::available(&["qemu-img"]) || !has_direct_io(&folder) {
         return;
@@ -316,7 +316,7 @@ fn without_the_cache_flushed_writes_survive_grow_snapshot_and_kill() {
 }
 
 #[test]
-fn without_io_uring_auto_uses_threads_and_io_uring_is_refused() {
+fn auto_engine_falls_back_to_threads() {
     if !traced_folder::available() {
         return;
     }

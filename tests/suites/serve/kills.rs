@@ -1,8 +1,9 @@
-//! `serve` is killed in the middle of its work, again and again: what was acknowledged is there, what was not is old or new and
-//! never torn, and the image is sound.
+//! Kills `serve` repeatedly under load: acknowledged writes must survive, other sectors must be old or new
+//! but never torn, and the image must pass its check.
 //!
-//! SIGKILL leaves what the kernel has of the file, so this says nothing about syncs (the power cuts of the `images` suite do); it finds what the
-//! process held back, half-made changes of the block table, logs that do not replay, and state that does not come up again.
+//! SIGKILL leaves the page cache intact, so this says nothing about syncs (the power cuts of the `images`
+//! suite do). It finds data that the process held back, partial block table updates, logs that do not replay,
+//! and state that fails to load.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,22 +22,22 @@ use super::*;
 
 const SECTOR: usize = 512;
 
-/// Writers, each with a part of the disk of its own.
+/// Number of writers, each with its own part of the disk.
 const WRITERS: u64 = 4;
 
 /// Sectors of one writer. Its part is longer than a few blocks of the image, so that blocks are allocated all the time.
 const PART: u64 = (16 << 20) / SECTOR as u64;
 
-/// What a sector may hold: a version is the number of the write that brought it, 0 is what was never written.
+/// The versions that a sector may hold. A version is the number of a write; 0 means never written.
 #[derive(Clone, Debug, Default)]
 struct Sector {
-    /// Acknowledged before a flush that was acknowledged.
+    /// The last acknowledged version.
     flushed: u64,
-    /// Sent since, acknowledged or not.
+    /// Later versions that were sent but not acknowledged.
     since: Vec<u64>,
 }
 
-/// One writer's memory.
+/// One writer and its model of the disk.
 #[derive(Debug)]
 struct Writer {
     first: u64,
@@ -77,7 +78,7 @@ impl Writer {
         }
     }
 
-    /// One write of random place and length; false when it was not acknowledged.
+    /// One write of random offset and length; false if it was not acknowledged.
     async fn write(&mut self, lun: &LunHandle) -> bool {
         let longest = if self.random.one_in(8) { 4096 } else { 64 };
         let count = 1 + self.random.below(longest);
@@ -97,7 +98,7 @@ impl Writer {
         done
     }
 
-    /// Compares the writer's part of the disk with what it may hold, and takes what is there for the state of things.
+    /// Checks the writer's part of the disk against the model, and adopts the versions found.
     async fn verify(&mut self, lun: &LunHandle) {
         const STEP: u32 = 2048;
         for start in (0..PART / u64::from(STEP)).map(|n| self.first + n * u64::from(STEP)) {
@@ -127,13 +128,13 @@ async fn login(target: &Target) -> (Session, LunHandle) {
     (session, lun)
 }
 
-/// The image is sound: no damage (0), or no more than space that a block was about to get and that nothing uses now (3).
+/// Checks the image: it must be clean (exit code 0), or only leak the space of an interrupted allocation (3).
 fn check(image: &str) {
     let outcome = PROGRAMS.target(["image", "check", image]);
     assert!(matches!(outcome.code(), Some(0 | 3)), "{outcome}");
 }
 
-/// Kills `serve` so many times while it serves an image that `image create` makes with these arguments.
+/// Kills `serve` `times` times while it serves an image that `image create` makes with these arguments.
 fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times: u32) {
     let mut random = Random::new(seed(&test_name()));
     let folder = Folder::new();
@@ -171,7 +172,7 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
                     })
                 })
                 .collect();
-            // A writer that found something wrong gives no permit: its own end tells then.
+            // A writer that fails verification adds no permit; joining it reports the failure.
             let all = verified.acquire_many(u32::try_from(WRITERS).unwrap());
             let ready = tokio::time::timeout(PATIENCE, all).await;
             tokio::time::sleep(delay).await;
@@ -202,33 +203,33 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
     assert!(flushes > 0, "the target was never killed in the middle of its work");
 }
 
-/// How often in a quick run and in a full one.
+/// The repeat count for a quick run or a full one.
 fn times(quick: u32, all: u32) -> u32 {
     if full() { all } else { quick }
 }
 
 #[test]
-fn a_killed_target_loses_nothing_of_a_vhdx_that_was_acknowledged() {
+fn vhdx_writes_survive_kills() {
     kill_again_and_again("disk.vhdx", &["--size", "64M", "--block-size", "1M"], false, times(8, 300));
 }
 
 #[test]
-fn a_killed_target_loses_nothing_of_a_differencing_vhdx_that_was_acknowledged() {
+fn differencing_vhdx_writes_survive_kills() {
     kill_again_and_again("disk.vhdx", &["--size", "64M", "--block-size", "1M"], true, times(8, 300));
 }
 
 #[test]
-fn a_killed_target_loses_nothing_of_a_vhd_that_was_acknowledged() {
+fn vhd_writes_survive_kills() {
     kill_again_and_again("disk.vhd", &["--size", "64M", "--block-size", "512K"], false, times(4, 100));
 }
 
 #[test]
-fn a_killed_target_loses_nothing_of_a_differencing_vhd_that_was_acknowledged() {
+fn differencing_vhd_writes_survive_kills() {
     kill_again_and_again("disk.vhd", &["--size", "64M", "--block-size", "512K"], true, times(4, 100));
 }
 
 #[test]
-fn acknowledged_writes_survive_a_kill_when_the_sidecar_cannot_be_written() {
+fn writes_survive_kill_without_sidecar() {
     let folder = Folder::new();
     for name in ["disk.vhdx", "disk.vhd"] {
         let image = folder.name(name);
@@ -241,7 +242,7 @@ fn acknowledged_writes_survive_a_kill_when_the_sidecar_cannot_be_written() {
             (target, peer)
         };
         let (target, mut peer) = serve();
-        // A directory in its place stops root too.
+        // A directory in its place makes the write fail even for root.
         let sidecar = folder.file(&format!(".lunkeep-open-{inode}"));
         std::fs::create_dir(&sidecar).unwrap();
         assert_eq!(peer.write_blocks(0, 9, &content(9, 1), SECTOR).status, 0);
@@ -254,16 +255,17 @@ fn acknowledged_writes_survive_a_kill_when_the_sidecar_cannot_be_written() {
     }
 }
 
-/// Formats with tables have news in memory, and who comes back after the kill may flush only then.
+/// Formats with block tables cache their updates in memory, and an initiator may flush only after it has
+/// reconnected.
 #[test]
-fn what_nobody_flushes_survives_a_kill_a_moment_later() {
+fn unflushed_writes_survive_later_kill() {
     let folder = Folder::new();
     let runtime = Runtime::new().unwrap();
     for name in ["disk.vhdx", "disk.vhd"] {
         let (image, parent) = (folder.name(name), folder.name(&format!("parent-{name}")));
         PROGRAMS.target(["image", "create", &parent, "--size", "64M"]).expect_success();
         PROGRAMS.target(["image", "create", &image, "--parent", &parent]).expect_success();
-        // Each time in a block that the disk did not have, after longer and longer.
+        // Each attempt allocates a new block and waits longer before the kill.
         let survives = (0..6).any(|attempt| {
             let lba = attempt * PART / 4;
             let serve = || Target::serve(PROGRAMS, ["--disk", &image]);

@@ -78,7 +78,7 @@ fn content_id(target: &Target) -> u64 {
 }
 
 #[test]
-fn the_area_survives_every_change_and_the_content_id_follows_the_content() {
+fn area_persists_and_content_id_changes() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.vhdx,size=8M");
     let mut peer = login(&target, 1);
@@ -136,7 +136,7 @@ fn the_area_survives_every_change_and_the_content_id_follows_the_content() {
 }
 
 #[test]
-fn an_inserted_medium_has_its_own_content_id() {
+fn inserted_medium_gets_new_content_id() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M,removable");
     let first = content_id(&target);
@@ -152,12 +152,12 @@ fn an_inserted_medium_has_its_own_content_id() {
 }
 
 #[test]
-fn the_area_is_under_the_reservation_and_status_reports_its_record() {
+fn area_obeys_reservation() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     let claim = || PROGRAMS.ctl(&target, &["reservations", "0"])["luns"][0]["claim"].clone();
     let (mut owner, mut other) = (login(&target, 1), login(&target, 2));
-    // Left over in what is user data now.
+    // A stale last-MiB record in what is now user data.
     assert_eq!(owner.write16(0, 6144, &record(key(7, EXCLUSIVE, 5)), 512).status, 0);
     assert_eq!(swap(&mut other, 1, &[0; 512], &[1; 512]).status, 0, "control: no reservation yet");
     reserve(&mut owner, OWNER);
@@ -176,7 +176,7 @@ fn the_area_is_under_the_reservation_and_status_reports_its_record() {
     target.stop();
 }
 
-/// Whether the probe of release 0.1.0 is rejected, rather than answered with the conflict that lets its claim go on.
+/// Whether the probe of release 0.1.0 is rejected. A RESERVATION CONFLICT would let its claim proceed.
 fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
     let own = key(8, EXCLUSIVE, 1);
     assert_eq!(out(peer, REGISTER_AND_IGNORE, 0, own).status, 0, "a key of another cluster");
@@ -187,7 +187,7 @@ fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
 }
 
 #[test]
-fn claims_of_the_first_release_are_rejected_on_a_whole_disk_lun() {
+fn whole_disk_lun_rejects_legacy_claims() {
     let check = |target: &Target, is_guarded: bool| {
         let mut peer = login(target, 3);
         let mut register = |action, key| {
@@ -226,7 +226,7 @@ fn claims_of_the_first_release_are_rejected_on_a_whole_disk_lun() {
 }
 
 #[test]
-fn a_damaged_area_fails_its_commands_and_nothing_else() {
+fn damaged_area_spares_other_commands() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     assert_eq!(swap(&mut login(&target, 1), 0, &[0; 512], &record(OWNER)).status, 0);
@@ -250,7 +250,7 @@ fn a_damaged_area_fails_its_commands_and_nothing_else() {
 }
 
 #[test]
-fn a_last_mib_lun_keeps_its_size_while_nodes_are_connected() {
+fn last_mib_claim_prevents_resize() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     let grow = |size| try_ctl(&target, &["lun", "grow", "0", size]);
@@ -279,7 +279,7 @@ fn a_last_mib_lun_keeps_its_size_while_nodes_are_connected() {
     try_ctl(&target, &["lun", "reopen", "0", "--force"]).expect_success();
 
     peer.logout();
-    // The session ends just after its logout is answered.
+    // The session ends just after its logout response.
     assert!((0..100).any(|_| grow("8M").code() == Some(0)));
     target.stop();
 }

@@ -1,8 +1,7 @@
-//! The power goes while `serve` makes a snapshot of a LUN, or resets one: whatever is on the disk, the image opens with all that was
-//! flushed, and reads as before the change or as after it.
+//! Simulated power cuts while `serve` snapshots or resets a LUN: in every possible state the image must open
+//! with all flushed data, and read as before or after the change.
 //!
-//! `kills` stops the process, and loses nothing that it wrote. Here every write, change of length and change of a name that no sync covers
-//! may be lost, for itself.
+//! Unlike in `kills`, each write, length change and rename that no sync covers may be lost independently.
 
 use std::ops::ControlFlow;
 
@@ -17,18 +16,18 @@ use super::*;
 const BLOCK: usize = 512;
 const SIZE: usize = 2 << 20;
 
-/// What the initiator and `ctl` do.
+/// One action of the initiator or `ctl`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     /// Fills this block.
     Write(u32),
     Flush,
-    /// The state gets this name.
+    /// Takes a snapshot with this name.
     Snapshot(&'static str),
     Reset,
 }
 
-/// Writes that are flushed, and some that are not, before each change; two new blocks of the format, and one again.
+/// Flushed and unflushed writes before each change; they allocate two new image blocks and rewrite one.
 const STEPS: [Step; 16] = [
     Step::Write(3),
     Step::Flush,
@@ -48,7 +47,7 @@ const STEPS: [Step; 16] = [
     Step::Write(9),
 ];
 
-/// A step with the moments at which it was asked for and answered, and what the disk reads as after it.
+/// A step with the trace positions of its request and response, and the disk's content after it.
 #[derive(Debug)]
 struct Done {
     step: Step,
@@ -62,7 +61,7 @@ fn fill(content: &mut [u8], lba: u32, byte: u8) {
     content[at..at + BLOCK].fill(byte);
 }
 
-/// Does the steps on an image that is served under strace.
+/// Runs the steps on an image that is served under strace.
 fn record(format: Format) -> (History, Vec<Done>) {
     let (folder, elsewhere) = (Folder::new(), Folder::new());
     let disk = folder.name(&format!("disk.{format}"));
@@ -116,11 +115,11 @@ fn record(format: Format) -> (History, Vec<Done>) {
     (recording.finish(id), done)
 }
 
-/// Whether what a cut left holds all that was durable, and nothing else than what was written.
+/// Checks that a crash state holds all durable data, and nothing that was not written.
 fn judge(format: Format, done: &[Done], cut: &Cut) -> Result<(), String> {
     let last = cut.moments.end - 1;
     let seen = cut.reads(format, &format!("disk.{format}"))?;
-    // Everything up to here is durable. A change waits for what was written before it.
+    // Everything up to here is durable. A snapshot or reset flushes earlier writes.
     let durable = done.iter().rposition(|d| !matches!(d.step, Step::Write(_)) && d.ended <= last);
     let mut allowed = vec![durable.map_or_else(|| vec![0; SIZE], |at| done[at].content.clone())];
     let mut reset_to = None;
@@ -131,7 +130,7 @@ fn judge(format: Format, done: &[Done], cut: &Cut) -> Result<(), String> {
             Step::Flush | Step::Snapshot(_) => {}
         }
     }
-    // Old or new, block by block; and after a reset as a whole.
+    // Each block may be old or new, but a reset must be atomic.
     let blocks = seen.chunks(BLOCK).enumerate();
     let mut wrong =
         blocks.filter(|(n, block)| !allowed.iter().any(|old| old[n * BLOCK..][..BLOCK] == **block));
@@ -172,7 +171,7 @@ fn search(
     }
 }
 
-/// Searches the power cuts, and then without some of the syncs, each of which is needed.
+/// Verifies the crash states, and then as a control that omitting each kind of sync causes a violation.
 fn nothing_flushed_is_lost(format: Format) {
     if !traced_folder::available() {
         return;
@@ -197,11 +196,11 @@ fn nothing_flushed_is_lost(format: Format) {
 }
 
 #[test]
-fn a_power_cut_while_a_served_vhdx_gets_a_snapshot_or_is_reset_loses_nothing_that_was_flushed() {
+fn vhdx_snapshot_survives_power_cut() {
     nothing_flushed_is_lost(Format::Vhdx);
 }
 
 #[test]
-fn a_power_cut_while_a_served_vhd_gets_a_snapshot_or_is_reset_loses_nothing_that_was_flushed() {
+fn vhd_snapshot_survives_power_cut() {
     nothing_flushed_is_lost(Format::Vhd);
 }

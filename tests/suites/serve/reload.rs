@@ -1,4 +1,4 @@
-//! A configuration that is read again while it is in use: what is different is changed, and nobody else notices.
+//! Reloading the configuration: only the differences are applied, and other sessions are not affected.
 
 use std::thread;
 
@@ -74,7 +74,7 @@ impl Lab {
 const ALICE: (&str, &str) = ("alice", "correct horse battery");
 const BOB: (&str, &str) = ("bob", "stapled by bob himself");
 const CAROL: (&str, &str) = ("carol", "carol's own secret");
-/// Whom the target can be asked to let in, and the target itself.
+/// Credentials of the CHAP users and of the target itself.
 const USERS: [(&str, &str); 4] = [ALICE, BOB, CAROL, ("target", "secret of the target")];
 
 /// [`ONE`], for these users only.
@@ -98,7 +98,7 @@ fn sense(peer: &mut Peer, lun: u8) -> Option<(u8, u8, u8)> {
 }
 
 #[test]
-fn a_reload_changes_what_is_different_and_no_other_session_notices() {
+fn reload_applies_only_differences() {
     let lab = Lab::new(ONE);
     let (mut own, mut other) = (lab.login(CHANGED, 1), lab.login(STEADY, 2));
     assert_eq!(lab.reload()["added"], serde_json::json!([]));
@@ -113,7 +113,7 @@ fn a_reload_changes_what_is_different_and_no_other_session_notices() {
     assert_eq!(sense(&mut own, 0), Some((6, 0x3f, 0x0e)), "REPORTED LUNS DATA HAS CHANGED");
     assert_eq!(sense(&mut own, 1), Some((6, 0x29, 0)));
     assert_eq!(sense(&mut other, 0), None);
-    // Another image under the same number: the LUN goes and comes again.
+    // Another image under the same number: the LUN is removed and added again.
     lab.write(&TWO.replace("b.raw", "c.raw").replace("2M", "4M"), "");
     let told = lab.reload();
     assert_eq!(
@@ -126,7 +126,7 @@ fn a_reload_changes_what_is_different_and_no_other_session_notices() {
     lab.reload();
     let mut third = Peer::login(lab.target.portal(), "iqn.2026-11.org.example:third", 3);
     assert!(third.is_ready(0) && third.is_ready(1));
-    // It is told that another port leads to its LUN, by no more than a unit attention.
+    // The LUN's new target port causes only a unit attention.
     assert_eq!(other.read_blocks(0, 0, 1, 512).sense_code(), Some((6, 0x3f, 3)), "INQUIRY DATA HAS CHANGED");
     assert_eq!(other.read_blocks(0, 0, 1, 512).status, GOOD);
     lab.write(ONE, "");
@@ -138,7 +138,7 @@ fn a_reload_changes_what_is_different_and_no_other_session_notices() {
 }
 
 #[test]
-fn what_cannot_change_or_cannot_be_served_is_named_and_nothing_is_applied() {
+fn invalid_reload_changes_nothing() {
     let lab = Lab::new(ONE);
     let before = ctl(&lab.target, &["status"]);
     let mut peer = lab.login(CHANGED, 1);
@@ -194,7 +194,7 @@ fn what_cannot_change_or_cannot_be_served_is_named_and_nothing_is_applied() {
 }
 
 #[test]
-fn users_and_initiators_change_by_sighup_and_only_those_who_are_shut_out_must_go() {
+fn sighup_drops_only_excluded_initiators() {
     let only = |names: &[&str]| {
         let entry = |name: &&str| format!("{{ name = \"iqn.2026-11.org.example:{name}\" }}");
         format!("{ONE}\ninitiator = [{}]", names.iter().map(entry).collect::<Vec<_>>().join(", "))
@@ -223,7 +223,7 @@ fn users_and_initiators_change_by_sighup_and_only_those_who_are_shut_out_must_go
 }
 
 #[test]
-fn a_user_who_is_removed_or_gets_another_secret_must_go_and_the_others_notice_nothing() {
+fn changed_user_loses_only_own_sessions() {
     let lab = Lab::guarded(&guarded(&[ALICE, BOB]), "");
     let (mut alice, mut bob) = (lab.login_as(ALICE, 1), lab.login_as(BOB, 2));
     let own = |users: &[_]| {
@@ -254,7 +254,7 @@ fn a_user_who_is_removed_or_gets_another_secret_must_go_and_the_others_notice_no
 }
 
 #[test]
-fn what_one_target_proves_itself_with_is_no_secret_of_a_user_on_any_other() {
+fn mutual_secret_must_be_unique() {
     let own = |name: &str| {
         format!(
             "{}\nmutual_chap = {{ user = \"target\", secret_file = \"{name}.secret\" }}",
@@ -285,7 +285,7 @@ fn what_one_target_proves_itself_with_is_no_secret_of_a_user_on_any_other() {
 }
 
 #[test]
-fn when_a_target_begins_to_ask_for_chap_those_who_proved_nothing_must_go() {
+fn enabling_chap_drops_unauthenticated_sessions() {
     let lab = Lab::guarded(ONE, "");
     let mut nobody = lab.login(CHANGED, 1);
     lab.write(&guarded(&[ALICE]), "");
@@ -305,7 +305,7 @@ fn when_a_target_begins_to_ask_for_chap_those_who_proved_nothing_must_go() {
 }
 
 #[test]
-fn whoever_is_shut_out_does_not_choose_how_long_that_takes() {
+fn initiator_cannot_extend_logout_time() {
     let mut lab = Lab::guarded(ONE, "");
     let keys = [("DefaultTime2Wait", "3600")];
     let mut stays = Peer::login_with(lab.target.portal(), CHANGED, 1, &keys).unwrap();
@@ -318,7 +318,7 @@ fn whoever_is_shut_out_does_not_choose_how_long_that_takes() {
 }
 
 #[test]
-fn a_session_must_go_with_the_user_of_any_of_its_connections() {
+fn any_removed_user_ends_session() {
     let limits = "[limits]\nmax_connections = 2\n";
     let lab = Lab::guarded(&guarded(&[ALICE, BOB]), limits);
     let portal = lab.target.portal();
@@ -334,7 +334,7 @@ fn a_session_must_go_with_the_user_of_any_of_its_connections() {
 }
 
 #[test]
-fn a_login_that_began_under_the_old_rules_does_not_end_under_them() {
+fn login_in_progress_is_refused() {
     let lab = Lab::guarded(ONE, "");
     let mut slow = Peer::connect(lab.target.portal());
     let identity = [("InitiatorName", INITIATOR), ("TargetName", CHANGED), ("SessionType", "Normal")];
@@ -352,12 +352,12 @@ fn a_login_that_began_under_the_old_rules_does_not_end_under_them() {
 }
 
 #[test]
-fn of_two_conflicting_changes_at_once_the_second_is_refused_and_changes_nothing() {
+fn conflicting_change_is_rejected() {
     let lab = Lab::new(ONE);
     let mut held = lab.login(CHANGED, 1);
     thread::scope(|scope| {
         let first = scope.spawn(|| ctl(&lab.target, &["target", "remove", CHANGED, "--within", "20"]));
-        // It is under way: the initiator has been asked to log out.
+        // The removal is in progress: the initiator has been asked to log out.
         assert_eq!(held.expect(opcode::ASYNC_MESSAGE).bhs[36], 1);
         for change in [
             &["target", "redirect", CHANGED, "--to", "127.0.0.1:1"][..],
@@ -377,7 +377,7 @@ fn of_two_conflicting_changes_at_once_the_second_is_refused_and_changes_nothing(
 }
 
 #[test]
-fn a_hangup_during_another_change_of_the_same_is_heeded_after_it() {
+fn sighup_waits_for_conflicting_change() {
     let lab = Lab::new(ONE);
     let mut held = lab.login(STEADY, 1);
     let target = lab.target;
@@ -398,7 +398,7 @@ fn a_hangup_during_another_change_of_the_same_is_heeded_after_it() {
 }
 
 #[test]
-fn a_change_that_is_refused_leaves_no_image_that_it_has_created() {
+fn refused_change_removes_new_images() {
     let lab = Lab::new(ONE);
     let files = |folder: &str| {
         let entries = std::fs::read_dir(lab.folder.file(folder)).unwrap();
@@ -422,7 +422,7 @@ fn a_change_that_is_refused_leaves_no_image_that_it_has_created() {
 }
 
 #[test]
-fn an_image_takes_the_place_of_another_under_its_serial_number() {
+fn replacement_image_reuses_serial() {
     let lun = |image: &str| format!("lun = [{{ path = \"{image}.raw\", size = \"1M\", serial = \"S-1\" }}]");
     let lab = Lab::new(&lun("a"));
     lab.write(&lun("b"), "");
@@ -436,7 +436,7 @@ fn an_image_takes_the_place_of_another_under_its_serial_number() {
 }
 
 #[test]
-fn a_serial_number_is_free_when_all_targets_give_up_the_lun_that_has_it() {
+fn serial_is_freed_by_last_export() {
     let own = |image: &str| format!("lun = [{{ path = \"{image}.raw\", size = \"1M\", serial = \"S-1\" }}]");
     let twin = |lun: &str| format!("[[target]]\nname = \"iqn.2026-11.org.example:twin\"\n{lun}\n");
     let shared = twin(&format!("lun = [{{ same_as = \"{CHANGED}/0\" }}]"));
@@ -458,7 +458,7 @@ fn a_serial_number_is_free_when_all_targets_give_up_the_lun_that_has_it() {
 }
 
 #[test]
-fn a_lun_whose_options_change_has_its_own_image_again_whatever_medium_was_put_in() {
+fn option_change_restores_configured_medium() {
     let own = |more: &str| format!("lun = [{{ path = \"a.raw\", size = \"1M\", removable = true{more} }}]");
     let lab = Lab::new(&own(""));
     let (lun, other) = (format!("{CHANGED}/0"), lab.folder.write("b.raw", vec![0x99; 1 << 20]));
@@ -475,7 +475,7 @@ fn a_lun_whose_options_change_has_its_own_image_again_whatever_medium_was_put_in
 }
 
 #[test]
-fn options_that_an_image_in_use_cannot_have_are_found_before_its_lun_is_touched() {
+fn invalid_options_leave_lun_untouched() {
     let lun = "lun = [{ path = \"a.vhdx\", size = \"4M\" }]";
     let lab = Lab::new(lun);
     let mut peer = lab.login(CHANGED, 1);
@@ -500,7 +500,7 @@ fn options_that_an_image_in_use_cannot_have_are_found_before_its_lun_is_touched(
 }
 
 #[test]
-fn a_number_or_a_name_that_ctl_has_given_to_something_else_is_found_before_anything_is_changed() {
+fn conflict_with_ctl_addition_is_rejected() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/1"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
@@ -533,7 +533,7 @@ fn a_number_or_a_name_that_ctl_has_given_to_something_else_is_found_before_anyth
 }
 
 #[test]
-fn a_lun_that_ctl_has_added_for_two_targets_becomes_one_of_the_configuration() {
+fn reload_adopts_shared_ctl_lun() {
     for other in ["iqn.2026-11.org.example:a", "iqn.2026-11.org.example:z"] {
         let lab = Lab::new(ONE);
         ctl(
@@ -549,7 +549,7 @@ fn a_lun_that_ctl_has_added_for_two_targets_becomes_one_of_the_configuration() {
 }
 
 #[test]
-fn what_ctl_has_put_in_the_place_of_a_lun_is_not_given_to_others_as_that_lun() {
+fn same_as_rejects_replaced_origin() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["lun", "remove", &lun]);
@@ -562,7 +562,7 @@ fn what_ctl_has_put_in_the_place_of_a_lun_is_not_given_to_others_as_that_lun() {
 }
 
 #[test]
-fn a_lun_that_another_target_exports_too_is_not_taken_away_for_other_options() {
+fn shared_lun_options_cannot_change() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["target", "add", late]);
@@ -574,7 +574,7 @@ fn a_lun_that_another_target_exports_too_is_not_taken_away_for_other_options() {
         assert!(reason.contains(&format!("{late}/0")) && reason.contains("nothing was changed"), "{reason}");
     }
     assert_eq!(ctl(&lab.target, &["status"])["targets"], before);
-    // One that `ctl` has added stays open, and the file can have it.
+    // A LUN that `ctl` has added stays open, and the file can adopt it.
     ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
     ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
     lab.write(TWO, "");
@@ -583,7 +583,7 @@ fn a_lun_that_another_target_exports_too_is_not_taken_away_for_other_options() {
 }
 
 #[test]
-fn an_image_that_cannot_be_written_is_read_on() {
+fn unwritable_image_stays_read_only() {
     let folder = Folder::new();
     let (golden, child) = (folder.name("golden.vhdx"), folder.name("child.vhdx"));
     PROGRAMS.target(["image", "create", &golden, "--size", "4M"]).expect_success();
@@ -609,7 +609,7 @@ fn an_image_that_cannot_be_written_is_read_on() {
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
     }
-    // Nobody can tell that another program reads it before it is tried.
+    // Another program's read lock is detected only by the actual open.
     let reader = std::fs::File::open(lab.folder.file("a.raw")).unwrap();
     reader.lock_shared().unwrap();
     lab.write(&luns("a.raw"), "");
@@ -626,7 +626,7 @@ fn an_image_that_cannot_be_written_is_read_on() {
 }
 
 #[test]
-fn after_a_part_that_failed_a_reload_changes_what_is_different_from_what_came_of_it() {
+fn reload_resumes_after_partial_failure() {
     let text = |serials: [&str; 2], alias: &str| {
         let lun = |(name, serial): (&str, &str)| {
             format!("{{ path = \"{name}.raw\", size = \"1M\", serial = \"{serial}\" }}")
@@ -670,7 +670,7 @@ fn after_a_part_that_failed_a_reload_changes_what_is_different_from_what_came_of
 }
 
 #[test]
-fn where_initiators_were_sent_by_ctl_they_are_sent_until_the_file_says_something_else_about_it() {
+fn ctl_redirect_survives_unrelated_reload() {
     let lab = Lab::new(ONE);
     ctl(&lab.target, &["target", "redirect", CHANGED, "--to", "127.0.0.1:1"]);
     let to = || ctl(&lab.target, &["status"])["targets"][0]["redirect"]["to"].clone();
@@ -684,9 +684,9 @@ fn where_initiators_were_sent_by_ctl_they_are_sent_until_the_file_says_something
     lab.target.stop();
 }
 
-/// Several text responses carry the answer to SendTargets.
+/// The SendTargets list spans several Text Responses.
 #[test]
-fn all_of_many_targets_are_discovered_and_one_of_them_is_changed_by_itself() {
+fn many_targets_discover_and_reload() {
     let many = if full() { 500 } else { 150 };
     let folder = Folder::new();
     let config = |extra: &str| {

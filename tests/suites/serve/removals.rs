@@ -1,4 +1,4 @@
-//! LUNs and targets that are taken away while something is on their media, while somebody holds them, or while an image cannot be closed.
+//! Removing LUNs and targets with I/O in flight, with reservations, or with an image that cannot be closed.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const GOOD: u8 = 0;
 const CONFLICT: u8 = 0x18;
 const BLOCK: usize = 512;
 
-/// Two targets with a LUN of which operations have a second to leave it.
+/// Two targets, with a drain timeout of one second.
 fn config(one: &str, other: &str) -> String {
     format!(
         "faults = true\nstate = \"state\"\n[limits]\ndrain_timeout = 1\n[[portal]]\nlisten = \"127.0.0.1:0\"\n\
@@ -33,7 +33,7 @@ fn login(target: &Target, name: &str, isid: u16) -> Peer {
     peer
 }
 
-/// Begins a write of one block that a fault keeps from the medium.
+/// Starts a one-block write that an injected delay holds back.
 fn begin_write(target: &Target, peer: &mut Peer, byte: u8) {
     ctl(target, &["fault", "delay", "600000", "--operation", "write", "--times", "1"]);
     send(peer, &rw10(0x2a, 0, 1), 0xa1, 512, &[byte; BLOCK]);
@@ -47,7 +47,7 @@ fn byte(peer: &mut Peer) -> u8 {
 }
 
 #[test]
-fn a_lun_that_one_target_gives_up_stays_that_of_the_other_also_when_an_operation_takes_long() {
+fn slow_removal_spares_other_export() {
     let folder = Folder::new();
     let shared = format!("{{ same_as = \"{ONE}/0\" }}");
     let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), &shared);
@@ -56,7 +56,7 @@ fn a_lun_that_one_target_gives_up_stays_that_of_the_other_also_when_an_operation
     begin_write(&target, &mut leaving, 7);
     let reason = ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]);
     assert!(reason.contains("has not completed"), "{reason}");
-    // Another port led to it before.
+    // Clear the unit attention for the removed port.
     while !staying.is_ready(0) {}
     assert_eq!(byte(&mut staying), 0);
     ctl(&target, &["fault", "remove"]);
@@ -67,7 +67,7 @@ fn a_lun_that_one_target_gives_up_stays_that_of_the_other_also_when_an_operation
 }
 
 #[test]
-fn a_target_whose_sessions_an_operation_holds_is_gone_and_can_come_again() {
+fn busy_target_can_be_readded() {
     let folder = Folder::new();
     let other = "{ path = \"b.raw\", size = \"1M\" }";
     let file = folder.write("lab.toml", config(&one("{ path = \"a.raw\", size = \"1M\" }"), other));
@@ -90,7 +90,7 @@ fn a_target_whose_sessions_an_operation_holds_is_gone_and_can_come_again() {
 }
 
 #[test]
-fn a_reload_tells_of_what_an_initiator_has_under_way_that_is_shut_out() {
+fn reload_reports_undrained_sessions() {
     let folder = Folder::new();
     let text = |initiator: &str| {
         let lun = one("{ path = \"a.raw\", size = \"1M\" }");
@@ -104,7 +104,7 @@ fn a_reload_tells_of_what_an_initiator_has_under_way_that_is_shut_out() {
     let mut held = login(&target, ONE, 1);
     begin_write(&target, &mut held, 7);
     std::fs::write(&file, text("iqn.2026-11.org.example:other")).unwrap();
-    // Also when it is tried again.
+    // A repeated reload reports it too.
     for _ in 0..2 {
         let reason = ctl_refused(&target, &["reload"]);
         assert!(reason.contains(ONE) && reason.contains("1 sessions have not ended"), "{reason}");
@@ -115,7 +115,7 @@ fn a_reload_tells_of_what_an_initiator_has_under_way_that_is_shut_out() {
 }
 
 #[test]
-fn an_image_that_cannot_be_closed_keeps_no_other_of_its_target_from_it() {
+fn close_failure_spares_other_images() {
     if !traced_folder::available() {
         return;
     }
@@ -142,7 +142,7 @@ fn an_image_that_cannot_be_closed_keeps_no_other_of_its_target_from_it() {
 }
 
 #[test]
-fn reservations_that_end_with_the_power_outlast_that_their_lun_comes_and_goes() {
+fn volatile_reservations_survive_readding() {
     let folder = Folder::new();
     let text = |serial: &str| {
         format!(
@@ -185,12 +185,12 @@ fn reservations_that_end_with_the_power_outlast_that_their_lun_comes_and_goes() 
     target.stop();
 }
 
-/// Without reservations that outlast the power.
+/// A configuration without `force_aptpl`.
 fn forgetful(luns: &str) -> String {
     config(&one(luns), "{ path = \"other.raw\", size = \"1M\" }") + "[reservations]\nforce_aptpl = false\n"
 }
 
-/// The state folder of an image.
+/// The state directory of an image.
 fn state_of(folder: &Folder, image: &str) -> std::path::PathBuf {
     let luns = std::fs::read_dir(folder.path().join("state/luns")).unwrap().map(|entry| entry.unwrap());
     let mut own = luns.filter(|entry| entry.file_name().to_str().unwrap().starts_with(image));
@@ -198,7 +198,7 @@ fn state_of(folder: &Folder, image: &str) -> std::path::PathBuf {
 }
 
 #[test]
-fn reservations_that_were_made_while_a_target_was_leaving_hold_when_it_is_back() {
+fn reservations_during_removal_are_kept() {
     let folder = Folder::new();
     let text = forgetful("{ path = \"a.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
@@ -216,12 +216,13 @@ fn reservations_that_were_made_while_a_target_was_leaving_hold_when_it_is_back()
     target.stop();
 }
 
-/// A PREEMPT fails because the write of its record hangs. The write goes on until [`unblock`] is called with the returned path.
+/// Makes a PREEMPT fail because the write of its record hangs. The write stays blocked until [`unblock`] is
+/// called with the returned path.
 fn begin_preempt(target: &Target, folder: &Folder) -> (Peer, Peer, std::path::PathBuf) {
     let (mut winner, mut loser) = (login(target, ONE, 1), login(target, ONE, 2));
     assert_eq!([reserve(&mut loser, 0, 0, 0, 0xb, 0), reserve(&mut loser, 0, 1, 0xb, 0, 0)], [GOOD; 2]);
     assert_eq!(reserve(&mut winner, 0, 0, 0, 0xa, 0), GOOD);
-    // Whoever reads it waits for a writer.
+    // Reading the FIFO blocks until it has a writer.
     let spare = state_of(folder, "a.raw").join("reservations.json.new");
     std::fs::remove_file(&spare).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(&spare).status().unwrap().success());
@@ -239,14 +240,14 @@ fn unblock(spare: &Path) {
 }
 
 #[test]
-fn a_lun_does_not_come_again_while_a_change_of_its_reservations_is_under_way() {
+fn pending_reservation_write_blocks_readding() {
     let folder = Folder::new();
     let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), "{ path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let (winner, _loser, spare) = begin_preempt(&target, &folder);
     assert!(ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]).contains("has not completed"));
 
-    // Another server that had the lock would go on with the reservations as they were.
+    // Another server that took the lock now would load the old reservations.
     let lock = std::fs::File::open(state_of(&folder, "a.raw").join("lock")).unwrap();
     let (locked, is_locked) = std::sync::mpsc::channel();
     let other = std::thread::spawn(move || {
@@ -268,7 +269,7 @@ fn a_lun_does_not_come_again_while_a_change_of_its_reservations_is_under_way() {
 }
 
 #[test]
-fn the_last_target_that_gives_a_lun_up_waits_for_a_change_of_reservations_through_another() {
+fn last_removal_waits_for_reservation_write() {
     let lun = format!("{OTHER}/0");
     for second in [&["lun", "remove", &lun][..], &["target", "remove", OTHER, "--within", "0"]] {
         let folder = Folder::new();
@@ -288,7 +289,7 @@ fn the_last_target_that_gives_a_lun_up_waits_for_a_change_of_reservations_throug
 }
 
 #[test]
-fn reservations_outlast_that_their_target_could_not_be_added() {
+fn reservations_survive_failed_target_add() {
     let folder = Folder::new();
     let text = forgetful("{ path = \"a.raw\", size = \"1M\" }, { path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
@@ -307,7 +308,7 @@ fn reservations_outlast_that_their_target_could_not_be_added() {
 }
 
 #[test]
-fn an_image_comes_in_the_place_of_one_that_an_operation_holds() {
+fn reload_replaces_busy_image() {
     let folder = Folder::new();
     let text = |image: &str| {
         let lun = one(&format!("{{ path = \"{image}.raw\", size = \"1M\" }}"));

@@ -1,4 +1,4 @@
-//! Changes that last: `ctl --save` and `ctl save`; and how `ctl` finds the user's only server.
+//! Saving changes with `ctl --save` and `ctl save`, and how `ctl` finds the user's only server.
 
 use std::os::unix::fs::symlink;
 
@@ -92,7 +92,7 @@ impl Lab {
 }
 
 #[test]
-fn saved_changes_survive_a_restart_and_the_file_keeps_its_comments_mode_and_link() {
+fn saved_changes_survive_restart() {
     let folder = Folder::new();
     let real = folder.write("real.toml", CONFIG);
     std::fs::set_permissions(&real, Permissions::from_mode(0o640)).unwrap();
@@ -142,7 +142,7 @@ fn saved_changes_survive_a_restart_and_the_file_keeps_its_comments_mode_and_link
 }
 
 #[test]
-fn unsaved_changes_are_reported_as_temporary_until_they_are_saved() {
+fn unsaved_changes_are_reported() {
     let lab = Lab::new();
     for line in ["lun add @c.raw,size=1M", "lun limit 1 --iops 9", "lun remove 0", "target redirect A --to a"]
     {
@@ -166,7 +166,7 @@ fn unsaved_changes_are_reported_as_temporary_until_they_are_saved() {
 }
 
 #[test]
-fn a_save_that_would_break_the_next_start_is_refused() {
+fn unstartable_save_is_refused() {
     let lab = Lab::new();
     lab.ctl("lun remove 0");
     lab.refused("lun add @a.vhdx --number 2 --save", "twice");
@@ -184,7 +184,7 @@ fn a_save_that_would_break_the_next_start_is_refused() {
 }
 
 #[test]
-fn edits_that_await_a_reload_are_neither_overwritten_nor_applied() {
+fn save_preserves_pending_edits() {
     let lab = Lab::new();
     lab.folder.write("lab.toml", format!("{CONFIG}[[target.lun]]\npath = 'hand.raw'\nsize = '1M'\n"));
     lab.refused("lun add @c.raw,size=1M --save", "reload first");
@@ -211,7 +211,7 @@ fn parallel_saves_lose_no_change() {
 }
 
 #[test]
-fn without_a_configuration_file_nothing_is_changed_or_saved() {
+fn save_requires_configuration_file() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M,iops=9", folder.name("a.raw"))]);
     assert!(ctl_refused(&target, &["lun", "remove", "0", "--save"]).contains("without a configuration file"));
@@ -220,7 +220,7 @@ fn without_a_configuration_file_nothing_is_changed_or_saved() {
 }
 
 #[test]
-fn ctl_needs_no_flag_while_the_user_runs_exactly_one_server() {
+fn ctl_finds_only_server() {
     let folder = Folder::new();
     let command = |arguments: &[&str]| {
         let mut command = Command::new(PROGRAMS.target);

@@ -49,7 +49,7 @@ fn config(discovery: &str, guarded: &str) -> String {
 }
 
 #[test]
-fn logins_further_connections_and_discovery_are_limited_to_the_lists() {
+fn allow_from_limits_logins_and_discovery() {
     let folder = Folder::new();
     let text = config("allow_from = ['127.0.0.0/29']", "allow_from = ['::1', '::ffff:127.0.0.2/127']");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
@@ -69,7 +69,7 @@ fn logins_further_connections_and_discovery_are_limited_to_the_lists() {
 }
 
 #[test]
-fn a_reload_ends_the_sessions_that_have_a_connection_from_an_excluded_address() {
+fn reload_drops_excluded_addresses() {
     let folder = Folder::new();
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", config("", "")), &[]);
     let reload = |discovery: &str, guarded: &str| {
@@ -111,7 +111,7 @@ fn a_reload_ends_the_sessions_that_have_a_connection_from_an_excluded_address() 
 }
 
 #[test]
-fn the_flags_of_serve_and_ctl_take_a_list() {
+fn allow_from_flags_apply() {
     let folder = Folder::new();
     let disk = |name: &str| format!("{},size=1M", folder.name(name));
     let target = Target::serve(PROGRAMS, ["--disk", &disk("a.raw"), "--allow-from", "127.0.0.2"]);

@@ -1,4 +1,4 @@
-//! Changes that a file system does not answer: whom they keep waiting, and whom not.
+//! Changes that hang on a file system: what they block, and what they must not.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -11,13 +11,13 @@ use lunkeep_tests::process;
 use super::control::{ctl, ctl_refused};
 use super::*;
 
-/// A file that the host gives to nobody who reads it, until it is opened.
+/// A FIFO in place of a file: a read blocks until the gate is opened.
 struct Gate {
     path: PathBuf,
     content: Vec<u8>,
 }
 
-/// The same while somebody waits for the file.
+/// A [`Gate`] on which a reader is blocked.
 struct Reached {
     gate: File,
     content: Vec<u8>,
@@ -32,7 +32,7 @@ impl Gate {
     }
 
     fn reached(self) -> Reached {
-        // Opened when somebody reads.
+        // This open returns once there is a reader.
         let gate = OpenOptions::new().write(true).open(self.path).unwrap();
         Reached { gate, content: self.content }
     }
@@ -44,7 +44,7 @@ impl Reached {
     }
 }
 
-/// A server with one thread for initiators, and a LUN that is being added and waits for a file.
+/// A server with one worker thread, and a LUN addition that is blocked on a file.
 struct Stalled {
     folder: Folder,
     target: Target,
@@ -57,7 +57,7 @@ impl Stalled {
         Self::by(&["lun", "add"])
     }
 
-    /// By a command whose last argument is the image.
+    /// Stalls the `ctl` command `change`, to which the image is appended.
     fn by(change: &[&str]) -> Self {
         let folder = Folder::new();
         let disk = |name: &str| format!("{},size=1M", folder.name(name));
@@ -74,7 +74,7 @@ impl Stalled {
         Self { folder, target, change, gate }
     }
 
-    /// Has the file system answer.
+    /// Unblocks the change, and waits for it to succeed.
     fn go_on(self) -> (Folder, Target) {
         self.gate.open();
         self.change.join().unwrap().expect_success();
@@ -89,10 +89,10 @@ fn command_of(target: &Target, arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn a_change_that_a_file_system_does_not_answer_keeps_no_initiator_waiting() {
+fn stalled_change_blocks_no_initiator() {
     let stalled = Stalled::new();
     let mut peer = Peer::login(stalled.target.portal(), &stalled.target.iqn(), 1);
-    // The first command of a session is told of the power on.
+    // The first command of a session gets the power-on unit attention.
     peer.command_in(0, &[0; 6], 0);
     assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
     ctl(&stalled.target, &["status"]);
@@ -102,10 +102,10 @@ fn a_change_that_a_file_system_does_not_answer_keeps_no_initiator_waiting() {
 }
 
 #[test]
-fn luns_come_and_go_beside_one_that_is_being_added() {
+fn stalled_add_allows_other_luns() {
     let stalled = Stalled::new();
     let added = format!("{},size=1M", stalled.folder.name("c.raw"));
-    // The number between them is that of the one that is being added.
+    // Number 1 is reserved for the LUN that is being added.
     assert_eq!(ctl(&stalled.target, &["lun", "add", &added])["lun"], format!("{}/2", stalled.target.iqn()));
     ctl(&stalled.target, &["lun", "remove", "0"]);
     let (_folder, target) = stalled.go_on();
@@ -116,7 +116,7 @@ fn luns_come_and_go_beside_one_that_is_being_added() {
 }
 
 #[test]
-fn targets_come_and_go_beside_one_that_is_being_added() {
+fn stalled_add_allows_other_targets() {
     let stalled = Stalled::by(&["target", "add", "iqn.2026-11.org.example:stalled", "--disk"]);
     let other = "iqn.2026-11.org.example:other";
     ctl(&stalled.target, &["target", "add", other]);
@@ -125,7 +125,7 @@ fn targets_come_and_go_beside_one_that_is_being_added() {
 }
 
 #[test]
-fn a_target_is_added_beside_a_reload_that_waits_for_a_disk() {
+fn stalled_reload_allows_target_add() {
     let folder = Folder::new();
     Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M", folder.name("b.raw"))]).stop();
     let gate = Gate::in_place_of(folder.file("b.raw.lunkeep/ports.json"));
@@ -148,7 +148,7 @@ fn a_target_is_added_beside_a_reload_that_waits_for_a_disk() {
 }
 
 #[test]
-fn an_image_that_is_being_added_is_opened_by_no_other_change_and_stays_locked_for_qemu() {
+fn stalled_add_keeps_image_locked() {
     let stalled = Stalled::new();
     let image = stalled.folder.file("b.raw");
     let link = stalled.folder.file("link.raw");
@@ -164,7 +164,7 @@ fn an_image_that_is_being_added_is_opened_by_no_other_change_and_stays_locked_fo
 }
 
 #[test]
-fn a_lun_whose_disk_does_not_answer_can_be_removed_and_keeps_nobody_from_changing_the_others() {
+fn stalled_lun_can_be_removed() {
     const STALLED: &str = "iqn.2026-11.org.example:stalled";
     const OTHER: &str = "iqn.2026-11.org.example:other";
     let folder = Folder::new();
@@ -198,13 +198,13 @@ fn a_lun_whose_disk_does_not_answer_can_be_removed_and_keeps_nobody_from_changin
     ctl(&target, &["reload"]);
     assert_eq!(others(), 2);
 
-    // Somebody might yet wait for what became of the change.
+    // The removal is refused until the stalled change is older than the drain timeout.
     let until = std::time::Instant::now() + PATIENCE;
     while !ctl_refused(&target, &["lun", "remove", &lun]).contains("has not completed") {
         assert!(std::time::Instant::now() < until, "the LUN cannot be removed");
     }
     let add = ["lun", "add", "--target", STALLED, &folder.name("a.raw")];
-    // Whoever opened the image now would be its second owner.
+    // The image is still open, and must not be opened twice.
     assert!(ctl_refused(&target, &add).contains("a.raw is not closed yet"));
     let moved = text("").replace("path = \"a.raw\"", "number = 1, path = \"a.raw\"");
     std::fs::write(&config, moved).unwrap();

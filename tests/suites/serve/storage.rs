@@ -110,7 +110,7 @@ fn block_size(target: &Target) -> u64 {
 }
 
 #[test]
-fn deallocating_takes_no_space_where_holes_cannot_be_punched() {
+fn unmap_without_holes_allocates_nothing() {
     let folder = Folder::new();
     let Some(ramfs) = Made::ramfs(&folder) else { return };
     if !foreign::available(&["fincore"]) {
@@ -143,7 +143,7 @@ fn deallocating_takes_no_space_where_holes_cannot_be_punched() {
             );
         }
         assert!(used() <= limit, "{name}: {} bytes after UNMAP", used());
-        // A reused block must not show what it held.
+        // A reused block must not expose its old data.
         flush(&mut peer);
         write(&mut peer, 70_001, 512, 512);
         assert_eq!(peer.read_blocks(0, 70_000, 1, 512).data[0] == 0, thin, "{name}");
@@ -162,7 +162,7 @@ fn deallocating_takes_no_space_where_holes_cannot_be_punched() {
 }
 
 #[test]
-fn unmap_on_a_loop_device_frees_space_and_reads_as_zero() {
+fn loop_device_unmap_frees_space() {
     let folder = Folder::new();
     let backing = folder.name("backing");
     let Some(device) = Made::loop_device(&backing, 16 * MIB, "4096") else { return };
@@ -181,7 +181,7 @@ fn unmap_on_a_loop_device_frees_space_and_reads_as_zero() {
 }
 
 #[test]
-fn a_device_without_discard_is_not_thin() {
+fn device_without_discard_is_thick() {
     let folder = Folder::new();
     let Some(ramfs) = Made::ramfs(&folder) else { return };
     let Some(device) = Made::loop_device(&format!("{}/backing", ramfs.path), MIB, "512") else { return };
@@ -191,7 +191,7 @@ fn a_device_without_discard_is_not_thin() {
 
 /// zram stands for dm-thin here: it discards, and does not report that write-zeroes deallocates.
 #[test]
-fn a_device_that_only_discards_frees_space_and_does_not_promise_zeros() {
+fn discard_only_device_clears_lbprz() {
     let folder = Folder::new();
     let Some(device) = Made::by(&["zramctl", "--find", "--size", "16M"], None, &["zramctl", "--reset"])
     else {
@@ -216,7 +216,7 @@ fn a_device_that_only_discards_frees_space_and_does_not_promise_zeros() {
     assert_eq!(unmap(&mut peer, 255, 32_000), 0);
     assert_eq!(stored(&mut peer), 1 << 17);
     assert!(peer.read_blocks(0, 255, 1, 512).data == [7; 512], "UNMAP only discards whole units");
-    // WRITE SAME must read back for good, so it writes. zram counts pages of zeros as stored.
+    // WRITE SAME must guarantee zeros, so it writes them. zram counts pages of zeros as stored.
     assert_eq!(write_same_unmap(&mut peer, 1, 1023, 512), 0);
     assert_eq!(stored(&mut peer), 1 << 19);
     assert!(peer.read_blocks(0, 0, 512, 512).data == [vec![7; 512], vec![0; (1 << 18) - 512]].concat());
@@ -229,7 +229,7 @@ fn a_device_that_only_discards_frees_space_and_does_not_promise_zeros() {
 }
 
 #[test]
-fn a_new_lun_takes_the_sector_size_of_its_device_and_an_existing_one_keeps_its_own() {
+fn device_sector_size_is_remembered() {
     let folder = Folder::new();
     let Some(device) = Made::loop_device(&folder.name("backing"), 8 * MIB, "4096") else { return };
     let set_sector = |size| tool("losetup", &["--sector-size", size, &device.path]).expect_success();
@@ -257,7 +257,7 @@ fn a_new_lun_takes_the_sector_size_of_its_device_and_an_existing_one_keeps_its_o
 }
 
 #[test]
-fn a_lun_grows_only_to_the_size_of_its_enlarged_device() {
+fn grow_must_match_device_size() {
     let folder = Folder::new();
     let backing = folder.name("backing");
     let Some(device) = Made::loop_device(&backing, 8 * MIB, "4096") else { return };
@@ -284,7 +284,7 @@ fn a_lun_grows_only_to_the_size_of_its_enlarged_device() {
 }
 
 #[test]
-fn a_partial_last_block_is_served_only_after_growing() {
+fn partial_last_block_needs_grow() {
     let folder = Folder::new();
     let content = vec![0xa5; 1_000_123];
     let image = folder.write("a.raw", &content);
@@ -310,7 +310,7 @@ fn a_partial_last_block_is_served_only_after_growing() {
 }
 
 #[test]
-fn on_a_device_that_only_discards_a_freed_block_is_discarded_and_zeroed_when_reused() {
+fn discarded_block_is_zeroed_on_reuse() {
     let folder = Folder::new();
     for format in ["vhd", "vhdx"] {
         let image = folder.name(&format!("a.{format}"));
@@ -339,7 +339,7 @@ fn on_a_device_that_only_discards_a_freed_block_is_discarded_and_zeroed_when_reu
         let target = Target::serve(PROGRAMS, ["--state", &folder.name(format), "--disk", &disk]);
         let mut peer = login(&target);
         assert_eq!(unmap(&mut peer, 0, 4096), 0);
-        // A VHDX reuses a place only after further syncs.
+        // A VHDX reuses freed space only after further syncs.
         for _ in 0..3 {
             write(&mut peer, 4096, 512, 512);
             flush(&mut peer);

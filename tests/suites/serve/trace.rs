@@ -1,4 +1,4 @@
-//! The trace of a session: what people read, and what Wireshark makes of it.
+//! Session traces: the text output, and the pcap file as Wireshark decodes it.
 
 use lunkeep_tests::process;
 use lunkeep_tests::report::skip;
@@ -19,7 +19,7 @@ fn reserve(peer: &mut Peer, action: u8, key: u64, new: u64) -> u8 {
 }
 
 #[test]
-fn a_trace_tells_commands_with_their_reservations_and_wireshark_reads_it_without_a_complaint() {
+fn trace_prints_text_and_valid_pcap() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=4M", folder.name("disk.raw"))]);
     let (mut a, mut b) =
@@ -36,7 +36,7 @@ fn a_trace_tells_commands_with_their_reservations_and_wireshark_reads_it_without
     let mut command = Command::new(PROGRAMS.target);
     command.args(["ctl", "--socket", socket, "session", "trace", &session("2"), "--pcap", &pcap]);
     let mut trace = Daemon::start(&mut command);
-    // It is there with the first PDU that it shows.
+    // The trace is active once it has shown a PDU.
     while !trace.output().contains("NOP-Out") {
         b.ping();
     }
@@ -95,7 +95,7 @@ fn a_trace_tells_commands_with_their_reservations_and_wireshark_reads_it_without
 }
 
 #[test]
-fn a_trace_is_also_json_and_ends_after_as_many_pdus_as_were_wanted() {
+fn json_trace_stops_at_limit() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=4M", folder.name("disk.raw"))]);
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);

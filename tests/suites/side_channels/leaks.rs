@@ -22,7 +22,7 @@ fn assert_escaped(text: &str) {
 }
 
 #[test]
-fn no_error_repeats_the_secret_of_a_url() {
+fn errors_hide_url_secrets() {
     let folder = Folder::new();
     for url in [
         format!("iscsi://u:{SECRET}@127.0.0.1/{IQN}"),
@@ -57,7 +57,7 @@ fn no_error_repeats_the_secret_of_a_url() {
 }
 
 #[test]
-fn the_secret_after_a_colon_is_the_chap_secret() {
+fn url_password_is_chap_secret() {
     let folder = Folder::new();
     let file = folder.write("secret", SECRET);
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -73,7 +73,7 @@ fn the_secret_after_a_colon_is_the_chap_secret() {
 }
 
 #[test]
-fn a_bad_escape_in_a_multi_line_secret_does_not_show_it() {
+fn parse_error_hides_multiline_secret() {
     let folder = Folder::new();
     folder.write("bad.toml", format!("secret = \"\"\"\n{SECRET}\\q\n\"\"\"\n"));
     let file = folder.name("bad.toml");
@@ -83,7 +83,7 @@ fn a_bad_escape_in_a_multi_line_secret_does_not_show_it() {
 }
 
 #[test]
-fn file_names_are_escaped_in_results_and_errors() {
+fn file_names_are_escaped() {
     let folder = Folder::new();
     let (image, missing) = (folder.name(NAME), folder.name(&format!("missing/{NAME}")));
     for outcome in [

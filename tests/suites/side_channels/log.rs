@@ -1,4 +1,4 @@
-//! Services keep working while nobody reads their output.
+//! Services keep working while their output is not read.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -19,7 +19,7 @@ fn full_pipe(folder: &Folder) -> (File, String) {
 }
 
 #[test]
-fn the_target_serves_fences_and_exits_with_a_blocked_log() {
+fn target_works_with_blocked_log() {
     let folder = Folder::new();
     let (_pipe, redirect) = full_pipe(&folder);
     let target = serve(&folder, &folder.file("state"), 60, &redirect);
@@ -32,7 +32,7 @@ fn the_target_serves_fences_and_exits_with_a_blocked_log() {
 }
 
 #[test]
-fn dropped_lines_are_reported_when_the_log_drains() {
+fn dropped_log_lines_are_reported() {
     let folder = Folder::new();
     let (mut pipe, redirect) = full_pipe(&folder);
     let target = serve(&folder, &folder.file("state"), 60, &format!("export LUNKEEP_LOG=trace; {redirect}"));
@@ -48,7 +48,7 @@ fn dropped_lines_are_reported_when_the_log_drains() {
 }
 
 #[test]
-fn the_last_lines_reach_a_healthy_log() {
+fn log_is_flushed_on_exit() {
     let folder = Folder::new();
     let target = serve(&folder, &folder.file("state"), 60, &format!("exec 2>{:?}", folder.file("log")));
     target.stop();
@@ -56,7 +56,7 @@ fn the_last_lines_reach_a_healthy_log() {
 }
 
 #[test]
-fn claim_lock_and_attach_run_their_command_with_both_streams_blocked() {
+fn commands_run_with_blocked_output() {
     for words in [&["claim", "--json"][..], &["lock", "name"], &["attach"]] {
         let folder = Folder::new();
         let (_pipe, redirect) = full_pipe(&folder);
@@ -72,7 +72,7 @@ fn claim_lock_and_attach_run_their_command_with_both_streams_blocked() {
 }
 
 #[test]
-fn a_node_starts_its_resources_and_exits_with_a_blocked_log() {
+fn node_works_with_blocked_log() {
     let folder = Folder::new();
     let (_pipe, redirect) = full_pipe(&folder);
     let target = serve(&folder, &folder.file("state"), 60, "");

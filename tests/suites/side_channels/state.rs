@@ -16,19 +16,19 @@ fn state_file(target: &Target, name: &str) -> PathBuf {
 }
 
 #[test]
-fn idle_connections_leave_descriptors_for_fencing_logins_and_control() {
+fn idle_connections_cannot_exhaust_descriptors() {
     let folder = Folder::new();
     let target = serve(&folder, &folder.file("state"), 60, "ulimit -n 128");
     let (mut holder, mut other) = two_nodes(&target);
     let _idle: Vec<_> = (0..300).map(|_| TcpStream::connect(target.portal()).unwrap()).collect();
-    // It is accepted after all of those.
+    // This login is accepted after all the idle connections.
     assert_eq!(write(&mut login(&target, 3)), CONFLICT);
     assert_fences(&mut holder, &mut other);
     PROGRAMS.ctl(&target, &["status"]);
 }
 
 #[test]
-fn fencing_works_when_no_descriptor_is_free() {
+fn fencing_works_without_free_descriptors() {
     let folder = Folder::new();
     let mut target = serve(&folder, &folder.file("state"), 60, "");
     let (mut holder, mut other) = two_nodes(&target);
@@ -36,7 +36,7 @@ fn fencing_works_when_no_descriptor_is_free() {
     let lowest_free = (0..).find(|fd| std::fs::read_link(format!("/proc/{id}/fd/{fd}")).is_err());
     let limit = Rlimit { current: lowest_free, maximum: lowest_free };
     prlimit(Pid::from_raw(id.try_into().unwrap()), Resource::Nofile, limit).unwrap();
-    // More often than there are spares.
+    // More commands than there are spare descriptors.
     for _ in 0..12 {
         assert_eq!(reserve_out(&mut holder, REGISTER, 0, 1).status, GOOD);
     }
@@ -44,7 +44,7 @@ fn fencing_works_when_no_descriptor_is_free() {
 }
 
 #[test]
-fn a_hung_record_fails_changes_and_never_comes_into_force() {
+fn hung_record_never_takes_effect() {
     let folder = Folder::new();
     let target = serve(&folder, &folder.file("state"), 3, "");
     let (mut holder, mut other) = two_nodes(&target);
@@ -69,7 +69,7 @@ fn a_hung_record_fails_changes_and_never_comes_into_force() {
 }
 
 #[test]
-fn a_hung_audit_trail_stops_no_change_and_catches_up() {
+fn hung_audit_trail_catches_up() {
     let folder = Folder::new();
     let target = serve(&folder, &folder.file("state"), 60, "");
     let (mut holder, mut other) = two_nodes(&target);
@@ -106,7 +106,7 @@ fn fill(mount: &Mount) {
 }
 
 #[test]
-fn reservations_work_on_a_file_system_that_filled_up_before_the_first_command() {
+fn reservations_work_on_full_disk() {
     let large = if report::full() { &["xfs", "btrfs"][..] } else { &[] };
     for kind in ["tmpfs", "ext4"].iter().chain(large) {
         let folder = Folder::new();
@@ -114,7 +114,7 @@ fn reservations_work_on_a_file_system_that_filled_up_before_the_first_command() 
         let target = serve(&folder, Path::new(&mount.name("state")), 60, "");
         fill(&mount);
         let (mut holder, mut other) = two_nodes(&target);
-        // Takes whatever those commands have freed.
+        // Use up any space that those commands have freed.
         let more = File::options().append(true).open(mount.name("filler"));
         assert!(more.unwrap().write_all(&vec![1; 16 << 20]).is_err(), "{kind} is not full");
         assert_fences(&mut holder, &mut other);

@@ -1,13 +1,13 @@
-//! The crate in `target/` is source code, so Cargo's build folder must be elsewhere: with Cargo's default, `cargo clean`
-//! deletes the crate. CONTRIBUTING.md, "The build folder", tells the whole story.
+//! The crate in `target/` is source code, so Cargo's build directory must be elsewhere: with Cargo's default,
+//! `cargo clean` deletes the crate. See CONTRIBUTING.md, "The build folder".
 
 use std::path::{Path, PathBuf};
 
-/// Names that `.gitignore` hides below `target/` because Cargo would write them there: a source folder of such a name would
-/// be left out of every commit without a word.
+/// Names that `.gitignore` hides below `target/` because Cargo would write them there. A source directory of
+/// such a name would silently be left out of every commit.
 const HIDDEN: &[&str] = &["debug", "release", "dist", "doc", "package", "tmp", "nextest"];
 
-/// `tmpdir` is Cargo's folder for test files, inside the build folder.
+/// `tmpdir` is Cargo's directory for test files, inside the build directory.
 pub(crate) fn output_violations(root: &Path, tmpdir: &Path) -> Vec<String> {
     let inside = tmpdir.starts_with(root.join("target"));
     inside
@@ -16,7 +16,7 @@ pub(crate) fn output_violations(root: &Path, tmpdir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// `.cargo/config.toml` must move the build folder.
+/// `.cargo/config.toml` must move the build directory.
 pub(crate) fn config_violations(text: &str) -> Vec<String> {
     let mut in_build = false;
     for line in text.lines().map(str::trim) {
@@ -34,7 +34,7 @@ pub(crate) fn config_violations(text: &str) -> Vec<String> {
     vec![".cargo/config.toml must set [build] target-dir = \".build\"".to_owned()]
 }
 
-/// `.gitignore` must not hide the crate folder, as the line that `cargo new` writes would.
+/// `.gitignore` must not hide the crate's directory, as the line that `cargo new` writes would.
 pub(crate) fn ignore_violations(text: &str) -> Vec<String> {
     let hides = |line: &&str| {
         matches!(line.trim(), "target" | "/target" | "target/" | "/target/" | "**/target" | "**/target/")
@@ -61,14 +61,14 @@ pub(crate) fn folder_violations(folders: &[PathBuf]) -> Vec<String> {
 }
 
 #[test]
-fn output_inside_the_crate_folder_is_found() {
+fn detects_output_inside_crate() {
     let root = Path::new("/checkout");
     assert_eq!(output_violations(root, Path::new("/checkout/target/tmp")).len(), 1);
     assert!(output_violations(root, Path::new("/checkout/.build/tmp")).is_empty());
 }
 
 #[test]
-fn a_config_without_the_build_folder_is_found() {
+fn detects_missing_target_dir() {
     assert_eq!(config_violations("").len(), 1);
     assert_eq!(config_violations("[net]\ntarget-dir = \".build\"").len(), 1);
     assert_eq!(config_violations("[build]\n# target-dir = \".build\"").len(), 1);
@@ -76,13 +76,13 @@ fn a_config_without_the_build_folder_is_found() {
 }
 
 #[test]
-fn an_ignore_line_for_the_crate_folder_is_found() {
+fn detects_ignored_crate() {
     assert_eq!(ignore_violations("/.build/\n/target\n").len(), 1);
     assert!(ignore_violations("/.build/\n/target/debug/\n").is_empty());
 }
 
 #[test]
-fn a_source_folder_with_a_hidden_name_is_found() {
+fn detects_hidden_source_directory() {
     assert_eq!(
         folder_violations(&["target/debug/x".into(), "target/src/debug".into(), "common/doc".into()]).len(),
         1

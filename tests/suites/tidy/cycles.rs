@@ -19,7 +19,7 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
         .collect()
 }
 
-/// The modules of `layer`, each with those of the layer that it names.
+/// For each module of `layer`, the modules of the layer that it imports.
 fn imports(files: &[SourceFile], layer: &str) -> Imports {
     let in_layer = |file: &&SourceFile| {
         file.krate == "target"
@@ -49,7 +49,7 @@ fn imports(files: &[SourceFile], layer: &str) -> Imports {
     imports
 }
 
-/// The modules that are left when those outside every cycle have been taken away.
+/// Describes the modules that remain after pruning those outside every cycle.
 fn cycle(mut imports: Imports) -> Option<String> {
     for _ in 0..imports.len() {
         let left = imports.clone();
@@ -62,7 +62,7 @@ fn cycle(mut imports: Imports) -> Option<String> {
 }
 
 #[test]
-fn a_cycle_is_found_however_it_is_spelt() {
+fn detects_cycles_in_any_syntax() {
     let check = |last: (&str, &str)| {
         let files = [
             ("a.rs", "use super::b::B;"),

@@ -1,8 +1,9 @@
-//! The import direction: a module names only modules of its own floor and of the floors below.
+//! The import direction: a module may import only from its own layer (`floor` in this file) and the layers
+//! below.
 //!
-//! What counts as naming: `crate::x`, `lunkeep_common::x`, and `super::…::x` that climbs to the crate root, in `use` lines (with
-//! groups) and in paths alike. The crate root (`lib.rs`, `main.rs`) may name everything. Macros that assemble paths from
-//! pieces would escape; the tree has none.
+//! An import is `crate::x`, `lunkeep_common::x`, or a `super::…::x` that reaches the crate root, in `use`
+//! lines (with groups) and in paths alike. The crate root (`lib.rs`, `main.rs`) may import everything. Macros
+//! that assemble paths from pieces would escape; the tree has none.
 
 use std::collections::BTreeSet;
 
@@ -113,7 +114,7 @@ impl SourceFile {
     }
 }
 
-/// A module of a crate as some file names it.
+/// A file's reference to a top-level module.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Reference {
     krate: String,
@@ -121,7 +122,7 @@ struct Reference {
     line: usize,
 }
 
-/// Everything that is wrong with the imports of `files`.
+/// The violations of the import direction in `files`.
 pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
     let mut found = Vec::new();
     let mut sideways = BTreeSet::new();
@@ -201,8 +202,8 @@ fn references(file: &SourceFile) -> Vec<Reference> {
                 while word(path) == Some("::") && word(path + 1) == Some("super") {
                     (climbed, path) = (climbed + 1, path + 2);
                 }
-                // Inline modules make the climb shorter than it looks; a climb that may reach the root counts when it
-                // names a module of the tree.
+                // Inside an inline module `super` climbs less far than it appears to. A path that may reach
+                // the root counts only if it names a top-level module.
                 if climbed < file.module.len() {
                     continue;
                 }
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_that_goes_up_is_found_in_every_way_of_writing_it() {
+    fn detects_upward_imports() {
         for text in [
             "use crate::engine::Portal;",
             "use crate::{limits, engine::Portal};",
@@ -328,14 +329,14 @@ mod tests {
     }
 
     #[test]
-    fn state_machines_never_import_their_neighbours() {
+    fn detects_imports_between_state_machines() {
         assert_eq!(check(&[("target/src/device/mod.rs", "use crate::session::Event;")]).len(), 1);
         assert_eq!(check(&[("target/src/device/mod.rs", "use crate::image::Disk;")]).len(), 1);
         assert_eq!(check(&[("target/src/session/mod.rs", "use crate::device::Step;")]).len(), 1);
     }
 
     #[test]
-    fn the_crates_import_common_and_nothing_else_of_ours() {
+    fn detects_imports_between_crates() {
         assert_eq!(check(&[("initiator/src/engine/mod.rs", "use lunkeep_target::limits::X;")]).len(), 1);
         assert_eq!(check(&[("target/src/cli.rs", "use lunkeep_initiator::limits;")]).len(), 1);
         assert_eq!(check(&[("common/src/login/mod.rs", "use lunkeep_target::limits;")]).len(), 1);
@@ -346,20 +347,20 @@ mod tests {
     }
 
     #[test]
-    fn two_modules_of_one_floor_never_import_each_other() {
+    fn detects_mutual_imports() {
         let one_way = ("target/src/backend/mod.rs", "use crate::store::Identity;");
         assert!(check(&[one_way]).is_empty());
         assert_eq!(check(&[one_way, ("target/src/store/mod.rs", "use crate::backend::X;")]).len(), 1);
     }
 
     #[test]
-    fn a_module_without_a_floor_is_named() {
+    fn detects_module_without_layer() {
         let found = check(&[("target/src/misc/mod.rs", "")]);
         assert!(found.len() == 1 && found[0].contains("`misc`"), "{found:?}");
     }
 
     #[test]
-    fn what_goes_down_or_stays_inside_is_fine() {
+    fn allows_downward_and_local_imports() {
         let text = "use crate::session::task::Task; use crate::limits; use super::task; // crate::engine\n\
                     const S: &str = \"crate::engine\"; use std::sync::Arc; use self::x::{crate_like, y};";
         assert!(
@@ -369,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_differs_is_found() {
+    fn detects_outdated_table() {
         let page = "5  cli, daemon, node              policy\n4  engine, store                  tokio\n";
         assert_eq!(table_violations(page).len(), 1);
     }

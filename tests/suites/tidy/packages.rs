@@ -98,7 +98,7 @@ pub(crate) fn escape_violations(path: &Path, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn reading_outside_a_crate_is_found() {
+fn detects_reads_outside_crate() {
     for (line, count) in [
         (r#"include_str!("../../docs/a.md")"#, 1),
         (r#"Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures")"#, 1),
@@ -172,7 +172,7 @@ fn one(words: &[&str], at: &mut usize) -> bool {
     ALLOWED.contains(word)
 }
 
-/// Packages that `lunkeep-common` reaches (tests aside) and must not.
+/// Impure packages among the transitive normal dependencies of `lunkeep-common`.
 pub(crate) fn common_violations(metadata: &Value) -> Vec<String> {
     let packages = metadata["packages"].as_array().expect("packages");
     let nodes = metadata["resolve"]["nodes"].as_array().expect("resolve");
@@ -214,7 +214,7 @@ pub(crate) fn lock_violations(lock: &str) -> Vec<String> {
 }
 
 #[test]
-fn licence_expressions_are_read_as_spdx_means_them() {
+fn evaluates_spdx_expressions() {
     for good in [
         "MIT",
         "MIT OR GPL-3.0",
@@ -232,7 +232,7 @@ fn licence_expressions_are_read_as_spdx_means_them() {
 }
 
 #[test]
-fn a_package_with_a_copyleft_licence_is_named() {
+fn detects_copyleft_licence() {
     let package =
         |name: &str, licence: &str| serde_json::json!({"name": name, "version": "1.0.0", "license": licence});
     let packages =
@@ -242,7 +242,7 @@ fn a_package_with_a_copyleft_licence_is_named() {
 }
 
 #[test]
-fn an_impure_package_is_found_through_others_but_not_among_test_dependencies() {
+fn detects_transitive_impure_dependency() {
     let package = |name: &str| serde_json::json!({"name": name, "id": name});
     let dependency =
         |name: &str, kind: Value| serde_json::json!({"pkg": name, "dep_kinds": [{"kind": kind}]});
@@ -261,7 +261,7 @@ fn an_impure_package_is_found_through_others_but_not_among_test_dependencies() {
 }
 
 #[test]
-fn a_lock_file_that_names_another_source_is_found() {
+fn detects_foreign_lock_source() {
     assert_eq!(lock_violations("").len(), 1);
     assert_eq!(lock_violations("source = \"git+https://example.com/x\"").len(), 1);
     assert!(lock_violations(&format!("source = \"{REGISTRY}\"")).is_empty());

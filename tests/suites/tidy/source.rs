@@ -30,7 +30,7 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Walks the folders instead of asking git, so that the rules also hold in an unpacked archive.
+    /// Walks the directories instead of using git, so that the rules also hold in an unpacked archive.
     pub(crate) fn read() -> Self {
         let mut files = Vec::new();
         walk(&root(), Path::new(""), &mut files);
@@ -39,7 +39,7 @@ impl Tree {
     }
 }
 
-/// What holds no sources of ours: the build output, git's own (a file in a linked worktree), and what a fuzz run leaves.
+/// Paths without sources: build output, `.git` (a file in a linked worktree), and fuzzer output.
 const NOT_OURS: &[&str] =
     &[".git", ".build", "tests/fuzz/target", "tests/fuzz/artifacts", "tests/fuzz/coverage"];
 
@@ -148,7 +148,7 @@ fn raw_string(chars: &[char], start: usize) -> Option<usize> {
 }
 
 #[test]
-fn comments_and_literals_are_blanked_and_code_stays() {
+fn blanks_comments_and_literals() {
     let text = "a // todo!()\nb /* x /* y */ z */ c \"d\\\"e\" 'f' '\\'' &'g h r#\"i\"j\"# br\"k\" r#type";
     let words: Vec<_> = code_only(text).split_whitespace().map(str::to_owned).collect();
     assert_eq!(words, ["a", "b", "c", "&'g", "h", "b", "r#type"]);

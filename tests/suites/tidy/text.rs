@@ -1,15 +1,15 @@
-//! What no file may hold, and what every source file must say.
+//! Text rules: forbidden content, file length and module documentation.
 
 use super::source::code_only;
 
-/// Longest source file, in lines: beyond it a file holds more than one idea.
+/// Maximum length of a source file, in lines.
 const MAX_LINES: usize = 800;
 
-/// What stands for code that is not written yet, was left from a search for a fault, or hides a test from the table that
-/// `tests/run` prints (a long test asks the harness instead, which says that it was skipped and why).
+/// Markers of unfinished code, leftover debugging, and ignored tests. `#[ignore]` would hide a test from the
+/// summary of `tests/run`; a long test reports itself as skipped through the harness instead.
 const UNFINISHED: &[&str] = &["todo!", "unimplemented!", "dbg!", "#[ignore"];
 
-/// Starts of paths that exist on one machine only. In pieces, since this file is searched too.
+/// Prefixes of machine-specific paths. Split in pieces, since this file is searched too.
 const MACHINE_PATHS: &[&str] =
     &[concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/tmp/", "wt")];
 
@@ -47,7 +47,7 @@ pub(crate) fn length_violations(name: &str, text: &str) -> Vec<String> {
     (lines > MAX_LINES).then(|| format!("{name}: {lines} lines, at most {MAX_LINES}")).into_iter().collect()
 }
 
-/// Every module begins by saying what it is; a shebang line may stand before it.
+/// Every module must begin with a `//!` comment; a shebang line may precede it.
 pub(crate) fn module_doc_violations(name: &str, text: &str) -> Vec<String> {
     let first = text.lines().find(|line| !line.trim().is_empty() && !line.starts_with("#!"));
     let documented = first.is_some_and(|line| line.starts_with("//!"));
@@ -58,7 +58,7 @@ pub(crate) fn module_doc_violations(name: &str, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn unfinished_code_is_found_and_words_in_comments_are_not() {
+fn detects_unfinished_code() {
     let bad = [
         concat!("fn f() { to", "do!() }"),
         concat!("x\nd", "bg!(x);"),
@@ -71,7 +71,7 @@ fn unfinished_code_is_found_and_words_in_comments_are_not() {
 }
 
 #[test]
-fn a_machine_path_is_found_wherever_it_stands() {
+fn detects_machine_paths() {
     let bad = [
         concat!("cd /wo", "rk/x"),
         concat!("\"/ho", "me/someone\""),
@@ -87,13 +87,13 @@ fn a_machine_path_is_found_wherever_it_stands() {
 }
 
 #[test]
-fn a_file_that_is_too_long_is_found() {
+fn detects_long_files() {
     assert_eq!(length_violations("f.rs", &"\n".repeat(MAX_LINES + 1)).len(), 1);
     assert!(length_violations("f.rs", &"\n".repeat(MAX_LINES)).is_empty());
 }
 
 #[test]
-fn a_module_that_does_not_say_what_it_is_is_found() {
+fn detects_missing_module_doc() {
     assert_eq!(module_doc_violations("f.rs", "use std::fmt;\n//! Late.").len(), 1);
     assert_eq!(module_doc_violations("f.rs", "").len(), 1);
     assert!(module_doc_violations("f.rs", "\n//! What it is.\n").is_empty());

@@ -11,7 +11,7 @@ const INITIATOR_NAME_PROTOCOL: Uuid = uuid!("59324945-ec44-4c0d-b1cd-9db139df070
 const ISCSI_CONFIG: Uuid = uuid!("4b47d616-a8d6-4552-9d44-ccad2e0f4cf9");
 /// The driver keeps this many attempts, used or not.
 const ATTEMPTS: u8 = 8;
-/// Behind the headers of the firmware volume and of the variable store.
+/// Offset after the headers of the firmware volume and the variable store.
 const FIRST_VARIABLE: usize = 100;
 
 /// Writes one enabled boot attempt into an empty variable store.
