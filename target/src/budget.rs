@@ -62,10 +62,12 @@ struct Pool {
 }
 
 impl Pool {
-    /// The most that may be in use for a session that holds `held` bytes to get `bytes` more. `first`: it holds none for this LUN.
+    /// The most that may be in use for a session that holds `held` bytes to get `bytes` more. `first`: it
+    /// holds none for this LUN.
     ///
-    /// Deep queues share the first half of the pool; a session stops growing when it holds as much as is left there. The third quarter admits one
-    /// request per session and LUN, short ones for longer than long ones. The last quarter is divided among all possible sessions.
+    /// Deep queues share the first half of the pool; a session stops growing when it holds as much as is left
+    /// there. The third quarter admits one request per session and LUN, short ones for longer than long ones.
+    /// The last quarter is divided among all possible sessions.
     fn threshold(&self, held: u64, bytes: u64, first: bool) -> u64 {
         if held + bytes <= self.floor {
             return self.size - bytes;
@@ -145,7 +147,8 @@ impl Usage {
 }
 
 impl State {
-    /// Grants every waiter that fits, those of sessions that hold least first. Returns the wakers, to be called without the lock.
+    /// Grants every waiter that fits, those of sessions that hold least first. Returns the wakers, to be
+    /// called without the lock.
     fn grant(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
         while let Some(&(threshold, _, id)) = self.waiting.last()
@@ -210,7 +213,8 @@ impl Account {
         taken.then(|| Lease { account: self.clone(), class, bytes, ticket: None })
     }
 
-    /// Memory for requested data, which may have to be waited for with [`Lease::poll_granted`]. Leases of one class are granted in order.
+    /// Memory for requested data, which may have to be waited for with [`Lease::poll_granted`]. Leases of one
+    /// class are granted in order.
     pub(crate) fn take(self: &Arc<Self>, class: Class, bytes: u64) -> Lease {
         let state = &mut *self.budget.lock();
         let usage = state.accounts.entry(self.id).or_default();
@@ -251,7 +255,8 @@ impl Lease {
         self.ticket.is_none()
     }
 
-    /// Ready when the memory may be used. The waker is called by the thread that releases memory, possibly under that caller's locks.
+    /// Ready when the memory may be used. The waker is called by the thread that releases memory, possibly
+    /// under that caller's locks.
     pub(crate) fn poll_granted(&mut self, context: &Context<'_>) -> Poll<()> {
         let Some(ticket) = self.ticket else { return Poll::Ready(()) };
         let mut state = self.account.budget.lock();

@@ -1,7 +1,7 @@
 //! A real Ceph cluster, run by the script `tests/ceph`.
 //!
-//! Most tests take a [`Pool::shared`]. A test that stops daemons or fills the cluster starts a [`Cluster`] of its own, and one that cuts a gateway off
-//! starts it inside a [`Network`](super::network::Network).
+//! Most tests take a [`Pool::shared`]. A test that stops daemons or fills the cluster starts a [`Cluster`] of
+//! its own, and one that cuts a gateway off starts it inside a [`Network`](super::network::Network).
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,8 @@ fn script() -> PathBuf {
 }
 
 impl Cluster {
-    /// The cluster in `LUNKEEP_CEPH`, which `tests/run` sets, or else a new one. `None` if the test was reported as skipped.
+    /// The cluster in `LUNKEEP_CEPH`, which `tests/run` sets, or else a new one. `None` if the test was
+    /// reported as skipped.
     pub fn shared() -> Option<Self> {
         match std::env::var_os("LUNKEEP_CEPH") {
             Some(dir) => {

@@ -9,8 +9,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::random::Random;
 
-/// Makes a sparse raw disk of `size` bytes at `path`: about a third data in runs of 512 bytes to 256 KiB, some runs of written
-/// zeros, the rest holes. The first and the last sector always hold data.
+/// Makes a sparse raw disk of `size` bytes at `path`: about a third data in runs of 512 bytes to 256 KiB,
+/// some runs of written zeros, the rest holes. The first and the last sector always hold data.
 pub fn sparse_disk(path: &Path, size: u64, random: &mut Random) {
     const SECTOR: u64 = 512;
     let file = File::create(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
@@ -26,7 +26,8 @@ pub fn sparse_disk(path: &Path, size: u64, random: &mut Random) {
     let mut choice = put(0, SECTOR, false);
     let mut at = SECTOR;
     while at < size {
-        // Mostly short runs, some long ones, so that block borders of every format fall inside runs and between them.
+        // Mostly short runs, some long ones, so that block borders of every format fall inside runs and
+        // between them.
         let sectors = if choice & 3 == 0 { 1 + (choice >> 8) % 512 } else { 1 + (choice >> 8) % 24 };
         let length = (sectors * SECTOR).min(size - at);
         choice = match (choice >> 40) % 6 {

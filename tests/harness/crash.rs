@@ -38,7 +38,8 @@ pub enum Step {
     Flush,
     /// [`Disk::close`] and open again.
     Reopen,
-    /// Open again without closing, as after the process was killed: the host's cache survives, the disk's memory does not.
+    /// Open again without closing, as after the process was killed: the host's cache survives, the disk's
+    /// memory does not.
     Kill,
 }
 
@@ -53,8 +54,8 @@ pub struct Search {
     pub seed: u64,
 }
 
-/// A random script for a disk of `blocks` logical blocks with allocation units of `unit` blocks, which ends in a write
-/// that is not flushed.
+/// A random script for a disk of `blocks` logical blocks with allocation units of `unit` blocks, which ends
+/// in a write that is not flushed.
 #[must_use]
 pub fn random_script(blocks: u64, unit: u64, steps: usize, random: &mut Random) -> Vec<Step> {
     let mut script = Vec::with_capacity(steps);

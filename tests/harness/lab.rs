@@ -64,7 +64,8 @@ impl Drop for Lab {
 }
 
 impl Lab {
-    /// A lab for up to `guests` guests at one time; `None`, and the test is reported as skipped, where it cannot run.
+    /// A lab for up to `guests` guests at one time; `None`, and the test is reported as skipped, where it
+    /// cannot run.
     pub fn new(programs: Programs, guests: u64) -> Option<Self> {
         let image = match image(guests) {
             Ok(image) => image,
@@ -152,7 +153,8 @@ impl Lab {
         Guest::start(&mut command, number).ready()
     }
 
-    /// Cuts guest `number` off one network (`'a'`, `'b'`, or `'m'` for the cluster's), as a pulled cable does.
+    /// Cuts guest `number` off one network (`'a'`, `'b'`, or `'m'` for the cluster's), as a pulled cable
+    /// does.
     pub fn cut(&self, number: u32, network: char) {
         self.ip(&["link", "set", &format!("lab-{network}{number}"), "nomaster"]);
     }

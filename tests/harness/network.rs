@@ -1,7 +1,8 @@
 //! Hosts in network namespaces, each of which can be cut off from Ceph or from the initiators.
 //!
-//! [`Network::enter`] moves the test's thread into a new namespace with two bridges. The threads and processes that it starts afterwards are there
-//! too, so start Ceph, runtimes and initiators after it. Each [`Host`] has a namespace of its own and a link to both bridges.
+//! [`Network::enter`] moves the test's thread into a new namespace with two bridges. The threads and
+//! processes that it starts afterwards are there too, so start Ceph, runtimes and initiators after it. Each
+//! [`Host`] has a namespace of its own and a link to both bridges.
 //!
 //! ```text
 //! Ceph (192.0.2.1) ── storage ── host N (192.0.2.10+N, 198.51.100.10+N) ── front ── the test (198.51.100.1)
@@ -109,7 +110,8 @@ impl Network {
         }
         let hub = Namespace::new();
         for side in Side::BOTH {
-            // Otherwise a bridge takes the lowest hardware address of its ports, and a cut would disturb the other hosts.
+            // Otherwise a bridge takes the lowest hardware address of its ports, and a cut would disturb the
+            // other hosts.
             hub.ip(&format!("link add {} address 02:00:00:00:00:01 up type bridge", side.bridge()));
             hub.ip(&format!("address add {}/24 dev {}", side.address(1), side.bridge()));
         }

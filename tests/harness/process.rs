@@ -65,7 +65,8 @@ impl std::fmt::Display for Outcome {
     }
 }
 
-/// Keeps a server out of the user's runtime directory, and `ctl` from finding the user's servers. A test may name a directory of its own.
+/// Keeps a server out of the user's runtime directory, and `ctl` from finding the user's servers. A test may
+/// name a directory of its own.
 fn isolated(command: &mut Command) -> &mut Command {
     const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
     if command.get_envs().any(|(name, _)| name == VARIABLE) { command } else { command.env(VARIABLE, "") }
@@ -279,7 +280,8 @@ impl Daemon {
         rustix::process::kill_process(id, signal).unwrap_or_else(|error| panic!("signal: {error}: {self}"));
     }
 
-    /// Waits for the process to end by itself, for at most `limit`. Everything that it wrote is collected then.
+    /// Waits for the process to end by itself, for at most `limit`. Everything that it wrote is collected
+    /// then.
     pub fn wait(&mut self, limit: Duration) -> Option<ExitStatus> {
         let status = wait(&mut self.child, limit)?;
         // A grandchild may hold the pipes open, so do not wait for them indefinitely.

@@ -32,7 +32,8 @@ impl Tgt {
     /// # Panics
     /// If tgt is missing (check [`foreign::available`] for `tgtd` and `tgtadm` first) or refuses a command.
     pub fn serve(folder: &Path, disk: &Path) -> Self {
-        // tgtd cannot choose a port by itself. Another process may take the free one in between: then try another.
+        // tgtd cannot choose a port by itself. Another process may take the free one in between: then try
+        // another.
         for _ in 0..10 {
             let portal =
                 TcpListener::bind("127.0.0.1:0").and_then(|probe| probe.local_addr()).expect("a free port");

@@ -51,7 +51,8 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// A PDU with this opcode (byte 0, so with the immediate bit if wanted), the final bit set and all else zero.
+    /// A PDU with this opcode (byte 0, so with the immediate bit if wanted), the final bit set and all else
+    /// zero.
     pub fn new(opcode: u8) -> Self {
         let mut bhs = [0; 48];
         bhs[0] = opcode;
@@ -93,7 +94,8 @@ impl Frame {
         self
     }
 
-    /// Makes the header state these lengths instead of the true ones: TotalAHSLength in words, DataSegmentLength in bytes.
+    /// Makes the header state these lengths instead of the true ones: TotalAHSLength in words,
+    /// DataSegmentLength in bytes.
     #[must_use]
     pub fn lie(mut self, ahs_words: u8, data_length: u32) -> Self {
         self.lie = Some((ahs_words, data_length));

@@ -23,7 +23,8 @@ const NOTIFY_TIMEOUT_MS: u64 = 2000;
 /// The attribute that [`Client::replace`] compares.
 const VERSION: &str = "version";
 
-/// Options that correctness depends on. A pool or an image can override them, so opening an image checks them again.
+/// Options that correctness depends on. A pool or an image can override them, so opening an image checks them
+/// again.
 pub(super) const IMAGE_OPTIONS: [(&str, &str); 4] = [
     // An acknowledged write must be on the OSDs when another gateway takes over.
     ("rbd_cache", "false"),
@@ -40,7 +41,8 @@ const CLIENT_OPTIONS: [(&str, &str); 5] = [
     ("rados_mon_op_timeout", "5"),
     // Ends the attempt that `connect` has abandoned. librados makes up to ten.
     ("client_mount_timeout", "5"),
-    // The server bounds its requests. This throttle would hold shared state behind data that waits for one slow OSD.
+    // The server bounds its requests. This throttle would hold shared state behind data that waits for one
+    // slow OSD.
     ("objecter_inflight_ops", "0"),
     ("objecter_inflight_op_bytes", "0"),
 ];
@@ -182,7 +184,8 @@ impl Client {
             .map_err(|errno| self.failed(errno, "write", object))
     }
 
-    /// Atomically sets the data and the attribute `version` if that is `expected`, or with `None` if the object does not exist. Returns whether it did.
+    /// Atomically sets the data and the attribute `version` if that is `expected`, or with `None` if the
+    /// object does not exist. Returns whether it did.
     pub(crate) fn replace(
         &self,
         object: &str,
@@ -203,7 +206,8 @@ impl Client {
         }
     }
 
-    /// Acknowledges each notification and then calls `notified`, on a thread of librados. It must neither block nor own a `Client`.
+    /// Acknowledges each notification and then calls `notified`, on a thread of librados. It must neither
+    /// block nor own a `Client`.
     pub(crate) fn watch(&self, object: &str, notified: impl Fn() + Send + Sync + 'static) -> Result<Watch> {
         ffi::Watch::new(self.io.clone(), object, WATCH_TIMEOUT_SECONDS, Box::new(notified))
             .map(Watch)
@@ -316,7 +320,8 @@ fn with_timeout<T: Send + 'static>(
     receiver.recv_timeout(MONITOR_TIMEOUT).unwrap_or(Err(Errno(libc::ETIMEDOUT)))
 }
 
-/// The first address of `ADDRESS`, `v2:ADDRESS` or `[v2:ADDRESS,v1:ADDRESS]`. Brackets also enclose an IPv6 address.
+/// The first address of `ADDRESS`, `v2:ADDRESS` or `[v2:ADDRESS,v1:ADDRESS]`. Brackets also enclose an IPv6
+/// address.
 fn plain_address(addresses: &str) -> String {
     let list = addresses.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(addresses);
     let first = list.split(',').next().unwrap_or(list);

@@ -11,7 +11,8 @@ pub(crate) struct ClientConfig {
     pub(crate) keyring: Option<PathBuf>,
 }
 
-/// The arguments that Ceph's tools take from `CEPH_ARGS` before they create a client. librados parses only the others.
+/// The arguments that Ceph's tools take from `CEPH_ARGS` before they create a client. librados parses only
+/// the others.
 #[derive(Debug)]
 pub(super) struct EarlyArguments {
     pub(super) cluster: String,

@@ -194,7 +194,8 @@ fn read(
     });
 }
 
-/// COMPARE AND WRITE in two steps. That is atomic because the caller excludes other writes of the range, and only one gateway has the image open.
+/// COMPARE AND WRITE in two steps. That is atomic because the caller excludes other writes of the range, and
+/// only one gateway has the image open.
 fn read_compare_write(
     rbd: Arc<Handle>,
     offset: u64,
@@ -256,8 +257,8 @@ impl Backend for Image {
         change(|done| self.rbd.flush(done))
     }
 
-    /// `rbd_aio_discard` skips the parts of objects that are not aligned to `rbd_discard_granularity_bytes`, which keep their data. Zeroing is the same
-    /// operation without that granularity.
+    /// `rbd_aio_discard` skips the parts of objects that are not aligned to `rbd_discard_granularity_bytes`,
+    /// which keep their data. Zeroing is the same operation without that granularity.
     fn unmap(&self, offset: u64, len: u64) -> Request<()> {
         self.write_zeroes(offset, len, true)
     }
@@ -280,7 +281,8 @@ impl Backend for Image {
         let (rbd, expected, data) =
             (self.rbd.clone(), Bytes::from(expected.concat()), Bytes::from(data.concat()));
         self.rbd.compare_and_write(offset, expected.clone(), data.clone(), move |result| match result {
-            // librbd refuses more than one stripe unit, and older releases more than one sector. After a mismatch this finds its position.
+            // librbd refuses more than one stripe unit, and older releases more than one sector. After a
+            // mismatch this finds its position.
             Err(Errno(libc::EINVAL | libc::EILSEQ)) => {
                 read_compare_write(rbd, offset, expected, data, completer)
             }

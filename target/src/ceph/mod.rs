@@ -1,9 +1,11 @@
 //! Ceph: RADOS objects for shared state, and RBD images as a [`Backend`](crate::backend::Backend).
 //!
-//! librados and librbd (Ceph 16 or later) are loaded by the first [`Client::connect`], so file LUNs need neither. All `unsafe` code is in `ffi`.
+//! librados and librbd (Ceph 16 or later) are loaded by the first [`Client::connect`], so file LUNs need
+//! neither. All `unsafe` code is in `ffi`.
 //!
-//! Calls block unless they say otherwise. Operations on OSDs have no timeout, because a write that timed out could still land later. While the
-//! cluster is unreachable they wait, and so does dropping an [`Image`] or a [`Watch`].
+//! Calls block unless they say otherwise. Operations on OSDs have no timeout, because a write that timed out
+//! could still land later. While the cluster is unreachable they wait, and so does dropping an [`Image`] or a
+//! [`Watch`].
 
 mod client;
 mod config;

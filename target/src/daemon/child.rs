@@ -186,7 +186,8 @@ impl Current<'_> {
         self.replace(Some(base), child, open)
     }
 
-    /// Puts an empty child of its parent in its place. `proceed` and `open` are as for [`snapshot`](Self::snapshot).
+    /// Puts an empty child of its parent in its place. `proceed` and `open` are as for
+    /// [`snapshot`](Self::snapshot).
     pub(crate) fn reset<T>(
         &self,
         proceed: impl FnOnce() -> Result<(), String>,

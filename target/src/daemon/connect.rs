@@ -251,14 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn commands_over_ipv6_for_one_allowed_initiator_with_its_own_numbers() {
+    fn commands_for_ipv6_and_lun_map() {
         let none = Authentication::None;
         let allowed = [("iqn.1993-08.org.debian:01:a".parse().unwrap(), LunView::Map([(3, 0)].into()))];
         insta::assert_snapshot!(shown(&none, &none, &Access::Only(allowed.into()), "[fd00::1]:3260"));
     }
 
     #[test]
-    fn commands_with_chap_hold_no_secret_and_quote_names() {
+    fn commands_with_chap_hide_secrets() {
         let chap =
             Authentication::chap(vec![credential("alice o'hara", "correct horse battery")], None).unwrap();
         let mutual = Authentication::chap(

@@ -1,5 +1,5 @@
-//! `--disk PATH[,size=10G][,format=vhdx][,fixed][,ro][,removable][,block=4096][,serial=TEXT][,cache=none][,iops=N][,bandwidth=SIZE]
-//! [,from=GOLDEN][,from_format=qcow2]`.
+//! Parses `--disk PATH[,size=10G][,format=vhdx][,fixed][,ro][,removable][,block=4096][,serial=TEXT]`
+//! `[,cache=none][,iops=N][,bandwidth=SIZE][,from=GOLDEN][,from_format=qcow2]`.
 
 use std::str::FromStr;
 

@@ -23,10 +23,11 @@ const MEMORY_TARGET_NAME: &str = "iqn.2026-11.org.lunkeep:embedded:memory";
 /// How long a drop waits for I/O in flight.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An iSCSI target with one LUN, on a free port of 127.0.0.1 and without authentication. It supports reservations and claims.
+/// An iSCSI target with one LUN, on a free port of 127.0.0.1 and without authentication. It supports
+/// reservations and claims.
 ///
-/// It runs on threads of its own, so synchronous and asynchronous tests can both use it. Dropping it ends its sessions, flushes the disk and
-/// frees the port.
+/// It runs on threads of its own, so synchronous and asynchronous tests can both use it. Dropping it ends its
+/// sessions, flushes the disk and frees the port.
 #[derive(Debug)]
 pub struct EmbeddedTarget {
     url: String,
@@ -62,8 +63,8 @@ impl EmbeddedTarget {
         Self::start(config, prepared)
     }
 
-    /// Serves an existing raw, VHD or VHDX image as `lunkeep-target serve --disk PATH` does. Its identity and reservations are kept in
-    /// `PATH.lunkeep`.
+    /// Serves an existing raw, VHD or VHDX image as `lunkeep-target serve --disk PATH` does. Its identity and
+    /// reservations are kept in `PATH.lunkeep`.
     ///
     /// # Errors
     /// `NotFound` for a missing image; otherwise why it cannot be served.
@@ -88,7 +89,8 @@ impl EmbeddedTarget {
         self.portal
     }
 
-    /// The server, to list sessions or inject faults. Methods that start timers must be called within a tokio runtime.
+    /// The server, to list sessions or inject faults. Methods that start timers must be called within a tokio
+    /// runtime.
     #[must_use]
     pub const fn server(&self) -> &ServerHandle {
         &self.handle

@@ -162,7 +162,8 @@ const fn authentication(authentication: &Authentication) -> &'static str {
     }
 }
 
-/// One address for each portal of `target`. The wildcards of IPv4 and IPv6 with one port are one path, and so are the default portals.
+/// One address for each portal of `target`. The wildcards of IPv4 and IPv6 with one port are one path, and so
+/// are the default portals.
 fn paths<'a>(target: &PreparedTarget, portals: &'a [PortalFacts]) -> Vec<&'a str> {
     let (mut paths, mut wildcard_ports) = (Vec::new(), BTreeSet::new());
     for portal in portals.iter().filter(|portal| target.portal_groups.contains(PortalGroupTag(portal.group)))

@@ -1,6 +1,7 @@
 //! I/O settings: the server's engine and memory budget, and each LUN's cache mode and limits (docs/io.md).
 //!
-//! They are kept beside [`ServeSpec`](super::spec::ServeSpec), whose fields are public and so cannot be extended.
+//! They are kept beside [`ServeSpec`](super::spec::ServeSpec), whose fields are public and so cannot be
+//! extended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -143,7 +144,8 @@ impl Cache {
         }
     }
 
-    /// Switches `lun` to this mode. Blocks until its running requests have completed. An RBD LUN is never cached.
+    /// Switches `lun` to this mode. Blocks until its running requests have completed. An RBD LUN is never
+    /// cached.
     pub(crate) fn apply(self, lun: &PreparedLun) -> Result<(), String> {
         if gateway_of(lun).is_some() {
             return Ok(());

@@ -1,6 +1,7 @@
 //! RBD LUNs: recognising them in a configuration, and opening them as members of a gateway group.
 //!
-//! Their identity and reservations are in RADOS. A local state directory holds only this server's audit trail and control socket.
+//! Their identity and reservations are in RADOS. A local state directory holds only this server's audit trail
+//! and control socket.
 
 use std::any::Any;
 use std::collections::BTreeMap;

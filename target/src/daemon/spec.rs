@@ -397,7 +397,8 @@ pub enum Access {
 }
 
 impl Access {
-    /// A note for each allowed name that has no standard form, since it may be a mistake that locks the initiator out.
+    /// A note for each allowed name that has no standard form, since it may be a mistake that locks the
+    /// initiator out.
     pub(crate) fn notes(&self) -> Vec<String> {
         let Self::Only(allowed) = self else { return Vec::new() };
         let note = |name: &IscsiName| {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::image::{Access, Disk, vmdk};
 
-/// The read-only disk of the VMDK image at `path`, which keeps its extent files locked. `None` if the file is not a VMDK descriptor. The error
-/// names the file.
+/// The read-only disk of the VMDK image at `path`, which keeps its extent files locked. `None` if the file is
+/// not a VMDK descriptor. The error names the file.
 pub(crate) fn open(path: &Path, parents: &Arc<ParentFolders>) -> Result<Option<Arc<dyn Disk>>, String> {
     if !vmdk::has_extension(path) {
         return Ok(None);

@@ -25,12 +25,14 @@ pub(crate) struct LunConfig {
     pub(crate) number: u16,
     /// As `host:port`.
     pub(crate) portals: Vec<String>,
-    /// Further settings that must be equal on all gateways. They are stored in RADOS and shown in errors, so they hold no secrets.
+    /// Further settings that must be equal on all gateways. They are stored in RADOS and shown in errors, so
+    /// they hold no secrets.
     pub(crate) settings: BTreeMap<String, String>,
 }
 
 impl LunConfig {
-    /// The name under which this server is a member. Servers without `--gateway` share one, and so exclude each other.
+    /// The name under which this server is a member. Servers without `--gateway` share one, and so exclude
+    /// each other.
     pub(super) fn member(&self) -> &str {
         self.gateway.as_deref().unwrap_or("-")
     }
@@ -62,7 +64,8 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-/// The portal group tag and ALUA group of a gateway. Registrations name it, so the function must never change.
+/// The portal group tag and ALUA group of a gateway. Registrations name it, so the function must never
+/// change.
 pub(crate) fn portal_group(gateway: &str) -> PortalGroupTag {
     PortalGroupTag(number_of(gateway))
 }
@@ -72,7 +75,8 @@ pub(crate) fn relative_port(gateway: &str, target: &IscsiName) -> u16 {
     number_of(&format!("{gateway}/{target}"))
 }
 
-/// From 256 to 32767: above the numbers of servers without gateways, and positive for initiators that use a signed type.
+/// From 256 to 32767: above the numbers of servers without gateways, and positive for initiators that use a
+/// signed type.
 fn number_of(text: &str) -> u16 {
     u16::try_from(crc32c::crc32c(text.as_bytes()) % (0x8000 - 256) + 256).unwrap_or(u16::MAX)
 }

@@ -86,7 +86,8 @@ impl Coordinator {
         }
     }
 
-    /// Opens the image before the LUN is served, if this is its first gateway. On failure the group is left again.
+    /// Opens the image before the LUN is served, if this is its first gateway. On failure the group is left
+    /// again.
     pub(super) fn start(&mut self) -> Result<()> {
         let started = if self.state.is_owner(&self.link.name) { self.activate() } else { Ok(()) };
         if started.is_err() {
@@ -259,7 +260,8 @@ impl Coordinator {
     fn open_image(&mut self) -> Result<()> {
         let (config, client) = (&self.shared.config, &self.link.object.client);
         self.link.blocklist_evicted(&mut self.state)?;
-        // Another gateway may have done the blocklisting. With the latest map, our requests make each OSD catch up before it serves them.
+        // Another gateway may have done the blocklisting. With the latest map, our requests make each OSD
+        // catch up before it serves them.
         client.wait_for_latest_osdmap()?;
         let image = client.open_image(&config.image.image, self.state.block_len, config.read_only)?;
         if image.id() != self.shared.image_id {
@@ -284,7 +286,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Drains and closes the image. Fails if requests were abandoned instead; this instance will then be blocklisted.
+    /// Drains and closes the image. Fails if requests were abandoned instead; this instance will then be
+    /// blocklisted.
     fn close_image(&self) -> Result<()> {
         if let Some(image) = self.shared.gate.close()
             && image.has_exclusive_lock()

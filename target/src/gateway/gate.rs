@@ -200,7 +200,8 @@ impl Backend for Gate {
         self.submit(|image| image.write(offset, data, fua))
     }
 
-    /// Without librbd's cache a write is durable when it completes, so there is nothing to flush where the image is closed.
+    /// Without librbd's cache a write is durable when it completes, so there is nothing to flush where the
+    /// image is closed.
     fn flush(&self) -> Request<()> {
         if self.with(|_| ()).is_none() { Request::ready(Ok(())) } else { self.submit(Image::flush) }
     }

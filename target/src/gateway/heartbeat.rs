@@ -15,11 +15,12 @@ use crate::device::AccessState;
 const HEARTBEAT_STALL_MAX: u32 = 8;
 /// The same for a coordinator that is stuck, for example on an image that does not drain or open.
 const COORDINATOR_STALL_MAX: u32 = 60;
-/// Periods for which an initiator still counts on a standby after its logout. One that finds only standby ports logs in to each in turn. Shorter than
-/// the delay of a move, so that a single visit moves no LUN.
+/// Periods for which an initiator still counts on a standby after its logout. One that finds only standby
+/// ports logs in to each in turn. Shorter than the delay of a move, so that a single visit moves no LUN.
 const INITIATOR_LINGER: u64 = 3;
 
-/// Runs until the gateway has left. It has a thread of its own, so that a slow takeover does not look like a failure.
+/// Runs until the gateway has left. It has a thread of its own, so that a slow takeover does not look like a
+/// failure.
 pub(super) fn run(shared: &Shared) {
     let (mut count, mut next) = (0, Instant::now());
     let mut last_seen = BTreeMap::new();
@@ -27,7 +28,8 @@ pub(super) fn run(shared: &Shared) {
         if Instant::now() >= next {
             (count, next) = (count + 1, Instant::now() + PERIOD);
         }
-        // Read before the link is checked: a drain that ended because requests were abandoned must not be acknowledged.
+        // Read before the link is checked: a drain that ended because requests were abandoned must not be
+        // acknowledged.
         let applied = lock(&shared.following).applied;
         let aborts = shared.resets.drained.load(Ordering::SeqCst);
         if let Ok(link) = shared.link() {
@@ -56,7 +58,8 @@ pub(super) fn run(shared: &Shared) {
     }
 }
 
-/// Runs until the gateway has left. A LUN's only gateway waits for Ceph instead, since initiators have no other path.
+/// Runs until the gateway has left. A LUN's only gateway waits for Ceph instead, since initiators have no
+/// other path.
 pub(super) async fn watchdog(shared: &Shared) {
     while !shared.left.load(Ordering::SeqCst) {
         tokio::time::sleep(PERIOD).await;

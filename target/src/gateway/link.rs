@@ -1,4 +1,5 @@
-//! Reads and replaces a LUN's shared state through one RADOS client. Every call may block for as long as Ceph does.
+//! Reads and replaces a LUN's shared state through one RADOS client. Every call may block for as long as Ceph
+//! does.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +53,8 @@ pub(super) struct StateObject {
 }
 
 impl StateObject {
-    /// Named after the image's identifier, so that it survives a rename and is not inherited by a new image of the same name.
+    /// Named after the image's identifier, so that it survives a rename and is not inherited by a new image
+    /// of the same name.
     pub(super) fn of(client: Client, image_id: &str) -> Self {
         Self { client, name: format!("lunkeep.lun.{image_id}") }
     }
@@ -86,7 +88,8 @@ impl StateObject {
         let bytes = record::encode(state, 0).map_err(|error| self.damaged(error))?;
         let swapped = self.client.replace(&self.name, expected, state.version, &bytes)?;
         if swapped {
-            // Only a hint to poll now: a gateway whose watch has timed out is in no list of a notification's replies.
+            // Only a hint to poll now: a gateway whose watch has timed out is in no list of a notification's
+            // replies.
             self.client.notify(&self.name);
         }
         Ok(swapped)
@@ -103,7 +106,8 @@ impl StateObject {
         Ok(Attributes { version, heartbeats: heartbeats.map(|beat| (beat.instance, beat)).collect() })
     }
 
-    /// Applies `change` to the current state, whose version is already incremented. `change` may run several times.
+    /// Applies `change` to the current state, whose version is already incremented. `change` may run several
+    /// times.
     pub(super) fn update(&self, mut change: impl FnMut(&mut State) -> Result<()>) -> Result<State> {
         for _ in 0..SWAP_ATTEMPTS_MAX {
             let mut state = self.read()?.ok_or_else(|| self.missing())?;
@@ -124,7 +128,8 @@ pub(super) struct Link {
     pub(super) object: StateObject,
     pub(super) name: String,
     pub(super) id: u64,
-    /// Once cancelled, this instance serves and acknowledges nothing more, because its writes may still be in flight.
+    /// Once cancelled, this instance serves and acknowledges nothing more, because its writes may still be in
+    /// flight.
     pub(super) lost: CancellationToken,
 }
 

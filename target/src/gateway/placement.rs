@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::link::Heartbeat;
 use super::state::State;
 
-/// Measures the silence of other instances in this one's own heartbeats. If Ceph or this process stalls, no silence accrues.
+/// Measures the silence of other instances in this one's own heartbeats. If Ceph or this process stalls, no
+/// silence accrues.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
     /// By instance: its last count, and our own when that was first seen.
@@ -66,7 +67,8 @@ impl<'a> Placement<'a> {
             .map(|candidate| candidate.name)
     }
 
-    /// A better owner than `owner`, which has had the LUN `since` a version. No initiator loses its access by such a move.
+    /// A better owner than `owner`, which has had the LUN `since` a version. No initiator loses its access by
+    /// such a move.
     pub(super) fn better_than(&self, owner: &Candidate<'_>, since: u64) -> Option<&'a str> {
         let idle = self.candidates.iter().all(|candidate| candidate.initiators.is_empty());
         let best = self.pick(&Vec::from_iter(&self.candidates))?;

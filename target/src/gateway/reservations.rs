@@ -106,7 +106,8 @@ impl LunStateStore for Store {
         Ok((record, SwapTicket(sequence)))
     }
 
-    /// Only a simulated power loss replaces a record without a command, and one gateway cannot lose power for all.
+    /// Only a simulated power loss replaces a record without a command, and one gateway cannot lose power for
+    /// all.
     fn compare_and_swap(&self, _: SwapTicket, _: &Record) -> std::result::Result<SwapTicket, LunStateError> {
         Err(LunStateError::NotOwner("the reservations of an RBD LUN change only by SCSI commands".into()))
     }

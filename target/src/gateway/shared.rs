@@ -19,7 +19,8 @@ pub(super) const PERIOD: Duration = Duration::from_millis(500);
 /// Periods of silence after which an owner, or a gateway that holds up a fence, is evicted.
 pub(super) const SILENCE_MAX: u64 = 4;
 
-/// How far the local logical unit has followed the shared reservation record. The numbers are sequence numbers of records.
+/// How far the local logical unit has followed the shared reservation record. The numbers are sequence
+/// numbers of records.
 #[derive(Debug, Default)]
 pub(super) struct Following {
     pub(super) follower: Option<Arc<dyn Follower>>,
@@ -29,7 +30,8 @@ pub(super) struct Following {
     pub(super) applied: u64,
     /// The unit is applying a change.
     pub(super) busy: bool,
-    /// A local change after this record failed but may be stored, so the unit must be given the stored record.
+    /// A local change after this record failed but may be stored, so the unit must be given the stored
+    /// record.
     pub(super) diverged_after: Option<u64>,
 }
 

@@ -13,7 +13,8 @@ use crate::device::{Followed, Nexus, PortGroup, ReservationEvent};
 use crate::store::reservations::{Kept, KeptRegistration};
 use crate::store::{Naa, parameters, record};
 
-/// Reservation changes that are kept for their unit attentions. A gateway that has missed more only fails to report the older ones.
+/// Reservation changes that are kept for their unit attentions. A gateway that has missed more only fails to
+/// report the older ones.
 const CHANGES_MAX: usize = 16;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

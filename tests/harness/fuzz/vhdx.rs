@@ -41,7 +41,8 @@ pub struct Patch {
     pub width: usize,
 }
 
-/// A disk of eight and a half 1 MiB blocks, of which two are written. `closed` or left with two entries in its log.
+/// A disk of eight and a half 1 MiB blocks, of which two are written. `closed` or left with two entries in
+/// its log.
 #[must_use]
 pub fn base(closed: bool) -> MemoryFile {
     static FILES: OnceLock<[MemoryFile; 2]> = OnceLock::new();
@@ -181,8 +182,8 @@ fn change(disk: &dyn Disk) -> Vec<(u64, Vec<u8>)> {
     written
 }
 
-/// Byte 0: whether the file was closed, and whether its length changes. Then patches of eleven bytes: structure, offset,
-/// value.
+/// Byte 0: whether the file was closed, and whether its length changes. Then patches of eleven bytes:
+/// structure, offset, value.
 pub fn open(input: &[u8]) {
     let Some((how, rest)) = input.split_first() else { return };
     let file = base(how & 1 != 0);

@@ -53,7 +53,8 @@ impl Capture {
         Self { parts: parts.into() }
     }
 
-    /// Ends the capture. The test fails when tshark finds a PDU that it cannot decode or that comes out of order.
+    /// Ends the capture. The test fails when tshark finds a PDU that it cannot decode or that comes out of
+    /// order.
     #[track_caller]
     pub(super) fn check(self) {
         for (mut daemon, file) in self.parts {

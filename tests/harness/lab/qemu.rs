@@ -43,8 +43,8 @@ impl Lab {
         file
     }
 
-    /// Boots a guest at host `number` whose root disk is LUN 0 of [`IQN`]. `prepare` runs when QEMU has logged in, before the guest's first
-    /// instruction.
+    /// Boots a guest at host `number` whose root disk is LUN 0 of [`IQN`]. `prepare` runs when QEMU has
+    /// logged in, before the guest's first instruction.
     pub fn boot_from_lun(&self, number: u32, prepare: impl FnOnce()) -> Guest {
         let folder = self.folder.file(&format!("host{number}"));
         std::fs::create_dir_all(&folder).expect("a folder for a guest");

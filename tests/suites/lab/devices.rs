@@ -1,4 +1,5 @@
-//! Block devices on the kernel's NBD driver, with the checks that the suite `attach` runs on loop devices, and the OCF agent under pacemaker.
+//! Block devices on the kernel's NBD driver, with the checks that the suite `attach` runs on loop devices,
+//! and the OCF agent under pacemaker.
 
 use std::fs;
 

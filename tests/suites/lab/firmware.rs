@@ -1,4 +1,5 @@
-//! Machines without a disk that boot from a LUN through the initiators of iPXE and OVMF, with CHAP. They use QEMU's user network.
+//! Machines without a disk that boot from a LUN through the initiators of iPXE and OVMF, with CHAP. They use
+//! QEMU's user network.
 
 mod ovmf;
 

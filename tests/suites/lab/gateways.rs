@@ -1,4 +1,5 @@
-//! Two gateways over a real Ceph cluster, under open-iscsi and dm-multipath: a gateway dies, a LUN moves, a node is fenced.
+//! Two gateways over a real Ceph cluster, under open-iscsi and dm-multipath: a gateway dies, a LUN moves, a
+//! node is fenced.
 
 use lunkeep_tests::ceph::Cluster;
 use lunkeep_tests::lab::{A, B, Guest, IQN, Lab};

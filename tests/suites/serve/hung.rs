@@ -91,7 +91,8 @@ fn fence_waits_for_hung_write() {
 
 #[test]
 fn hung_luns_spare_healthy_one() {
-    // More than the kernel has hash buckets for buffered writes, and with 8 writes each more than the shared threads.
+    // More than the kernel has hash buckets for buffered writes, and with 8 writes each more than the shared
+    // threads.
     const HUNG: u8 = 70;
     for engine in ENGINES {
         let folder = Folder::new();
@@ -121,7 +122,8 @@ fn orphaned_write_blocks_restart() {
     if let Some(error) = IoEngine::io_uring_error() {
         return report::skip("", &format!("no io_uring: {error}"));
     }
-    // The image is on a loop device whose backing file system freezes, so a direct write hangs in the block layer and in no thread of the target.
+    // The image is on a loop device whose backing file system freezes, so a direct write hangs in the block
+    // layer and in no thread of the target.
     let (folder, upper_folder) = (Folder::new(), Folder::new());
     let Some(lower) = Mount::ext4(&folder, &folder.name("device")) else { return };
     let Some(upper) = Mount::ext4(&upper_folder, &lower.name("device")) else { return };

@@ -1,4 +1,5 @@
-//! The I/O engine, the memory budget, cache modes and limits, through flags, the configuration file and `ctl`.
+//! The I/O engine, the memory budget, cache modes and limits, through flags, the configuration file and
+//! `ctl`.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};

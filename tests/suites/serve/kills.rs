@@ -25,7 +25,8 @@ const SECTOR: usize = 512;
 /// Number of writers, each with its own part of the disk.
 const WRITERS: u64 = 4;
 
-/// Sectors of one writer. Its part is longer than a few blocks of the image, so that blocks are allocated all the time.
+/// Sectors of one writer. Its part is longer than a few blocks of the image, so that blocks are allocated all
+/// the time.
 const PART: u64 = (16 << 20) / SECTOR as u64;
 
 /// The versions that a sector may hold. A version is the number of a write; 0 means never written.

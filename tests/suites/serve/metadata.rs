@@ -1,4 +1,5 @@
-//! The target's side of whole-disk claims, with raw commands: the metadata area, the content identifier, and the guards.
+//! The target's side of whole-disk claims, with raw commands: the metadata area, the content identifier, and
+//! the guards.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;

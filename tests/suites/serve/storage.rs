@@ -69,7 +69,8 @@ fn login(target: &Target) -> Peer {
     peer
 }
 
-/// LBPME and LBPRZ of the Logical Block Provisioning page. READ CAPACITY must agree, but has LBPRZ only with 512-byte blocks.
+/// LBPME and LBPRZ of the Logical Block Provisioning page. READ CAPACITY must agree, but has LBPRZ only with
+/// 512-byte blocks.
 fn provisioning(peer: &mut Peer) -> (bool, bool) {
     let capacity = peer.command_in(0, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data;
     let page = peer.command_in(0, &[0x12, 1, 0xb2, 0, 8, 0], 8).data;

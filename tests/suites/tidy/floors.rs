@@ -278,7 +278,8 @@ pub(super) fn tokens(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Differences between the table of ARCHITECTURE.md (`N  module, module   what`) and the floors that are enforced.
+/// Differences between the table of ARCHITECTURE.md (`N  module, module   what`) and the floors that are
+/// enforced.
 pub(crate) fn table_violations(page: &str) -> Vec<String> {
     let mut shown: Vec<(usize, BTreeSet<&str>)> = Vec::new();
     for line in page.lines() {

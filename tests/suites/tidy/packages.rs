@@ -72,7 +72,8 @@ pub(crate) fn initiator_dependencies(flags: &[&str]) -> BTreeSet<String> {
     lines.lines().filter_map(|line| line.split(" (").next()).map(str::to_owned).collect()
 }
 
-/// Checks that `crates` are fewer than 65 and include none for command lines, progress bars or log formatting.
+/// Checks that `crates` are fewer than 65 and include none for command lines, progress bars or log
+/// formatting.
 pub(crate) fn library_violations(crates: &BTreeSet<String>) -> Vec<String> {
     const PROGRAM_ONLY: [&str; 7] =
         ["anstream", "clap", "console", "hdrhistogram", "indicatif", "lunkeep-console", "tracing-subscriber"];
@@ -84,7 +85,8 @@ pub(crate) fn library_violations(crates: &BTreeSet<String>) -> Vec<String> {
     found
 }
 
-/// Lines of a crate's source file that read a file above the crate's directory, which a packaged crate does not have.
+/// Lines of a crate's source file that read a file above the crate's directory, which a packaged crate does
+/// not have.
 pub(crate) fn escape_violations(path: &Path, text: &str) -> Vec<String> {
     let depth = path.components().count().saturating_sub(2);
     let escapes = |line: &str| {
@@ -127,7 +129,8 @@ pub(crate) fn licence_violations(metadata: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Whether an SPDX expression can be met with licences of the list alone. `A/B` is the old way to write `A OR B`.
+/// Whether an SPDX expression can be met with licences of the list alone. `A/B` is the old way to write `A OR
+/// B`.
 fn permitted(expression: &str) -> bool {
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
     let words: Vec<&str> = spaced.split_whitespace().collect();

@@ -1,6 +1,7 @@
 //! The declarations of `librados.h` and `librbd.h` that are in use, and the loader.
 //!
-//! The suite `ceph` translates every constant, type, structure and function of this file to C and compiles it against the headers.
+//! The suite `ceph` translates every constant, type, structure and function of this file to C and compiles it
+//! against the headers.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::OnceLock;
@@ -158,8 +159,8 @@ fn unusable(file: &str, error: &libloading::Error) -> CephError {
 
 static API: OnceLock<Api> = OnceLock::new();
 
-/// Ends the process at once if the libraries are loaded. A normal exit runs their C++ destructors, which crashes threads that are still
-/// inside them, and those cannot be joined while Ceph is unreachable.
+/// Ends the process at once if the libraries are loaded. A normal exit runs their C++ destructors, which
+/// crashes threads that are still inside them, and those cannot be joined while Ceph is unreachable.
 pub(crate) fn exit_if_loaded(status: std::process::ExitCode) {
     if API.get().is_some() {
         let code = (0..=u8::MAX).find(|code| status == (*code).into()).unwrap_or(1);

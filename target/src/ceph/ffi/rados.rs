@@ -76,7 +76,8 @@ impl Connected {
         let Self(cluster) = self;
         let (api, pool, namespace, mut raw) =
             (cluster.api, c_string(pool)?, c_string(namespace)?, null_mut());
-        // SAFETY: the cluster is connected, the strings are valid for the calls, and the new context is not shared yet.
+        // SAFETY: the cluster is connected, the strings are valid for the calls, and the new context is not
+        // shared yet.
         unsafe {
             check((api.rados_ioctx_create)(cluster.raw.0, pool.as_ptr(), &raw mut raw))?;
             (api.rados_ioctx_set_namespace)(raw, namespace.as_ptr());
@@ -143,7 +144,8 @@ impl IoCtx {
 
     pub(in super::super) fn xattrs(&self, object: &str) -> Result<BTreeMap<String, Vec<u8>>> {
         let (object, mut iterator, mut found) = (c_string(object)?, null_mut(), BTreeMap::new());
-        // SAFETY: each name and value is copied before the next call invalidates it. An empty value is null, and so is the name at the end.
+        // SAFETY: each name and value is copied before the next call invalidates it. An empty value is null,
+        // and so is the name at the end.
         unsafe {
             check((self.api.rados_getxattrs)(self.raw.0, object.as_ptr(), &raw mut iterator))?;
             let result = loop {
@@ -161,7 +163,8 @@ impl IoCtx {
         }
     }
 
-    /// Applies all changes or none. This works on a full pool too, where fences and takeovers must still be recorded.
+    /// Applies all changes or none. This works on a full pool too, where fences and takeovers must still be
+    /// recorded.
     pub(in super::super) fn change(&self, object: &str, changes: &[Change<'_>]) -> Result<()> {
         let (api, object) = (self.api, c_string(object)?);
         // SAFETY: the operation is live until it is released, and it copies every name and value.
@@ -211,7 +214,8 @@ impl IoCtx {
         if pending.len() >= NOTIFICATIONS_MAX {
             return Err(Errno(libc::EAGAIN));
         }
-        // SAFETY: callback, payload and reply are optional. `drop` keeps the context while the notification is pending.
+        // SAFETY: callback, payload and reply are optional. `drop` keeps the context while the notification
+        // is pending.
         unsafe {
             check((self.api.rados_aio_create_completion2)(null_mut(), None, &raw mut completion))?;
             let (reply, reply_len) = (null_mut(), null_mut());
@@ -247,8 +251,8 @@ impl Drop for IoCtx {
     fn drop(&mut self) {
         let pending = self.notifications.get_mut().unwrap_or_else(PoisonError::into_inner);
         release_completed(self.api, pending);
-        // A pending notification points to the context without counting a reference. Leaking that small structure is better than waiting for an
-        // unreachable cluster.
+        // A pending notification points to the context without counting a reference. Leaking that small
+        // structure is better than waiting for an unreachable cluster.
         if pending.is_empty() {
             // SAFETY: images and watches own the context, so nothing uses it any more.
             unsafe { (self.api.rados_ioctx_destroy)(self.raw.0) }
@@ -293,7 +297,8 @@ impl Watch {
         let (api, mut cookie) = (io.api, 0);
         let watcher = Arc::new(Watcher { api, io: io.raw, object: c_string(object)?, notified });
         let (object, argument) = (watcher.object.as_ptr(), Arc::as_ptr(&watcher).cast_mut().cast());
-        // SAFETY: the watcher outlives the callbacks: both here and in `drop` they are flushed before it is freed.
+        // SAFETY: the watcher outlives the callbacks: both here and in `drop` they are flushed before it is
+        // freed.
         unsafe {
             check((api.rados_watch3)(
                 io.raw.0,

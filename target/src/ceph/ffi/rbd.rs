@@ -90,7 +90,8 @@ impl Deref for OpenImage {
 impl Drop for Closer {
     fn drop(&mut self) {
         _ = self.handle_dropped.get_mut().unwrap_or_else(PoisonError::into_inner).recv();
-        // SAFETY: nothing is ever sent, so the handle is gone, and with it all requests. The image is freed even if closing fails.
+        // SAFETY: nothing is ever sent, so the handle is gone, and with it all requests. The image is freed
+        // even if closing fails.
         unsafe { (self.io.api.rbd_close)(self.raw.0) };
     }
 }
@@ -158,7 +159,8 @@ impl Handle {
     /// The options in effect, with the overrides that the pool and the image store.
     pub(in super::super) fn options(&self) -> Result<Vec<(String, String)>> {
         let empty = rbd_config_option_t { name: null_mut(), value: null_mut(), source: 0 };
-        // SAFETY: librbd fills at most `len` entries and allocates their strings, which are copied before it frees them.
+        // SAFETY: librbd fills at most `len` entries and allocates their strings, which are copied before it
+        // frees them.
         unsafe {
             let (mut entries, len) =
                 listed(empty, |at, len| (self.api.rbd_config_image_list)(self.raw.0, at, len))?;
@@ -203,7 +205,8 @@ impl Handle {
         // An exclusive lock has one owner, and librbd has no other kind yet.
         let mut entries = [null_mut::<c_char>(); 16];
         let (mut mode, mut len) = (0, entries.len());
-        // SAFETY: librbd fills at most `len` entries and allocates their strings, which are copied before it frees them.
+        // SAFETY: librbd fills at most `len` entries and allocates their strings, which are copied before it
+        // frees them.
         unsafe {
             check((self.api.rbd_lock_get_owners)(
                 self.raw.0,
@@ -259,7 +262,8 @@ impl Handle {
     /// Identifier, name and image size of each snapshot.
     pub(in super::super) fn snapshots(&self) -> Result<Vec<(u64, String, u64)>> {
         let empty = rbd_snap_info_t { id: 0, size: 0, name: null() };
-        // SAFETY: librbd fills at most `len` entries, the last with a null name. The names are copied before it frees them.
+        // SAFETY: librbd fills at most `len` entries, the last with a null name. The names are copied before
+        // it frees them.
         unsafe {
             let (mut entries, _) = listed(empty, |at, len| (self.api.rbd_snap_list)(self.raw.0, at, len))?;
             let named = entries.iter().take_while(|entry| !entry.name.is_null());
@@ -299,8 +303,9 @@ fn check_len(result: isize) -> Result<usize> {
 /// Asynchronous calls. `done` runs on a thread of librbd and must not block.
 impl Handle {
     /// # Safety
-    /// `start` passes the completion to one `rbd_aio_*` function and returns its result. Memory that librbd keeps using must belong to `lent`.
-    /// The request can complete, and free `lent`, before that function returns, so no reference into `lent` may be held across it.
+    /// `start` passes the completion to one `rbd_aio_*` function and returns its result. Memory that librbd
+    /// keeps using must belong to `lent`. The request can complete, and free `lent`, before that function
+    /// returns, so no reference into `lent` may be held across it.
     unsafe fn submit<T: Send + 'static, F: FnOnce(Result<usize>, T) + Send + 'static>(
         self: &Arc<Self>,
         lent: T,
@@ -309,7 +314,8 @@ impl Handle {
     ) {
         let request = Box::into_raw(Box::new(InFlight { image: self.clone(), lent, done }));
         let mut completion = null_mut();
-        // SAFETY: librbd owns the box once the request has started. If it refuses the request it never calls back.
+        // SAFETY: librbd owns the box once the request has started. If it refuses the request it never calls
+        // back.
         unsafe {
             let created = (self.api.rbd_aio_create_completion)(
                 request.cast(),

@@ -1,4 +1,5 @@
-//! The I/O flags of `serve`, which the public [`ServeArgs`](super::ServeArgs) has no fields for, and starting the server with them.
+//! The I/O flags of `serve`, which the public [`ServeArgs`](super::ServeArgs) has no fields for, and starting
+//! the server with them.
 
 use std::ffi::OsStr;
 

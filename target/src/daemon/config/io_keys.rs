@@ -1,5 +1,5 @@
-//! The I/O, Ceph and other later keys of the configuration file. The public [`tables`](super::tables) cannot have more fields, so these keys are taken out of
-//! the document before the rest is read.
+//! The I/O, Ceph and other later keys of the configuration file. The public [`tables`](super::tables) cannot
+//! have more fields, so these keys are taken out of the document before the rest is read.
 
 use std::collections::BTreeMap;
 

@@ -24,9 +24,9 @@ use super::io::IoSpec;
 use super::spec::ServeSpec;
 use crate::limits::CONFIG_LEN_MAX;
 
-/// Reads the configuration file at `path`. Relative paths in it start at its folder. `variable` looks up an environment
-/// variable (for `secret_env`). The I/O keys (docs/io.md) are checked, but are not part of the result. A file with
-/// `allow_from` or `from` is refused, since the result cannot carry them.
+/// Reads the configuration file at `path`. Relative paths in it start at its folder. `variable` looks up an
+/// environment variable (for `secret_env`). The I/O keys (docs/io.md) are checked, but are not part of the
+/// result. A file with `allow_from` or `from` is refused, since the result cannot carry them.
 ///
 /// # Errors
 /// [`ConfigError`] with every problem that was found.

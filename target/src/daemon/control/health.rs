@@ -1,4 +1,5 @@
-//! The health of LUNs in the control interface: `/health`, and the types that add health to the public [`model`].
+//! The health of LUNs in the control interface: `/health`, and the types that add health to the public
+//! [`model`].
 
 use std::sync::Arc;
 
@@ -130,8 +131,8 @@ impl LunHealth {
 }
 
 impl Manager {
-    /// The status code is 200 unless the client asks for `strict`: a liveness probe that restarted the server for one failed LUN would
-    /// interrupt the others, and lose the data of a deleted image.
+    /// The status code is 200 unless the client asks for `strict`: a liveness probe that restarted the server
+    /// for one failed LUN would interrupt the others, and lose the data of a deleted image.
     pub(super) async fn health(self: Arc<Self>, asked: HealthAsked) -> Result<ServerHealth, Refusal> {
         let states = self.with_health().into_iter().map(|(.., health)| health.report().state);
         let worst = states.max().unwrap_or_default();

@@ -184,7 +184,8 @@ impl Manager {
         Ok(LunLimits { lun: named.name(), iops: iops.map(u64::from), bandwidth: bandwidth.map(u64::from) })
     }
 
-    /// Limits a LUN that was just added. One that is `same_as` another has no settings, and keeps the limits of that LUN.
+    /// Limits a LUN that was just added. One that is `same_as` another has no settings, and keeps the limits
+    /// of that LUN.
     pub(super) fn limit_new(&self, target: &IscsiName, number: u16, io: LunIo) -> Result<(), Refusal> {
         if io.limits != IoLimits::default() {
             self.server.set_io_limits(target, number, io.limits)?;

@@ -2,7 +2,8 @@
 //!
 //! A LUN is named `TARGET/NUMBER`, or `NUMBER` alone if only one target is served.
 
-// The schemas and the OpenAPI document are derived from these types and their doc comments: see `schemas/generate.rs`.
+// The schemas and the OpenAPI document are derived from these types and their doc comments: see
+// `schemas/generate.rs`.
 mod requests;
 mod responses;
 

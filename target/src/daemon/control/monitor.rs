@@ -1,7 +1,8 @@
-//! The health monitor: once a second it collects what is known about each LUN, and reports changes to the log, the events and initiators.
+//! The health monitor: once a second it collects what is known about each LUN, and reports changes to the
+//! log, the events and initiators.
 //!
-//! Its own thread never touches a file. `file` checks one image or parent, on the thread that `volume` has for its file system, so a file
-//! system that hangs delays only its own checks.
+//! Its own thread never touches a file. `file` checks one image or parent, on the thread that `volume` has
+//! for its file system, so a file system that hangs delays only its own checks.
 
 mod file;
 mod volume;
@@ -190,8 +191,8 @@ impl Watched {
     }
 }
 
-/// Takes the disk out of a LUN whose files were overwritten. Unless the image itself `is_intact`, the disk is dropped without a flush or
-/// close, which would write stale metadata over the new content.
+/// Takes the disk out of a LUN whose files were overwritten. Unless the image itself `is_intact`, the disk is
+/// dropped without a flush or close, which would write stale metadata over the new content.
 fn detach(lun: Arc<PreparedLun>, health: Arc<Health>, is_intact: bool) {
     let work = move || {
         lun.disk.exchange(DETACH_TIMEOUT, |disk| match health.finding().block {

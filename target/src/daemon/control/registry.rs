@@ -1,7 +1,8 @@
 //! The running servers of this user, so that `ctl` needs no flag when there is just one.
 //!
-//! Each server keeps a file with the path of its control socket in a private runtime directory, and holds a lock on it. A file without a lock was
-//! left by a killed server. No socket is tried, so a server on a hung file system delays nobody.
+//! Each server keeps a file with the path of its control socket in a private runtime directory, and holds a
+//! lock on it. A file without a lock was left by a killed server. No socket is tried, so a server on a hung
+//! file system does not block the lookup.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, TryLockError};

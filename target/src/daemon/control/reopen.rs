@@ -1,4 +1,5 @@
-//! `ctl lun reopen`: closes the image of a failed LUN and opens its path again. Sessions and reservations stay.
+//! `ctl lun reopen`: closes the image of a failed LUN and opens its path again. Sessions and reservations
+//! stay.
 
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
@@ -48,7 +49,8 @@ impl Manager {
 
 struct Plan {
     spec: LunSpec,
-    /// The file that has taken the image's name. It is opened first, so that a failure leaves the old one readable.
+    /// The file that has taken the image's name. It is opened first, so that a failure leaves the old one
+    /// readable.
     other: Option<OpenImage>,
     /// The size that the LUN will have, where that is known.
     size: Option<u64>,
@@ -151,8 +153,8 @@ impl Plan {
     }
 }
 
-/// Opens the image as it is on the disk. After a failed writeback Linux keeps the pages cached and marks them clean, so they would be read
-/// back as if they were durable.
+/// Opens the image as it is on the disk. After a failed writeback Linux keeps the pages cached and marks them
+/// clean, so they would be read back as if they were durable.
 fn open_uncached(spec: &LunSpec, parents: &Arc<ParentFolders>) -> Result<OpenImage, String> {
     let access = images::access_of(spec);
     let file = Arc::new(HostFile::open(&spec.path, access).map_err(|error| error.to_string())?);

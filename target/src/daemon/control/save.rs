@@ -248,7 +248,8 @@ impl Manager {
         Ok([("iops", iops), ("bandwidth", limits.bandwidth.map(size_value))])
     }
 
-    /// Refuses what would fail or serve another disk at the next start, because it depends on a change that is not saved.
+    /// Refuses what would fail or serve another disk at the next start, because it depends on a change that
+    /// is not saved.
     fn check_images(&self, changes: &[Temporary], (spec, io): &Config) -> Result<(), String> {
         let is_saved = |lun: &LunAddress| {
             changes.iter().any(|change| match change {

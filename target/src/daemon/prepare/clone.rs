@@ -50,7 +50,8 @@ impl Golden {
         }
     }
 
-    /// Checks that the missing image of `lun` can be created. The golden image stays locked while the result lives.
+    /// Checks that the missing image of `lun` can be created. The golden image stays locked while the result
+    /// lives.
     pub(super) fn check(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Source, ImageError> {
         let source = Source::open(self, lun, parents).map_err(|reason| self.failed(lun, reason))?;
         self.plan(lun, &source, parents).map(|_| source)
@@ -168,7 +169,8 @@ impl Source {
         fits && options.allocation == Allocation::Dynamic && self.file.as_ref().is_some_and(is_same)
     }
 
-    /// Shares the blocks of a raw image with the empty file `to` (ioctl_ficlone(2)). False if that is not possible.
+    /// Shares the blocks of a raw image with the empty file `to` (ioctl_ficlone(2)). False if that is not
+    /// possible.
     fn reflink(&self, to: &HostFile, format: Format, options: &CreateOptions) -> io::Result<bool> {
         let (Some((from, Format::Raw)), Format::Raw, Allocation::Dynamic) =
             (&self.file, format, options.allocation)
@@ -179,7 +181,8 @@ impl Source {
         else {
             return Ok(false);
         };
-        // File systems refuse with many different errors, and the copy reports any real one. A part may have been cloned.
+        // File systems refuse with many different errors, and the copy reports any real one. A part may have
+        // been cloned.
         let is_cloned = rustix::fs::ioctl_ficlone(&destination, &source).is_ok();
         to.set_len(if is_cloned { options.size } else { 0 })?;
         Ok(is_cloned)

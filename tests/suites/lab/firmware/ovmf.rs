@@ -1,4 +1,5 @@
-//! The UEFI variables that OVMF's "iSCSI Configuration" menu would store. The layouts are those of edk2's `NetworkPkg/IScsiDxe`.
+//! The UEFI variables that OVMF's "iSCSI Configuration" menu would store. The layouts are those of edk2's
+//! `NetworkPkg/IScsiDxe`.
 
 use std::net::Ipv4Addr;
 

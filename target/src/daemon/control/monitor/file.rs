@@ -20,14 +20,16 @@ use crate::backend::file::HostFile;
 use crate::image::FileKey;
 use crate::lun::health::{Block, Finding, Health, State};
 
-/// Asking for the modification time makes NFS write back all dirty pages (`nfs_getattr`), so the routine check leaves it out.
+/// Asking for the modification time makes NFS write back all dirty pages (`nfs_getattr`), so the routine
+/// check leaves it out.
 const BASIC: StatxFlags = StatxFlags::TYPE
     .union(StatxFlags::INO)
     .union(StatxFlags::NLINK)
     .union(StatxFlags::SIZE)
     .union(StatxFlags::BTIME);
 
-/// Where the sampled blocks are: a VHD header or a partition table, and the two VHDX headers, which every writer updates.
+/// Where the sampled blocks are: a VHD header or a partition table, and the two VHDX headers, which every
+/// writer updates.
 const SAMPLES: [u64; 3] = [0, 64 << 10, 128 << 10];
 
 /// What NFS, FUSE and SMB rename a deleted file to while it is open.
@@ -120,7 +122,8 @@ fn is_gone(error: &io::Error) -> bool {
 }
 
 fn open_to_look(path: &Path) -> io::Result<File> {
-    // A FIFO may have taken the name. O_SYNC keeps an SMB client from reusing a handle instead of asking the server.
+    // A FIFO may have taken the name. O_SYNC keeps an SMB client from reusing a handle instead of asking the
+    // server.
     let flags = OFlags::NONBLOCK | OFlags::SYNC;
     OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
@@ -307,7 +310,8 @@ impl Watch {
             return Ok(());
         }
         if let Some(before) = before {
-            // The time alone proves nothing (`touch -m`, `fallocate --dig-holes`), and a failure discards unflushed writes.
+            // The time alone proves nothing (`touch -m`, `fallocate --dig-holes`), and a failure discards
+            // unflushed writes.
             if same_sample == Some(false) || (is_local && len != before.len && !is_raw) {
                 // A raw image has no cached metadata that could be stale.
                 let block = if is_raw { Block::Nothing } else { Block::Everything };
@@ -365,7 +369,8 @@ impl Watch {
         }
     }
 
-    /// Whether a parent was replaced by a file with the same length and headers, as by a restore. Its children will open with that.
+    /// Whether a parent was replaced by a file with the same length and headers, as by a restore. Its
+    /// children will open with that.
     fn is_copy(&self, file: &File, own: &Statx, named: &Statx, history: &mut History) -> bool {
         if !matches!(self.role, Role::Parent) || own.stx_size != named.stx_size {
             return false;
@@ -461,7 +466,8 @@ mod tests {
         let health = Arc::<Health>::default();
         watch.role = Role::Image { size: 1 << 20, is_raw: false, writer: Some(health.clone()) };
         let file = OpenOptions::new().write(true).open(&path).unwrap();
-        // On a full disk each write extends the file and rolls that back, and every check may fall in between.
+        // On a full disk each write extends the file and rolls that back, and every check may fall in
+        // between.
         for _ in 0..3 {
             let _write = health.admit(Io::Write).unwrap();
             file.set_len(16384).unwrap();

@@ -38,8 +38,8 @@ impl Busy {
 }
 
 impl Volumes {
-    /// Starts checking these files, except on file systems that are still busy with the last round. Wakes the calling thread when a
-    /// result changes.
+    /// Starts checking these files, except on file systems that are still busy with the last round. Wakes the
+    /// calling thread when a result changes.
     pub(super) fn check<'a>(&mut self, files: impl Iterator<Item = &'a Arc<Watch>>) {
         let mut jobs: HashMap<u64, Vec<_>> = HashMap::new();
         files.for_each(|file| jobs.entry(file.key.device).or_default().push(file.clone()));

@@ -1,7 +1,8 @@
 //! Generates `schemas.rs` from the JSON Schemas that `schemars` derives for the request and response types.
 //!
-//! The public [`ROUTES`](crate::daemon::control::routes::ROUTES) refer to their schemas in a `static`, so these cannot be derived at run
-//! time. After changing a type, run this test and then that of `openapi` with `LUNKEEP_WRITE=1`. Add the types of a new route here first.
+//! The public [`ROUTES`](crate::daemon::control::routes::ROUTES) refer to their schemas in a `static`, so
+//! these cannot be derived at run time. After changing a type, run this test and then that of `openapi` with
+//! `LUNKEEP_WRITE=1`. Add the types of a new route here first.
 
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value};

@@ -31,7 +31,8 @@ pub(super) struct Plan {
     child: Option<PathBuf>,
 }
 
-/// Checks that nothing but one of the LUN's own files depends on the snapshot. Images that are in use are found later, by their locks.
+/// Checks that nothing but one of the LUN's own files depends on the snapshot. Images that are in use are
+/// found later, by their locks.
 pub(super) fn plan(member: &Member, name: &str) -> Result<Plan, String> {
     let Member { image, format, catalog, .. } = member;
     let snapshot = file_of(image, name);
@@ -215,7 +216,8 @@ impl Deletion<'_> {
         Ok((served, Locked { snapshot, merge: Some(Merge { disk, child, is_served }) }))
     }
 
-    /// Serves an ordinary chain again. After a complete merge the snapshot replaces its child, which is kept as `backup`.
+    /// Serves an ordinary chain again. After a complete merge the snapshot replaces its child, which is kept
+    /// as `backup`.
     fn end(&self, snapshot: ParentFile, merge: Merge, backup: Result<PathBuf, String>) -> Result<(), String> {
         let way_back = &self.way_back;
         let new = media::exchange(self.lun, |served| {

@@ -80,7 +80,8 @@ fn claim_block(disk: &dyn Disk) -> Result<Option<(u64, Vec<u8>)>, DiskError> {
     disk.read_at(&mut block, at).map(|()| Some((at, block)))
 }
 
-/// Carries the record of a last-MiB claim over to the reverted `disk`, so that no epoch is granted twice. User data there is left alone.
+/// Carries the record of a last-MiB claim over to the reverted `disk`, so that no epoch is granted twice.
+/// User data there is left alone.
 fn keep_epoch(disk: &dyn Disk, record: Option<ClaimRecord>) -> Result<(), DiskError> {
     let Some(record) = record else { return Ok(()) };
     let Some((at, block)) = claim_block(disk)? else { return Ok(()) };

@@ -2,7 +2,8 @@
 //!
 //! 1. Each image records the pending action in its catalog.
 //! 2. Each LUN pauses its I/O and makes its change on its own thread, keeping the old file.
-//! 3. When all have done so, the first image's catalog records the commit. Otherwise each LUN undoes its change.
+//! 3. When all have done so, the first image's catalog records the commit. Otherwise each LUN undoes its
+//!    change.
 //! 4. I/O resumes, and [`recovery`](super::recovery) cleans up, as it does after a crash.
 //!
 //! All LUNs are paused during step 3, which makes a snapshot consistent across them.
@@ -129,7 +130,8 @@ impl Drop for Participant {
 }
 
 impl Manager {
-    /// Runs `action` on all `members`. `work` makes the change of one LUN, and calls [`Participant::commit`] while its I/O is paused.
+    /// Runs `action` on all `members`. `work` makes the change of one LUN, and calls [`Participant::commit`]
+    /// while its I/O is paused.
     pub(super) async fn transact<W>(
         &self,
         members: &[Member],
