@@ -87,6 +87,7 @@ tests/run() {{ command tests/run "$@" --list; }}
 #[test]
 fn readme_commands_work() {
     let Some(outcome) = follow("README.md") else { return };
+    assert!(outcome.stdout.contains("3 takeovers"), "{outcome}");
     assert!(outcome.stdout.contains("node B owns the disk"), "{outcome}");
     assert!(outcome.stdout.contains("node A was fenced: exit code 10"), "{outcome}");
 }
