@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use lunkeep_initiator::Options;
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::network::Network;
 use lunkeep_tests::process::{Daemon, PATIENCE, run};
@@ -191,6 +192,24 @@ fn host_crash_is_a_pause() {
         "host-crashes",
         &format!("{rounds} host crashes under ext4: {} synced files kept", cluster.synced.len()),
     );
+}
+
+#[test]
+fn predecessor_data_is_stable_once_read() {
+    let Some(mut cluster) = Cluster::new(&[]) else { return };
+    let url = cluster.host.target().url(0);
+    let node = |node: u16| Options::new(&url).state_dir(cluster.folder.file(&node.to_string())).node(node);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let failed = node(1).acquire().await.unwrap();
+        failed.write(100 << 20, vec![7; 4096]).await.unwrap();
+        failed.close().await;
+        let owner = node(2).acquire().await.unwrap_err().owner().unwrap();
+        let successor = node(2).take_over(owner).await.unwrap();
+        assert_eq!(successor.read(100 << 20, 4096).await.unwrap(), vec![7; 4096]);
+        cluster.host.crash();
+        cluster.host.serve(DISK);
+        assert_eq!(successor.read(100 << 20, 4096).await.unwrap(), vec![7; 4096]);
+    });
 }
 
 #[test]

@@ -7,6 +7,8 @@
 //!   cache identifier can miss a loss. So do a deferred error and a failed flush.
 //! * A command that was in flight at a loss is sent again, whatever its status.
 //! * Callers' requests, reads included, wait until the buffer is written and flushed.
+//! * The first read of an exclusive claim waits for a flush. It could otherwise return a predecessor's
+//!   unflushed data, which no replay can restore.
 //! * COMPARE AND WRITE waits until its blocks are flushed. A replay therefore never writes older data
 //!   over its result, even if its response was lost.
 //!
@@ -29,6 +31,8 @@ pub(super) struct Replay {
     /// Bytes that may be unflushed. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
+    /// The cache may hold writes of the previous owner.
+    inherited: bool,
     /// The buffer must be written and flushed before callers' requests continue.
     active: bool,
     /// How often `active` has changed.
@@ -70,12 +74,13 @@ pub(super) fn cost(piece: &Piece) -> u64 {
 }
 
 impl Delivery {
-    /// Starts the accounting of a new claim, which keeps up to `limit` bytes for replay. The writes of
-    /// earlier claims are forgotten, and so is their loss.
-    pub(crate) fn begin_claim(&mut self, limit: u64) {
+    /// Starts the accounting of a new claim. An exclusive one has a `limit`, the bytes that it keeps for
+    /// replay. The writes of earlier claims are forgotten, and so is their loss.
+    pub(crate) fn begin_claim(&mut self, limit: Option<u64>) {
         self.stop_replay();
         self.cache.forget();
-        self.replay.limit = if self.shape.geometry.volatile_cache { limit } else { 0 };
+        let limit = limit.filter(|_| self.shape.geometry.volatile_cache);
+        (self.replay.limit, self.replay.inherited) = (limit.unwrap_or(0), limit.is_some());
     }
 
     /// Odd during a replay, and different after each. Commands that bypass this queue can see stale data
@@ -125,7 +130,7 @@ impl Delivery {
         let until = if keeps!(self, Covers) { covers } else { u64::MAX };
         let replay = &mut self.replay;
         replay.buffer.retire(replay.lost_at, until);
-        replay.interruptions = 0;
+        (replay.interruptions, replay.inherited) = (0, false);
         replay.set_active(replay.active && !replay.buffer.is_empty());
         if !replay.active {
             self.cache.handle_flush(covers);
@@ -187,11 +192,13 @@ impl Delivery {
     /// An internal job has ended, with `failure` unless it succeeded.
     pub(super) fn internal_job_ended(&mut self, id: RequestId, failure: Option<&Cause>) {
         self.replay.jobs.retain(|&other| other != id);
-        let Some(cause) = failure.filter(|_| self.replays()) else { return };
+        let Some(cause) = failure else { return };
         // These are tried again, unless the claim ends.
         if self.unsure || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict) {
             return;
         }
+        // A device that cannot flush must remain readable.
+        self.replay.inherited = false;
         if !self.replay.active {
             self.start_replay();
             return;
@@ -207,12 +214,13 @@ impl Delivery {
 
     /// Whether a caller's request must wait for the replay or for a flush.
     pub(super) fn must_wait(&self, job: &Job) -> bool {
-        let Replay { limit, buffer, active, in_flight, jobs, .. } = &self.replay;
+        let Replay { limit, buffer, inherited, active, in_flight, jobs, .. } = &self.replay;
         let is_write = |id| self.jobs.get(id).is_some_and(|job| job.io.changes_data());
         match &job.io {
             _ if job.internal => false,
             // After a failed replay its last writes may still be in flight.
             _ if (*active || jobs.first().is_some_and(is_write)) && keeps!(self, Hold) => true,
+            Io::Read { .. } | Io::CompareAndWrite { .. } if *inherited => true,
             Io::Read { .. } | Io::Flush => false,
             Io::CompareAndWrite { .. } => job.changes.iter().any(|range| buffer.overlaps(range)),
             Io::Write { force_unit_access: true, .. } if self.shape.force_unit_access => false,
@@ -226,9 +234,12 @@ impl Delivery {
 
     /// Whether [`Delivery::start_internal_jobs`] has work.
     pub(super) fn wants_internal_jobs(&self) -> bool {
-        let Replay { limit, buffer, active, jobs, blocked, .. } = &self.replay;
-        if buffer.is_empty() || !jobs.is_empty() {
+        let Replay { limit, buffer, inherited, active, jobs, blocked, .. } = &self.replay;
+        if !jobs.is_empty() {
             return false;
+        }
+        if buffer.is_empty() {
+            return *inherited && !blocked.is_empty();
         }
         if *active {
             // An older command could overlap the replay.

@@ -85,8 +85,8 @@ pub(super) enum Change {
     Fail(Cause),
     GoOn(Option<Leave>),
     Admit,
-    /// With the size of the replay buffer.
-    BeginClaim(u64),
+    /// With the size of an exclusive claim's replay buffer.
+    BeginClaim(Option<u64>),
 }
 
 /// What handles see without asking the task.
@@ -254,8 +254,8 @@ impl Lun {
     }
 
     /// Starts the accounting of a claim that was just granted, and keeps up to `replay_buffer` bytes of its
-    /// unflushed writes for replay, until [`Lun::fail`]. Only an exclusive claim may pass more than zero.
-    pub(crate) async fn begin_claim(&self, replay_buffer: u64) {
+    /// unflushed writes for replay, until [`Lun::fail`]. A shared claim passes `None`.
+    pub(crate) async fn begin_claim(&self, replay_buffer: Option<u64>) {
         self.change(Change::BeginClaim(replay_buffer)).await;
     }
 

@@ -121,7 +121,7 @@ impl Claim {
         let mut shape = world::shape();
         (shape.geometry.unmap, shape.unmap_blocks_max) = (true, 16);
         let mut core = Delivery::new(world::LIMITS, shape);
-        core.begin_claim(limit);
+        core.begin_claim(Some(limit));
         Self { core, now: Instant::now(), last: 0 }
     }
 
@@ -197,6 +197,16 @@ fn compare_waits_for_flush_and_is_not_replayed() {
 }
 
 #[test]
+fn first_read_waits_for_a_flush() {
+    for (limit, fails) in [(0, false), (1 << 20, false), (1 << 20, true)] {
+        let mut claim = Claim::new(limit);
+        claim.submit(Io::Read { offset: 0, len: 8 });
+        assert_eq!(claim.serve(|name| (fails && name == "flush").then(medium_error)), ["flush", "read"]);
+        assert_eq!(claim.run(Io::Read { offset: 0, len: 8 }), ["read"]);
+    }
+}
+
+#[test]
 fn writes_wait_at_the_limit() {
     let mut claim = Claim::new(4 * REPLAY_ENTRY_LEN);
     (0..9).for_each(|block| claim.submit(write(block, 1)));
@@ -214,7 +224,7 @@ fn new_claim_replays_nothing() {
     let mut claim = Claim::dirty();
     claim.reconnect();
     claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
-    claim.core.begin_claim(1 << 20);
+    claim.core.begin_claim(Some(1 << 20));
     claim.core.go_on(None);
     assert_eq!(claim.run(Io::Flush), ["flush"]);
 }

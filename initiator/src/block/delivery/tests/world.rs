@@ -195,7 +195,7 @@ impl World {
 
     /// Keeps up to `limit` bytes for replay, as an exclusive claim does.
     pub(super) fn claim(&mut self, limit: u64) {
-        self.core.begin_claim(limit);
+        self.core.begin_claim(Some(limit));
         self.promises = Some(Promises::default());
     }
 

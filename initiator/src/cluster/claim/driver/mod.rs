@@ -123,9 +123,6 @@ impl Claimed {
         let (events, _) = broadcast::channel(CLAIM_EVENTS_KEPT);
         let (status_in, status) = watch::channel(Status::of(&machine));
         let shared = matches!(mode, claim::Mode::Shared { .. });
-        // A replay could overwrite another sharer's newer write.
-        let options =
-            ClaimOptions { replay_buffer: if shared { 0 } else { options.replay_buffer }, ..options };
         let task =
             Task::new(machine, paths, options.clone(), doubts, (events.clone(), status_in, space_in), early);
         let steps = task.steps();

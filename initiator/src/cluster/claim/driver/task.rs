@@ -319,7 +319,9 @@ impl Task {
             match &event {
                 Event::Owned { .. } => {
                     self.space.send_replace(Space { location: self.metadata.location(), held: true });
-                    self.lun.begin_claim(self.options.replay_buffer).await;
+                    // A replay could overwrite another sharer's newer write.
+                    let is_exclusive = !self.machine.is_shared();
+                    self.lun.begin_claim(is_exclusive.then_some(self.options.replay_buffer)).await;
                 }
                 Event::Lost(_) | Event::Parked { .. } => self.space.send_modify(|space| space.held = false),
                 _ => {}

@@ -278,6 +278,10 @@ impl Machine {
         self.send(Step::Abandon, Command::ChangeKey { own, new: self.key_of(KeyKind::Parked, self.epoch) });
     }
 
+    pub(crate) const fn is_shared(&self) -> bool {
+        matches!(self.config.mode, Mode::Shared { .. })
+    }
+
     /// Where it stands.
     #[must_use]
     pub const fn phase(&self) -> Phase {
@@ -355,8 +359,7 @@ impl Machine {
     /// # Errors
     /// The phase, when there is no claim, or none that is shared.
     pub fn fence(&mut self, departure: &Departure) -> Result<(), Phase> {
-        let shared = matches!(self.config.mode, Mode::Shared { .. });
-        if !shared || !matches!(self.phase, Phase::Owned | Phase::Verifying) {
+        if !self.is_shared() || !matches!(self.phase, Phase::Owned | Phase::Verifying) {
             return Err(self.phase);
         }
         (self.victim, self.victim_registered) = (Some(departure.victim()), None);
