@@ -125,6 +125,8 @@ pub(super) struct Job {
     limits: Limits,
     renewals: Interval,
     last_signal: Option<Instant>,
+    /// Why the lease has expired, if it has.
+    expiry: Option<String>,
 }
 
 impl Job {
@@ -154,11 +156,15 @@ impl Job {
         }
         let mut renewals = interval(pause);
         renewals.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Ok(Self { command, stage: Stage::Running, grace, limits, renewals, last_signal: None })
+        Ok(Self { command, stage: Stage::Running, grace, limits, renewals, last_signal: None, expiry: None })
     }
 
     pub(super) const fn has_command(&self) -> bool {
         self.command.is_some()
+    }
+
+    pub(super) fn expiry(&self) -> Option<&str> {
+        self.expiry.as_deref()
     }
 
     pub(super) const fn is_abandoned(&self) -> bool {
@@ -179,7 +185,9 @@ impl Job {
             };
             tokio::select! {
                 event = command.next() => match event {
-                    Event::Expired(lease) => return Outcome::Expired(self.limits.explain(lease)),
+                    Event::Expired(lease) => {
+                        return Outcome::Expired(self.expiry.insert(self.limits.explain(lease)).clone());
+                    }
                     Event::Ended(status) => self.stage = Stage::Ended(Some(status)),
                     Event::Orphaned => self.stage = Stage::Ended(None),
                 },
@@ -233,17 +241,14 @@ impl Job {
     }
 }
 
-/// Resolves when the claim on `lun` has been suspended for `patience` without a break.
+/// Resolves when the claim on `lun` has been suspended for `patience` without a break, or can never resume.
 pub(super) async fn unconfirmed(lun: &Claimed, patience: Duration) {
     let mut status = lun.status();
     while status.wait_for(|status| status.phase == Phase::Verifying).await.is_ok() {
-        match timeout(patience, status.wait_for(|status| status.phase != Phase::Verifying)).await {
-            Err(_) => return,
-            Ok(Err(_)) => break,
-            Ok(Ok(_)) => {}
+        if timeout(patience, status.wait_for(|status| status.phase != Phase::Verifying)).await.is_err() {
+            return;
         }
     }
-    std::future::pending().await
 }
 
 /// The hidden `supervise` subcommand. It does not use the runtime of the other commands.

@@ -154,8 +154,9 @@ impl FailStop {
         let state = &self.state;
         let warnings = state.count_warnings();
         if warnings > state.cleared.load(SeqCst) {
-            if state.is_dirty()
-                && let Err(IoError { cause, .. }) = self.flush().await
+            // Even without writes: under a shared claim, data that was read can be lost too.
+            if let Err(IoError { cause, .. }) = self.flush().await
+                && state.is_dirty()
                 // A device reports a loss without sending the flush, so a refusal by the target rules one out.
                 && !matches!(cause, Cause::ReservationConflict | Cause::ReadOnly | Cause::NotSupported)
             {
@@ -278,13 +279,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn harmless_restart_costs_one_flush() {
+    async fn harmless_restart_costs_a_flush() {
         let (device, export) = dirty().await;
         for _ in 0..2 {
             device.announce(RESTART);
             export.submit(READ).await.unwrap();
         }
-        assert_eq!(device.log()[1..], ["read 0+512", "flush", "read 0+512"]);
+        assert_eq!(device.log()[1..], ["read 0+512", "flush", "read 0+512", "flush"]);
     }
 
     #[tokio::test]

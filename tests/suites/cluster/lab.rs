@@ -159,6 +159,14 @@ impl Lab {
         PROGRAMS.ctl(&self.target, &[&["fault"], &fault[..], &scope].concat());
     }
 
+    /// Gives LUN 0 other content, as a restore from a backup does.
+    pub(crate) fn restore(&self) {
+        let (image, backup) = (self.folder.name("disk0.raw"), self.folder.name("backup.raw"));
+        std::fs::File::create(&backup).unwrap().set_len(64 << 20).unwrap();
+        std::fs::rename(backup, image).unwrap();
+        PROGRAMS.ctl(&self.target, &["lun", "reopen", "0"]);
+    }
+
     pub(crate) fn grow(&self, size: u64) {
         PROGRAMS.ctl(&self.target, &["lun", "grow", "0", &size.to_string()]);
     }

@@ -182,6 +182,20 @@ fn a_node_without_a_path_goes_on_through_another_and_returns_and_no_request_fail
 }
 
 #[test]
+fn restore_without_a_path_restarts_the_group() {
+    let lab = Lab::relayed("path_wait = \"2s\"");
+    let client = Client::new(&lab.begun()[0].socket);
+    client.write(0, 7);
+    client.runtime.block_on(client.device.submit(Io::Flush)).unwrap();
+    lab.relay.cut();
+    lab.restore();
+    let read = client.runtime.block_on(client.device.submit(Io::Read { offset: 0, len: BLOCK }));
+    assert!(read.is_err(), "{}", lab.story());
+    lab.next(1);
+    assert!(lab.story().contains("content was replaced"), "{}", lab.story());
+}
+
+#[test]
 fn a_group_sees_its_lun_grow_with_and_without_a_path() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let socket = &lab.begun()[0].socket;

@@ -148,16 +148,23 @@ async fn without_replay_every_writer_gets_the_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_replay_an_idle_export_ends() {
-    for (words, code) in
-        [(&["claim", "--replay-buffer", "0"][..], 10), (&["claim", "--mode", "shared"], 10), (&["attach"], 6)]
-    {
+    for (words, code) in [
+        (&["claim", "--replay-buffer", "0"][..], 10),
+        (&["claim", "--mode", "shared"], 10),
+        (&["attach"], 6),
+        (&["lock", "name"], 10),
+    ] {
         let mut host = Host::new();
         let geometry = host.node(2).open().await.unwrap().geometry();
         let mut command = Command::new(PROGRAMS.initiator);
-        let (socket, state) = (host.folder.name("nbd.sock"), host.folder.name("1"));
-        command.args(words).args([&host.url(), "--json", "--socket", &socket, "--state", &state]);
-        let mut program = Daemon::start(command.args(["--", "sleep", "600"]));
-        program.wait_for_output(|lines| lines.iter().find(|line| line.contains("nbd+unix")).map(drop));
+        command.args([words[0], &host.url()]).args(&words[1..]).args([
+            "--json",
+            "--state",
+            &host.folder.name("1"),
+        ]);
+        let mut program = Daemon::start(command.args(["--", "sh", "-c", "echo $NBD_SOCKET; exec sleep 600"]));
+        let socket =
+            program.wait_for_output(|lines| lines.iter().find(|line| line.starts_with('/')).cloned());
         let stream = tokio::net::UnixStream::connect(&socket).await.unwrap();
         let client = lunkeep_initiator::nbd::Remote::connect(stream, geometry).await.unwrap();
         let data = vec![1; 4096].into();
@@ -177,5 +184,39 @@ async fn without_replay_an_idle_export_ends() {
             // The LUN was parked.
             host.node(2).acquire().await.unwrap();
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sharer_learns_that_data_it_read_is_lost() {
+    let mut host = Host::new();
+    let mut sharers = Vec::new();
+    for node in 1..4 {
+        sharers.push(host.node(node).mode(Mode::Shared).acquire().await.unwrap());
+    }
+    write(&sharers[0], 0, 1).await;
+    assert_eq!(sharers[1].read(0, 4096).await.unwrap(), vec![1; 4096]);
+    host.lose_writes();
+    assert_eq!(sharers[1].flush().await.unwrap_err().kind(), ErrorKind::WritesLost);
+    sharers[2].flush().await.unwrap();
+}
+
+#[test]
+fn claim_ends_with_its_lun() {
+    for replaced in [false, true] {
+        let host = Host::new();
+        let mut command = Command::new(PROGRAMS.initiator);
+        command.args(["claim", &host.url(), "--json", "--patience", "1", "--state", &host.folder.name("1")]);
+        let mut claim = Daemon::start(command.args(["--", "sleep", "600"]));
+        claim.wait_for_output(|lines| lines.first().map(drop));
+        let ctl = |words: &[&str]| PROGRAMS.ctl(host.target.as_ref().unwrap(), words);
+        let other = |name| format!("{},size={SIZE}", host.folder.name(name));
+        // A target keeps at least one LUN.
+        ctl(&["lun", "add", &other("second.raw")]);
+        ctl(&["lun", "remove", "0"]);
+        if replaced {
+            ctl(&["lun", "add", &other("other.raw"), "--number", "0"]);
+        }
+        assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{claim}");
     }
 }

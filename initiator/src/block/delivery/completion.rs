@@ -144,7 +144,11 @@ impl Delivery {
             job.fail(Cause::CacheLost, true);
         }
         if job.failure.is_none() && job.is_done(&self.shape) {
-            if job.io.changes_data() && !job.io.is_durable() && !replays {
+            let is_unflushed = match job.io {
+                Io::Read { offset, .. } => offset < self.replay.shared_end,
+                _ => job.io.changes_data() && !job.io.is_durable() && !replays,
+            };
+            if is_unflushed {
                 self.cache.handle_change(1);
             }
             let read = job.take_read();

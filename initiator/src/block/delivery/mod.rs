@@ -58,6 +58,7 @@ pub use limits::Limits;
 pub use policy::{Leave, Occasion, Policy, Reaction};
 pub use probe::{Probe, ProbeError, ProbeStep};
 pub use reconnect::{Loss, Reconnect, ReconnectLimits};
+pub(crate) use replay::ClaimKind;
 pub use shape::{Shape, check};
 pub use verdict::Ended;
 

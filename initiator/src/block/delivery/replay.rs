@@ -26,8 +26,20 @@ use super::{CommandId, Delivery, RequestId, keeps};
 use crate::block::io::{Cause, Event, Io};
 use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 
+/// How a claim protects unflushed data.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ClaimKind {
+    /// It keeps up to `replay_buffer` bytes for replay.
+    Exclusive { replay_buffer: u64 },
+    /// A replay could overwrite another node's newer write. A read below `data_end`, where the locks begin,
+    /// may return that node's unflushed data, and so counts as unflushed too.
+    Shared { data_end: u64 },
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Replay {
+    /// See [`ClaimKind::Shared`]; zero otherwise.
+    pub(super) shared_end: u64,
     /// Bytes that may be unflushed. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
@@ -74,13 +86,16 @@ pub(super) fn cost(piece: &Piece) -> u64 {
 }
 
 impl Delivery {
-    /// Starts the accounting of a new claim. An exclusive one has a `limit`, the bytes that it keeps for
-    /// replay. The writes of earlier claims are forgotten, and so is their loss.
-    pub(crate) fn begin_claim(&mut self, limit: Option<u64>) {
+    /// Starts the accounting of a new claim. The writes of earlier claims are forgotten, and so is their loss.
+    pub(crate) fn begin_claim(&mut self, kind: ClaimKind) {
         self.stop_replay();
         self.cache.forget();
-        let limit = limit.filter(|_| self.shape.geometry.volatile_cache);
-        (self.replay.limit, self.replay.inherited) = (limit.unwrap_or(0), limit.is_some());
+        let replay = &mut self.replay;
+        (replay.limit, replay.inherited, replay.shared_end) = match kind {
+            _ if !self.shape.geometry.volatile_cache => (0, false, 0),
+            ClaimKind::Exclusive { replay_buffer } => (replay_buffer, true, 0),
+            ClaimKind::Shared { data_end } => (0, false, data_end),
+        };
     }
 
     /// Odd during a replay, and different after each. Commands that bypass this queue can see stale data

@@ -40,7 +40,7 @@ pub use config::{LunConfig, OpenError};
 pub(crate) use roaming::Roaming;
 
 use super::{Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, IoError, Outcome, Refreshed};
-use crate::block::delivery::{Leave, Policy, Shape};
+use crate::block::delivery::{ClaimKind, Leave, Policy, Shape};
 use crate::iscsi::commands::{CommandError, Completion, Operation, Request};
 use crate::iscsi::engine::{Error, Pending, SessionInfo};
 use crate::iscsi::session::SubmitError;
@@ -85,8 +85,7 @@ pub(super) enum Change {
     Fail(Cause),
     GoOn(Option<Leave>),
     Admit,
-    /// With the size of an exclusive claim's replay buffer.
-    BeginClaim(Option<u64>),
+    BeginClaim(ClaimKind),
 }
 
 /// What handles see without asking the task.
@@ -253,10 +252,9 @@ impl Lun {
         self.ask(What::Close).await;
     }
 
-    /// Starts the accounting of a claim that was just granted, and keeps up to `replay_buffer` bytes of its
-    /// unflushed writes for replay, until [`Lun::fail`]. A shared claim passes `None`.
-    pub(crate) async fn begin_claim(&self, replay_buffer: Option<u64>) {
-        self.change(Change::BeginClaim(replay_buffer)).await;
+    /// Starts the accounting of a claim that was just granted. Replay lasts until [`Lun::fail`].
+    pub(crate) async fn begin_claim(&self, kind: ClaimKind) {
+        self.change(Change::BeginClaim(kind)).await;
     }
 
     fn replay_transitions(&self) -> u64 {

@@ -173,7 +173,7 @@ impl Unit {
             Change::Fail(cause) => self.core.fail(cause, now),
             Change::GoOn(leave) => self.core.go_on(leave),
             Change::Admit => self.core.admit(),
-            Change::BeginClaim(replay_buffer) => self.core.begin_claim(replay_buffer),
+            Change::BeginClaim(kind) => self.core.begin_claim(kind),
         }
     }
 

@@ -16,7 +16,7 @@ use super::super::signals::Signals;
 use super::device::Device;
 use super::report::Reporter;
 use super::{Arguments, ENDING, supervision};
-use crate::block::{BlockDevice as _, Cause, Io, IoError};
+use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Io, IoError};
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Phase};
 use crate::nbd::{Export, Server};
@@ -224,8 +224,9 @@ impl Disk<'_> {
             self.reporter.lost(reason);
             Failure { exit: Exit::ClaimLost, message: format!("the claim was lost{stopped}: {reason}") }
         };
-        let parks = matches!(end, Some(End::Expired(_)));
-        let failure = end.map(|end| match end {
+        let mut parks = matches!(end, Some(End::Expired(_)));
+        let device_failed = matches!(end, Some(End::Device(_)));
+        let mut failure = end.map(|end| match end {
             End::Lost(reason) | End::Expired(reason) => lost(&reason),
             End::WritesLost => lost_writes(self.reporter, stopped),
             End::Device(failure) => failure,
@@ -235,6 +236,10 @@ impl Disk<'_> {
             self.device.iter_mut().for_each(|device| device.abort());
         }
         job.stop(signals).await;
+        // While this process is stopped, the device's timeout and the lease expire together.
+        if let Some(reason) = job.expiry().filter(|_| device_failed) {
+            (failure, parks) = (Some(lost(reason)), true);
+        }
         let code = job.exit_code();
         if let (Ok(code), true) = (&code, job.has_command()) {
             self.reporter.ended(*code);
@@ -250,8 +255,11 @@ impl Disk<'_> {
     async fn ended(&mut self, granted: impl Fn(u32)) -> End {
         let patience = self.arguments.patience();
         let mut unconfirmed = pin!(unconfirmed(self.lun, patience));
+        let mut device_events = self.lun.events();
         loop {
             tokio::select! {
+                // The reason for a dead session precedes the end of `unconfirmed`.
+                biased;
                 () = self.writes_lost.cancelled() => return End::WritesLost,
                 failure = failed(&mut self.device) => return End::Device(failure),
                 claimed = claimed(&mut self.claiming) => {
@@ -267,6 +275,9 @@ impl Disk<'_> {
                     Ok(Event::Lost(loss)) => return End::Lost(loss.to_string()),
                     Err(RecvError::Closed) => return End::Lost("the LUN is no longer reachable".into()),
                     Ok(_) | Err(RecvError::Lagged(_)) => {}
+                },
+                event = device_events.recv() => if let Ok(DeviceEvent::Dead { reason }) = event {
+                    return End::Lost(reason);
                 },
                 () = &mut unconfirmed => {
                     let seconds = patience.as_secs();

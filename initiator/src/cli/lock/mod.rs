@@ -294,7 +294,7 @@ async fn hold(
         device: Arc::new(claimed.clone()),
     };
     let server = Server::new(socket, export).map_err(|error| Failure::local(error.to_string()))?;
-    let (end, serving) = (server.end(), tokio::spawn(server.run()));
+    let (end, writes_lost, serving) = (server.end(), server.writes_lost(), tokio::spawn(server.run()));
     let mut variables = place.variables("");
     variables.push(("LUNKEEP_LOCK", name.to_string().into()));
     let patience = Duration::from_secs(arguments.path_timeout);
@@ -317,6 +317,7 @@ async fn hold(
             Outcome::Abandoned => (Some(hurried()), true),
         },
         () = lock.ended() => (Some(lost("this node was fenced")), false),
+        () = writes_lost.cancelled() => (None, false),
         () = unreachable => {
             let reason = format!("this node could not reach the target for {} s", patience.as_secs());
             (Some(lost(&reason)), true)
@@ -340,6 +341,10 @@ async fn hold(
     };
     // `leave` waits for the release.
     drop(lock);
+    if writes_lost.is_cancelled() {
+        let message = format!("the target has lost unflushed writes while this node held {name}");
+        return Err(Failure { exit: Exit::ClaimLost, message });
+    }
     failure.map_or(flushed.map_err(Failure::from), Err)?;
     Ok(Held::Released(job.exit_code()?.into()))
 }

@@ -27,7 +27,44 @@ pub mod guard {
 
 /// The channel for redirected I/O.
 pub mod relay {
-    pub use crate::node_daemon::relay::{Asked, Plea, Reply, ask, listen, say};
+    use std::net::SocketAddr;
+    use std::sync::Arc;
+
+    use serde::{Deserialize, Serialize};
+
+    use crate::block::{BlockDevice, Geometry};
+    use crate::cluster::membership::Secret;
+    use crate::cluster::redirect::{Continued, Refusal};
+    pub use crate::node_daemon::relay::{Asked, Plea, listen, say};
+
+    /// The helper's response to a [`Plea`].
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub enum Reply {
+        /// The helper holds the LUN, and NBD follows.
+        Granted {
+            /// The key of the helper's claim.
+            key: u64,
+            /// [`Continued::quiet`] in milliseconds.
+            quiet: u64,
+        },
+        /// [`Refusal::Taken`].
+        Taken(String),
+        /// [`Refusal::Unreachable`].
+        Refused(String),
+    }
+
+    /// Sends `plea` to a helper, and returns its claim and a device that forwards I/O to it.
+    ///
+    /// # Errors
+    /// Fails if the helper is unreachable or refuses.
+    pub async fn ask(
+        addresses: &[SocketAddr],
+        secret: &Secret,
+        plea: &Plea,
+        geometry: Geometry,
+    ) -> Result<(Continued, Arc<dyn BlockDevice>), Refusal> {
+        crate::node_daemon::relay::ask(addresses, secret, plea, geometry, None).await
+    }
 }
 
 /// The output of `cluster status`.

@@ -45,13 +45,15 @@ pub struct Plea {
 
 /// The helper's response to a [`Plea`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub(crate) enum Reply {
     /// The helper holds the LUN, and NBD follows.
     Granted {
         /// The key of the helper's claim.
         key: u64,
         /// [`Continued::quiet`] in milliseconds.
         quiet: u64,
+        /// The content identifier of that claim. Releases 0.1.0 and 0.1.1 neither send nor read it.
+        content_id: Option<u64>,
     },
     /// [`Refusal::Taken`].
     Taken(String),
@@ -59,7 +61,7 @@ pub enum Reply {
     Refused(String),
 }
 
-/// A received request that awaits its [`Reply`].
+/// A received request that awaits its reply.
 #[derive(Debug)]
 pub struct Asked {
     /// The request.
@@ -89,16 +91,17 @@ async fn read_message<T: DeserializeOwned>(stream: &mut DuplexStream) -> io::Res
 }
 
 /// Sends `plea` to the first of the helper's `addresses` that responds. Returns the helper's claim and a
-/// device that forwards I/O to it.
+/// device that forwards I/O to it. `content_id` is that of the owner's claim.
 ///
 /// # Errors
 /// Fails if the helper is unreachable or refuses. After [`Refusal::Unheard`] it may hold the LUN all the
 /// same.
-pub async fn ask(
+pub(crate) async fn ask(
     addresses: &[SocketAddr],
     secret: &Secret,
     plea: &Plea,
     geometry: Geometry,
+    content_id: Option<u64>,
 ) -> Result<(Continued, Arc<dyn BlockDevice>), Refusal> {
     let unreachable = |error: &dyn std::fmt::Display| Refusal::Unreachable(error.to_string());
     let unheard = |error: &dyn std::fmt::Display| Refusal::Unheard(error.to_string());
@@ -122,15 +125,27 @@ pub async fn ask(
     };
     // The helper may have to release an earlier claim first.
     match timeout(CLAIM_LIMIT * 2, answer).await {
-        Ok(Ok(Reply::Granted { key, quiet })) => {
+        Ok(Ok(Reply::Granted { key, quiet, content_id: found })) => {
             let remote = timeout(HELP_SILENCE, Remote::connect(stream, geometry)).await;
             let remote = remote.map_err(|error| unheard(&error))?.map_err(|error| unheard(&error))?;
+            // After the handshake, so that the helper sees a clean disconnect and parks the LUN.
+            check_content(content_id, found)?;
             Ok((Continued { key: Key(key), quiet: Duration::from_millis(quiet) }, Arc::new(remote)))
         }
         Ok(Ok(Reply::Taken(reason))) => Err(Refusal::Taken(reason)),
         Ok(Ok(Reply::Refused(reason))) => Err(Refusal::Unreachable(reason)),
         Ok(Err(error)) => Err(unheard(&error)),
         Err(_) => Err(unheard(&"it cannot get the claim")),
+    }
+}
+
+/// Refuses to continue a claim on other content. Consecutive epochs do not show a revert or a restore.
+pub(super) fn check_content(expected: Option<u64>, found: Option<u64>) -> Result<(), Refusal> {
+    match expected.zip(found) {
+        Some((expected, found)) if expected != found => {
+            Err(Refusal::Taken("the LUN's content was replaced".into()))
+        }
+        _ => Ok(()),
     }
 }
 

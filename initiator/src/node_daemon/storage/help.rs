@@ -37,9 +37,13 @@ impl Task {
     pub(super) async fn help(&mut self, Asked { plea, mut stream }: Asked) {
         let (number, result) = (plea.lun, self.stand_in(&plea).await);
         let reply = match &result {
-            Ok((_, key)) => {
+            Ok((claimed, key)) => {
                 let quiet = self.units.get_mut(number).map(|unit| unit.quiet()).unwrap_or_default();
-                Reply::Granted { key: key.0, quiet: u64::try_from(quiet.as_millis()).unwrap_or(u64::MAX) }
+                Reply::Granted {
+                    key: key.0,
+                    quiet: u64::try_from(quiet.as_millis()).unwrap_or(u64::MAX),
+                    content_id: claimed.content_id(),
+                }
             }
             Err(Refusal::Taken(reason)) => Reply::Taken(reason.clone()),
             Err(Refusal::Unreachable(reason) | Refusal::Unheard(reason)) => Reply::Refused(reason.clone()),

@@ -63,6 +63,8 @@ struct Unit {
     claimed: Option<Claimed>,
     /// What was there first. Another disk may be that of another group, whatever its address is.
     identity: Option<String>,
+    /// The content identifier of the claim under which the group started.
+    content_id: Option<u64>,
     /// There is a session.
     up: bool,
     suspended: bool,
@@ -95,6 +97,7 @@ impl Unit {
             portals,
             claimed: None,
             identity: None,
+            content_id: None,
             up: false,
             suspended: false,
             trouble,

@@ -30,6 +30,7 @@ impl Task {
         let heard = self.heard.clone();
         let Some(unit) = self.units.get_mut(number) else { return };
         let Some(device) = unit.device.clone() else { return };
+        let content_id = unit.content_id;
         match action {
             Action::Ask { helper, over } => {
                 let cluster = &self.place.cluster;
@@ -40,7 +41,7 @@ impl Task {
                 let plea = Plea { node: self.place.node.number(), group, lun: number, over: over.0 };
                 let secret = self.place.secret.clone();
                 tokio::spawn(async move {
-                    let answer = relay::ask(&addresses, &secret, &plea, device.geometry()).await;
+                    let answer = relay::ask(&addresses, &secret, &plea, device.geometry(), content_id).await;
                     drop(heard.send((number, Heard::Answered(over, answer))));
                 });
             }
@@ -51,7 +52,7 @@ impl Task {
                 let claimed = unit.claimed.clone().filter(is_back);
                 tokio::spawn(async move {
                     let result = match claimed {
-                        Some(claimed) => reclaim(claimed, over).await,
+                        Some(claimed) => reclaim(claimed, over, content_id).await,
                         None => Err(Refusal::Unreachable("there is no session".into())),
                     };
                     drop(heard.send((number, Heard::Reclaimed(over, result))));
@@ -109,7 +110,12 @@ impl Task {
         let claimed = unit.claimed.clone().ok_or_else(|| Refusal::Unreachable("no session".into()));
         let key =
             |epoch| ClaimKey::of(over).map(|last| ClaimKey { node, kind: KeyKind::Exclusive, epoch, ..last });
-        let reason = result.as_ref().err().map(|refusal| format!("{refusal:?}")).unwrap_or_default();
+        let reason = match &result {
+            Err(Refusal::Taken(reason) | Refusal::Unreachable(reason) | Refusal::Unheard(reason)) => {
+                reason.clone()
+            }
+            Ok(_) => "another node has held the LUN since".to_owned(),
+        };
         device.claimed(result.and_then(|epoch| {
             let key = key(epoch).ok_or_else(|| Refusal::Unreachable("no key".into()))?.key();
             let way: Arc<dyn BlockDevice> = Arc::new(claimed?);
@@ -209,8 +215,9 @@ fn is_back(claimed: &Claimed) -> bool {
 /// Claims a unit that was held in this node's stead. What was answered to it before is on stable storage then.
 ///
 /// This takes as long as the target does: an attempt cannot be taken back, and once it has won nobody can continue the claim before it any more.
-async fn reclaim(claimed: Claimed, over: Key) -> Result<u32, Refusal> {
+async fn reclaim(claimed: Claimed, over: Key, content_id: Option<u64>) -> Result<u32, Refusal> {
     let epoch = go_on_with(&claimed, over, "it was held on behalf of this node").await?;
+    relay::check_content(content_id, claimed.content_id())?;
     match claimed.submit(Io::Flush).await {
         // Which changes a restart has cost is known by whoever has submitted them.
         Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => Ok(epoch),

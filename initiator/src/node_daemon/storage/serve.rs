@@ -36,6 +36,7 @@ impl Task {
             let path = self.place.sockets.join(format!("{}-{number}.sock", self.group));
             let socket = Socket::bind(&path).map_err(|error| error.to_string())?;
             let (geometry, key) = (claimed.geometry(), claimed.status().borrow().key);
+            unit.content_id = claimed.content_id();
             if self.shared {
                 let locks = Locks::start(Arc::new(claimed.clone()), LocksConfig::default());
                 unit.locks = Some(locks.map_err(|error| error.to_string())?);

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
-use super::super::{Delivery, Ended, RequestId};
+use super::super::{ClaimKind, Delivery, Ended, RequestId};
 use super::medium::{self, BLOCK, BLOCKS, Device};
 use super::oracle::puts;
 use super::world::{self, Faults, Without, World};
@@ -121,7 +121,7 @@ impl Claim {
         let mut shape = world::shape();
         (shape.geometry.unmap, shape.unmap_blocks_max) = (true, 16);
         let mut core = Delivery::new(world::LIMITS, shape);
-        core.begin_claim(Some(limit));
+        core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit });
         Self { core, now: Instant::now(), last: 0 }
     }
 
@@ -224,7 +224,7 @@ fn new_claim_replays_nothing() {
     let mut claim = Claim::dirty();
     claim.reconnect();
     claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
-    claim.core.begin_claim(Some(1 << 20));
+    claim.core.begin_claim(ClaimKind::Exclusive { replay_buffer: 1 << 20 });
     claim.core.go_on(None);
     assert_eq!(claim.run(Io::Flush), ["flush"]);
 }

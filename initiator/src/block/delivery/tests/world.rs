@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
-use super::super::{CommandId, Delivery, Ended, Limits, Loss, Reconnect, ReconnectLimits, RequestId, Shape};
+use super::super::{
+    ClaimKind, CommandId, Delivery, Ended, Limits, Loss, Reconnect, ReconnectLimits, RequestId, Shape,
+};
 use super::medium::{BLOCK, BLOCKS, Device, check, status};
 use super::oracle::Oracle;
 use super::replay::Promises;
@@ -195,7 +197,7 @@ impl World {
 
     /// Keeps up to `limit` bytes for replay, as an exclusive claim does.
     pub(super) fn claim(&mut self, limit: u64) {
-        self.core.begin_claim(Some(limit));
+        self.core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit });
         self.promises = Some(Promises::default());
     }
 

@@ -22,6 +22,8 @@ pub(super) struct Run {
     pub(super) path: (Roaming, Option<u16>),
     pub(super) metadata: Arc<Metadata>,
     pub(super) site: RecordSite,
+    /// The claim is held and not suspended.
+    pub(super) owned: bool,
     /// The claim is being revalidated.
     pub(super) verifying: bool,
 }
@@ -41,6 +43,10 @@ impl Run {
             }
         };
         result.unwrap_or_else(|error| match error {
+            // A removed LUN cannot report a unit attention, but suspends the claim as one would.
+            Error::Command { error, .. } if self.owned && error.is_absence() => {
+                Some(Answer::Attention(Asc::REPORTED_LUNS_CHANGED))
+            }
             Error::Command { error, .. } => Some(wire::refusal(command, &error)),
             error => Some(failed(&self.lun, &error)),
         })

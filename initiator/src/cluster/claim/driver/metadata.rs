@@ -67,6 +67,11 @@ impl Metadata {
         self.found().location
     }
 
+    /// The content identifier at the last successful read; `None` on other targets.
+    pub(super) fn content_id(&self) -> Option<u64> {
+        self.found().content_id
+    }
+
     /// The target's support for claims; `None` on other targets.
     pub(super) async fn support(&self) -> Result<Option<ClaimSupport>, Error> {
         match self.lun.run(&VitalProductData(ClaimSupport::PAGE)).await {
@@ -78,7 +83,7 @@ impl Metadata {
 
     /// Whether the LUN's content was replaced since the record was read.
     pub(super) async fn content_replaced(&self) -> Result<bool, Error> {
-        let Some(before) = self.found().content_id else { return Ok(false) };
+        let Some(before) = self.content_id() else { return Ok(false) };
         Ok(self.support().await?.is_some_and(|now| now.content_id != before))
     }
 

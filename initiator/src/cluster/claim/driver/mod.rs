@@ -232,6 +232,13 @@ impl Claimed {
         self.space.borrow().location.last_mib.is_none()
     }
 
+    /// The content identifier under which the last claim was granted. A revert, a reset or a replaced image
+    /// changes it. `None` on other targets.
+    #[cfg(feature = "node")]
+    pub(crate) fn content_id(&self) -> Option<u64> {
+        self.space.borrow().content_id
+    }
+
     /// The LUN below, for commands that are no requests. They pass whatever the claim is.
     #[must_use]
     pub const fn lun(&self) -> &Lun {

@@ -14,6 +14,9 @@ use crate::cluster::claim::{Answer, DiskLayout, Layout, RecordSite};
 pub(super) struct Space {
     pub(super) location: Location,
     pub(super) held: bool,
+    /// The LUN's content identifier when the claim was granted.
+    #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only redirection compares it"))]
+    pub(super) content_id: Option<u64>,
 }
 
 impl Space {
@@ -38,7 +41,7 @@ impl Space {
                 .filter(|_| uses_last_mib),
             area: Layout::metadata(block_len).ok().filter(|_| has_area),
         };
-        Self { location, held: false }
+        Self { location, held: false, content_id: None }
     }
 
     /// The layout of the claim that is held. Without one, this waits or fails as `request` would.

@@ -16,9 +16,10 @@ use super::doubt::{Doubts, Told, What};
 use super::execute::Run;
 use super::metadata::Metadata;
 use super::space::Space;
+use crate::block::delivery::ClaimKind;
 use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Lun, Roaming};
 use crate::cluster::claim::{
-    Answer, CommandId, Departure, DiskLayout, Event, Failure, Machine, Phase, Successor,
+    Answer, CommandId, Departure, DiskLayout, Event, Failure, Layout, Machine, Phase, Successor,
 };
 use crate::iscsi::engine::let_go;
 
@@ -153,6 +154,7 @@ impl Task {
                     path: (self.paths.clone(), self.machine.target_port()),
                     metadata: self.metadata.clone(),
                     site: self.machine.record_site(),
+                    owned: self.machine.phase() == Phase::Owned,
                     verifying: self.machine.phase() == Phase::Verifying && !self.machine.is_failing_over(),
                 };
                 self.running = Some(Box::pin(async move { (id, run.execute(&command).await) }));
@@ -318,10 +320,14 @@ impl Task {
         while let Some(event) = self.machine.poll_event() {
             match &event {
                 Event::Owned { .. } => {
-                    self.space.send_replace(Space { location: self.metadata.location(), held: true });
-                    // A replay could overwrite another sharer's newer write.
-                    let is_exclusive = !self.machine.is_shared();
-                    self.lun.begin_claim(is_exclusive.then_some(self.options.replay_buffer)).await;
+                    let (location, content_id) = (self.metadata.location(), self.metadata.content_id());
+                    self.space.send_replace(Space { location, held: true, content_id });
+                    let kind = if self.machine.is_shared() {
+                        ClaimKind::Shared { data_end: self.space.borrow().size(Layout::METADATA_OFFSET) }
+                    } else {
+                        ClaimKind::Exclusive { replay_buffer: self.options.replay_buffer }
+                    };
+                    self.lun.begin_claim(kind).await;
                 }
                 Event::Lost(_) | Event::Parked { .. } => self.space.send_modify(|space| space.held = false),
                 _ => {}
