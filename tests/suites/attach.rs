@@ -1,4 +1,4 @@
-//! `lunkeep-initiator attach`: LUNs of our target as Network Block Devices, used by QEMU's and libnbd's programs.
+//! Tests `lunkeep-initiator attach`, which exports LUNs over NBD, with QEMU and libnbd as clients.
 
 mod attach {
     mod bench;

@@ -1,4 +1,5 @@
-//! Claims, and locks under shared ones: the machines of the initiator against the device server of the target, in simulations of whole clusters.
+//! Tests of claims and locks: cluster simulations that run the initiator's state machines against the
+//! target's device server, and tests with real processes.
 
 #[path = "claims/contention.rs"]
 mod contention;
@@ -59,7 +60,7 @@ const NONE: Sabotage = Sabotage {
     ignores_permits: false,
 };
 
-/// Three nodes, one owner at a time, faults of every kind.
+/// Three nodes, exclusive claims, all fault types.
 const EXCLUSIVE: Plan = Plan { nodes: 3, faults: true, shared: false, members: false, sabotage: NONE };
 
 fn all_hold(what: &str, plan: Plan, sizes: &[(usize, [u64; 2])]) -> Findings {
@@ -71,35 +72,35 @@ fn all_hold(what: &str, plan: Plan, sizes: &[(usize, [u64; 2])]) -> Findings {
 }
 
 #[test]
-fn no_older_epoch_writes_and_no_acknowledged_write_is_lost_whatever_fails() {
+fn no_stale_or_lost_writes() {
     let sizes = [(3, [60, 20_000]), (5, [30, 10_000]), (16, [10, 2_000])];
     let total = all_hold("claims under faults", EXCLUSIVE, &sizes);
     assert!(["lost", "resumed", "parked", "refused"].into_iter().all(|what| total[what] > 0), "{total}");
 }
 
 #[test]
-fn whole_clusters_keep_the_promises_and_an_owner_is_found_whenever_a_majority_is() {
+fn majority_always_gets_an_owner() {
     let sizes = [(3, [5, 20_000]), (5, [2, 10_000]), (16, [0, 1_000])];
     let total = all_hold("whole clusters", Plan { members: true, ..EXCLUSIVE }, &sizes);
     assert!(total["views"] > 0 && total["claims"] > 0, "{total}");
 }
 
 #[test]
-fn a_planned_move_loses_no_claim_and_fails_no_write() {
+fn planned_move_fails_no_write() {
     let total = all_hold("planned moves", Plan { faults: false, ..EXCLUSIVE }, &[(3, [10, 2_000])]);
     assert!(total["parked"] > 0 && total["refused"] == 0 && total["lost"] == 0, "{total}");
 }
 
 #[test]
-fn who_was_shut_out_of_a_shared_unit_writes_nothing_more_and_no_acknowledged_write_is_lost() {
+fn shared_claims_fence_safely() {
     let sizes = [(3, [40, 15_000]), (5, [20, 5_000]), (16, [0, 1_000])];
     let total = all_hold("shared claims under faults", Plan { shared: true, ..EXCLUSIVE }, &sizes);
     assert!(["fenced", "lost", "resumed", "parked"].into_iter().all(|what| total[what] > 0), "{total}");
 }
 
 #[test]
-fn who_ignores_its_permits_is_held_off_by_the_target_alone() {
-    // Permits keep the order of a node's own writes, which the target cannot: that promise alone may break.
+fn target_fences_node_ignoring_permits() {
+    // Permits order a node's own writes, which the target cannot do, so only P2 may be violated.
     let plan = Plan { sabotage: NO_PERMITS, ..EXCLUSIVE };
     hold("claims: permits are ignored", "3 nodes", [8, 5_000], |seed| {
         let found = run(plan, seed);
@@ -110,7 +111,7 @@ fn who_ignores_its_permits_is_held_off_by_the_target_alone() {
 
 const NO_PERMITS: Sabotage = Sabotage { ignores_permits: true, ..NONE };
 
-/// One safeguard less, or two where the other hides most of the damage; and what the oracle says then.
+/// Negative controls: the disabled safeguard (two, where one masks the other) and the violated property.
 const SABOTAGES: [(&str, Sabotage, &str); 9] = [
     ("fences do not wait for the medium", Sabotage { no_drain: true, ..NONE }, "P1"),
     ("no reset after the win", Sabotage { no_reset: true, ..NONE }, "P1"),
@@ -128,7 +129,7 @@ const SABOTAGES: [(&str, Sabotage, &str); 9] = [
 ];
 
 #[test]
-fn every_safeguard_that_is_taken_away_is_missed() {
+fn claims_need_their_safeguards() {
     let title = "claims: runs until the oracle misses a safeguard";
     for (name, sabotage, promise) in SABOTAGES {
         missed(title, name, promise, |seed| run(Plan { sabotage, ..EXCLUSIVE }, seed));

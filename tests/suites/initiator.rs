@@ -1,4 +1,4 @@
-//! The initiator, program and library, against our own target and against Debian's tgt: the same properties for both.
+//! Tests the initiator program and library against `lunkeep-target` and against tgt.
 
 mod initiator {
     pub(crate) mod bench;

@@ -1,4 +1,4 @@
-//! A target, an attached LUN, and clients of it.
+//! Shared setup: a target, an attached LUN and NBD clients.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,15 +10,15 @@ use lunkeep_tests::{foreign, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// Size of the disk of most tests.
+/// Default disk size.
 pub(crate) const SIZE: u64 = 64 << 20;
 
-/// `serve` of a new disk `name` with [`SIZE`] bytes.
+/// Starts a target that serves a new disk `name` of [`SIZE`] bytes.
 pub(crate) fn serve(folder: &Folder, name: &str) -> Target {
     Target::serve(programs!(), ["--disk", &format!("{},size={SIZE}", folder.name(name))])
 }
 
-/// A running `attach`.
+/// A running `attach` process.
 pub(crate) struct Attached {
     daemon: Daemon,
     document: Value,
@@ -33,7 +33,7 @@ impl Drop for Attached {
 }
 
 impl Attached {
-    /// Attaches the LUN of `url` at `nbd.sock` of the folder.
+    /// Exports the LUN at `url` on the socket `nbd.sock` in `folder`.
     pub(crate) fn to(folder: &Folder, url: &str, more: &[&str]) -> Self {
         let mut command = Command::new(programs!().initiator);
         command.args(["attach", url, "--json", "--socket", &folder.name("nbd.sock")]);
@@ -44,7 +44,7 @@ impl Attached {
         Self { daemon, document }
     }
 
-    /// What it printed when it was ready.
+    /// The JSON document that `attach` printed when it became ready.
     pub(crate) const fn document(&self) -> &Value {
         &self.document
     }
@@ -61,7 +61,7 @@ impl Attached {
         &mut self.daemon
     }
 
-    /// Ends it as Ctrl-C does; it must flush, log out and end with exit code 0.
+    /// Sends SIGINT and checks for a clean exit that removes the socket.
     #[track_caller]
     pub(crate) fn stop(mut self) {
         self.daemon.signal(Signal::INT);
@@ -72,7 +72,7 @@ impl Attached {
     }
 }
 
-/// Runs a foreign program.
+/// Runs a third-party program.
 pub(crate) fn tool(program: &str, arguments: &[&str]) -> Outcome {
     let mut command: Command = foreign::command(program);
     run(command.args(arguments), TOOL_LIMIT)
@@ -95,7 +95,7 @@ pub(crate) fn qemu_io_outcome(uri: &str, commands: &[&str]) -> Outcome {
     run(command.arg(uri), Duration::from_secs(120))
 }
 
-/// A file system image of [`SIZE`] bytes with files in it.
+/// Creates an ext4 image of [`SIZE`] bytes that contains a few files.
 pub(crate) fn file_system(folder: &Folder, name: &str) -> String {
     let tree = folder.file("tree");
     std::fs::create_dir_all(tree.join("a/b")).unwrap();
@@ -109,7 +109,7 @@ pub(crate) fn file_system(folder: &Folder, name: &str) -> String {
     image
 }
 
-/// What a file system check finds must be nothing.
+/// Asserts that fsck finds no errors.
 #[track_caller]
 pub(crate) fn check_file_system(image: &str) {
     tool("fsck.ext4", &["-f", "-n", image]).expect_success();

@@ -1,4 +1,4 @@
-//! Real clients.
+//! Tests with third-party NBD clients.
 
 use lunkeep_tests::content::{assert_same, sparse_disk};
 use lunkeep_tests::random::{Random, seed};
@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::bench::{Attached, SIZE, check_file_system, file_system, qemu_io, qemu_io_outcome, serve, tool};
 
 #[test]
-fn a_file_system_goes_through_qemu_img_to_the_image_and_is_whole_there() {
+fn qemu_img_copies_file_system() {
     if !foreign::available(&["qemu-img", "mkfs.ext4", "fsck.ext4"]) {
         return;
     }
@@ -31,7 +31,7 @@ fn a_file_system_goes_through_qemu_img_to_the_image_and_is_whole_there() {
     check_file_system(&back);
     attached.stop();
     target.stop();
-    // What the target's image holds, read by a program that is not ours.
+    // Check the target's image with an independent VHDX implementation.
     let theirs = folder.name("theirs.raw");
     tool("qemu-img", &["convert", "-f", "vhdx", "-O", "raw", &folder.name("disk.vhdx"), &theirs])
         .expect_success();
@@ -41,7 +41,7 @@ fn a_file_system_goes_through_qemu_img_to_the_image_and_is_whole_there() {
 }
 
 #[test]
-fn patterns_of_qemu_io_are_read_as_they_were_written_after_a_restart_too() {
+fn qemu_io_patterns_survive_reattach() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -51,7 +51,7 @@ fn patterns_of_qemu_io_are_read_as_they_were_written_after_a_restart_too() {
     let commands = [
         "read -P 0 0 1M",
         "write -P 0x11 0 64k",
-        // Unaligned: QEMU reads, changes and writes whole blocks.
+        // Unaligned, so QEMU does a read-modify-write.
         "write -P 0x22 1000 3000",
         "read -P 0x11 0 1000",
         "read -P 0x22 1000 3000",
@@ -81,7 +81,7 @@ fn patterns_of_qemu_io_are_read_as_they_were_written_after_a_restart_too() {
 }
 
 #[test]
-fn libnbd_sees_the_export_and_copies_through_several_connections_both_ways() {
+fn nbdcopy_round_trips_with_multi_conn() {
     if !foreign::available(&["nbdinfo", "nbdcopy"]) {
         return;
     }
@@ -115,7 +115,7 @@ fn libnbd_sees_the_export_and_copies_through_several_connections_both_ways() {
 }
 
 #[test]
-fn a_read_only_attachment_refuses_writes_and_keeps_the_disk() {
+fn read_only_export_rejects_writes() {
     if !foreign::available(&["qemu-io", "nbdinfo"]) {
         return;
     }

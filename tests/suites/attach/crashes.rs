@@ -167,7 +167,7 @@ impl Owner {
 }
 
 #[test]
-fn host_crash_is_a_pause() {
+fn host_crash_only_pauses_io() {
     let Some(mut cluster) = Cluster::new(&[]) else { return };
     let rounds = if report::full() { 100 } else { 2 };
     for round in 0..rounds {
@@ -213,7 +213,7 @@ fn predecessor_data_is_stable_once_read() {
 }
 
 #[test]
-fn without_replay_the_claim_ends() {
+fn crash_without_replay_ends_claim() {
     let Some(mut cluster) = Cluster::new(&["--replay-buffer", "0"]) else { return };
     let (mut round, mut ended) = (0, 0);
     // On a slow machine ext4's periodic commit can flush before the crash, which then loses nothing.

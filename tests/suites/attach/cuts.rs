@@ -1,4 +1,4 @@
-//! The network goes away while clients are at work.
+//! Network outages while NBD clients are doing I/O.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use lunkeep_tests::target::Folder;
 
 use super::bench::{Attached, qemu_io, serve};
 
-/// Writes and reads back for long enough that a cut comes in the middle.
+/// Starts a write-and-verify workload that runs long enough to be interrupted.
 fn load(uri: &str) -> Daemon {
     let mut command: Command = foreign::command("qemu-io");
     command.args(["-f", "raw"]);
@@ -53,11 +53,11 @@ fn a_cut_goes_unnoticed(cut: impl Fn(&CutRelay)) {
 }
 
 #[test]
-fn qemu_io_sees_no_error_of_connections_that_are_cut_under_its_load() {
+fn disconnects_cause_no_io_errors() {
     a_cut_goes_unnoticed(CutRelay::cut);
 }
 
 #[test]
-fn qemu_io_sees_no_error_of_a_network_that_falls_silent_under_its_load() {
+fn network_stalls_cause_no_io_errors() {
     a_cut_goes_unnoticed(CutRelay::silence);
 }

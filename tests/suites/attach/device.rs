@@ -1,4 +1,5 @@
-//! LUNs as block devices of this machine, by `claim --device`, a node's group and the OCF agent. The checks are in `device.sh`.
+//! LUNs exposed as local block devices by `claim --device`, a resource group and the OCF agent. The checks
+//! are in `device.sh`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -46,40 +47,40 @@ fn flushes_zeroes_and_discards_reach_the_target() {
 }
 
 #[test]
-fn a_fenced_device_fails_and_a_failback_reads_no_stale_data() {
+fn failback_reads_no_stale_data() {
     check("failback");
 }
 
 #[test]
-fn a_file_system_can_be_unmounted_after_its_claim_is_killed_or_frozen() {
+fn unmount_works_after_claim_dies() {
     check("signals");
 }
 
 #[test]
-fn a_link_replaces_only_the_leftovers_of_a_dead_device() {
+fn symlink_replaces_only_stale_device() {
     check("paths");
 }
 
 #[test]
-fn a_groups_device_is_cleaned_up_however_the_daemon_ends() {
+fn group_device_is_always_cleaned_up() {
     check("group");
 }
 
 #[test]
-fn the_agent_takes_over_from_a_frozen_node_but_not_from_a_live_one() {
+fn agent_replaces_only_frozen_owner() {
     check("takeover");
 }
 
 #[test]
-fn agent_stop_fails_with_the_final_flush() {
+fn agent_stop_reports_failed_flush() {
     check("unflushed");
 }
 
 #[test]
-fn the_agent_passes_ocf_tester() {
+fn agent_passes_ocf_tester() {
     let Some(agents) = Agents::find() else { return };
     let folder = Folder::new();
-    // The tester has the folder of the DTD built in, and runs the agent as `nobody` too.
+    // ocf-tester hard-codes the DTD's directory, and also runs the agent as `nobody`.
     let tester = fs::read_to_string(agents.tester()).unwrap();
     let data = format!("\nDATADIR='{}'\n", agents.schemas().parent().unwrap().display());
     let tester = folder.write("ocf-tester", tester.replace("\nDATADIR=/usr/share\n", &data));

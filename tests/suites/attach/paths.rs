@@ -1,4 +1,4 @@
-//! Several paths to one LUN.
+//! Multipath access to one LUN.
 
 use std::process::Command;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use lunkeep_tests::{foreign, programs};
 
 use super::bench::{Attached, SIZE, qemu_io};
 
-/// A target with two portals of one group, each behind a network of its own.
+/// A target with two portals, each behind its own relay.
 struct TwoPortals {
     folder: Folder,
     target: Target,
@@ -19,7 +19,7 @@ struct TwoPortals {
 }
 
 impl TwoPortals {
-    /// `groups` are the portals' groups.
+    /// `groups` holds the portal group tag of each portal.
     fn new(groups: [u16; 2]) -> Self {
         let folder = Folder::new();
         let [first, second] = groups;
@@ -47,7 +47,7 @@ impl TwoPortals {
     }
 }
 
-/// Writes and reads back for a while.
+/// Starts a write-and-verify workload.
 fn load(uri: &str, rounds: usize) -> Daemon {
     let mut command: Command = foreign::command("qemu-io");
     command.args(["-f", "raw"]);
@@ -88,26 +88,26 @@ fn one_of_two_is_lost(policy: &str, lose: impl Fn(&CutRelay)) {
     let mut client = load(&attached.uri(), 12);
     wait_for(&setup.relays[0], 30, &mut client);
     lose(&setup.relays[0]);
-    // It never comes back: what was under way there must go on through the other one.
+    // The path never recovers, so its in-flight requests must be retried on the other one.
     ends_well(client);
     attached.stop();
     setup.target.stop();
 }
 
 #[test]
-fn the_loss_of_one_of_two_portals_costs_no_error_whatever_the_policy() {
+fn portal_loss_causes_no_io_errors() {
     for policy in ["least-queue", "round-robin"] {
         one_of_two_is_lost(policy, CutRelay::cut);
     }
 }
 
 #[test]
-fn a_portal_that_falls_silent_costs_no_error() {
+fn stalled_portal_causes_no_io_errors() {
     one_of_two_is_lost("least-queue", CutRelay::silence);
 }
 
 #[test]
-fn the_gap_that_the_loss_of_a_portal_makes_is_measured() {
+fn measure_path_failover_time() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -120,7 +120,7 @@ fn the_gap_that_the_loss_of_a_portal_makes_is_measured() {
         qemu_io(&uri, &["write -P 1 0 4k"]);
         lose(&setup.relays[0]);
         let begun = Instant::now();
-        // With its own start, connection and reading of the size: an upper bound.
+        // An upper bound: it includes starting qemu-io, connecting and reading the size.
         qemu_io(&uri, &["write -P 2 0 4k", "read -P 2 0 4k"]);
         let gap = begun.elapsed();
         table.push_str(&format!("  {name}: {} ms, of which a client of its own takes ", gap.as_millis()));
@@ -135,7 +135,7 @@ fn the_gap_that_the_loss_of_a_portal_makes_is_measured() {
 }
 
 #[test]
-fn of_two_portal_groups_one_that_is_lost_keeps_its_writes_until_it_is_back_and_no_read() {
+fn portal_group_loss_blocks_only_writes() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -144,7 +144,7 @@ fn of_two_portal_groups_one_that_is_lost_keeps_its_writes_until_it_is_back_and_n
     let mut client = load(&attached.uri(), 8);
     wait_for(&setup.relays[0], 20, &mut client);
     setup.relays[0].cut();
-    // Reads of blocks that nobody writes go over the other group at once.
+    // Reads that overlap no pending write fail over to the other group at once.
     qemu_io(&attached.uri(), &["read -P 0 60M 1M", "read -P 0 61M 1M", "read -P 0 62M 1M"]);
     setup.relays[0].heal();
     ends_well(client);
@@ -174,7 +174,7 @@ fn paths_to_different_luns_are_refused() {
 }
 
 #[test]
-fn a_portal_that_is_not_there_at_first_takes_over_when_it_is_needed() {
+fn failover_to_initially_down_portal() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -192,7 +192,7 @@ fn a_portal_that_is_not_there_at_first_takes_over_when_it_is_needed() {
 }
 
 #[test]
-fn a_portal_group_that_is_not_there_at_first_is_used_when_it_comes() {
+fn late_portal_group_is_used() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

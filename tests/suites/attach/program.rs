@@ -1,4 +1,4 @@
-//! The program itself.
+//! The command line, output and exit codes of `attach`.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::bench::{Attached, SIZE, qemu_io, serve, tool};
 
 #[test]
-fn readiness_is_one_line_that_tells_all_a_script_needs() {
+fn ready_line_describes_export() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw");
     let attached = Attached::to(&folder, &target.url(0), &[]);
@@ -27,7 +27,7 @@ fn readiness_is_one_line_that_tells_all_a_script_needs() {
 }
 
 #[test]
-fn the_next_client_is_told_the_size_of_a_lun_that_grew_while_nobody_used_it() {
+fn new_client_sees_grown_size() {
     if !foreign::available(&["nbdinfo"]) {
         return;
     }
@@ -45,7 +45,7 @@ fn the_next_client_is_told_the_size_of_a_lun_that_grew_while_nobody_used_it() {
 }
 
 #[test]
-fn several_luns_of_a_target_are_exports_of_one_socket_over_one_session() {
+fn luns_share_socket_and_session() {
     let folder = Folder::new();
     let disks = ["a.raw", "b.raw", "c.raw"].map(|name| format!("{},size={SIZE}", folder.name(name)));
     let target = Target::serve(programs!(), disks.iter().flat_map(|disk| ["--disk", disk]));
@@ -82,7 +82,7 @@ fn several_luns_of_a_target_are_exports_of_one_socket_over_one_session() {
 }
 
 #[test]
-fn a_socket_in_use_is_refused_and_one_that_was_left_is_taken() {
+fn only_stale_socket_is_replaced() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw");
     let (socket, state) = (folder.name("nbd.sock"), folder.name("initiator"));
@@ -96,7 +96,7 @@ fn a_socket_in_use_is_refused_and_one_that_was_left_is_taken() {
 }
 
 #[test]
-fn a_command_finds_the_disk_and_its_exit_code_is_the_programs() {
+fn command_gets_uri_and_sets_exit_code() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw");
     let (url, state) = (target.url(0), folder.name("initiator"));
@@ -119,7 +119,7 @@ fn a_command_finds_the_disk_and_its_exit_code_is_the_programs() {
 }
 
 #[test]
-fn sigterm_ends_it_as_ctrl_c_does() {
+fn sigterm_flushes_and_exits() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -135,7 +135,7 @@ fn sigterm_ends_it_as_ctrl_c_does() {
 }
 
 #[test]
-fn what_cannot_be_attached_is_refused_with_its_reason() {
+fn attach_errors_name_the_cause() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw");
     let (socket, state) = (folder.name("nbd.sock"), folder.name("initiator"));

@@ -1,4 +1,4 @@
-//! Several paths on a LUN that carries persistent reservations.
+//! Multipath access to a LUN with persistent reservations.
 
 use lunkeep_tests::process::{Outcome, PATIENCE};
 use lunkeep_tests::target::{Folder, Target};
@@ -19,7 +19,7 @@ impl Nodes {
         Self { folder, target }
     }
 
-    /// `pr` of a node, whose first port has path slot 0.
+    /// Runs `pr` as `node`, on path slot 0.
     fn pr(&self, node: &str, arguments: &[&str]) -> Outcome {
         let (action, rest) = arguments.split_first().unwrap();
         let (url, state) = (self.target.url(0), self.folder.name(node));
@@ -27,13 +27,13 @@ impl Nodes {
         programs!().initiator([&head[..], rest].concat())
     }
 
-    /// This node is registered through its first port and holds a reservation of this type.
+    /// Registers this node's first port and takes a reservation of type `kind`.
     fn reserve(&self, kind: &str) {
         self.pr("initiator", &["register", "--key", "abc1"]).expect_success();
         self.pr("initiator", &["reserve", "--key", "abc1", "--type", kind]).expect_success();
     }
 
-    /// How many registrations have this key.
+    /// Counts the registrations with `key`.
     fn registered(&self, key: &str) -> usize {
         let keys = self.pr("other", &["keys"]).expect_success();
         keys.lines().filter(|line| line.contains(key)).count()
@@ -49,7 +49,7 @@ impl Nodes {
 const LOAD: [&str; 4] = ["write -P 1 0 1M", "write -P 2 1M 1M", "read -P 1 0 1M", "read -P 2 1M 1M"];
 
 #[test]
-fn a_second_path_is_registered_with_the_key_of_the_first_and_not_used_without_it() {
+fn second_path_needs_reservation_key() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -71,7 +71,7 @@ fn a_second_path_is_registered_with_the_key_of_the_first_and_not_used_without_it
 }
 
 #[test]
-fn a_type_that_lets_one_port_write_has_one_path() {
+fn write_exclusive_uses_one_path() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -86,7 +86,7 @@ fn a_type_that_lets_one_port_write_has_one_path() {
 }
 
 #[test]
-fn a_node_that_was_fenced_is_not_registered_again() {
+fn fenced_node_does_not_reregister() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -100,7 +100,7 @@ fn a_node_that_was_fenced_is_not_registered_again() {
     let refused = qemu_io_outcome(&attached.uri(), &["write -P 1 0 1M"]);
     assert!(refused.stdout.contains("Operation not permitted"), "{refused}");
     assert_eq!(nodes.registered("abc1"), 0);
-    // Not even its last flush is let through.
+    // The final flush is rejected too.
     attached.daemon().signal(Signal::INT);
     let status = attached.daemon().wait(PATIENCE);
     assert_eq!(status.and_then(|status| status.code()), Some(7), "{}", attached.daemon());
@@ -110,7 +110,7 @@ fn a_node_that_was_fenced_is_not_registered_again() {
 }
 
 #[test]
-fn a_node_that_has_flushed_everything_ends_well_whoever_has_the_lun_by_then() {
+fn flushed_export_stops_despite_reservation() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -124,7 +124,7 @@ fn a_node_that_has_flushed_everything_ends_well_whoever_has_the_lun_by_then() {
 }
 
 #[test]
-fn a_command_that_changes_nothing_has_its_exit_code_whoever_has_the_lun() {
+fn reservation_keeps_idle_command_exit_code() {
     let nodes = Nodes::new();
     nodes.reserve("write-exclusive");
     let (url, state) = (nodes.target.url(0), nodes.folder.name("other"));

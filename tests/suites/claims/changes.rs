@@ -1,6 +1,7 @@
-//! Whole-disk claims on a LUN that grows and is reset, mixed with nodes of release 0.1.0.
+//! Simulates whole-disk claims on a LUN that grows and is reset, mixed with nodes of release 0.1.0.
 //!
-//! Nodes read and write the claim record as `claimed::metadata` does. A machine without a layout stands for a node of release 0.1.0.
+//! Nodes read and write the claim record as the claim driver's `metadata` module does. A state machine
+//! without a layout represents a node of release 0.1.0.
 
 use lunkeep_initiator::cluster::claim::{
     Answer, ClaimRecord, Command, CommandId, DiskLayout, KeyFlags, LastMib, Phase, RecordSite,
@@ -15,7 +16,7 @@ use super::World;
 /// Blocks after [`DATA_BLOCKS`] that whole-disk owners write. The last MiB starts among them.
 const TAIL: u64 = 3;
 
-/// Which nodes there are, and which safeguard is missing.
+/// The mix of node releases, and the disabled safeguard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in super::super) struct Layouts {
     /// Nodes with lower numbers run release 0.1.0.
@@ -63,7 +64,7 @@ impl World {
         }
     }
 
-    /// A node is about to claim the LUN.
+    /// Picks the layout for a node that is about to claim the LUN.
     pub(super) fn choose_layout(&mut self, node: usize) {
         let (floor, was_exposed) = (self.san.target.returned, self.exposed);
         (self.nodes[node].floor, self.nodes[node].was_exposed) = (floor, was_exposed);
@@ -77,12 +78,13 @@ impl World {
         }
     }
 
-    /// How many blocks a node writes to.
+    /// The number of blocks that a node writes to.
     pub(super) fn data_blocks(&self, node: usize) -> u64 {
         DATA_BLOCKS + if self.writes_tail && self.is_whole_disk(node) { TAIL } else { 0 }
     }
 
-    /// An administrator grows or resets the LUN. Release 0.1.0 survives neither, so only once it is a whole-disk LUN.
+    /// An administrator grows or resets the LUN. Only whole-disk LUNs are changed, because release 0.1.0
+    /// supports neither operation.
     pub(super) fn change_lun(&mut self) {
         if !self.exposed || !self.san.target.up || !self.sim.random.one_in(3) {
             return;
@@ -104,7 +106,7 @@ impl World {
         }
     }
 
-    /// Takes over [`Command::ReadRecord`] and [`Command::WriteRecord`].
+    /// Handles [`Command::ReadRecord`] and [`Command::WriteRecord`]. Returns whether it consumed the command.
     pub(super) fn send_record(&mut self, node: usize, id: CommandId, command: &Command) -> bool {
         if self.variant.layouts.is_none() {
             return false;
@@ -209,7 +211,7 @@ impl World {
             && self.nodes[node].content != self.san.target.content
     }
 
-    /// Whether this answer ends a revalidation that finds other content.
+    /// Whether this response completes a revalidation that finds the LUN's content replaced.
     pub(super) fn finds_other_content(&self, node: usize, answer: &Answer) -> bool {
         let machine = &self.nodes[node].machine;
         let verifies = machine.phase() == Phase::Verifying && !machine.is_failing_over();
@@ -217,7 +219,7 @@ impl World {
         verifies && checks && self.has_old_content(node)
     }
 
-    /// The oracle for a claim that was granted.
+    /// Checks the invariants when a claim is granted.
     pub(super) fn judge_grant(&mut self, node: usize, epoch: u32) {
         let this = &self.nodes[node];
         if !self.plan.shared && epoch <= this.floor {
@@ -237,14 +239,14 @@ impl World {
         }
     }
 
-    /// The oracle for a claim that was revalidated.
+    /// Checks the invariants when a claim is revalidated.
     pub(super) fn judge_resumption(&mut self, node: usize) {
         if self.has_old_content(node) {
             self.sim.wrong(format!("M4: the claim of node {node} resumes on other content"));
         }
     }
 
-    /// The oracle for a claim record that reaches the medium.
+    /// Checks the invariants when a claim record reaches the medium.
     pub(super) fn judge_record(&mut self, block: u64, record: ClaimRecord) {
         if block != AREA && KeyFlags::of(record.key).whole_disk {
             self.sim.wrong(format!("M1: a whole-disk claim writes its record into block {block}"));

@@ -1,4 +1,4 @@
-//! Owners that compete with their own data for a slow link, and standbys that compete with each other.
+//! Heartbeats that compete with data for a slow link, and standbys that compete for a takeover.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -50,13 +50,13 @@ async fn keeps_claim(writes: bool, len: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn busy_owner_keeps_its_claim_on_a_slow_link() {
+async fn busy_owner_survives_slow_link() {
     let loads = [(false, MIB), (true, MIB), (true, 128 << 10)];
     let runs: JoinSet<_> = loads.into_iter().map(|(writes, len)| keeps_claim(writes, len)).collect();
     runs.join_all().await;
 }
 
-/// The control: a plain disk is not paced, so a reservation command waits behind its data.
+/// Negative control: a plain disk is not paced, so a reservation command queues behind its data.
 #[tokio::test(flavor = "multi_thread")]
 async fn unpaced_data_delays_reservation_commands() {
     use lunkeep_initiator::block::{BlockDevice as _, Io, Lun, LunConfig};
@@ -78,7 +78,8 @@ async fn unpaced_data_delays_reservation_commands() {
     assert_eq!(link.connections(), 1);
 }
 
-/// PERSISTENT RESERVE OUT commands other than REGISTER, which heartbeats use, and the attempts among them.
+/// Counts the PERSISTENT RESERVE OUT commands other than REGISTER, which heartbeats use, and the takeover
+/// attempts among them.
 fn reservation_commands(relay: &Relay) -> (usize, usize) {
     const REGISTER_AND_IGNORE: u8 = 6;
     let actions = relay.passed().into_iter().filter_map(|pdu| match pdu {
@@ -92,7 +93,7 @@ fn reservation_commands(relay: &Relay) -> (usize, usize) {
 }
 
 #[test]
-fn few_of_many_standbys_attempt_a_takeover() {
+fn few_standbys_attempt_takeover() {
     const STANDBYS: usize = 32;
     let rig = Rig::new();
     let relay = Relay::to(rig.target.portal());
@@ -105,7 +106,7 @@ fn few_of_many_standbys_attempt_a_takeover() {
     };
     let standbys: Vec<_> = (1..).take(STANDBYS).map(start).collect();
     standbys.iter().for_each(|standby| drop(wait_for(standby, "waiting")));
-    // Only standbys that have seen heartbeats reach their verdict at the same time.
+    // Let all standbys see heartbeats, so that their timeouts expire together.
     std::thread::sleep(Duration::from_secs(1));
     owner.kill();
     for standby in &standbys {

@@ -1,4 +1,4 @@
-//! What goes wrong: cuts, pauses, crashes, slow media, clocks that jump, and a person with an administrator's tools.
+//! Fault injection: disconnects, pauses, crashes, slow media, clock jumps and administrator commands.
 
 use lunkeep_common::scsi::persistent::{BasicList, Key};
 use lunkeep_initiator::cluster::claim::Phase;
@@ -9,7 +9,7 @@ use super::super::target::Ask;
 use super::{BOUND, Event, World};
 
 impl World {
-    /// A node that faults meet. The owner is the most rewarding one.
+    /// Picks the node for the next fault, with a bias towards the owner.
     fn victim(&mut self) -> usize {
         let node = self.sim.random.index(self.nodes.len());
         let owns =
@@ -46,20 +46,20 @@ impl World {
             7 => self.san.crash(&mut self.sim, long / 2),
             8 | 9 => self.san.slow_until = until,
             10 | 11 => self.operate(),
-            // A cut that lasts no time: everything is logged in again at once.
+            // A disconnect that allows an immediate new login.
             _ => self.disconnect(node),
         }
         self.sim.at(20 * MS..420 * MS, Event::Fault);
     }
 
-    /// A node loses its way to the target.
+    /// Makes the target unreachable for `node` until `until`.
     fn cut(&mut self, node: usize, until: u64) {
         self.san.ports[node].cut_until = until;
         self.disconnect(node);
     }
 
-    /// A person clears the unit, which claims never do, or resets it. While nobody holds the unit nothing keeps a node from writing
-    /// that ignores its permits, so a run with such nodes is not cleared.
+    /// An administrator sends CLEAR, which claims never do, or resets the LUN. Runs in which nodes ignore
+    /// their permits get no CLEAR, because nothing stops such a node while the LUN is unreserved.
     fn operate(&mut self) {
         if self.plan.sabotage.ignores_permits || self.sim.random.one_in(2) {
             return self.san.operate(vec![Ask::Reset]);
@@ -74,7 +74,8 @@ impl World {
         self.san.operate(asks.collect());
     }
 
-    /// No more faults. More than half of the nodes reach each other and the target from now on. What the others suffer they suffer for good.
+    /// Stops injecting faults. From now on a majority can reach each other and the target, and the other
+    /// nodes fail permanently.
     pub(super) fn settle(&mut self) {
         self.san.heal(&mut self.sim);
         self.members.network.heal();
@@ -89,7 +90,7 @@ impl World {
             match self.sim.random.below(3) {
                 0 => self.sim.kill(node),
                 1 => self.sim.pause(node, u64::MAX, false),
-                // Nodes that are members lose the others, and some the target too.
+                // With membership, the node may lose only its peers and keep the target.
                 _ if self.plan.members && self.sim.random.one_in(2) => {}
                 _ => self.cut(node, u64::MAX),
             }

@@ -1,4 +1,4 @@
-//! A node resumes its own claims, and its other processes get nothing from them.
+//! A node resumes its own claims, but its other processes do not inherit them.
 
 use std::process::Command;
 
@@ -28,7 +28,7 @@ fn hold(rig: &Rig, lun: usize, more: &[&str]) -> Daemon {
     claim
 }
 
-/// Any command with node 1's state directory.
+/// Builds a command that uses node 1's state directory.
 fn command(rig: &Rig, words: &[&str], more: &[&str]) -> Command {
     let mut command = Command::new(PROGRAMS.initiator);
     command.args(words).args(["--state", &rig.folder.name("node1")]).args(more);
@@ -71,7 +71,7 @@ fn claims_resume_in_any_order() {
 }
 
 #[test]
-fn legacy_claim_resumes_while_another_program_has_its_slot() {
+fn legacy_claim_resumes_with_busy_slot() {
     let rig = two_luns();
     let mut old = hold(&rig, 0, &LEGACY);
     assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7), "it is still running");
@@ -95,13 +95,13 @@ fn plain_commands_inherit_no_claim() {
         assert_eq!(beside.code(), Some(7), "{beside}");
         let other = run(&rig, &["claim", &rig.target.url(0), "--node", "2"], &["--", "true"]);
         assert_eq!(other.code(), Some(7), "{other}");
-        // The control: on the claim's port the write succeeds.
+        // Control: on the claim's port the write succeeds.
         assert_eq!(write(&rig, &LEGACY), Some(if slot.is_empty() { 7 } else { 0 }));
     }
 }
 
 #[test]
-fn manual_registration_still_serves_plain_commands() {
+fn plain_commands_use_manual_registration() {
     let rig = Rig::new();
     let (url, key) = (rig.target.url(0), "1234000100000001");
     run(&rig, &["pr", "register", &url, "--key", key, "--aptpl"], &[]).expect_success();
@@ -110,7 +110,7 @@ fn manual_registration_still_serves_plain_commands() {
 }
 
 #[test]
-fn second_claim_on_a_host_waits_for_the_first() {
+fn second_local_claim_waits() {
     let rig = Rig::new();
     let mut first = hold(&rig, 0, &[]);
     assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7));
@@ -119,14 +119,14 @@ fn second_claim_on_a_host_waits_for_the_first() {
     assert_eq!(rig.status()["holder"]["epoch"], 1);
     first.kill();
     assert_eq!(wait_for(&second, "claimed")["epoch"], 2);
-    // This one gets the first one's port.
+    // This process reuses the initiator port of the first claim.
     assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7));
     second.kill();
     assert_eq!(wait_for(&hold(&rig, 0, &[]), "claimed")["epoch"], 3);
 }
 
 #[test]
-fn lock_fences_only_dead_holders_of_its_node() {
+fn lock_fences_only_dead_local_holders() {
     let rig = Rig::new();
     let url = rig.target.url(0);
     let lock = |name| {
@@ -147,7 +147,7 @@ fn lock_fences_only_dead_holders_of_its_node() {
 }
 
 #[tokio::test]
-async fn dropped_claim_can_be_acquired_at_once() {
+async fn dropped_claim_is_reacquired() {
     for slot in [None, Some(3)] {
         let rig = Rig::new();
         let options = slot.map_or_else(|| library(&rig), |slot| library(&rig).slot(slot));
@@ -161,7 +161,7 @@ async fn dropped_claim_can_be_acquired_at_once() {
 }
 
 #[tokio::test]
-async fn dropped_shared_claim_leaves_no_registration_behind() {
+async fn dropped_shared_claim_leaves_no_key() {
     let rig = Rig::new();
     let options = library(&rig).mode(Mode::Shared);
     let running = options.acquire().await.unwrap();

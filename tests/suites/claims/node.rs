@@ -1,4 +1,4 @@
-//! A node of the simulation: the machine under test, and a user of the claim that writes tagged blocks.
+//! A simulated node: the state machine under test, and a claim user that writes tagged blocks.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use lunkeep_initiator::iscsi::commands::Completion;
 
 use super::target::BLOCK_LEN;
 
-/// What a block says of the write that made it. Later ones of a claim have higher numbers.
+/// Identifies the write that produced a block. `number` increases within a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct Tag {
     pub(super) epoch: u32,
@@ -30,17 +30,17 @@ impl Tag {
     }
 }
 
-/// Where a write stands.
+/// State of a write.
 #[derive(Clone, Debug)]
 pub(super) enum Sending {
-    /// A permit was given, and nothing is sent yet.
+    /// Has a permit but has not been sent.
     Permitted(Option<Permit>),
     Sent {
         session: u64,
     },
-    /// Was sent, and is being aborted.
+    /// Sent, and being aborted.
     Aborting,
-    /// Not under way any more, and not done for certain.
+    /// No longer in flight and not known to have completed, so it must be resent.
     Again,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Write {
     pub(super) sending: Sending,
 }
 
-/// What an answer belongs to.
+/// The purpose of an outstanding command.
 #[derive(Clone, Debug)]
 pub(super) enum What {
     Claim(CommandId, Command),
@@ -65,9 +65,9 @@ pub(super) enum What {
         tag: Tag,
     },
     Read,
-    /// Everything that was under way is over.
+    /// ABORT TASK SET, which ends all of the node's commands.
     Aborted,
-    /// Nobody waits for it.
+    /// The response is ignored.
     Nothing,
 }
 
@@ -77,20 +77,21 @@ pub(super) struct Node {
     pub(super) number_of_write: u32,
     pub(super) epoch: u32,
     pub(super) reading: bool,
-    /// Waits until nothing is under way before it goes on after a suspension.
+    /// Waiting for ABORT TASK SET to complete before it resumes after a suspension.
     pub(super) aborting: bool,
-    /// Whose the unit is, as the last attempt found.
+    /// The LUN's holder, as found by the last attempt.
     pub(super) seen: Option<Key>,
     pub(super) draining: bool,
-    /// A control: the node overlooks its registrations at other target ports.
+    /// Negative control: the node ignores its registrations at other target ports.
     pub(super) overlooks_others: bool,
     /// It has begun to park its claim.
     pub(super) parking: bool,
     /// Each copy of the claim record as it was read, with its block.
     pub(super) copies: Vec<(u64, Vec<u8>)>,
-    /// The content identifier at that time.
+    /// The content identifier when the record was read.
     pub(super) content: u64,
-    /// When its attempt began: the highest epoch that was returned, and whether a whole-disk claim had been granted.
+    /// State at the start of its attempt: the highest epoch granted, and whether a whole-disk claim had been
+    /// granted.
     pub(super) floor: u32,
     pub(super) was_exposed: bool,
 }
@@ -108,7 +109,7 @@ pub(super) fn config(node: usize, incarnation: Option<u32>) -> Config {
 }
 
 impl Node {
-    /// A node that knows nothing. With `shared`, it shares the unit.
+    /// Creates a node with empty state. `shared` selects shared claims.
     pub(super) fn new(number: usize, shared: bool) -> Self {
         Self {
             machine: Machine::new(config(number, shared.then_some(0))),
@@ -129,7 +130,7 @@ impl Node {
     }
 }
 
-/// The device server's completion as the initiator's session hands it on.
+/// Converts a device server completion to the initiator's type.
 pub(super) fn completion(of: lunkeep_target::device::Completion) -> Completion {
     let format = of.sense_format;
     Completion {
@@ -140,7 +141,7 @@ pub(super) fn completion(of: lunkeep_target::device::Completion) -> Completion {
     }
 }
 
-/// What the user of a claim makes of the completion of a write.
+/// How the claim user classifies a write's completion.
 pub(super) enum Written {
     Done,
     Conflict,
@@ -159,7 +160,7 @@ pub(super) fn written(completion: &Completion) -> Written {
     }
 }
 
-/// The answer to a command of the claim whose effect was taken away.
+/// Fakes a successful response to a claim command that a negative control skips.
 pub(super) fn as_if_good(command: &Command) -> Answer {
     match command {
         Command::ReadRecord => Answer::Block(vec![0; BLOCK_LEN as usize]),

@@ -1,4 +1,4 @@
-//! Nodes that are processes: killed and stopped as owners, again and again, and the image read afterwards.
+//! Repeatedly kills or stops the owning process, and checks the image after each takeover.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -14,7 +14,7 @@ use rustix::process::Signal;
 const PROGRAMS: Programs = programs!();
 const SIZE: u64 = 4 << 20;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Writes that each owner has acknowledged before something happens to it.
+/// Acknowledged writes that each owner makes before it is killed or stopped.
 const WRITES: usize = 10;
 
 struct Node {
@@ -22,7 +22,7 @@ struct Node {
     number: u8,
 }
 
-/// A node of `demo`: it takes the LUN when its owner is gone or silent, and writes until it is told that it has lost it.
+/// Starts a `demo` node. It takes over from a dead or unresponsive owner, and writes until it loses the LUN.
 fn start(target: &Target, folder: &Folder, number: u8) -> Node {
     let mut command = Command::new(PROGRAMS.initiator);
     command
@@ -31,7 +31,7 @@ fn start(target: &Target, folder: &Folder, number: u8) -> Node {
     Node { process: Daemon::start(&mut command), number }
 }
 
-/// What was acknowledged: block, and epoch and number of the write.
+/// Parses the acknowledged writes as (block, (epoch, sequence number)).
 fn acknowledged(lines: &[String]) -> Vec<(usize, (u32, u32))> {
     let word = |line: &str, at: usize| line.split(' ').nth(at).and_then(|word| word.parse::<u32>().ok());
     let ack = |line: &String| {
@@ -41,7 +41,7 @@ fn acknowledged(lines: &[String]) -> Vec<(usize, (u32, u32))> {
     lines.iter().filter_map(ack).collect()
 }
 
-/// The newest write of each block that was acknowledged.
+/// The newest acknowledged write to each block.
 #[derive(Default)]
 struct Newest(BTreeMap<usize, (u32, u32)>);
 
@@ -54,7 +54,7 @@ impl Newest {
         }
     }
 
-    /// Whether the image, read after the acknowledgements were, has nothing older.
+    /// Asserts that no block is older than its acknowledged write. Read `image` after the acknowledgements.
     fn check(&self, image: &[u8]) {
         for (block, tag) in &self.0 {
             let word = |at: usize| u32::from_be_bytes(image[block * 512 + at..][..4].try_into().unwrap());
@@ -69,7 +69,7 @@ fn wait_for_writes(node: &Node) {
 }
 
 #[test]
-fn owners_that_are_killed_or_stopped_lose_no_acknowledged_write_and_write_nothing_late() {
+fn takeovers_lose_no_acknowledged_write() {
     let rounds = if full() { 1000 } else { 12 };
     let mut random = Random::new(seed("claims of processes"));
     let folder = Folder::new();

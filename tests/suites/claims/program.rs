@@ -1,4 +1,4 @@
-//! `lunkeep-initiator claim` and `demo` as people and scripts use them.
+//! The `lunkeep-initiator claim` and `demo` commands.
 
 use std::process::Command;
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl Bench {
         Self { folder, target }
     }
 
-    /// Has the target lose what it knows of reservations.
+    /// Corrupts the target's reservation state and restarts it.
     fn lose_reservations(self) -> Self {
         self.target.stop();
         let record = self.folder.file("disk.raw.lunkeep/reservations.json");
@@ -39,7 +39,7 @@ impl Bench {
         Self::serve(self.folder)
     }
 
-    /// The words of `claim` as node `number`.
+    /// The arguments for running `claim` as node `number`.
     fn words(&self, number: u16, more: &[&str]) -> Vec<String> {
         let state = self.folder.name(&format!("node{number}"));
         let (url, number) = (self.target.url(0), number.to_string());
@@ -51,14 +51,14 @@ impl Bench {
         PROGRAMS.initiator(self.words(number, more))
     }
 
-    /// Starts it, and waits until its command says `ready`.
+    /// Starts `claim`, and waits until its command prints `ready`.
     fn start(&self, number: u16, more: &[&str]) -> Daemon {
         let daemon = Daemon::start(Command::new(PROGRAMS.initiator).args(self.words(number, more)));
         daemon.wait_for_output(|lines| lines.iter().any(|line| line == "ready").then_some(()));
         daemon
     }
 
-    /// Has other software use reservations.
+    /// Runs `pr` to imitate other software that uses reservations.
     fn reservations(&self, action: &str, more: &[&str]) {
         let (url, state) = (self.target.url(0), self.folder.name("software"));
         let words = [&["pr", action, &url, "--state", &state], more].concat();
@@ -71,7 +71,7 @@ impl Bench {
 }
 
 #[test]
-fn a_command_runs_with_the_lun_and_leaves_it_to_the_next() {
+fn claim_runs_command_then_parks() {
     let bench = Bench::new();
     assert_eq!(bench.state()["state"], "free");
     let script = "test -S \"$NBD_SOCKET\" && echo \"$NBD_URI $LUNKEEP_EPOCH $LUNKEEP_KEY\"; exit 7";
@@ -98,7 +98,7 @@ fn a_command_runs_with_the_lun_and_leaves_it_to_the_next() {
 }
 
 #[test]
-fn who_comes_second_is_told_who_has_the_lun_and_can_wait_for_it() {
+fn second_claim_fails_or_waits() {
     let bench = Bench::new();
     let mut first = bench.start(1, &["--", "sh", "-c", "echo ready; exec sleep 60"]);
     let refused = bench.run(2, &["--", "echo", "never"]);
@@ -122,14 +122,14 @@ fn who_comes_second_is_told_who_has_the_lun_and_can_wait_for_it() {
 }
 
 #[test]
-fn a_command_whose_claim_is_taken_is_stopped_with_all_that_it_has_started() {
+fn lost_claim_kills_process_tree() {
     let bench = Bench::new();
-    // Neither it nor its child minds SIGTERM.
+    // The command and its child both ignore SIGTERM.
     let stubborn = "trap '' TERM; sleep 600 & echo $! >\"$0\"; echo ready; wait; wait";
     let child = bench.folder.name("child");
     let mut first = bench.start(1, &["--grace", "1", "--", "sh", "-c", stubborn, &child]);
     let child = std::fs::read_to_string(child).unwrap().trim().to_owned();
-    // Nobody may have waited for it yet.
+    // The child may remain as a zombie.
     let runs = || {
         let stat = std::fs::read_to_string(format!("/proc/{child}/stat"));
         stat.is_ok_and(|stat| !stat.contains(") Z "))
@@ -145,7 +145,7 @@ fn a_command_whose_claim_is_taken_is_stopped_with_all_that_it_has_started() {
 }
 
 #[test]
-fn signals_end_it_also_while_the_target_is_silent() {
+fn signals_work_while_target_hangs() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -163,7 +163,7 @@ fn signals_end_it_also_while_the_target_is_silent() {
 }
 
 #[test]
-fn the_first_signal_lets_it_leave_the_lun_also_when_its_command_has_just_ended() {
+fn first_signal_does_not_abort_parking() {
     let mut bench = Bench::new();
     let go = bench.folder.file("go");
     let script = format!("echo $$; echo ready; until [ -e {} ]; do sleep 0.01; done; exit 3", go.display());
@@ -173,7 +173,7 @@ fn the_first_signal_lets_it_leave_the_lun_also_when_its_command_has_just_ended()
     std::fs::write(&go, "").unwrap();
     wait_for_end_of(command);
     claim.signal(Signal::TERM);
-    // Long enough for one who does not wait for the target.
+    // Long enough to exit, if it did not wait for the target.
     assert_eq!(claim.wait(Duration::from_millis(500)), None, "{claim}");
     bench.target.daemon().signal(Signal::CONT);
     assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(3), "{claim}");
@@ -182,7 +182,7 @@ fn the_first_signal_lets_it_leave_the_lun_also_when_its_command_has_just_ended()
 }
 
 #[test]
-fn a_claim_that_is_lost_when_its_command_has_just_ended_is_no_success() {
+fn claim_lost_at_exit_is_error() {
     let bench = Bench::new();
     let go = bench.folder.file("go");
     let script = format!("echo ready; until [ -e {} ]; do sleep 0.01; done", go.display());
@@ -197,9 +197,9 @@ fn a_claim_that_is_lost_when_its_command_has_just_ended_is_no_success() {
 }
 
 #[test]
-fn the_lun_of_other_software_is_taken_for_no_claim_and_only_by_force() {
+fn foreign_reservation_needs_force() {
     let bench = Bench::new();
-    // As Windows has them; by its bits it would be that of a node that has left.
+    // A key in Windows' format, whose bits also decode as a parked claim.
     let key = "9a2b7f324d534654";
     bench.reservations("register", &["--key", key]);
     bench.reservations("reserve", &["--key", key, "--type", "5"]);
@@ -217,9 +217,9 @@ fn the_lun_of_other_software_is_taken_for_no_claim_and_only_by_force() {
 }
 
 #[test]
-fn registrations_of_others_keep_a_lun_from_being_claimed_and_end_by_force() {
+fn foreign_registrations_need_force() {
     let bench = Bench::new();
-    // The second looks like that of a claim that was left.
+    // The second key looks like a parked claim.
     for key in ["a1", "9a2b7f324d534654"] {
         bench.reservations("register", &["--key", key, "--ignore"]);
         let refused = bench.run(1, &["--", "true"]);
@@ -233,7 +233,7 @@ fn registrations_of_others_keep_a_lun_from_being_claimed_and_end_by_force() {
 }
 
 #[test]
-fn a_lun_whose_reservations_the_target_has_lost_is_taken_by_force_or_reserved_by_hand() {
+fn lost_reservation_state_is_recoverable() {
     let mut bench = Bench::new();
     bench.run(1, &["--", "true"]).expect_success();
     for mode in ["exclusive", "shared"] {
@@ -254,7 +254,7 @@ fn a_lun_whose_reservations_the_target_has_lost_is_taken_by_force_or_reserved_by
 }
 
 #[test]
-fn several_nodes_share_a_lun_and_one_alone_gets_it_when_all_have_left() {
+fn exclusive_claim_follows_shared_claims() {
     let bench = Bench::new();
     let hold = ["--mode", "shared", "--", "sh", "-c", "echo ready; exec sleep 60"];
     let mut nodes = [1, 2].map(|node| bench.start(node, &hold));
@@ -271,10 +271,11 @@ fn several_nodes_share_a_lun_and_one_alone_gets_it_when_all_have_left() {
 }
 
 #[test]
-fn a_lun_with_more_registrations_than_can_be_told_at_once_is_shared_and_freed() {
+fn claims_handle_800_registrations() {
     let bench = Bench::new();
     let url = bench.target.url(0);
-    // Of nodes that were killed while they shared it; a list of ports has its limits.
+    // Leave 800 registrations, as killed shared holders would. It takes several commands because the list of
+    // ports is limited.
     let key = "1ee7001300000001";
     for part in 0..8 {
         let state = bench.folder.name(&format!("killed{part}"));
@@ -309,7 +310,7 @@ fn a_lun_with_more_registrations_than_can_be_told_at_once_is_shared_and_freed() 
 }
 
 #[test]
-fn a_lun_is_taken_from_nodes_that_died_while_they_shared_it() {
+fn force_evicts_dead_shared_holders() {
     let bench = Bench::new();
     let hold = ["--mode", "shared", "--", "sh", "-c", "echo ready; exec sleep 5"];
     [1, 2].map(|node| bench.start(node, &hold)).iter_mut().for_each(Daemon::kill);
@@ -322,7 +323,7 @@ fn a_lun_is_taken_from_nodes_that_died_while_they_shared_it() {
 }
 
 #[test]
-fn a_target_that_cannot_fence_is_refused_with_the_reason() {
+fn target_without_fencing_is_refused() {
     if !foreign::available(&["tgtd", "tgtadm"]) {
         return;
     }
@@ -340,7 +341,7 @@ fn a_target_that_cannot_fence_is_refused_with_the_reason() {
 }
 
 #[test]
-fn the_demonstration_has_a_killed_a_frozen_and_an_asked_owner_followed_by_another() {
+fn demo_shows_three_takeovers() {
     let demo = PROGRAMS.initiator(["demo", "--json", "--target-program", PROGRAMS.target]);
     let shown: Value = serde_json::from_str(&demo.expect_success()).unwrap();
     let takeovers = shown["takeovers"].as_array().unwrap();

@@ -1,5 +1,5 @@
-//! Redirected I/O: an owner whose path comes and goes, two helpers, and a rival that takes the unit over, with their claims, against the device
-//! server. Every write is judged when it reaches the medium.
+//! Simulates redirected I/O against the device server: an owner with an intermittent path, two helpers, and a
+//! rival that takes over the LUN. The oracle checks every write that reaches the medium.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,23 +25,23 @@ use super::target::{Ask, BLOCK_LEN, DATA_BLOCKS, Target};
 
 const OWNER: usize = 0;
 const RIVAL: usize = 3;
-/// Faults happen until then.
+/// Faults are injected until this time.
 const FAULTS_UNTIL: u64 = 5_000 * MS;
-/// Then everything is answered within this time.
+/// Time allowed, after the last fault, for all writes to complete.
 const BOUND: u64 = 20_000 * MS;
 const PACE: Pace = Pace { slowest: 1_900 * MS, late: (1_000, 100 * MS), drain: 2_000 * MS };
 
-/// What a run is like.
+/// Parameters of a run.
 #[derive(Clone, Copy, Debug)]
 struct Plan {
-    /// Another node takes the unit over, and leaves it after a while.
+    /// Another node takes over the LUN, and later parks it.
     rival: bool,
     sabotage: Sabotage,
-    /// The owner takes every claim of a helper for one that follows its own.
+    /// Negative control: the owner assumes that any helper's claim directly follows its own.
     trusts_any_epoch: bool,
-    /// The owner takes an answer that was lost for a refusal.
+    /// Negative control: the owner treats a lost response as a refusal.
     asks_once: bool,
-    /// What another has parked since is taken too.
+    /// Negative control: takeovers also accept a LUN that another node has parked in the meantime.
     any_parked: bool,
 }
 
@@ -57,11 +57,11 @@ enum Event {
     },
     Work,
     Fault,
-    /// There are no more faults.
+    /// Fault injection ends.
     Settle,
-    /// Everything should be answered.
+    /// Liveness deadline: all writes must have completed.
     Late,
-    /// From the owner to a helper: it is to claim the unit, a request, and that nothing more comes.
+    /// Owner to helper: claim the LUN (`Asked`), execute a request (`Forwarded`), or stop helping (`Left`).
     Asked {
         helper: usize,
         link: u64,
@@ -77,7 +77,8 @@ enum Event {
         helper: usize,
         link: u64,
     },
-    /// And back.
+    /// Helper to owner: the claim's result (`Told`), a request's result (`Replied`), or a disconnect
+    /// (`Broken`).
     Told {
         link: u64,
         result: Result<Continued, Refusal>,
@@ -112,14 +113,14 @@ enum What {
     Aborted,
 }
 
-/// A node: its claim, and the requests that it carries out under it, as `block::claimed` does.
+/// A node's claim, and the requests that it executes under it, as the claim driver does.
 struct Node {
     machine: Machine,
     requests: BTreeMap<RequestId, Request>,
     aborting: bool,
-    /// The connection to the owner that it helps.
+    /// A helper's connection to the owner.
     link: u64,
-    /// Whose claim it is to continue.
+    /// The key of the claim to take over.
     over: Option<Key>,
     leaving: bool,
 }
@@ -174,7 +175,7 @@ fn run(plan: Plan, seed: u64) -> Findings {
 }
 
 impl World {
-    /// The owner's time.
+    /// The owner's clock.
     fn time(&self) -> Duration {
         self.sim.clock(OWNER)
     }
@@ -206,7 +207,7 @@ impl World {
                 Some(News::Connected { node }) => {
                     let this = &mut self.nodes[node];
                     this.aborting = false;
-                    // The login has ended what was under way.
+                    // The login ended all in-flight commands.
                     this.requests.values_mut().for_each(|request| request.sent = false);
                     this.machine.connected();
                 }
@@ -244,7 +245,7 @@ impl World {
                     owner.asked(result, now);
                     if let Way::Through(_) = owner.way() {
                         self.sim.found.count("redirected");
-                        // Whoever waited for them waits for the helper now.
+                        // The owner's pending requests now go to the helper.
                         self.nodes[OWNER].requests.clear();
                     }
                 }
@@ -258,7 +259,7 @@ impl World {
             Event::Broken { link } => {
                 let now = self.time();
                 if let (true, Some(owner)) = (link == self.links, &mut self.owner) {
-                    // What is still on its way there never comes.
+                    // Messages in transit on the old link are lost.
                     self.links += 1;
                     if let Way::Asking(_) = owner.way() {
                         self.sim.found.count("answers lost");
@@ -280,7 +281,7 @@ impl World {
         }
     }
 
-    /// What a node does now and then.
+    /// A node's periodic work.
     fn watch(&mut self, node: usize) {
         let this = &mut self.nodes[node];
         let (reaches, phase) = (self.san.ports[node].session.is_some(), this.machine.phase());
@@ -293,7 +294,7 @@ impl World {
         }
     }
 
-    /// Takes the unit from whoever has it, and leaves it after a while.
+    /// Takes over the LUN from its current holder, and later parks it.
     fn rival(&mut self, free: bool, phase: Phase) {
         let leaves = self.sim.random.one_in(5);
         let rival = &mut self.nodes[RIVAL];
@@ -311,7 +312,7 @@ impl World {
         }
     }
 
-    /// What the node daemon decides for the owner.
+    /// Chooses the owner's route, as the node daemon does.
     fn decide(&mut self, reaches: bool, free: bool) {
         let helper = config(1 + self.sim.random.index(2), None).node;
         let Some(owner) = &mut self.owner else {
@@ -367,7 +368,8 @@ impl World {
                 self.sim.pause(node, until, false);
             }
             _ => {
-                // The connection to the helper breaks; each side hears of it when it does. One that has not answered keeps the unit.
+                // The link to the helper breaks, and each side notices independently. A helper that has not
+                // responded yet keeps the LUN.
                 let (link, way) = (self.links, self.owner.as_ref().map(Owner::way));
                 if let Some(Way::Asking(_) | Way::Through(_) | Way::Draining(_)) = way {
                     self.sim.reach(OWNER, 0..50 * MS, Event::Broken { link });
@@ -381,12 +383,12 @@ impl World {
         self.sim.at(20 * MS..520 * MS, Event::Fault);
     }
 
-    /// A helper is asked to claim the unit in the owner's stead.
+    /// Handles the request that a helper claim the LUN on the owner's behalf.
     fn help(&mut self, helper: usize, link: u64, over: Key) {
         let this = &mut self.nodes[helper];
         let free = matches!(this.machine.phase(), Phase::Idle | Phase::Lost);
         if !free && this.over == Some(over) {
-            // It says again what it has said, or says it here when it has the claim.
+            // A repeated request: resend the result, or send it on this link once the claim completes.
             this.link = link;
             if let (Some(key), true) = (this.machine.key(), this.machine.phase() != Phase::Claiming) {
                 let next = Continued { key, quiet: Duration::MAX };
@@ -394,7 +396,7 @@ impl World {
             }
             return;
         }
-        // The owner knows of the claim, and asks for the next one.
+        // The owner already knows this claim and wants its successor, so park it.
         this.leaving |= this.machine.key() == Some(over);
         if !free || self.san.ports[helper].session.is_none() || !this.requests.is_empty() {
             let result = Err(Refusal::Unreachable("busy".into()));
@@ -404,7 +406,7 @@ impl World {
         self.go_on(helper, over);
     }
 
-    /// Claims the unit from the holder of `over`, as `node::storage` does.
+    /// Takes over the LUN from the holder of `over`, as `node::storage` does.
     fn go_on(&mut self, node: usize, over: Key) {
         let evidence = Evidence::Cluster { reason: "its owner is there".into() };
         let departure = Departure::new(over, evidence);
@@ -412,7 +414,7 @@ impl World {
         self.nodes[node].machine.take_over(&departure).unwrap();
     }
 
-    /// Does what the owner's machine wants.
+    /// Executes the outputs of the owner's state machine.
     fn drive(&mut self) {
         if self.sim.is_silent(OWNER, 0) {
             return;
@@ -584,7 +586,7 @@ impl World {
         }
     }
 
-    /// A node has carried out a request.
+    /// Delivers a request's result to the owner.
     fn reply(&mut self, node: usize, id: RequestId, way: WayId, answer: Answer) {
         let now = self.time();
         if node == OWNER {
@@ -635,7 +637,7 @@ impl World {
         }
     }
 
-    /// The oracle.
+    /// The oracle: checks a write that reaches the medium.
     fn wrote(&mut self, block: u64, data: &Bytes) {
         if block >= DATA_BLOCKS {
             return;
@@ -654,24 +656,24 @@ impl World {
 }
 
 #[test]
-fn an_owner_without_a_path_goes_on_through_others_and_no_request_fails() {
+fn redirected_io_fails_no_request() {
     let total = hold("redirected requests", "of an owner alone", [20, 15_000], |seed| run(PLAN, seed));
     assert!(["redirected", "returned", "acknowledged"].into_iter().all(|what| total[what] > 0), "{total}");
 }
 
 #[test]
-fn who_takes_the_unit_over_shuts_out_the_owner_and_its_helpers_alike() {
+fn takeover_fences_owner_and_helpers() {
     let plan = Plan { rival: true, ..PLAN };
     let total = hold("redirected requests", "and a takeover", [20, 15_000], |seed| run(plan, seed));
     assert!(total["refused"] > 0, "{total}");
 }
 
 #[test]
-fn every_safeguard_of_redirected_requests_that_is_taken_away_is_missed() {
+fn redirection_needs_its_safeguards() {
     let title = "redirected requests: runs until the oracle misses a safeguard";
     let no_fence = Plan { sabotage: Sabotage { no_drain: true, no_reset: true, ..NONE }, ..PLAN };
     missed(title, "a helper does not end what the owner has under way", "P2", |seed| run(no_fence, seed));
-    // Whoever takes only what its owner has left finds nothing that others had in between: one defence hides the other.
+    // Disable both checks: taking over only from the owner's own key would mask the missing epoch check.
     let trusting = Plan { rival: true, trusts_any_epoch: true, any_parked: true, ..PLAN };
     missed(title, "an owner goes on after another had the unit", "P1", |seed| run(trusting, seed));
     let hasty = Plan { asks_once: true, ..PLAN };

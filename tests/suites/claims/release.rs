@@ -16,7 +16,7 @@ fn event(outcome: Outcome) -> Value {
 }
 
 #[test]
-fn a_parked_lun_is_released_as_the_conflict_message_says() {
+fn parked_lun_can_be_released() {
     let rig = Rig::new();
     assert_eq!(event(rig.run(2, &["--release", "--json"])), json!({ "event": "released", "changed": false }));
     for flags in [&["--mode", "exclusive"], &["--mode", "shared"], &["--layout", "last-mib"]] {
@@ -33,7 +33,7 @@ fn a_parked_lun_is_released_as_the_conflict_message_says() {
 }
 
 #[test]
-fn a_lun_in_use_is_released_only_by_force() {
+fn releasing_held_lun_needs_force() {
     for mode in ["exclusive", "shared"] {
         let rig = Rig::new();
         let mut owner = rig.start(1, &["--mode", mode]);
@@ -50,7 +50,7 @@ fn a_lun_in_use_is_released_only_by_force() {
 }
 
 #[test]
-fn releasing_the_lun_of_another_cluster_needs_its_tag() {
+fn release_needs_matching_cluster_tag() {
     let rig = Rig::new();
     rig.run(1, &["--cluster", "beef", "--", "true"]).expect_success();
     let refused = rig.run(2, &["--release"]);
@@ -60,7 +60,7 @@ fn releasing_the_lun_of_another_cluster_needs_its_tag() {
 }
 
 #[test]
-fn a_last_mib_lun_keeps_its_layout_until_it_is_migrated() {
+fn layout_is_kept_until_migration() {
     let rig = Rig::new();
     assert_eq!(rig.status()["layout"], Value::Null);
     rig.run(1, &["--layout", "last-mib", "--", "true"]).expect_success();

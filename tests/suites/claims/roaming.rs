@@ -1,4 +1,4 @@
-//! Nodes that log in at any of the target's ports, and paths that stall with commands in them.
+//! Simulates path failover: nodes log in at any target port, and paths stall with commands in flight.
 
 use lunkeep_common::scsi::persistent::{BasicList, TransportId};
 use lunkeep_initiator::cluster::claim::{Answer, Command, Machine, Phase, Registrations};
@@ -12,11 +12,11 @@ use super::{Event, World};
 /// How nodes change their path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) enum Paths {
-    /// As the machine says.
+    /// As the state machine directs.
     Safely,
-    /// A control: they register on each new session without checking that they are still registered.
+    /// Negative control: register on each new session without checking that the node is still registered.
     RegisteringBlindly,
-    /// A control: they leave the old path registered.
+    /// Negative control: leave the old path registered.
     WithoutEviction,
 }
 
@@ -39,7 +39,7 @@ impl World {
         }
     }
 
-    /// A node has a new session.
+    /// Handles a node's new session.
     pub(super) fn enter_path(&mut self, node: usize) {
         let Some(paths) = self.paths(node) else { return };
         let (this, relative) = (&mut self.nodes[node], port(self.san.ports[node].path).relative);
@@ -63,7 +63,8 @@ impl World {
         }
     }
 
-    /// One time in `one_in`, a node's path stalls in one direction. The node usually gives up the session before it recovers.
+    /// With probability 1/`one_in`, stalls a node's path in one direction. The node usually abandons the
+    /// session before it recovers.
     pub(super) fn stall(&mut self, node: usize, one_in: u64) {
         if self.paths(node).is_none() || self.settled.is_some() || !self.sim.random.one_in(one_in) {
             return;

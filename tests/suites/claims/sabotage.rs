@@ -1,26 +1,26 @@
-//! Safeguards, each of which can be taken away.
+//! Switches that disable safeguards, for negative controls.
 
-/// What is taken away; nothing by default.
+/// The disabled safeguards. The default disables none.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sabotage {
-    /// A change of reservations does not wait for what it shuts out.
+    /// A reservation change does not wait for the I/O that it fences.
     pub(super) no_drain: bool,
     /// LOGICAL UNIT RESET does nothing.
     pub(super) no_reset: bool,
     /// Reservations do not survive a restart of the target.
     pub(super) forgets_reservations: bool,
-    /// A login does not end what the node's earlier session has on the medium.
+    /// A login does not wait for the I/O of the node's previous session.
     pub(super) login_leaves_tasks: bool,
-    /// A write without an answer is sent again while the first may be under way.
+    /// An unacknowledged write is resent while the original may still be in flight.
     pub(super) no_abort_before_resend: bool,
-    /// A node that claims anew still sends the writes of its earlier claim.
+    /// A node resends the writes of its previous claim under a new claim.
     pub(super) keeps_old_writes: bool,
-    /// A node leaves by RELEASE.
+    /// A node gives up the LUN with RELEASE instead of parking it.
     pub(super) leaves_by_release: bool,
-    /// An attempt whose outcome is unknown is unregistered first.
+    /// A node unregisters after an attempt with an unknown outcome.
     pub(super) unregisters_unknown: bool,
     /// There is no claim record.
     pub(super) no_record: bool,
-    /// A node goes on writing, permit or not, until it claims anew.
+    /// A node keeps writing without a permit until it starts a new claim.
     pub(super) ignores_permits: bool,
 }

@@ -1,5 +1,5 @@
-//! The way between nodes and their target: sessions that end and come back, commands and answers that take their time, a medium that is slow, and a
-//! person with an administrator's tools.
+//! The simulated storage network: sessions that end and reconnect, message latency, a slow medium, and
+//! administrator commands.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use lunkeep_tests::simulation::{MS, Simulation};
 
 use super::target::{Ask, Effect, OPERATOR, PER_PORT, Sampled, Target};
 
-/// What happens on the way, and at the target.
+/// Network and target events.
 #[derive(Debug)]
 pub(super) enum Wire {
-    /// A node looks whether it has a session.
+    /// A node checks its session, and logs in if it has none.
     Look {
         node: usize,
     },
@@ -34,7 +34,7 @@ pub(super) enum Wire {
         tag: u64,
         completion: Option<Completion>,
     },
-    /// A node waits no longer for an answer.
+    /// A command times out.
     Limit {
         node: usize,
         tag: u64,
@@ -59,13 +59,13 @@ pub(super) enum Wire {
     },
 }
 
-/// What a node hears of it. `W` says what a command was for.
+/// Events delivered to a node. `W` is the purpose of a command.
 pub(super) enum News<W> {
-    /// It has a new session.
+    /// The node has a new session.
     Connected {
         node: usize,
     },
-    /// The target has ended its session.
+    /// The target ended the node's session.
     Ended {
         node: usize,
     },
@@ -74,42 +74,42 @@ pub(super) enum News<W> {
         what: W,
         completion: Option<Completion>,
     },
-    /// An answer has not come.
+    /// A command timed out.
     Late {
         node: usize,
         tag: u64,
     },
 }
 
-/// What only the oracle sees.
+/// Events for the oracle.
 pub(super) enum Seen {
     Wrote {
         block: u64,
         data: Bytes,
     },
-    /// A read was answered.
+    /// A read completed.
     Read(Sampled),
 }
 
-/// How long things take.
+/// Latency parameters.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
-    /// The longest operation of the medium while that is slow.
+    /// Maximum latency of the medium during a slow period.
     pub(super) slowest: u64,
-    /// At other times one in so many is late, by so much.
+    /// At other times, one in `.0` operations is delayed by up to `.1`.
     pub(super) late: (u64, u64),
     /// How long a fence waits for the medium.
     pub(super) drain: u64,
 }
 
-/// A node's end of the way.
+/// A node's connection state.
 pub(super) struct Port<W> {
     pub(super) session: Option<u64>,
     /// The target port of the session, or of the next login.
     pub(super) path: usize,
     logging_in: bool,
     pub(super) cut_until: u64,
-    /// What has no answer yet.
+    /// Outstanding commands, by tag.
     pub(super) asked: BTreeMap<u64, W>,
 }
 
@@ -118,10 +118,10 @@ pub(super) struct San<W> {
     pub(super) ports: Vec<Port<W>>,
     pub(super) slow_until: u64,
     pub(super) pace: Pace,
-    /// When the last message of a session arrives, in both directions: they keep their order.
+    /// Arrival time of the last message, per session and direction. It keeps messages in order.
     last: BTreeMap<(u64, bool), u64>,
     tags: u64,
-    /// What a person sends after the next login.
+    /// Commands that the administrator sends after the next login.
     errands: Vec<Ask>,
 }
 
@@ -134,20 +134,20 @@ impl<W> San<W> {
         Self { target, ports, slow_until: 0, pace, last, tags: 0, errands: Vec::new() }
     }
 
-    /// A node has started, and knows of no session.
+    /// Resets the connection state of a node that has just started.
     pub(super) fn start<E: From<Wire>>(&mut self, sim: &mut Simulation<E>, node: usize) {
         self.disconnect(node);
         self.ports[node].logging_in = false;
         sim.own(node, 0..20 * MS, Wire::Look { node });
     }
 
-    /// A node has no session any more. What it had asked for by then; nothing when it had none.
+    /// Drops a node's session. Returns its outstanding commands, or `None` if it had no session.
     pub(super) fn disconnect(&mut self, node: usize) -> Option<BTreeMap<u64, W>> {
         let port = &mut self.ports[node];
         port.session.take().map(|_| std::mem::take(&mut port.asked))
     }
 
-    /// A node sends something, if it has a session. The number of the answer.
+    /// Sends a command and returns its tag, or `None` if the node has no session.
     pub(super) fn ask<E: From<Wire>>(
         &mut self,
         sim: &mut Simulation<E>,
@@ -168,7 +168,7 @@ impl<W> San<W> {
         tag
     }
 
-    /// Time to the other end.
+    /// Picks the transit time of a message.
     fn hop<E>(&mut self, sim: &mut Simulation<E>, session: u64, up: bool) -> u64 {
         let late = sim.random.one_in(100);
         let arrives = sim.now + 50 + sim.random.below(if late { 50 * MS } else { 200 });
@@ -177,7 +177,7 @@ impl<W> San<W> {
         *last - sim.now
     }
 
-    /// What a node sends from now on, or what it is sent, arrives no earlier than `until`.
+    /// Delays a node's outgoing (`up`) or incoming messages until `until`.
     pub(super) fn stall(&mut self, node: usize, up: bool, until: u64) {
         if let Some(session) = self.ports[node].session {
             let last = self.last.entry((session, up)).or_default();
@@ -185,7 +185,7 @@ impl<W> San<W> {
         }
     }
 
-    /// A person logs in and sends this.
+    /// Logs in as the administrator and sends `errands`.
     pub(super) fn operate(&mut self, errands: Vec<Ask>) {
         if self.target.up {
             self.errands = errands;
@@ -193,7 +193,7 @@ impl<W> San<W> {
         }
     }
 
-    /// The target loses its power for so long.
+    /// Cuts the target's power for `time`.
     pub(super) fn crash<E: From<Wire>>(&mut self, sim: &mut Simulation<E>, time: u64) {
         if !self.target.up {
             return;
@@ -207,7 +207,7 @@ impl<W> San<W> {
         sim.at(time, Wire::TargetUp);
     }
 
-    /// Everything is reached again, and in time.
+    /// Ends all outages and slowdowns.
     pub(super) fn heal<E: From<Wire>>(&mut self, sim: &mut Simulation<E>) {
         self.slow_until = 0;
         self.ports.iter_mut().for_each(|port| port.cut_until = 0);
@@ -216,12 +216,12 @@ impl<W> San<W> {
         }
     }
 
-    /// Lets something happen, and gives what a node hears of it.
+    /// Processes an event, and returns the resulting notification for a node, if any.
     pub(super) fn happen<E: From<Wire>>(&mut self, sim: &mut Simulation<E>, wire: Wire) -> Option<News<W>> {
         match wire {
             Wire::Look { node } => {
                 let port = &mut self.ports[node];
-                // A login without an answer is tried again after a while.
+                // An unanswered login is eventually retried.
                 let wants = port.session.is_none() && (!port.logging_in || sim.random.one_in(8));
                 if wants && port.cut_until <= sim.now {
                     port.logging_in = true;
@@ -232,7 +232,7 @@ impl<W> San<W> {
             Wire::Login { endpoint } if self.target.up => self.target.login(endpoint),
             Wire::LoggedIn { node, session } => {
                 let port = &mut self.ports[node];
-                // A login that another has overtaken is a connection that was closed.
+                // Ignore a login that a later one has superseded: its connection is closed.
                 let is_current = self.target.has_session(node + port.path * PER_PORT, session);
                 if port.logging_in && port.cut_until <= sim.now && is_current {
                     (port.logging_in, port.session) = (false, Some(session));
@@ -259,7 +259,7 @@ impl<W> San<W> {
         None
     }
 
-    /// Sets going what the target does now, and gives what the oracle judges.
+    /// Schedules the target's pending effects, and returns the events for the oracle.
     pub(super) fn settle<E: From<Wire>>(&mut self, sim: &mut Simulation<E>) -> Vec<Seen> {
         let (mut seen, boot) = (Vec::new(), self.target.boot);
         for effect in self.target.effects() {

@@ -1,4 +1,4 @@
-//! Simulations of path failover and of LUNs that change, each with its controls.
+//! Simulations of path failover and of LUN changes, each with negative controls.
 
 use lunkeep_tests::simulation::runs::{hold, missed};
 
@@ -12,7 +12,7 @@ fn with_paths(paths: Paths) -> Variant {
 }
 
 #[test]
-fn claims_move_between_target_ports_in_every_phase() {
+fn path_failover_works_in_every_phase() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(plan, with_paths(Paths::Safely), seed);
         let total = hold("claims with path failover", name, [40, 10_000], run);
@@ -46,7 +46,7 @@ fn with_layouts(released: usize, without: Option<Safeguard>) -> Variant {
 }
 
 #[test]
-fn whole_disk_claims_survive_clear_grow_reset_and_nodes_of_the_previous_release() {
+fn whole_disk_claims_survive_faults() {
     for (name, plan, released) in [
         ("exclusive", EXCLUSIVE, 0),
         ("exclusive, mixed", EXCLUSIVE, 1),

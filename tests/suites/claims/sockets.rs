@@ -1,4 +1,4 @@
-//! Claims over real sessions: nodes of this process against a target of its own, and against tgt.
+//! Claims over real sessions: in-process nodes against `lunkeep-target` and against tgt.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ struct Place {
     lun: u16,
 }
 
-/// Tests may run beside each other in one process, and no two have the same port.
+/// Tests may share a process, so each needs a unique initiator port.
 fn identity(place: &Place, node: u16) -> Identity {
     let name = format!("iqn.2026-11.org.example:node{node}-{}", place.portal.port()).parse().unwrap();
     Identity { name, isid: Isid([0x80, 0, 0, 0, 0, u8::try_from(node).unwrap()]) }
@@ -98,7 +98,7 @@ fn with_target(test: impl AsyncFnOnce(Place, Target)) {
 }
 
 #[test]
-fn a_unit_is_claimed_parked_and_claimed_by_the_next_node_without_a_proof() {
+fn parked_lun_needs_no_takeover() {
     with_target(async |place, target| {
         let (first, second) = (open(&place, 1, EXCLUSIVE).await, open(&place, 2, EXCLUSIVE).await);
         refused(first.submit(write(3, 7)).await);
@@ -118,7 +118,7 @@ fn a_unit_is_claimed_parked_and_claimed_by_the_next_node_without_a_proof() {
 }
 
 #[test]
-fn an_owner_that_was_taken_over_is_refused_by_the_target_and_told() {
+fn preempted_owner_is_fenced_and_notified() {
     with_target(async |place, target| {
         let (first, second) = (open(&place, 1, EXCLUSIVE).await, open(&place, 2, EXCLUSIVE).await);
         let mut events = first.claim_events();
@@ -127,7 +127,8 @@ fn an_owner_that_was_taken_over_is_refused_by_the_target_and_told() {
         assert_eq!(second.take_over(proof(victim)).await.unwrap(), 2);
         second.submit(write(0, 2)).await.unwrap();
 
-        // Whether its own command or its look comes first, the owner learns of it and nothing of it lands.
+        // The old owner detects the takeover through its write or its periodic check. Either way, the write
+        // does not land.
         refused(first.submit(write(0, 1)).await);
         let lost = wait_for(&mut events, |event| matches!(event, Event::Lost(_))).await;
         assert!(matches!(lost, Event::Lost(Loss::Preempted { .. })), "{lost:?}");
@@ -139,16 +140,18 @@ fn an_owner_that_was_taken_over_is_refused_by_the_target_and_told() {
 }
 
 #[test]
-fn a_claim_outlives_its_session_and_so_do_its_requests() {
+fn claim_survives_session_loss() {
     with_target(async |place, target| {
         let first = open(&place, 1, EXCLUSIVE).await;
         let mut events = first.claim_events();
         assert_eq!(first.acquire().await.unwrap(), 1);
-        // Another login of the same port ends the session; the claim's next one ends that.
+        // A second login from the same initiator port ends the claim's session, and the claim's reconnect
+        // ends the second.
         let portal = place.portal.to_string().parse().unwrap();
         let target_name = place.target.parse().unwrap();
         let rival = Initiator::new(Config::new(identity(&place, 1)).unwrap());
-        // A target that ends five sessions in a row is given up, and a round may end two: the claim can be back before the rival is in.
+        // The initiator gives up after five short sessions in a row. A round can end two, because the claim
+        // may reconnect before the rival has logged in.
         for byte in 1..=2 {
             let writes: Vec<_> = (0..32).map(|block| first.submit(write(block, byte))).collect();
             let session = rival.login(&portal, &target_name).await.unwrap();
@@ -166,7 +169,7 @@ fn a_claim_outlives_its_session_and_so_do_its_requests() {
 }
 
 #[test]
-fn of_many_nodes_that_claim_a_unit_at_once_one_owns_it() {
+fn concurrent_claims_have_one_winner() {
     with_target(async |place, target| {
         let mut nodes = Vec::new();
         for node in 1..=8 {
@@ -189,7 +192,7 @@ fn of_many_nodes_that_claim_a_unit_at_once_one_owns_it() {
 }
 
 #[test]
-fn a_claim_is_left_under_load_with_every_write_done_or_refused_as_a_whole() {
+fn handover_completes_pending_writes() {
     with_target(async |place, target| {
         let (first, second) = (open(&place, 1, EXCLUSIVE).await, open(&place, 2, EXCLUSIVE).await);
         first.acquire().await.unwrap();
@@ -202,7 +205,7 @@ fn a_claim_is_left_under_load_with_every_write_done_or_refused_as_a_whole() {
         };
         let writes: Vec<_> = (0..100).map(|block| first.submit(write(block, 9))).collect();
         first.hand_over(successor).await.unwrap();
-        // What came before the hand-over is done: it fails no request.
+        // Writes submitted before the handover all succeed.
         for write in writes {
             write.await.unwrap();
         }
@@ -220,7 +223,7 @@ fn a_claim_is_left_under_load_with_every_write_done_or_refused_as_a_whole() {
 }
 
 #[test]
-fn a_unit_that_moves_again_and_again_under_load_fails_no_request() {
+fn repeated_moves_fail_no_request() {
     with_target(async |place, target| {
         let nodes = [open(&place, 1, EXCLUSIVE).await, open(&place, 2, EXCLUSIVE).await];
         nodes[0].acquire().await.unwrap();
@@ -249,7 +252,7 @@ fn a_unit_that_moves_again_and_again_under_load_fails_no_request() {
 }
 
 #[test]
-fn a_shared_unit_has_locks_and_who_is_fenced_can_neither_write_nor_lock() {
+fn fenced_node_cannot_write_or_lock() {
     with_target(async |place, target| {
         let shared = |incarnation| Mode::Shared { incarnation };
         let (first, second) = (open(&place, 1, shared(11)).await, open(&place, 2, shared(22)).await);
@@ -259,7 +262,7 @@ fn a_shared_unit_has_locks_and_who_is_fenced_can_neither_write_nor_lock() {
 
         let (ours, theirs) = (first.locks(), second.locks());
         assert_eq!(ours.blocks() * BLOCK, Layout::RESERVED_LEN - BLOCK);
-        // The next node expects to find nobody's locks, and finds some.
+        // The second node expects an empty bucket, so its COMPARE AND WRITE miscompares.
         let block = |version| match version {
             0 => Bytes::from(vec![0; usize::try_from(BLOCK).unwrap()]),
             version => Bucket { version, entries: Vec::new() }.encode(ours.block_len()).unwrap().into(),
@@ -279,7 +282,7 @@ fn a_shared_unit_has_locks_and_who_is_fenced_can_neither_write_nor_lock() {
         refused(theirs.compare_and_write(last, block(1), block(2)).await.map(|()| Bytes::new()));
         refused(second.submit(write(1, 3)).await);
         assert_eq!((first_byte(&first, 1).await, first.keys().await.unwrap().len()), (2, 1));
-        // Fencing it again finds nothing to do.
+        // Fencing is idempotent.
         first.fence(proof(victim)).await.unwrap();
         drop((first, second));
         target.stop();
@@ -287,7 +290,7 @@ fn a_shared_unit_has_locks_and_who_is_fenced_can_neither_write_nor_lock() {
 }
 
 #[test]
-fn a_unit_without_fua_is_claimed_with_a_record_that_is_flushed() {
+fn record_is_flushed_without_fua() {
     with_target(async |place, target| {
         let (liar, sent) = Liar::without_fua(place.portal);
         let node = open(&Place { portal: liar.portal(), ..place }, 1, EXCLUSIVE).await;

@@ -1,4 +1,4 @@
-//! Whom a standby does not replace, and what happens to the command of an owner that it does replace.
+//! When a standby must not take over, and how a replaced owner's command is stopped.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -40,7 +40,7 @@ async fn open(rig: &Rig, node: u8) -> Claimed {
 }
 
 #[test]
-fn heartbeats_continue_with_a_full_command_window_and_during_a_slow_final_flush() {
+fn heartbeats_continue_during_slow_io() {
     let rig = Rig::new();
     let delay = |operation, times| {
         let millis = LONG.as_millis().to_string();
@@ -79,7 +79,7 @@ fn heartbeats_continue_with_a_full_command_window_and_during_a_slow_final_flush(
 }
 
 #[test]
-fn a_closed_standby_stops_waiting() {
+fn closed_standby_stops_waiting() {
     let rig = Rig::new();
     Runtime::new().unwrap().block_on(async {
         let (owner, standby) = (open(&rig, 1).await, open(&rig, 2).await);
@@ -97,7 +97,7 @@ fn a_closed_standby_stops_waiting() {
 }
 
 #[test]
-fn a_loaded_owner_survives_a_stopped_standby_and_a_stopped_or_killed_target() {
+fn owner_survives_standby_and_target_outages() {
     let (mut rig, runtime) = (Rig::new(), Runtime::new().unwrap());
     let mut owner = rig.start(1, &["--standby", "--patience", "120"]);
     let device = runtime.block_on(connect(&wait_for(&owner, "claimed"))).unwrap();
@@ -130,7 +130,7 @@ fn a_loaded_owner_survives_a_stopped_standby_and_a_stopped_or_killed_target() {
 }
 
 #[test]
-fn a_dead_owner_is_not_replaced_without_heartbeats_or_by_another_cluster() {
+fn takeover_needs_heartbeats_and_same_cluster() {
     let cases = [(&[][..], false), (&["--standby", "--cluster", "beef"], true)].map(|(flags, heartbeat)| {
         let rig = Rig::new();
         let mut owner = rig.start(1, flags);
@@ -170,7 +170,7 @@ fn wait_for_end_of(process: i32) {
 }
 
 #[test]
-fn the_command_does_not_outlive_a_killed_owner() {
+fn command_dies_with_killed_owner() {
     let rig = Rig::new();
     let (mut owner, child) = owner_with_child(&rig, &rig.target.url(0), &[]);
     owner.kill();
@@ -181,7 +181,7 @@ fn the_command_does_not_outlive_a_killed_owner() {
 }
 
 #[test]
-fn an_owner_that_is_cut_off_is_replaced_and_stops_its_command() {
+fn isolated_owner_stops_its_command() {
     let rig = Rig::new();
     let relay = CutRelay::to(rig.target.portal());
     let url = rig.target.url(0).replace(&rig.target.portal().to_string(), &relay.portal().to_string());

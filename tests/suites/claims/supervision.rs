@@ -128,7 +128,7 @@ fn grace_or_second_signal_kills_the_tree() {
 }
 
 #[test]
-fn leftovers_end_before_the_holder() {
+fn descendants_end_before_holder() {
     let script = format!("{STUBBORN} until [ -e go ]; do sleep 0.02; done; exit 3");
     each(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 0"), &script);
@@ -140,7 +140,7 @@ fn leftovers_end_before_the_holder() {
 }
 
 #[test]
-fn lock_is_held_while_leftovers_run() {
+fn lock_is_held_while_descendants_run() {
     let rig = Rig::new();
     let mut holder = start(&rig, "lock name --grace 600", &format!("{STUBBORN} exit 3"));
     let workers = workers(&holder);
@@ -186,7 +186,7 @@ fn process_group_dies_with_holder_and_supervisor() {
     kill_process(supervisor, Signal::KILL).unwrap();
     holder.kill();
     wait_until_dead(&[pid(&holder, "shell"), pid(&holder, "member")]);
-    // The control for the other tests: without a supervisor these escape.
+    // Control for the other tests: without a supervisor, these workers survive.
     workers.into_iter().for_each(|worker| kill_process(worker, Signal::KILL).unwrap());
 }
 
@@ -222,7 +222,7 @@ fn tree_ends_while_holder_is_stopped() {
 }
 
 #[test]
-fn cut_off_lock_stops_its_command() {
+fn isolated_lock_stops_its_command() {
     each([3, 600], |rig, limit| {
         let words = format!("lock name --path-timeout {limit} --grace 0");
         let (mut holder, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
@@ -271,7 +271,7 @@ fn self_fence_precedes_the_successor() {
 }
 
 #[test]
-fn self_fence_needs_a_standby_with_a_command() {
+fn self_fence_needs_standby_and_command() {
     let rig = Rig::new();
     for flags in [
         "--self-fence -- true",

@@ -20,7 +20,7 @@ const BLOCKS: usize = 8;
 struct Owner {
     process: Daemon,
     epoch: usize,
-    /// Each returns the last number that was acknowledged for its block.
+    /// Each task returns the last sequence number acknowledged for its block.
     writers: Vec<JoinHandle<u64>>,
     acknowledged: Arc<AtomicU64>,
 }
@@ -133,11 +133,11 @@ fn take_over(rounds: usize, timeout: &str) {
 }
 
 #[test]
-fn competing_standbys_with_fast_timers_lose_no_write_and_admit_no_stale_one() {
+fn takeovers_are_safe_with_fast_timers() {
     take_over(if full() { 200 } else { 6 }, "0.3");
 }
 
 #[test]
-fn competing_standbys_with_default_timers_lose_no_write_and_admit_no_stale_one() {
+fn takeovers_are_safe_with_default_timers() {
     take_over(if full() { 20 } else { 2 }, "2");
 }

@@ -1,4 +1,4 @@
-//! The target of the simulation: the real device server over a medium whose operations take time, and sessions that end.
+//! The simulated target: the real device server, with simulated sessions and a medium that has latency.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +18,12 @@ use lunkeep_target::device::{
 use super::sabotage::Sabotage;
 
 pub(super) const BLOCK_LEN: u32 = 512;
-/// The number of a person's session, beside those of nodes.
+/// The administrator's node number.
 pub(super) const OPERATOR: usize = 200;
-/// Target ports. Sessions are kept by endpoint: a node's number at the first port, and this much more at each next one.
+/// Number of target ports. Sessions are keyed by endpoint, which is `node + port * PER_PORT`.
 pub(super) const PORTS: usize = 3;
 pub(super) const PER_PORT: usize = 1000;
-/// Blocks of data, before those that claims reserve.
+/// Number of data blocks before the area that claims reserve.
 pub(super) const DATA_BLOCKS: u64 = 6;
 /// The first block of the metadata area.
 pub(super) const AREA: u64 = Layout::METADATA_OFFSET / BLOCK_LEN as u64;
@@ -38,22 +38,23 @@ pub(super) enum Ask {
         epoch: u32,
     },
     Reset,
-    /// ABORT TASK SET: what of the node is still under way, aborted or not, is over when this is answered.
+    /// ABORT TASK SET. When it completes, none of the node's commands is in flight, including those aborted
+    /// earlier.
     Abort,
 }
 
-/// What the target does that takes time, or that others see.
+/// Actions of the target that take time or are visible outside it.
 #[derive(Debug)]
 pub(super) enum Effect {
-    /// An operation has begun.
+    /// A medium operation has started.
     Begun {
         task: TaskId,
     },
-    /// A record is being made durable.
+    /// The reservation state is being persisted.
     Recording {
         task: TaskId,
     },
-    /// A fence waits.
+    /// A fence is waiting for I/O to drain.
     Fencing {
         task: TaskId,
     },
@@ -79,7 +80,8 @@ pub(super) enum Effect {
     },
 }
 
-/// A read that was answered: the epoch under which it was sent, and the highest one that was returned when it looked at the medium.
+/// For a completed read: the epoch under which it was sent, and the highest epoch granted when it read the
+/// medium.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sampled {
     pub(super) epoch: u32,
@@ -93,7 +95,8 @@ enum Then {
     Answer { session: u64, tag: u64 },
 }
 
-/// Whether a person has cleared the unit: until somebody has it again the target refuses nobody, and no promise was made.
+/// Whether an administrator has sent CLEAR. Until the LUN is reserved again, the target accepts all I/O and
+/// no guarantee applies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cleared {
     No,
@@ -108,34 +111,35 @@ struct Asked {
     sampled: Option<Sampled>,
 }
 
-/// What COMPARE AND WRITE leaves in a block, of what is there, what was expected and what is new; nothing when they are not the same.
+/// The COMPARE AND WRITE function: takes the block number and the current, expected and new data. Returns the
+/// data to store, or `None` on a miscompare.
 type Swap = fn(u64, &[u8], &[u8], &[u8]) -> Option<Vec<u8>>;
 
 pub(super) struct Target {
     unit: LogicalUnit,
     sabotage: Sabotage,
     pub(super) swap: Swap,
-    /// The highest epoch that was returned.
+    /// The highest epoch granted.
     pub(super) returned: u32,
     cleared: Cleared,
     /// Blocks by which the LUN has grown.
     grown: u64,
     /// The content identifier.
     pub(super) content: u64,
-    /// It has a metadata area, and it guards a whole-disk LUN against release 0.1.0.
+    /// Whether the target has a metadata area, and whether it keeps release 0.1.0 off a whole-disk LUN.
     claims: (bool, bool),
     durable: Record,
     pub(super) boot: u32,
     pub(super) up: bool,
     blocks: BTreeMap<u64, Bytes>,
     running: BTreeMap<TaskId, MediaOp>,
-    /// Operations that go on although the device server was told that they have ended.
+    /// Operations that are still running although they were reported to the device server as complete.
     ghosts: BTreeMap<TaskId, MediaOp>,
     recording: BTreeMap<TaskId, Option<Record>>,
     waits: Vec<(BTreeSet<TaskId>, Then)>,
     asked: BTreeMap<TaskId, Asked>,
     sessions: BTreeMap<usize, u64>,
-    /// Operations of nodes' earlier sessions that were waited for.
+    /// Per endpoint, the operations of earlier sessions that a login waits for.
     leftovers: BTreeMap<usize, BTreeSet<TaskId>>,
     last_session: u64,
     last_task: u64,
@@ -225,7 +229,7 @@ impl Target {
         self.sessions.get(&endpoint) == Some(&session)
     }
 
-    /// What has begun or ended since the last time.
+    /// Takes the effects since the last call.
     pub(super) fn effects(&mut self) -> Vec<Effect> {
         let is_reserved = self.unit.reservation_record().reservation.is_some();
         self.cleared = match self.cleared {
@@ -236,7 +240,7 @@ impl Target {
         std::mem::take(&mut self.effects)
     }
 
-    /// Whether nobody has the unit, since a person has cleared it.
+    /// Whether the LUN is unreserved after an administrator's CLEAR.
     pub(super) fn is_open(&self) -> bool {
         self.cleared == Cleared::Yes
     }
@@ -245,7 +249,7 @@ impl Target {
         format!("{:?}", self.unit.reservation_record().reservation)
     }
 
-    /// The power goes. Each operation under way has landed or never will, as `landed` says.
+    /// Simulates a power loss. `landed` decides whether each in-flight operation takes effect.
     pub(super) fn crash(&mut self, mut landed: impl FnMut() -> bool) {
         for op in std::mem::take(&mut self.running).into_values() {
             if landed() {
@@ -288,7 +292,7 @@ impl Target {
         self.change(MediumChange::Same);
     }
 
-    /// `reset --force`. Does nothing while the medium is busy.
+    /// Simulates `reset --force`. Does nothing while the medium is busy.
     pub(super) fn replace_content(&mut self) -> bool {
         if self.running.is_empty() {
             self.content += 1;
@@ -307,11 +311,11 @@ impl Target {
         self.settle();
     }
 
-    /// A login of an [endpoint](PER_PORT): its earlier session ends first, with all that it had under way.
+    /// Logs in an [endpoint](PER_PORT), after ending its previous session and that session's commands.
     pub(super) fn login(&mut self, node: usize) {
         self.last_session += 1;
         let session = self.last_session;
-        // A login that came before this one may be waiting still.
+        // An earlier login may still be waiting for operations to drain.
         let mut wait = self.leftovers.remove(&node).unwrap_or_default();
         if let Some(old) = self.sessions.remove(&node) {
             self.effects.push(Effect::Ended { node, session: old });
@@ -327,7 +331,7 @@ impl Target {
         self.wait(wait, Then::Login { node, session });
     }
 
-    /// Drops the answers of aborted tasks, and gives those that must be waited for.
+    /// Drops the responses of aborted tasks, and returns the tasks that are still draining.
     fn forget(&mut self, aborted: &Aborted) -> BTreeSet<TaskId> {
         aborted.all().for_each(|task| {
             self.asked.remove(&task.task);
@@ -361,7 +365,7 @@ impl Target {
         }
     }
 
-    /// Something of a session arrives.
+    /// Handles a request from a session.
     pub(super) fn ask(&mut self, session: u64, tag: u64, ask: Ask) {
         match ask {
             Ask::Command { request, epoch } => self.command(session, tag, &request, epoch),
@@ -451,7 +455,7 @@ impl Target {
         }
     }
 
-    /// Says that an operation has ended which goes on.
+    /// Reports an operation as complete while it keeps running, for the `no_drain` control.
     fn haunt(&mut self, task: TaskId) {
         if let Some(op) = self.running.remove(&task) {
             let reply = if let MediaOp::Read { offset, .. } = &op {
@@ -482,7 +486,7 @@ impl Target {
         }
     }
 
-    /// An operation ends.
+    /// Completes a medium operation.
     pub(super) fn media(&mut self, boot: u32, task: TaskId) {
         if boot != self.boot {
             return;
@@ -514,7 +518,7 @@ impl Target {
         self.ended(task);
     }
 
-    /// A fence has waited as long as one may.
+    /// Fails a fence whose drain timeout has expired.
     pub(super) fn drain_limit(&mut self, boot: u32, task: TaskId) {
         let waits = |then: &Then| matches!(then, Then::Fence(fencing) if *fencing == task);
         if boot == self.boot && self.waits.iter().any(|(_, then)| waits(then)) {

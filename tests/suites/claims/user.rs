@@ -1,4 +1,5 @@
-//! What a node of the simulation does: it logs in, runs the machine, and uses the claim as docs/claims.md says that one must.
+//! Behavior of a simulated node: it logs in, runs the state machine, and uses the claim by the rules in
+//! docs/claims.md.
 
 use lunkeep_common::scsi::Status;
 use lunkeep_common::scsi::persistent::{BasicList, Key};
@@ -17,7 +18,7 @@ use super::super::san::Wire;
 use super::super::target::{Ask, BLOCK_LEN, DATA_BLOCKS};
 use super::{COMMAND_LIMIT, Event, World};
 
-/// A node that is silent for so long may be taken for dead.
+/// A node that is unresponsive for this long may be suspected dead.
 const SILENT: u64 = 300 * MS;
 
 impl World {
@@ -33,7 +34,7 @@ impl World {
             }
         }
         self.enter_path(node);
-        // The login has ended everything that was under way on the session before, or the failover will.
+        // The login has ended the previous session's commands, or the path failover will.
         for write in self.nodes[node].writes.values_mut() {
             if matches!(write.sending, Sending::Sent { .. } | Sending::Aborting) {
                 write.sending = Sending::Again;
@@ -57,7 +58,7 @@ impl World {
         self.san.ask(&mut self.sim, node, what, ask);
     }
 
-    /// Ends what the node has under way, unless it does so already.
+    /// Sends ABORT TASK SET, unless one is already in flight.
     pub(super) fn abort(&mut self, node: usize) {
         if self.san.ports[node].session.is_some() && !self.nodes[node].aborting {
             self.nodes[node].aborting = true;
@@ -70,11 +71,11 @@ impl World {
             return;
         }
         match self.nodes[node].machine.phase() {
-            // Where others work no reset ends what an earlier claim has under way.
+            // Shared claims send no LUN reset, so the previous claim's writes must be aborted explicitly.
             Phase::Idle | Phase::Lost if self.plan.shared && self.has_writes(node) => self.abort(node),
             Phase::Idle | Phase::Lost => {
                 let proof = self.nodes[node].seen.and_then(|key| self.proof(node, key));
-                // What was written under an earlier claim is dropped before a new one begins.
+                // Discard the previous claim's writes before starting a new one.
                 if !self.plan.sabotage.keeps_old_writes {
                     self.nodes[node].writes.clear();
                 }
@@ -105,15 +106,15 @@ impl World {
         self.suspects(key).then(|| Departure::new(key, Evidence::View { epoch: 1 }))
     }
 
-    /// Whether a write of the node may be under way.
+    /// Whether the node may have a write in flight.
     fn has_writes(&self, node: usize) -> bool {
         self.san.ports[node].asked.values().any(|what| matches!(what, What::Write { .. }))
     }
 
-    /// Shuts another node out of a shared unit, if it is taken for dead.
+    /// Picks another node of a shared LUN, and fences it if it is suspected dead.
     fn shut_out(&mut self, node: usize) {
         let other = self.sim.random.index(self.nodes.len());
-        // Who was never seen as a holder cannot be shut out: it has not come yet.
+        // Only fence a key whose claim was granted. Any other may not be registered yet.
         let seen = |key: &Key| ClaimKey::of(*key).is_some_and(|known| self.epochs.contains(&known.epoch));
         let victim = self.nodes[other].machine.key().filter(|key| other != node && seen(key));
         if let Some(victim) = victim
@@ -125,7 +126,7 @@ impl World {
         }
     }
 
-    /// Whether the holder of a key is taken for dead: after silence, and for no reason now and then.
+    /// Whether the holder of `key` is suspected dead. Includes occasional false positives.
     fn suspects(&mut self, key: Key) -> bool {
         let Some(known) = ClaimKey::of(key) else { return true };
         let of = usize::from(known.node.number());
@@ -252,7 +253,7 @@ impl World {
         }
     }
 
-    /// Nothing of the node is under way: what has no answer is sent again.
+    /// Called when the node has nothing in flight. Marks the aborted writes for resending.
     pub(super) fn over(&mut self, node: usize) {
         self.nodes[node].aborting = false;
         if self.nodes[node].draining {
@@ -269,7 +270,8 @@ impl World {
         let session = self.san.ports[node].session;
         let this = &mut self.nodes[node];
         if this.draining && this.machine.phase() == Phase::Draining {
-            // Writes that are not under way any more fail; nobody was promised anything. One that is being aborted may still be on the medium.
+            // Writes that are no longer in flight fail, which is safe because they were never acknowledged.
+            // One that is being aborted may still reach the medium.
             this.writes.retain(|_, write| matches!(write.sending, Sending::Sent { .. } | Sending::Aborting));
             let under_way = |write: &Write| match write.sending {
                 Sending::Sent { session: of } => Some(of) == session,
@@ -298,7 +300,7 @@ impl World {
             write.sending = Sending::Permitted(permit);
             (block, write.tag)
         } else {
-            // Who shares has no locks here, and so blocks of its own.
+            // Shared claims use no locks here, so each node has its own block.
             let block = if self.plan.shared { node as u64 } else { self.sim.random.below(blocks) };
             if this.writes.contains_key(&block) {
                 if !this.reading {
@@ -316,7 +318,7 @@ impl World {
             this.writes.insert(block, Write { tag, sending: Sending::Permitted(permit) });
             (block, tag)
         };
-        // Between the permit and the wire lies a moment in which the node may be stopped.
+        // The node may be paused between getting the permit and sending the write.
         self.sim.own(node, 0..200, Event::Send { node, block, tag });
     }
 
@@ -325,7 +327,7 @@ impl World {
         let Some(session) = self.san.ports[node].session else { return };
         let Some(write) = this.writes.get_mut(&block).filter(|write| write.tag == tag) else { return };
         let Sending::Permitted(permit) = &write.sending else { return };
-        // The last look was before; only a node that was stopped in between sends without a live permit.
+        // A node that was paused after its last check may send with a revoked permit.
         let live = permit.as_ref().is_some_and(Permit::is_live) || self.plan.sabotage.ignores_permits;
         if !live && !self.sim.random.one_in(2) {
             write.sending = Sending::Again;
@@ -371,7 +373,7 @@ impl World {
             }
             (What::Aborted, _) => {
                 self.nodes[node].reading = false;
-                // Answers that were given have come before this one.
+                // All responses that the target sent for earlier writes have arrived by now.
                 self.san.ports[node].asked.retain(|_, what| !matches!(what, What::Write { .. }));
                 self.over(node);
             }

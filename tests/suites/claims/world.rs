@@ -1,4 +1,5 @@
-//! The simulation: nodes that claim a unit and write, what goes wrong with them, and the oracle at the medium.
+//! The claim simulation: nodes that claim a LUN and write, injected faults, and an oracle that checks the
+//! medium.
 
 #[path = "changes.rs"]
 mod changes;
@@ -24,27 +25,28 @@ use super::target::{Sampled, Target};
 pub(super) use changes::{Layouts, Safeguard};
 pub(super) use roaming::Paths;
 
-/// How long a node waits for the answer to a command of its claim, before it logs in anew.
+/// Timeout for claim commands, after which the node logs in again.
 const COMMAND_LIMIT: u64 = 2_500 * MS;
 const PACE: Pace = Pace { slowest: 4_000 * MS, late: (50, 100 * MS), drain: 2_000 * MS };
-/// Within this time after the last fault one of those that can reach each other and the target has the unit, and writes: detection, a fence that waits
-/// in vain, and attempts.
+/// Time allowed, after the last fault, for a node of the connected majority to claim the LUN and write. It
+/// covers failure detection, a fence that times out, and retries.
 const BOUND: u64 = 12_000 * MS;
 
-/// What a run is like.
+/// Parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
     pub(super) nodes: usize,
-    /// Faults of every kind; else planned moves alone.
+    /// Inject all fault types. Otherwise there are only planned moves.
     pub(super) faults: bool,
-    /// All nodes claim the unit at a time.
+    /// Use shared claims.
     pub(super) shared: bool,
-    /// Nodes agree on who is in the cluster, and take over from those that are not; else they suspect each other as it comes.
+    /// Run the membership protocol and take over only from evicted nodes. Otherwise each node uses its own
+    /// suspicion.
     pub(super) members: bool,
     pub(super) sabotage: Sabotage,
 }
 
-/// What a run has beyond one path to a LUN that never changes.
+/// Optional features of a run: multiple paths, and layout and LUN changes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Variant {
     pub(super) paths: Option<Paths>,
@@ -54,7 +56,7 @@ pub(super) struct Variant {
 #[derive(Debug)]
 pub(super) enum Event {
     Wire(Wire),
-    /// Something between nodes.
+    /// A membership event.
     Word(Word),
     Start {
         node: usize,
@@ -79,9 +81,9 @@ pub(super) enum Event {
         session: Option<u64>,
     },
     Fault,
-    /// There are no more faults.
+    /// Fault injection ends.
     Settle,
-    /// Somebody should have written since.
+    /// Liveness deadline: some node must have written since the faults ended.
     Late,
 }
 
@@ -108,7 +110,7 @@ pub(super) struct World {
     acknowledged: BTreeMap<u64, Tag>,
     epochs: BTreeSet<u32>,
     incarnations: u32,
-    /// Incarnations that were shut out.
+    /// Fenced incarnations.
     fenced: BTreeSet<u32>,
     /// The epoch of the last record in each block.
     recorded: BTreeMap<u64, u32>,
@@ -117,9 +119,9 @@ pub(super) struct World {
     writes_tail: bool,
     /// The newest write to each block that a reset has discarded.
     discarded: BTreeMap<u64, Tag>,
-    /// Since when nothing has gone wrong any more, and who is there since.
+    /// When the faults ended, and the nodes that have been healthy since.
     settled: Option<(u64, BTreeSet<usize>)>,
-    /// One of these has written since.
+    /// One of those nodes has written since.
     recovered: bool,
 }
 
@@ -160,7 +162,7 @@ pub(super) fn run_variant(plan: Plan, variant: Variant, seed: u64) -> Findings {
 }
 
 impl World {
-    /// A node begins a life, and knows nothing.
+    /// Starts a new incarnation of a node, with empty state.
     fn start(&mut self, node: usize) {
         self.sim.start(node);
         self.nodes[node] = Node::new(node, self.plan.shared);
@@ -222,7 +224,8 @@ impl World {
         match event {
             Event::Wire(wire) => match self.san.happen(&mut self.sim, wire) {
                 Some(News::Connected { node }) => self.connected(node),
-                // After a command that has no answer, since another's reset may have ended it, the next login tells what came of it.
+                // A command times out if another node's reset aborted it. The node learns its outcome after
+                // the next login.
                 Some(News::Ended { node } | News::Late { node, .. }) => self.disconnect(node),
                 Some(News::Answer { node, what, completion }) => self.answered(node, what, completion),
                 None => {}
@@ -232,7 +235,7 @@ impl World {
                 heard.into_iter().for_each(|node| self.converse(node));
             }
             Event::Start { node } => {
-                // Who is left out when the faults are over does not come back.
+                // Nodes outside the final majority stay down.
                 let comes = self.settled.as_ref().is_none_or(|(_, most)| most.contains(&node));
                 if comes && !self.sim.is_alive(node) {
                     self.start(node);
@@ -246,11 +249,12 @@ impl World {
                 self.stall(node, 8);
                 self.nodes[node].machine.watch();
                 self.pump(node);
-                // A write that another's reset has ended is never answered: who leaves does not wait for it.
+                // A write aborted by another node's reset never gets a response, so a parking node aborts
+                // instead of waiting.
                 if self.nodes[node].draining {
                     self.abort(node);
                 }
-                // The timer goes off late now and then.
+                // The timer occasionally fires late.
                 let late = self.sim.random.one_in(10);
                 self.sim.own(node, 200 * MS..if late { 3_000 * MS } else { 201 * MS }, Event::Watch { node });
             }
@@ -278,14 +282,14 @@ impl World {
         }
     }
 
-    /// The oracle.
+    /// The oracle: checks a write that reaches the medium.
     fn wrote(&mut self, block: u64, data: &Bytes) {
         if let Some(record) = changes::record(data) {
             return self.judge_record(block, record);
         }
         let tag = Tag::decode(data);
         if self.san.target.is_open() {
-            // What it overwrites was given up by whoever cleared.
+            // After a CLEAR, acknowledged data may legitimately be overwritten.
             self.acknowledged.entry(block).and_modify(|acknowledged| *acknowledged = tag.min(*acknowledged));
             return;
         }

@@ -1,4 +1,4 @@
-//! Targets of both kinds with a raw disk, and the initiator's program and library to use on them.
+//! Shared setup: `lunkeep-target` or tgt serving a raw disk, and helpers that run the initiator against it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,18 +23,18 @@ pub(crate) const SECRET: &str = "a secret of the node";
 pub(crate) const TARGET_USER: &str = "storage";
 pub(crate) const TARGET_SECRET: &str = "the target's own one";
 
-/// What a target demands.
+/// The target's authentication and recovery settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Demand {
     Nothing,
     Chap,
-    /// CHAP, and the target can prove itself.
+    /// Mutual CHAP: the target authenticates too.
     MutualChap,
-    /// Nothing, and it offers four connections per session and error recovery level 2.
+    /// No authentication, four connections per session and error recovery level 2.
     Recovery,
 }
 
-/// Who serves.
+/// The running target.
 pub(crate) enum Served {
     Ours(Target),
     Tgt(Tgt),
@@ -44,14 +44,14 @@ pub(crate) enum Served {
 pub(crate) struct Bench {
     pub(crate) folder: Folder,
     pub(crate) served: Served,
-    /// Of the LUN with the disk.
+    /// URL of the disk's LUN.
     pub(crate) url: String,
     pub(crate) portal: SocketAddr,
     pub(crate) target: String,
     pub(crate) lun: u16,
 }
 
-/// The properties hold for our own target and, where it is installed, for tgt.
+/// Checks `property` against `lunkeep-target` and, if it is installed, against tgt.
 pub(crate) fn with_each_target(demand: Demand, property: impl Fn(&mut Bench)) {
     property(&mut Bench::ours(demand));
     if foreign::available(&["tgtd", "tgtadm"]) {
@@ -120,7 +120,7 @@ impl Bench {
         self.folder.file("disk.raw")
     }
 
-    /// Runs `lunkeep-initiator` with a state folder of this bench.
+    /// Runs `lunkeep-initiator` with this setup's state directory.
     pub(crate) fn run(&self, arguments: &[&str]) -> Outcome {
         run_with_state(programs!(), &self.folder, arguments)
     }
@@ -137,7 +137,7 @@ impl Bench {
         Lun::from_number(self.lun).unwrap()
     }
 
-    /// The library with the first free slot of the bench's state folder.
+    /// Creates an initiator on the first free path slot.
     pub(crate) fn initiator(&self) -> (Slot, Initiator) {
         let slot = StateFolder::open(&self.folder.file("state")).unwrap().take_slot(None).unwrap();
         let initiator = Initiator::new(Config::new(slot.identity().clone()).unwrap());
@@ -150,7 +150,7 @@ impl Bench {
     }
 }
 
-/// Runs `lunkeep-initiator` with a state folder inside `folder`.
+/// Runs `lunkeep-initiator` with a state directory inside `folder`.
 pub(crate) fn run_with_state(programs: Programs, folder: &Folder, arguments: &[&str]) -> Outcome {
     let state = folder.name("state");
     let (command, rest) = arguments.split_first().unwrap();

@@ -1,4 +1,4 @@
-//! Several LUNs of a target over one session: what is shared, and what is not.
+//! Several LUNs that share one session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use tokio::runtime::Runtime;
 
 use super::lun::write;
 
-/// Bytes of each disk.
+/// Size of each disk in bytes.
 const SIZE: u64 = 2 << 20;
 
-/// A target with so many disks.
+/// Starts a target with `disks` LUNs.
 fn serve(folder: &Folder, disks: u16) -> Target {
     let disk =
         |number| ["--disk".to_owned(), format!("{},size={SIZE}", folder.name(&format!("{number}.raw")))];
@@ -33,7 +33,7 @@ fn number(number: u16) -> Number {
     Number::from_number(number).unwrap()
 }
 
-/// LUN 0 through a portal, by a path slot that is free again when the LUN is closed.
+/// Configures LUN 0 at `portal` on path slot 0. Closing the LUN frees the slot.
 fn config(folder: &Folder, target: &Target, portal: std::net::SocketAddr) -> LunConfig {
     let slot = StateFolder::open(&folder.file("state")).unwrap().take_slot(Some(0)).unwrap();
     let mut engine = Config::new(slot.identity().clone()).unwrap();
@@ -45,7 +45,7 @@ fn config(folder: &Folder, target: &Target, portal: std::net::SocketAddr) -> Lun
 }
 
 #[test]
-fn a_hundred_luns_have_one_session_and_all_get_through_a_cut() {
+fn hundred_luns_survive_shared_reconnect() {
     let runtime = Runtime::new().unwrap();
     let folder = Folder::new();
     let target = serve(&folder, 100);
@@ -92,14 +92,14 @@ fn a_hundred_luns_have_one_session_and_all_get_through_a_cut() {
             lun.close().await;
         }
         assert!(programs!().ctl(&target, &["session", "list"])["sessions"].as_array().unwrap().is_empty());
-        // The path slot is free.
+        // Closing the last LUN freed the path slot.
         Lun::open(config(&folder, &target, relay.portal())).await.unwrap().close().await;
     });
     target.stop();
 }
 
 #[test]
-fn a_lun_that_is_gone_keeps_the_others_from_nothing_and_is_back_when_the_target_has_it() {
+fn removed_lun_does_not_block_others() {
     let runtime = Runtime::new().unwrap();
     let folder = Folder::new();
     let target = serve(&folder, 3);
@@ -111,12 +111,12 @@ fn a_lun_that_is_gone_keeps_the_others_from_nothing_and_is_back_when_the_target_
         let (second, third) =
             (first.beside(number(1)).await.unwrap(), first.beside(number(2)).await.unwrap());
         third.submit(write(0, vec![3; 512])).await.unwrap();
-        // Else the next flush says that it may be lost: the unit that comes back says that it was switched on.
+        // Flush now: the re-added LUN reports a power-on, so an unflushed write would count as lost.
         third.submit(Io::Flush).await.unwrap();
         programs!().ctl(&target, &["lun", "remove", "2"]);
         let error = third.submit(Io::Flush).await.unwrap_err();
         assert!(matches!(error.cause, Cause::Device { .. }), "{error}");
-        // The session that comes next does not find it.
+        // The next session does not find LUN 2.
         let (mut events, mut back) = (second.events(), third.events());
         first.renew();
         event(&mut events, |event| matches!(event, Event::PathUp { .. })).await;
@@ -129,7 +129,7 @@ fn a_lun_that_is_gone_keeps_the_others_from_nothing_and_is_back_when_the_target_
         programs!().ctl(&target, &["lun", "add", "--target", &iqn, "--number", "2", &disk]);
         event(&mut back, |event| matches!(event, Event::PathUp { .. })).await;
         assert_eq!(third.submit(Io::Read { offset: 0, len: 512 }).await.unwrap(), Bytes::from(vec![3; 512]));
-        // Who is left uses the session, whoever opened it.
+        // The session outlives the LUN that opened it.
         first.close().await;
         second.submit(Io::Flush).await.unwrap();
         drop((first, second));
@@ -140,7 +140,7 @@ fn a_lun_that_is_gone_keeps_the_others_from_nothing_and_is_back_when_the_target_
 }
 
 #[test]
-fn what_cannot_share_a_session_is_refused_and_what_is_open_goes_on() {
+fn invalid_session_sharing_is_refused() {
     let runtime = Runtime::new().unwrap();
     let folder = Folder::new();
     let target = serve(&folder, 2);
@@ -155,7 +155,7 @@ fn what_cannot_share_a_session_is_refused_and_what_is_open_goes_on() {
         let error = lun.beside(number(1)).await.unwrap_err();
         assert!(matches!(error, OpenError::Engine(_)), "{error}");
         drop(lun);
-        // As a claim does.
+        // Claims install such a policy.
         let mut claimed = config(&folder, &target, target.portal());
         claimed.policy = Some(Box::new(|_| Reaction::GoOn));
         let claimed = Lun::open(claimed).await.unwrap();

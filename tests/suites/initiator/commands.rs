@@ -1,4 +1,4 @@
-//! The program.
+//! The `discover`, `info`, `read`, `write` and `copy` commands.
 
 use std::collections::HashMap;
 use std::fs;
@@ -22,7 +22,7 @@ fn json(text: &str) -> Value {
 }
 
 #[test]
-fn discovery_lists_the_target_with_its_portal() {
+fn discovery_lists_target_and_portal() {
     with_each_target(Demand::Nothing, |bench| {
         let portal = bench.portal.to_string();
         let found = json(&bench.run(&["discover", &portal, "--json"]).expect_success());
@@ -35,7 +35,7 @@ fn discovery_lists_the_target_with_its_portal() {
 }
 
 #[test]
-fn info_tells_size_and_negotiated_digests() {
+fn info_shows_size_and_digests() {
     with_each_target(Demand::Nothing, |bench| {
         let digests = ["--header-digest", "prefer", "--data-digest", "prefer"];
         let info = bench.run(&[&["info", &bench.url, "--json"][..], &digests].concat()).expect_success();
@@ -54,7 +54,7 @@ fn info_tells_size_and_negotiated_digests() {
 }
 
 #[test]
-fn connections_and_the_recovery_level_are_what_both_sides_can_do() {
+fn connections_and_recovery_level_are_negotiated() {
     let bench = Bench::ours(Demand::Recovery);
     let asked = |connections: &'static str, level: &'static str| {
         let flags = ["--connections", connections, "--error-recovery-level", level];
@@ -82,7 +82,7 @@ fn connections_and_the_recovery_level_are_what_both_sides_can_do() {
 }
 
 #[test]
-fn a_disk_is_read_as_it_lies_in_its_image_with_and_without_digests() {
+fn read_matches_image() {
     with_each_target(Demand::Nothing, |bench| {
         let copy = bench.folder.name("copy.raw");
         for digest in ["none", "crc32c"] {
@@ -95,7 +95,7 @@ fn a_disk_is_read_as_it_lies_in_its_image_with_and_without_digests() {
 }
 
 #[test]
-fn what_is_written_lies_in_the_image_and_only_there() {
+fn write_changes_only_its_range() {
     with_each_target(Demand::Nothing, |bench| {
         let mut random = Random::new(seed(&test_name()));
         let mut expected = fs::read(bench.disk()).unwrap();
@@ -115,12 +115,12 @@ fn what_is_written_lies_in_the_image_and_only_there() {
 }
 
 #[test]
-fn a_reader_that_has_enough_is_no_error() {
+fn closed_pipe_is_no_error() {
     let bench = Bench::ours(Demand::Nothing);
     let mut command = Command::new(programs!().initiator);
     command.args(["read", &bench.url, "-o", "-", "--state", &bench.folder.name("state")]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // Much more than a pipe holds is still to come.
+    // The remaining output far exceeds the pipe's buffer.
     let mut first = [0; 512];
     child.stdout.take().unwrap().read_exact(&mut first).unwrap();
     assert!(fs::read(bench.disk()).unwrap().starts_with(&first));
@@ -129,7 +129,7 @@ fn a_reader_that_has_enough_is_no_error() {
 }
 
 #[test]
-fn any_range_of_bytes_can_be_read() {
+fn read_accepts_unaligned_ranges() {
     let bench = Bench::ours(Demand::Nothing);
     let disk = fs::read(bench.disk()).unwrap();
     let len = disk.len();
@@ -143,7 +143,7 @@ fn any_range_of_bytes_can_be_read() {
 }
 
 #[test]
-fn nothing_is_written_of_a_file_that_does_not_fit() {
+fn invalid_write_changes_nothing() {
     let bench = Bench::ours(Demand::Nothing);
     let before = fs::read(bench.disk()).unwrap();
     for (len, offset, culprit) in [
@@ -162,7 +162,7 @@ fn nothing_is_written_of_a_file_that_does_not_fit() {
 }
 
 #[test]
-fn a_target_copies_between_luns_of_different_formats_and_block_lengths() {
+fn copy_across_formats_and_block_sizes() {
     let folder = Folder::new();
     let large = format!("{},size=16M", folder.name("large.vhdx"));
     let blocks = format!("{},size=16M,block=4096", folder.name("blocks.raw"));
@@ -182,7 +182,7 @@ fn a_target_copies_between_luns_of_different_formats_and_block_lengths() {
     let mut expected = vec![0; 16 << 20];
     expected[(2 << 20) + 4096..(7 << 20) + 4096].copy_from_slice(&data);
     assert!(fs::read(&out).unwrap() == expected, "to blocks of 4096 bytes");
-    // And back, over itself.
+    // Copy back, overwriting the original data.
     run(&["copy", &destination, "--to", "0", "--offset", "4K", "--to-offset", "1M", "--length", "15M"])
         .expect_success();
     run(&["read", &source, "--offset", "1M", "-o", &out]).expect_success();
@@ -196,13 +196,13 @@ fn a_target_copies_between_luns_of_different_formats_and_block_lengths() {
 }
 
 #[test]
-fn a_target_that_cannot_copy_is_told_as_that() {
+fn unsupported_offload_is_reported() {
     if !foreign::available(&["tgtd", "tgtadm"]) {
         return;
     }
     let bench = Bench::tgt(Demand::Nothing);
     let to = bench.lun.to_string();
-    // Not over itself: what is asked for is refused, and not what is to be copied.
+    // The ranges do not overlap, so the failure is due to the missing EXTENDED COPY.
     let copy =
         ["copy", &bench.url, "--to", &to, "--offload", "always", "--length", "512", "--to-offset", "1M"];
     let outcome = bench.run(&copy);
@@ -211,7 +211,7 @@ fn a_target_that_cannot_copy_is_told_as_that() {
 }
 
 #[test]
-fn chap_lets_in_with_the_right_secret_and_not_with_another() {
+fn chap_rejects_wrong_credentials() {
     with_each_target(Demand::Chap, |bench| {
         let out = bench.folder.name("out");
         let secret = bench.folder.name("secret");
@@ -234,7 +234,7 @@ fn chap_lets_in_with_the_right_secret_and_not_with_another() {
 }
 
 #[test]
-fn a_target_that_cannot_prove_itself_is_not_used() {
+fn mutual_chap_rejects_wrong_target_secret() {
     with_each_target(Demand::MutualChap, |bench| {
         let (out, secret) = (bench.folder.name("out"), bench.folder.name("secret"));
         let read = |target_secret: &str| {
@@ -252,7 +252,7 @@ fn a_target_that_cannot_prove_itself_is_not_used() {
 }
 
 #[test]
-fn credentials_can_stand_in_the_url() {
+fn url_credentials_are_accepted() {
     let bench = Bench::ours(Demand::Chap);
     bench.folder.write("secret", "not this one, the URL comes first");
     let url = bench.url.replacen("iscsi://", &format!("iscsi://{USER}%{}@", super::bench::SECRET), 1);
@@ -260,7 +260,7 @@ fn credentials_can_stand_in_the_url() {
 }
 
 #[test]
-fn each_kind_of_failure_has_its_exit_code_and_names_the_culprit() {
+fn failures_have_distinct_exit_codes() {
     let bench = Bench::ours(Demand::Nothing);
     let out = bench.folder.name("out");
     let elsewhere = format!("iscsi://{}/iqn.2024-01.invalid:other/0", bench.portal);
@@ -281,7 +281,7 @@ fn each_kind_of_failure_has_its_exit_code_and_names_the_culprit() {
 }
 
 #[test]
-fn a_read_only_disk_refuses_a_write_and_keeps_its_content() {
+fn read_only_lun_rejects_write() {
     let bench = Bench::ours(Demand::Nothing);
     let Served::Ours(target) = bench.served else { unreachable!("it is ours") };
     target.stop();
@@ -297,7 +297,7 @@ fn a_read_only_disk_refuses_a_write_and_keeps_its_content() {
 }
 
 #[test]
-fn data_is_in_the_image_after_the_target_was_killed_right_after_a_write() {
+fn written_data_survives_target_kill() {
     let bench = Bench::ours(Demand::Nothing);
     bench.folder.write("in", [0x5a; 4096]);
     bench.run(&["write", &bench.url, "-i", &bench.folder.name("in"), "--offset", "1M"]).expect_success();
@@ -308,7 +308,8 @@ fn data_is_in_the_image_after_the_target_was_killed_right_after_a_write() {
     assert_eq!(data, [0x5a; 4096]);
 }
 
-/// What a write does, as one letter each: W a WRITE, w its status, S SYNCHRONIZE CACHE, s its status, L the logout.
+/// Encodes the traffic as letters: `W` WRITE, `w` its status, `S` SYNCHRONIZE CACHE, `s` its status, `L`
+/// logout.
 fn trace(passed: &[Passed]) -> String {
     let mut open = HashMap::new();
     let mut trace = String::new();
@@ -334,7 +335,7 @@ fn trace(passed: &[Passed]) -> String {
 }
 
 #[test]
-fn a_write_is_flushed_after_its_last_status_and_before_the_logout() {
+fn write_flushes_before_logout() {
     with_each_target(Demand::Nothing, |bench| {
         let relay = Relay::to(bench.portal);
         bench.folder.write("in", vec![0x77; 5 << 20]);

@@ -19,9 +19,9 @@ const SIZE: u64 = 48 << 20;
 
 struct Setup {
     folder: Folder,
-    /// Two targets, of two LUNs each, in most tests.
+    /// Usually two targets with two LUNs each.
     targets: Vec<Target>,
-    /// What the first LUN of the first target holds.
+    /// Path of the file with the content of the first target's LUN 0.
     source: String,
 }
 
@@ -52,7 +52,7 @@ impl Setup {
         serde_json::from_str(&said).unwrap_or_else(|error| panic!("{error}: {said}"))
     }
 
-    /// A LUN's content, read in another way.
+    /// Verifies a LUN's content with `read`, independently of `copy`.
     fn assert_holds_source(&self, url: &str) {
         let out = self.folder.name("out");
         run_with_state(programs!(), &self.folder, &["read", url, "-o", &out]).expect_success();
@@ -60,14 +60,14 @@ impl Setup {
     }
 }
 
-/// Bytes that a file takes on its file system.
+/// Allocated size of a file in bytes.
 fn space(path: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
     fs::metadata(path).unwrap().blocks() * 512
 }
 
 #[test]
-fn data_goes_from_target_to_target_and_to_files_and_holes_stay_holes() {
+fn copy_preserves_data_and_holes() {
     let setup = Setup::new();
     let far = setup.copy(&[&setup.url(0, 0), &setup.url(1, 0), "--verify"]);
     assert_eq!((&far["offloaded"], &far["verified"]), (&false.into(), &true.into()), "{far:#}");
@@ -80,7 +80,7 @@ fn data_goes_from_target_to_target_and_to_files_and_holes_stay_holes() {
     setup.copy(&[&setup.url(1, 0), &file, "--verify"]);
     assert_same(setup.source.as_ref(), file.as_ref());
     assert!(space(file.as_ref()) < SIZE, "{} bytes", space(file.as_ref()));
-    // A part, to another place; what is around it stays.
+    // Copying a range to another offset leaves the surrounding data unchanged.
     setup.copy(&[
         &setup.url(0, 0),
         &setup.url(1, 1),
@@ -98,7 +98,7 @@ fn data_goes_from_target_to_target_and_to_files_and_holes_stay_holes() {
 }
 
 #[test]
-fn a_target_copies_between_its_own_luns_unless_told_not_to() {
+fn same_target_copy_is_offloaded() {
     let setup = Setup::new();
     let own = setup.copy(&[&setup.url(0, 0), &setup.url(0, 1)]);
     assert_eq!((&own["offloaded"], &own["data_bytes"]), (&true.into(), &0.into()), "{own:#}");
@@ -110,7 +110,7 @@ fn a_target_copies_between_its_own_luns_unless_told_not_to() {
 }
 
 #[test]
-fn two_luns_of_one_target_are_copied_over_one_session() {
+fn same_target_copy_uses_one_session() {
     let setup = Setup::new();
     // A second session would need the path slot after the last one.
     let copy = |to: &str| setup.run(&[&setup.url(0, 0), to, "--slot", "255", "--offload", "never"]);
@@ -122,7 +122,7 @@ fn two_luns_of_one_target_are_copied_over_one_session() {
 }
 
 #[test]
-fn stale_data_of_the_destination_gives_way_to_zeroes() {
+fn holes_overwrite_destination_data() {
     let setup = Setup::new();
     let full = setup.folder.name("full");
     fs::write(&full, vec![0xee; usize::try_from(SIZE).unwrap()]).unwrap();
@@ -134,7 +134,7 @@ fn stale_data_of_the_destination_gives_way_to_zeroes() {
 }
 
 #[test]
-fn what_cannot_be_copied_is_refused_before_anything_is_written() {
+fn invalid_copy_writes_nothing() {
     let setup = Setup::new();
     let (a, b) = (setup.url(0, 0), setup.url(0, 1));
     let odd = setup.folder.name("odd");
@@ -159,7 +159,7 @@ fn what_cannot_be_copied_is_refused_before_anything_is_written() {
 }
 
 #[test]
-fn a_file_is_as_it_was_when_its_copy_is_refused_and_around_a_part_that_is_copied() {
+fn destination_file_is_not_clobbered() {
     let setup = Setup::new();
     let (a, c) = (setup.url(0, 0), setup.url(1, 0));
     let (kept, state) = (setup.folder.name("kept"), setup.folder.name("copy.state"));
@@ -190,14 +190,14 @@ fn a_file_is_as_it_was_when_its_copy_is_refused_and_around_a_part_that_is_copied
     let part = 1 << 20..2 << 20;
     assert!(now[part.clone()] == source[..1 << 20]);
     assert!(now[..part.start] == content[..part.start] && now[part.end..] == content[part.end..]);
-    // A copy that goes on needs what it has written.
+    // A resumed copy must not truncate its destination.
     fs::write(&state, "{}").unwrap();
     assert_eq!(setup.run(&[&a, &kept, "--resume", &state]).code(), Some(1));
     assert!(fs::read(&kept).unwrap() == now);
 }
 
 #[test]
-fn what_a_target_copied_by_itself_is_copied_again_when_it_restarts_before_the_flush() {
+fn offloaded_copy_repeats_after_power_loss() {
     let folder = Folder::new();
     let disk = |name: &str| format!("{},size=4M", folder.name(name));
     let target = Target::serve(
@@ -232,7 +232,7 @@ fn what_a_target_copied_by_itself_is_copied_again_when_it_restarts_before_the_fl
     until_met(1);
     ctl(&["power-cycle"]);
     until_met(2);
-    // What a cache that lost the copy would leave there.
+    // Overwrite the destination, as if the target's cache had lost the copy.
     let mut peer = Peer::login(target.portal(), &target.iqn(), 9);
     assert!(peer.is_ready(1));
     assert_eq!(peer.write_blocks(1, 0, &[0xee; 512], 512).status, 0);
@@ -243,14 +243,14 @@ fn what_a_target_copied_by_itself_is_copied_again_when_it_restarts_before_the_fl
 }
 
 #[test]
-fn a_path_whose_portal_says_nothing_keeps_nobody_waiting() {
+fn unresponsive_path_does_not_block() {
     let setup = Setup::new();
-    // It takes connections, and nobody is there.
+    // Accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let (url, out) = (setup.url(0, 0), setup.folder.name("out"));
     let portal = setup.targets[0].portal().to_string();
     let other = url.replacen(&portal, &silent.local_addr().unwrap().to_string(), 1);
-    // Longer than a test waits.
+    // The timeout exceeds the test's own, so waiting for the dead path fails the test.
     for (first, path) in [(&url, &other), (&other, &url)] {
         let arguments = ["read", first, "--path", path, "--timeout", "600", "-o", &out];
         run_with_state(programs!(), &setup.folder, &arguments).expect_success();
@@ -258,7 +258,7 @@ fn a_path_whose_portal_says_nothing_keeps_nobody_waiting() {
     }
 }
 
-/// Runs a copy into a network that is cut for good in its middle.
+/// Runs a copy, and disconnects it after `after` bytes until it gives up.
 fn interrupted(setup: &Setup, arguments: &[&str], relay: &CutRelay, after: u64) {
     let state = setup.folder.name("initiator");
     let mut command = std::process::Command::new(programs!().initiator);
@@ -275,8 +275,8 @@ fn interrupted(setup: &Setup, arguments: &[&str], relay: &CutRelay, after: u64) 
 }
 
 #[test]
-fn an_interrupted_copy_goes_on_where_it_was_flushed_and_is_told_from_another() {
-    // Long enough for a checkpoint: it comes after 64 MiB.
+fn interrupted_copy_resumes_at_checkpoint() {
+    // Exceeds the checkpoint interval of 64 MiB.
     const LONG: u64 = 80 << 20;
     let folder = Folder::new();
     let source = folder.name("source");
@@ -297,7 +297,7 @@ fn an_interrupted_copy_goes_on_where_it_was_flushed_and_is_told_from_another() {
     fs::write(&other, vec![1; 1 << 20]).unwrap();
     let setup = Setup { folder, targets: vec![target], source };
     let state = setup.folder.name("copy.state");
-    // 40 MiB are data; the checkpoint is at 32 MiB of them.
+    // Half of the source is holes, so the checkpoint comes after 32 of the 40 MiB transferred.
     interrupted(&setup, &[&setup.source, &url, "--resume", &state], &relay, 36 << 20);
     let kept: Value = serde_json::from_str(&fs::read_to_string(&state).unwrap()).unwrap();
     assert_eq!(kept["flushed"], 64 << 20, "{kept:#}");
@@ -313,7 +313,7 @@ fn an_interrupted_copy_goes_on_where_it_was_flushed_and_is_told_from_another() {
 }
 
 #[test]
-fn a_cut_in_the_middle_of_a_copy_goes_unnoticed() {
+fn copy_survives_disconnects() {
     let setup = Setup::new();
     let relays = [CutRelay::to(setup.targets[0].portal()), CutRelay::to(setup.targets[1].portal())];
     let url = |target: usize| {

@@ -16,7 +16,7 @@ use super::restarts::open;
 const READ: Io = Io::Read { offset: 512, len: 512 };
 
 #[tokio::test]
-async fn memory_targets_are_independent_and_stop_on_drop_with_open_sessions() {
+async fn memory_targets_are_independent() {
     let folder = Folder::new();
     let targets = [1 << 40, 1 << 20].map(|size| EmbeddedTarget::memory(size).unwrap());
     let (one, other) = (open(&folder, targets[0].url()).await, open(&folder, targets[1].url()).await);
@@ -32,7 +32,7 @@ async fn memory_targets_are_independent_and_stop_on_drop_with_open_sessions() {
 }
 
 #[tokio::test]
-async fn an_image_is_locked_while_it_is_served_and_closed_on_drop() {
+async fn image_is_locked_until_drop() {
     let folder = Folder::new();
     let image = folder.name("disk.vhdx");
     programs!().target(["image", "create", &image, "--size", "8M"]).expect_success();
@@ -49,7 +49,7 @@ async fn an_image_is_locked_while_it_is_served_and_closed_on_drop() {
 }
 
 #[tokio::test]
-async fn the_example_serves_until_its_input_ends() {
+async fn example_serves_until_eof() {
     let (mut example, input) = Daemon::with_input(&mut Command::new(env!("CARGO_BIN_EXE_example-embedded")));
     let (folder, url) = (Folder::new(), example.wait_for_output(|lines| lines.first().cloned()));
     assert_eq!(open(&folder, &url).await.geometry().size, 64 << 20);
@@ -67,7 +67,7 @@ fn bad_sizes_and_missing_images_are_errors() {
 }
 
 #[test]
-fn a_memory_target_keeps_the_epoch_of_claims_across_a_clear() {
+fn memory_target_keeps_epoch_after_clear() {
     let (folder, target) = (Folder::new(), EmbeddedTarget::memory(16 << 20).unwrap());
     let state = folder.name("state");
     let run = |command: &[&str], more: &[&str]| {

@@ -1,4 +1,4 @@
-//! Targets that misbehave: each ends in a clear error within its time, never in a hang or a panic.
+//! Misbehaving targets must cause a clear error within the timeout, never a hang or a panic.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use super::bench::run_with_state;
 
 const TARGET: &str = "iqn.2024-01.invalid.lunkeep:faulty";
 
-/// A portal that gives every connection to `serve`, with the first PDU of the initiator read.
+/// Starts a fake portal that reads the first PDU of each connection and passes the stream to `serve`.
 fn portal(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -50,17 +50,17 @@ fn fails(portal: SocketAddr, code: i32, culprit: &str) {
 }
 
 #[test]
-fn a_portal_that_says_nothing_is_given_up_in_time() {
+fn unresponsive_portal_times_out() {
     fails(portal(hold), 3, "finish the login within 2.0 s");
 }
 
 #[test]
-fn a_portal_that_hangs_up_is_named() {
+fn closed_connection_is_reported() {
     fails(portal(drop), 6, "closed the connection");
 }
 
 #[test]
-fn a_portal_that_speaks_another_protocol_is_named() {
+fn non_iscsi_portal_is_reported() {
     fails(
         portal(|mut stream| {
             drop(
@@ -75,7 +75,7 @@ fn a_portal_that_speaks_another_protocol_is_named() {
 }
 
 #[test]
-fn a_login_response_with_a_huge_data_segment_is_refused_on_its_header() {
+fn oversized_login_response_is_rejected() {
     fails(
         portal(|mut stream| {
             let mut bhs = [0; 48];
@@ -90,7 +90,7 @@ fn a_login_response_with_a_huge_data_segment_is_refused_on_its_header() {
 }
 
 #[test]
-fn an_undefined_login_status_is_named() {
+fn undefined_login_status_is_reported() {
     fails(
         portal(|mut stream| {
             let mut bhs = [0; 48];
@@ -105,7 +105,7 @@ fn an_undefined_login_status_is_named() {
 }
 
 #[test]
-fn portals_that_redirect_to_themselves_are_not_followed_for_ever() {
+fn redirect_loop_is_bounded() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! The library: many tasks on one session, identities, and the end of sessions.
+//! The session API: concurrent tasks, initiator identities and session termination.
 
 use bytes::Bytes;
 use lunkeep_common::pdu::task_management::{TaskManagementFunction, TaskManagementResult};
@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use super::bench::{Bench, Demand, SIZE, Served, with_each_target};
 
 #[test]
-fn many_tasks_use_one_session_at_once() {
+fn concurrent_tasks_share_session() {
     const TASKS: u64 = 24;
     let runtime = Runtime::new().unwrap();
     with_each_target(Demand::Nothing, |bench| {
@@ -25,7 +25,7 @@ fn many_tasks_use_one_session_at_once() {
                     let lun = lun.clone();
                     tokio::spawn(async move {
                         let mut random = Random::new(seed ^ task);
-                        // Each task has blocks of its own.
+                        // Each task uses its own block range.
                         let (first, room) = (task * (SIZE / 512 / TASKS), SIZE / 512 / TASKS);
                         for _ in 0..8 {
                             let blocks = 1 + random.below(room);
@@ -50,7 +50,7 @@ fn many_tasks_use_one_session_at_once() {
 }
 
 #[test]
-fn a_port_is_the_same_after_a_restart_and_another_for_a_second_process() {
+fn isid_is_stable_and_exclusive() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     let info = |bench: &Bench| -> serde_json::Value {
@@ -72,7 +72,7 @@ fn a_port_is_the_same_after_a_restart_and_another_for_a_second_process() {
 }
 
 #[test]
-fn a_session_of_the_same_port_replaces_the_old_one_which_ends_cleanly() {
+fn reinstatement_ends_old_session() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -86,7 +86,7 @@ fn a_session_of_the_same_port_replaces_the_old_one_which_ends_cleanly() {
 }
 
 #[test]
-fn a_reset_of_the_unit_is_answered() {
+fn lun_reset_completes() {
     let runtime = Runtime::new().unwrap();
     with_each_target(Demand::Nothing, |bench| {
         runtime.block_on(async {
@@ -100,7 +100,7 @@ fn a_reset_of_the_unit_is_answered() {
 }
 
 #[test]
-fn a_logout_is_the_end_of_all_handles() {
+fn logout_invalidates_handles() {
     let runtime = Runtime::new().unwrap();
     with_each_target(Demand::Nothing, |bench| {
         runtime.block_on(async {
@@ -116,7 +116,7 @@ fn a_logout_is_the_end_of_all_handles() {
 }
 
 #[test]
-fn commands_under_way_end_with_an_error_when_the_target_is_killed() {
+fn target_kill_fails_inflight_commands() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {

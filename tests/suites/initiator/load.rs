@@ -1,4 +1,4 @@
-//! `bench`: load that really reaches the LUN.
+//! The `bench` load generator.
 
 use std::fs;
 use std::process::Command;
@@ -20,7 +20,7 @@ fn count(report: &Value, part: &str) -> u64 {
 const BRIEF: [&str; 5] = ["--json", "--time", "0.3", "--warmup", "0"];
 
 #[test]
-fn a_load_of_reads_changes_nothing_and_is_counted() {
+fn read_load_leaves_disk_unchanged() {
     with_each_target(Demand::Nothing, |bench| {
         let before = fs::read(bench.disk()).unwrap();
         for flags in [
@@ -45,7 +45,7 @@ fn a_load_of_reads_changes_nothing_and_is_counted() {
 }
 
 #[test]
-fn a_load_of_writes_needs_consent_and_stays_within_its_span() {
+fn write_load_needs_destructive_flag() {
     with_each_target(Demand::Nothing, |bench| {
         let before = fs::read(bench.disk()).unwrap();
         let load = ["--pattern", "mixed", "--read-share", "50", "--block-size", "8K", "--span", "1M"];
@@ -69,7 +69,7 @@ fn a_load_of_writes_needs_consent_and_stays_within_its_span() {
 }
 
 #[test]
-fn a_block_size_or_a_process_that_does_not_fit_is_refused_before_any_load() {
+fn invalid_bench_flags_are_refused() {
     with_each_target(Demand::Nothing, |bench| {
         for (flags, culprit) in [
             (["--block-size", "1000"], "--block-size 1000"),
@@ -84,7 +84,7 @@ fn a_block_size_or_a_process_that_does_not_fit_is_refused_before_any_load() {
 }
 
 #[test]
-fn a_load_that_meets_a_failure_ends_with_it_and_not_at_its_end() {
+fn load_stops_on_failure() {
     let Bench { folder, served: Served::Ours(target), url, .. } = Bench::ours(Demand::Nothing) else {
         unreachable!("it is ours")
     };

@@ -1,4 +1,4 @@
-//! The LUN as a block device: every request against real targets, and sessions that are lost and come again.
+//! The block device interface of a LUN, against real targets.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn random(len: usize, random: &mut Random) -> Bytes {
 }
 
 #[test]
-fn every_request_does_what_it_says() {
+fn all_request_types_work() {
     let runtime = Runtime::new().unwrap();
     with_each_target(Demand::Nothing, |bench| {
         runtime.block_on(async {
@@ -42,7 +42,7 @@ fn every_request_does_what_it_says() {
             assert_eq!((geometry.size, geometry.block_len, geometry.read_only), (SIZE, 512, false));
             assert!(!geometry.identity.is_empty());
             let mut numbers = Random::new(seed(&test_name()));
-            // Longer than one command, and not at a multiple of anything but the block.
+            // Longer than one command's transfer limit, and aligned only to the block size.
             let long = random(5 * (1 << 20) + 3 * 512, &mut numbers);
             lun.submit(write(7 * 512, long.clone())).await.unwrap();
             let read = lun.submit(Io::Read { offset: 7 * 512, len: long.len() as u64 }).await.unwrap();
@@ -82,7 +82,7 @@ fn every_request_does_what_it_says() {
                         assert_eq!(error.outcome, Outcome::NotDone);
                         assert_eq!(lun.submit(Io::Read { offset: 0, len: 512 }).await.unwrap(), new);
                     }
-                    // tgt states a limit for a command that it does not have.
+                    // tgt advertises a COMPARE AND WRITE limit but does not support the command.
                     Err(error) => {
                         assert!(matches!(error.cause, Cause::NotSupported), "{error}");
                         assert!(matches!(bench.served, Served::Tgt(_)), "ours has it");
@@ -98,7 +98,7 @@ fn every_request_does_what_it_says() {
 }
 
 #[test]
-fn what_cannot_be_asked_is_refused_with_its_reason_and_without_effect() {
+fn invalid_requests_are_rejected() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -123,13 +123,13 @@ fn what_cannot_be_asked_is_refused_with_its_reason_and_without_effect() {
 }
 
 #[test]
-fn many_requests_at_once_are_all_answered_and_none_is_mixed_up() {
+fn concurrent_requests_keep_their_data() {
     let runtime = Runtime::new().unwrap();
     with_each_target(Demand::Nothing, |bench| {
         runtime.block_on(async {
             let lun = Lun::open(config(bench)).await.unwrap();
             let mut numbers = Random::new(seed(&test_name()));
-            // More than the target's window and the queue hold.
+            // Exceeds the target's command window and the initiator's queue.
             let blocks: Vec<Bytes> = (0..2000).map(|_| random(512, &mut numbers)).collect();
             let writes: Vec<_> = blocks
                 .iter()
@@ -151,7 +151,7 @@ fn many_requests_at_once_are_all_answered_and_none_is_mixed_up() {
 }
 
 #[test]
-fn a_second_lun_of_one_port_in_the_process_is_refused_and_the_first_goes_on() {
+fn duplicate_initiator_port_is_refused() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -167,7 +167,7 @@ fn a_second_lun_of_one_port_in_the_process_is_refused_and_the_first_goes_on() {
 }
 
 #[test]
-fn a_lun_that_is_another_one_than_was_wanted_is_not_touched() {
+fn identity_mismatch_fails_open() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -179,7 +179,7 @@ fn a_lun_that_is_another_one_than_was_wanted_is_not_touched() {
 }
 
 #[test]
-fn raw_commands_are_sent_once_and_unit_attentions_become_events() {
+fn unit_attentions_become_events() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -187,7 +187,7 @@ fn raw_commands_are_sent_once_and_unit_attentions_become_events() {
         let mut events = lun.events();
         let keys = lun.run(&PersistentReadKeys).await.unwrap();
         assert!(keys.keys.is_empty());
-        // Another node resets the unit.
+        // Another initiator resets the LUN.
         let (_slot, session) = bench.login().await;
         let function = lunkeep_common::pdu::task_management::TaskManagementFunction::LogicalUnitReset;
         session.lun(bench.lun()).ready().await.unwrap();

@@ -1,4 +1,4 @@
-//! The LUN as a block device while the network and the target come and go, with load that is verified.
+//! The block device interface of a LUN across network outages and target restarts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,10 +29,10 @@ use tokio::runtime::Runtime;
 use super::bench::{Bench, Demand, SIZE, Served, with_each_target};
 use super::lun::{config, write};
 
-/// For how long a test waits for what must happen.
+/// Timeout for expected events.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The load on a whole LUN.
+/// Starts a verified workload on the whole LUN.
 fn load(lun: &Lun, seed: u64, restarts: bool) -> Load {
     Load::start(&device(lun), SIZE, seed, restarts)
 }
@@ -45,13 +45,13 @@ fn through(bench: &Bench, portal: std::net::SocketAddr) -> LunConfig {
     let mut config = config(bench);
     config.portals = vec![portal.to_string().parse().unwrap()];
     config.engine.timing = Timing::tight();
-    // The tests end sessions by the dozen.
+    // These tests end many sessions in quick succession, so disable duplicate-identity detection.
     config.reconnect.short_sessions_max = 0;
     config
 }
 
 #[test]
-fn load_gets_through_cuts_with_and_without_a_word_and_is_all_there() {
+fn load_survives_disconnects_and_stalls() {
     let runtime = Runtime::new().unwrap();
     with_each_target(Demand::Nothing, |bench| {
         runtime.block_on(async {
@@ -60,7 +60,8 @@ fn load_gets_through_cuts_with_and_without_a_word_and_is_all_there() {
             let relay = ValveRelay::to(bench.portal);
             let lun = Lun::open(through(bench, relay.portal())).await.unwrap();
             let mut events = lun.events();
-            // tgt tells every new session that it may have been restarted (29h/00h), and so the flush after a cut fails.
+            // tgt reports a possible restart (29h/00h) on every new session, so a flush after a reconnect
+            // fails.
             let restarts = matches!(bench.served, Served::Tgt(_));
             let load = load(&lun, seed, restarts);
             for _ in 0..if full() { 40 } else { 3 } {
@@ -81,7 +82,7 @@ fn load_gets_through_cuts_with_and_without_a_word_and_is_all_there() {
 }
 
 #[test]
-fn load_gets_through_damaged_pdus_and_cuts_at_every_recovery_level_and_is_all_there() {
+fn load_survives_corrupted_pdus() {
     let runtime = Runtime::new().unwrap();
     for level in 0..=2 {
         let bench = Bench::ours(Demand::Recovery);
@@ -116,13 +117,13 @@ fn load_gets_through_damaged_pdus_and_cuts_at_every_recovery_level_and_is_all_th
 }
 
 #[test]
-fn load_gets_through_kills_of_the_target_and_is_all_there() {
+fn load_survives_target_kills() {
     load_gets_through_ends_of_the_target(true, |target| target.daemon().kill());
 }
 
-/// As an upgrade does: the service is stopped, and started with the new program. Then no flush fails.
+/// Stops and restarts the target cleanly, as an upgrade does. No flush may fail.
 #[test]
-fn load_gets_through_orderly_restarts_of_the_target_and_is_all_there() {
+fn load_survives_clean_restarts() {
     load_gets_through_ends_of_the_target(false, |target| {
         target.daemon().signal(Signal::TERM);
         let status = target.daemon().wait(PATIENCE);
@@ -130,7 +131,7 @@ fn load_gets_through_orderly_restarts_of_the_target_and_is_all_there() {
     });
 }
 
-/// Ends our target, and starts it again behind the relay.
+/// Stops the target with `end`, and starts a new one behind the relay.
 fn restart(bench: &mut Bench, end: impl Fn(&mut Target), relay: &ValveRelay) {
     let disk = bench.disk().to_str().unwrap().to_owned();
     let Served::Ours(old) = &mut bench.served else { unreachable!("it is ours") };
@@ -142,7 +143,7 @@ fn restart(bench: &mut Bench, end: impl Fn(&mut Target), relay: &ValveRelay) {
     old.kill();
 }
 
-/// `loses`: flushes may tell that the device lost something.
+/// If `loses` is set, flushes may report a lost cache.
 fn load_gets_through_ends_of_the_target(loses: bool, end: impl Fn(&mut Target)) {
     let runtime = Runtime::new().unwrap();
     let mut bench = Bench::ours(Demand::Nothing);
@@ -165,14 +166,14 @@ fn load_gets_through_ends_of_the_target(loses: bool, end: impl Fn(&mut Target)) 
 }
 
 #[test]
-fn a_restart_that_only_a_login_heard_of_which_failed_is_told_by_the_next_flush() {
+fn flush_reports_restart_after_failed_login() {
     let runtime = Runtime::new().unwrap();
     let mut bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
         let valve = ValveRelay::to(bench.portal);
         let (armed, cut) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (mut told, network, waits, done) = (false, valve.clone(), armed.clone(), cut.clone());
-        // The answer after the one that tells of the restart is the last that comes through.
+        // Disconnect at the response that follows the power-on unit attention.
         let cuts = move |response: &mut Lie| {
             if std::mem::take(&mut told) {
                 network.set(Valve::Closed);
@@ -207,7 +208,7 @@ fn a_restart_that_only_a_login_heard_of_which_failed_is_told_by_the_next_flush()
 }
 
 #[test]
-fn a_flush_whose_answer_comes_together_with_the_news_of_a_restart_tells_of_it() {
+fn flush_reports_concurrent_restart() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -219,7 +220,8 @@ fn a_flush_whose_answer_comes_together_with_the_news_of_a_restart_tells_of_it() 
                 flushed.store(true, Ordering::SeqCst);
             }
         };
-        // A LUN that is asked what it is hears of a power-on, after a flush was sent and before that is answered. Both answers wait at the valve.
+        // Inject a power-on unit attention into the LUN's probe while a flush is in flight. The relay holds
+        // back both responses and delivers them together.
         let tells = move |response: &mut Lie| {
             if response.cdb.is_some_and(|cdb| cdb[..3] == [0x12, 1, ClaimSupport::PAGE]) {
                 // Hides the cache identifier, which would prove that nothing was lost.
@@ -254,7 +256,7 @@ fn a_flush_whose_answer_comes_together_with_the_news_of_a_restart_tells_of_it() 
 }
 
 #[test]
-fn a_drive_without_a_medium_is_the_same_drive_and_says_so_at_once() {
+fn ejected_medium_fails_at_once() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     let disk = |name| format!("{},size=1M", bench.folder.name(name));
@@ -276,14 +278,14 @@ fn a_drive_without_a_medium_is_the_same_drive_and_says_so_at_once() {
     });
 }
 
-/// `lunkeep-target ctl` with our target.
+/// Runs `lunkeep-target ctl` against the target.
 fn ctl(bench: &Bench, arguments: &[&str]) {
     let Served::Ours(target) = &bench.served else { unreachable!("it is ours") };
     programs!().ctl(target, arguments);
 }
 
 #[test]
-fn nothing_is_written_to_another_disk_that_takes_the_place_of_the_lun() {
+fn replaced_disk_gets_no_writes() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     let other = bench.disk().with_file_name("other.raw");
@@ -303,13 +305,13 @@ fn nothing_is_written_to_another_disk_that_takes_the_place_of_the_lun() {
 }
 
 #[test]
-fn a_command_waits_no_longer_than_its_limit_for_a_lun_that_does_not_say_which_device_it_is() {
+fn unidentified_lun_times_out_commands() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
         let (busy, refused) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (is_busy, was_refused) = (busy.clone(), refused.clone());
-        // TEST UNIT READY is what a LUN is asked first.
+        // Identifying a LUN starts with TEST UNIT READY.
         let refuses = move |response: &mut Lie| {
             let asked = response.status().is_some() && response.cdb.is_some_and(|cdb| cdb[0] == 0);
             if asked && is_busy.load(Ordering::SeqCst) {
@@ -322,7 +324,7 @@ fn a_command_waits_no_longer_than_its_limit_for_a_lun_that_does_not_say_which_de
         config.engine.timing.command = Duration::from_secs(2);
         let lun = Lun::open(config).await.unwrap();
         busy.store(true, Ordering::SeqCst);
-        // After REPORTED LUNS DATA HAS CHANGED another device may be there.
+        // After REPORTED LUNS DATA HAS CHANGED the initiator must identify the LUN again.
         ctl(&bench, &["lun", "add", "--number", "1", &format!("{},size=1M", bench.folder.name("other.raw"))]);
         let read = lun.submit(Io::Read { offset: 0, len: 512 });
         let is_refused = async {
@@ -341,7 +343,7 @@ fn a_command_waits_no_longer_than_its_limit_for_a_lun_that_does_not_say_which_de
 }
 
 #[test]
-fn a_flush_tells_of_writes_that_were_thrown_away_with_a_reset() {
+fn flush_reports_loss_after_reset() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     ctl(&bench, &["lun", "add", "--number", "1", &format!("{},size=8M", bench.folder.name("disk.vhdx"))]);
@@ -350,7 +352,7 @@ fn a_flush_tells_of_writes_that_were_thrown_away_with_a_reset() {
         let lun =
             Lun::open(LunConfig { lun: LunNumber::from_number(1).unwrap(), ..config(&bench) }).await.unwrap();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
-        // Each of these is told by a unit attention of its own, and the last one must not be missed for the others.
+        // Each change raises its own unit attention. The earlier ones must not mask that of the reset.
         ctl(&bench, &["lun", "add", "--number", "2", &format!("{},size=1M", bench.folder.name("other.raw"))]);
         ctl(&bench, &["lun", "grow", "1", "16M"]);
         ctl(&bench, &["lun", "reset", "1"]);
@@ -362,7 +364,7 @@ fn a_flush_tells_of_writes_that_were_thrown_away_with_a_reset() {
 }
 
 #[test]
-fn a_target_that_stays_away_fails_requests_within_their_limit_and_says_what_is_known() {
+fn outage_times_out_requests() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -388,7 +390,7 @@ fn a_target_that_stays_away_fails_requests_within_their_limit_and_says_what_is_k
 }
 
 #[test]
-fn a_request_that_is_dropped_is_aborted_at_the_target() {
+fn dropped_request_is_aborted() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -397,7 +399,7 @@ fn a_request_that_is_dropped_is_aborted_at_the_target() {
         let mut config = through(&bench, notes.portal());
         config.engine.timing = Timing::default();
         let lun = Lun::open(config).await.unwrap();
-        // So that the answer does not come before the request is dropped.
+        // Hold back the response until the request has been dropped.
         valve.set(Valve::Silent);
         let dropped = lun.submit(write(0, vec![1; 512]));
         let sent = |wanted: fn(&InitiatorHeader) -> bool| {
@@ -428,7 +430,7 @@ fn a_request_that_is_dropped_is_aborted_at_the_target() {
 }
 
 #[test]
-fn a_second_machine_with_the_same_identity_ends_in_a_clear_report_and_not_in_a_fight() {
+fn duplicate_identity_is_detected() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -440,7 +442,7 @@ fn a_second_machine_with_the_same_identity_ends_in_a_clear_report_and_not_in_a_f
         let fights = tokio::spawn(async move {
             loop {
                 let Ok(session) = other.login(&portal, &target).await else { continue };
-                // It logs in as soon as it is thrown out.
+                // Log in again as soon as the session is displaced.
                 session.ended().await;
             }
         });

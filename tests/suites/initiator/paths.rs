@@ -1,4 +1,4 @@
-//! Several paths as one block device: a flush says what the target has lost, whatever path it takes.
+//! Multipath devices: a flush reports lost writes regardless of the path that it takes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 
 use super::lun::write;
 
-/// A target with a portal in each of two portal groups, behind a network of its own.
+/// A target with two portal groups, each behind its own relay.
 struct TwoGroups {
     folder: Folder,
     target: Target,
@@ -47,7 +47,7 @@ impl TwoGroups {
         open(&self.folder, places, limit).await
     }
 
-    /// The second path is closed, and the first has a write that was not flushed.
+    /// Opens the device with the second path down, and leaves an unflushed write on the first.
     async fn open_and_write_over_the_first(&self, limit: Duration) -> Multipath {
         self.relays[1].set(Valve::Closed);
         let paths = self.open(limit).await;
@@ -60,7 +60,7 @@ impl TwoGroups {
         programs!().target(["ctl", "--socket", socket, "fault", "power-cycle"]).expect_success();
     }
 
-    /// Has another initiator set WCE of the caching page (SBC-3 §6.4.5).
+    /// Sets WCE in the Caching mode page (SBC-3 §6.4.5) from another initiator.
     fn set_write_cache(&self, enabled: bool) {
         let mut peer = Peer::login(self.target.portal(), &self.target.iqn(), 9);
         assert!(peer.is_ready(0));
@@ -73,7 +73,7 @@ impl TwoGroups {
     }
 }
 
-/// Opens LUN 0 of each of these targets. Requests take the first path while there is one, and wait so long for one.
+/// Opens LUN 0 of both targets with the failover policy. Requests wait up to `limit` for a path.
 async fn open(folder: &Folder, places: [(SocketAddr, &str); 2], limit: Duration) -> Multipath {
     let slots = StateFolder::open(&folder.file("initiator")).unwrap();
     let paths = places.map(|(portal, target)| {
@@ -92,7 +92,7 @@ async fn open(folder: &Folder, places: [(SocketAddr, &str); 2], limit: Duration)
     Multipath::open(paths.into(), settings).await.unwrap()
 }
 
-/// Waits until a path is as it should be.
+/// Waits until path `index` satisfies `is`.
 async fn path(paths: &Multipath, index: usize, is: impl Fn(&PathInfo) -> bool) {
     let comes = async {
         while !is(&paths.paths()[index]) {
@@ -102,7 +102,7 @@ async fn path(paths: &Multipath, index: usize, is: impl Fn(&PathInfo) -> bool) {
     tokio::time::timeout(PATIENCE, comes).await.expect("the path");
 }
 
-/// The next flush tells of the loss, and no other.
+/// Asserts that the next flush reports a lost cache, and that the one after it succeeds.
 async fn tells_once(paths: &Multipath) {
     let error = paths.submit(Io::Flush).await.unwrap_err();
     assert!(matches!(error.cause, Cause::CacheLost), "{error}");
@@ -110,11 +110,11 @@ async fn tells_once(paths: &Multipath) {
 }
 
 #[test]
-fn a_path_that_is_there_only_after_a_power_cut_does_not_hide_what_it_took() {
+fn late_path_reports_power_loss() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(Duration::from_secs(1)).await;
-        // It never comes back.
+        // The first path never recovers.
         setup.relays[0].set(Valve::Closed);
         setup.cut_the_power();
         setup.relays[1].set(Valve::Open);
@@ -126,7 +126,7 @@ fn a_path_that_is_there_only_after_a_power_cut_does_not_hide_what_it_took() {
 }
 
 #[test]
-fn a_path_that_comes_late_is_no_reason_to_believe_that_something_is_lost() {
+fn late_path_reports_no_false_loss() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(PATIENCE).await;
@@ -139,7 +139,7 @@ fn a_path_that_comes_late_is_no_reason_to_believe_that_something_is_lost() {
 }
 
 #[test]
-fn a_flush_waits_for_the_path_that_can_tell_whether_something_is_lost() {
+fn flush_waits_for_dirty_path() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(PATIENCE).await;
@@ -155,7 +155,7 @@ fn a_flush_waits_for_the_path_that_can_tell_whether_something_is_lost() {
 }
 
 #[test]
-fn a_path_that_stays_away_while_nobody_flushes_is_no_reason_to_believe_that_something_is_lost() {
+fn idle_outage_reports_no_false_loss() {
     let setup = TwoGroups::new();
     let limit = Duration::from_secs(1);
     Runtime::new().unwrap().block_on(async {
@@ -173,7 +173,7 @@ fn a_path_that_stays_away_while_nobody_flushes_is_no_reason_to_believe_that_some
 }
 
 #[test]
-fn a_write_cache_that_is_switched_on_later_counts_after_a_power_cut() {
+fn write_cache_enabled_later_is_tracked() {
     let setup = TwoGroups::new();
     setup.set_write_cache(false);
     Runtime::new().unwrap().block_on(async {
@@ -181,7 +181,7 @@ fn a_write_cache_that_is_switched_on_later_counts_after_a_power_cut() {
         assert!(!paths.geometry().volatile_cache);
         let mut events = paths.events();
         setup.set_write_cache(true);
-        // This is told of it (2Ah/01h).
+        // This read receives MODE PARAMETERS CHANGED (2Ah/01h).
         paths.submit(Io::Read { offset: 0, len: 512 }).await.unwrap();
         event(&mut events, |event| *event == Event::Geometry).await;
         paths.submit(write(0, vec![1; 512])).await.unwrap();
@@ -192,7 +192,7 @@ fn a_write_cache_that_is_switched_on_later_counts_after_a_power_cut() {
     setup.target.stop();
 }
 
-/// Targets that have the same LUN, and its name in each for `ctl`.
+/// Two targets that export the same LUN, and its `ctl` address in each.
 const TARGETS: [&str; 2] = ["iqn.2026-11.org.example:a", "iqn.2026-11.org.example:b"];
 const LUNS: [&str; 2] = ["iqn.2026-11.org.example:a/0", "iqn.2026-11.org.example:b/0"];
 
@@ -207,7 +207,7 @@ fn two_targets(folder: &Folder) -> Target {
 }
 
 #[test]
-fn a_target_that_does_not_have_the_lun_any_more_is_left_for_another_until_it_has_it_again() {
+fn path_without_lun_is_skipped() {
     let folder = Folder::new();
     let target = two_targets(&folder);
     let ctl = |arguments: &[&str]| programs!().ctl(&target, arguments);
@@ -229,8 +229,8 @@ fn a_target_that_does_not_have_the_lun_any_more_is_left_for_another_until_it_has
 }
 
 #[test]
-fn what_a_target_had_under_way_goes_over_another_when_it_comes_back_without_the_lun() {
-    // Whether another one is in its place.
+fn inflight_write_retried_after_lun_removal() {
+    // Whether another disk takes over the LUN number.
     for replaced in [false, true] {
         let folder = Folder::new();
         let target = two_targets(&folder);
@@ -257,7 +257,7 @@ fn what_a_target_had_under_way_goes_over_another_when_it_comes_back_without_the_
 }
 
 #[test]
-fn the_blocks_of_a_write_that_has_failed_are_free_when_its_target_comes_back_without_the_lun() {
+fn lun_removal_unblocks_failed_write_range() {
     let folder = Folder::new();
     let target = two_targets(&folder);
     let relay = ValveRelay::to(target.portal());

@@ -30,7 +30,7 @@ pub(super) async fn open(folder: &Folder, url: &str) -> Lun {
     let mut config =
         LunConfig::new(Config::new(slot.identity().clone()).unwrap(), url.portal, url.target, url.lun);
     config.slot = Some(slot);
-    // Behind a relay, quick restarts look like a fight over the identity.
+    // Behind a relay, quick restarts would be mistaken for a duplicate initiator identity.
     config.reconnect.short_sessions_max = 0;
     Lun::open(config).await.unwrap()
 }
@@ -138,7 +138,7 @@ fn sidecar(image: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn claim_attach_and_multipath_fail_a_flush_only_after_an_unproven_restart() {
+async fn flush_fails_only_after_unproven_restart() {
     for (format, mode) in FORMATS.into_iter().flat_map(|format| [0, 1, 2].map(|mode| (format, mode))) {
         let Some(mut lab) = Lab::new(format) else { return };
         let (url, socket, state) = (lab.url(), lab.folder.name("nbd.sock"), lab.folder.name("program"));
@@ -164,7 +164,7 @@ async fn claim_attach_and_multipath_fail_a_flush_only_after_an_unproven_restart(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kills_under_load_fail_no_flush_and_lose_no_write() {
+async fn kills_under_load_lose_nothing() {
     for format in FORMATS {
         let Some(mut lab) = Lab::new(format) else { return };
         let lun = open(&lab.folder, &lab.url()).await;
@@ -180,7 +180,7 @@ async fn kills_under_load_fail_no_flush_and_lose_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_loss_is_reported_after_two_restarts_in_a_row_and_only_then() {
+async fn double_restart_reports_only_real_loss() {
     for format in FORMATS {
         let Some(mut lab) = Lab::new(format) else { return };
         let lun = lab.written().await;
@@ -201,7 +201,7 @@ async fn a_loss_is_reported_after_two_restarts_in_a_row_and_only_then() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_is_restored_in_place_is_a_loss() {
+async fn restored_backup_reports_cache_loss() {
     for format in FORMATS {
         let Some(mut lab) = Lab::new(format) else { return };
         let backup = lab.folder.name("backup");
@@ -209,7 +209,7 @@ async fn a_backup_that_is_restored_in_place_is_a_loss() {
         let lun = lab.written().await;
         lab.restart(|image| {
             std::thread::sleep(RECORD_EXPIRY);
-            // With the old modification time.
+            // `-p` keeps the old modification time.
             run("cp", &["-p", &backup, image]).expect_success();
         });
         assert_lost(&lun, format).await;
@@ -217,13 +217,13 @@ async fn a_backup_that_is_restored_in_place_is_a_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_rejected_or_truncated_sidecar_is_a_loss() {
+async fn damaged_sidecar_reports_cache_loss() {
     let remove = |image: &str| fs::remove_file(sidecar(image)).unwrap();
     let damage = |image: &str| {
         let file = fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, &[0; 32], 0).unwrap();
     };
-    // What is left of a VHD's journal is valid.
+    // The truncated journal of a VHD is still valid.
     let truncate = |image: &str| {
         std::thread::sleep(RECORD_EXPIRY);
         fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap().set_len(128).unwrap();
@@ -240,7 +240,7 @@ async fn a_missing_rejected_or_truncated_sidecar_is_a_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn late_writes_a_grow_a_snapshot_and_a_clean_stop_keep_the_cache() {
+async fn cache_survives_grow_snapshot_and_stop() {
     for disk in ["disk.vhdx", "disk.vhd", "disk.raw", "disk.raw,cache=none"] {
         let Some(mut lab) = Lab::new(disk) else { return };
         let lun = lab.written().await;
@@ -267,7 +267,7 @@ async fn late_writes_a_grow_a_snapshot_and_a_clean_stop_keep_the_cache() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_simulated_power_loss_or_a_reset_is_a_loss_even_if_only_the_next_process_reports_it() {
+async fn cache_loss_is_reported_across_restart() {
     let Some(mut lab) = Lab::new("disk.vhdx") else { return };
     lab.ctl(&["lun", "snapshot", "0"]);
     let lun = lab.written().await;
@@ -282,7 +282,7 @@ async fn a_simulated_power_loss_or_a_reset_is_a_loss_even_if_only_the_next_proce
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_remount_is_a_loss_and_a_new_mount_namespace_is_not() {
+async fn only_remount_reports_cache_loss() {
     for mkfs in ["mkfs.ext4", "mkfs.xfs", "mkfs.btrfs"] {
         if !foreign::available(&[mkfs, "unshare"]) {
             continue;
@@ -294,7 +294,7 @@ async fn a_remount_is_a_loss_and_a_new_mount_namespace_is_not() {
         let Some(mount) = Mount::new(folder.file("mount"), &["-o", "loop", &backing]) else { continue };
         let mut lab = Lab::new(&mount.name("disk.raw")).unwrap();
         let lun = lab.written().await;
-        // As systemd and container runtimes start it.
+        // systemd and container runtimes start the target in a new mount namespace.
         lab.command.splice(..0, ["unshare", "--mount"].map(String::from));
         lab.restart(|_| {});
         assert_kept(&lun, 1, mkfs).await;
@@ -308,7 +308,7 @@ async fn a_remount_is_a_loss_and_a_new_mount_namespace_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn on_an_unknown_file_system_the_identifier_lasts_as_long_as_the_process() {
+async fn unknown_file_system_reports_cache_loss() {
     let folder = Folder::new();
     let Some(mount) = Mount::new(folder.file("mount"), &["-t", "ramfs", "ramfs"]) else { return };
     let mut lab = Lab::anywhere(&mount.name("disk.raw"));
@@ -321,7 +321,7 @@ async fn on_an_unknown_file_system_the_identifier_lasts_as_long_as_the_process()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_back_error_is_a_loss_whoever_was_told_of_it() {
+async fn writeback_error_reports_cache_loss() {
     // Eviction drops the file's error and its write hint. Dropping the host's caches would disturb other tests.
     const FORGET_HINT: &str = "import fcntl, sys; fcntl.fcntl(open(sys.argv[1]), 1036, bytes(8))";
     #[derive(Clone, Copy, Debug, PartialEq)]
@@ -338,7 +338,7 @@ async fn a_write_back_error_is_a_loss_whoever_was_told_of_it() {
         let Some(mount) = Mount::ext4(&folder, &tmpfs.name("backing")) else { return };
         let mut lab = Lab::new(&mount.name("disk.raw")).unwrap();
         let lun = lab.written().await;
-        // More than the file system's storage can take.
+        // Exceeds the capacity of the backing tmpfs.
         lun.submit(write(0, vec![1; 24 << 20])).await.unwrap();
         if target_saw_it {
             lun.submit(Io::Flush).await.unwrap_err();
@@ -352,7 +352,7 @@ async fn a_write_back_error_is_a_loss_whoever_was_told_of_it() {
             }
             run("mount", &["-o", "remount,size=128M", tmpfs.path()]).expect_success();
             if matches!(told, Told::Target | Told::SyncfsAndEvicted) {
-                // This consumes the file system's.
+                // This consumes the file system's error.
                 run("sync", &["--file-system", image]).expect_failure();
             }
             if told == Told::SyncfsAndEvicted {

@@ -41,7 +41,7 @@ impl Bench {
         Self { portal: target.portal(), target, folder }
     }
 
-    /// Hides the metadata area, as on any other target.
+    /// Hides the metadata area, to imitate a third-party target.
     pub(super) fn foreign(self) -> Self {
         let hide = |pdu: &mut Lie| {
             if pdu.opcode() == 1 && pdu.header[32..35] == [0x12, 1, ClaimSupport::PAGE] {
@@ -92,7 +92,7 @@ impl Bench {
         seen
     }
 
-    /// LUN 0 without a claim.
+    /// Opens LUN 0 without a claim.
     pub(super) async fn plain(&self) -> Lun {
         Lun::open(self.lun(99, 0)).await.unwrap()
     }
@@ -150,7 +150,7 @@ pub(super) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     tokio::time::timeout(PATIENCE, wait).await.expect(what);
 }
 
-/// A GPT header for a disk of `size` bytes, as far as claims read it.
+/// A GPT header for a disk of `size` bytes, with only the fields that claims read.
 pub(super) fn gpt_header(size: u64) -> Vec<u8> {
     [b"EFI PART".as_slice(), &[0; 24], &(size / 512 - 1).to_le_bytes()].concat()
 }

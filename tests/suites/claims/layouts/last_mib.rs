@@ -11,7 +11,7 @@ use DiskLayout::{Auto, LastMib, WholeDisk};
 const DATA: u64 = SIZE - MIB;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_size_stays_until_the_lun_is_migrated() {
+async fn size_is_kept_until_migration() {
     let bench = Bench::new();
     let old = bench.claim(1, EXCLUSIVE, LastMib).await;
     write(&old, 0, b"no known format").await.unwrap();
@@ -42,7 +42,7 @@ async fn the_size_stays_until_the_lun_is_migrated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leftover_record_does_not_cost_a_new_volume_its_last_mib() {
+async fn stale_record_does_not_shrink_volume() {
     for foreign in [false, true] {
         for (block, content, size) in
             [(1, gpt_header(DATA), DATA), (1, gpt_header(SIZE), SIZE), (0, b"LUKS".into(), SIZE)]
@@ -59,7 +59,7 @@ async fn a_leftover_record_does_not_cost_a_new_volume_its_last_mib() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn content_that_covers_the_last_mib_outranks_the_keys() {
+async fn full_size_content_forces_whole_disk() {
     for mode in [EXCLUSIVE, shared(5)] {
         let bench = Bench::new();
         let old = bench.claim(1, EXCLUSIVE, LastMib).await;
@@ -74,7 +74,7 @@ async fn content_that_covers_the_last_mib_outranks_the_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_logged_in_before_the_lun_grew_uses_the_new_last_mib() {
+async fn standby_finds_record_after_growth() {
     let bench = Bench::new();
     let standby = bench.open(1, EXCLUSIVE, LastMib).await;
     bench.grow(2 * SIZE);
@@ -86,7 +86,7 @@ async fn a_node_that_logged_in_before_the_lun_grew_uses_the_new_last_mib() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sharers_never_disagree_on_the_layout() {
+async fn shared_holders_agree_on_layout() {
     let bench = Bench::new().foreign();
     let first = bench.claim(1, shared(1), Auto).await;
     let second = bench.claim(2, shared(2), Auto).await;
@@ -94,7 +94,7 @@ async fn sharers_never_disagree_on_the_layout() {
     let whole = bench.open(3, shared(3), WholeDisk).await;
     assert!(whole.acquire().await.unwrap_err().to_string().contains("--migrate"));
 
-    // To a node that joins later, these may still be using the old last MiB.
+    // A node that joins later must assume that these nodes still use the old last MiB.
     for node in [first, second, whole] {
         node.close().await;
     }

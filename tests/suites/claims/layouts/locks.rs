@@ -24,7 +24,7 @@ async fn try_lock(locks: &Locks) -> Result<Lock, AcquireError> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_still_held_after_online_growth() {
+async fn lock_survives_online_growth() {
     let bench = Bench::new();
     let first = bench.claim(1, shared(1), Auto).await;
     let holder = start(&first);
@@ -43,7 +43,7 @@ async fn a_lock_is_still_held_after_online_growth() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn migration_keeps_the_locks_of_a_dead_holder_for_recovery() {
+async fn migration_keeps_dead_holders_locks() {
     let bench = Bench::new();
     let (dead, other) = (bench.claim(1, shared(1), LastMib).await, bench.claim(2, shared(2), Auto).await);
     let (locks, key) = (start(&dead), departure(&dead).victim());
@@ -62,7 +62,7 @@ async fn migration_keeps_the_locks_of_a_dead_holder_for_recovery() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_torn_lock_block_is_read_again_and_lasting_damage_is_reported() {
+async fn torn_lock_block_is_reread() {
     let bench = Bench::new();
     let first = bench.claim(1, shared(1), Auto).await;
     let holder = start(&first);
@@ -88,7 +88,7 @@ async fn a_torn_lock_block_is_read_again_and_lasting_damage_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_is_fenced_on_the_data_lun_before_its_locks_on_a_lock_lun_are_freed() {
+async fn data_lun_fenced_before_lock_recovery() {
     let bench = Bench::new().foreign();
     let join = async |node: u8| {
         let data = bench.claim(node, shared(node.into()), WholeDisk).await;
@@ -114,7 +114,7 @@ async fn a_holder_is_fenced_on_the_data_lun_before_its_locks_on_a_lock_lun_are_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lock_command_needs_a_lock_lun_for_a_full_disk_on_another_target() {
+async fn full_foreign_disk_needs_lock_lun() {
     let bench = Bench::new();
     write(&bench.plain().await, 512, &gpt_header(SIZE)).await.unwrap();
     let before = bench.image();

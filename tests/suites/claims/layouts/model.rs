@@ -1,4 +1,4 @@
-//! The layout model, searched completely, with a control for each safeguard.
+//! Exhaustive check of the layout model, with a negative control for each safeguard.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use lunkeep_model::layout::{EPOCHS_INCREASE, Layouts, SIZE_KEPT, VOLUME_INTACT};
 use lunkeep_model::search;
 
 #[test]
-fn no_sequence_of_claims_and_operator_actions_damages_the_volume() {
+fn layouts_never_damage_volume() {
     let outcome = search(Layouts::BASE, None);
     assert!(outcome.complete && outcome.violated.is_empty() && outcome.unseen.is_empty(), "{outcome:?}");
 }

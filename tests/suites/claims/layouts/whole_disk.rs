@@ -1,4 +1,4 @@
-//! Whole-disk claims expose every byte, write none, and keep their epoch outside the data.
+//! Whole-disk claims expose the entire LUN and keep their epoch outside its data.
 
 use std::fs::File;
 use std::path::Path;
@@ -58,7 +58,7 @@ fn blank(folder: &Folder, size: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_gpt_disk_is_unchanged() {
+async fn full_gpt_disk_is_unchanged() {
     if !foreign::available(&["sfdisk"]) {
         return;
     }
@@ -76,7 +76,7 @@ async fn a_full_gpt_disk_is_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_luks_volume_is_unchanged() {
+async fn luks_volume_is_unchanged() {
     if !foreign::available(&["cryptsetup"]) {
         return;
     }
@@ -96,7 +96,7 @@ async fn a_luks_volume_is_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_made_by_windows_is_unchanged() {
+async fn windows_disk_is_unchanged() {
     let samples = std::env::var_os("LUNKEEP_SAMPLES").unwrap_or_default();
     let Ok(packed) = File::open(Path::new(&samples).join("rdisk-win10-dynamic-small.vhd.xz")) else {
         return report::skip("", "LUNKEEP_SAMPLES does not name a folder with sample images");
@@ -108,7 +108,7 @@ async fn a_disk_made_by_windows_is_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn epochs_increase_across_clear_reset_growth_release_and_restart() {
+async fn epochs_increase_across_lun_changes() {
     for first in [Auto, LastMib] {
         let folder = Folder::new();
         let disks = [format!("{},size={SIZE}", folder.name("disk.vhdx"))];
@@ -128,7 +128,7 @@ async fn epochs_increase_across_clear_reset_growth_release_and_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replacing_the_content_ends_the_claim_but_a_snapshot_does_not() {
+async fn content_reset_ends_claim() {
     for mode in [EXCLUSIVE, shared(7)] {
         let folder = Folder::new();
         let disk = format!("{},size={SIZE}", folder.name("disk.vhdx"));
@@ -147,7 +147,7 @@ async fn replacing_the_content_ends_the_claim_but_a_snapshot_does_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revert_ends_the_claim_and_no_epoch_is_granted_twice() {
+async fn revert_ends_claim_and_keeps_epoch() {
     for layout in [Auto, LastMib] {
         let folder = Folder::new();
         let disk = format!("{},size={SIZE}", folder.name("disk.vhdx"));
@@ -165,7 +165,7 @@ async fn a_revert_ends_the_claim_and_no_epoch_is_granted_twice() {
         assert!(matches!(&refused.cause, Cause::ClaimLost(why) if why.contains("replaced")), "{refused}");
         eventually("the claim is lost", || owner.status().borrow().phase == Phase::Lost).await;
         assert_eq!(bench.visit(2, Auto).await.0, 3);
-        // Without the keys only the record knows the epoch.
+        // With the keys cleared, only the claim record holds the epoch.
         bench.clear();
         bench.ctl(&["snapshot", "revert", "old"]);
         assert_eq!(bench.visit(2, Auto).await.0, 4, "{layout:?}");
@@ -173,8 +173,9 @@ async fn a_revert_ends_the_claim_and_no_epoch_is_granted_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_queued_behind_the_unit_attention_do_not_reach_the_new_content() {
-    // Commands that wait for the window leave with an ExpStatSN that acknowledges the unit attention, so it is not repeated for them.
+async fn queued_writes_fail_after_reset() {
+    // Commands queued for the command window are sent with an ExpStatSN that acknowledges the unit attention,
+    // so the target does not repeat it for them.
     let config = format!(
         "state = 'state'\n[limits]\nqueue_depth = 2\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\
          [[target.lun]]\nnumber = 0\npath = 'disk.vhdx'\nsize = '{SIZE}'\n"
@@ -198,7 +199,7 @@ async fn writes_queued_behind_the_unit_attention_do_not_reach_the_new_content() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_departure_for_a_key_without_flags_fences_the_claim() {
+async fn key_without_flags_still_fences() {
     let rebuilt = |owner: &Claimed| {
         let key = departure(owner).victim();
         let plain = ClaimKey::of(key).unwrap().key();
@@ -215,7 +216,7 @@ async fn a_departure_for_a_key_without_flags_fences_the_claim() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_early_write_does_not_reach_a_last_mib_that_appeared_after_login() {
+async fn early_write_cannot_overwrite_record() {
     let bench = Bench::new();
     let early = Claimed::open(ClaimedConfig { early: true, ..bench.config(1, 0, EXCLUSIVE) }).await.unwrap();
     assert_eq!(early.geometry().size, SIZE);
@@ -231,7 +232,7 @@ async fn an_early_write_does_not_reach_a_last_mib_that_appeared_after_login() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_target_gets_a_whole_disk_claim_unless_its_last_mib_is_known_to_be_free() {
+async fn foreign_target_layout_follows_content() {
     for (block, content, size) in [
         (0, Vec::new(), SIZE - MIB),
         (1, gpt_header(SIZE - MIB), SIZE - MIB),

@@ -1,4 +1,4 @@
-//! What is written under locks, and which lock each block of data belongs to.
+//! The data that is written under locks, and the mapping from data blocks to locks.
 
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::Key;
@@ -6,18 +6,18 @@ use lunkeep_initiator::cluster::lock::{Bucket, Mode, Resource, Span};
 
 use super::super::target::BLOCK_LEN;
 
-/// Blocks of data. The first ones have a name each, the others are parts of one.
+/// Number of data blocks. The first `NAMED` have one lock each, and the rest are ranges of one lock.
 pub(super) const BLOCKS: u64 = 5;
 const NAMED: u64 = 3;
 
-/// A block: a count that everybody makes one higher, and who did so last.
+/// A data block: a counter that each write increments, and its last writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) struct Content {
     pub(super) count: u64,
     pub(super) writer: Key,
-    /// Number of the write among those of the writer.
+    /// The writer's sequence number for this write.
     pub(super) serial: u64,
-    /// Whose work was put in order by this write, which leaves the count.
+    /// In a recovery write, the fenced node being recovered. Such a write leaves the counter unchanged.
     pub(super) victim: Key,
 }
 
@@ -33,7 +33,7 @@ impl Content {
     }
 }
 
-/// The lock of a block; `wide` with all parts of which it is one.
+/// The lock that protects `block`. With `wide`, a range lock covers the whole resource.
 pub(super) fn lock_of(block: u64, wide: bool) -> (Resource, Span) {
     if block < NAMED {
         return (Resource::new(&format!("file {block}")).unwrap(), Span::ALL);
@@ -42,7 +42,7 @@ pub(super) fn lock_of(block: u64, wide: bool) -> (Resource, Span) {
     (Resource::new("parts").unwrap(), span)
 }
 
-/// Whether an owner may write a block, as the bucket of its lock says.
+/// Whether `bucket` grants `owner` the exclusive lock for `block`.
 pub(super) fn may_write(bucket: &Bucket, owner: Key, block: u64) -> bool {
     let (resource, span) = lock_of(block, false);
     bucket.entries.iter().any(|entry| {
@@ -51,7 +51,7 @@ pub(super) fn may_write(bucket: &Bucket, owner: Key, block: u64) -> bool {
     })
 }
 
-/// Two that hold what does not go together.
+/// Describes two conflicting holders in `bucket`, if there are any.
 pub(super) fn clash(bucket: &Bucket) -> Option<String> {
     let held: Vec<_> = bucket.entries.iter().filter_map(|entry| Some((entry, entry.held()?))).collect();
     for (at, (one, mode)) in held.iter().enumerate() {

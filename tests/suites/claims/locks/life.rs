@@ -1,4 +1,5 @@
-//! What a node of the simulation does: it joins, carries out what its machine asks for, and counts under its locks.
+//! Behavior of a simulated node: it registers, executes its state machine's commands, and increments counters
+//! under its locks.
 
 use lunkeep_common::scsi::cdb::{Cdb, CompareAndWrite};
 use lunkeep_common::scsi::persistent::{BasicList, Key, ReservationType};
@@ -33,7 +34,7 @@ fn write(lba: u64, content: Content) -> Ask {
 }
 
 impl World {
-    /// A node begins a life as another one: nothing of an earlier life is left in it, and its key is new.
+    /// Starts a new incarnation of a node, with empty state and a new key.
     pub(super) fn start(&mut self, node: usize, keep: bool) {
         self.sim.start(node);
         let life = if self.missing == Missing::Lives { 0 } else { self.sim.life(node) };
@@ -51,7 +52,7 @@ impl World {
     }
 
     pub(super) fn connected(&mut self, node: usize) {
-        // Everything that was under way before is over: what came of it can be read.
+        // The login ended all earlier commands, so their results can be read back.
         for user in &mut self.nodes[node].users {
             if user.doing == Doing::Unsure {
                 user.doing = Doing::Holding;
@@ -63,7 +64,7 @@ impl World {
         self.pump(node);
     }
 
-    /// Registers, and makes sure that the unit is reserved for all who do so. Only at the beginning of a life.
+    /// Registers, then takes an all-registrants reservation. Runs once per incarnation.
     fn join(&mut self, node: usize, step: u32) {
         let key = self.nodes[node].key;
         let own = BasicList { key, ..BasicList::default() };
@@ -92,7 +93,8 @@ impl World {
         }
     }
 
-    /// An answer is missing. A question about locks may go on meanwhile: the machine gets by without knowing. For all else there is a new login.
+    /// Handles a command timeout. A lock command may stay in flight, since the state machine copes with
+    /// unknown outcomes. Any other command forces a new login.
     pub(super) fn timed_out(&mut self, node: usize, tag: u64) {
         match self.san.ports[node].asked.get(&tag).cloned() {
             None => {}
@@ -161,7 +163,7 @@ impl World {
         self.ask(node, What::Lock(id, asked), ask);
     }
 
-    /// The next block that a dead node may have left half done.
+    /// Recovers the next block that a dead node may have left incomplete.
     fn replay(&mut self, node: usize) {
         let Some(replay) = &self.nodes[node].replay else { return };
         match replay.blocks.last() {
@@ -194,7 +196,8 @@ impl World {
             What::Join(1) if good => self.nodes[node].joined = true,
             What::Join(_) => self.disconnect(node),
             What::Lock(id, Command::Fence { victim }) => {
-                // Done, or there was nobody to shut out; or it is us. The keys tell.
+                // The fence succeeded, the victim was already gone, or this node was fenced. READ KEYS shows
+                // which.
                 self.ask(node, What::Fenced(id, victim), command(PersistentReadKeys.request().unwrap()));
             }
             What::Fenced(id, victim) => {
@@ -229,7 +232,7 @@ impl World {
                 let user = &mut self.nodes[node].users[user];
                 user.doing = Doing::Holding;
                 if (content.writer, content.serial) == (key, user.serial) && user.serial > 0 {
-                    // The write whose answer was missing was done.
+                    // The write whose response was lost did complete.
                     (user.count, user.serial) = (None, 0);
                 } else {
                     user.count = Some(content.count);
@@ -256,7 +259,7 @@ impl World {
         self.pump(node);
     }
 
-    /// The command was not processed.
+    /// Retries a command that the target did not process.
     fn again(&mut self, node: usize, what: What) {
         match what {
             What::Join(step) => self.join(node, step),
@@ -292,7 +295,7 @@ impl World {
                 }
             }
             LockEvent::Failed { id, error } => {
-                // The target has refused a command, for example because a fence took too long.
+                // Other errors are expected: the target may fail a command, such as a fence that timed out.
                 if matches!(error, lunkeep_initiator::cluster::lock::LockError::Bucket(_)) {
                     self.sim.wrong(format!("{error}"));
                 }
@@ -327,7 +330,7 @@ impl World {
                 Doing::Nothing if self.closing => {}
                 Doing::Nothing => self.want(node, user),
                 Doing::Holding => self.use_lock(node, user),
-                // Some lose their patience.
+                // Occasionally cancel a waiting request.
                 Doing::Waiting if self.sim.random.one_in(300) => self.release(node, user),
                 Doing::Waiting | Doing::Busy | Doing::Unsure | Doing::Releasing => {}
             }
@@ -352,7 +355,7 @@ impl World {
         }
         let this = self.nodes[node].users[user].clone();
         match this.count {
-            // A write without an answer is looked for first.
+            // Release only after any write with an unknown outcome has been read back.
             _ if this.left == 0 && this.serial == 0 => self.release(node, user),
             Some(count) if this.mode == Mode::Exclusive => {
                 let node_is = &mut self.nodes[node];
@@ -364,7 +367,7 @@ impl World {
                 let content = Content { count: count + 1, writer, serial, victim: Key(0) };
                 self.ask(node, What::Write(user), write(this.block, content));
                 if self.missing == Missing::Patience {
-                    // It is given back while its last write is under way.
+                    // Negative control: release the lock while the last write is in flight.
                     self.release(node, user);
                 }
             }
@@ -386,17 +389,17 @@ impl World {
         this.machine.release(id);
     }
 
-    /// The registered keys, as the node is told.
+    /// The registered keys as the node sees them. Negative controls falsify the list.
     fn keys(&mut self, node: usize, keys: Vec<Key>) -> Vec<Key> {
         match self.missing {
-            // They were read before the locks.
+            // Return the previous list, as if the keys had been read before the locks.
             Missing::Order => std::mem::replace(&mut self.nodes[node].old_keys, keys),
             Missing::Fence => keys.into_iter().filter(|key| !self.departed.contains(key)).collect(),
             _ => keys,
         }
     }
 
-    /// What a node reads of the lock area.
+    /// The lock area as the node sees it. Negative controls hide recovery entries.
     fn veil(&self, block: u64, mut data: Vec<u8>) -> Vec<u8> {
         let first = &mut data[..BLOCK_LEN as usize];
         if block == 0 && matches!(self.missing, Missing::RecoveryLock | Missing::Note) {

@@ -1,4 +1,4 @@
-//! Locks of a shared LUN: the machine of the initiator against the device server of the target.
+//! Locks on a shared LUN: the initiator's state machine against the target's device server.
 
 mod content;
 mod life;
@@ -10,7 +10,7 @@ use lunkeep_tests::simulation::runs::{Findings, hold, missed};
 
 use world::run;
 
-/// The safeguard that a run does without.
+/// The safeguard that a run disables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Missing {
     Nothing,
@@ -38,7 +38,7 @@ const CONTROLS: [(&str, Missing); 9] = [
 ];
 
 #[test]
-fn nothing_lands_without_its_lock_and_everybody_is_served_whatever_fails() {
+fn locks_are_safe_and_live() {
     let mut total = Findings::default();
     for (nodes, runs) in [(3, [10, 15_000]), (5, [4, 5_000]), (16, [1, 1_000])] {
         let row = format!("{nodes} nodes");
@@ -48,7 +48,7 @@ fn nothing_lands_without_its_lock_and_everybody_is_served_whatever_fails() {
 }
 
 #[test]
-fn every_safeguard_of_locks_that_is_taken_away_is_missed() {
+fn locks_need_their_safeguards() {
     for (name, missing) in CONTROLS {
         let title = "locks: runs until the oracle misses a safeguard";
         missed(title, name, "", |seed| run(3, missing, seed));

@@ -1,4 +1,4 @@
-//! A node: the machine under test, and users that count under its locks.
+//! A simulated node: the state machine under test, and users that increment counters under its locks.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use lunkeep_initiator::cluster::lock::{
 
 use super::super::target::{BLOCK_LEN, DATA_BLOCKS};
 
-/// The first block of the area, and how many there are: few, so that names share them.
+/// First block and length of the lock area. It is small so that lock names share buckets.
 pub(super) const AREA: (u64, u64) = (DATA_BLOCKS + 1, 8);
 
-/// Where a user of a lock stands.
+/// State of a lock user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Doing {
-    /// Wants no lock.
+    /// Idle, without a lock.
     Nothing,
     Waiting,
-    /// Has it, and does nothing now.
+    /// Holds the lock, with no command in flight.
     Holding,
-    /// Has a command under way: reads, or writes.
+    /// Has a read or write in flight.
     Busy,
-    /// Its command has no answer. What became of it can be read after the next login.
+    /// Its command's outcome is unknown until it is read back after the next login.
     Unsure,
     Releasing,
 }
@@ -33,21 +33,21 @@ pub(super) struct User {
     pub(super) id: RequestId,
     pub(super) block: u64,
     pub(super) mode: Mode,
-    /// What was read under the lock.
+    /// The counter value read under the lock.
     pub(super) count: Option<u64>,
-    /// Of the write that has no answer.
+    /// Sequence number of the unacknowledged write, or 0.
     pub(super) serial: u64,
     pub(super) left: u32,
     pub(super) since: u64,
 }
 
-/// What an answer belongs to.
+/// The purpose of an outstanding command.
 #[derive(Clone, Debug)]
 pub(super) enum What {
-    /// The node becomes a registrant, and a holder.
+    /// Step 0 registers, step 1 reserves.
     Join(u32),
     Lock(CommandId, Command),
-    /// What the node does is looked up after a fence.
+    /// READ KEYS, to learn the outcome of a fence.
     Fenced(CommandId, Key),
     Read(usize),
     Write(usize),
@@ -55,7 +55,7 @@ pub(super) enum What {
     ReplayWrite,
 }
 
-/// What a dead node left is put in order.
+/// Recovery of a dead node's blocks.
 #[derive(Clone, Debug)]
 pub(super) struct Replay {
     pub(super) id: CommandId,
@@ -70,11 +70,11 @@ pub(super) struct Node {
     pub(super) users: Vec<User>,
     pub(super) replay: Option<Replay>,
     pub(super) serial: u64,
-    /// The node's time when its machine began, which counts from then.
+    /// The node's clock when its state machine was created, which is the machine's time zero.
     began: Duration,
-    /// When the next tick is due, by the clock of the simulation.
+    /// Simulation time of the next tick.
     pub(super) tick: u64,
-    /// The registered keys, as the node knew them before.
+    /// The registered keys from the previous read.
     pub(super) old_keys: Vec<Key>,
 }
 
@@ -87,11 +87,11 @@ const PACE: Pace = Pace {
     stalled: Duration::from_millis(200),
 };
 
-/// Users of each node.
+/// Lock users per node.
 const USERS: usize = 2;
 
 impl Node {
-    /// A node with a key of its own in each `life`.
+    /// Creates a node whose key is unique to the incarnation `life`.
     pub(super) fn new(number: usize, life: u32, keep: bool, began: Duration) -> Self {
         let key = Key(((number as u64 + 1) << 32) | u64::from(life));
         let area = Area::new(AREA.1, BLOCK_LEN).unwrap();
@@ -118,18 +118,18 @@ impl Node {
         }
     }
 
-    /// Tells the machine the node's time.
+    /// Advances the state machine to the node's clock.
     pub(super) fn advance(&mut self, clock: Duration) {
         self.machine.advance(clock - self.began);
     }
 
-    /// After how many microseconds the machine wants to go on.
+    /// Microseconds until the state machine's next deadline.
     pub(super) fn deadline(&self, clock: Duration) -> Option<u64> {
         let after = (self.machine.deadline()? + self.began).saturating_sub(clock);
         Some(u64::try_from(after.as_micros()).unwrap().max(1))
     }
 
-    /// The blocks that belong to what a dead node held alone.
+    /// The data blocks covered by a dead node's exclusive locks.
     pub(super) fn blocks_of(locks: &[Entry]) -> Vec<u64> {
         let alone = |block: &u64| {
             let (resource, span) = super::content::lock_of(*block, false);

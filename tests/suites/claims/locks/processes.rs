@@ -1,4 +1,4 @@
-//! `lunkeep-initiator lock` as processes: of one machine, of several, killed and stopped.
+//! `lunkeep-initiator lock` processes on one or several hosts, including killed and stopped ones.
 
 use std::process::Command;
 use std::time::Duration;
@@ -23,7 +23,7 @@ impl Lab {
         Self { folder, target }
     }
 
-    /// `lock` on the machine with this name.
+    /// Builds a `lock` command that uses the state directory of host `machine`.
     fn lock(&self, machine: &str, arguments: &[&str], script: &str) -> Command {
         let mut command = Command::new(PROGRAMS.initiator);
         command.args(["lock", &self.target.url(0), "--state", &self.folder.name(machine)]);
@@ -35,7 +35,7 @@ impl Lab {
         Daemon::start(&mut self.lock(machine, arguments, script))
     }
 
-    /// Starts one that holds the lock until it is ended, and gives the process id of its command.
+    /// Starts a process that holds the lock until it is terminated. Also returns the PID of its command.
     fn hold(&self, machine: &str, arguments: &[&str]) -> (Daemon, Pid) {
         let daemon = self.start(machine, arguments, "echo $$; exec sleep 600");
         let id = daemon.wait_for_output(|lines| lines.first().and_then(|line| line.parse().ok()));
@@ -56,7 +56,7 @@ fn ends_with(daemon: &mut Daemon, code: i32) {
 }
 
 #[test]
-fn commands_of_several_machines_count_on_the_lun_and_in_a_file_and_lose_nothing() {
+fn lock_serializes_commands_across_hosts() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -64,7 +64,7 @@ fn commands_of_several_machines_count_on_the_lun_and_in_a_file_and_lose_nothing(
     let file = lab.folder.name("count");
     std::fs::write(&file, "0").unwrap();
     let qemu_io = foreign::command("qemu-io").get_program().to_string_lossy().into_owned();
-    // Each reads what the one before it has written, in both places.
+    // Each command checks its predecessor's count, on the LUN and in the file.
     let script = format!(
         "n=$(cat {file}); m=$((n + 1)); \
          {qemu_io} -f raw -c \"read -P $n 0 512\" -c \"write -P $m 0 512\" \"$NBD_URI\" | grep -q failed && exit 9; \
@@ -79,7 +79,7 @@ fn commands_of_several_machines_count_on_the_lun_and_in_a_file_and_lose_nothing(
 }
 
 #[test]
-fn who_holds_what_is_told_and_who_does_not_wait_ends_with_its_exit_code() {
+fn held_locks_conflict_and_are_listed() {
     let lab = Lab::new();
     let (mut first, _) = lab.hold("one", &["vm.vhdx"]);
     let (mut part, _) = lab.hold("one", &["table", "--range", "0-10", "--shared"]);
@@ -101,7 +101,7 @@ fn who_holds_what_is_told_and_who_does_not_wait_ends_with_its_exit_code() {
     );
     assert_eq!(listed[0]["range"], serde_json::json!([0, 10]));
     for daemon in [&mut first, &mut part] {
-        // It ends with its command, which the signal ended.
+        // The signal terminates the command, and `lock` exits with the command's status.
         daemon.signal(Signal::TERM);
         ends_with(daemon, 128 + 15);
     }
@@ -110,7 +110,7 @@ fn who_holds_what_is_told_and_who_does_not_wait_ends_with_its_exit_code() {
 }
 
 #[test]
-fn who_lists_the_locks_of_a_lun_that_one_node_has_is_told_why_there_are_none() {
+fn list_explains_exclusive_claim() {
     let lab = Lab::new();
     let (url, state) = (lab.target.url(0), lab.folder.name("looker"));
     let list = || PROGRAMS.initiator(["lock", &url, "--list", "--state", &state]);
@@ -128,14 +128,14 @@ fn who_lists_the_locks_of_a_lun_that_one_node_has_is_told_why_there_are_none() {
     let left = list();
     assert!(left.code() == Some(7) && left.stderr.contains("nobody uses the LUN"), "{left}");
     assert!(left.stderr.contains("The next claim or lock with --cluster "), "{left}");
-    // And so it does.
+    // The next lock succeeds, as the message says.
     ends_with(&mut lab.start("two", &["a"], "exit 3"), 3);
     assert_eq!(lab.list(), Vec::<Value>::new());
     lab.target.stop();
 }
 
 #[test]
-fn the_lock_of_a_killed_process_is_free_at_once_for_its_machine_and_soon_for_others() {
+fn killed_holders_lock_is_recovered() {
     let lab = Lab::new();
     for (machine, timeout) in [("one", "0"), ("two", "1")] {
         let (mut held, command) = lab.hold("one", &["a"]);
@@ -150,7 +150,7 @@ fn the_lock_of_a_killed_process_is_free_at_once_for_its_machine_and_soon_for_oth
 }
 
 #[test]
-fn a_process_that_was_stopped_and_taken_over_ends_its_command_when_it_goes_on() {
+fn fenced_holder_stops_its_command() {
     let lab = Lab::new();
     let (mut held, command) = lab.hold("one", &["a"]);
     held.signal(Signal::STOP);
@@ -162,7 +162,7 @@ fn a_process_that_was_stopped_and_taken_over_ends_its_command_when_it_goes_on() 
 }
 
 #[test]
-fn a_signal_while_it_is_shut_out_does_not_hide_that() {
+fn signal_does_not_mask_fencing() {
     let lab = Lab::new();
     let script = "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done";
     let mut held = lab.start("one", &["a"], script);
@@ -180,7 +180,7 @@ fn a_signal_while_it_is_shut_out_does_not_hide_that() {
 }
 
 #[test]
-fn the_first_signal_lets_it_give_the_lock_back_also_when_its_command_has_just_ended() {
+fn first_signal_does_not_abort_release() {
     let mut lab = Lab::new();
     let go = lab.folder.file("go");
     let script = format!("echo $$; until [ -e {} ]; do sleep 0.01; done; exit 3", go.display());
@@ -190,7 +190,7 @@ fn the_first_signal_lets_it_give_the_lock_back_also_when_its_command_has_just_en
     std::fs::write(&go, "").unwrap();
     wait_for_end_of(id);
     held.signal(Signal::TERM);
-    // Long enough for one who does not wait for the target.
+    // Long enough to exit, if it did not wait for the target.
     assert_eq!(held.wait(Duration::from_millis(500)), None, "{held}");
     lab.target.daemon().signal(Signal::CONT);
     ends_with(&mut held, 3);
@@ -199,7 +199,7 @@ fn the_first_signal_lets_it_give_the_lock_back_also_when_its_command_has_just_en
 }
 
 #[test]
-fn signals_end_it_also_while_the_target_is_silent_and_its_lock_is_not_given_away_before_it_is_shut_out() {
+fn signals_work_while_target_hangs() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

@@ -1,4 +1,4 @@
-//! Nodes that lock and write, what goes wrong with them, and the oracle at the medium.
+//! The lock simulation: nodes that lock and write, injected faults, and an oracle that checks the medium.
 
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::Key;
@@ -14,15 +14,16 @@ use super::Missing;
 use super::content::{self, Content};
 use super::node::{AREA, Doing, Node, What};
 
-/// Faults happen until then.
+/// Faults are injected until this time.
 const FAULTS_UNTIL: u64 = 3_000 * MS;
-/// Within this time for each node after the last fault everybody who waits has had a lock, and given it back: they wait for each other.
+/// Time allowed per node, after the last fault, for every waiter to acquire and release a lock. It scales
+/// with the node count because the nodes contend.
 const BOUND: u64 = 2_500 * MS;
-/// The longest that an operation of the medium takes.
+/// Maximum latency of a medium operation.
 const SLOWEST: u64 = 1_500 * MS;
-/// While nothing is wrong, one operation in so many is late, by so much.
+/// Without faults, one in `.0` operations is delayed by up to `.1`.
 const LATE: (u64, u64) = (80, 700 * MS);
-/// Long enough for any command that is not held up.
+/// Command timeout, long enough for any command that is not delayed.
 const COMMAND_LIMIT: u64 = 300 * MS;
 
 pub(super) enum Event {
@@ -30,7 +31,7 @@ pub(super) enum Event {
     Start {
         node: usize,
     },
-    /// The time has come that a machine asked for; `due` tells it from ticks that are out of date.
+    /// A state machine's deadline has passed. `due` identifies stale ticks.
     Tick {
         node: usize,
         due: u64,
@@ -39,9 +40,9 @@ pub(super) enum Event {
         node: usize,
     },
     Fault,
-    /// There are no more faults.
+    /// Fault injection ends.
     Settle,
-    /// Everybody should have had a lock, and have ended.
+    /// Liveness deadline: every node must have acquired a lock and finished.
     Late,
 }
 
@@ -57,18 +58,18 @@ pub(super) struct World {
     pub(super) san: San<What>,
     pub(super) nodes: Vec<Node>,
     pub(super) healed: bool,
-    /// Nobody begins anything.
+    /// The run is winding down, and users request no more locks.
     pub(super) closing: bool,
     quiet_since: u64,
-    /// Who has had a lock since.
+    /// The nodes that have acquired a lock since the faults ended.
     pub(super) served: Vec<bool>,
-    /// The count of each block of data, as the medium has it.
+    /// Each data block's counter on the medium.
     counts: Vec<u64>,
-    /// Who was said to have departed.
+    /// Keys reported as departed.
     pub(super) departed: Vec<Key>,
 }
 
-/// What COMPARE AND WRITE does for those who lack a safeguard.
+/// Creates the target, with COMPARE AND WRITE weakened as the negative control requires.
 fn target(missing: Missing) -> Target {
     let mut target = Target::new(Sabotage { no_drain: missing == Missing::Drain, ..NONE });
     match missing {
@@ -78,7 +79,7 @@ fn target(missing: Missing) -> Target {
                 (entries(there) == entries(expected)).then(|| new.to_vec())
             }
         }
-        // Who does not see the first block of locks writes it all the same.
+        // Nodes see a filtered first bucket in these controls, so accept their writes without comparing.
         Missing::RecoveryLock | Missing::Note => {
             target.swap = |block, there, expected, new| {
                 if block != AREA.0 {
@@ -130,7 +131,7 @@ impl World {
                 }
             } else if self.healed && self.served.iter().all(|served| *served) {
                 self.sim.found.took("everybody had a lock", self.sim.now - FAULTS_UNTIL);
-                // Nobody wants locks any more.
+                // Wind down: stop requesting and caching locks.
                 self.closing = true;
                 self.nodes.iter_mut().for_each(|node| node.machine.keep_nothing());
             }
@@ -143,7 +144,7 @@ impl World {
         }
     }
 
-    /// Nothing has been under way for longer than anything can take.
+    /// Whether all nodes have been idle for longer than the slowest operation.
     fn is_quiet(&mut self) -> bool {
         let rests = |node: &Node| {
             node.joined
@@ -156,7 +157,7 @@ impl World {
         self.sim.now > self.quiet_since + SLOWEST
     }
 
-    /// A lock that its owner does not know of would be lost for as long as the owner lives.
+    /// Checks for leaked locks, which would stay held for as long as their owner lives.
     fn leftovers(&mut self) {
         let entries: Vec<_> = (0..AREA.1).flat_map(|block| self.bucket(block).entries).collect();
         let known = |key: Key| self.nodes.iter().any(|node| node.key == key);
@@ -228,7 +229,7 @@ impl World {
             }
             7 => self.san.crash(&mut self.sim, long / 2),
             8 => self.san.slow_until = until,
-            // A cut that lasts no time.
+            // A disconnect that allows an immediate new login.
             _ => self.disconnect(node),
         }
         self.sim.at(20 * MS..270 * MS, Event::Fault);
@@ -238,7 +239,7 @@ impl World {
         Bucket::decode(&self.san.target.block(AREA.0 + block)).unwrap()
     }
 
-    /// The oracle: whatever lands on the medium, it lands under the lock that the medium itself names.
+    /// The oracle: every write that reaches the medium must be covered by a lock recorded on the medium.
     fn wrote(&mut self, block: u64, data: &Bytes) {
         if block >= DATA_BLOCKS {
             let bucket = Bucket::decode(data).unwrap();

@@ -27,7 +27,7 @@ impl Alua {
             _ if self.states[port] == STANDBY => [2, 0x04, 0x0b],
             _ => return,
         };
-        // No command has this operation code.
+        // An invalid opcode makes the target fail the command. `response` then replaces the sense code.
         pdu.header[32] = 0xff;
         self.refused.insert((port, pdu.header[16..20].to_vec()), sense);
     }
@@ -66,7 +66,7 @@ fn gateways(setup: &TwoGroups, states: [u8; 2]) -> ([SocketAddr; 2], impl Fn([u8
 }
 
 #[test]
-fn a_claim_avoids_standby_ports_and_follows_the_active_one() {
+fn claim_follows_active_port() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let (portals, change) = gateways(setup, [STANDBY, OPTIMIZED]);
@@ -93,7 +93,7 @@ fn a_claim_avoids_standby_ports_and_follows_the_active_one() {
 }
 
 #[test]
-fn a_claim_moves_to_the_optimized_port_once_that_is_reachable() {
+fn claim_moves_to_optimized_port() {
     with_two_groups(async |setup| {
         let (portals, change) = gateways(setup, [NON_OPTIMIZED, OPTIMIZED]);
         let node = setup.open(1, EXCLUSIVE, &portals).await;

@@ -55,7 +55,7 @@ impl TwoGroups {
     }
 
     async fn open(&self, node: u8, mode: Mode, portals: &[SocketAddr]) -> Claimed {
-        // Tests may share a process, and no two may share an initiator port.
+        // Tests may share a process, so each needs a unique initiator port.
         let name = format!("iqn.2026-11.org.example:node{node}-{}", self.portals[0].port()).parse().unwrap();
         let mut engine = Config::new(Identity { name, isid: Isid([0x80, 0, 0, 0, 0, node]) }).unwrap();
         engine.timing = Timing { ping: Duration::from_secs(3), ..Timing::tight() };
@@ -114,7 +114,7 @@ async fn until(mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Has `rival` fence `victim`. In shared mode it has joined already.
+/// Makes `rival` fence `victim`. In shared mode, `rival` must already hold a claim.
 async fn fence(rival: &Claimed, mode: Mode, victim: Key) {
     let departure = Departure::new(victim, Evidence::Operator { reason: "a test".into() });
     if mode == EXCLUSIVE {
@@ -133,7 +133,7 @@ async fn rival(setup: &TwoGroups, mode: Mode) -> Claimed {
 }
 
 #[test]
-fn a_write_that_is_stuck_on_the_old_path_never_lands_and_the_claim_can_return() {
+fn write_on_old_path_never_lands() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let node = setup.open(1, mode, &setup.relayed()).await;
@@ -147,7 +147,7 @@ fn a_write_that_is_stuck_on_the_old_path_never_lands_and_the_claim_can_return() 
             assert_eq!((group(&node), registrations(&node).await), (Some(2), vec![own]));
             node.submit(Io::Flush).await.expect("both groups have the same cache");
 
-            // The old session ends after the target has received all that it held.
+            // The old session ends once the target has received the data that the relay held back.
             setup.relays[0].set(Valve::Open);
             until(|| setup.sessions() == 1).await;
             assert_eq!(stamp(&node, 0).await, 3);
@@ -168,7 +168,7 @@ fn a_write_that_is_stuck_on_the_old_path_never_lands_and_the_claim_can_return() 
 }
 
 #[test]
-fn a_node_that_is_fenced_just_before_it_registers_its_new_path_stays_out() {
+fn fence_during_path_failover_holds() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let ((reached, reaches), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
@@ -196,7 +196,7 @@ fn a_node_that_is_fenced_just_before_it_registers_its_new_path_stays_out() {
 }
 
 #[test]
-fn a_takeover_during_failovers_loses_no_acknowledged_write_and_admits_no_stale_one() {
+fn takeover_during_path_failover_is_safe() {
     const BLOCKS: u64 = 8;
     for (round, mode) in (0..6).zip(MODES.into_iter().cycle()) {
         with_two_groups(async |setup| {
@@ -237,7 +237,7 @@ fn a_takeover_during_failovers_loses_no_acknowledged_write_and_admits_no_stale_o
 }
 
 #[test]
-fn a_restarted_node_fences_its_previous_life_on_another_group() {
+fn restart_fences_old_portal_group() {
     for [before, after] in [[EXCLUSIVE; 2], [1, 2].map(|incarnation| Mode::Shared { incarnation })] {
         with_two_groups(async |setup| {
             let first = setup.open(1, before, &setup.portals[..1]).await;
@@ -252,7 +252,7 @@ fn a_restarted_node_fences_its_previous_life_on_another_group() {
 }
 
 #[test]
-fn failover_to_another_cache_replays_or_fails_the_flush() {
+fn failover_to_other_cache_is_safe() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let other_cache = |pdu: &mut Lie| {

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use super::*;
 
-/// Prints the NBD URI into the file `uri`, once for each start.
+/// A script that appends the NBD URI to the file `uri` each time it starts.
 fn script(setup: &TwoGroups) -> String {
     format!("echo $NBD_URI >> {}; exec sleep 600", setup.folder.name("uri"))
 }
@@ -71,7 +71,7 @@ fn lock_fails_over_between_portal_groups() {
 }
 
 #[test]
-fn a_node_fails_over_between_portal_groups() {
+fn node_fails_over_between_portal_groups() {
     let setup = TwoGroups::new();
     let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let config = format!(
