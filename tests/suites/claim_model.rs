@@ -1,7 +1,8 @@
-//! The protocol of claims, searched completely: every variant holds, or breaks as it must.
+//! Exhaustive model checking of the claim protocol: each variant must satisfy or violate exactly the expected
+//! properties.
 //!
-//! A row that takes one safeguard away is there twice where another safeguard hides the damage: once with both, once without the other.
-//! The long run (`--full`) goes further: two cuts.
+//! Where one safeguard masks the removal of another, there are two rows: one with the masking safeguard and
+//! one without. `--full` also checks runs with two disconnects.
 
 #[path = "claim_model/failover.rs"]
 mod failover;
@@ -23,7 +24,7 @@ const TYPE_1: Kind = Kind::WriteExclusive;
 const TYPE_3: Kind = Kind::ExclusiveAccess;
 const TYPE_5: Kind = Kind::RegistrantsOnly;
 
-/// Name, what is different, and what breaks.
+/// A model variant, and the properties that it is expected to violate.
 struct Row {
     name: &'static str,
     config: Config,
@@ -38,7 +39,7 @@ const fn cold(kind: Kind) -> Config {
     Config::base(kind, true, BOUNDS)
 }
 
-/// What the quick run searches without a restart of the target, since it has millions of states with one.
+/// Disables target restarts in the default run, because they give this variant millions of states.
 fn wide(mut config: Config) -> Config {
     if !full() {
         config.bounds.restarts = 0;
@@ -52,7 +53,7 @@ fn row(name: &'static str, config: Config, change: fn(&mut Config), breaks: &'st
     Row { name, config, breaks }
 }
 
-/// What is right, in every form that is offered.
+/// The variants that must satisfy all properties.
 fn what_holds() -> Vec<Row> {
     vec![
         row("base warm, type 1", warm(TYPE_1), |_| {}, &[]),
@@ -94,7 +95,7 @@ fn what_holds() -> Vec<Row> {
     ]
 }
 
-/// One safeguard less, and what comes of it.
+/// Negative controls: variants with a safeguard removed.
 fn what_breaks() -> Vec<Row> {
     vec![
         row("M1: no abort, with the reset", warm(TYPE_1), |c| c.abort = false, &[]),
@@ -158,8 +159,8 @@ fn outside(config: &mut Config) {
     config.reset = Reset::Never;
 }
 
-/// Searches every row, and says where the table is wrong. A row that holds is always searched to its last state; one that breaks, in
-/// quick runs, until everything was seen that the table says.
+/// Checks every row, and returns a report and the mismatches. Safe variants are always searched exhaustively.
+/// Without `--full`, the search of an unsafe variant stops once all expected violations are found.
 fn judge(rows: &[Row]) -> (String, Vec<String>) {
     let (mut table, mut wrong) = (String::new(), Vec::new());
     for Row { name, config, breaks } in rows {
@@ -176,21 +177,21 @@ fn judge(rows: &[Row]) -> (String, Vec<String>) {
 }
 
 #[test]
-fn the_protocol_holds_in_every_form_that_is_offered() {
+fn protocol_variants_are_safe() {
     let (table, wrong) = judge(&what_holds());
     report("claim-model-holds", &table);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
-fn without_one_of_its_safeguards_the_protocol_breaks_as_the_table_says() {
+fn protocol_needs_its_safeguards() {
     let (table, wrong) = judge(&what_breaks());
     report("claim-model-breaks", &table);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
-fn the_protocol_holds_with_two_cuts() {
+fn protocol_is_safe_with_two_disconnects() {
     if !full() {
         skip("", "the long variant");
         return;
@@ -203,7 +204,7 @@ fn the_protocol_holds_with_two_cuts() {
 }
 
 #[test]
-fn at_the_coordinators_one_side_wins_and_without_a_safeguard_both_do() {
+fn coordinator_race_has_one_winner() {
     type Change = fn(&mut Race);
     let rows: [(&str, Change, bool); 6] = [
         ("base", |_| {}, true),

@@ -1,4 +1,4 @@
-//! The node daemon: its decisions over whole clusters in a simulation, and real nodes as processes on loopback.
+//! Tests the node daemon: its policy in simulated clusters, and real daemons on loopback.
 
 mod cluster {
     pub(crate) mod agents;

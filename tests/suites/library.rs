@@ -1,4 +1,4 @@
-//! The types at the root of `lunkeep-initiator` and its example programs, against a real target.
+//! Tests the top-level API of `lunkeep-initiator` and its example programs against a real target.
 
 mod library {
     mod api;
@@ -43,7 +43,8 @@ impl Lab {
         Options::new(url).state_dir(self.folder.file(&format!("node-{node}"))).node(node)
     }
 
-    /// A program that finds the node's state directory in its environment. The identity is fixed, so default node numbers never collide.
+    /// Builds a command with the node's state directory in its environment. The identity is fixed, so default
+    /// node numbers never collide.
     fn command(&self, program: &str, node: u16) -> Command {
         let state = self.folder.file(&format!("node-{node}"));
         if std::fs::create_dir(&state).is_ok() {

@@ -1,4 +1,4 @@
-//! The package: what is in it, and that it installs, serves without privileges, is upgraded under its initiators, and goes away cleanly.
+//! Tests the packages: their content, installation, unprivileged operation, upgrade under load, and removal.
 
 mod packaging {
     pub(crate) mod install;
@@ -29,7 +29,7 @@ fn run(command: &mut Command, limit: u64) -> Outcome {
 }
 
 #[test]
-fn every_example_is_a_configuration_that_can_be_served() {
+fn example_configs_are_valid() {
     let mut seen = 0;
     let examples = std::fs::read_dir(repository().join("packaging/examples")).unwrap();
     let configs = examples
@@ -37,11 +37,11 @@ fn every_example_is_a_configuration_that_can_be_served() {
         .filter(|path| path.extension().is_some_and(|end| end == "toml"));
     for path in configs.chain([repository().join("packaging/target.toml")]) {
         let folder = Folder::new();
-        // Where the package has its folders, a test has its own.
+        // Replace the package's directories with the test's.
         let text = std::fs::read_to_string(&path)
             .unwrap()
             .replace("/var/lib/lunkeep", folder.path().to_str().unwrap());
-        // The groups of the cluster example need resource agents; the suite `cluster` checks and runs them.
+        // The groups in the cluster example need resource agents. The `cluster` suite checks and runs them.
         let copy = folder.write("config.toml", text.split("\n[[group]]").next().unwrap());
         let (checked, good) = if text.contains("\n[[node]]") {
             (PROGRAMS.initiator(["node", "--check", "--name", "alpha", copy.to_str().unwrap()]), ": valid")
@@ -55,7 +55,7 @@ fn every_example_is_a_configuration_that_can_be_served() {
 }
 
 #[test]
-fn a_check_of_a_node_says_what_its_start_would() {
+fn node_check_matches_startup_errors() {
     let folder = Folder::new();
     let config = r#"
         cluster = "lab"
@@ -64,7 +64,7 @@ fn a_check_of_a_node_says_what_its_start_would() {
     "#;
     let config = folder.write("cluster.toml", config);
     for (name, code, problem) in [
-        // It may get its name later, from its network.
+        // Not exit code 2: the host may get its name from the network later, so a restart can succeed.
         (&[][..], 1, "matches the host name"),
         (&["--name", "zz"], 2, "there is no node \"zz\""),
     ] {
@@ -86,7 +86,7 @@ fn a_check_of_a_node_says_what_its_start_would() {
 }
 
 #[test]
-fn a_check_of_a_node_names_each_secret_that_cannot_be_read() {
+fn node_check_lists_unreadable_secrets() {
     let folder = Folder::new();
     let config = r#"
         cluster = "lab"
@@ -112,7 +112,7 @@ fn a_check_of_a_node_names_each_secret_that_cannot_be_read() {
 }
 
 #[test]
-fn bash_completes_commands_and_options_at_every_depth() {
+fn bash_completes_nested_commands() {
     for (program, words, expected) in [
         (PROGRAMS.target, "lunkeep-target ser", "serve"),
         (PROGRAMS.target, "lunkeep-target serve --web-t", "--web-token-file"),
@@ -130,7 +130,7 @@ fn bash_completes_commands_and_options_at_every_depth() {
 }
 
 #[test]
-fn the_unit_takes_every_privilege_away_and_tells_how_it_is_reloaded() {
+fn target_unit_drops_privileges() {
     let unit = std::fs::read_to_string(repository().join("packaging/lunkeep-target.service")).unwrap();
     for line in [
         "Type=notify",
@@ -151,7 +151,7 @@ fn the_unit_takes_every_privilege_away_and_tells_how_it_is_reloaded() {
 }
 
 #[test]
-fn the_unit_of_a_node_leaves_nothing_behind_and_lets_resources_mount_for_everybody() {
+fn node_unit_shares_host_mounts() {
     let unit = std::fs::read_to_string(repository().join("packaging/lunkeep-node.service")).unwrap();
     let has = |line: &str| unit.lines().any(|own| own == line);
     for line in [
@@ -159,16 +159,16 @@ fn the_unit_of_a_node_leaves_nothing_behind_and_lets_resources_mount_for_everybo
         "Delegate=yes",
         "OOMPolicy=continue",
         "StateDirectory=lunkeep-node",
-        // What the next start would not mend.
+        // A restart cannot fix a configuration error.
         "RestartPreventExitStatus=2",
     ] {
         assert!(has(line), "{line}");
     }
-    // systemd.exec(5): each of these gives the service mounts of its own.
+    // systemd.exec(5): each of these options gives the service a private mount namespace.
     let private =
         ["Private", "Protect", "ReadOnlyPaths", "ReadWritePaths", "InaccessiblePaths", "Bind", "Root"];
     assert!(!unit.lines().any(|line| private.iter().any(|option| line.starts_with(option))), "{unit}");
-    // Its command line, up to where it would start.
+    // Run the unit's command line with `--check`.
     let command =
         unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/lunkeep-initiator ")).unwrap();
     let example = std::fs::read_to_string(repository().join("packaging/examples/cluster.toml")).unwrap();
@@ -181,7 +181,7 @@ fn the_unit_of_a_node_leaves_nothing_behind_and_lets_resources_mount_for_everybo
     verify("lunkeep-node");
 }
 
-/// `systemd-analyze` knows every line of a unit, where it is there.
+/// Checks that `systemd-analyze`, if installed, recognizes every line of a unit.
 fn verify(name: &str) {
     if Command::new("systemd-analyze").arg("--version").output().is_err() {
         return skip(name, "needs systemd-analyze");
@@ -199,15 +199,15 @@ fn verify(name: &str) {
     );
 }
 
-/// What a line of the Containerfile that begins with `instruction` has as a list.
+/// Parses the exec-form (JSON array) arguments of `instruction` in the Containerfile.
 fn exec_form(containerfile: &str, instruction: &str) -> Vec<String> {
     let line = containerfile.lines().find(|line| line.starts_with(instruction)).unwrap();
     serde_json::from_str(&line[line.find('[').unwrap()..]).unwrap()
 }
 
-/// There may be no container engine. What an image would run is run here: by the user of the Containerfile, with its command and its health check.
+/// Needs no container engine: runs the Containerfile's command and health check directly, as its user.
 #[test]
-fn what_the_container_runs_serves_without_privileges_and_is_healthy() {
+fn container_command_serves_unprivileged() {
     let text = std::fs::read_to_string(repository().join("packaging/Containerfile")).unwrap();
     let folder = Folder::new();
     let program = folder.file("lunkeep-target");
@@ -251,7 +251,7 @@ fn what_the_container_runs_serves_without_privileges_and_is_healthy() {
     assert_eq!(health[0], "lunkeep-target");
     run(&mut command(&health[1..]), 60).expect_success();
     target.stop();
-    // The second stage of the build has what Debian's smallest image has.
+    // The final build stage has only the libraries of Debian's smallest image.
     let libraries = run(Command::new("ldd").arg(&program), 60).expect_success();
     let known = ["linux-vdso", "libc.so", "libm.so", "libgcc_s", "ld-linux"];
     for line in libraries.lines() {
@@ -259,9 +259,9 @@ fn what_the_container_runs_serves_without_privileges_and_is_healthy() {
     }
 }
 
-/// The job's own tests and the package are stood in for; everything else runs as it stands in the file.
+/// The job's own tests and the package installation are stubbed. Everything else runs as written.
 #[test]
-fn the_ci_job_of_the_examples_runs_as_written() {
+fn example_ci_job_runs() {
     if !Command::new("unshare").args(["--net", "true"]).status().is_ok_and(|status| status.success()) {
         return skip("the CI job", "needs `unshare --net`, and so root");
     }
@@ -290,8 +290,8 @@ fn the_ci_job_of_the_examples_runs_as_written() {
     assert!(outcome.stdout.matches("LUNKEEP Virtual Disk").count() >= 2, "{outcome}");
 }
 
-/// A program that stands for systemd where there is none: it starts, stops and restarts what the unit says, as the user that it says, and waits
-/// for READY=1.
+/// A `systemctl` stub for systems without systemd. It starts, stops and restarts the unit's command as the
+/// unit's user, and waits for READY=1.
 const SYSTEMCTL: &str = r#"#!/bin/bash
 # $1: the command; the unit is the one there is.
 unit=/lib/systemd/system/lunkeep-target.service pid=/run/lunkeep.pid
@@ -338,8 +338,8 @@ is-active) running ;;
 esac
 "#;
 
-/// Runs a script in the root, as root, in a network of its own: the first configuration has the usual port. When the script ends, so does every
-/// process that it has left.
+/// Runs a script as root, chrooted to `root`. It gets its own network namespace, because the default
+/// configuration uses the standard port. Its remaining processes are killed when it exits.
 fn inside(root: &Path, script: &str) -> Outcome {
     let enter = "mount -t proc proc \"$0/proc\"; ip link set lo up; exec chroot \"$0\" bash -euc \"$1\"";
     let mut command = Command::new("unshare");
@@ -361,7 +361,8 @@ fn build(revision: &str) -> PathBuf {
     repository().join(built.expect_success().trim())
 }
 
-/// A clean Debian 12 with these packages more, as the folder or archive `name`; `None`, and `what` is reported as skipped, where none can be made.
+/// Creates a clean Debian 12 with additional `packages`, as the directory or archive `name`. If that is not
+/// possible, reports `what` as skipped and returns `None`.
 fn debian(folder: &Folder, name: &str, packages: &str, what: &str, programs: &[&str]) -> Option<PathBuf> {
     if !full() {
         skip(what, "takes minutes: tests/run --full");
@@ -385,7 +386,7 @@ fn debian(folder: &Folder, name: &str, packages: &str, what: &str, programs: &[&
 }
 
 #[test]
-fn the_package_installs_in_a_clean_debian_serves_is_upgraded_under_a_node_that_reads_and_goes_away() {
+fn deb_installs_upgrades_and_purges() {
     let folder = Folder::new();
     let packages = "adduser,python3-minimal,iproute2";
     let root = debian(&folder, "root", packages, "the package in a clean Debian 12", &["dpkg-deb"]);
@@ -400,7 +401,7 @@ fn the_package_installs_in_a_clean_debian_serves_is_upgraded_under_a_node_that_r
     assert!(outcome.success() && outcome.stdout.ends_with("ALL DONE\n"), "{outcome}");
 }
 
-/// What happens to the package, step by step; the first that fails ends it.
+/// The package's lifecycle, as a script that stops at the first failure.
 const LIFE: &str = r#"
 files() { find /etc /usr /lib /var/lib -xdev | grep -v /var/lib/dpkg | sort; }
 url=iscsi://127.0.0.1:3260/iqn.2026-11.org.lunkeep:first/0
@@ -467,7 +468,7 @@ echo ALL DONE
 "#;
 
 #[test]
-fn the_container_is_built_serves_a_lun_without_privileges_and_ends_in_order() {
+fn container_builds_serves_and_stops() {
     let folder = Folder::new();
     if debian(&folder, "debian.tar", "base-files", "the container", &["podman"]).is_none() {
         return;
@@ -479,8 +480,8 @@ fn the_container_is_built_serves_a_lun_without_privileges_and_ends_in_order() {
     assert!(outcome.success() && outcome.stdout.ends_with("ALL DONE\n"), "{outcome}");
 }
 
-/// Builds the image and runs it; `$0` is the repository, `$1` the initiator. A plain Debian stands in for the images of a registry, and a program
-/// that has the target ready for the compiler.
+/// Builds and runs the image. `$0` is the repository and `$1` the initiator. A plain Debian replaces the
+/// registry images, and a stub `cargo` installs the prebuilt target.
 const CONTAINER: &str = r#"
 ip link set lo up
 # crun refuses to run where both versions of cgroups are mounted. The container needs none.

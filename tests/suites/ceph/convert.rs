@@ -1,4 +1,4 @@
-//! `image convert` and `image info` with RBD images, and the errors of a client that cannot connect. Ceph's `rbd` is the judge.
+//! `image convert` and `image info` on RBD images, checked against Ceph's `rbd` tool, and connection errors.
 
 use std::net::TcpListener;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -48,7 +48,7 @@ fn sparse(folder: &Folder) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn a_vhdx_goes_into_rbd_and_back_with_its_holes() {
+fn vhdx_round_trips_through_rbd() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     let (raw, content) = sparse(&folder);
@@ -78,7 +78,7 @@ fn a_vhdx_goes_into_rbd_and_back_with_its_holes() {
 }
 
 #[test]
-fn info_agrees_with_rbd_and_takes_cephs_environment() {
+fn info_agrees_with_rbd_tool() {
     let Some(pool) = Pool::shared() else { return };
     pool.rbd(&["create", "--size", "10M", "--object-size", "1M", &pool.spec("a")]);
     pool.rbd(&["snap", "create", "--no-progress", &pool.spec("a@monday")]);
@@ -97,7 +97,7 @@ fn info_agrees_with_rbd_and_takes_cephs_environment() {
 }
 
 #[test]
-fn convert_overwrites_nothing_and_refuses_what_it_cannot_copy_whole() {
+fn invalid_conversions_change_nothing() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     let ((raw, _), out) = (sparse(&folder), folder.name("out.raw"));
@@ -147,7 +147,7 @@ fn suspended_conversion(pool: &Pool, raw: &str) -> Option<Daemon> {
 }
 
 #[test]
-fn an_unfinished_copy_never_has_the_final_name() {
+fn partial_copy_has_temporary_name() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     let raw = folder.write("full.raw", vec![7; 128 << 20]).display().to_string();
@@ -168,7 +168,7 @@ fn an_unfinished_copy_never_has_the_final_name() {
 }
 
 #[test]
-fn each_failure_to_connect_is_named() {
+fn connection_errors_name_the_cause() {
     let Some(ceph) = Cluster::shared() else { return };
     let (folder, conf) = (Folder::new(), ceph.conf());
     let file = |name, text: String| folder.write(name, text).display().to_string();
@@ -205,9 +205,9 @@ fn each_failure_to_connect_is_named() {
 }
 
 #[test]
-fn only_rbd_images_need_cephs_libraries() {
+fn only_rbd_needs_ceph_libraries() {
     let folder = Folder::new();
-    // The loader stops at the first file of the name, usable or not.
+    // The dynamic loader takes the first file with this name, even an invalid one.
     folder.write("librados.so.2", "");
     let (raw, conf) = (folder.write("a.raw", [0; 512]), folder.name("absent.conf"));
     let info = |image: &str| {

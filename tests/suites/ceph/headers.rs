@@ -112,7 +112,7 @@ fn declarations_match_the_headers() {
 }
 
 #[test]
-fn a_wrong_declaration_is_found() {
+fn wrong_declaration_is_detected() {
     for (right, wrong, named) in [
         ("id: u64,\n    pub(super) size: u64", "size: u64,\n    pub(super) id: u64", "rbd_snap_info_t"),
         ("[c_char; 24]", "[c_char; 20]", "rbd_image_info_t"),

@@ -1,4 +1,4 @@
-//! The faults that the other tests rely on really happen.
+//! Checks that the fault injection used by the other tests works.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use lunkeep_tests::network::{Host, Network, Side};
 use lunkeep_tests::process::{self, PATIENCE};
 
 #[test]
-fn a_cut_separates_one_host_from_ceph_until_it_is_healed() {
+fn link_cut_isolates_one_host() {
     let Some(network) = Network::enter() else { return };
     let Some(ceph) = network.ceph(&[]) else { return };
     let (a, b) = (network.host(0), network.host(1));

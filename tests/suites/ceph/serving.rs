@@ -100,7 +100,7 @@ fn assert_refused(outcome: Outcome, reason: &str) {
 }
 
 #[test]
-fn an_added_lun_keeps_its_data_and_snapshots() {
+fn added_lun_keeps_data_and_snapshots() {
     let Some(pool) = Pool::shared() else { return };
     let (site, image) = (Site::new(&pool, ""), pool.image("a"));
     let target = site.serve(FILE_LUN);
@@ -130,7 +130,7 @@ fn an_added_lun_keeps_its_data_and_snapshots() {
 }
 
 #[test]
-fn commands_for_files_are_refused_and_leave_the_lun_alone() {
+fn file_only_commands_are_refused() {
     let Some(pool) = Pool::shared() else { return };
     let (site, other) = (Site::new(&pool, ""), pool.image("b"));
     let target =
@@ -164,7 +164,7 @@ fn commands_for_files_are_refused_and_leave_the_lun_alone() {
 }
 
 #[test]
-fn reload_changes_only_what_differs() {
+fn reload_applies_only_differences() {
     let Some(pool) = Pool::shared() else { return };
     let mut site = Site::new(&pool, "");
     let lun = |image, keys| rbd_lun(&pool, image, keys);
@@ -175,7 +175,7 @@ fn reload_changes_only_what_differs() {
     assert_eq!(before.as_array().unwrap().len(), 1);
     assert_eq!(site.ctl(&["reload"]).expect_success().trim(), "no changes");
 
-    // The file catches up with `ctl`, and adds one more.
+    // Update the file to match the `ctl` change, and add one more LUN.
     site.json(&["lun", "add", &format!("{},size=4M,block=4096", pool.image("b"))]);
     site.configure(&[lun("a", ""), lun("b", ""), lun("c", "read_only = true")].concat());
     site.json(&["reload"]);
@@ -202,7 +202,7 @@ fn reload_changes_only_what_differs() {
 }
 
 #[test]
-fn an_added_lun_joins_its_group_and_moves_when_it_is_removed() {
+fn added_lun_joins_gateway_group() {
     let Some(pool) = Pool::shared() else { return };
     let (a, b) = (Site::new(&pool, "gateway = 'a'"), Site::new(&pool, "gateway = 'b'"));
     let first = a.serve(FILE_LUN);
@@ -225,7 +225,7 @@ fn an_added_lun_joins_its_group_and_moves_when_it_is_removed() {
 }
 
 #[test]
-fn check_looks_at_ceph_and_changes_nothing() {
+fn check_validates_without_changes() {
     let Some(pool) = Pool::shared() else { return };
     let (site, lun) = (Site::new(&pool, ""), rbd_lun(&pool, "a", ""));
     let run = |tables: &str, flags: &[&str]| {
@@ -268,16 +268,16 @@ fn wrong_keyring() -> String {
 }
 
 #[test]
-fn a_library_that_cannot_be_loaded_is_named() {
+fn unloadable_library_is_reported() {
     let mut site = Site::with_conf("missing.conf", "");
-    // It hides the installed one.
+    // This empty file shadows the installed library.
     site.folder.write("librados.so.2", "");
     site.variables.push(("LD_LIBRARY_PATH", site.folder.name("")));
     assert_unusable(&site, "rbd:pool/a", "cannot load librados.so.2");
 }
 
 #[test]
-fn a_wrong_key_is_named() {
+fn wrong_key_is_reported() {
     let Some(pool) = Pool::shared() else { return };
     let site = Site::new(&pool, "ceph_keyring = 'keyring'");
     site.folder.write("keyring", wrong_keyring());
@@ -285,7 +285,7 @@ fn a_wrong_key_is_named() {
 }
 
 #[test]
-fn a_missing_pool_is_named() {
+fn missing_pool_is_reported() {
     let Some(pool) = Pool::shared() else { return };
     let name = format!("{}-missing", pool.name());
     assert_unusable(
@@ -296,8 +296,8 @@ fn a_missing_pool_is_named() {
 }
 
 #[test]
-fn a_monitor_that_does_not_answer_is_named() {
-    // librados is installed with it.
+fn unresponsive_monitor_is_reported() {
+    // The `rbd` tool depends on librados, so its presence implies the library.
     if !lunkeep_tests::foreign::available(&["rbd"]) {
         return;
     }

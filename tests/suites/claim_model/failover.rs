@@ -1,4 +1,4 @@
-//! Path failover of a claim, searched completely, with and without each safeguard.
+//! Exhaustive check of a claim's path failover, with and without each safeguard.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,8 @@ use lunkeep_model::failover::{FENCE_HOLDS, Failover, KEPT, ORDER, WITHDRAWN};
 use lunkeep_model::search;
 use lunkeep_tests::report::{full, table as report};
 
-/// Name, change, the property that then fails, and whether only under type 7, where registering grants access.
+/// Name, change, the property that then fails, and whether the control applies only to reservation type 7,
+/// where registering grants access.
 type Control = (&'static str, fn(&mut Failover), &'static str, bool);
 
 const CONTROLS: [Control; 7] = [
@@ -20,7 +21,7 @@ const CONTROLS: [Control; 7] = [
 ];
 
 #[test]
-fn path_failover_is_safe_and_needs_each_safeguard() {
+fn path_failover_needs_each_safeguard() {
     let mut table = String::new();
     for shared in [false, true] {
         let base = Failover::base(shared, if full() { 6 } else { 4 });

@@ -1,4 +1,4 @@
-//! Replay of unflushed writes, searched completely, with and without each safeguard.
+//! Exhaustive check of the replay of unflushed writes, with and without each safeguard.
 
 use std::fmt::Write as _;
 

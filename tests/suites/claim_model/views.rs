@@ -1,4 +1,4 @@
-//! The agreement on views, searched completely.
+//! Exhaustive check of the agreement on membership views.
 
 use std::fmt::Write as _;
 
@@ -8,16 +8,16 @@ use lunkeep_tests::report::{full, table as report};
 
 type Change = fn(&mut Agreement);
 
-/// Two nodes and a coordinator, where halves decide.
+/// Two nodes, with a coordinator as the tiebreaker.
 const PAIR: Agreement = Agreement::base(&[1, 1], 1, 3, 1);
-/// A node that weighs as much as the two others.
+/// One node has as many votes as the other two together.
 const UNEVEN: Agreement = Agreement::base(&[2, 1, 1], 1, 2, 0);
-/// Two that decide, and one that does not.
+/// Two voting nodes and one without a vote.
 const IDLE: Agreement = Agreement::base(&[1, 1, 0], 1, 2, 0);
 const THREE: Agreement = Agreement::base(&[1, 1, 1], 0, 2, 1);
 
 #[test]
-fn nodes_that_agree_have_one_view_at_a_time_and_a_way_on() {
+fn view_agreement_is_safe_and_live() {
     let mut rows = vec![
         ("two nodes, one coordinator", PAIR),
         ("two nodes, three coordinators", Agreement { coordinators: 3, needed: 2, restarts: 0, ..PAIR }),
@@ -46,7 +46,7 @@ fn nodes_that_agree_have_one_view_at_a_time_and_a_way_on() {
 }
 
 #[test]
-fn without_one_of_its_safeguards_the_agreement_breaks() {
+fn view_agreement_needs_its_safeguards() {
     let rows: [(&str, Agreement, Change, &str); 10] = [
         ("a node forgets which epochs it used", THREE, |m| m.remembers = false, ONE_EPOCH),
         ("nobody waits for whom he leaves out", THREE, |m| m.waits = false, ONE_VIEW),

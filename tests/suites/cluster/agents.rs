@@ -1,4 +1,4 @@
-//! Resources that OCF agents and systemd implement, and the user, environment and directory of commands.
+//! OCF and systemd resources, and the user, environment and working directory of resource commands.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use super::site::Site;
 
-/// One node with Debian's agents.
+/// A one-node cluster with Debian's resource agents.
 fn with_agents(resources: &str) -> Option<Site> {
     let agents = Agents::find()?;
     let mut site = Site::new(&["a"], "", resources);
@@ -29,7 +29,7 @@ fn use_agents(site: &mut Site, agents: &Agents) {
 }
 
 #[test]
-fn the_dummy_agent_is_started_monitored_and_stopped() {
+fn dummy_agent_lifecycle() {
     let resource = "resource = [{ name = \"dummy\", ocf = \"heartbeat:Dummy\", interval = \"100ms\" }]";
     let Some(mut site) = with_agents(resource) else { return };
     site.check().expect_success();
@@ -44,7 +44,7 @@ fn the_dummy_agent_is_started_monitored_and_stopped() {
 }
 
 #[test]
-fn check_asks_agents_about_their_parameters() {
+fn check_validates_agent_parameters() {
     let good = r#"ocf = "heartbeat:Filesystem", params = { device = "/missing", directory = "/srv", fstype = "ext4" }"#;
     let Some(site) = with_agents(&format!("resource = [{{ name = \"r\", {good} }}]")) else { return };
     // The device exists only while the group runs.
@@ -64,7 +64,8 @@ fn check_asks_agents_about_their_parameters() {
     }
 }
 
-/// Network and mount namespaces that last as long as the returned process, and the words that run a command in them.
+/// Creates network and mount namespaces that last as long as the returned process. Also returns the command
+/// prefix that enters them.
 fn namespaces() -> Option<(Daemon, Vec<String>)> {
     let setup = "ip link set lo up && ip link add here type veth peer name there && ip link set here up && ip link set there up \
                  && echo ready && exec sleep 600";
@@ -79,7 +80,7 @@ fn namespaces() -> Option<(Daemon, Vec<String>)> {
 }
 
 #[test]
-fn a_mount_and_an_address_go_when_the_daemon_freezes_and_when_a_probe_finds_them() {
+fn freeze_and_probe_remove_mount_and_address() {
     let resources = r#"
         [[group.resource]]
         name = "files"
@@ -139,7 +140,7 @@ fn with_own_agent(start_code: u8) -> Site {
 }
 
 #[test]
-fn an_agent_gets_the_ocf_environment_and_may_be_degraded() {
+fn agent_gets_ocf_environment() {
     let site = with_own_agent(0);
     site.wait_for("two monitors", |site| site.read("trace").matches("monitor 20000 100\n").count() >= 2);
     site.cluster("a", &["stop", "data"]).expect_success();
@@ -176,7 +177,7 @@ fn advertised_timeouts_are_the_defaults() {
 }
 
 #[test]
-fn only_a_generic_error_of_an_agent_is_retried_on_the_same_node() {
+fn only_generic_agent_error_is_retried() {
     for (code, starts, reason) in
         [(1, 2, "r: it exited with code 1"), (5, 1, "r: it exited with code 5 (not installed)")]
     {
@@ -188,7 +189,7 @@ fn only_a_generic_error_of_an_agent_is_retried_on_the_same_node() {
 }
 
 #[test]
-fn a_systemd_unit_is_started_monitored_and_stopped() {
+fn systemd_unit_lifecycle() {
     let resource = "resource = [{ name = \"web\", systemd = \"web@1.service\", interval = \"100ms\" }]";
     let mut site = Site::new(&["a"], "", resource);
     let systemctl = r#"case "$*" in
@@ -209,7 +210,7 @@ fn a_systemd_unit_is_started_monitored_and_stopped() {
 }
 
 #[test]
-fn commands_get_their_user_environment_and_directory() {
+fn commands_get_user_env_and_directory() {
     if !rustix::process::geteuid().is_root() {
         return skip("", "needs root");
     }

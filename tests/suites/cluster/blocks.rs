@@ -1,4 +1,5 @@
-//! A resource that cannot be stopped blocks its group. `cleanup` has the control, in which the resource opts out.
+//! A resource that cannot be stopped blocks its group. The control, in which the resource opts out of
+//! blocking, is in `cleanup`.
 
 use lunkeep_tests::process::PATIENCE;
 use rustix::process::Signal;
@@ -8,7 +9,8 @@ use super::lab::PROGRAMS;
 use super::site::Site;
 use super::upgrade;
 
-/// The group is online on a, where its `stop` will fail. Nodes b and c run `others`.
+/// Starts a cluster with the group online on node a, where its `stop` will fail. Nodes b and c run the
+/// program `others`.
 fn busy(others: &str) -> Site {
     let mut site = Site::new(&["a", "b", "c"], "", &format!("retry_after = \"1h\"\n{MARKER}"));
     site.boot("a");
@@ -35,7 +37,7 @@ fn expect_refusal(site: &Site, via: &str, command: &[&str]) {
     );
 }
 
-/// Waits until `via` has quorum and sees the group blocked by node a, whose fitness is as given.
+/// Waits until node `via` has quorum and reports the group as blocked, with `fitness` for node a.
 #[track_caller]
 fn wait_blocked(site: &Site, via: &str, fitness: &str) {
     site.wait_for("the block", |site| {
@@ -49,7 +51,7 @@ fn wait_blocked(site: &Site, via: &str, fitness: &str) {
 }
 
 #[test]
-fn commands_fail_until_a_retry_succeeds() {
+fn blocked_group_refuses_commands() {
     let mut site = busy(PROGRAMS.initiator);
     expect_refusal(&site, "c", &["move", "data", "b"]);
     expect_refusal(&site, "c", &["move", "data", "c"]);
@@ -66,7 +68,7 @@ fn commands_fail_until_a_retry_succeeds() {
 }
 
 #[test]
-fn block_outlasts_all_daemons_until_the_operator_lifts_it() {
+fn block_persists_until_unblock() {
     let mut site = busy(PROGRAMS.initiator);
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
@@ -158,7 +160,7 @@ fn blocked_group_cannot_be_renamed() {
 }
 
 #[test]
-fn longer_timeout_applies_to_a_stored_stop() {
+fn new_timeout_applies_to_stored_stop() {
     let resource =
         r#"resource = [{ name = "r", start = "true", stop = "sleep 0.5", stop_timeout = "100ms" }]"#;
     let mut site = Site::new(&["a"], "", resource);
@@ -172,7 +174,7 @@ fn longer_timeout_applies_to_a_stored_stop() {
 }
 
 #[test]
-fn released_nodes_wait_for_a_blocked_member() {
+fn old_release_respects_block() {
     let Some(released) = upgrade::released("0.1.1", "1321604") else { return };
     let site = busy(released.initiator);
     expect_refusal(&site, "a", &["move", "data", "b"]);

@@ -1,4 +1,4 @@
-//! `stop` runs however a group is lost, and what follows when it fails.
+//! A resource's `stop` runs whichever way its group is lost. Also covers a failing `stop`.
 
 use lunkeep_tests::process::PATIENCE;
 use rustix::process::{Pid, Signal, kill_process};
@@ -7,7 +7,8 @@ use super::lab::{PROGRAMS, runs};
 use super::site::Site;
 use super::unkillable::Frozen;
 
-/// `server` needs `files` through a resource without a `stop`. Its `stop` is slow, so the other one would overtake it.
+/// `server` depends on `files` through a resource that has no `stop`. Its own `stop` is slow, so a wrong
+/// order shows in the trace.
 const CHAIN: &str = r#"
 [[group.resource]]
 name = "files"
@@ -30,7 +31,7 @@ fn signal(pid: u32, signal: Signal) {
     kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal).unwrap();
 }
 
-/// The group is online on a. Also returns its guard and its program.
+/// Starts a cluster with the group online on node a. Also returns the PIDs of its watchdog and its program.
 fn chain(names: &[&str], group: &str) -> (Site, [u32; 2]) {
     let mut site = Site::new(names, "self_fence = \"2s\"", &format!("{group}\n{CHAIN}"));
     names.iter().for_each(|name| site.boot(name));
@@ -47,7 +48,7 @@ fn expect_stops(site: &Site) {
 }
 
 #[test]
-fn the_guard_stops_resources_while_the_daemon_is_frozen_or_dead() {
+fn watchdog_stops_resources_without_daemon() {
     for fault in [Signal::STOP, Signal::KILL] {
         let (mut site, [guard, program]) = chain(&["a"], "");
         site.node("a").signal(fault);
@@ -65,7 +66,7 @@ fn the_guard_stops_resources_while_the_daemon_is_frozen_or_dead() {
 }
 
 #[test]
-fn resources_stop_when_the_claim_is_taken() {
+fn resources_stop_on_claim_loss() {
     let (site, _) = chain(&["a"], "");
     let (url, state) = (site.target.url(0), site.folder.name("other"));
     let force = ["claim", &url, "--state", &state, "--cluster", "7", "--node", "9", "--force", "--", "true"];
@@ -74,7 +75,7 @@ fn resources_stop_when_the_claim_is_taken() {
 }
 
 #[test]
-fn resources_stop_when_quorum_is_lost() {
+fn resources_stop_on_quorum_loss() {
     let (mut site, _) = chain(&["a", "b"], "isolated = \"stop\"");
     site.node("b").kill();
     site.wait_for("the release", |site| site.events("a").contains("\"released\""));
@@ -82,7 +83,7 @@ fn resources_stop_when_quorum_is_lost() {
 }
 
 #[test]
-fn the_daemon_stops_resources_whose_guard_is_dead_or_frozen() {
+fn daemon_stops_resources_without_watchdog() {
     for fault in [Signal::KILL, Signal::STOP] {
         let (site, [guard, _]) = chain(&["a"], "");
         signal(guard, fault);
@@ -92,7 +93,7 @@ fn the_daemon_stops_resources_whose_guard_is_dead_or_frozen() {
 }
 
 #[test]
-fn the_next_daemon_stops_what_the_old_configuration_had_started() {
+fn restart_runs_stops_of_old_config() {
     for (from, to) in [(">> ", "> /dev/null # "), ("name = \"data\"", "name = \"renamed\"")] {
         let (mut site, [guard, _]) = chain(&["a"], "");
         signal(guard, Signal::STOP);
@@ -108,7 +109,7 @@ fn the_next_daemon_stops_what_the_old_configuration_had_started() {
 }
 
 #[test]
-fn a_process_that_cannot_die_does_not_hold_up_the_stops() {
+fn unkillable_process_does_not_delay_stops() {
     let (mut site, [_, program]) = chain(&["a"], "");
     let Some(_frozen) = Frozen::new(program) else { return };
     site.node("a").kill();
@@ -116,7 +117,8 @@ fn a_process_that_cannot_die_does_not_hold_up_the_stops() {
     assert!(runs(program));
 }
 
-/// A resource that is the file `up.NODE`. Its `stop` fails on node a while the file `busy` exists.
+/// A resource that is active while the file `up.NODE` exists. Its `stop` fails on node a while the file
+/// `busy` exists.
 pub(super) const MARKER: &str = r#"
 [[group.resource]]
 name = "r"
@@ -127,7 +129,7 @@ monitor = "test -e up.$LUNKEEP_NODE"
 "#;
 
 #[test]
-fn a_probe_stops_only_what_it_finds() {
+fn probe_stops_only_active_resources() {
     for (files, expected) in
         [(&[][..], "start\n"), (&["up.a"], "stop\nstart\n"), (&["up.a", "busy"], "start\n")]
     {
@@ -141,7 +143,7 @@ fn a_probe_stops_only_what_it_finds() {
 }
 
 #[test]
-fn without_a_block_a_failed_stop_bans_only_its_node() {
+fn nonblocking_stop_failure_bans_node() {
     let group = format!("retry_after = \"1s\"\n{MARKER}on_stop_failure = \"move\"\n");
     let mut site = Site::new(&["a", "b", "c"], "", &group);
     ["a", "b", "c"].iter().for_each(|name| site.boot(name));
@@ -163,7 +165,7 @@ fn without_a_block_a_failed_stop_bans_only_its_node() {
 }
 
 #[test]
-fn a_stop_that_fails_because_the_resource_is_gone_is_no_failure() {
+fn stop_failure_is_ignored_if_inactive() {
     let mut site = Site::new(&["a"], "", &format!("{MARKER}interval = \"1s\"\n"));
     site.boot("a");
     site.wait_online("a");
@@ -192,7 +194,7 @@ fn monitor_failure_during_a_pause_is_ignored() {
 }
 
 #[test]
-fn a_stop_that_hangs_is_killed_and_the_others_run() {
+fn hanging_stop_is_killed() {
     let hanging = "[[group.resource]]\nname = \"hangs\"\nafter = [\"r\"]\nstart = \"true\"\nstop = \"sleep 1000\"\nstop_timeout = \"200ms\"\n";
     let mut site = Site::new(&["a"], "", &format!("{MARKER}{hanging}"));
     site.boot("a");
@@ -203,7 +205,7 @@ fn a_stop_that_hangs_is_killed_and_the_others_run() {
 }
 
 #[test]
-fn keepalives_to_the_watchdog_device_end_with_a_failed_stop() {
+fn failed_stop_ends_watchdog_keepalives() {
     let mut site = Site::new(&["a"], "watchdog = \"device\"", &format!("retry_after = \"1s\"\n{MARKER}"));
     assert!(site.check().expect_failure().contains("cannot use the watchdog device"));
     site.folder.write("device", "");
@@ -221,7 +223,7 @@ fn keepalives_to_the_watchdog_device_end_with_a_failed_stop() {
     site.wait_for("a retry", |site| tries(site) > before);
     assert_eq!(site.read("device"), sent);
 
-    // The operator gives up on the command.
+    // The operator lifts the block, which abandons the failed `stop`.
     site.cluster("a", &["unblock", "data", "a"]).expect_success();
     site.cluster("a", &["start", "data", "--wait", "0"]).expect_success();
     site.wait_online("a");

@@ -1,4 +1,5 @@
-//! A second cluster with the configuration of the first one, as when a lab is made of it: other hosts, and the same name, numbers and LUNs.
+//! A second cluster cloned from the first, as for a test lab: other hosts, but the same cluster name, node
+//! numbers and LUNs.
 
 use std::process::Command;
 
@@ -7,7 +8,7 @@ use lunkeep_tests::process::{self, Daemon, PATIENCE};
 
 use super::lab::{Lab, NAMES, PROGRAMS, online};
 
-/// What the copy says of its group.
+/// The status reported by a node of the cloned cluster.
 fn status(lab: &Lab, node: &str) -> Option<Status> {
     let socket = lab.copied().join("test").join(node).join("control.sock");
     let mut command = Command::new(PROGRAMS.initiator);
@@ -15,7 +16,7 @@ fn status(lab: &Lab, node: &str) -> Option<Status> {
     serde_json::from_str(&process::run(&mut command, PATIENCE * 2).stdout).ok()
 }
 
-/// Whether a node of the copy says who keeps the group from running there.
+/// Whether a node of the clone reports the tag collision. Panics if the clone runs the group.
 fn is_told(lab: &Lab, node: &str) -> bool {
     let status = status(lab, node);
     let shares =
@@ -26,19 +27,19 @@ fn is_told(lab: &Lab, node: &str) -> bool {
 }
 
 #[test]
-fn a_copy_of_a_cluster_gets_none_of_its_luns_and_is_told_why() {
+fn cloned_cluster_gets_no_luns() {
     let mut lab = Lab::start("");
     let config = lab.copy();
     let boot = |node: &str| {
         Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(&config).args(["--name", node]))
     };
-    // Node c of the copy is not there, and cannot say that it has no LUN.
+    // The clone's node c stays down, so it cannot report that it holds no LUN.
     let mut copy = ["a", "b"].map(boot);
     lab.wait_for("the copy is told", |lab| is_told(lab, "a"));
     for node in ["b", "c"] {
         lab.cluster("a", &["move", "data", node]).expect_success();
     }
-    // All are down, and the node that had the group stays so.
+    // Kill all original nodes. The last owner, c, stays down.
     NAMES.iter().for_each(|name| lab.node(name).kill());
     lab.wait_for("the copy has looked again", |lab| is_told(lab, "b"));
     ["a", "b"].iter().for_each(|name| lab.boot(name));

@@ -1,4 +1,5 @@
-//! `tests/bench-failover` in small: nodes are killed, frozen, cut off and told to hand over while they write, and the image is read each time.
+//! A short run of `tests/bench-failover`: writing nodes are killed, frozen, partitioned or moved, and the
+//! image is checked after each failover.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use lunkeep_tests::target::Programs;
 const PROGRAMS: Programs = programs!();
 
 #[test]
-fn clusters_lose_no_acknowledged_record_and_none_of_an_older_claim_lands_late() {
+fn failovers_lose_no_acknowledged_write() {
     let (failovers, parallel, limit) = if full() { ("1000", "4", 2 * 3600) } else { ("16", "4", 300) };
     let mut command = Command::new(env!("CARGO_BIN_EXE_lunkeep-bench-failover"));
     command.args(["--target-program", PROGRAMS.target, "--initiator-program", PROGRAMS.initiator]);

@@ -1,11 +1,11 @@
-//! A cluster takes a LUN that `claim` has prepared with its default settings, and no other of a foreign tag.
+//! A cluster accepts a LUN that `claim` has parked with its default cluster tag.
 
 use lunkeep_tests::target::Folder;
 
 use super::lab::{Lab, NAMES, PROGRAMS};
 
 #[test]
-fn cluster_takes_a_lun_parked_by_a_default_claim() {
+fn cluster_takes_lun_with_default_tag() {
     let (mut lab, folder) = (Lab::start(""), Folder::new());
     let url = lab.spec("b").groups[0].luns[0].url.clone();
     let url = format!("iscsi://{}/{}/0", url.portal, url.target);

@@ -1,4 +1,5 @@
-//! Three nodes as processes, and a target, on loopback. A resource is a shell that writes down where and when it started, and then sleeps.
+//! Three node daemons and a target on loopback. The resource is a shell script that records where and when it
+//! started, then sleeps.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -18,10 +19,10 @@ use lunkeep_tests::target::{Folder, Programs, Target};
 
 pub(crate) const PROGRAMS: Programs = programs!();
 
-/// The nodes.
+/// The node names.
 pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// Short times, and yet long enough for a machine that runs other tests too.
+/// Short timers that still tolerate a loaded machine.
 const TIMES: &str = "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"\njoin_wait = \"20s\"\n";
 
 pub(crate) struct Lab {
@@ -32,35 +33,36 @@ pub(crate) struct Lab {
     nodes: Vec<Option<Daemon>>,
 }
 
-/// A start of a resource.
+/// One recorded start of the resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Begun {
     pub(crate) node: String,
     pub(crate) epoch: u32,
     pub(crate) pid: u32,
-    /// Since 1970.
+    /// Time since the Unix epoch.
     pub(crate) at: Duration,
-    /// Of the LUN.
+    /// The LUN's NBD socket.
     pub(crate) socket: PathBuf,
 }
 
 impl Lab {
-    /// Nodes a, b and c with a group `data` that prefers them in this order, and with these lines in its table; all run, and it is online on a.
+    /// Starts nodes a, b and c, and waits until the group `data` is online on a. The group prefers the nodes
+    /// in that order, and `group` adds lines to its TOML table.
     pub(crate) fn start(group: &str) -> Self {
         Self::build(PROGRAMS, group, false, 1)
     }
 
-    /// The same with other programs, until a node is booted again.
+    /// Like [`Lab::start`], with other binaries. [`Lab::boot`] still uses the current ones.
     pub(crate) fn start_as(programs: Programs) -> Self {
         Self::build(programs, "", false, 1)
     }
 
-    /// The same, and node a reaches the target over [`Lab::relay`].
+    /// Like [`Lab::start`], but node a reaches the target through [`Lab::relay`].
     pub(crate) fn relayed(group: &str) -> Self {
         Self::build(PROGRAMS, group, true, 1)
     }
 
-    /// The same, and the group has so many LUNs.
+    /// Like [`Lab::relayed`], with `luns` LUNs in the group.
     pub(crate) fn relayed_with(luns: usize, group: &str) -> Self {
         Self::build(PROGRAMS, group, true, luns)
     }
@@ -72,7 +74,7 @@ impl Lab {
         let target = Target::serve(programs, (0..luns).flat_map(disk).chain(["--allow-faults".into()]));
         let luns = (0..luns).map(|number| format!("{{ url = \"{}\" }}", target.url(number)));
         let relay = CutRelay::to(target.portal());
-        // Held together, so that no two are the same.
+        // Hold all sockets at once, so that their ports differ.
         let sockets: Vec<(UdpSocket, TcpListener)> = NAMES.iter().map(|_| sockets()).collect();
         let nodes = NAMES.iter().zip(&sockets).map(|(name, (socket, _))| {
             format!("[[node]]\nname = \"{name}\"\naddresses = [\"{}\"]\n", socket.local_addr().unwrap())
@@ -110,7 +112,7 @@ impl Lab {
         self.boot_as(name, &[PROGRAMS.initiator]);
     }
 
-    /// Starts a node with other words for `lunkeep-initiator`.
+    /// Starts a node, with the command line `program` in place of `lunkeep-initiator`.
     pub(crate) fn boot_as(&mut self, name: &str, program: &[&str]) {
         let mut command = Command::new(program[0]);
         command
@@ -135,7 +137,7 @@ impl Lab {
         self.folder.write(&name, std::fs::read_to_string(self.folder.file(&name)).unwrap().replace(from, to));
     }
 
-    /// Writes the configuration of a copy of the cluster, whose nodes have hosts and folders of their own.
+    /// Writes the configuration of a cloned cluster with its own addresses and state directories.
     pub(crate) fn copy(&self) -> PathBuf {
         let spec = self.spec("b");
         let sockets: Vec<_> = spec.nodes.iter().map(|_| sockets()).collect();
@@ -147,12 +149,12 @@ impl Lab {
         self.folder.write("copy.toml", text.replace(&self.folder.name("trace"), "/dev/null"))
     }
 
-    /// The folder of its nodes.
+    /// The state directory of the cloned cluster.
     pub(crate) fn copied(&self) -> PathBuf {
         self.folder.file("copied")
     }
 
-    /// Has the target meet the next flush of a node with this fault.
+    /// Injects `fault` into the next flush from node `name`.
     pub(crate) fn disturb_flush(&self, name: &str, fault: [&str; 2]) {
         let state = StateFolder::open(&self.file(name, "initiator")).unwrap();
         let scope = ["--operation", "flush", "--times", "1", "--initiator", state.name().as_str()];
@@ -171,12 +173,13 @@ impl Lab {
         PROGRAMS.ctl(&self.target, &["lun", "grow", "0", &size.to_string()]);
     }
 
-    /// What the node is told of the cluster.
+    /// Loads a node's configuration.
     pub(crate) fn spec(&self, name: &str) -> ClusterSpec {
         config::load(&self.folder.file(&format!("{name}.toml")), Some(name)).unwrap().0
     }
 
-    /// Puts `lunkeep-initiator` where no other test uses it, in the place of what is there already, as package managers do it.
+    /// Installs a private copy of `lunkeep-initiator`. It replaces any previous copy by rename, as package
+    /// managers do.
     pub(crate) fn install(&self) -> String {
         let (new, place) = (self.folder.name("lunkeep-initiator.new"), self.folder.name("lunkeep-initiator"));
         std::fs::copy(PROGRAMS.initiator, &new).unwrap();
@@ -184,7 +187,7 @@ impl Lab {
         place
     }
 
-    /// `lunkeep-initiator lock`, as a resource on this node runs it.
+    /// Builds a `lunkeep-initiator lock` command with the environment of a resource on node `name`.
     pub(crate) fn lock(&self, name: &str, arguments: &[&str]) -> Command {
         let spec = self.spec(name);
         let state = self.folder.name(&format!("locks-{name}"));
@@ -195,7 +198,7 @@ impl Lab {
         command
     }
 
-    /// Asks a node.
+    /// Runs `lunkeep-initiator cluster` against a node.
     pub(crate) fn cluster(&self, node: &str, arguments: &[&str]) -> Outcome {
         let mut command = Command::new(PROGRAMS.initiator);
         command.arg("cluster").arg("--socket").arg(self.file(node, "control.sock")).args(arguments);
@@ -222,14 +225,14 @@ impl Lab {
         }
     }
 
-    /// What all nodes have written down.
+    /// The merged event logs and output of all nodes, for failure messages.
     pub(crate) fn story(&self) -> String {
         let logs = NAMES.iter().flat_map(|name| {
             let text = std::fs::read_to_string(self.file(name, "events.jsonl")).unwrap_or_default();
             text.lines().map(str::to_owned).collect::<Vec<_>>()
         });
         let mut lines: Vec<String> = logs.collect();
-        // Each begins with its time.
+        // Each line starts with its timestamp.
         lines.sort();
         let errors = self.nodes.iter().flatten().map(ToString::to_string);
         lines.extend(errors);
@@ -255,7 +258,7 @@ impl Lab {
         text.lines().map(begun).collect()
     }
 
-    /// The next start of the resource after the first `count`.
+    /// Waits for the resource start that follows the first `count`, and returns it.
     #[track_caller]
     pub(crate) fn next(&self, count: usize) -> Begun {
         self.wait_for("another start", |lab| lab.begun().len() > count);
@@ -263,33 +266,33 @@ impl Lab {
     }
 }
 
-/// The log of a node on a disk that can hang: a pipe.
+/// A FIFO in place of a node's event log, which simulates a hanging disk.
 pub(crate) struct HangingLog(File);
 
 impl HangingLog {
-    /// There must be nothing at `path` yet.
+    /// `path` must not exist.
     pub(crate) fn at(path: &Path) -> Self {
         assert!(Command::new("mkfifo").arg(path).status().unwrap().success());
-        // Who opens it for both waits for nobody.
+        // Opening a FIFO read-write does not block.
         let pipe = File::options().read(true).write(true).open(path).unwrap();
         rustix::io::ioctl_fionbio(&pipe, true).unwrap();
         Self(pipe)
     }
 
-    /// The next record will not be taken before [`HangingLog::take`].
+    /// Fills the pipe, so that the node's next write blocks until [`HangingLog::take`].
     pub(crate) fn hang(&mut self) {
         for len in [4096, 1] {
             while self.0.write(&vec![b'\n'; len]).is_ok() {}
         }
     }
 
-    /// Takes all there is, and says whether there was anything.
+    /// Drains the pipe, and returns whether it held any data.
     pub(crate) fn take(&mut self) -> bool {
         std::iter::from_fn(|| self.0.read(&mut [0; 4096]).ok()).count() > 0
     }
 }
 
-/// For heartbeats and for help: of one number.
+/// Binds the same free port for UDP (heartbeats) and TCP (redirected I/O).
 pub(crate) fn sockets() -> (UdpSocket, TcpListener) {
     let pair = || {
         let listener = TcpListener::bind("127.0.0.1:0").ok()?;
@@ -304,7 +307,7 @@ pub(crate) fn online(status: &Status) -> Option<String> {
 }
 
 pub(crate) fn runs(pid: u32) -> bool {
-    // A zombie has ended.
+    // Zombies count as dead.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 

@@ -1,4 +1,4 @@
-//! What operators have said: through a power cut, and no longer than there is a group that it is about.
+//! Operator commands survive a power loss, and are forgotten when their group is removed.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use super::lab::{HangingLog, Lab, NAMES, PROGRAMS, sockets};
 
 const FILE: &str = "wishes.json";
 
-/// Whether a node that starts from what a power cut left runs nothing, as it was told.
+/// Whether the state left by a simulated power loss records the node as drained.
 fn is_drained(cut: &Cut) -> bool {
     let Some(file) = cut.names.get(FILE) else { return false };
     let mut content = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
@@ -27,9 +27,9 @@ fn is_drained(cut: &Cut) -> bool {
     serde_json::from_slice(&content).is_ok_and(|wishes: Wishes| wishes.drained(NodeId::new(1).unwrap()))
 }
 
-/// The configuration of a cluster of these nodes, and the folder of node a.
+/// Writes a cluster configuration. Returns its path and node a's state directory.
 fn cluster(folder: &Folder, names: &[&str]) -> (PathBuf, PathBuf) {
-    // Held together, so that no two are the same.
+    // Hold all sockets at once, so that their ports differ.
     let sockets: Vec<_> = names.iter().map(|_| sockets()).collect();
     let nodes = names.iter().zip(&sockets).map(|(name, (socket, _))| {
         format!("[[node]]\nname = \"{name}\"\naddresses = [\"{}\"]\n", socket.local_addr().unwrap())
@@ -41,7 +41,7 @@ fn cluster(folder: &Folder, names: &[&str]) -> (PathBuf, PathBuf) {
 }
 
 #[test]
-fn an_order_that_was_confirmed_survives_a_power_cut() {
+fn confirmed_command_survives_power_loss() {
     if !traced_folder::available() {
         return;
     }
@@ -66,7 +66,7 @@ fn an_order_that_was_confirmed_survives_a_power_cut() {
 }
 
 #[test]
-fn orders_are_carried_out_and_the_node_exits_while_its_event_log_hangs() {
+fn hanging_event_log_blocks_no_command() {
     let folder = Folder::new();
     let (config, state) = cluster(&folder, &["a", "b"]);
     let mut log = HangingLog::at(&state.join("events.jsonl"));
@@ -88,7 +88,7 @@ fn orders_are_carried_out_and_the_node_exits_while_its_event_log_hangs() {
     wait_for("a view", "a", |status| status.quorate);
     log.hang();
     ask("a", &["drain", "a", "--wait", "0"]).expect_success();
-    // Else what is said there next would be older than this.
+    // Wait for the change to reach b, so that the next command is ordered after it everywhere.
     wait_for("the other one hears it", "b", |status| status.nodes[0].drained);
     ask("a", &["undrain", "a"]).expect_success();
     wait_for("the other one hears that too", "b", |status| !status.nodes[0].drained);
@@ -99,7 +99,7 @@ fn orders_are_carried_out_and_the_node_exits_while_its_event_log_hangs() {
 }
 
 #[test]
-fn a_node_without_a_majority_takes_no_orders() {
+fn commands_need_quorum() {
     let folder = Folder::new();
     let (config, state) = cluster(&folder, &["a", "b", "c"]);
     let mut node =
@@ -108,7 +108,7 @@ fn a_node_without_a_majority_takes_no_orders() {
     let socket = folder.name("state/one/a/control.sock");
     let refusal = PROGRAMS.initiator(["cluster", "--socket", &socket, "drain", "b"]).expect_failure();
     assert!(refusal.contains("no quorum"), "{refusal}");
-    // Else it would win over what a majority was told meanwhile.
+    // A stored command could later override one that the majority accepted in the meantime.
     assert!(!state.join(FILE).exists());
     node.signal(Signal::TERM);
     assert!(node.wait(PATIENCE).unwrap().success(), "{node}");
@@ -124,10 +124,10 @@ fn wait_for(file: &Path, text: &str) {
 }
 
 #[test]
-fn what_was_said_of_a_group_that_is_no_more_is_forgotten() {
+fn removed_group_state_is_dropped() {
     let mut lab = Lab::start("");
     lab.node("a").kill();
-    // As after a life with another configuration.
+    // State left by an earlier configuration that had the group `removed`.
     let old = r#"{"p":{"removed":{"v":1,"b":1,"t":"n"}},"r":{"removed":1}}"#;
     std::fs::write(lab.file("a", FILE), old).unwrap();
     lab.boot("a");

@@ -71,14 +71,14 @@ fn move_group(rig: &Rig, to: usize) {
 }
 
 #[test]
-fn no_committed_row_is_lost_and_the_address_is_never_on_two_nodes() {
+fn failovers_keep_rows_and_one_address() {
     let Some(mut rig) = Rig::start(|config| config) else { return };
     let (mut outages, mut owner) = (Vec::new(), rig.settle());
-    // Nodes that have not run the group since they lost it.
+    // Former owners that have not run the group again.
     let mut former = BTreeSet::new();
     for round in 0..if full() { 6 } else { 1 } {
         let mut faults = Fault::ALL;
-        // So that each node meets each failure.
+        // Rotate, so that every node gets every fault.
         faults[..3].rotate_left(round % 3);
         for fault in faults {
             let begin = now();
@@ -120,7 +120,8 @@ fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
     let mut rig = Rig::start(edit)?;
     let mut owner = rig.settle();
     for round in 0..20 {
-        // Its catalog and its files' metadata are written once, and never again by the client.
+        // The client never rewrites the new database's catalog and file metadata, so a lost write stays
+        // visible.
         rig.psql(&format!("create database round{round}"));
         rig.crash_host(owner);
         owner = (rig.settle() + 1) % NAMES.len();
@@ -142,18 +143,18 @@ fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
 }
 
 #[test]
-fn host_crashes_are_pauses() {
+fn host_crashes_only_pause_io() {
     assert!(crash_and_move(|config| config).is_none_or(|restarts| restarts == 0));
 }
 
 #[test]
-fn without_replay_host_crashes_restart_the_group() {
+fn host_crash_without_replay_restarts_group() {
     let edit = |config: String| format!("replay_buffer = 0\n{config}");
     assert!(crash_and_move(edit).is_none_or(|restarts| restarts > 0));
 }
 
 #[test]
-fn control_without_needs_quorum_a_partition_puts_the_address_on_two_nodes() {
+fn address_is_duplicated_without_needs_quorum() {
     if !full() {
         return skip("", "needs --full");
     }

@@ -1,4 +1,4 @@
-//! Real nodes: killed, stopped, told to move, and with resources that fail.
+//! Real node daemons under kills, freezes, operator commands and resource failures.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ fn signal(pid: u32, signal: Signal) {
 }
 
 #[test]
-fn the_group_of_a_node_that_is_killed_comes_up_elsewhere_and_its_resources_die() {
+fn killed_node_fails_over() {
     let mut lab = Lab::start("");
     let first = lab.begun()[0].clone();
     assert_eq!((first.node.as_str(), lab.begun().len()), ("a", 1));
@@ -29,7 +29,7 @@ fn the_group_of_a_node_that_is_killed_comes_up_elsewhere_and_its_resources_die()
         &format!("node killed, resource runs elsewhere: {:?}", second.at - from),
     );
     assert!(first.socket.exists(), "who is killed clears nothing");
-    // It comes back, and leaves the group where it is.
+    // When the node returns, the group does not fail back.
     lab.boot("a");
     lab.wait_for("all nodes tell the same", |lab| {
         let told =
@@ -42,7 +42,7 @@ fn the_group_of_a_node_that_is_killed_comes_up_elsewhere_and_its_resources_die()
 }
 
 #[test]
-fn nodes_with_different_secrets_say_so() {
+fn secret_mismatch_is_logged() {
     let folder = Folder::new();
     let ports = [sockets(), sockets()].map(|(socket, _)| socket.local_addr().unwrap());
     let nodes = ["a", "b"].map(|name| {
@@ -61,7 +61,7 @@ fn nodes_with_different_secrets_say_so() {
 }
 
 #[test]
-fn a_node_that_is_stopped_loses_its_resources_and_knows_it_when_it_goes_on() {
+fn frozen_node_fails_over() {
     let mut lab = Lab::start("");
     let first = lab.begun()[0].clone();
     let from = now();
@@ -81,7 +81,7 @@ fn a_node_that_is_stopped_loses_its_resources_and_knows_it_when_it_goes_on() {
 }
 
 #[test]
-fn a_node_whose_event_log_hangs_keeps_its_group_and_restarts_its_resource() {
+fn hanging_event_log_keeps_group_running() {
     let mut lab = Lab::start("");
     lab.node("b").kill();
     let log = lab.file("b", "events.jsonl");
@@ -93,7 +93,7 @@ fn a_node_whose_event_log_hangs_keeps_its_group_and_restarts_its_resource() {
         assert!(Instant::now() < end, "b has no log");
         std::thread::sleep(Duration::from_millis(20));
     }
-    // Whoever reads the story of this test would wait for its end.
+    // Unlink the FIFO, or `Lab::story` would block on it.
     std::fs::remove_file(&log).unwrap();
     lab.wait_for("b can have it", b_is_able);
     lab.cluster("c", &["move", "data", "b"]).expect_success();
@@ -108,7 +108,7 @@ fn a_node_whose_event_log_hangs_keeps_its_group_and_restarts_its_resource() {
 }
 
 #[test]
-fn a_resource_is_started_again_in_place_and_then_elsewhere() {
+fn failing_resource_restarts_then_moves() {
     let lab = Lab::start("restarts = 2\nretry_after = \"1h\"");
     for (count, node, epoch) in [(1, "a", 1), (2, "a", 1), (3, "b", 2)] {
         signal(lab.begun()[count - 1].pid, Signal::KILL);
@@ -127,9 +127,9 @@ fn a_resource_is_started_again_in_place_and_then_elsewhere() {
 }
 
 #[test]
-fn operators_move_groups_and_drain_nodes_and_preferred_nodes_get_them_back() {
+fn move_drain_and_failback() {
     let mut lab = Lab::start("failback = \"immediate\"");
-    // Told to a node that has nothing to do with it.
+    // Send the command to a node that is not involved in the move.
     lab.cluster("c", &["move", "data", "b"]).expect_success();
     assert_eq!(online(&lab.status("c").unwrap()).as_deref(), Some("b"));
     let drained = lab.cluster("a", &["--json", "drain", "b"]).expect_success();
@@ -143,7 +143,7 @@ fn operators_move_groups_and_drain_nodes_and_preferred_nodes_get_them_back() {
     let missing = lab.cluster("b", &["move", "dat", "b"]).expect_failure();
     assert!(missing.contains("there is no group \"dat\"; did you mean \"data\"?"), "{missing}");
 
-    // A node that ends in order hands over first, and gets back what it is preferred for.
+    // On a clean shutdown the node hands over its group first. The group fails back when the node returns.
     let count = lab.begun().len();
     lab.node("a").signal(Signal::TERM);
     let status = lab.node("a").wait(PATIENCE).unwrap();
@@ -159,14 +159,14 @@ fn b_is_able(lab: &Lab) -> bool {
 }
 
 #[test]
-fn a_group_goes_on_from_a_node_that_can_start_no_process() {
+fn group_skips_node_that_cannot_spawn() {
     let no_proc = ["unshare", "--mount", "sh", "-c", "mount -t tmpfs none /proc && exec \"$0\" \"$@\""];
     if !Command::new(no_proc[0]).args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
         return skip("", "needs `unshare --mount`, and so root");
     }
     let mut lab = Lab::start("restarts = 1");
     lab.node("b").kill();
-    // The program of a guard is found there.
+    // The daemon starts its watchdog through /proc, which is hidden here.
     lab.boot_as("b", &[&no_proc[..], &[PROGRAMS.initiator]].concat());
     lab.wait_for("b can have it", b_is_able);
     lab.node("a").kill();
@@ -177,14 +177,14 @@ fn a_group_goes_on_from_a_node_that_can_start_no_process() {
 }
 
 #[test]
-fn a_node_whose_program_was_upgraded_runs_groups_until_it_is_restarted() {
+fn daemon_survives_binary_upgrade() {
     let mut lab = Lab::start("");
     let program = lab.install();
     lab.node("b").kill();
     lab.boot_as("b", &[&program]);
     lab.wait_for("b can have it", b_is_able);
     lab.install();
-    // The second time with a guard that was started after the upgrade, whenever that is done.
+    // The second move to b uses a watchdog that was certainly started after the upgrade.
     for node in ["b", "a", "b"] {
         lab.cluster("b", &["move", "data", node]).expect_success();
     }
@@ -192,7 +192,7 @@ fn a_node_whose_program_was_upgraded_runs_groups_until_it_is_restarted() {
 }
 
 #[test]
-fn a_group_whose_disk_is_replaced_goes_down_until_its_node_is_restarted() {
+fn replaced_disk_needs_daemon_restart() {
     let folder = Folder::new();
     let (portal, (socket, _)) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), sockets());
     let address = portal.local_addr().unwrap().to_string();
@@ -233,7 +233,7 @@ fn a_group_whose_disk_is_replaced_goes_down_until_its_node_is_restarted() {
     let target = serve("restored.raw");
     let socket = folder.name("state/one/a/control.sock");
     let end = Instant::now() + PATIENCE;
-    // It could be the disk of another group.
+    // The node must not adopt the new disk, which could belong to another group.
     while !PROGRAMS
         .initiator(["cluster", "--socket", &socket, "status"])
         .stdout

@@ -1,4 +1,5 @@
-//! A node that loses its path to the target: what uses its LUN goes on through another node, and sees nothing but a pause.
+//! When a node loses its path to the target, its I/O is redirected through another node, and clients see only
+//! a pause.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,14 +24,14 @@ use super::lab::Lab;
 use super::unkillable::Frozen;
 
 const BLOCK: u64 = 512;
-/// Writers, each with so many blocks of its own.
+/// Number of writers. Each has `BLOCKS` blocks of its own.
 const WRITERS: u64 = 8;
 const BLOCKS: u64 = 16;
 
-/// What each block holds.
+/// The expected tag of each block.
 pub(crate) type Tags = BTreeMap<u64, u64>;
 
-/// Of the LUN.
+/// The LUN's geometry.
 fn geometry() -> Geometry {
     Geometry {
         size: 64 << 20,
@@ -46,7 +47,7 @@ fn geometry() -> Geometry {
     }
 }
 
-/// A program that uses the LUN at a socket of a node.
+/// An NBD client of a node's LUN.
 pub(crate) struct Client {
     runtime: Runtime,
     device: Remote,
@@ -69,7 +70,7 @@ impl Client {
         self.runtime.block_on(self.device.submit(write)).unwrap();
     }
 
-    /// Every block holds what was acknowledged last.
+    /// Asserts that every block holds its last acknowledged tag.
     pub(crate) fn check(&self, expected: &Tags) {
         for (block, tag) in expected {
             let read = self.device.submit(Io::Read { offset: block * BLOCK, len: BLOCK });
@@ -79,7 +80,7 @@ impl Client {
     }
 }
 
-/// Writes numbered blocks, one after another, until it is told to stop.
+/// Writes numbered blocks until it is stopped.
 struct Load {
     client: Client,
     stop: Arc<AtomicBool>,
@@ -125,7 +126,7 @@ impl Load {
         Self { client, stop, acknowledged, pause, writers }
     }
 
-    /// Waits until much more was acknowledged than could have been on its way.
+    /// Waits until far more writes have been acknowledged than could have been in flight.
     #[track_caller]
     fn goes_on(&self, lab: &Lab, how: &str) {
         let from = self.acknowledged.load(Ordering::Relaxed);
@@ -134,7 +135,7 @@ impl Load {
         });
     }
 
-    /// No request has failed, and every write is there.
+    /// Stops the load, and asserts that no request failed and no write was lost.
     fn end(self) -> Tags {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Tags::new();
@@ -155,11 +156,12 @@ fn goes_through(lab: &Lab, helper: Option<&str>) {
 }
 
 #[test]
-fn a_node_without_a_path_goes_on_through_another_and_returns_and_no_request_fails() {
+fn io_is_redirected_and_returns() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let load = Load::start(&lab.begun()[0].socket);
     load.goes_on(&lab, "at first");
-    // With a word, and without one: then what was on its way arrives when the other node has long gone on.
+    // First reset the connection, then stall it. After the stall, old writes arrive long after the helper
+    // took over.
     for lose in [|lab: &Lab| lab.relay.cut(), |lab: &Lab| lab.relay.silence()] {
         load.pause.store(0, Ordering::Relaxed);
         lose(&lab);
@@ -196,7 +198,7 @@ fn restore_without_a_path_restarts_the_group() {
 }
 
 #[test]
-fn a_group_sees_its_lun_grow_with_and_without_a_path() {
+fn redirected_group_sees_lun_growth() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let socket = &lab.begun()[0].socket;
     for (size, through) in [(96 << 20, None), (128 << 20, Some("b"))] {
@@ -213,7 +215,7 @@ fn a_group_sees_its_lun_grow_with_and_without_a_path() {
 }
 
 #[test]
-fn a_node_returns_to_a_lun_however_long_the_device_takes_to_flush() {
+fn return_to_path_survives_slow_flush() {
     if !full() {
         return skip("", "takes half a minute: tests/run --full");
     }
@@ -228,12 +230,12 @@ fn a_node_returns_to_a_lun_however_long_the_device_takes_to_flush() {
 }
 
 #[test]
-fn a_node_whose_path_goes_again_before_it_has_returned_stays_with_its_helper() {
+fn path_loss_during_return_keeps_helper() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let Client { runtime, device } = Client::new(&lab.begun()[0].socket);
     lab.relay.cut();
     goes_through(&lab, Some("b"));
-    // It does not return before this one ends.
+    // The node cannot return to its own path until this slow flush completes.
     lab.disturb_flush("b", ["delay", "8000"]);
     let last = runtime.spawn(device.submit(Io::Flush));
     lab.relay.heal();
@@ -251,8 +253,8 @@ fn a_node_whose_path_goes_again_before_it_has_returned_stays_with_its_helper() {
 }
 
 #[test]
-fn a_node_that_holds_a_lun_for_another_one_says_so_again_when_its_answer_was_lost() {
-    // Node a asks nobody: this does so in its name.
+fn repeated_redirect_request_is_idempotent() {
+    // With a long `path_wait` node a never redirects, so the test sends the requests in its name.
     let lab = Lab::relayed("path_wait = \"1h\"");
     let owner = lab.spec("a");
     let [a, b] = ["a", "b"].map(|name| owner.node(name).unwrap());
@@ -264,7 +266,7 @@ fn a_node_that_holds_a_lun_for_another_one_says_so_again_when_its_answer_was_los
         let network = CutRelay::to(owner.nodes[&b].addresses[0]);
         let (next, way) =
             runtime.block_on(relay::ask(&[network.portal()], &secret, &plea, geometry())).unwrap();
-        // Without a word.
+        // Drop the connection without a release, as if the response had been lost.
         network.cut();
         drop(way);
         ClaimKey::of(next.key).unwrap()
@@ -277,7 +279,7 @@ fn a_node_that_holds_a_lun_for_another_one_says_so_again_when_its_answer_was_los
 }
 
 #[test]
-fn another_node_helps_when_the_first_dies_and_the_group_moves_when_its_own_node_does() {
+fn redirection_survives_helper_and_owner_death() {
     let mut lab = Lab::relayed("path_wait = \"200ms\"");
     let load = Load::start(&lab.begun()[0].socket);
     lab.relay.cut();
@@ -297,17 +299,17 @@ fn another_node_helps_when_the_first_dies_and_the_group_moves_when_its_own_node_
 }
 
 #[test]
-fn what_waits_for_a_lun_out_of_reach_is_let_go_when_its_group_moves() {
+fn move_fails_blocked_requests() {
     let lab = Lab::relayed("path_wait = \"200ms\"\npath_lost = \"move\"");
     let begun = lab.begun()[0].clone();
-    // As the kernel, which has the LUN as /dev/nbd0, and keeps alive whoever uses that until it is answered.
+    // Imitates a process that is blocked on /dev/nbd0, which the kernel keeps alive until its I/O completes.
     let Some(waits) = Frozen::new(begun.pid) else { return };
     let Client { runtime, device } = Client::new(&begun.socket);
     let write =
         || device.submit(Io::Write { offset: 0, data: vec![7; 512].into(), force_unit_access: false });
     runtime.block_on(write()).unwrap();
     lab.relay.silence();
-    // Without an answer the kernel would not take the end of the connection for one.
+    // The request needs an error reply: the kernel does not treat a closed connection as one.
     let answer = runtime.block_on(async { timeout(PATIENCE, write()).await });
     let error = answer.unwrap_or_else(|_| panic!("no answer: {}", lab.story())).unwrap_err();
     assert!(matches!(error.cause, Cause::ClaimLost(_)), "{error}");
@@ -317,7 +319,7 @@ fn what_waits_for_a_lun_out_of_reach_is_let_go_when_its_group_moves() {
 }
 
 #[test]
-fn a_group_with_many_luns_leaves_a_node_that_reaches_none_of_them_as_soon_as_one_with_few() {
+fn group_with_many_luns_fails_over() {
     let lab = Lab::relayed_with(8, "path_wait = \"200ms\"\npath_lost = \"move\"");
     lab.relay.cut();
     assert_eq!(lab.next(1).node, "b", "{}", lab.story());

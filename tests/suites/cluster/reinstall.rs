@@ -29,7 +29,7 @@ fn wait_for_members(lab: &Lab) {
     });
 }
 
-/// Moves the group, and checks that it runs where every node says it does.
+/// Moves the group, and waits until it runs on `node` and all nodes report that.
 fn move_to(lab: &Lab, node: &str) {
     lab.cluster("c", &["move", "data", node]).expect_success();
     lab.wait_for("the group runs where all nodes show it", |lab| {
@@ -39,7 +39,7 @@ fn move_to(lab: &Lab, node: &str) {
     });
 }
 
-/// Node a dies as the owner, and returns first with a backup and then without any state.
+/// Kills node a while it is the owner. It rejoins once from a backup, and once with no state.
 fn rejoin(mut lab: Lab) {
     let backup = lab.file("backup", "");
     copy(&lab.file("a", ""), &backup);
@@ -68,20 +68,21 @@ fn restored_and_reinstalled_nodes_rejoin() {
 }
 
 #[test]
-fn reinstalled_node_rejoins_released_peers() {
+fn reinstalled_node_rejoins_old_release() {
     let Some(released) = last_release() else { return };
     rejoin(Lab::start_as(Programs { target: PROGRAMS.target, ..released }));
 }
 
 #[test]
-fn claim_of_an_earlier_installation_is_taken_over() {
+fn reinstalled_node_recovers_its_claim() {
     let mut lab = Lab::start("");
     NAMES.iter().rev().for_each(|name| lab.node(name).kill());
     erase(&lab, "a");
     NAMES.iter().for_each(|name| lab.boot(name));
     lab.next(1);
 
-    // The owner parks the LUN and is reinstalled. Then only the state files know its former ports.
+    // The owner parks the LUN and is reinstalled. Its former initiator ports are then known only from the
+    // state files.
     move_to(&lab, "b");
     lab.cluster("c", &["stop", "data"]).expect_success();
     let starts = lab.begun().len();
@@ -110,7 +111,7 @@ fn stored_former_origins_survive_a_merge() {
 }
 
 #[test]
-fn clone_is_refused_with_advice_that_works() {
+fn cloned_node_is_refused() {
     let mut lab = Lab::start("");
     let state = lab.file("clone", "");
     copy(&lab.file("a", ""), &state);
@@ -125,7 +126,7 @@ fn clone_is_refused_with_advice_that_works() {
         command
     };
 
-    // Its incarnation rises with each attempt, which must not get it in.
+    // Each attempt increments the clone's incarnation, which must not get it admitted.
     for _ in 0..2 {
         let outcome = process::run(&mut clone(&config, "a"), PATIENCE);
         assert_eq!(outcome.status.and_then(|status| status.code()), Some(2), "{}", outcome.stderr);
@@ -134,7 +135,7 @@ fn clone_is_refused_with_advice_that_works() {
     assert!(!lab.story().contains("\"suspended\""), "{}", lab.story());
     assert_eq!(lab.begun().len(), 1, "{}", lab.story());
 
-    // "To replace it, stop it and start this one again."
+    // Follow the error message: "To replace it, stop it and start this one again."
     lab.node("a").signal(Signal::TERM);
     lab.node("a").wait(PATIENCE).unwrap();
     let mut replacement = Daemon::start(&mut clone(&top, "a"));
@@ -152,7 +153,8 @@ fn clone_is_refused_with_advice_that_works() {
     replacement.signal(Signal::TERM);
     replacement.wait(PATIENCE).unwrap();
 
-    // "To add this machine as a new node, give it its own [[node]] and an empty state directory."
+    // Follow the error message: "To add this machine as a new node, give it its own [[node]] and an empty
+    // state directory."
     for name in NAMES {
         lab.edit(
             name,

@@ -1,4 +1,4 @@
-//! Redirected I/O between a released node and a current one, in both roles.
+//! Redirected I/O between a node of the last release and a current one, in both roles.
 
 use rustix::process::Signal;
 
@@ -7,7 +7,7 @@ use super::redirect::{Client, Tags};
 use super::upgrade::last_release;
 
 #[test]
-fn released_and_current_nodes_relay_for_each_other() {
+fn redirection_works_across_releases() {
     let Some(released) = last_release() else { return };
     let mut lab = Lab::relayed("path_wait = \"200ms\"");
     for programs in [[PROGRAMS.initiator, released.initiator], [released.initiator, PROGRAMS.initiator]] {

@@ -1,4 +1,5 @@
-//! What is left of a resource that has run away (a session of its own, a parent that is gone) when the daemon and the guard die at the same moment.
+//! Cleanup of resource processes that have daemonized (new session, parent gone), including when the daemon
+//! and the watchdog die together.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use super::lab::{runs, sockets};
 
 const PROGRAMS: Programs = programs!();
 
-/// Ends when what it has started is on its own, and writes down its guard, which is the parent of its own, and that.
+/// Daemonizes a process, then records the PIDs of the watchdog (the script's grandparent) and of that
+/// process.
 const RUN_AWAY: &str = "setsid sh -c 'setsid sleep 1000 & echo $! > runaway'; echo $(cut -d' ' -f4 /proc/$PPID/stat) $(cat runaway) >> trace";
 
 /// A cluster of one node.
@@ -29,7 +31,7 @@ impl Lone {
         Self::with(&format!("start = \"{RUN_AWAY}\""))
     }
 
-    /// With this resource, which runs in the folder of the test.
+    /// Uses `resource`, whose command runs in the test's directory.
     fn with(resource: &str) -> Self {
         let folder = Folder::new();
         let disk = format!("{},size=64M", folder.name("disk.raw"));
@@ -46,7 +48,8 @@ impl Lone {
         Self { folder, _target: target }
     }
 
-    /// Starts the node, and returns when the resource has run away as often as this: with its guard and what ran.
+    /// Starts the node, and waits until the trace has `times` lines. Returns the daemon and the two PIDs on
+    /// that line.
     fn boot(&self, prefix: &[&str], times: usize) -> (Daemon, [u32; 2]) {
         let config = self.folder.name("lone.toml");
         let words = [prefix, &[PROGRAMS.initiator, "node", &config, "--name", "a"]].concat();
@@ -63,7 +66,7 @@ impl Lone {
         }
     }
 
-    /// What the node says of its cgroups.
+    /// The detail of the node's start event, which says whether it uses cgroups.
     fn about_cgroups(&self) -> String {
         let log = std::fs::read_to_string(self.folder.file("state/lone/a/events.jsonl")).unwrap();
         let mut records = log.lines().map(|line| serde_json::from_str::<Record>(line).unwrap());
@@ -71,7 +74,8 @@ impl Lone {
     }
 }
 
-/// Kills daemon and guard at once, and starts the daemon again. Says whether what had run away outlives that; `None` where the node has no cgroups.
+/// Kills the daemon and the watchdog together, and restarts the daemon. Returns whether the daemonized
+/// process survived, or `None` (skipped) if the node's cgroup support differs from `cgroups`.
 fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     let lone = Lone::new();
     let (mut node, [guard, runaway]) = lone.boot(prefix, 1);
@@ -81,7 +85,7 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
         return None;
     }
     let guard = Pid::from_raw(guard.try_into().unwrap()).unwrap();
-    // Neither sees the end of the other.
+    // Stop the watchdog first, so that neither reacts to the other's death.
     kill_process(guard, Signal::STOP).unwrap();
     node.kill();
     kill_process(guard, Signal::KILL).unwrap();
@@ -91,7 +95,7 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     if left {
         kill_process(Pid::from_raw(runaway.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
     }
-    // With the daemon alone dead, the guard finds it in either way.
+    // If only the daemon dies, the watchdog finds the process with or without cgroups.
     drop(node);
     wait_for_end_of(again);
     Some(left)
@@ -107,17 +111,17 @@ fn wait_for_end_of(process: u32) {
 }
 
 #[test]
-fn a_node_that_starts_again_kills_what_has_lost_daemon_and_guard_before_anything_else() {
+fn restart_kills_orphaned_processes() {
     assert_ne!(outlives(&[], true), Some(true));
 }
 
 #[test]
-fn what_has_run_away_from_a_program_is_dead_before_that_is_started_again() {
+fn orphans_die_before_resource_restart() {
     for program in [
         "setsid sh -c 'echo 0 $$ >> trace; exec sleep 1000' & sleep 0.5; exit 1",
-        // As `su -` does.
+        // With a cleared environment, as under `su -`.
         "setsid env -i sh -c 'echo 0 $$ >> trace; exec sleep 1000' & sleep 0.5; exit 1",
-        // Whoever would know what is the program's is killed, too.
+        // The program also kills the subreaper that tracks its descendants.
         "echo 0 $$ >> trace; if mkdir once; then kill -9 $PPID; fi; exec sleep 1000",
     ] {
         let lone = Lone::with(&format!("run = \"{program}\""));
@@ -129,7 +133,7 @@ fn what_has_run_away_from_a_program_is_dead_before_that_is_started_again() {
 }
 
 #[test]
-fn a_warden_that_was_killed_before_it_had_a_program_is_replaced() {
+fn killed_idle_subreaper_is_replaced() {
     let program = "guard=$(cut -d' ' -f4 /proc/$PPID/stat); echo $guard $$ >> trace; if mkdir once; then sleep 0.5; \
                    for warden in $(pgrep -P $guard); do test $warden = $PPID || kill -9 $warden; done; exit 1; fi; exec sleep 1000";
     let lone = Lone::with(&format!("run = \"{program}\""));
@@ -152,7 +156,7 @@ fn stop_waits_for_descendants() {
     assert!(lone.folder.file("saved").exists() && !runs(worker));
 }
 
-/// What starts a node without cgroups.
+/// Command prefix that hides cgroups from a node.
 const WITHOUT: [&str; 5] = ["unshare", "--mount", "sh", "-c", "umount -a -t cgroup2 && exec \"$0\" \"$@\""];
 
 fn can_do_without() -> bool {
@@ -165,14 +169,14 @@ fn can_do_without() -> bool {
 }
 
 #[test]
-fn without_cgroups_nobody_finds_what_has_lost_daemon_and_guard() {
+fn orphans_survive_without_cgroups() {
     if can_do_without() {
         assert_ne!(outlives(&WITHOUT, false), Some(false));
     }
 }
 
 #[test]
-fn a_program_that_runs_dies_with_daemon_and_guard_also_without_cgroups() {
+fn run_resource_dies_without_cgroups() {
     if !can_do_without() {
         return;
     }

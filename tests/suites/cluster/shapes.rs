@@ -1,4 +1,5 @@
-//! Clusters of other shapes than that of [`super::lab`]: two nodes that need a coordinator, and sixteen with several groups.
+//! Cluster sizes that [`super::lab`] does not cover: two nodes with a coordinator, and sixteen nodes with
+//! several groups.
 
 use std::collections::BTreeMap;
 use std::net::{TcpListener, UdpSocket};
@@ -13,23 +14,23 @@ use lunkeep_tests::target::{Folder, Programs, Target};
 
 const PROGRAMS: Programs = programs!();
 
-/// Nodes, groups that may run on each of them, and a coordinator.
+/// A cluster with a coordinator, whose groups may run on any node.
 struct Cluster {
     folder: Folder,
-    /// Serves until the end.
+    /// Keeps the target running.
     _target: Target,
     names: Vec<String>,
     running: BTreeMap<String, Daemon>,
 }
 
 impl Cluster {
-    /// Starts it; every group is online.
+    /// Starts the cluster, and waits until every group is online.
     fn start(nodes: u8, groups: u8, times: &str) -> Self {
         let folder = Folder::new();
         let disk = |number| ["--disk".into(), format!("{},size=16M", folder.name(&format!("{number}.raw")))];
         let target = Target::serve(PROGRAMS, (0..=groups).flat_map(disk));
         let names: Vec<String> = (0..nodes).map(|number| char::from(b'a' + number).into()).collect();
-        // Held together, so that no two are the same.
+        // Hold all sockets at once, so that their ports differ.
         let ports: Vec<_> = names.iter().map(|_| port()).collect();
         let node = |(name, (udp, _)): (&String, &(UdpSocket, TcpListener))| {
             format!("[[node]]\nname = \"{name}\"\naddresses = [\"{}\"]\n", udp.local_addr().unwrap())
@@ -72,7 +73,8 @@ impl Cluster {
         serde_json::from_str(&process::run(&mut command, PATIENCE).stdout).ok()
     }
 
-    /// Every node that runs is in one view with the others that do, and says that each group is online on one of them.
+    /// Whether all running nodes share one view of exactly themselves, and agree that each group is online on
+    /// one of them.
     fn is_well(&self) -> bool {
         let mut first: Option<Status> = None;
         self.running.keys().all(|name| {
@@ -91,7 +93,7 @@ impl Cluster {
         })
     }
 
-    /// Gives the groups with their nodes.
+    /// Waits until the cluster is healthy, and returns the status of its groups.
     #[track_caller]
     fn wait_until_well(&self) -> Vec<GroupStatus> {
         let end = Instant::now() + 2 * PATIENCE;
@@ -102,19 +104,19 @@ impl Cluster {
         self.running.keys().next().and_then(|name| self.status(name)).unwrap().groups
     }
 
-    /// What all nodes have written down.
+    /// The merged event logs of all nodes, for failure messages.
     fn story(&self) -> String {
         let log = |name| self.folder.file("state/test").join(name).join("events.jsonl");
         let logs = self.names.iter().map(|name| std::fs::read_to_string(log(name)).unwrap_or_default());
         let text = logs.collect::<String>();
-        // Each begins with its time.
+        // Each line starts with its timestamp.
         let mut lines: Vec<&str> = text.lines().collect();
         lines.sort_unstable();
         lines.join("\n")
     }
 }
 
-/// A port that is free for datagrams and connections.
+/// Binds a port that is free for both UDP and TCP.
 fn port() -> (UdpSocket, TcpListener) {
     let pair = || {
         let listener = TcpListener::bind("127.0.0.1:0").ok()?;
@@ -124,7 +126,7 @@ fn port() -> (UdpSocket, TcpListener) {
 }
 
 #[test]
-fn of_two_nodes_with_a_coordinator_either_goes_on_when_the_other_is_killed() {
+fn coordinator_lets_either_node_survive() {
     let times = "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"\njoin_wait = \"20s\"\n";
     let mut cluster = Cluster::start(2, 1, times);
     let mut group = cluster.wait_until_well().remove(0);
@@ -140,17 +142,17 @@ fn of_two_nodes_with_a_coordinator_either_goes_on_when_the_other_is_killed() {
 }
 
 #[test]
-fn of_sixteen_nodes_seven_are_killed_and_every_group_runs_on_the_others() {
+fn sixteen_nodes_survive_seven_kills() {
     if !full() {
         return skip("sixteen nodes", "take long on a small machine: tests/run --full");
     }
-    // Heartbeats as slow as sixteen nodes on the processors of one machine need them.
+    // Slow heartbeats, because sixteen daemons share one machine's CPUs.
     let times = "heartbeat = \"500ms\"\nmisses = 6\nself_fence = \"5s\"\njoin_wait = \"40s\"\n";
     let from = Instant::now();
     let mut cluster = Cluster::start(16, 6, times);
     let began = from.elapsed();
     let groups = cluster.wait_until_well();
-    // First those that have groups.
+    // Kill the nodes that run groups first.
     let having = groups.iter().filter_map(|group| group.node.clone());
     let mut dead: Vec<String> = having.chain(cluster.names.clone()).collect();
     let mut seen = std::collections::BTreeSet::new();

@@ -1,4 +1,4 @@
-//! A group that three nodes run at a time.
+//! A group that runs on three nodes at once.
 
 use lunkeep_tests::process::{self, Daemon, PATIENCE};
 use rustix::process::Signal;
@@ -16,12 +16,12 @@ fn runs_on(lab: &Lab, nodes: &[&str]) {
 }
 
 #[test]
-fn every_node_writes_and_one_that_stands_still_is_shut_out_by_the_others_and_comes_back() {
+fn frozen_node_is_fenced_and_rejoins() {
     let mut lab = Lab::start("nodes_at_once = 3");
     runs_on(&lab, &NAMES);
     let begun = lab.begun();
     assert_eq!(begun.len(), 3, "{}", lab.story());
-    // What one has written the others read.
+    // Each node sees the others' writes.
     let clients: Vec<Client> = begun.iter().map(|begun| Client::new(&begun.socket)).collect();
     for (place, client) in (0..).zip(&clients) {
         client.write(place, 7 + place);
@@ -38,7 +38,7 @@ fn every_node_writes_and_one_that_stands_still_is_shut_out_by_the_others_and_com
     lab.node("b").signal(Signal::STOP);
     holder.signal(Signal::STOP);
     runs_on(&lab, &["a", "c"]);
-    // Whoever waits does not shut anybody out: the cluster has.
+    // The waiter does no fencing itself: the cluster has already fenced the holder.
     let mut next = lab.lock("a", &["table", "--wait", "60", "--patience", "0", "--", "true"]);
     process::run(&mut next, PATIENCE * 2).expect_success();
     holder.signal(Signal::CONT);
@@ -46,7 +46,8 @@ fn every_node_writes_and_one_that_stands_still_is_shut_out_by_the_others_and_com
     lab.node("b").signal(Signal::CONT);
     let again = lab.next(3);
     assert_eq!(again.node, "b");
-    // The target had shut it out: its guard alone would have had no other claim.
+    // A new epoch shows that the node was fenced at the target. A kill by its watchdog alone would have kept
+    // the claim.
     let before = begun.iter().find(|begun| begun.node == "b").unwrap();
     assert_ne!(again.epoch, before.epoch, "{}", lab.story());
     runs_on(&lab, &NAMES);

@@ -1,4 +1,5 @@
-//! Whole clusters, by the thousand: nodes that die, stop, and lose each other or the target; resources that fail; operators who change their minds.
+//! Randomized simulations of whole clusters, with node crashes and freezes, partitions, path loss, resource
+//! failures and operator commands.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,10 +11,10 @@ use lunkeep_tests::simulation::runs::{Findings, hold, missed};
 
 use super::world::{Without, World};
 
-/// Sizes of the clusters: nodes, groups.
+/// Cluster sizes as (nodes, groups).
 const SIZES: [(usize, usize); 4] = [(3, 2), (3, 5), (5, 4), (16, 2)];
 
-/// One world: a time of troubles, then peace, in which everything must come up again.
+/// Runs one seed: a period of faults, then a quiet period in which every group must recover.
 fn live(seed: u64, without: Without) -> Findings {
     live_with(seed, without, &SIZES, trouble)
 }
@@ -42,13 +43,13 @@ fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(
     for group in 0..groups {
         let first = world.ids()[0];
         world.wish(first, |wishes| {
-            // Later than any word of before.
+            // Repeat, so that this version outranks all earlier commands.
             for _ in 0..20 {
                 wishes.set_place(&format!("g{group}"), Place::Anywhere, first);
             }
         });
     }
-    // All is well when it has been so for a while.
+    // The placement must be correct in four consecutive checks.
     let (mut wrong, mut calm) = (None, 0);
     for _ in 0..18 {
         world.run(Duration::from_secs(5));
@@ -64,7 +65,7 @@ fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(
     world.sim.found
 }
 
-/// What is wrong with where a group is online.
+/// Describes the problem if a group is online on the wrong number of nodes.
 fn misplaced(world: &World, group: usize) -> Option<String> {
     let online = world.online(group).len();
     let wanted = usize::try_from(world.spec.groups[group].nodes_at_once).unwrap().min(world.ids().len());
@@ -86,7 +87,7 @@ fn trouble(world: &mut World) {
             let side = world.sim.random.below(2);
             world.part(id, side);
         }
-        // Of one target, or of all.
+        // Toggle the node's path to one LUN, or to all.
         5 => {
             let all = world.sim.random.one_in(2);
             let paths = (0..groups).filter(|group| all || *group == number).map(|group| (id, group));
@@ -106,7 +107,8 @@ fn trouble(world: &mut World) {
     }
 }
 
-/// The usual troubles, and stops that fail until the cause goes, the node is reset or an operator steps in.
+/// Injects the usual faults, and also stops that fail until the cause is fixed, the node is reset or an
+/// operator intervenes.
 fn trouble_with_stops(world: &mut World) {
     let ids = world.ids();
     let [id, other] = [(); 2].map(|()| ids[world.sim.random.index(ids.len())]);
@@ -127,7 +129,7 @@ fn trouble_with_stops(world: &mut World) {
 }
 
 #[test]
-fn failed_stops_block_groups_until_they_are_resolved() {
+fn failed_stops_block_groups() {
     // The default run takes only the smallest clusters, which are the cheapest.
     let sizes = if full() { &SIZES[..] } else { &SIZES[..1] };
     let run = |without| move |seed| live_with(seed, without, sizes, trouble_with_stops);
@@ -138,19 +140,20 @@ fn failed_stops_block_groups_until_they_are_resolved() {
 }
 
 #[test]
-fn every_group_comes_up_on_one_node_and_none_runs_where_its_claim_is_not() {
+fn groups_recover_and_follow_claims() {
     let total = hold("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| live(seed, Without::Nothing));
     assert!(total["redirected"] > 0, "no group has ever gone on through another node");
 }
 
-/// Node 1 was alone while node 2 had a majority, and then took the group over without waiting for the guard of node 2.
+/// Regression seed: node 1 was isolated while node 2 had quorum, and then took over the group without waiting
+/// for node 2's watchdog.
 #[test]
-fn a_node_that_was_alone_meanwhile_waits_for_the_guard_of_one_that_was_not() {
+fn formerly_isolated_node_waits_for_watchdog() {
     assert_eq!(live(20_285_220, Without::Nothing).wrong, None);
 }
 
 #[test]
-fn every_safeguard_of_clusters_that_is_taken_away_is_missed() {
+fn clusters_need_their_safeguards() {
     let title = "clusters: runs until the oracle misses a safeguard";
     missed(title, "no guard kills what runs on beside its successor", "", |seed| live(seed, Without::Guard));
     missed(title, "nobody waits for the guard of a node that is gone", "", |seed| live(seed, Without::Wait));
@@ -160,7 +163,7 @@ fn every_safeguard_of_clusters_that_is_taken_away_is_missed() {
 }
 
 #[test]
-fn a_group_whose_node_loses_its_path_goes_on_there_through_others_until_the_path_is_back() {
+fn path_loss_redirects_until_restored() {
     let mut seen = 0;
     for seed in 0..20 {
         let mut world = World::new(seed, 3, 1, Without::Nothing);
@@ -173,7 +176,7 @@ fn a_group_whose_node_loses_its_path_goes_on_there_through_others_until_the_path
         world.cut.insert((owner, 0));
         world.run(Duration::from_secs(4));
         assert_eq!(world.sim.found["redirected"], 1, "run {seed}: {}", world.state(0));
-        // One helper after the other is lost, and it need not be the first.
+        // Lose the current helper. Another one must take over.
         let helper = world.helper(owner, 0).unwrap();
         world.hurt(helper, seed % 2 == 0);
         world.run(Duration::from_secs(8));
@@ -196,9 +199,9 @@ fn a_group_whose_node_loses_its_path_goes_on_there_through_others_until_the_path
     assert!(seen > 5);
 }
 
-/// The claims on both LUNs have the same number, and so the same key.
+/// The claims on both LUNs have the same epoch, and so the same key.
 #[test]
-fn a_group_that_could_not_be_parked_comes_up_elsewhere_while_its_node_has_others() {
+fn unparked_group_fails_over_alone() {
     let mut seen = 0;
     for seed in 0..60 {
         let mut world = World::new(seed, 3, 2, Without::Nothing);
@@ -226,7 +229,7 @@ fn a_group_that_could_not_be_parked_comes_up_elsewhere_while_its_node_has_others
 }
 
 #[test]
-fn a_node_that_reaches_no_target_learns_from_its_successor_that_it_lost_a_group_meanwhile() {
+fn pathless_node_learns_of_takeover() {
     let mut seen = 0;
     for seed in 0..20 {
         let mut world = World::new(seed, 3, 1, Without::Nothing);
@@ -237,7 +240,7 @@ fn a_node_that_reaches_no_target_learns_from_its_successor_that_it_lost_a_group_
         world.run(Duration::from_secs(12));
         let [owner] = world.online(0)[..] else { panic!("run {seed}: {}", world.state(0)) };
         world.cut.insert((owner, 0));
-        // Long enough for another node to take the group, and not for the guard to kill it.
+        // Long enough for another node to take over, but too short for the watchdog to kill the group.
         world.hurt(owner, false);
         world.run(Duration::from_millis(1800));
         world.heal(owner);
@@ -249,7 +252,7 @@ fn a_node_that_reaches_no_target_learns_from_its_successor_that_it_lost_a_group_
 }
 
 #[test]
-fn a_group_that_fails_everywhere_moves_less_and_less() {
+fn failing_group_backs_off() {
     let mut world = World::new(1, 3, 1, Without::Nothing);
     for id in world.ids() {
         world.cursed.insert((id, 0));
@@ -260,7 +263,7 @@ fn a_group_that_fails_everywhere_moves_less_and_less() {
     let late = world.claims[0] - early;
     assert!(early >= 3, "every node tries it: {early}");
     assert!(late < early, "{early} claims in ten minutes, then {late} in twenty");
-    // As soon as one node can run it, that is where it ends.
+    // Once one node can run the group, it ends up there.
     let lucky = world.ids()[1];
     world.cursed.remove(&(lucky, 0));
     world.wish(lucky, |wishes| wishes.pardon("g0"));

@@ -14,19 +14,20 @@ pub(crate) struct Site {
     nodes: BTreeMap<String, Daemon>,
     pub(crate) target: Target,
     pub(crate) folder: Folder,
-    /// Of the nodes.
+    /// Environment variables for the nodes.
     pub(crate) environment: Vec<(&'static str, String)>,
-    /// Words in front of the nodes' command lines.
+    /// Prefix for the nodes' command lines.
     pub(crate) prefix: Vec<String>,
 }
 
 impl Site {
-    /// No node runs yet. `top` begins the file, and `group` follows the group's name and LUN.
+    /// Writes the configuration, but starts no node. `top` holds top-level keys, and `group` follows the
+    /// group's name and LUN.
     pub(crate) fn new(names: &[&str], top: &str, group: &str) -> Self {
         Self::inside(Vec::new(), names, top, group)
     }
 
-    /// The same, with `prefix` in front of the command lines of target and nodes.
+    /// Like [`Site::new`], with `prefix` before the command lines of the target and the nodes.
     pub(crate) fn inside(prefix: Vec<String>, names: &[&str], top: &str, group: &str) -> Self {
         let folder = Folder::new();
         let mut serve = Command::new("env");
@@ -58,7 +59,7 @@ impl Site {
         self.boot_as(name, PROGRAMS.initiator);
     }
 
-    /// Starts a node with another `lunkeep-initiator`.
+    /// Starts a node with another `lunkeep-initiator` binary.
     pub(crate) fn boot_as(&mut self, name: &str, program: &str) {
         self.nodes.insert(name.to_owned(), Daemon::start(&mut self.command(name, program)));
     }
@@ -67,7 +68,7 @@ impl Site {
         process::run(self.command("a", PROGRAMS.initiator).arg("--check"), PATIENCE)
     }
 
-    /// Runs a command where the nodes run.
+    /// Runs a shell command in the nodes' namespaces.
     pub(crate) fn shell(&self, line: &str) -> String {
         process::run(Command::new("env").args(&self.prefix).args(["sh", "-c", line]), PATIENCE)
             .expect_success()
@@ -88,12 +89,13 @@ impl Site {
     pub(crate) fn script(&self, name: &str, text: &str) {
         let text = text.replace("FOLDER", self.folder.path().to_str().unwrap());
         let source = self.folder.write("script", format!("#!/bin/sh\n{text}\n"));
-        // Another process writes it: a child that this one forks meanwhile would keep it busy (ETXTBSY).
+        // Let another process write the executable. A child forked by this one could inherit the open file,
+        // causing ETXTBSY.
         process::run(Command::new("install").arg("-D").arg(source).arg(self.folder.file(name)), PATIENCE)
             .expect_success();
     }
 
-    /// Empty if there is no such file.
+    /// Reads a file. A missing file reads as empty.
     pub(crate) fn read(&self, name: &str) -> String {
         std::fs::read_to_string(self.folder.file(name)).unwrap_or_default()
     }
@@ -115,7 +117,7 @@ impl Site {
         serde_json::from_str(&self.cluster(node, &["status"]).stdout).ok()
     }
 
-    /// Waits until `node` says that it runs the group.
+    /// Waits until `node` reports that it runs the group.
     #[track_caller]
     pub(crate) fn wait_online(&self, node: &str) {
         self.wait_for("the group is online", |site| {
@@ -123,13 +125,13 @@ impl Site {
         });
     }
 
-    /// Waits until `node` says that the group has failed there and is away, and returns why.
+    /// Waits until `node` reports that the group has failed and stopped there, and returns the reason.
     #[track_caller]
     pub(crate) fn wait_failed(&self, node: &str) -> String {
         self.wait_share(node, |share| share.fitness == "failed" && share.state == "away").trouble.unwrap()
     }
 
-    /// Waits until what `node` says of itself `holds`.
+    /// Waits until the group's status on `node`, as that node reports it, satisfies `holds`.
     #[track_caller]
     pub(crate) fn wait_share(&self, node: &str, holds: impl Fn(&ShareStatus) -> bool) -> ShareStatus {
         let mut found = None;

@@ -1,4 +1,4 @@
-//! Programs that no signal ends while they wait in the kernel, as one does whose disk does not answer.
+//! Processes in uninterruptible sleep, as when they wait for a hung disk.
 
 use std::path::Path;
 use std::process::{ChildStdin, Command};
@@ -12,7 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::lab::{PROGRAMS, runs, sockets};
 
-/// Freezes the process `$1` until its input ends. The freezer of cgroups of version 1 holds back SIGKILL too, and that of version 2 does not.
+/// Freezes process `$1` until stdin closes. It uses the cgroup v1 freezer, which, unlike v2, also defers
+/// SIGKILL.
 const FREEZE: &str = r#"
 mount -t cgroup -o freezer none "$0" && mkdir "$0/lunkeep-$1" && cd "$0/lunkeep-$1" || exit
 echo "$1" > cgroup.procs && echo FROZEN > freezer.state || exit
@@ -24,16 +25,16 @@ echo "$1" > ../cgroup.procs
 cd / && until rmdir "$0/lunkeep-$1"; do sleep 0.05; done
 "#;
 
-/// A process that no signal ends before this is dropped.
+/// Keeps a process unkillable until this value is dropped.
 pub(crate) struct Frozen {
     keeper: Daemon,
-    /// Ends with this process, whatever ends that.
+    /// Closes when the test process exits for any reason, which thaws the frozen process.
     input: Option<ChildStdin>,
     _mount: Folder,
 }
 
 impl Frozen {
-    /// None, and a word about it, where this cannot be.
+    /// Returns `None`, and reports a skip, if the freezer is unavailable.
     pub(crate) fn new(pid: u32) -> Option<Self> {
         let mount = Folder::new();
         let mut command = Command::new("unshare");
@@ -56,14 +57,15 @@ impl Drop for Frozen {
     }
 }
 
-/// A cluster of one node with the groups `data` and `stuck`, of which the latter cannot be stopped, only killed.
+/// A one-node cluster with the groups `data` and `stuck`. The `stop` of `stuck` fails, so it can only be
+/// killed.
 struct Lone {
     folder: Folder,
     target: Target,
     node: Daemon,
 }
 
-/// What `stuck` runs. The first number in `trace` is that of its guard.
+/// The resource of `stuck`. It writes the PIDs of its watchdog and its process to `trace`.
 const STUCK: &str = r#"
 [[group.resource]]
 name = "program"
@@ -80,14 +82,15 @@ fn node(folder: &Folder) -> Daemon {
 }
 
 impl Lone {
-    /// Both are online.
+    /// Starts the node with both groups online.
     fn start() -> Self {
         let lone = Self::with("", STUCK);
         lone.cluster(&["start", "stuck"]).expect_success();
         lone
     }
 
-    /// With these lines at the beginning of the configuration, and these for `stuck`. The other group is online.
+    /// Starts the node with the top-level keys `cluster` and the group definition `stuck`, and waits until
+    /// `data` is online.
     fn with(cluster: &str, stuck: &str) -> Self {
         let folder = Folder::new();
         let disk =
@@ -122,7 +125,7 @@ impl Lone {
         status.nodes[0].cgroups
     }
 
-    /// The guard of `stuck`, and what it has started.
+    /// The PIDs of the watchdog of `stuck` and of the resource's process.
     fn processes(&self) -> [u32; 2] {
         let trace = || std::fs::read_to_string(self.folder.file("trace")).unwrap_or_default();
         self.wait_for("`stuck` starts", |_| trace().ends_with('\n'));
@@ -148,7 +151,7 @@ impl Lone {
 }
 
 #[test]
-fn a_program_that_cannot_die_keeps_its_own_group_and_no_other() {
+fn unkillable_process_blocks_only_its_group() {
     let lone = Lone::start();
     if !lone.has_cgroups() {
         return skip("", "a guard without a cgroup stays for as long as what it has started");
@@ -157,10 +160,11 @@ fn a_program_that_cannot_die_keeps_its_own_group_and_no_other() {
     let Some(waits) = Frozen::new(program) else { return };
     lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
     lone.wait_for_event("stuck", "killed");
-    // It would wait for the program, to try `stop` again. If it was slow to respond, the daemon has killed it already.
+    // The watchdog would wait for the program and then retry `stop`. The daemon may already have killed it
+    // for responding slowly.
     let _ = kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL);
     lone.wait_for("the guard is dead", |_| !runs(guard));
-    // Its end, and then a guard for the next time.
+    // Stopping and starting the other group reaps one watchdog and needs a new one.
     lone.cluster(&["stop", "data"]).expect_success();
     lone.cluster(&["start", "data"]).expect_success();
     assert!(runs(program), "it can die");
@@ -170,7 +174,7 @@ fn a_program_that_cannot_die_keeps_its_own_group_and_no_other() {
 }
 
 #[test]
-fn what_is_in_another_cgroup_dies_at_once_beside_a_program_that_cannot_die() {
+fn escaped_process_dies_despite_unkillable_one() {
     let started = "start = \"sleep 1000 & echo $! > FOLDER/login; ";
     for daemon_dies in [false, true] {
         let mut lone = Lone::with("", &STUCK.replace("start = \"", started));
@@ -180,7 +184,7 @@ fn what_is_in_another_cgroup_dies_at_once_beside_a_program_that_cannot_die() {
         }
         let cgroups = std::fs::read_to_string(lone.folder.file("state/lone/a/cgroups")).unwrap();
         let login = std::fs::read_to_string(lone.folder.file("login")).unwrap();
-        // As `su -` may do it.
+        // Move the process out of the group's cgroup, as `su -` may.
         std::fs::write(Path::new(&cgroups).with_file_name("cgroup.procs"), &login).unwrap();
         let login = login.trim().parse().unwrap();
         let Some(waits) = Frozen::new(program) else { return };
@@ -196,7 +200,7 @@ fn what_is_in_another_cgroup_dies_at_once_beside_a_program_that_cannot_die() {
     }
 }
 
-/// The length of the chain from a process up to init.
+/// The number of processes in the chain from `id` up to init.
 fn depth(id: i32) -> usize {
     let parent = |id: &i32| {
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).ok()?;
@@ -206,7 +210,7 @@ fn depth(id: i32) -> usize {
 }
 
 #[test]
-fn what_was_left_by_all_of_a_node_is_killed_at_the_next_start_beside_what_cannot_die() {
+fn restart_kills_leftovers_despite_unkillable_one() {
     for frozen in [0, 1] {
         let mut lone = Lone::start();
         if !lone.has_cgroups() {
@@ -215,7 +219,7 @@ fn what_was_left_by_all_of_a_node_is_killed_at_the_next_start_beside_what_cannot
         let program = std::fs::read_to_string(lone.folder.file("pid")).unwrap().trim().parse().unwrap();
         let left = [program, lone.processes()[1]];
         let prefix = std::fs::read_to_string(lone.folder.file("state/lone/a/cgroups")).unwrap();
-        // Guards and wardens. None is to see the end of another.
+        // List the watchdogs and subreapers. All are stopped first, so that none reacts to another's death.
         let all =
             format!("grep -l ^lunkeep $(sed 's,.*,/proc/&/comm,' {prefix}*/cgroup.procs) | cut -d/ -f3");
         let all = process::run(Command::new("sh").args(["-c", &all]), PATIENCE).expect_success();
@@ -225,7 +229,7 @@ fn what_was_left_by_all_of_a_node_is_killed_at_the_next_start_beside_what_cannot
         let all = || all.iter().rev().map(|id| Pid::from_raw(*id).unwrap());
         lone.node.signal(Signal::STOP);
         for signal in [Signal::STOP, Signal::KILL] {
-            // The warden of a `monitor` may have exited since it was listed.
+            // The subreaper of a `monitor` may have exited since it was listed.
             all().for_each(|id| {
                 assert!(matches!(kill_process(id, signal), Ok(()) | Err(rustix::io::Errno::SRCH)))
             });
@@ -242,7 +246,7 @@ fn what_was_left_by_all_of_a_node_is_killed_at_the_next_start_beside_what_cannot
 }
 
 #[test]
-fn nothing_starts_before_what_a_guard_that_hangs_has_started_is_dead() {
+fn hung_watchdog_delays_resource_restart() {
     let failing = "[[group.resource]]\nname = \"failing\"\nrun = \"echo >> FOLDER/begun; exit 1\"\n";
     let lone = Lone::with("self_fence = \"1s\"", &format!("restarts = 100\n{STUCK}{failing}"));
     let [guard, program] = lone.processes();
@@ -253,7 +257,7 @@ fn nothing_starts_before_what_a_guard_that_hangs_has_started_is_dead() {
     kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::STOP).unwrap();
     let begun = || std::fs::read(lone.folder.file("begun")).unwrap().len();
     let before = begun();
-    // It would be started again after 2 seconds, or after 4 if it has failed once more.
+    // Outlast the restart delay, which is 2 s, or 4 s after one more failure.
     std::thread::sleep(Duration::from_secs(5));
     assert!(runs(program), "it can die");
     assert_eq!(begun(), before, "{}", lone.node);
@@ -263,13 +267,13 @@ fn nothing_starts_before_what_a_guard_that_hangs_has_started_is_dead() {
 }
 
 #[test]
-fn a_start_that_is_killed_and_does_not_die_is_not_undone_beside_it() {
+fn stop_waits_for_unkillable_start() {
     let starting = "[[group.resource]]\nname = \"program\"\nstart = \"echo 0 $$ > FOLDER/trace; exec sleep 1000\"\nstop = \"touch FOLDER/undone\"\nstop_timeout = \"1s\"\n";
     let lone = Lone::with("", starting);
     let Some(waits) = Frozen::new(lone.processes()[1]) else { return };
     lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
     lone.wait_for_event("stuck", "killed");
-    // Another group's stop shows that time has passed.
+    // Stop the other group, to give a premature `stop` time to run.
     lone.cluster(&["stop", "data"]).expect_success();
     assert!(!lone.folder.file("undone").exists());
     drop(waits);
@@ -278,11 +282,11 @@ fn a_start_that_is_killed_and_does_not_die_is_not_undone_beside_it() {
 }
 
 #[test]
-fn a_group_that_loses_its_claim_is_left_when_what_was_killed_before_is_dead() {
+fn lost_group_waits_for_unkillable_process() {
     let lone = Lone::start();
     let [_, program] = lone.processes();
     let Some(waits) = Frozen::new(program) else { return };
-    // To be started again.
+    // Fail the monitor to trigger a restart.
     lone.folder.write("broken", "");
     lone.wait_for_event("stuck", "killed");
     let (url, state) = (lone.target.url(1), lone.folder.name("thief"));
@@ -297,12 +301,12 @@ fn a_group_that_loses_its_claim_is_left_when_what_was_killed_before_is_dead() {
 }
 
 #[test]
-fn a_group_whose_program_does_not_die_when_it_is_stopped_is_killed() {
+fn stop_timeout_escalates_to_kill() {
     let lone = Lone::start();
     let program = std::fs::read_to_string(lone.folder.file("pid")).unwrap().trim().parse().unwrap();
     let Some(waits) = Frozen::new(program) else { return };
     lone.cluster(&["stop", "data", "--wait", "0"]).expect_success();
-    // Only then a LUN that it waits for would answer with an error.
+    // Only the kill makes the LUN fail the I/O that such a process could be blocked on.
     lone.wait_for_event("data", "killed");
     drop(waits);
     lone.cluster(&["stop", "data"]).expect_success();

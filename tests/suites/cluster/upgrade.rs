@@ -1,4 +1,5 @@
-//! A rolling upgrade from each release: released and current nodes form one cluster and take the group from each other.
+//! A rolling upgrade from each release: old and current nodes form one cluster and take over the group from
+//! each other.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -87,7 +88,8 @@ impl Upgrade {
         NAMES.iter().position(|name| *name == begun.node).unwrap()
     }
 
-    /// Sends the command to node `via` with the client of node `to`, so that clients and daemons of both releases meet.
+    /// Moves the group to node `to`. It runs that node's client against node `via`, so that clients and
+    /// daemons of both releases are mixed.
     fn move_group(&mut self, to: usize, via: usize) {
         let mut command = Command::new(self.programs[to]);
         command.arg("cluster").arg("--socket").arg(self.lab.file(NAMES[via], "control.sock"));
@@ -95,7 +97,8 @@ impl Upgrade {
         assert_eq!(self.settle(), to, "{}", self.lab.story());
     }
 
-    /// Ends the daemon of the group's owner, waits for the failover, and starts `program` in its place.
+    /// Moves the group to `node`, signals its daemon, waits for the failover, and restarts the node with
+    /// `program`.
     fn restart(&mut self, node: usize, signal: Signal, program: &'static str) {
         self.move_group(node, (node + 1) % NAMES.len());
         let (name, starts) = (NAMES[node], self.lab.begun().len());

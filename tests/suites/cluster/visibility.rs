@@ -1,4 +1,4 @@
-//! What operators see of a failover and of a failed resource: the daemon's log and its metrics.
+//! How failovers and resource failures appear in the daemon's log and metrics.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
@@ -17,7 +17,7 @@ fn await_metrics(lab: &Lab, address: SocketAddr, samples: &[&str]) {
 }
 
 #[test]
-fn metrics_follow_a_failover_and_a_resource_failure() {
+fn metrics_show_failover_and_failure() {
     let mut lab = Lab::start("");
     let occupant = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = occupant.local_addr().unwrap();
@@ -30,7 +30,7 @@ fn metrics_follow_a_failover_and_a_resource_failure() {
     lab.boot("b");
     lab.wait_for("b answers", |lab| lab.status("b").is_some());
 
-    // More idle connections than the node keeps.
+    // Exceed the node's connection limit with idle connections.
     let _idle: Vec<_> = (0..100).map(|_| TcpStream::connect(address).unwrap()).collect();
     let door = Door::Web(address, None);
     assert!(door.ask("GET", "/metrics", None).head.contains("text/plain; version=0.0.4"));
@@ -64,7 +64,7 @@ fn metrics_follow_a_failover_and_a_resource_failure() {
 }
 
 #[test]
-fn failovers_and_resource_failures_are_logged_with_node_names() {
+fn log_uses_node_names() {
     let mut lab = Lab::start("");
     let program = Pid::from_raw(lab.next(0).pid.try_into().unwrap()).unwrap();
     kill_process(program, Signal::KILL).unwrap();

@@ -1,5 +1,5 @@
-//! A cluster without sockets and processes: real decisions (`node::policy`), and stand-ins for everything that they meet. Targets give a claim to
-//! one node, views have a majority, reports arrive late, resources take their time and fail, daemons are killed and stopped.
+//! A simulated cluster that runs the real `node::policy` against models of everything else: claims, majority
+//! views, delayed reports, slow or failing resources, and killed or stopped daemons.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,35 +16,35 @@ use lunkeep_initiator::node::spec::{ClusterSpec, Isolated};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::simulation::{MS, Simulation};
 
-/// Time between two looks at everything.
+/// Interval between evaluation rounds.
 const STEP: u64 = 100 * MS;
-/// After this time the members of a view have noticed a change.
+/// Time for membership to detect a change.
 const DETECT: u64 = 1_000 * MS;
-/// A claim's owner learns within this time that it was taken.
+/// Time for an owner to notice that it lost its claim.
 const WATCH: u64 = 1_000 * MS;
 
-/// A safeguard that a control takes away.
+/// The safeguard that a negative control disables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Without {
     Nothing,
-    /// Nobody kills resources when the lease ends.
+    /// No watchdog kills resources when the lease expires.
     Guard,
-    /// Who takes over does not wait for the guard of a node that is gone.
+    /// A takeover does not wait for the departed node's watchdog.
     Wait,
-    /// Who joins others does not look whether it still is one of a majority.
+    /// A node that joins a shared claim does not check that it is still in the majority.
     Membership,
     /// A node that cannot stop a resource does not publish a block that outlasts its daemon.
     Block,
 }
 
 pub(crate) enum Event {
-    /// Everybody looks at everything.
+    /// An evaluation round on all nodes.
     Look,
-    /// Something that a node has begun for a group is done.
+    /// An operation that a node started for a group completes.
     Due { id: NodeId, group: usize, due: Due },
 }
 
-/// What is late.
+/// Delayed completions and notifications.
 #[derive(Clone, Debug)]
 pub(crate) enum Due {
     Claim {
@@ -63,7 +63,7 @@ pub(crate) enum Due {
         life: u32,
     },
     Killed,
-    /// A clean-up that gives up on these resources has finished.
+    /// A cleanup that abandons these resources has finished.
     Cleaned {
         abandon: BTreeSet<String>,
     },
@@ -74,28 +74,28 @@ pub(crate) enum Due {
     },
 }
 
-/// What runs of a group on a node, whatever its daemon thinks.
+/// The actual state of a group on a node, which may differ from the daemon's view.
 #[derive(Debug, Default)]
 struct Place {
     running: BTreeSet<usize>,
-    /// Answers to what was begun before everything was killed do not count.
+    /// Incremented when the group is killed, which invalidates pending completions.
     life: u32,
-    /// By the clock of the node.
+    /// Lease expiry, by the node's clock.
     lease: Moment,
-    /// What is on its way up: a stop ends that.
+    /// Resources that are starting. A stop cancels the start.
     starting: BTreeSet<usize>,
-    /// It will be told that the claim was taken.
+    /// A claim-lost notification is scheduled.
     losing: bool,
-    /// Since when it runs here although another node has the claim.
+    /// Since when the group has been running here without the claim.
     stale: Option<u64>,
-    /// The node that holds the claim for this one.
+    /// The helper that holds the claim on this node's behalf.
     through: Option<NodeId>,
-    /// The node for which this one does.
+    /// The node on whose behalf this one holds the claim.
     lent: Option<NodeId>,
 }
 
 impl Place {
-    /// Everything of the group is killed.
+    /// Kills all of the group's resources.
     fn die(&mut self) {
         self.life += 1;
         self.running.clear();
@@ -108,17 +108,17 @@ struct Node {
     places: Vec<Place>,
     wishes: Wishes,
     side: u64,
-    /// When it last came, went, or changed sides.
+    /// When the node last started, failed or changed partition.
     since: u64,
 }
 
-/// The holder of a group's LUN.
+/// The reservation state of a group's LUN.
 #[derive(Clone, Copy, Debug)]
 struct Unit {
     key: Option<Key>,
-    /// For whom its holder holds it, if not for itself.
+    /// The node on whose behalf the holder has claimed it, if any.
     stead: Option<NodeId>,
-    /// Those that are registered, when nodes share it: a bit for each.
+    /// Bitmap of the nodes that hold a shared claim.
     sharers: u64,
     parked: bool,
     epoch: u32,
@@ -129,18 +129,18 @@ pub(crate) struct World {
     pub(crate) sim: Simulation<Event>,
     nodes: BTreeMap<NodeId, Node>,
     units: Vec<Unit>,
-    /// Reports as they were said, the latest last; each arrives after a heartbeat.
+    /// Each node's recent reports, oldest first. They reach other nodes after a heartbeat.
     said: BTreeMap<NodeId, Vec<(u64, Report)>>,
     /// Resources that never start on a node: (node, group).
     pub(crate) cursed: BTreeSet<(NodeId, usize)>,
-    /// Paths that are not there: (node, group).
+    /// Failed paths: (node, group).
     pub(crate) cut: BTreeSet<(NodeId, usize)>,
     /// Where `stop` fails: (node, group).
     pub(crate) stuck: BTreeSet<(NodeId, usize)>,
     /// Resources that are still active after a failed stop, by (node, group), and for how long the node has since
     /// been a member with its daemon running.
     leftovers: BTreeMap<(NodeId, usize), (BTreeSet<String>, u64)>,
-    /// Resources fail once in so many steps; 0: never.
+    /// Resources fail once in this many steps on average. 0 means never.
     pub(crate) frailty: u64,
     /// How often each group was claimed.
     pub(crate) claims: Vec<u32>,
@@ -173,7 +173,7 @@ fn text(nodes: usize, groups: usize, random: &mut Random) -> String {
     text
 }
 
-/// The host of a node.
+/// A node's host index in the simulation.
 fn host(node: NodeId) -> usize {
     node.number().into()
 }
@@ -190,7 +190,7 @@ impl World {
         let mut spec =
             config::parse("simulated", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
         if without == Without::Wait {
-            // Nodes stop as before, but nobody counts on it.
+            // Use the isolation policy under which successors do not wait for the old owner to stop.
             spec.groups.iter_mut().for_each(|group| group.isolated = Isolated::Run);
         }
         let unit = Unit { key: None, stead: None, sharers: 0, parked: false, epoch: 0 };
@@ -214,11 +214,11 @@ impl World {
         world
     }
 
-    /// A new daemon on a node; what its guards have not killed yet goes first.
+    /// Starts a new daemon on a node, which first kills any processes left by the previous one.
     fn start(&mut self, id: NodeId) {
         self.sim.start(host(id));
         let groups = self.spec.groups.iter().map(|group| Group::new(&self.spec, Arc::new(group.clone()), id));
-        // Only a block depends on the stored wishes. Otherwise the node must cope with losing them.
+        // Only blocks rely on the stored desired state. Otherwise the node must cope with losing it.
         let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
@@ -262,7 +262,8 @@ impl World {
         group.killed(now);
     }
 
-    /// No node claims a group while a resource is left on another one that has had time to report it.
+    /// Checks that no node claims a group while another node has a leftover resource and has had time to
+    /// report it.
     fn judge_claim(&mut self, id: NodeId, number: usize) {
         let mut known =
             self.leftovers.iter().filter(|((_, group), (_, heard))| *group == number && *heard > 3 * DETECT);
@@ -283,7 +284,7 @@ impl World {
         !self.sim.is_silent(host(id), 0)
     }
 
-    /// A node's daemon dies, or is stopped: the same to all but its guard, and itself when it goes on.
+    /// Kills or freezes a node's daemon. The two look the same to other nodes, but not to its watchdog.
     pub(crate) fn hurt(&mut self, id: NodeId, dies: bool) {
         if self.is_well(id) {
             self.nodes.get_mut(&id).unwrap().since = self.sim.now;
@@ -300,7 +301,7 @@ impl World {
         }
     }
 
-    /// Puts a node on a side of the network; nodes hear those of their own.
+    /// Moves a node to partition `side`. Nodes hear only their own partition.
     pub(crate) fn part(&mut self, id: NodeId, side: u64) {
         let now = self.sim.now;
         let node = self.nodes.get_mut(&id).unwrap();
@@ -313,12 +314,13 @@ impl World {
         wish(&mut self.nodes.get_mut(&id).unwrap().wishes);
     }
 
-    /// The majority that has agreed, if there is one: those that are well, on one side, and have been for long enough.
+    /// The current majority view: the healthy nodes of one partition, after the detection delay. Empty if
+    /// there is no majority.
     fn view(&self) -> BTreeSet<NodeId> {
         let mut sides: BTreeMap<u64, BTreeSet<NodeId>> = BTreeMap::new();
         for (id, node) in &self.nodes {
             let settled = self.sim.now - node.since >= DETECT;
-            // A change is noticed after a while: until then everybody thinks that the node is where it was.
+            // Until a change is detected, the node keeps its previous status.
             if settled == self.is_well(*id) {
                 sides.entry(node.side).or_default().insert(*id);
             }
@@ -463,7 +465,7 @@ impl World {
                 if users(resource).iter().any(|user| place.running.contains(user)) {
                     self.sim.wrong(format!("{id}: g{number} stops r{resource} too early"));
                 }
-                // A start that is under way ends with it.
+                // A stop cancels a start in progress.
                 place.starting.remove(&resource);
                 Due::Stopped { resource, life }
             }
@@ -490,13 +492,14 @@ impl World {
         self.units[number].sharers & bit(id) != 0
     }
 
-    /// For whom a group's LUN is held.
+    /// The node that owns a group's LUN, directly or through a helper.
     fn owner(&self, number: usize) -> Option<NodeId> {
         let Unit { key, stead, parked, .. } = self.units[number];
         stead.or(key.and_then(ClaimKey::of).map(|key| key.node)).filter(|_| !parked)
     }
 
-    /// Whether a node reaches a group's LUN, itself or through another one. It returns as soon as it can.
+    /// Whether a node can reach a group's LUN, directly or through a helper. Switches back to the direct path
+    /// when that works.
     fn reaches(&mut self, id: NodeId, number: usize) -> bool {
         let directly = !self.cut.contains(&(id, number));
         let Some(helper) = self.nodes[&id].places[number].through else { return directly };
@@ -524,7 +527,7 @@ impl World {
         *unit = Unit { key: Some(key.key()), stead, parked: false, ..*unit };
     }
 
-    /// A node holds a group's LUN for another one no more, if it did.
+    /// Makes a node stop acting as a helper for a group, if it was one.
     fn recall(&mut self, id: NodeId, number: usize) {
         let ours = |key: Key| ClaimKey::of(key).is_some_and(|key| key.node == id);
         let node = self.nodes.get_mut(&id).unwrap();
@@ -625,7 +628,7 @@ impl World {
         }
     }
 
-    /// The guard knows nothing but its lease, and whether its daemon is dead.
+    /// Models the watchdog, which acts only on lease expiry and on the daemon's death.
     fn guard(&mut self, id: NodeId, number: usize) {
         let place = &mut self.nodes.get_mut(&id).unwrap().places[number];
         let over = self.sim.clock(host(id)) >= place.lease || !self.sim.is_alive(host(id));
@@ -635,7 +638,8 @@ impl World {
         }
     }
 
-    /// Nothing runs for long where the claim is not, and groups that stop without a majority never run twice.
+    /// Checks that no group runs for long without its claim, and that a group with `isolated = "stop"` never
+    /// runs on two nodes.
     fn judge(&mut self, id: NodeId, number: usize, view: &BTreeSet<NodeId>) {
         let owner = self.owner(number);
         let twice = owner.is_some_and(|owner| {
@@ -645,7 +649,7 @@ impl World {
         });
         let limit = u64::try_from(self.spec.self_fence.as_micros()).unwrap() + WATCH + STEP * 10;
         let shared = self.spec.groups[number].is_shared();
-        // Somebody of a majority uses the LUN without this node, and can shut it out.
+        // A majority node uses the LUN and can fence this one.
         let is_out = shared
             && !view.contains(&id)
             && view.iter().any(|other| {
@@ -667,12 +671,12 @@ impl World {
         }
     }
 
-    /// The node that holds a group's LUN for another one.
+    /// The helper that holds a group's LUN on behalf of `owner`.
     pub(crate) fn helper(&self, owner: NodeId, number: usize) -> Option<NodeId> {
         self.nodes[&owner].places[number].through
     }
 
-    /// Nodes on which a group is online, as they say.
+    /// The nodes that report a group as online.
     pub(crate) fn online(&self, number: usize) -> Vec<NodeId> {
         let there = |id: &NodeId| self.is_well(*id) && self.share(*id, number).phase == Phase::Online;
         self.nodes.keys().copied().filter(there).collect()

@@ -50,7 +50,7 @@ fn cache_identifier_survives_upgrade() {
         target.stop();
     });
     for archive in archives {
-        // A restored backup is another file, so it gets another identifier.
+        // A restored backup is a different file, so it gets a new identifier.
         for in_place in [true, false] {
             let folder = archive.unpack();
             let image = folder.file("disk.img");
@@ -61,7 +61,7 @@ fn cache_identifier_survives_upgrade() {
                 };
                 record[18..34].copy_from_slice(&identity);
             }
-            // The expiry, which unpacking has passed.
+            // Extend the record's expiry time, which has long passed.
             record[34..42].fill(0x7f);
             setxattr(&image, ATTRIBUTE, &record, XattrFlags::REPLACE).unwrap();
             let target = tools::serve(TODAY, &folder, FLAGS);

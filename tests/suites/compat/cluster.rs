@@ -1,4 +1,5 @@
-//! The state of cluster nodes (identity, membership, operator orders, event log, stop records) and the coordinator record.
+//! The state of cluster nodes (identity, membership, operator commands, event log, stop records) and the
+//! coordinator record.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -114,7 +115,7 @@ fn record(programs: Programs, folder: &Folder) {
     remove_cgroup_lists(folder);
 }
 
-/// They name the recording host's cgroups, whose processes a starting node kills.
+/// These files name the recording host's cgroups, whose processes a starting node would kill.
 fn remove_cgroup_lists(folder: &Folder) {
     for path in tools::find(folder.path(), &|name| name == "cgroups") {
         fs::remove_file(path).unwrap();
@@ -122,7 +123,7 @@ fn remove_cgroup_lists(folder: &Folder) {
 }
 
 #[test]
-fn a_node_resumes_with_its_state_and_its_coordinator() {
+fn node_and_coordinator_state_is_kept() {
     for archive in fixture::archives("cluster", record) {
         let folder = archive.unpack();
         let state = |name: &str| read_json(&folder.file("state/lab/a").join(name));
@@ -156,7 +157,7 @@ fn a_node_resumes_with_its_state_and_its_coordinator() {
     }
 }
 
-/// Leaves the stop records of two resources, as a node does whose daemon and guard are killed together.
+/// Leaves stop records for two resources, as a node does when its daemon and watchdog are killed together.
 fn record_started(programs: Programs, folder: &Folder) {
     let commands = r#"start = "true", monitor = "true", stop = "echo $NAME >> stopped""#;
     let resources = format!(

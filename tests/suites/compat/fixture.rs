@@ -7,14 +7,15 @@ use std::process::Command;
 use lunkeep_tests::process::{self, PATIENCE};
 use lunkeep_tests::target::{Folder, Programs};
 
-/// In each archive: the directory in which it was recorded.
+/// The file in each archive that names the directory in which it was recorded.
 const ORIGIN: &str = "origin";
 
 pub(super) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/compat")
 }
 
-/// The file `name` of every release that has it. During a recording, `write` first makes it for the new release.
+/// The paths of fixture `name` in every release that has it. During a recording, `write` first creates it for
+/// the new release.
 pub(super) fn files(name: &str, write: impl FnOnce(Programs, &Path)) -> Vec<PathBuf> {
     if let (Ok(release), Ok(programs)) =
         (std::env::var("LUNKEEP_COMPAT_RELEASE"), std::env::var("LUNKEEP_COMPAT_PROGRAMS"))
@@ -31,7 +32,8 @@ pub(super) fn files(name: &str, write: impl FnOnce(Programs, &Path)) -> Vec<Path
     found
 }
 
-/// The directory that `write` filled, as each release left it. Tests that share an archive would race to record it.
+/// Each release's archive of the directory that `write` fills. Tests must not share an archive, or they would
+/// race to record it.
 pub(super) fn archives(name: &str, write: impl FnOnce(Programs, &Folder)) -> Vec<Archive> {
     let found = files(&format!("{name}.tar.gz"), |programs, archive| {
         let folder = Folder::new();

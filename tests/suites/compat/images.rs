@@ -10,12 +10,12 @@ use super::fixture;
 use super::tools::{self, TODAY, assert_content, flush, login, run, serve, write_pattern};
 
 #[test]
-fn a_vhdx_snapshot_chain_opens() {
+fn vhdx_snapshot_chain_opens() {
     check_chain("vhdx");
 }
 
 #[test]
-fn a_vhd_snapshot_chain_opens() {
+fn vhd_snapshot_chain_opens() {
     check_chain("vhd");
 }
 
@@ -73,7 +73,8 @@ fn check_sidecar(format: &str) {
         target.kill();
     };
     for archive in fixture::archives(&format!("{format}-killed"), record) {
-        // After a reboot the sidecar is void. That is also the control: the image alone lacks the last two writes.
+        // A reboot invalidates the sidecar. That case is also the control: the image alone lacks the last two
+        // writes.
         for (boot, seeds) in [(tools::boot_id(), &[1, 3, 6][..]), (Uuid::max(), &[1])] {
             let folder = archive.unpack();
             rebind_sidecar(&folder, &disk, boot);

@@ -1,4 +1,4 @@
-//! What the initiator stores: its identity, the claim record, the lock area and the checkpoint of a copy.
+//! The initiator's stored formats: its identity, the claim record, the lock area and the copy checkpoint.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -14,7 +14,7 @@ use super::tools::{self, MIB, TODAY, assert_includes, json, pattern, run, serve}
 const DISK: &str = "--disk disk.img,size=8M";
 
 #[test]
-fn the_initiator_keeps_its_port_and_so_its_reservation() {
+fn initiator_identity_is_kept() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, DISK);
         for action in ["register --key a1", "reserve --key a1 --type 3"] {
@@ -38,7 +38,7 @@ fn claim(programs: Programs, folder: &Folder, target: &Target, flags: &str) -> V
 }
 
 #[test]
-fn claims_continue_from_the_epoch_in_the_claim_record() {
+fn claim_record_epoch_is_kept() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, DISK);
         assert_eq!([(); 2].map(|()| claim(programs, folder, &target, "--layout last-mib")), [1, 2]);
@@ -71,7 +71,7 @@ fn whole_disk_claim_record_is_kept() {
 }
 
 #[test]
-fn locks_in_the_lock_area_are_still_held() {
+fn stored_locks_are_still_held() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, DISK);
         let url = target.url(0);
@@ -84,7 +84,7 @@ fn locks_in_the_lock_area_are_still_held() {
         let list = json(programs.initiator, folder, &format!("lock {url} --list --json"));
         assert_eq!(list.as_array().unwrap().len(), 2);
         folder.write("locks.json", list.to_string());
-        // The target goes first, so that the holders cannot release anything.
+        // Stop the target first, so that the holders cannot release their locks.
         target.stop();
         drop(holders);
     };
@@ -95,7 +95,7 @@ fn locks_in_the_lock_area_are_still_held() {
         let lock = |line: &str| run(TODAY.initiator, &folder, &format!("lock {} {line}", target.url(0)));
         let list = tools::parse(&lock("--list --json").expect_success());
         assert_includes(&list[0], &tools::read_json(&folder.file("locks.json")));
-        // A name must still lead to the block that the release put it in.
+        // Each name must still hash to the block in which the release stored it.
         for (name, code) in [("whole", 11), ("part --range 19-30", 11), ("part --range 20-30", 0)] {
             let outcome = lock(&format!("{name} --no-wait --patience 0 --node 7 --state other -- true"));
             assert_eq!(outcome.code(), Some(code), "{outcome}");
@@ -104,7 +104,7 @@ fn locks_in_the_lock_area_are_still_held() {
 }
 
 #[test]
-fn a_copy_resumes_from_its_checkpoint() {
+fn copy_resumes_from_checkpoint() {
     const DISKS: &str = "--disk from.img --disk to.img --allow-faults";
     /// A checkpoint is written every 64 MiB.
     const CHECKPOINT: u64 = 64 * MIB as u64;
@@ -129,7 +129,7 @@ fn a_copy_resumes_from_its_checkpoint() {
     };
     for archive in fixture::archives("copy-checkpoint", record) {
         let folder = archive.unpack();
-        // A copy that began again from the start would bring this along.
+        // A copy that restarted from the beginning would pick up this change.
         open(&folder, "from.img").write_all_at(&pattern(3), 0).unwrap();
         let target = serve(TODAY, &folder, DISKS);
         run(TODAY.initiator, &folder, &copy(&target.url(0))).expect_success();

@@ -1,6 +1,7 @@
 //! Flags, configuration keys, JSON fields, exit codes, routes and metrics.
 //!
-//! Each test lists facts about the programs, one to a line. The list that a release gave must be a subset of today's.
+//! Each test lists facts about the programs, one per line. Every release's list must be a subset of the
+//! current one.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +22,7 @@ fn assert_kept(name: &str, list: fn(Programs) -> Facts) {
     assert_kept_or(name, |_| false, list);
 }
 
-/// `still_holds` decides about a released fact that today's list lacks.
+/// `still_holds` can accept a released fact that is missing from the current list.
 #[track_caller]
 fn assert_kept_or(name: &str, still_holds: fn(&str) -> bool, list: fn(Programs) -> Facts) {
     let text = |facts: Facts| facts.into_iter().map(|fact| fact + "\n").collect::<String>();
@@ -149,7 +150,7 @@ fn configuration_keys_are_accepted() {
         process::run(command.envs(secrets), PATIENCE).expect_success();
     };
     for name in ["target.toml", "target-env.toml", "target-ceph.toml", "node.toml"] {
-        // Written by hand, so a release has a file of its own only if it adds keys.
+        // These files are not generated, so a release has its own only if it adds keys.
         fixture::files(name, |_, _| {}).iter().for_each(|path| check(path));
     }
 }
@@ -187,7 +188,7 @@ fn outputs(facts: &mut Facts, program: &str, folder: &Folder, url: &str, lines: 
 }
 
 #[test]
-fn output_of_image_commands_is_kept() {
+fn image_output_is_kept() {
     assert_kept("output-image.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         folder.write("data.img", tools::pattern(1).repeat(256));
@@ -221,7 +222,7 @@ fn output_of_image_commands_is_kept() {
 }
 
 #[test]
-fn output_of_serve_ctl_and_the_initiator_is_kept() {
+fn serve_and_initiator_output_is_kept() {
     assert_kept("output-serve.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         folder.write("data.img", tools::pattern(1));
@@ -275,7 +276,7 @@ fn output_of_serve_ctl_and_the_initiator_is_kept() {
 }
 
 #[test]
-fn output_of_snapshots_and_clones_is_kept() {
+fn snapshot_output_is_kept() {
     assert_kept("output-snapshots.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         run(programs.target, &folder, "image create golden.vhdx --size 8M").expect_success();
@@ -297,7 +298,7 @@ fn output_of_snapshots_and_clones_is_kept() {
 }
 
 #[test]
-fn output_of_claims_is_kept() {
+fn claim_output_is_kept() {
     assert_kept("output-claims.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         let target =
@@ -320,7 +321,7 @@ fn output_of_claims_is_kept() {
 }
 
 #[test]
-fn output_of_the_cluster_commands_is_kept() {
+fn cluster_output_is_kept() {
     assert_kept("output-cluster.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         let cluster = Cluster::new(programs, &folder);
@@ -358,7 +359,7 @@ fn routes_and_metrics_are_kept() {
         let socket = folder.name("sock");
         let get = |path: &str| Door::Socket(&socket).ask("GET", path, None);
 
-        // The suite `serve` checks the server's answers against this document.
+        // The `serve` suite checks the server's responses against this document.
         let api = get("/openapi.json").json();
         for (path, methods) in api["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {

@@ -18,7 +18,7 @@ fn content_id(target: &Target) -> Vec<u8> {
 }
 
 #[test]
-fn the_metadata_area_and_the_content_identifier_are_kept() {
+fn metadata_area_is_kept() {
     let archives = fixture::archives("metadata-area", |programs, folder| {
         let target = tools::serve(programs, folder, FLAGS);
         for (old, new) in [(vec![0; 4096], pattern(1)), (pattern(1), pattern(2))] {
@@ -28,7 +28,7 @@ fn the_metadata_area_and_the_content_identifier_are_kept() {
         target.stop();
     });
     for archive in archives {
-        // A restored backup is another file, so it gets another content identifier.
+        // A restored backup is a different file, so it gets a new content identifier.
         for in_place in [true, false] {
             let folder = archive.unpack();
             if in_place {

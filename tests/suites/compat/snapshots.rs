@@ -1,4 +1,5 @@
-//! The snapshot catalog, and the extended attribute that leads to a snapshot's children in other directories.
+//! The snapshot catalog, and the extended attribute that points to a snapshot's children in other
+//! directories.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -57,7 +58,7 @@ fn children_attribute_protects_snapshot() {
         run(programs.target, folder, create).expect_success();
     });
     for archive in archives {
-        // The control: while the attribute names the recording's directory, nothing leads to the child.
+        // Control: while the attribute still names the recording's directory, the child is not found.
         for in_place in [true, false] {
             let folder = archive.unpack();
             let parent = folder.file("disk.one.vhdx");

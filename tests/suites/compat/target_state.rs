@@ -16,12 +16,12 @@ const KEY: u64 = 0x1122_3344_5566_7788;
 const RESERVATION_CONFLICT: u8 = 0x18;
 
 #[test]
-fn state_beside_the_image_is_kept() {
+fn state_beside_image_is_kept() {
     check("state-beside-image", "--disk disk.vhdx,size=8M");
 }
 
 #[test]
-fn an_identity_with_naa_5_is_kept() {
+fn naa_5_identity_is_kept() {
     use lunkeep_target::store::{HostFiles, LunIdentity, record};
     let path = lunkeep_tests::foreign::root().join("fixtures/identity-naa5.json");
     let identity: LunIdentity = record::load(&HostFiles, &path).unwrap().unwrap();
@@ -29,10 +29,10 @@ fn an_identity_with_naa_5_is_kept() {
 }
 
 #[test]
-fn state_in_a_state_directory_is_kept() {
+fn state_directory_is_kept() {
     const FLAGS: &str = "--disk disk.img,size=8M --state state";
     for archive in check("state-directory", FLAGS) {
-        // Without `--state`, only `moved.json` leads to the state.
+        // Without `--state`, the state is found only through `moved.json`.
         let folder = archive.unpack();
         rebind(&folder);
         let target = serve_unnamed(TODAY, &folder, "--disk disk.img");
@@ -72,7 +72,8 @@ fn check(name: &str, flags: &str) -> Vec<Archive> {
 }
 
 fn record(programs: Programs, folder: &Folder, flags: &str) {
-    // Another target name takes relative port 1 first, so that only `ports.json` has the number of the real one.
+    // Let another target name take relative port 1 first, so that the real target's number is known only from
+    // `ports.json`.
     let old_flags = flags.replace("disk.", "old.");
     let target = tools::serve(programs, folder, &old_flags);
     reservation_out(&target, 0x00, (0, KEY + 1));
@@ -111,7 +112,7 @@ fn reservation_out(target: &Target, action: u8, (key, action_key): (u64, u64)) {
     assert_eq!(answer.status, 0, "{answer:?}");
 }
 
-/// What initiators and operators see of the stored state.
+/// The stored state as initiators and operators see it.
 fn view(programs: Programs, target: &Target) -> Value {
     let mut peer = login(target, 50);
     let mut ask = |cdb: &[u8]| {
@@ -135,7 +136,8 @@ fn view(programs: Programs, target: &Target) -> Value {
     })
 }
 
-/// Gives the records the path, inode number and birth time that the unpacked image has, as if it had never moved.
+/// Rewrites the records with the unpacked image's path, inode number and birth time, as if it had never
+/// moved.
 pub(super) fn rebind(folder: &Folder) {
     let here = folder.path().canonicalize().unwrap();
     let image = tools::find(&here, &|name| name.starts_with("disk."))[0].metadata().unwrap();

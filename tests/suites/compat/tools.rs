@@ -1,4 +1,4 @@
-//! Short forms for running either version of the programs in a test's directory.
+//! Helpers that run released or current programs in a test's directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ pub(super) const TODAY: Programs = lunkeep_tests::programs!();
 pub(super) const IQN: &str = "iqn.2026-11.org.example:compat";
 pub(super) const MIB: u32 = 1 << 20;
 
-/// `program` with the words of `line`, in `folder`, which also has the initiator's state.
+/// Builds a command from `program` and the arguments in `line`. It runs in `folder`, which also holds the
+/// initiator's state.
 pub(super) fn command(program: &str, folder: &Folder, line: &str) -> Command {
     let mut command = Command::new(program);
     command.args(line.split_whitespace()).current_dir(folder.path());

@@ -31,7 +31,7 @@ fn relay(lab: &Lab) -> (CutRelay, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_executes_requests_and_classifies_their_errors() {
+async fn disk_io_and_error_kinds() {
     let lab = Lab::new();
     let disk = lab.node(1).digests(true).open().await.unwrap();
     assert_eq!((disk.size(), disk.block_size()), (SIZE, 512));
@@ -55,7 +55,7 @@ async fn a_disk_executes_requests_and_classifies_their_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_options_are_reported_and_secrets_are_not() {
+async fn option_errors_hide_secrets() {
     let lab = Lab::new();
     let valid = || lab.node(1);
     for (options, text) in [
@@ -82,7 +82,7 @@ async fn invalid_options_are_reported_and_secrets_are_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn chap_secrets_come_from_options_urls_or_the_environment() {
+async fn all_chap_secret_sources_work() {
     const SECRET: &str = "correct-horse-battery";
     let folder = Folder::new();
     let file = folder.write("secret", SECRET);
@@ -102,7 +102,7 @@ async fn chap_secrets_come_from_options_urls_or_the_environment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disks_and_claims_continue_over_another_portal_or_path() {
+async fn disks_and_claims_fail_over() {
     let lab = Lab::new();
     for (byte, (claims, by_path)) in (1..).zip([(false, false), (false, true), (true, false), (true, true)]) {
         let (relay, url) = relay(&lab);
@@ -125,7 +125,7 @@ async fn disks_and_claims_continue_over_another_portal_or_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_library_and_the_claim_command_share_a_lun_by_default() {
+async fn library_and_cli_claims_interoperate() {
     let lab = Lab::new();
     lab.claim(1, &["--", "true"]).expect_success();
     let claim = lab.node(7).acquire().await.unwrap();
@@ -141,7 +141,7 @@ async fn the_library_and_the_claim_command_share_a_lun_by_default() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_library_and_the_claim_command_stand_by_for_each_other() {
+async fn library_and_cli_standbys_interoperate() {
     let lab = Lab::new();
     let claim = lab.node(1).heartbeat(true).acquire().await.unwrap();
     let mut command = lab.command(PROGRAMS.initiator, 2);
@@ -158,7 +158,7 @@ async fn the_library_and_the_claim_command_stand_by_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn park_keeps_the_reservation_and_release_removes_it() {
+async fn only_release_removes_reservation() {
     let lab = Lab::new();
     let outsider = lab.node(9).open().await.unwrap();
     let claim = lab.node(1).acquire().await.unwrap();
@@ -178,14 +178,14 @@ async fn park_keeps_the_reservation_and_release_removes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_layout_can_be_chosen() {
+async fn layout_can_be_chosen() {
     let lab = Lab::new();
     let claim = lab.node(1).layout(DiskLayout::LastMib).acquire().await.unwrap();
     assert_eq!(claim.size(), SIZE - (1 << 20));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_takeover_fences_only_the_claim_that_was_seen() {
+async fn takeover_fences_only_observed_owner() {
     let lab = Lab::new();
     let _first = lab.node(1).acquire().await.unwrap();
     let owner = lab.node(2).acquire().await.unwrap_err().owner().unwrap();
@@ -197,7 +197,7 @@ async fn a_takeover_fences_only_the_claim_that_was_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shared_claims_can_be_fenced_singly_or_all_at_once() {
+async fn shared_claims_can_be_fenced() {
     let lab = Lab::new();
     let one = lab.node(1).mode(Mode::Shared).acquire().await.unwrap();
     let two = lab.node(2).mode(Mode::Shared).acquire().await.unwrap();
@@ -214,7 +214,7 @@ async fn shared_claims_can_be_fenced_singly_or_all_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unconfirmed_claim_is_lost_for_good() {
+async fn timed_out_claim_stays_lost() {
     let lab = Lab::new();
     let (relay, url) = relay(&lab);
     let options = lab.node_at(1, &url).heartbeat(true).path_timeout(Duration::from_secs(2));
@@ -233,7 +233,7 @@ async fn an_unconfirmed_claim_is_lost_for_good() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_path_slot_is_free_after_a_refusal_a_loss_or_parking() {
+async fn path_slot_is_freed() {
     let lab = Lab::new();
     let (one, two) = (lab.node(1).slot(0), lab.node(2).slot(0));
     let first = one.acquire().await.unwrap();
@@ -249,7 +249,7 @@ async fn a_path_slot_is_free_after_a_refusal_a_loss_or_parking() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_attempt_to_claim_ends_when_the_target_goes_away() {
+async fn acquire_fails_when_target_disappears() {
     let lab = Lab::with(Folder::new(), &["--allow-faults"]);
     // PERSISTENT RESERVE OUT gets no response, so the attempt is in progress when the connection is cut.
     PROGRAMS.ctl(&lab.target, &["fault", "drop", "--operation", "0x5f"]);

@@ -35,7 +35,7 @@ async fn temporary_refusal_counts_as_unreachable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standby_waits_for_a_target_that_is_down() {
+async fn standby_waits_for_target() {
     let lab = Lab::new();
     let relay = CutRelay::to(lab.target.portal());
     relay.cut();

@@ -17,7 +17,7 @@ fn read_write_reads_back_its_block() {
 }
 
 #[test]
-fn fencing_rejects_the_old_owner_and_frees_the_lun() {
+fn fencing_example_rejects_old_owner() {
     let lab = Lab::new();
     let mut command = lab.command(env!("CARGO_BIN_EXE_example-fencing"), 1);
     let output = process::run(command.arg(&lab.url), PATIENCE).expect_success();
@@ -34,7 +34,7 @@ fn counts(daemon: &Daemon) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn failover_continues_the_counter_after_a_kill_a_freeze_and_an_interrupt() {
+fn failover_example_keeps_counting() {
     let lab = Lab::new();
     let start = |node| Daemon::start(lab.command(env!("CARGO_BIN_EXE_example-failover"), node).arg(&lab.url));
     let wait_for_writes = |daemon: &Daemon, more: usize| {
@@ -70,7 +70,7 @@ fn failover_continues_the_counter_after_a_kill_a_freeze_and_an_interrupt() {
     assert_eq!(all[0], (1, 1));
     for pair in all.windows(2) {
         let ((old_epoch, old), (epoch, count)) = (pair[0], pair[1]);
-        // An owner can fail between a write and its report.
+        // An owner can die after a write but before printing it.
         let steps = if epoch > old_epoch { 1..=2 } else { 1..=1 };
         assert!(epoch >= old_epoch && count > old && steps.contains(&(count - old)), "{all:?}");
     }
@@ -78,7 +78,7 @@ fn failover_continues_the_counter_after_a_kill_a_freeze_and_an_interrupt() {
 }
 
 #[test]
-fn failover_is_short_and_is_the_one_in_the_readme() {
+fn failover_example_matches_readme() {
     let lines = FAILOVER.lines().map(str::trim);
     let code: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("//")).collect();
     assert!(code.len() <= 20, "{} lines", code.len());

@@ -1,4 +1,4 @@
-//! Unflushed writes when the target comes back without them.
+//! Replay of unflushed writes after the target restarts without them.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -50,7 +50,7 @@ impl Host {
 
     /// Restarts the target without the first MiB of its image.
     fn lose_writes(&mut self) {
-        // Later changes are outside the window in which the cache identifier misses them.
+        // Wait until the cache record has expired. The cache identifier does not detect earlier changes.
         self.restart(|image| {
             std::thread::sleep(std::time::Duration::from_millis(450));
             punch(image);
@@ -79,7 +79,7 @@ async fn exclusive_claim_restores_lost_writes() {
     let claim = host.node(1).acquire().await.unwrap();
     for value in 1..3 {
         write(&claim, 0, value).await;
-        // At once, so that the cache identifier does not change.
+        // Discard the data immediately, so that the cache identifier does not change.
         host.restart(punch);
         let extents = claim.extents(0..4096).unwrap().await.unwrap();
         assert_eq!(extents[0].kind, ExtentKind::Data);
@@ -129,7 +129,7 @@ async fn successor_is_not_overwritten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_replay_every_writer_gets_the_error() {
+async fn lost_writes_fail_every_handle() {
     for shared in [false, true] {
         let mut host = Host::new();
         let options = if shared { host.node(1).mode(Mode::Shared) } else { host.node(1).replay_buffer(0) };
@@ -147,7 +147,7 @@ async fn without_replay_every_writer_gets_the_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_replay_an_idle_export_ends() {
+async fn lost_writes_end_idle_export() {
     for (words, code) in [
         (&["claim", "--replay-buffer", "0"][..], 10),
         (&["claim", "--mode", "shared"], 10),

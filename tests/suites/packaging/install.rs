@@ -1,4 +1,4 @@
-//! Each way to install Lunkeep gives programs that serve a disk without the checkout.
+//! Every installation method yields programs that serve a disk without the checkout.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use lunkeep_tests::target::{Folder, Target};
 use crate::{repository, run};
 
 const CRATES: [&str; 4] = ["lunkeep-common", "lunkeep-console", "lunkeep-target", "lunkeep-initiator"];
-/// Seconds for one build.
+/// Timeout for one build, in seconds.
 const LIMIT: u64 = 3600;
 
 /// A clone of the committed sources in a temporary directory. All builds share one build directory.
@@ -86,7 +86,7 @@ pub(super) fn serves_a_disk(bin: &Path) {
 }
 
 #[test]
-fn crates_git_install_and_deb_each_serve_a_disk() {
+fn each_install_method_serves_disk() {
     if !full() {
         return skip("installation", "takes minutes: tests/run --full");
     }

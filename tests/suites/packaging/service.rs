@@ -1,4 +1,5 @@
-//! `lunkeep-node.service` under a real systemd, which boots this machine's own files in namespaces of its own: nothing of what it changes stays.
+//! `lunkeep-node.service` under a real systemd, booted from an overlay of this machine's root in private
+//! namespaces, so that no change persists.
 
 use std::process::Command;
 
@@ -9,7 +10,7 @@ use lunkeep_tests::target::Folder;
 use crate::{PROGRAMS, repository, run};
 
 #[test]
-fn systemd_starts_a_node_restarts_it_when_it_is_killed_and_leaves_nothing_of_it_when_it_stops() {
+fn systemd_restarts_and_cleans_up_node() {
     if !foreign::available(&["systemd", "systemctl", "unshare", "findmnt"]) {
         return;
     }
@@ -29,7 +30,7 @@ fn systemd_starts_a_node_restarts_it_when_it_is_killed_and_leaves_nothing_of_it_
     assert!(log.ends_with("ALL DONE\n"), "{log}\n{booted}");
 }
 
-/// Runs the rest in a cgroup that is removed when everything in it is dead; `$0` is the folder of the test.
+/// Runs its arguments in a new cgroup, then kills and removes that cgroup. `$0` is the test's directory.
 const CGROUP: &str = r#"
 cgroups=$(findmnt -n -t cgroup2 -o TARGET | head -n 1)
 own=$cgroups/lunkeep-test-$$
@@ -41,7 +42,8 @@ while grep -q "populated 1" "$own/cgroup.events"; do sleep 0.05; done
 find "$own" -depth -type d -exec rmdir {} +
 "#;
 
-/// Makes a root of this machine's files that can be changed, and becomes systemd there. `$1` to `$3` are the programs and the folder of the package.
+/// Creates a writable overlay of this machine's root, and executes systemd in it. `$1` and `$2` are the
+/// programs, and `$3` is the packaging directory.
 const BOOT: &str = r#"
 ip link set lo up
 mkdir "$0/new"
@@ -96,7 +98,7 @@ UNIT
 exec env -i container=lunkeep PATH=/usr/sbin:/usr/bin:/sbin:/bin chroot . /lib/systemd/systemd --unit=life.target
 "#;
 
-/// What happens to the service, step by step; the first that fails ends it.
+/// The service's lifecycle, as a script that stops at the first failure.
 const LIFE: &str = r#"
 set -eEuo pipefail
 trap 'echo "FAILED: $BASH_COMMAND"; systemctl status --no-pager --full lunkeep-node; cat /var/lib/lunkeep-node/events.jsonl' ERR

@@ -35,7 +35,8 @@ impl Fault {
         }
     }
 
-    /// Returns when the gateway is a member again, by which time its old client has sent all that it had.
+    /// Repairs the fault, and waits until the gateway has rejoined. By then its old Ceph client has sent all
+    /// queued requests.
     fn repair(self, group: &mut Group, gateway: usize) {
         match self {
             Self::Kill => group.start(gateway),
@@ -47,7 +48,7 @@ impl Fault {
     }
 }
 
-/// A claim, and an operator who is registered through another gateway than the active one.
+/// A claim, and an operator who is registered through a standby gateway.
 struct Fence {
     claim: Arc<Claim>,
     active: usize,
@@ -73,7 +74,7 @@ impl Fence {
     }
 }
 
-/// I/O goes on through another gateway. Returns for how long it paused.
+/// Checks that I/O continues through another gateway after `fault`. Returns the length of the pause.
 fn fail_over(group: &mut Group, fault: Fault) -> Duration {
     let claim = Arc::new(group.claim(1));
     let load = Load::start(group, &claim);
@@ -90,13 +91,15 @@ fn fail_over(group: &mut Group, fault: Fault) -> Duration {
     pause
 }
 
-/// The writer is fenced through another gateway while its own one fails. Returns how long that took.
+/// Fences the writer through another gateway while its own gateway has `fault`. Returns how long the fence
+/// took.
 fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
     let fence = Fence::prepare(group, round);
     let load = Load::start(group, &fence.claim);
     load.advances();
     fault.inject(group, fence.active);
-    // Sometimes the fence has to evict the gateway, and sometimes it meets the takeover.
+    // Vary the delay, so that the fence sometimes has to evict the gateway and sometimes races with the
+    // takeover.
     std::thread::sleep(Duration::from_millis(round as u64 * 733 % 3000));
     let began = Instant::now();
     fence.preempt(group).expect_success();
@@ -119,7 +122,7 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
 const LOST: lunkeep_initiator::cluster::claim::Phase = lunkeep_initiator::cluster::claim::Phase::Lost;
 
 #[test]
-fn no_write_is_lost_and_none_lands_late_when_the_active_gateway_fails() {
+fn gateway_failover_loses_no_write() {
     let Some(mut group) = Group::with_network() else { return };
     let rounds = std::env::var("LUNKEEP_GATEWAY_ROUNDS")
         .map_or(if full() { 25 } else { 1 }, |text| text.parse().unwrap());
@@ -140,7 +143,8 @@ fn no_write_is_lost_and_none_lands_late_when_the_active_gateway_fails() {
     }
     table("gateway failures", &report);
 
-    // With Ceph's default of one hour, a gateway that is paused for longer could write again.
+    // Blocklist entries must be long-lived: with Ceph's default of one hour, a gateway paused for longer
+    // could write again.
     let listed = group.pool.ceph(&["osd", "blocklist", "ls", "-f", "json"]);
     // A second document follows, with address ranges.
     let entries: Value = serde_json::Deserializer::from_str(&listed).into_iter().next().unwrap().unwrap();
@@ -150,7 +154,8 @@ fn no_write_is_lost_and_none_lands_late_when_the_active_gateway_fails() {
     assert!(!entries.is_empty() && entries.iter().all(|entry| year(entry) > now + 5), "{entries:?}");
 }
 
-/// Queues writes in a gateway that is cut from Ceph, fences the writer with `sabotage` around it, and says whether one of them landed later.
+/// Queues writes in a gateway that is cut off from Ceph, and lets `sabotage` fence the writer. Returns
+/// whether a write landed after the fence.
 fn lands_late(group: &mut Group, sabotage: impl FnOnce(&Group, &Fence)) -> bool {
     let fence = Fence::prepare(group, 0);
     let instance = group.state()["gateways"][NAMES[fence.active]]["instance"].clone();
@@ -172,9 +177,10 @@ fn lands_late(group: &mut Group, sabotage: impl FnOnce(&Group, &Fence)) -> bool 
 }
 
 #[test]
-fn a_stale_write_lands_without_the_blocklist_or_the_drain() {
+fn fencing_needs_blocklist_and_drain() {
     let Some(mut group) = Group::with_network() else { return };
-    // The first write to an object also updates the object map, which would stop it.
+    // Allocate the objects first. The first write to an object also updates the object map, which would stop
+    // a stale write.
     fail_over(&mut group, Fault::Kill);
     assert!(!lands_late(&mut group, |group, fence| drop(fence.preempt(group).expect_success())));
 
@@ -204,7 +210,7 @@ fn a_stale_write_lands_without_the_blocklist_or_the_drain() {
             }
         }));
         fence.preempt(group).expect_success();
-        // The gateway gives up its requests, and so has to join again.
+        // Wait until the gateway times out its requests and has to rejoin.
         std::thread::sleep(Duration::from_secs(5));
     };
     let landed = lands_late(&mut group, without_drain);
@@ -214,7 +220,7 @@ fn a_stale_write_lands_without_the_blocklist_or_the_drain() {
 }
 
 #[test]
-fn a_planned_move_and_a_restart_of_each_gateway_fail_no_request() {
+fn moves_and_restarts_fail_no_request() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 3);
     let claim = Arc::new(group.claim(1));
@@ -240,7 +246,7 @@ fn a_planned_move_and_a_restart_of_each_gateway_fail_no_request() {
 }
 
 #[test]
-fn without_a_monitor_quorum_nobody_is_fenced_and_nobody_takes_over() {
+fn takeover_needs_monitor_quorum() {
     let Some(cluster) = Cluster::start(&[]) else { return };
     let mut group = Group::on(cluster.pool(), 2);
     let claim = Arc::new(group.claim(1));
@@ -269,7 +275,7 @@ fn without_a_monitor_quorum_nobody_is_fenced_and_nobody_takes_over() {
 }
 
 #[test]
-fn losing_one_osd_of_three_loses_nothing() {
+fn osd_failure_loses_no_write() {
     if !full() {
         return skip("", "starts three BlueStore OSDs: tests/run --full");
     }

@@ -1,4 +1,5 @@
-//! Gateways on one image, each on a host of its own if the test cuts links.
+//! A group of gateways that serve one image. Tests that cut links give each gateway its own network
+//! namespace.
 
 use std::cell::OnceCell;
 use std::process::Command;
@@ -43,7 +44,7 @@ pub(super) fn wait_for<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T
 }
 
 impl Group {
-    /// On loopback.
+    /// Starts `count` gateways on loopback.
     pub(super) fn on(pool: Pool, count: usize) -> Self {
         Self::start_all(pool, None, count)
     }
@@ -137,13 +138,13 @@ impl Group {
         self.pool.run("rados", &[&["-p", self.pool.name()], words].concat())
     }
 
-    /// The shared state, as Ceph's own tool reads it.
+    /// The shared state, read with the `rados` tool.
     pub(super) fn state(&self) -> Value {
         let text = self.rados(&["get", &self.object(), "-"]).expect_success();
         serde_json::from_str(text.split_once('\n').unwrap().1).unwrap()
     }
 
-    /// Waits until every running gateway is a member and one serves. Returns that one.
+    /// Waits until every running gateway is a member and one is active. Returns the active one's index.
     pub(super) fn settled(&self) -> usize {
         wait_for("the group settles", || {
             let state = self.state();

@@ -1,4 +1,4 @@
-//! What a group accepts, what it shares, and what it keeps.
+//! Joining a gateway group, and the state that it shares and persists.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::group::{Group, IMAGE, IQN, PROGRAMS, wait_for};
 
 #[test]
-fn a_gateway_that_conflicts_with_the_group_is_refused_with_the_difference() {
+fn conflicting_gateway_is_refused() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 1);
     let (disk, other) = (group.pool.image(IMAGE), format!("{},size=4M", group.pool.image("other")));
@@ -35,7 +35,7 @@ fn a_gateway_that_conflicts_with_the_group_is_refused_with_the_difference() {
 }
 
 #[test]
-fn every_gateway_lists_all_portals_and_the_same_lun() {
+fn gateways_share_portals_and_reservations() {
     let Some(pool) = Pool::shared().filter(|_| foreign::available(&["iscsi-ls"])) else { return };
     let group = Group::on(pool, 3);
     for gateway in 0..3 {
@@ -59,7 +59,7 @@ fn every_gateway_lists_all_portals_and_the_same_lun() {
 }
 
 #[test]
-fn reservations_identity_and_epochs_survive_the_death_of_all_gateways() {
+fn state_survives_loss_of_all_gateways() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 2);
     let claim = group.claim(1);
@@ -79,7 +79,7 @@ fn reservations_identity_and_epochs_survive_the_death_of_all_gateways() {
 }
 
 #[test]
-fn a_damaged_state_takes_the_lun_offline_until_it_is_restored() {
+fn damaged_state_takes_lun_offline() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     let (object, saved) = (group.object(), group.folder.name("saved"));
@@ -97,7 +97,7 @@ fn a_damaged_state_takes_the_lun_offline_until_it_is_restored() {
     wait_for("the LUN is back", || read(&group).then_some(()));
     assert!(group.operator(0, &["pr", "keys"], &[]).expect_success().contains("0000000000000007"));
 
-    // The other way out that the error message offers.
+    // The error message's other remedy: delete the state object.
     group.take(0).stop();
     group.rados(&["rm", &object]).expect_success();
     group.start(0);
@@ -106,7 +106,7 @@ fn a_damaged_state_takes_the_lun_offline_until_it_is_restored() {
 }
 
 #[test]
-fn the_reservation_suite_passes_across_two_gateways() {
+fn reservation_suite_passes_across_gateways() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 2);
     let active = group.settled();
@@ -127,12 +127,12 @@ fn the_reservation_suite_passes_across_two_gateways() {
 }
 
 #[test]
-fn released_state_opens_whole() {
+fn state_of_release_0_1_1_loads() {
     open_fixture("fixtures/compat/0.1.1/gateway-lun", "5c244ae7dcec3882");
 }
 
 #[test]
-fn state_without_optional_fields_opens_whole() {
+fn state_without_optional_fields_loads() {
     open_fixture("fixtures/gateway-lun-1", "3ed584de030e8c00");
 }
 

@@ -1,4 +1,4 @@
-//! What an operator sees of a group, what its LUNs cost, and what libiscsi thinks of them.
+//! Gateway administration and monitoring, resource use per LUN, and libiscsi's conformance tests.
 
 use std::fmt::Write as _;
 
@@ -24,7 +24,7 @@ fn owned(list: &Value) -> Vec<usize> {
 }
 
 #[test]
-fn luns_are_spread_over_the_gateways_and_leave_a_drained_one() {
+fn luns_are_balanced_and_drained() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     let [a, b] = ["a", "b"].map(|name| serve(&pool, &folder, name, 4, "4M"));
@@ -46,7 +46,7 @@ fn luns_are_spread_over_the_gateways_and_leave_a_drained_one() {
 }
 
 #[test]
-fn status_metrics_and_events_show_a_takeover() {
+fn monitoring_shows_takeover() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 2);
     group.ctl(0, &["gateway", "move", "0", NAMES[1]]);
@@ -75,7 +75,7 @@ fn status_metrics_and_events_show_a_takeover() {
 }
 
 #[test]
-fn iscsi_test_cu_fails_no_more_on_rbd_than_on_a_file() {
+fn rbd_conformance_matches_file() {
     if !full() {
         return skip("", "takes several minutes: tests/run --full");
     }
@@ -97,7 +97,7 @@ fn iscsi_test_cu_fails_no_more_on_rbd_than_on_a_file() {
 }
 
 #[test]
-fn a_gateway_serves_a_hundred_luns() {
+fn gateway_serves_hundred_luns() {
     if !full() {
         return skip("", "measures the cost of a LUN: tests/run --full");
     }

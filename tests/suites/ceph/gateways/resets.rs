@@ -27,7 +27,7 @@ fn sessions(group: &Group) -> [Peer; 2] {
 }
 
 #[test]
-fn a_reset_through_the_standby_aborts_a_write_on_the_owner() {
+fn reset_on_standby_aborts_owner_write() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 2);
     let [mut owner, mut standby] = sessions(&group);
@@ -52,7 +52,7 @@ fn a_reset_through_the_standby_aborts_a_write_on_the_owner() {
 }
 
 #[test]
-fn a_reset_fences_an_owner_that_does_not_answer_and_a_new_claim_waits_for_a_takeover() {
+fn reset_fences_unresponsive_owner() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 2);
     let [_owner, mut standby] = sessions(&group);

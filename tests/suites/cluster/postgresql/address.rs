@@ -1,4 +1,4 @@
-//! Watches on which machines the floating address is.
+//! Tracks which machines have the floating address.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ pub(super) fn has_address(proc: &Path, address: Ipv4Addr) -> bool {
         .is_ok_and(|routes| routes.contains(&format!("-- {address}\n")))
 }
 
-/// When two machines had the address, and which.
+/// A time at which several machines had the address, and those machines.
 type Overlap = (Duration, Vec<usize>);
 
-/// The thread ends with this value.
+/// The overlaps seen so far. Dropping this stops the polling thread.
 pub(super) struct Overlaps(Arc<Mutex<Vec<Overlap>>>);
 
 impl Overlaps {

@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Commit {
     pub(super) row: u64,
-    /// Since 1970.
+    /// Time since the Unix epoch.
     pub(super) at: Duration,
 }
 
@@ -45,7 +45,7 @@ impl Client {
     }
 
     pub(super) fn has_committed_since(&self, time: Duration) -> bool {
-        // The first of two may have been on its way already.
+        // Require two commits, since the first may already have been in flight.
         self.shared.commits.lock().unwrap().iter().rev().nth(1).is_some_and(|commit| commit.at > time)
     }
 

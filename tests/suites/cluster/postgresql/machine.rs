@@ -8,7 +8,8 @@ use lunkeep_tests::foreign;
 use lunkeep_tests::network::Host;
 use lunkeep_tests::process::{Daemon, PATIENCE, run};
 
-/// Where PostgreSQL's programs are on a machine. The user `postgres` may have no access to their place in the checkout.
+/// Path of PostgreSQL's programs inside a machine. The user `postgres` may be unable to read them in the
+/// checkout.
 pub(super) const POSTGRESQL_BIN: &str = "/run/usr/lib/postgresql/15/bin";
 
 /// Process 1, which also reaps orphans. Its arguments are the host name and the `usr` directory with PostgreSQL.
@@ -43,12 +44,12 @@ impl Machine {
         Self { _input: input, init, host }
     }
 
-    /// Its `/proc/PID`, for a look from outside.
+    /// The `/proc/PID` directory of the machine's init process.
     pub(super) fn proc(&self) -> PathBuf {
         format!("/proc/{}", self.init.id()).into()
     }
 
-    /// A command that runs `program` there, as a child of the command's own process.
+    /// Builds a command that runs `program` on the machine, as a child of `nsenter`.
     pub(super) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = foreign::command("nsenter");
         let namespaces =

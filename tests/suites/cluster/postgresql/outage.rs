@@ -12,8 +12,9 @@ use super::client::Commit;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Outage {
     total: Duration,
-    /// Its clean shutdown, and what remains of its start once it was launched and the address is up. Everything else counts as Lunkeep's,
-    /// including the resource agents and the time in which both work.
+    /// PostgreSQL's share: its clean shutdown, and its startup time after it was launched and the address is
+    /// up. Everything else counts as Lunkeep's, including the resource agents and any time in which both
+    /// work.
     postgresql: Duration,
 }
 
@@ -61,7 +62,7 @@ pub(super) fn table(outages: &[(Fault, Outage)], rows: usize) -> String {
 }
 
 #[test]
-fn only_time_spent_waiting_for_postgresql_alone_is_its_share() {
+fn outage_is_split_by_cause() {
     let ms = Duration::from_millis;
     let commits = [0, 990, 1010, 3000, 3010].map(|at| Commit { row: at, at: ms(at) });
     let event = |time, event, resource: &str, detail: &str| Record {

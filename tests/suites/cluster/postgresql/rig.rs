@@ -1,4 +1,4 @@
-//! Three machines that run the packaged example, and a target beside the test's thread.
+//! Three machines that run the packaged example, and a target in the test's network namespace.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub(super) const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 const TARGET: &str = "198.51.100.1";
 const FLOATING: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 50);
 
-/// All that differs from the shipped file: addresses and paths.
+/// The only changes to the shipped configuration: addresses and paths.
 const SUBSTITUTIONS: [(&str, &str); 7] = [
     ("10.0.0.9", TARGET),
     ("10.0.0.50", "198.51.100.50"),
@@ -37,7 +37,7 @@ const SUBSTITUTIONS: [(&str, &str); 7] = [
     ("/usr/lib/postgresql/15/bin", POSTGRESQL_BIN),
 ];
 
-/// The fields are in the order in which they end.
+/// The fields are declared in drop order.
 pub(super) struct Rig {
     pub(super) client: Client,
     pub(super) overlaps: Overlaps,
@@ -107,7 +107,7 @@ impl Rig {
         self.restart_target();
     }
 
-    /// Its first line of output is its process ID on its machine.
+    /// Builds the command that starts a node. Its first output line is the daemon's PID inside the machine.
     fn node_command(&self, node: usize) -> Command {
         let mut command = self.machines[node].command("sh");
         command.args(["-c", "echo $$; exec \"$@\"", "sh", PROGRAMS.initiator, "node", "--state"]);
@@ -120,7 +120,7 @@ impl Rig {
         self.nodes[node] = Daemon::start(&mut self.node_command(node));
     }
 
-    /// Signals the daemon alone.
+    /// Signals only the node's daemon.
     pub(super) fn signal(&self, node: usize, signal: Signal) {
         let pid = self.nodes[node].wait_for_output(|lines| lines.first().cloned());
         self.machines[node].shell(&format!("kill -{} {pid}", signal.as_raw()));
@@ -143,7 +143,7 @@ impl Rig {
         PROGRAMS.initiator([&["cluster", "--socket", &socket], arguments].concat())
     }
 
-    /// The node on which the group is online, if `node` sees all nodes able to run it.
+    /// The node that runs the group, provided that `node` reports all nodes as eligible.
     fn owner(&self, node: usize) -> Option<usize> {
         let status: Status = serde_json::from_str(&self.cluster(node, &["--json", "status"]).stdout).ok()?;
         let group = status.group("database")?;
