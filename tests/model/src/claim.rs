@@ -1,38 +1,42 @@
-//! Three nodes, one block, and a target with persistent reservations.
+//! The claim protocol: three nodes, one block, and a target with persistent reservations.
 //!
-//! * Each node has a session, whose commands reach the target in order. A cut loses what is on its way and the answers; commands that the
-//!   target has begun go on until the node's next login (which ends them).
-//! * A write is begun (when the reservation admits it) and lands later. Changes of reservations and the claim record are single steps.
-//! * Any node may challenge at any time: suspicion is free to be wrong. Nodes that lost go on sending their old writes.
-//! * An answer arrives when the target gives it, or never. That is no loss of generality: a later arrival is a node that acts later, and
-//!   both kinds of promise (a claim was returned, a write was acknowledged) are taken at the earliest moment at which they can be made.
+//! * Each node has one session, whose commands reach the target in order. A disconnect loses commands in
+//!   transit and all responses. Commands that the target has started keep running until the node's next login
+//!   ends them.
+//! * A write starts when the reservation admits it, and lands in a later step. Changes to reservations and to
+//!   the claim record are atomic.
+//! * Any node may attempt a takeover at any time, so false suspicions are covered. Fenced nodes keep
+//!   resending their old writes.
+//! * A response arrives immediately or never. This loses no generality: a late response is equivalent to a
+//!   node that acts later, and both guarantees (a granted claim, an acknowledged write) are assumed from the
+//!   earliest possible moment.
 //!
-//! What is not modelled: several sessions of a node, and whatever lies beyond [`Bounds`].
+//! Not modelled: several sessions per node, and anything beyond [`Bounds`].
 
 use stateright::{Model, Property};
 
 use crate::queue::Queue;
 
 const NODES: usize = 3;
-/// No write of an older epoch lands after a claim was returned.
+/// No write of an older epoch lands after a claim was granted.
 pub const P1: &str = "P1";
 /// The content is never older than an acknowledged write.
 pub const P2: &str = "P2";
 /// Epochs of claims that the target granted strictly increase.
 pub const P3: &str = "P3";
-/// No read of an older epoch looks at the medium after a claim was returned.
+/// No read of an older epoch accesses the medium after a claim was granted.
 pub const P4: &str = "P4";
-/// A successor's write was acknowledged.
+/// Reachability: a successor's write is acknowledged.
 pub const SUCCESSOR_WROTE: &str = "a successor writes";
-/// A node was refused by the reservation of another that owns.
+/// Reachability: the new owner's reservation rejects a fenced node.
 pub const FENCED: &str = "a fenced node is refused";
 
-/// TYPE of the reservation.
+/// The reservation type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Type 1: others may read.
     WriteExclusive,
-    /// Type 3: others may do nothing.
+    /// Type 3: others may neither read nor write.
     ExclusiveAccess,
     /// Type 5: registrants may write.
     RegistrantsOnly,
@@ -45,95 +49,96 @@ pub enum Reset {
     Always,
     /// Never.
     Never,
-    /// Only after its own RESERVE of a unit that nobody held.
+    /// Only after its own RESERVE of an unreserved LUN.
     AfterOwnReserve,
-    /// After RESERVE, and when the claim record, read after the win, is not that of the key that was preempted.
+    /// After RESERVE, and after a preemption if the claim record does not match the preempted key.
     UnlessRecorded,
 }
 
-/// What happens to an acquisition whose outcome a cut made unknown.
+/// How a node handles an acquisition whose outcome is unknown after a disconnect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unknown {
-    /// If the reservation is ours, go on after the win.
+    /// If it holds the reservation, continue as the winner.
     Adopt,
-    /// Unregister, whatever came of it.
+    /// Unregister, regardless of the outcome.
     Unregister,
 }
 
-/// How a planned move gives the unit away.
+/// How a planned move hands over the LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Move {
-    /// There are none.
+    /// No planned moves.
     Never,
     /// The owner drains, and the successor preempts.
     SuccessorPreempts,
-    /// The owner drains and changes its key to one that says so; the successor preempts that one.
+    /// The owner drains and changes its key to a parked one, which the successor preempts.
     Park,
     /// The owner drains and releases, and the successor reserves.
     Release,
 }
 
-/// How far a search goes.
+/// Limits of the state space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     /// Highest epoch.
     pub epochs: u8,
-    /// Writes of one claim.
+    /// Writes per claim.
     pub writes: u8,
-    /// Cuts of a session, in all.
+    /// Total disconnects.
     pub cuts: u8,
-    /// Restarts of the target, in all.
+    /// Total target restarts.
     pub restarts: u8,
-    /// Restarts of nodes, in all: a node forgets everything, and finds a reservation of its own when it comes back.
+    /// Total node restarts. A node loses its state, but may find its old reservation.
     pub crashes: u8,
 }
 
-/// A variant of protocol and target. [`Config::base`] is the one that is implemented.
+/// A variant of the protocol and the target. [`Config::base`] is the one that is implemented.
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one safeguard, to be taken away alone")]
 pub struct Config {
     /// Type of the reservation.
     pub kind: Kind,
-    /// Begins unreserved, with a write of an earlier owner under way; else with node 0 owning.
+    /// Start unreserved, with a former owner's write in flight. Otherwise node 0 starts as the owner.
     pub cold: bool,
     /// When the winner resets.
     pub reset: Reset,
-    /// The reset ends the commands of its own nexus too.
+    /// The reset also aborts the commands of its own nexus.
     pub reset_covers_own: bool,
-    /// PREEMPT AND ABORT; else PREEMPT.
+    /// Use PREEMPT AND ABORT instead of PREEMPT.
     pub abort: bool,
     /// Reservations survive a restart of the target.
     pub persist: bool,
-    /// A login ends what the node's earlier session left under way.
+    /// A login ends the commands of the node's previous session.
     pub login_ends_tasks: bool,
-    /// The reservation is looked at when the command is already one that an abort finds.
+    /// The reservation check happens after a command has entered the task set, where an abort can find it.
     pub check_inside: bool,
-    /// PREEMPT of a key that nobody has ends with RESERVATION CONFLICT.
+    /// PREEMPT of an unregistered key fails with RESERVATION CONFLICT.
     pub unmatched_conflicts: bool,
     /// Keys carry the epoch.
     pub epoch_keys: bool,
-    /// A node registers again after a cut, without a look.
+    /// A node registers again after a disconnect, without checking that it is still registered.
     pub blind_register: bool,
-    /// What is done about an unknown outcome.
+    /// How an unknown outcome is handled.
     pub unknown: Unknown,
     /// Planned moves.
     pub moves: Move,
-    /// There is a claim record on the unit.
+    /// The LUN has a claim record.
     pub record: bool,
-    /// The winner looks whose the reservation is before it goes on: GOOD of a PREEMPT does not say so when its victim was no holder.
+    /// The winner verifies that it holds the reservation. PREEMPT also returns GOOD if the victim was not the
+    /// holder.
     pub verify: bool,
-    /// Goes on after [`P3`] is broken, to what comes of an epoch that is there twice.
+    /// Keep searching after [`P3`] is violated, to find the consequences of a duplicate epoch.
     pub past_p3: bool,
-    /// The target finishes older commands before it answers RESERVE.
+    /// The target completes older commands before it completes RESERVE.
     pub reserve_drains: bool,
-    /// Owners read, too.
+    /// Owners also read.
     pub reads: bool,
-    /// How far to search.
+    /// Limits of the state space.
     pub bounds: Bounds,
 }
 
 impl Config {
-    /// The protocol as it is, under `kind`.
+    /// The implemented protocol, with reservation type `kind`.
     #[must_use]
     pub const fn base(kind: Kind, cold: bool, bounds: Bounds) -> Self {
         Self {
@@ -160,7 +165,7 @@ impl Config {
     }
 }
 
-/// A reservation key: epoch and node; `None` where there is no key.
+/// A reservation key: epoch, node, and whether the claim is parked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
     epoch: u8,
@@ -168,7 +173,7 @@ pub struct Key {
     parked: bool,
 }
 
-/// What a write writes.
+/// The data of a write: its epoch and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Tag {
     epoch: u8,
@@ -191,7 +196,7 @@ enum Request {
     },
     Reset,
     Record,
-    /// REGISTER with the present key: the same epoch, parked.
+    /// REGISTER that replaces this key with the parked key of the same epoch.
     Park(Key),
     Unregister,
     Release,
@@ -203,23 +208,23 @@ enum Access {
     Read { epoch: u8 },
 }
 
-/// A command on its way to the medium.
+/// A command that has started but not yet reached the medium.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct Task {
     node: u8,
     access: Access,
-    /// Its session is there to take the answer.
+    /// Its session still exists, so the response can be delivered.
     answerable: bool,
-    /// Past the look at the reservation, and not yet one that PREEMPT AND ABORT finds.
+    /// It has passed the reservation check, but PREEMPT AND ABORT cannot find it yet.
     hidden: bool,
 }
 
-/// A claim in the making.
+/// An attempt to claim the LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Attempt {
     key: Key,
     epoch: u8,
-    /// Whose reservation; `None` when there was none.
+    /// The holder's key, or `None` if the LUN was unreserved.
     victim: Option<Key>,
 }
 
@@ -228,7 +233,7 @@ enum Phase {
     Idle,
     Trying(Attempt),
     Owner(Attempt),
-    /// Was an owner, and has been refused.
+    /// A former owner that has received a reservation conflict.
     Lost(Attempt),
 }
 
@@ -236,7 +241,7 @@ enum Phase {
 enum Outstanding {
     None,
     Sent(Tag),
-    /// No answer will come; it may be sent again.
+    /// No response will arrive, so it may be resent.
     Unanswered(Tag),
 }
 
@@ -250,7 +255,7 @@ struct Node {
     channel: Queue<Request, 3>,
 }
 
-/// Everything.
+/// The global state: nodes and target.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     nodes: [Node; NODES],
@@ -262,7 +267,7 @@ pub struct State {
     cuts: u8,
     restarts: u8,
     crashes: u8,
-    // What the properties are about.
+    // History variables for the properties.
     acknowledged: Tag,
     returned: u8,
     granted: u8,
@@ -270,7 +275,7 @@ pub struct State {
     broken: Option<&'static str>,
 }
 
-/// What may happen next.
+/// A state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it, and the numbers are nodes or places among the tasks")]
 pub enum Action {
@@ -323,7 +328,7 @@ impl Config {
         this.channel.push(Request::Register(key)).then_some(())
     }
 
-    /// What the node sends when the reservation is its own.
+    /// Continues an attempt once the node holds the reservation.
     fn won(&self, state: &mut State, node: usize, attempt: Attempt) {
         let recorded = attempt.victim.is_some_and(|victim| victim.epoch == state.record);
         let reset = match self.reset {
@@ -339,7 +344,7 @@ impl Config {
         }
     }
 
-    /// What the node does when nothing of an earlier owner can land any more.
+    /// Continues an attempt once no I/O of an earlier owner can land.
     fn fenced(&self, state: &mut State, node: usize, attempt: Attempt) {
         if self.record {
             let _ = state.nodes[node].channel.push(Request::Record);
@@ -375,7 +380,8 @@ impl Config {
             Request::Register(key) => {
                 state.registered[node] = Some(key);
                 let Some(attempt) = attempt.filter(|attempt| attempt.key == key) else { return Some(()) };
-                // What a node's earlier life left it keeps, under the new key; what it has lost meanwhile is lost.
+                // A node keeps its previous incarnation's reservation under the new key, unless it was
+                // preempted in the meantime.
                 if attempt.victim.is_some_and(|victim| usize::from(victim.node) == node) {
                     let ours = state.holder == Some(as_u8(node));
                     self.decided(state, node, attempt, ours);
@@ -430,7 +436,7 @@ impl Config {
         Some(())
     }
 
-    /// PREEMPT (AND ABORT): whether it ends GOOD.
+    /// Executes PREEMPT or PREEMPT AND ABORT, and returns whether the status is GOOD.
     fn preempt(&self, state: &mut State, node: usize, victim: Key) -> bool {
         let hit: Vec<usize> = (0..NODES).filter(|&at| state.registered[at] == Some(victim)).collect();
         if hit.is_empty() {
@@ -523,7 +529,7 @@ impl State {
         }
     }
 
-    /// Ends tasks without an effect; their nodes learn that no answer comes.
+    /// Aborts the matching tasks. Their nodes learn that no response will arrive.
     fn abort(&mut self, ends: impl Fn(&Task) -> bool) {
         let nodes = &mut self.nodes;
         self.tasks.retain(|task| {
@@ -585,7 +591,7 @@ impl Node {
         }
     }
 
-    /// The epoch under which it may begin something, if it believes that it owns.
+    /// The epoch under which the node issues I/O, if it believes that it is the owner.
     const fn owns(&self) -> Option<u8> {
         match self.phase {
             Phase::Owner(attempt) => Some(attempt.epoch),
@@ -643,7 +649,7 @@ impl Model for Config {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        // What comes after a broken promise is of no interest.
+        // Stop exploring after a violation.
         let over = state.broken.is_some() || state.content < state.acknowledged;
         if over || state.repeated && !self.past_p3 {
             return;

@@ -1,44 +1,46 @@
-//! The race at coordinator units: who may take over when nodes lose sight of each other.
+//! The race for coordinator LUNs, which decides who may take over after a partition.
 //!
-//! Every node is registered at every coordinator, and none is reserved. Who suspects others goes from coordinator to coordinator and sends
-//! PREEMPT AND ABORT for each of their keys; it has won a coordinator when they are gone and its own key is still there. More than half
-//! of them make a winner, which may fence the others' claims; everybody else fences itself.
+//! Every node is registered at every coordinator, and no coordinator is reserved. A node that suspects others
+//! visits each coordinator and sends PREEMPT AND ABORT for their keys. It wins a coordinator if their keys
+//! are gone and its own remains. A node that wins a majority may fence the others' claims, and every other
+//! node fences itself.
 //!
-//! Any node may suspect any others, so partitions of every shape are in. A coordinator may be out of a node's reach, an answer may be
-//! lost, and one coordinator may lose its registrations in a restart.
+//! Any node may suspect any others, so all partitions are covered. A coordinator may be unreachable, a
+//! response may be lost, and one coordinator may lose its registrations in a restart.
 
 use stateright::{Model, Property};
 
 const NODES: usize = 3;
-/// Two winners never each shut out the other.
+/// Two nodes never both win against each other.
 pub const ONE_SIDE: &str = "one side wins";
-/// Somebody wins after a race against somebody who shut it out.
+/// Reachability: one node wins while another loses.
 pub const CONTESTED: &str = "a contested race is won";
-/// Somebody gives up.
+/// Reachability: a node loses the race.
 pub const GIVES_UP: &str = "a loser gives up";
 
-/// A variant of the race. [`Race::base`] is the one that is right.
+/// A variant of the race. [`Race::base`] is the correct one.
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one safeguard, to be taken away alone")]
 pub struct Race {
-    /// Coordinators, at most three.
+    /// Number of coordinators, at most three.
     pub coordinators: u8,
-    /// Coordinators that make a winner.
+    /// Number of coordinators needed to win.
     pub needed: u8,
-    /// PREEMPT AND ABORT of a nexus that is not registered ends with RESERVATION CONFLICT.
+    /// PREEMPT AND ABORT from an unregistered nexus fails with RESERVATION CONFLICT.
     pub stranger_conflicts: bool,
-    /// After a lost answer the node looks for its own key too, not only for those of the others.
+    /// After a lost response, the node checks that its own key remains, not only that the others' keys are
+    /// gone.
     pub looks_for_itself: bool,
-    /// A node that finds itself unregistered registers again and goes on.
+    /// A node that finds itself unregistered registers again and continues.
     pub registers_again: bool,
     /// Registrations survive the restart of a coordinator.
     pub persist: bool,
-    /// The nodes that may suspect somebody.
+    /// Number of nodes that may suspect others.
     pub suspicious: usize,
 }
 
 impl Race {
-    /// Three coordinators, and more than half of them win.
+    /// Three coordinators, of which a majority wins.
     #[must_use]
     pub const fn base() -> Self {
         Self {
@@ -91,7 +93,7 @@ impl Race {
     }
 }
 
-/// Where a node's race stands.
+/// A node's progress in the race.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Contest {
     against: u8,
@@ -108,7 +110,7 @@ enum Phase {
     Out,
 }
 
-/// Everything.
+/// The global state: nodes and coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     nodes: [Phase; NODES],
@@ -117,7 +119,7 @@ pub struct State {
     restarted: bool,
 }
 
-/// What may happen next; the numbers are nodes.
+/// A state transition. Positional fields are node numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Action {

@@ -103,7 +103,7 @@ pub struct State {
     fenced: bool,
     landed_after_fence: bool,
     port: Option<usize>,
-    /// Also the number of cuts so far.
+    /// The current session's number, which equals the number of disconnects so far.
     session: u8,
     phase: Phase,
     verified: [bool; PORTS],
@@ -111,7 +111,7 @@ pub struct State {
     acknowledged: u8,
 }
 
-/// What may happen next.
+/// A state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the numbers are ports, or positions among the tasks")]
 pub enum Action {
@@ -130,7 +130,7 @@ impl State {
         self.keys[port] == Some(Key::Live)
     }
 
-    /// How the claim ended, when it is not held.
+    /// The final phase of a claim that is no longer held.
     fn ended(&self) -> Phase {
         if self.keys.contains(&Some(Key::Parked)) { Phase::Parked } else { Phase::Lost }
     }

@@ -1,7 +1,9 @@
-//! Where claims keep their record, across CLEAR, growth, replaced content, migration and nodes of release 0.1.0.
+//! Where claims keep their record, across CLEAR, growth, replaced content, migration and nodes of release
+//! 0.1.0.
 //!
-//! The LUN is a row of MiBs, and a claim is one step: [`crate::claim`] checks what happens within it. The user's volume records no size, like LUKS.
-//! A released node is assumed to follow its manual on a LUN without claims: it claims only if its last MiB is free.
+//! The LUN is an array of 1 MiB units, and a claim is one atomic step, whose internals [`crate::claim`]
+//! checks. Like LUKS, the user's volume does not record its size. A node of release 0.1.0 is assumed to be
+//! used as its manual says: it claims an unclaimed LUN only if the last MiB is free.
 
 use stateright::{Model, Property};
 
@@ -21,13 +23,13 @@ const EPOCH_MAX: u8 = 4;
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one safeguard, to be taken away alone")]
 pub struct Layouts {
-    /// A claim reads the capacity again instead of using that of its login.
+    /// A claim rereads the capacity instead of using the one from its login.
     pub rereads_capacity: bool,
-    /// A record without keys does not count while a volume may cover it.
+    /// A record without matching keys is ignored while a volume may cover it.
     pub distrusts_leftovers: bool,
     /// The target keeps the epoch outside the data.
     pub metadata_area: bool,
-    /// The target rejects released nodes on a whole-disk LUN.
+    /// The target rejects nodes of release 0.1.0 on a whole-disk LUN.
     pub rejects_released: bool,
     /// The target grows a last-MiB LUN only when no node is logged in.
     pub refuses_growth: bool,
@@ -91,7 +93,7 @@ struct Holder {
     last: usize,
 }
 
-/// The LUN, its target and what the nodes know.
+/// The LUN, its target and the nodes' cached state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     size: usize,
@@ -110,7 +112,7 @@ pub struct State {
     size_changed: bool,
 }
 
-/// What may happen next. The numbers are nodes, and node 0 is of release 0.1.0.
+/// A state transition. The numbers are nodes, and node 0 runs release 0.1.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Action {
@@ -151,7 +153,8 @@ impl Model for Layouts {
             Action::Grow if next.size == SIZE_MAX => return None,
             Action::Grow => {
                 next.size += 1;
-                // Where the target cannot refuse, a released node is restarted as its manual says.
+                // Where the target cannot refuse the growth, the 0.1.0 node is restarted, as its manual
+                // requires.
                 if hidden.is_none() || self.refuses_growth {
                     next.seen[RELEASED] = next.size;
                 }

@@ -1,9 +1,10 @@
-//! The protocol of claims, the race at coordinator units, and the agreement on views, as models that a model checker searches completely.
+//! Models of the claim protocol, the coordinator race and view agreement, for exhaustive model checking.
 //!
-//! A package of its own, so that it can be built with optimisation and everything else without: the checker visits millions of states.
-//! The tables that say which variant must hold and which must fail are in `tests/suites/claim_model.rs` and beside it.
+//! This is a separate package so that it can be optimised in debug builds: the checker visits millions of
+//! states. The expected result for each variant is in `tests/suites/claim_model.rs` and its modules.
 //!
-//! Deliberately not here: the code that runs. What the models decide is the protocol; `tests/suites/claims.rs` and `membership.rs` run the code.
+//! The models check the protocols, not the product code. `tests/suites/claims.rs` and `membership.rs` run
+//! that code.
 
 pub mod claim;
 pub mod coordinator;
@@ -18,22 +19,23 @@ use std::hash::Hash;
 
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
-/// What a search found.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Different states that were visited.
+    /// Number of distinct states visited.
     pub states: usize,
     /// Every reachable state was visited.
     pub complete: bool,
     /// Properties that do not hold.
     pub violated: BTreeSet<&'static str>,
-    /// Things that should happen in some run and were not seen.
+    /// Reachability properties that no state satisfied.
     pub unseen: BTreeSet<&'static str>,
-    /// The shortest way to the first violated property, by name.
+    /// The shortest action sequence that violates the alphabetically first violated property.
     pub example: Option<String>,
 }
 
-/// Searches `model`; with `until`, only until all of these are violated (then a search is complete only by accident).
+/// Searches the state space of `model`. With `until`, it stops once all of those properties are violated, and
+/// does not count as complete.
 #[must_use]
 pub fn search<M>(model: M, until: Option<&[&'static str]>) -> Outcome
 where
@@ -45,7 +47,7 @@ where
     let builder = model.checker().threads(threads);
     let builder = match until {
         Some(names) => builder.finish_when(HasDiscoveries::AllOf(names.iter().copied().collect())),
-        // Nothing is ever named so: the search goes on after the last property was seen, to the last state.
+        // No property has this name, so the search continues until it has visited every state.
         None => builder.finish_when(HasDiscoveries::AllOf(std::iter::once("never").collect())),
     };
     let checker = builder.spawn_bfs().join();

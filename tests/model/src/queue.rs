@@ -1,6 +1,6 @@
-//! A short queue without an allocation: states are copied by the million.
+//! A fixed-capacity queue that does not allocate, because states are copied millions of times.
 
-/// At most `N` items in order.
+/// A queue of at most `N` items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Queue<T, const N: usize> {
     items: [Option<T>; N],
@@ -24,7 +24,7 @@ impl<T: Copy, const N: usize> Queue<T, N> {
         self.iter().count() + items <= N
     }
 
-    /// Appends; false when there is no room.
+    /// Appends `item`. Returns `false` if the queue is full.
     #[must_use]
     pub(crate) fn push(&mut self, item: T) -> bool {
         let free = self.items.iter_mut().find(|slot| slot.is_none());
@@ -34,7 +34,7 @@ impl<T: Copy, const N: usize> Queue<T, N> {
         })
     }
 
-    /// Takes out the item at `at`, and closes the gap.
+    /// Removes the item at index `at`, and shifts the rest forward.
     pub(crate) fn take(&mut self, at: usize) -> Option<T> {
         let item = self.items.get_mut(at)?.take();
         if let Some(rest) = self.items.get_mut(at..) {
@@ -43,7 +43,7 @@ impl<T: Copy, const N: usize> Queue<T, N> {
         item
     }
 
-    /// Keeps what `keep` says.
+    /// Keeps only the items for which `keep` returns `true`.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(T) -> bool) {
         let mut kept = Self::new();
         for item in self.iter() {
@@ -60,7 +60,7 @@ impl<T: Copy, const N: usize> Queue<T, N> {
 }
 
 impl<T: Copy + Ord, const N: usize> Queue<T, N> {
-    /// Puts the items in order: what is a set is one state, however it came about.
+    /// Sorts the items, so that equal sets give the same state regardless of insertion order.
     pub(crate) fn sort(&mut self) {
         let len = self.iter().count();
         if let Some(items) = self.items.get_mut(..len) {

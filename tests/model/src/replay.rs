@@ -56,7 +56,7 @@ enum Request {
         block: usize,
         floor: u8,
     },
-    /// `promises` has those values for all blocks.
+    /// `promises` holds each block's last acknowledged value at submission.
     Flush {
         promises: [u8; BLOCKS],
     },
@@ -66,7 +66,7 @@ enum Request {
 enum Stage {
     Queued,
     Sent,
-    /// With the data of a read.
+    /// Holds the data if the command is a read.
     Executed(u8),
 }
 
@@ -100,7 +100,7 @@ const WRITER: usize = 0;
 const READER: usize = 1;
 const REPLAYER: usize = 2;
 
-/// The target, the owner and what the owner's user was promised.
+/// The target, the owner, and the guarantees given to the owner's user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     cache: [u8; BLOCKS],
@@ -118,11 +118,11 @@ pub struct State {
     acknowledged: [u8; BLOCKS],
     flushed: [u8; BLOCKS],
     stale_read: bool,
-    /// The event of this step, if it is one that must be reachable.
+    /// The reachability property that this step satisfies, if any.
     seen: Option<&'static str>,
 }
 
-/// One step.
+/// A state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// The user writes a block, with or without FUA.
@@ -141,7 +141,7 @@ pub enum Action {
     Crash,
     /// The target drops its cache and reports a deferred error.
     DeferredError,
-    /// A session ends, and takes a pending unit attention with it.
+    /// The session ends, which discards a pending unit attention.
     Disconnect,
     /// The owner logs in and revalidates its claim.
     Revalidate,

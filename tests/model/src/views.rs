@@ -1,66 +1,67 @@
-//! How nodes agree on views: ballots, the coordinators between halves, and nodes that start again.
+//! Agreement on membership views: ballots, coordinators as tiebreakers, and node restarts.
 //!
-//! * Any node may propose any nodes at any time, so partitions of every shape and wrong suspicions are in. Who accepts a ballot supports no
-//!   older one.
-//! * A node counts on the support that it has heard of, and has a view as long as that is enough. Who wants to go on without somebody waits
-//!   until that one does not count on him any more; here that is one step.
-//! * Who hears of an epoch goes beyond it. So ballots are proposed in the order of their epochs: one with a lower epoch might as well have been
-//!   proposed earlier.
-//! * A compare and write of a coordinator is as good as one step with the look before it, however late it arrives.
+//! * Any node may propose any set of nodes at any time, so all partitions and false suspicions are covered. A
+//!   node that accepts a ballot stops supporting older ones.
+//! * A node relies on the support that it has heard of, and keeps its view while that support is sufficient.
+//!   Before a node excludes a peer, it waits until the peer no longer relies on it. That wait is one step
+//!   here.
+//! * A node proposes an epoch above all that it has heard of. Ballots are therefore proposed in epoch order,
+//!   since one with a lower epoch could equally have been proposed earlier.
+//! * A coordinator's COMPARE AND WRITE is atomic with the preceding read, however late it arrives.
 //!
-//! What is not modelled: which nodes are proposed, and when; the code decides that by who hears whom.
+//! Not modelled: which nodes are proposed, and when. The implementation derives that from connectivity.
 
 use stateright::{Model, Property};
 
-/// Most nodes.
+/// Maximum number of nodes.
 const NODES: usize = 4;
-/// Most ballots.
+/// Maximum number of ballots.
 const BALLOTS: usize = 5;
 const COORDINATORS: usize = 3;
 
-/// Two different views never have one epoch.
+/// Two different views never have the same epoch.
 pub const ONE_EPOCH: &str = "one epoch, one view";
-/// All nodes that have a view at a time have the same one.
+/// At any moment, all nodes that have a view have the same one.
 pub const ONE_VIEW: &str = "one view at a time";
-/// Who has a view can go on with any half of its nodes, when the others die at that moment.
+/// A node with a view can continue with any half of the votes in it, if the other nodes die at that moment.
 pub const GOES_ON: &str = "who has a view can go on";
-/// A half has a view, and the other half had one before.
+/// Reachability: two disjoint halves have a view, one after the other.
 pub const HALVES: &str = "one half after the other";
-/// A node that has started again is in a view.
+/// Reachability: a restarted node is in a view.
 pub const BACK: &str = "a node is back";
 
 /// A variant of the agreement. [`Agreement::base`] is the one that is implemented.
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one safeguard, to be taken away alone")]
 pub struct Agreement {
-    /// Votes of each node. There are as many nodes.
+    /// The votes of each node. The length is the number of nodes.
     pub votes: &'static [u8],
-    /// Coordinators: none, one or three.
+    /// Number of coordinators: zero, one or three.
     pub coordinators: u8,
-    /// Coordinators that decide.
+    /// Number of coordinators needed to win a tie.
     pub needed: u8,
-    /// Ballots in all.
+    /// Total ballots.
     pub ballots: usize,
-    /// How often nodes may start again, in all.
+    /// Total node restarts.
     pub restarts: u8,
-    /// A node that starts again knows which epochs it may have accepted.
+    /// A restarted node remembers the highest epoch that it may have accepted.
     pub remembers: bool,
-    /// Who goes on without somebody waits until that one does not count on him.
+    /// Before a node excludes a peer, it waits until the peer no longer relies on its support.
     pub waits: bool,
-    /// So does who has started again.
+    /// A restarted node waits likewise.
     pub waits_after_start: bool,
-    /// Coordinators compare before they write.
+    /// Coordinator records are updated with COMPARE AND WRITE.
     pub compares: bool,
-    /// A coordinator is given only to nodes that have one in common with its record.
+    /// A set of nodes can win a coordinator only if it overlaps the coordinator's record.
     pub in_common: bool,
-    /// Records name only nodes with votes.
+    /// Coordinator records list only nodes that have votes.
     pub only_voters: bool,
-    /// The last view of the node that asks counts in place of an older record.
+    /// The proposer's last view takes the place of an older coordinator record.
     pub last_view_counts: bool,
 }
 
 impl Agreement {
-    /// The agreement as it is.
+    /// The implemented protocol.
     #[must_use]
     pub const fn base(votes: &'static [u8], coordinators: u8, ballots: usize, restarts: u8) -> Self {
         Self {
@@ -96,19 +97,19 @@ impl Agreement {
         bit(self.votes.len()) - 1
     }
 
-    /// Those whom a record names.
+    /// The subset of `nodes` that a coordinator record lists.
     fn recorded(&self, nodes: u8) -> u8 {
         let voters = self.votes.iter().enumerate().filter(|(_, votes)| **votes > 0 || !self.only_voters);
         voters.map(|(node, _)| bit(node)).sum::<u8>() & nodes
     }
 
-    /// Whether `nodes` are a majority, or a half of those that decide with the coordinators.
+    /// Whether `nodes` have a majority, or exactly half of the votes with coordinators to break the tie.
     fn may_decide(&self, nodes: u8) -> bool {
         let half = 2 * self.votes(nodes) == self.all();
         2 * self.votes(nodes) > self.all() || (half && self.coordinators > 0)
     }
 
-    /// Whether a coordinator with this record is given to `nodes` under `epoch`, if `view` is the last that they had.
+    /// Whether `nodes`, whose last view is `view`, win a coordinator with this `record` at `epoch`.
     fn gives(&self, state: &State, record: Option<u8>, epoch: u8, nodes: u8, view: Option<u8>) -> bool {
         let Some(record) = record.map(|record| state.ballot(record)) else { return true };
         let of = |ballot: Ballot| self.recorded(ballot.nodes);
@@ -119,7 +120,7 @@ impl Agreement {
         record.epoch < epoch && (!self.in_common || holders & self.recorded(nodes) != 0)
     }
 
-    /// The ballot that a node has a view of, and may act on.
+    /// The ballot of a node's current view, if the node has enough support to act on it.
     fn view(&self, state: &State, node: usize) -> Option<u8> {
         let this = state.nodes[node];
         let ballot = this.ballot.filter(|_| this.agreed)?;
@@ -128,7 +129,7 @@ impl Agreement {
         (support > self.all() || (half && support == self.all())).then_some(ballot)
     }
 
-    /// A node goes on to a ballot of `nodes`, when those that it leaves out do not count on it any more.
+    /// Before a node moves to a ballot of `nodes`, makes the excluded nodes stop relying on its support.
     fn leave(&self, state: &mut State, node: usize, nodes: u8) {
         let (left_out, waits) = match state.nodes[node].ballot {
             Some(before) => (state.ballot(before).nodes & !nodes, self.waits),
@@ -163,7 +164,7 @@ impl Agreement {
         Some(())
     }
 
-    /// A node hears what another one supports now.
+    /// Delivers a heartbeat: `node` learns which ballot `from` supports.
     fn hear(&self, state: &mut State, node: usize, from: usize) {
         let that = state.nodes[from];
         let this = &mut state.nodes[node];
@@ -181,7 +182,7 @@ impl Agreement {
         self.conclude(state, node);
     }
 
-    /// Makes a view of the ballot when all have accepted it, or asks the coordinators.
+    /// Once all members have accepted the ballot, installs it as a view, or starts the coordinator tiebreak.
     fn conclude(&self, state: &mut State, node: usize) {
         let this = state.nodes[node];
         let Some(at) = this.ballot.filter(|_| !this.agreed) else { return };
@@ -196,7 +197,7 @@ impl Agreement {
         }
     }
 
-    /// Whether a coordinator is given to a ballot that needs it, or takes notice of a view.
+    /// Whether ballot `at` may overwrite a coordinator's record, to win a tie or to record a view.
     fn takes(&self, state: &State, at: u8, coordinator: usize) -> bool {
         let ballot = state.ballot(at);
         let view = if ballot.agreed { Some(at) } else { ballot.view };
@@ -205,19 +206,19 @@ impl Agreement {
     }
 }
 
-/// A set of nodes under an epoch, and how far it has come.
+/// A proposed set of nodes with its epoch and progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Ballot {
     epoch: u8,
     nodes: u8,
-    /// How often each of them had started again, in two bits.
+    /// Each member's restart count, in two bits per node.
     lives: u8,
     proposer: usize,
     /// It is, or was, a view.
     agreed: bool,
-    /// The coordinators are asked.
+    /// The coordinator tiebreak has started.
     asked: bool,
-    /// A bit for each coordinator that was given to it.
+    /// Bitmap of the coordinators that it has won.
     won: u8,
     /// The proposer's last view before it.
     view: Option<u8>,
@@ -231,23 +232,23 @@ struct Node {
     agreed: bool,
     /// The highest epoch that it may have accepted.
     newest: u8,
-    /// Who was seen to support the same ballot.
+    /// Bitmap of the nodes seen to support the same ballot.
     seen: u8,
-    /// On whose support it counts now.
+    /// Bitmap of the nodes whose support it currently relies on.
     counts: u8,
     /// Its last view.
     view: Option<u8>,
 }
 
-/// Everything.
+/// The global state: nodes, ballots and coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     nodes: [Node; NODES],
-    /// Those without an epoch are not there yet.
+    /// Entries with epoch 0 are unused.
     ballots: [Ballot; BALLOTS],
-    /// The ballot that each coordinator was given to last.
+    /// The ballot in each coordinator's record.
     records: [Option<u8>; COORDINATORS],
-    /// A write without a comparison that is on its way.
+    /// An unconditional coordinator write that is still in flight.
     late: Option<(u8, usize)>,
 }
 
@@ -260,7 +261,7 @@ impl State {
         change(&mut self.ballots[usize::from(at)]);
     }
 
-    /// What led to a view is forgotten, so that all ways to it end in one state.
+    /// Installs the node's ballot as its view. Clears the progress fields, so that equivalent states merge.
     fn install(&mut self, node: usize) {
         let this = &mut self.nodes[node];
         (this.agreed, this.view, this.seen) = (true, this.ballot, 0);
@@ -271,7 +272,7 @@ impl State {
         }
     }
 
-    /// Those that were proposed.
+    /// The ballots proposed so far.
     fn proposed(&self) -> impl Iterator<Item = &Ballot> + Clone {
         self.ballots.iter().filter(|ballot| ballot.epoch > 0)
     }
@@ -282,7 +283,7 @@ impl State {
     }
 }
 
-/// What may happen next.
+/// A state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Action {
@@ -318,7 +319,7 @@ impl Model for Agreement {
         let ballots = state.proposed();
         let highest = ballots.clone().map(|ballot| ballot.epoch).max().unwrap_or(0);
         for (node, this) in state.nodes.iter().enumerate().take(count) {
-            // The lower part is the proposer's.
+            // The low two bits of an epoch are the proposer's number.
             let before = if self.remembers { highest } else { this.newest };
             let epoch = (before / 4 + 1) * 4 + u8::try_from(node).unwrap_or(0);
             let sets =
