@@ -1,4 +1,4 @@
-//! `lunkeep-initiator` as the suites spawn it.
+//! The `lunkeep-initiator` binary that the test suites run.
 
 fn main() -> std::process::ExitCode {
     lunkeep_initiator::cli::main()

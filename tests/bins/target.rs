@@ -1,4 +1,4 @@
-//! `lunkeep-target` as the suites spawn it.
+//! The `lunkeep-target` binary that the test suites run.
 
 fn main() -> std::process::ExitCode {
     lunkeep_target::cli::main()

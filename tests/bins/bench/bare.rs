@@ -1,5 +1,6 @@
-//! What the machine itself takes for a load, whoever the target is: two threads that send as many bytes to each other over TCP as initiator and target
-//! would, and read or write the disk. There is no protocol, no second session and no promise; a target that comes near has little left to save.
+//! A baseline without iSCSI: two threads exchange as many bytes over TCP as an initiator and a target would,
+//! and read or write the disk. There is no protocol, only one connection and no guarantees, so a target that
+//! comes close has little overhead left.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -14,10 +15,10 @@ use lunkeep_tests::random::Random;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 
-/// Bytes that are received, sent and copied at a time, few enough to stay in the processor's cache.
+/// Buffer size for receiving, sending and copying. It is small enough to stay in the CPU cache.
 const PIECE: usize = 256 << 10;
 
-/// One session's commands of one kind.
+/// A single-session workload with one type of command.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Load {
     writes: bool,
@@ -27,7 +28,8 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// The load that these flags of `lunkeep-initiator bench` ask for; `None` if two threads without a protocol cannot do the same.
+    /// Parses the flags of `lunkeep-initiator bench`. Returns `None` if the baseline cannot reproduce the
+    /// load.
     pub(crate) fn from_flags(flags: &str) -> Option<Self> {
         let mut load = Self { writes: false, sequential: false, block: 4096, depth: 32 };
         let mut flags = flags.split_whitespace();
@@ -53,25 +55,25 @@ impl Load {
         Some(load)
     }
 
-    /// Bytes of a request: a header, and the data of a write.
+    /// Size of a request: a header, plus the data of a write.
     fn request(self) -> usize {
         BHS_LEN + if self.writes { self.block } else { 0 }
     }
 
-    /// Bytes of an answer: a header, and the data of a read.
+    /// Size of a response: a header, plus the data of a read.
     fn answer(self) -> usize {
         BHS_LEN + if self.writes { 0 } else { self.block }
     }
 }
 
-/// One round, in the words of `lunkeep-initiator bench --json`.
+/// Runs one round. The result has the format of `lunkeep-initiator bench --json`.
 pub(crate) fn measure(disk: &Path, load: Load, time: f64) -> Value {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let address = listener.local_addr().expect("a port");
     std::thread::scope(|scope| {
         let answering = scope.spawn(|| {
             let (stream, _) = listener.accept().expect("somebody comes");
-            // It ends when who asked is gone, in the middle of whatever was under way.
+            // Ends with an error when the client disconnects with requests in flight.
             let _ =
                 answer(&stream, &File::options().read(true).write(true).open(disk).expect("the disk"), load);
             processor_time()
@@ -89,7 +91,7 @@ fn answer(mut stream: &TcpStream, disk: &File, load: Load) -> io::Result<()> {
     let (mut sent, mut filled) = (vec![0; PIECE], 0);
     let mut header = [0; BHS_LEN];
     loop {
-        // Answers go out together once nothing is left to do.
+        // Send the batched responses once all received requests are done.
         if received.buffer().is_empty() {
             stream.write_all(&sent[..std::mem::take(&mut filled)])?;
         }
@@ -122,9 +124,9 @@ fn answer(mut stream: &TcpStream, disk: &File, load: Load) -> io::Result<()> {
     }
 }
 
-/// What who asks has seen.
+/// The client's measurements.
 struct Asked {
-    /// Microseconds from request to answer.
+    /// Latencies in microseconds.
     times: Vec<f64>,
     elapsed: Duration,
     processor_time: Duration,
@@ -168,7 +170,7 @@ fn ask(mut stream: TcpStream, blocks: u64, load: Load, time: Duration) -> io::Re
     Ok(Asked { times, elapsed: begun.elapsed(), processor_time: processor_time() - before })
 }
 
-/// Processor time of this thread so far.
+/// CPU time used by this thread so far.
 fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("no negative time")
 }
@@ -198,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_two_threads_can_do_is_compared() {
+    fn unsupported_loads_are_skipped() {
         let load = Load { writes: true, sequential: true, block: 1 << 20, depth: 8 };
         assert_eq!(Load::from_flags("--pattern seqwrite --block-size 1M --queue-depth 8"), Some(load));
         for flags in ["--pattern mixed", "--pattern randread --digests", "--pattern randread --sessions 16"] {
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_request_is_answered() {
+    fn reads_and_writes_complete() {
         let disk = tempfile::NamedTempFile::new().expect("a file");
         disk.as_file().set_len(4 << 20).expect("space");
         for (writes, block, depth) in

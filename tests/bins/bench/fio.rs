@@ -1,4 +1,4 @@
-//! fio with O_DIRECT on the raw image: what the disk delivers without a target.
+//! fio with O_DIRECT on the raw image, to measure the disk without a target.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,14 +23,14 @@ pub(crate) fn measure(image: &Path, load: &Load, seconds: f64, limit: Duration) 
         .args(["--norandommap", "--randrepeat=0", "--allow_file_create=0", "--lat_percentiles=1"])
         .args([format!("--rw={mode}"), format!("--sync={sync}"), format!("--runtime={:.0}ms", seconds * 1e3)])
         .args([format!("--bs={}", flag("--block-size")), format!("--iodepth={}", flag("--queue-depth"))])
-        // A colon separates file names.
+        // fio treats a colon as a file name separator.
         .arg(format!("--filename={}", image.display().to_string().replace(':', "\\:")));
     let outcome = run(&mut command, limit);
     if !outcome.success() {
         return Err(outcome.expect_failure());
     }
     let text = outcome.expect_success();
-    // Notes may precede the document.
+    // fio may print notes before the JSON document.
     let document = &text[text.find('{').unwrap_or(0)..];
     let document: Value = serde_json::from_str(document).unwrap_or_else(|error| panic!("{error}: {text}"));
     Ok(convert(&document["jobs"][0], if mode.ends_with("read") { "read" } else { "write" }))

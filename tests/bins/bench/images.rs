@@ -1,4 +1,4 @@
-//! The images that the subjects serve, and their state in the page cache.
+//! The images that the benchmarked targets serve, and their state in the page cache.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -32,7 +32,7 @@ impl Format {
     }
 }
 
-/// The images in one folder. All subjects of one format use the same file, one after the other.
+/// The images in one directory. All subjects with the same format use the same file in turn.
 pub(crate) struct Images {
     dir: PathBuf,
     /// The `lunkeep-target` that converts raw to VHDX.
@@ -49,7 +49,8 @@ impl Images {
         Self { dir: dir.to_owned(), converter, pieces, cached: HashSet::new() }
     }
 
-    /// A fully allocated image of `size` MiB without dirty pages, wholly in the page cache or not at all. No process may have it open.
+    /// Prepares a fully allocated image of `size` MiB with no dirty pages, either fully cached or fully
+    /// evicted. No process may have it open.
     pub(crate) fn prepare(&mut self, format: Format, cache: Cache, size: u64) -> PathBuf {
         let stem = self.dir.join(format!("{}-{size}m", if cache == Cache::Warm { "warm" } else { "cold" }));
         let path = stem.with_extension(format.extension());
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn eviction_is_checked_and_warming_keeps_the_content() {
+    fn eviction_and_warming_work() {
         if !foreign::available(&["fincore"]) {
             return;
         }

@@ -3,18 +3,18 @@
 /// The state of the page cache when a measurement starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cache {
-    /// The whole of a small image is cached.
+    /// A small image is fully cached.
     Warm,
-    /// Nothing of a large image is cached.
+    /// A large image is fully evicted.
     Cold,
 }
 
-/// What `--required` checks, for raw and VHDX alike.
+/// The thresholds that `--required` checks, for both raw and VHDX.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Requirement {
-    /// Lowest ratio of IOPS to those of tgt.
+    /// Minimum IOPS relative to tgt.
     pub(crate) ratio: f64,
-    /// Most microseconds of CPU time per command.
+    /// Maximum CPU time per command, in microseconds.
     pub(crate) cpu_us: Option<f64>,
 }
 

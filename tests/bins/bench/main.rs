@@ -1,6 +1,7 @@
-//! `tests/bench`: our target beside tgt and the disk under the same load, in interleaved rounds.
+//! `tests/bench`: compares `lunkeep-target` with tgt and the raw disk under the same load.
 //!
-//! Each load runs against one subject after the other, round by round, so that whatever else the machine does affects all of them.
+//! Each round runs a load against every subject in turn, so that background noise affects all of them
+//! equally.
 
 mod bare;
 mod fio;

@@ -51,7 +51,7 @@ pub(crate) fn summary(load: &Load, measured: &[Measured]) -> Vec<Value> {
     documents.collect()
 }
 
-/// The median of the rounds' ratios, so that only runs that were neighbours in time are compared.
+/// The median of the per-round ratios, so that only runs close in time are compared.
 fn ratio(rounds: &[Value], others: &[Value]) -> f64 {
     let iops =
         |round: &Value| round["total"]["iops"].as_f64().unwrap_or_else(|| panic!("no IOPS in {round:#}"));
@@ -120,7 +120,8 @@ pub(crate) fn table(results: &[Value], with_head: bool) -> String {
     head.into_iter().chain(rows).collect::<Vec<_>>().join("\n")
 }
 
-/// Required beside measured ratios: one row per load and format, with the faster subject where `cache=none` is allowed.
+/// The table of required and measured ratios: one row per load and format, using the faster subject where
+/// `cache=none` is allowed.
 pub(crate) fn requirements(results: &[Value]) -> String {
     let mut best: Vec<&Value> = Vec::new();
     for result in results.iter().filter(|result| result["required"].is_object()) {
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_none_may_meet_a_requirement_but_a_variant_may_not() {
+    fn only_judged_builds_meet_requirements() {
         let iops = [100.0, 200.0, 400.0, 150.0, 900.0, 900.0, 100.0];
         let text = requirements(&results("--only 512 --no-fio --variant x=--no-control", &iops, 9.0));
         let [_, _, raw, vhdx] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };

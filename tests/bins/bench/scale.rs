@@ -1,4 +1,5 @@
-//! `--scale`: what sessions and LUNs cost that do nothing, and how soon a reservation and an abort are answered while others put load on the LUN.
+//! `--scale`: the cost of idle sessions and LUNs, and the latency of reservation and abort commands under
+//! load.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -23,16 +24,16 @@ use crate::report::median;
 use crate::settings::Settings;
 use crate::subjects::beside;
 
-/// Sessions whose processor time is measured while they are idle.
+/// Number of idle sessions for the CPU measurement.
 const IDLE: u16 = 100;
 
-/// Sessions whose memory is measured.
+/// Number of sessions for the memory measurement.
 const MANY: u16 = 1000;
 
-/// LUNs of one target.
+/// Number of LUNs for the memory measurement.
 const LUNS: usize = 1000;
 
-/// Sessions that put load on the LUN, and how often a reservation and an abort are tried beside them.
+/// Number of sessions that load the LUN. `TRIES` reservations and aborts are timed meanwhile.
 const BUSY: u16 = 32;
 const TRIES: usize = 500;
 
@@ -51,12 +52,12 @@ fn serve(folder: &Path, disks: &[String]) -> Target {
     Target::serve(programs, arguments)
 }
 
-/// Logs in sessions `from` to `to`; each reads something, so that it has the memory that a session in use has.
+/// Logs in the sessions `from..to`. Each does one read, so that it allocates the memory of an active session.
 async fn log_in(target: &Target, from: u16, to: u16) -> Vec<Session> {
     let mut sessions = Vec::new();
     for number in from..to {
         let [high, low] = number.to_be_bytes();
-        // One initiator may have only three quarters of all sessions.
+        // Use a name per session, because one initiator may hold only three quarters of the session limit.
         let name = format!("iqn.2024-01.invalid.lunkeep:scale{number}").parse().expect("a name");
         let config = Config::new(Identity { name, isid: Isid([0x80, 0, 0, 1, high, low]) });
         let portal = target.portal().to_string().parse().expect("a portal");
@@ -71,7 +72,7 @@ async fn log_in(target: &Target, from: u16, to: u16) -> Vec<Session> {
     sessions
 }
 
-/// Processor time of each thread of a process so far, in nanoseconds (proc(5), first field of `schedstat`).
+/// CPU time of each thread of a process so far, in nanoseconds (proc(5), first field of `schedstat`).
 fn processor_times(pid: u32) -> HashMap<OsString, u64> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process runs");
     let times = threads.filter_map(|thread| {
@@ -88,7 +89,7 @@ fn resident_mib(target: &mut Target) -> f64 {
     bytes / MIB
 }
 
-/// Idle sessions: processor time of some, memory of many.
+/// Measures the CPU time and memory of idle sessions.
 fn idle(settings: &Settings, target: &mut Target) -> Vec<Value> {
     let runtime = Runtime::new().expect("a runtime");
     let before = resident_mib(target);
@@ -98,7 +99,7 @@ fn idle(settings: &Settings, target: &mut Target) -> Vec<Value> {
     std::thread::sleep(Duration::from_secs(3));
     let begun = processor_times(pid);
     std::thread::sleep(time);
-    // Threads that had nothing to do may end meanwhile.
+    // Idle threads may have exited in the meantime.
     let used = processor_times(pid).into_iter().map(|(thread, time)| time - begun.get(&thread).unwrap_or(&0));
     let share = Duration::from_nanos(used.sum()).as_secs_f64() / time.as_secs_f64() * 100.0;
     sessions.extend(runtime.block_on(log_in(target, IDLE, MANY)));
@@ -112,7 +113,7 @@ fn idle(settings: &Settings, target: &mut Target) -> Vec<Value> {
     ]
 }
 
-/// How long reservations and aborts take while others put load on the LUN.
+/// Measures the latency of reservations and aborts while other sessions load the LUN.
 fn answers_under_load(settings: &Settings, target: &Target) -> Vec<Value> {
     let mut load = Command::new(beside("lunkeep-initiator"))
         .args(["bench", &target.url(0), "--json", "--destructive", "--time", "600", "--warmup", "0"])
@@ -152,7 +153,7 @@ fn answers_under_load(settings: &Settings, target: &Target) -> Vec<Value> {
     lines.into_iter().flatten().collect()
 }
 
-/// Memory of many LUNs.
+/// Measures memory use and startup time with many LUNs.
 fn luns(settings: &Settings) -> Vec<Value> {
     let folder = settings.dir.join("luns");
     drop(std::fs::remove_dir_all(&folder));
@@ -164,7 +165,7 @@ fn luns(settings: &Settings) -> Vec<Value> {
     };
     let disks: Vec<_> = (0..LUNS).map(disk).collect();
     let begun = Instant::now();
-    // Their state goes with them.
+    // Keep the state in the same directory, so that it is removed with the disks.
     let mut target = serve(&folder, &disks);
     let start = begun.elapsed().as_secs_f64();
     let memory = resident_mib(&mut target);
@@ -176,7 +177,7 @@ fn luns(settings: &Settings) -> Vec<Value> {
     ]
 }
 
-/// Measures everything.
+/// Runs all scale measurements.
 pub(super) fn run(settings: &Settings, images: &mut Images) -> Vec<Value> {
     let disk = images.prepare(Format::Raw, Cache::Warm, settings.size(Cache::Warm));
     let disk = disk.to_str().expect("a UTF-8 path").to_owned();
@@ -188,7 +189,7 @@ pub(super) fn run(settings: &Settings, images: &mut Images) -> Vec<Value> {
     lines
 }
 
-/// A Markdown table.
+/// Formats the results as a Markdown table.
 pub(super) fn table(lines: &[Value]) -> String {
     let text = |line: &Value, key: &str| line[key].as_str().unwrap_or_default().to_owned();
     let rows = lines.iter().map(|line| {

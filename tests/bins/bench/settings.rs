@@ -65,7 +65,7 @@ pub(crate) struct Settings {
     pub(crate) pieces: usize,
     pub(crate) dir: PathBuf,
     pub(crate) formats: Vec<Format>,
-    /// Those of `--program` and `--variant`.
+    /// The builds given by `--program` and `--variant`.
     pub(crate) builds: Vec<Build>,
     pub(crate) targets: Vec<(String, String, Option<u32>)>,
     pub(crate) tgt: bool,

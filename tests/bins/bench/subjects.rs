@@ -1,4 +1,4 @@
-//! What is compared, and one measurement of it. Each measurement starts a new target process.
+//! The subjects of the comparison, and how each is measured. Every measurement starts a new target process.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,16 +22,18 @@ const TGT_TUNING: &[(&str, &str)] = &[
     ("MaxBurstLength", "1048576"),
 ];
 
-/// A command waits for those of all other sessions, so a short run with many sessions would measure little but its own start.
+/// Minimum run time scales with the sessions: a command queues behind those of all other sessions, so a short
+/// run would measure mostly ramp-up.
 const SESSIONS_PER_SECOND: f64 = 400.0;
 
-/// MiB per second up to which a cold sequential run does not reach the end of its image.
+/// Assumed upper bound on sequential throughput in MiB/s. It limits a cold run so that it does not wrap
+/// around its image.
 const SEQUENTIAL_RATE_MAX: f64 = 5120.0;
 
-/// Time that one run may need beyond what it measures.
+/// Extra time allowed for a run's setup and teardown.
 const SLACK: Duration = Duration::from_secs(60);
 
-/// A program that Cargo built beside this one.
+/// The path of a program in the same build directory as this one.
 pub(crate) fn beside(name: &str) -> String {
     let this = std::env::current_exe().expect("the path of this program");
     this.with_file_name(name).to_str().expect("a UTF-8 path").to_owned()
@@ -49,7 +51,8 @@ pub(crate) struct Build {
 
 #[derive(Debug)]
 pub(crate) enum Kind {
-    /// Ours with default settings, or with `cache=none` where the load allows that: what `--required` judges.
+    /// `lunkeep-target` with default settings, or with `cache=none` where the load allows it. `--required`
+    /// checks these.
     Judged(Build),
     /// From `--program` or `--variant`.
     Other(Build),
@@ -70,7 +73,7 @@ pub(crate) struct Subject {
     pub(crate) kind: Kind,
 }
 
-/// The subjects of a load, ours first.
+/// The subjects of a load, `lunkeep-target` first.
 pub(crate) fn of(settings: &Settings, load: &Load) -> Vec<Subject> {
     let ours = |name: &str, disk_options: Option<&str>| Build {
         name: name.into(),
@@ -152,7 +155,7 @@ impl Subject {
             Kind::Judged(build) | Kind::Other(build) => {
                 let mut target = Target::start(build.serve(settings, &image));
                 let result = generate(settings, load, &target.url(0), Some(target.daemon().id()));
-                // Before the stop, which has a time limit that gigabytes of dirty pages could exceed.
+                // Sync first: writing back gigabytes of dirty pages could exceed the stop timeout.
                 images::sync(&image).expect("the image can be synced");
                 target.stop();
                 result

@@ -1,4 +1,5 @@
-//! Three nodes, a target, and a writer on the node that has the LUN: all of them processes, in a network of their own.
+//! A cluster of real processes in a private network: three nodes, a target, and a writer on the node that
+//! owns the LUN.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -23,19 +24,19 @@ use super::records::{Answer, Answers, BLOCK_LEN, BLOCKS, Ledger};
 use super::timeline::{Fault, Outage, Steps, split};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// Records that an owner has acknowledged before something happens to it.
+/// Number of records that an owner writes before the next fault.
 const RECORDS: usize = 100;
-/// The longest time between two heartbeats: faults come at any moment in between.
+/// The longest heartbeat interval, in microseconds. Faults are injected at a random point within it.
 const HEARTBEAT: u64 = 200_000;
 
-/// Times of a cluster.
+/// A named set of cluster timers.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Timers {
     pub(crate) name: &'static str,
     config: &'static str,
 }
 
-/// docs/membership.md has both.
+/// Both sets are documented in docs/membership.md.
 pub(crate) static TIMERS: [Timers; 2] = [
     Timers { name: "default", config: "" },
     Timers { name: "aggressive", config: "heartbeat = \"50ms\"\nmisses = 4\nself_fence = \"1s\"\n" },
@@ -48,7 +49,7 @@ pub(crate) struct Programs {
     pub(crate) initiator: String,
 }
 
-/// In the order in which it is taken down.
+/// The fields are declared in drop order.
 pub(crate) struct Cluster {
     nodes: Vec<Daemon>,
     target: Target,
@@ -102,14 +103,15 @@ impl Cluster {
     fn boot(&self, node: usize) -> Daemon {
         let mut command = self.network.at_node(node, &self.programs.initiator);
         command.arg("node").arg(self.folder.file("cluster.toml")).args(["--name", NAMES[node]]);
-        // A log of what goes wrong is enough: the events have the rest.
+        // Log only errors. The event log has everything else.
         Daemon::start(command.env("LUNKEEP_LOG", "error"))
     }
 
-    /// Has the fault happen to whoever has the LUN, and repairs it when another node writes. None when the group had moved by itself just before.
+    /// Injects `fault` into the LUN's owner, and repairs it once another node writes. Returns `None` if the
+    /// group had just moved spontaneously.
     pub(crate) fn fail(&mut self, fault: Fault) -> Option<Steps> {
         let (owner, epoch) = self.settle();
-        // Who has just lost a claim leaves the next one to others for a moment.
+        // A node that has just lost a claim briefly leaves the next one to other nodes.
         sleep(CLAIM_PAUSE + Duration::from_micros(self.random.below(HEARTBEAT)));
         let begun = now();
         match fault {
@@ -154,19 +156,20 @@ impl Cluster {
         steps
     }
 
-    /// Tells any node that the group is to be at another one.
+    /// Asks a random node to move the group away from `owner`.
     fn hand_over(&mut self, owner: usize) {
         let to = (owner + 1 + self.random.index(NAMES.len() - 1)) % NAMES.len();
         let told = self.random.index(NAMES.len());
         let order = Question::Order(Order::Move { group: "data".into(), node: NAMES[to].into() });
-        // Refused while that node still cleans up after its last claim.
+        // The move is refused while the destination is still cleaning up after its last claim.
         self.wait("the order is taken", |cluster| {
             let reply: Reply = serde_json::from_str(&cluster.ask(told, &order)?).ok()?;
             (reply == Reply::Done).then_some(())
         });
     }
 
-    /// Waits until one node has written for a while, and all say the same: it has the LUN, and each of the others could. Gives its place, and the epoch.
+    /// Waits until one node has written enough records, and all nodes agree that it is the owner and that all
+    /// are eligible. Returns its index and epoch.
     fn settle(&mut self) -> (usize, u32) {
         self.wait("all nodes are well", |cluster| {
             cluster.check();
@@ -178,7 +181,7 @@ impl Cluster {
         })
     }
 
-    /// Who has the LUN as `node` sees it, when it also sees all nodes well.
+    /// The owner and epoch according to `node`, provided that it reports all nodes as healthy.
     fn owner(&self, node: usize) -> Option<(usize, u32)> {
         let status: Status = serde_json::from_str(&self.ask(node, &Question::Status)?).ok()?;
         let group = status.group("data")?;
@@ -189,13 +192,13 @@ impl Cluster {
         well.then_some((owner, group.epoch?))
     }
 
-    /// All that a node has told lately.
+    /// A node's recent events.
     fn events(&self, node: usize) -> Vec<Record> {
         let lines = self.ask(node, &Question::Events { follow: false }).unwrap_or_default();
         lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
-    /// What the control socket of a node answers, if it does.
+    /// Sends a request to a node's control socket. Returns `None` if there is no response.
     fn ask(&self, node: usize, question: &Question) -> Option<String> {
         let state = self.folder.file("state").join("failovers").join(NAMES[node]);
         let mut stream = UnixStream::connect(control_socket(&state)).ok()?;
@@ -207,7 +210,7 @@ impl Cluster {
         Some(answer)
     }
 
-    /// Reads the image behind the target's back, and compares it with what was acknowledged before.
+    /// Reads the image file directly, and checks it against the acknowledged writes.
     fn check(&mut self) {
         self.ledger.update(&self.answers);
         let disk = std::fs::read(self.folder.file("disk.raw")).expect("the disk");
@@ -227,7 +230,7 @@ impl Cluster {
         }
     }
 
-    /// The last events of all nodes, and what they complain of.
+    /// The recent events and error output of all nodes, for failure messages.
     fn story(&self) -> String {
         let mut lines: Vec<String> = Vec::new();
         for name in NAMES {
@@ -235,13 +238,13 @@ impl Cluster {
             let text = std::fs::read_to_string(file).unwrap_or_default();
             lines.extend(text.lines().rev().take(50).map(str::to_owned));
         }
-        // Each begins with its time.
+        // Each line starts with its timestamp.
         lines.sort();
         lines.extend(self.nodes.iter().map(ToString::to_string));
         lines.join("\n")
     }
 
-    /// Takes it down, and looks at the disk once more. Gives the number of records that were acknowledged.
+    /// Shuts down the cluster and checks the disk once more. Returns the number of acknowledged records.
     pub(crate) fn end(mut self) -> u64 {
         self.settle();
         self.nodes.iter_mut().for_each(Daemon::kill);

@@ -1,5 +1,5 @@
-//! `tests/bench-failover`: clusters whose nodes are killed, frozen, cut off and relieved while they write, what the disk has afterwards, and how long
-//! each outage took.
+//! `tests/bench-failover`: kills, freezes, partitions and moves the owner of a LUN while it writes. It checks
+//! the disk after each failover, and measures the outage.
 
 mod cluster;
 mod network;
@@ -52,7 +52,7 @@ struct Arguments {
     programs: Programs,
 }
 
-/// Microseconds since 1970: all processes of the machine have the same.
+/// Microseconds since the Unix epoch, which are comparable across processes.
 fn now() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
     if let [flag, folder] = &words[..]
         && flag == "--write"
     {
-        // The resource of the clusters.
+        // Run as the clusters' resource.
         return match writer::run(folder.as_ref()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(1, &error.to_string()),
@@ -132,12 +132,12 @@ fn parse(words: Vec<String>) -> Result<Arguments, String> {
     Ok(arguments)
 }
 
-/// All failovers; none when something is wrong, which was printed then.
+/// Runs all failovers. Returns `None` after a failure, which has already been printed.
 fn run(arguments: &Arguments) -> Option<Summary> {
     let seed = seed("failovers");
     let summary = Mutex::new(Summary::new(arguments.parallel));
     let failed = AtomicBool::new(false);
-    // Both timers have their share, however few clusters there are at a time.
+    // Use at least one cluster per timer set, regardless of `--parallel`.
     let clusters = arguments.parallel.max(TIMERS.len());
     let works = (0..clusters).map(|cluster| {
         let count = (arguments.failovers + cluster) / clusters;
@@ -154,14 +154,14 @@ fn run(arguments: &Arguments) -> Option<Summary> {
             }
         };
         let threads: Vec<_> = (0..arguments.parallel).map(|_| scope.spawn(work)).collect();
-        // What a thread panicked with is printed already.
+        // A thread's panic message has already been printed.
         threads.into_iter().for_each(|thread| drop(thread.join()));
     });
     let summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
     (!failed.into_inner()).then_some(summary)
 }
 
-/// One cluster and its failovers.
+/// Runs `count` failovers on one cluster.
 fn serve(
     arguments: &Arguments,
     timers: &'static Timers,
@@ -177,7 +177,7 @@ fn serve(
     let mut faults = Vec::new();
     let mut done = 0;
     while done < count && !failed.load(Ordering::Relaxed) {
-        // Each as often as the others, in any order.
+        // Draw without replacement, so that all faults are equally frequent.
         if faults.is_empty() {
             faults = arguments.faults.clone();
         }

@@ -1,19 +1,20 @@
-//! A network of its own for one cluster: a switch with the target, and each node behind a cable that can be pulled.
+//! A private network for one cluster: a bridge with the target, and a link to each node that can be
+//! disconnected.
 //!
-//! These are network namespaces, which are gone with the processes that hold them.
+//! It consists of network namespaces, which disappear with the processes that hold them.
 
 use std::ffi::OsStr;
 use std::process::{ChildStdin, Command};
 
 use lunkeep_tests::process::{Daemon, PATIENCE, run};
 
-/// Where the target is.
+/// The target's IP address.
 pub(crate) const TARGET: &str = "10.31.0.1";
 
-/// A namespace.
+/// A network namespace.
 struct Namespace {
     holder: Daemon,
-    /// The holder ends with its input, so with this process whatever happens.
+    /// The holder exits when its stdin closes, so it never outlives this process.
     _input: ChildStdin,
 }
 
@@ -26,7 +27,7 @@ impl Namespace {
         Self { holder, _input: input }
     }
 
-    /// A command line that runs `program` in there, and ends when this thread does.
+    /// Builds a command that runs `program` in the namespace and is killed when this thread exits.
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "nsenter"]);
@@ -45,17 +46,17 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Why there can be none here, if so.
+    /// The reason why network namespaces are unavailable, if they are.
     pub(crate) fn obstacle() -> Option<String> {
         let outcome = run(Command::new("unshare").args(["--net", "ip", "link", "set", "lo", "up"]), PATIENCE);
         let reason = format!("no network namespace can be made: {}", outcome.stderr.trim());
         (!outcome.success()).then_some(reason)
     }
 
-    /// A network with so many nodes.
+    /// Creates a network with `nodes` nodes.
     pub(crate) fn new(nodes: usize) -> Self {
         let switch = Namespace::new();
-        // Its own address, else it is that of a port, and changes for all when that one is unplugged.
+        // Set a MAC address. Otherwise the bridge borrows a port's, which changes when that port is detached.
         switch.ip("link add switch address 02:00:00:00:00:01 type bridge forward_delay 0");
         switch.ip(&format!("address add {TARGET}/24 dev switch"));
         switch.ip("link set switch up");
@@ -76,22 +77,22 @@ impl Network {
         format!("10.31.0.{}", 10 + node)
     }
 
-    /// A command line that runs `program` beside the target.
+    /// Builds a command that runs `program` in the target's namespace.
     pub(crate) fn at_target(&self, program: impl AsRef<OsStr>) -> Command {
         self.switch.command(program)
     }
 
-    /// A command line that runs `program` at a node.
+    /// Builds a command that runs `program` in a node's namespace.
     pub(crate) fn at_node(&self, node: usize, program: impl AsRef<OsStr>) -> Command {
         self.nodes[node].command(program)
     }
 
-    /// Pulls the cable of a node.
+    /// Disconnects a node.
     pub(crate) fn cut(&self, node: usize) {
         self.switch.ip(&format!("link set node{node} nomaster"));
     }
 
-    /// Plugs it in again.
+    /// Reconnects a node.
     pub(crate) fn mend(&self, node: usize) {
         self.switch.ip(&format!("link set node{node} master switch"));
     }

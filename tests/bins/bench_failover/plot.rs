@@ -1,24 +1,25 @@
-//! The outages as a picture: for each kind of failover all of them, shortest first, split by step.
+//! Plots the outages as SVG: for each kind of failover, bars sorted by length and split by step.
 
 use std::fmt::Write as _;
 
 use super::summary::{Failover, Summary, milliseconds, percentiles};
 use super::timeline::STEPS;
 
-/// One for each step; they can be told apart on white and on black.
+/// One colour per step, distinguishable on both white and black.
 const COLOURS: [&str; STEPS.len()] = ["#8f979e", "#a779c9", "#4a90d9", "#dd6a4b", "#d9a032", "#4aa877"];
 
-/// Parts of an axis.
+/// Number of intervals on an axis.
 const TICKS: u32 = 5;
 
 const WIDTH: u32 = 960;
 const TOP: u32 = 84;
 const ROW: u32 = 48;
 const PITCH: u32 = 60;
-/// Failovers that are drawn in a row, at most.
+/// Maximum number of failovers drawn per row.
 const SHOWN: usize = 24;
 
-/// What a column shows: where it is, how many milliseconds it has room for, which steps, and the sum of these.
+/// A column of the plot: its position, its axis range in milliseconds, the steps that it shows, and their
+/// sum.
 struct Column {
     title: &'static str,
     left: u32,
@@ -48,7 +49,7 @@ const COLUMNS: [Column; 2] = [
     },
 ];
 
-/// An SVG document. Its colours follow the reader's.
+/// Renders an SVG document that adapts to light and dark colour schemes.
 pub(crate) fn draw(summary: &Summary) -> String {
     let kinds = summary.kinds();
     let rows = u32::try_from(kinds.len()).unwrap_or(u32::MAX);
@@ -112,13 +113,13 @@ pub(crate) fn draw(summary: &Summary) -> String {
     svg
 }
 
-/// Failovers below each other, shortest first; what is longer than the axis is cut off.
+/// Draws one bar per failover, shortest first. Bars are clipped at the end of the axis.
 fn profile(svg: &mut String, column: &Column, top: u32, all: &[Failover]) {
     let scale = u64::from(column.scale) * 1000;
     let mut sorted: Vec<&Failover> = all.iter().collect();
     sorted.sort_by_key(|one| (column.of)(one));
     let shown = sorted.len().min(SHOWN);
-    // From the shortest to the longest, evenly.
+    // Sample evenly from the shortest to the longest.
     let sorted = (0..shown).map(|at| sorted[at * (sorted.len() - 1) / (shown - 1).max(1)]);
     let sorted: Vec<&Failover> = sorted.collect();
     #[expect(clippy::cast_precision_loss, reason = "a place in a picture")]

@@ -1,6 +1,7 @@
-//! Tagged records on a disk, what was acknowledged of them, and whether the disk still has it.
+//! Tagged records on a disk, their acknowledgements, and the check that the disk still has them.
 //!
-//! Records go round a ring of blocks. Each says who wrote it: the epoch of the claim, and a number that goes on from epoch to epoch.
+//! Records are written to a ring of blocks. Each holds its claim's epoch and a sequence number that continues
+//! across epochs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,12 +9,12 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-/// Blocks of the ring.
+/// Number of blocks in the ring.
 pub(crate) const BLOCKS: usize = 2048;
-/// Bytes of a block.
+/// Block size in bytes.
 pub(crate) const BLOCK_LEN: usize = 512;
 
-/// Who wrote a record. Of two in one block the greater one is the later one.
+/// Identifies a record. Within a block, a greater tag means a later write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tag {
     pub(crate) epoch: u32,
@@ -25,12 +26,12 @@ impl Tag {
         self.number as usize % BLOCKS
     }
 
-    /// The record: the tag, again and again.
+    /// The record's data: the tag, repeated to fill a block.
     pub(crate) fn record(self) -> Vec<u8> {
         [self.epoch, self.number].map(u32::to_be_bytes).concat().repeat(BLOCK_LEN / 8)
     }
 
-    /// The tags of all blocks of a disk, from the first on.
+    /// The tag in each block of the ring.
     pub(crate) fn all(disk: &[u8]) -> impl Iterator<Item = Self> {
         let word = |bytes: &[u8]| u32::from_be_bytes(bytes.try_into().expect("four bytes"));
         let tag = move |block: &[u8]| Self { epoch: word(&block[..4]), number: word(&block[4..8]) };
@@ -38,13 +39,13 @@ impl Tag {
     }
 }
 
-/// An answer to a write, as the writer notes it down: in a file for each epoch.
+/// A write's result, which the writer appends to a file per epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
-    /// Microseconds since 1970.
+    /// Microseconds since the Unix epoch.
     pub(crate) at: u64,
     pub(crate) number: u32,
-    /// Zero: the record is acknowledged.
+    /// The NBD error code. Zero means that the record is acknowledged.
     pub(crate) error: u32,
 }
 
@@ -64,7 +65,7 @@ impl Answer {
     }
 }
 
-/// The files of answers.
+/// The directory of result files.
 #[derive(Clone, Debug)]
 pub(crate) struct Answers(PathBuf);
 
@@ -77,7 +78,7 @@ impl Answers {
         self.0.join(epoch.to_string())
     }
 
-    /// The epochs in which something was written, in their order.
+    /// The epochs that have a result file, in ascending order.
     fn epochs(&self) -> Vec<u32> {
         let names = std::fs::read_dir(&self.0).expect("the folder of answers");
         let epoch =
@@ -92,7 +93,7 @@ impl Answers {
         self.epochs().last().copied().unwrap_or(0)
     }
 
-    /// What was answered in an epoch, after the first `skip` answers.
+    /// The results of an epoch, without the first `skip`.
     pub(crate) fn of(&self, epoch: u32, skip: usize) -> Vec<Answer> {
         let mut bytes = Vec::new();
         if let Ok(mut file) = File::open(self.file(epoch)) {
@@ -103,12 +104,12 @@ impl Answers {
     }
 }
 
-/// What is wrong with a disk.
+/// A consistency violation found on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Damage {
-    /// The acknowledged record is not there, but what was in its place before.
+    /// The block still has the record that preceded the acknowledged one.
     Lost { acknowledged: Tag, there: Tag },
-    /// A record that nobody was told of, of an older claim, lies over the acknowledged one.
+    /// A late write of an older claim has overwritten the acknowledged record.
     Stale { acknowledged: Tag, there: Tag },
 }
 
@@ -122,12 +123,12 @@ impl fmt::Display for Damage {
     }
 }
 
-/// What the disk must have.
+/// The acknowledged records that the disk must contain.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     /// For each block the newest acknowledged record, and the one before it.
     blocks: Vec<[Tag; 2]>,
-    /// How many answers of each epoch are in here.
+    /// The number of results already read, per epoch.
     read: BTreeMap<u32, usize>,
     pub(crate) acknowledged: u64,
 }
@@ -137,7 +138,7 @@ impl Ledger {
         Self { blocks: vec![<[Tag; 2]>::default(); BLOCKS], read: BTreeMap::new(), acknowledged: 0 }
     }
 
-    /// Takes in what was answered since the last time.
+    /// Reads the results added since the last call.
     pub(crate) fn update(&mut self, answers: &Answers) {
         for epoch in answers.epochs() {
             let read = self.read.entry(epoch).or_default();
@@ -157,7 +158,7 @@ impl Ledger {
         }
     }
 
-    /// Looks at a disk that was read after the answers were.
+    /// Checks a disk image, which must have been read after the last update.
     pub(crate) fn check(&self, disk: &[u8]) -> Result<(), Damage> {
         for (&[acknowledged, before], there) in self.blocks.iter().zip(Tag::all(disk)) {
             if there < acknowledged {
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_with_all_that_was_acknowledged_or_something_newer_is_sound() {
+    fn acknowledged_or_newer_records_pass() {
         let (ledger, mut disk) = two_epochs();
         assert_eq!(ledger.check(&disk), Ok(()));
         write(&mut disk, tag(2, 5000));
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_record_that_is_not_there_is_found() {
+    fn lost_record_is_detected() {
         let (ledger, mut disk) = two_epochs();
         let before = tag(1, 4999 - 2048);
         write(&mut disk, before);
@@ -213,9 +214,9 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_an_older_claim_that_lands_late_is_found() {
+    fn stale_write_is_detected() {
         let (ledger, mut disk) = two_epochs();
-        // On its way when epoch 2 began at the same number, and never answered.
+        // In flight when epoch 2 started at the same number, and never acknowledged.
         let late = tag(1, 3000);
         write(&mut disk, late);
         let stale = Damage::Stale { acknowledged: tag(2, 3000), there: late };
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_back_once_and_failures_do_not_count() {
+    fn only_successes_are_counted_once() {
         let folder = tempfile::tempdir().unwrap();
         let answers = Answers::new(folder.path());
         let answer = |number, error| Answer { at: u64::MAX - 1, number, error };

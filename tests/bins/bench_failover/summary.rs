@@ -1,4 +1,4 @@
-//! All failovers of a run: percentiles for people, each one for programs.
+//! The results of a run: a table of percentiles, and JSON with every failover.
 
 use std::fmt;
 
@@ -20,7 +20,7 @@ impl Failover {
         self.steps.iter().sum()
     }
 
-    /// The outage without the time until it was noticed.
+    /// The outage excluding failure detection.
     pub(crate) fn warm(&self) -> u64 {
         self.steps[1..].iter().sum()
     }
@@ -30,7 +30,7 @@ impl Failover {
 pub(crate) struct Summary {
     parallel: usize,
     pub(crate) failovers: Vec<Failover>,
-    /// Groups that moved before their fault came: a node was so slow that it counted as dead.
+    /// Number of times that a group moved before its fault, because a slow node was declared dead.
     pub(crate) spontaneous: u32,
     pub(crate) acknowledged: u64,
 }
@@ -40,7 +40,7 @@ impl Summary {
         Self { parallel, failovers: Vec::new(), spontaneous: 0, acknowledged: 0 }
     }
 
-    /// The kinds of failover that there were, with theirs.
+    /// The failovers, grouped by fault and timer set.
     pub(crate) fn kinds(&self) -> Vec<(Fault, &'static Timers, Vec<Failover>)> {
         let kinds = Fault::ALL.into_iter().flat_map(|fault| TIMERS.iter().map(move |timers| (fault, timers)));
         let with = |(fault, timers): (Fault, &'static Timers)| {
@@ -50,7 +50,7 @@ impl Summary {
         kinds.map(with).filter(|(.., of)| !of.is_empty()).collect()
     }
 
-    /// Where and what, in one sentence.
+    /// One sentence that describes the machine and the run.
     pub(crate) fn caption(&self) -> String {
         let machine = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let model = machine.lines().find_map(|line| line.strip_prefix("model name")?.split(": ").nth(1));
@@ -109,7 +109,7 @@ impl fmt::Display for Summary {
     }
 }
 
-/// The median, and the value that 99 of 100 do not exceed.
+/// The 50th and 99th percentiles.
 pub(crate) fn percentiles(values: impl Iterator<Item = u64>) -> [u64; 2] {
     let mut values: Vec<u64> = values.collect();
     values.sort_unstable();
@@ -119,7 +119,7 @@ pub(crate) fn percentiles(values: impl Iterator<Item = u64>) -> [u64; 2] {
     })
 }
 
-/// Microseconds for people.
+/// Formats microseconds as milliseconds.
 pub(crate) fn milliseconds(microseconds: u64) -> String {
     match microseconds {
         0..100_000 => format!("{}.{}", microseconds / 1000, microseconds % 1000 / 100),

@@ -1,18 +1,18 @@
-//! One failover, split by step: from what the nodes have told, and from what the writers were answered.
+//! Splits a failover into steps, using the nodes' events and the writers' results.
 
 use lunkeep_initiator::node::journal::Record;
 use lunkeep_initiator::node::policy::Kind;
 
-/// What happens to the node that has the LUN.
+/// The fault injected into the LUN's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// SIGKILL.
     Kill,
     /// SIGSTOP, and SIGCONT when another node writes.
     Freeze,
-    /// Its network cable is pulled, and plugged in again when another node writes.
+    /// Its network link is disconnected, and reconnected when another node writes.
     Cut,
-    /// None: an operator moves the group away.
+    /// No fault: an operator moves the group.
     Move,
 }
 
@@ -29,7 +29,7 @@ impl Fault {
     }
 }
 
-/// The steps, in their order, with what happens in each.
+/// The steps in order, as (name, description).
 pub(crate) const STEPS: [(&str, &str); 6] = [
     ("detect", "silence is noticed"),
     ("release", "a move: stop, flush, leave"),
@@ -39,20 +39,21 @@ pub(crate) const STEPS: [(&str, &str); 6] = [
     ("resources", "start, read, first write"),
 ];
 
-/// Microseconds of each of [`STEPS`].
+/// The duration of each of [`STEPS`], in microseconds.
 pub(crate) type Steps = [u64; STEPS.len()];
 
-/// Where a failover begins and ends, in microseconds since 1970.
+/// The start and end of a failover, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outage {
-    /// The fault; for a move, the last record that the old node acknowledged.
+    /// The time of the fault. For a move, the time of the old owner's last acknowledged record.
     pub(crate) from: u64,
-    /// The first record that the new node acknowledged.
+    /// The time of the new owner's first acknowledged record.
     pub(crate) to: u64,
 }
 
-/// Splits an outage. `old` and `others` are what the old node and each of the others told, `name` is that of the old one, and `epoch` that of the new
-/// claim. None when the group had moved by itself before.
+/// Splits an outage into steps. `name` and `old` are the old owner's name and events, `others` the events of
+/// each other node, and `epoch` that of the new claim. Returns `None` if the group had already moved
+/// spontaneously.
 pub(crate) fn split(
     outage: Outage,
     name: &str,
@@ -70,13 +71,13 @@ pub(crate) fn split(
     let (new, (claimed, _)) = others.iter().find_map(|new| Some((new, find(new, Kind::Claimed, &claim)?)))?;
     let (claiming, _) = find(new, Kind::Claiming, "")?;
     let (_, took) = find(new, Kind::ClaimTook, "")?;
-    // The first to notice tells the others, and who takes over may not have noticed yet. A node that hands over is not silent, and one that is silent does
-    // not hand over.
+    // Use the earliest detection on any node: it informs the others, so the successor may not have detected
+    // the failure itself. A move has no detection step, and a failure has no release step.
     let silent = others.iter().filter_map(|other| find(other, Kind::Silent, name)).map(|(at, _)| at).min();
     let silent = silent.unwrap_or(outage.from);
     let released = find(old, Kind::Released, "").map_or(silent, |(at, _)| at).min(claiming);
     let record = microseconds(&took, "record").min(claimed.saturating_sub(claiming));
-    // Events have milliseconds: a step may seem to begin before the one before it.
+    // Events have millisecond resolution, so a step may appear to start before the previous one.
     let mut at = outage.from;
     Some([silent, released, claiming, claimed.saturating_sub(record), claimed, outage.to].map(|end| {
         let end = end.clamp(at, outage.to.max(at));
@@ -86,7 +87,7 @@ pub(crate) fn split(
     }))
 }
 
-/// The time of a step in the detail of `claim_took`.
+/// Parses the duration of `step` from the detail of a `claim_took` event.
 fn microseconds(took: &str, step: &str) -> u64 {
     let of = |part: &str| part.strip_prefix(step)?.trim().strip_suffix(" us")?.parse().ok();
     took.split(", ").find_map(of).unwrap_or(0)
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_steps_of_an_outage_add_up_to_it() {
+    fn steps_add_up_to_outage() {
         let new = [
             told(500, Kind::Claiming, ""),
             told(2000, Kind::Silent, "a"),

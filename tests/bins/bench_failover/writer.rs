@@ -1,6 +1,7 @@
-//! The resource of the clusters: it writes records to the LUN of its group, several at a time, for as long as it runs, and notes down each answer.
+//! The clusters' resource: it continuously writes batches of records to its group's LUN, and logs each
+//! result.
 //!
-//! It goes on after the newest record that it finds, as a program with a journal does.
+//! It continues after the newest record on the disk, like a program with a journal.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -15,12 +16,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::now;
 use super::records::{Answer, Answers, BLOCK_LEN, BLOCKS, Tag};
 
-/// Records that are written at a time.
+/// Records per batch.
 const DEPTH: u32 = 4;
-/// Between two times.
+/// Pause between batches.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Writes until SIGTERM comes, or a write fails.
+/// Writes until SIGTERM or a failed write.
 pub(crate) fn run(folder: &Path) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(write(folder))
 }
@@ -49,7 +50,7 @@ async fn write(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// A client of the NBD protocol (proto.md): as much of it as this program needs.
+/// A minimal NBD client (proto.md).
 struct Disk(UnixStream);
 
 impl Disk {
@@ -78,14 +79,14 @@ impl Disk {
         request
     }
 
-    /// The next "simple reply": cookie and error.
+    /// Reads the next "simple reply", and returns its cookie and error.
     async fn reply(&mut self) -> io::Result<(u32, u32)> {
         let (_magic, error) = (self.0.read_u32().await?, self.0.read_u32().await?);
         let cookie = self.0.read_u64().await?;
         Ok((u32::try_from(cookie).map_err(io::Error::other)?, error))
     }
 
-    /// The first bytes.
+    /// Reads the first `len` bytes of the disk.
     async fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
         self.0.write_all(&Self::request(Self::READ, 0, 0, len)).await?;
         if self.reply().await?.1 != 0 {
@@ -96,7 +97,7 @@ impl Disk {
         Ok(bytes)
     }
 
-    /// Writes these records at once, and notes down the answers. True when one is a failure.
+    /// Writes a batch of records and logs the results. Returns whether any write failed.
     async fn write(
         &mut self,
         epoch: u32,

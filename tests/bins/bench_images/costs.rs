@@ -1,5 +1,5 @@
-//! System calls of a request, which do not depend on how busy a machine is: `strace -c` counts those of two runs, one with twice the
-//! requests of the other. Their difference has neither the start nor the end of a process in it.
+//! System calls per request, a metric that does not depend on machine load. `strace -c` counts them in two
+//! runs, one with twice as many requests. The difference excludes process startup and exit.
 
 use std::process::Command;
 
@@ -8,24 +8,26 @@ use lunkeep_tests::foreign;
 use super::loads::Load;
 use super::run::output;
 
-/// Of one request.
+/// Costs per request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Costs {
-    /// System calls of all kinds.
+    /// All system calls.
     pub(crate) calls: f64,
-    /// Those of them that wait for stable storage.
+    /// Calls to `fsync` and `fdatasync`.
     pub(crate) syncs: f64,
 }
 
-/// Calls of a process, and the syncs among them.
+/// A process's total system calls, and its sync calls.
 type Calls = (u64, u64);
 
-/// Counts; `prepare` makes everything ready for a run of so many requests and says how it is started.
+/// Measures the costs of `load`. `prepare` sets up a run with the given number of requests, and returns its
+/// command.
 pub(crate) fn count(
     load: &Load,
     mut prepare: impl FnMut(u64) -> Result<Command, String>,
 ) -> Result<Costs, String> {
-    // Few, since each stops the process twice; and multiples of what a flush comes after.
+    // Use few requests, because strace stops the process twice per call, and a multiple of the flush
+    // interval.
     let requests = 192.min(load.count / 2 / 16 * 16).max(16);
     let mut counted = |requests| traced(&prepare(requests)?);
     let (less, more) = (counted(requests)?, counted(2 * requests)?);
@@ -38,7 +40,7 @@ pub(crate) fn count(
 
 fn traced(command: &Command) -> Result<Calls, String> {
     let mut strace = foreign::command("strace");
-    // The summary goes to standard error, behind whatever the program prints there.
+    // The summary goes to stderr, after the program's own output.
     strace.args(["-f", "-c", "-qq"]).arg(command.get_program()).args(command.get_args());
     let (_, summary) = output(&mut strace)?;
     // "% time  seconds  usecs/call  calls  [errors]  syscall"

@@ -1,33 +1,34 @@
-//! What is done to which images.
+//! The workloads and image formats.
 //!
-//! `qemu-img bench` gives the pattern: request number n goes to offset n times a step, modulo the size of the image. A step of a
-//! block writes into a new block each time; a step that has nothing to do with the size jumps about in it.
+//! The access pattern is that of `qemu-img bench`: request n goes to offset n times the step, modulo the
+//! image size. A step of one block allocates a new block each time. A step unrelated to the size gives a
+//! pseudo-random pattern.
 
 use lunkeep_target::image::Format;
 
 const KIB: u64 = 1 << 10;
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// What is done to an image.
+/// A workload.
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) name: &'static str,
-    /// Bytes of the disk.
+    /// Disk size in bytes.
     pub(crate) size: u64,
-    /// Whether every block is written before.
+    /// Whether the image is fully allocated beforehand.
     pub(crate) full: bool,
     pub(crate) write: bool,
     pub(crate) request: u64,
     pub(crate) step: u64,
     pub(crate) count: u64,
-    /// Requests under way at a time.
+    /// Queue depth.
     pub(crate) depth: u64,
-    /// Requests between two flushes; zero: none.
+    /// Requests between flushes, or zero for no flushes.
     pub(crate) flush: u64,
 }
 
 const FULL: u64 = 512 * MIB;
-/// Odd in units of 4 KiB, and 1.5 times the size: neighbours in time are far apart.
+/// An odd multiple of 4 KiB, about 1.5 times the size, so that consecutive requests are far apart.
 const JUMP: u64 = 195_563 * 4 * KIB;
 
 const NEW: Load = Load {
@@ -53,13 +54,13 @@ pub(crate) const LOADS: [Load; 9] = [
     RANDOM,
     Load { name: "random 4 KiB write, 16", depth: 16, ..RANDOM },
     Load { name: "random 4 KiB write, 1, flush each 16", flush: 16, count: 8000, ..RANDOM },
-    // Once over the disk: QEMU begins anew at its end.
+    // A single pass, because QEMU wraps around at the end of the disk.
     Load { name: "sequential 1 MiB write, new", full: false, size: 2 * FULL, count: 1023, ..SEQUENTIAL },
     SEQUENTIAL,
     Load { name: "sequential 1 MiB read", write: false, count: 8192, ..SEQUENTIAL },
 ];
 
-/// A format, what QEMU calls it, and the options with which QEMU makes the image.
+/// A format, its name in QEMU, and the options with which QEMU creates the image.
 #[derive(Debug)]
 pub(crate) struct Kind {
     pub(crate) format: Format,
@@ -73,7 +74,7 @@ pub(crate) const KINDS: [Kind; 3] = [
     Kind { format: Format::Raw, qemu: "raw", options: "" },
 ];
 
-/// Who carries a load out.
+/// The implementation that runs a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Program {
     Ours,

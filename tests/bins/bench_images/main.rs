@@ -1,12 +1,12 @@
-//! `tests/bench-images`: our image formats beside QEMU's drivers for the same formats, with the same pattern in the same run.
+//! `tests/bench-images`: compares our image formats with QEMU's drivers, using the same access pattern.
 //!
-//! What makes the comparison fair:
-//! * Both programs are processes of their own (`run`), open the same image, and go through the host's page cache. Images that are
-//!   full are the same file for both.
-//! * The runs of a load go round and round over all formats and both programs, each round begins with another, and ratios
-//!   are those of one round: a machine that gets slower gets slower for all. The table has their median.
-//! * On a busy machine time says little, so the table also has the processor time and the system calls of a request, and the syncs
-//!   (`costs`). System calls are counted in runs of their own, since counting them takes long.
+//! To keep the comparison fair:
+//! * Both run as separate processes (`run`) and use the host's page cache. Fully allocated images are the
+//!   same file for both.
+//! * Each round runs a load on all formats with both programs, starting at a different one. Ratios are
+//!   computed within a round, so a change in machine speed affects both sides. The table shows their median.
+//! * Elapsed time is noisy on a busy machine, so the table also shows CPU time, system calls and syncs per
+//!   request (`costs`). System calls are counted in separate runs, because tracing is slow.
 
 mod costs;
 mod loads;
@@ -31,7 +31,7 @@ for reading and for docs/performance.md at the end. A whole run takes about ten 
   --no-costs       do not count system calls (needs strace)
 ";
 
-/// What the command line asks for.
+/// The command-line options.
 struct Options {
     rounds: usize,
     dir: PathBuf,

@@ -1,4 +1,4 @@
-//! Makes images, carries loads out in processes, and takes their time.
+//! Creates images, runs loads in child processes, and times them.
 
 use std::ffi::OsStr;
 use std::io::{IoSlice, Read as _};
@@ -22,11 +22,11 @@ use super::loads::{KINDS, Kind, Load, MIB, PROGRAMS, Program};
 pub(crate) struct Run {
     /// From the first request to the end of the last.
     pub(crate) seconds: f64,
-    /// Processor time of the whole process, in seconds.
+    /// CPU time of the whole process, in seconds.
     pub(crate) cpu: f64,
 }
 
-/// What a program did with an image of one format: its runs by round, `None` where it failed.
+/// One program's results on one format: its run in each round, or `None` where it failed.
 #[derive(Debug)]
 pub(crate) struct Series {
     pub(crate) runs: Vec<Option<Run>>,
@@ -38,7 +38,7 @@ pub(crate) struct Series {
 pub(crate) struct LoadResult {
     pub(crate) load: &'static Load,
     pub(crate) count: u64,
-    /// In the order of `KINDS`, of each our series and QEMU's.
+    /// Our series and QEMU's for each format, in the order of `KINDS`.
     pub(crate) series: Vec<[Series; 2]>,
 }
 
@@ -92,17 +92,17 @@ pub(crate) fn rounds(load: &'static Load, options: &Options) -> Result<LoadResul
     Ok(LoadResult { load, count, series })
 }
 
-/// Brings the image to stable storage and into the page cache.
+/// Syncs the image, and reads it into the page cache if it is fully allocated.
 fn settle(image: &Path, load: &Load) -> Result<(), String> {
     let failed = |e: std::io::Error| format!("{}: {e}", image.display());
     let mut file = std::fs::File::open(image).map_err(failed)?;
     file.sync_all().map_err(failed)?;
-    // An image that is mostly holes is not read: it would fill the cache with zeros.
+    // Reading a sparse image would fill the cache with zeros.
     if load.full { read_all(&mut file).map_err(failed) } else { Ok(()) }
 }
 
-/// Brings the image into the page cache in small pages, as if it had been read at random. Sequential writes leave large folios
-/// there, and in those ext4 takes many times as long for a small write, whoever writes, so that nothing else would be measured.
+/// Caches the image in small folios, as random reads would. Sequential writes leave large folios, on which
+/// ext4's small writes are so much slower that they would dominate both programs' results.
 fn in_small_pages(image: &Path) -> Result<(), String> {
     let failed = |e: std::io::Error| format!("{}: {e}", image.display());
     let mut file = std::fs::File::open(image).map_err(failed)?;
@@ -120,7 +120,7 @@ fn read_all(file: &mut std::fs::File) -> std::io::Result<()> {
 }
 
 fn timed(image: &Path, kind: &Kind, load: &Load, count: u64, program: Program) -> Result<Run, String> {
-    // The shell tells the processor time of what it waited for, in both cases.
+    // Use the shell's `time`, so that CPU time is measured the same way for both programs.
     let command = command(image, kind, load, count, program);
     let mut shell = Command::new("bash");
     shell.args(["-c", "TIMEFORMAT='%3U %3S'; time \"$@\"", "time"]).arg(command.get_program());
@@ -171,7 +171,7 @@ fn command(image: &Path, kind: &Kind, load: &Load, count: u64, program: Program)
     }
 }
 
-/// What the program prints, when it succeeds.
+/// Runs a command, and returns its stdout and stderr if it succeeds.
 pub(crate) fn output(command: &mut Command) -> Result<(String, String), String> {
     let output = command.output().map_err(|e| format!("{command:?}: {e}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -182,7 +182,7 @@ pub(crate) fn output(command: &mut Command) -> Result<(String, String), String> 
     }
 }
 
-/// An image that QEMU made, the same for both; filled where the load wants that.
+/// Creates the image with QEMU, for both programs, and fills it if the load requires that.
 fn make(image: &Path, load: &Load, kind: &Kind) -> Result<(), String> {
     drop(std::fs::remove_file(image));
     let size = load.size.to_string();
@@ -209,10 +209,11 @@ fn open(image: &Path, format: Format) -> Result<Arc<dyn Disk>, String> {
     format.open(Arc::new(file), Access::ReadWrite, &env).map_err(|e| e.to_string())
 }
 
-/// The other end of [`command`]: carries a load out in this process. Seconds from the first request to the end of the last.
+/// Runs a load in this process, as started by [`command`]. Returns the seconds from the first request to the
+/// end of the last.
 ///
-/// Requests that are under way at the same time are a queue from which a thread for each processor takes them, since a
-/// [`Disk`] blocks: more threads would only wait for each other. QEMU's driver has threads of its own for that.
+/// [`Disk`] calls block, so concurrent requests are served by at most one thread per CPU: more would only
+/// contend. QEMU's driver has its own thread pool.
 pub(crate) fn carry_out(mut args: impl Iterator<Item = String>) -> Result<f64, String> {
     let mut next = || args.next().ok_or("too few arguments");
     let name = next()?;
@@ -232,7 +233,7 @@ pub(crate) fn carry_out(mut args: impl Iterator<Item = String>) -> Result<f64, S
             if number >= count {
                 return Ok(());
             }
-            // As QEMU: the request that would cross the end starts anew.
+            // Like QEMU, wrap around instead of crossing the end of the disk.
             let at = number * step % (size - request);
             if write { disk.write_at(&[IoSlice::new(&bytes)], at) } else { disk.read_at(&mut bytes, at) }
                 .map_err(|e| e.to_string())?;

@@ -1,16 +1,16 @@
-//! The tables at the end.
+//! The result tables.
 
 use lunkeep_tests::foreign;
 
 use super::loads::{KINDS, MIB};
 use super::run::{LoadResult, Run, Series, output};
 
-/// Ratios of one round each, in order of size.
+/// Per-round ratios, sorted.
 #[derive(Debug)]
 struct Ratios(Vec<f64>);
 
 impl Ratios {
-    /// `value` of each round's pair of runs.
+    /// Computes `value` for each round's pair of runs.
     fn of(a: &Series, b: &Series, value: impl Fn(&Run, &Run) -> f64) -> Self {
         let pairs = a.runs.iter().zip(&b.runs);
         let mut ratios: Vec<f64> = pairs.filter_map(|(a, b)| Some(value(a.as_ref()?, b.as_ref()?))).collect();
@@ -40,7 +40,7 @@ fn median(series: &Series, value: impl Fn(&Run) -> f64) -> f64 {
     middle(&values)
 }
 
-/// A figure; of a program that failed each time there is none.
+/// Formats a number. NaN means that every run failed.
 fn figure(value: f64, decimals: usize) -> String {
     if value.is_nan() { "failed".to_owned() } else { format!("{value:.decimals$}") }
 }
@@ -53,7 +53,7 @@ fn cost(series: &Series, value: impl Fn(super::costs::Costs) -> f64, decimals: u
     series.costs.map_or_else(|| "-".to_owned(), |costs| figure(value(costs), decimals))
 }
 
-/// Prints everything.
+/// Prints all tables.
 pub(crate) fn print(results: &[LoadResult], rounds: usize) -> Result<(), String> {
     let (version, _) = output(foreign::command("qemu-img").arg("--version"))?;
     let busy = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();

@@ -1,7 +1,8 @@
-//! `tests/bench-initiator`: our initiator beside libiscsi against one target, and how soon load goes on after a cut.
+//! `tests/bench-initiator`: compares our initiator with libiscsi against one target, and measures how quickly
+//! I/O resumes after a network outage.
 //!
-//! Each load is put on by one generator after the other, round by round, so that what else the machine does hits all of them. Ratios are
-//! medians of the ratios of neighbouring rounds. Processor time is the generator's own, from the operating system's accounting.
+//! Each round runs a load with every generator in turn, so that background noise affects all of them equally.
+//! Ratios are medians of the per-round ratios. CPU time is the generator's own, as the kernel accounts it.
 
 mod replay;
 
@@ -49,7 +50,7 @@ const LOADS: &[(&str, u32, u32, bool)] = &[
 const SIZE: u64 = 256 << 20;
 const GENERATORS: [&str; 3] = ["session", "block device", "libiscsi"];
 
-/// What a round brought.
+/// The result of one round.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     iops: f64,
@@ -77,7 +78,7 @@ fn main() -> ExitCode {
             },
             "--no-cut" => cuts = false,
             "--replay" => (cuts, reads) = (false, false),
-            // The block device in a process of its own, whose processor time is told at the end.
+            // Internal: run the block device load in a child process, which reports its own CPU time.
             "--drive" => return drive(arguments),
             other => return wrong(&format!("unknown argument {other:?}")),
         }
@@ -198,7 +199,7 @@ fn block_device(url: &str, load: (&str, u32, u32, bool), time: u32) -> Round {
     Round { iops: next(), cpu_us: next() }
 }
 
-/// Runs until it is told to stop, and tells its average once a second.
+/// Runs `iscsi-perf`, which prints its average every second until it is interrupted.
 fn iscsi_perf(url: &str, load: (&str, u32, u32, bool), time: u32) -> Round {
     let mut command = foreign::command("iscsi-perf");
     command.args(["-m", &load.2.to_string(), "-b", &(load.1 / 512).to_string()]);
@@ -241,7 +242,7 @@ fn device(portal: &str, iqn: &str, lun: u16, isid: u8) -> LunConfig {
     LunConfig::new(engine, portal.parse().expect("a portal"), iqn.parse().expect("a name"), number)
 }
 
-/// Puts load on the block device and prints IOPS and microseconds of processor time per request.
+/// Runs a read load on the block device, and prints IOPS and CPU microseconds per request.
 fn drive(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let mut next = || arguments.next().expect("five arguments");
     let url = next();
@@ -293,7 +294,7 @@ fn own_processor_seconds() -> f64 {
         .as_secs_f64()
 }
 
-/// How long after the network's return the first answer comes.
+/// Measures the time from the end of a network outage to the first completed request.
 fn cut(target: &Target, _folder: &Folder) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     println!("\n| cut of 1 s | first answer after its end, ms: median | longest of 10 |\n|---|--:|--:|");

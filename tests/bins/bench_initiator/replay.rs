@@ -11,7 +11,7 @@ use tokio::task::{JoinSet, LocalSet};
 
 use super::{Round, median, own_processor_seconds};
 
-/// Name, bytes, queue depth, and the writes between two flushes of the application.
+/// Name, request size, queue depth, and the number of writes between the application's flushes.
 type Load = (&'static str, usize, u64, u32);
 
 const LOADS: [Load; 5] = [
@@ -71,7 +71,7 @@ async fn write(claim: Claim, load: Load, mut random: Random, done: Rc<Cell<u32>>
     let (_, len, _, flush_interval) = load;
     let blocks = claim.size() / len as u64;
     while Instant::now() < end {
-        // A new buffer for each write, as the NBD server makes.
+        // Allocate a new buffer for each write, as the NBD server does.
         claim.write(random.below(blocks) * len as u64, vec![1; len]).await.expect("a write");
         done.set(done.get() + 1);
         if done.get().is_multiple_of(flush_interval) {

@@ -1,8 +1,9 @@
-//! A fixed workload for `tests/bench-instructions`, which counts under valgrind how many instructions of the target a command takes.
+//! A fixed workload for `tests/bench-instructions`, which uses valgrind to count the target's instructions
+//! per command.
 //!
-//! Everything that the target does for a command except sockets, threads and the host's files is here: framing, digests, session, logical
-//! unit, reservations, the image format, encoding. The initiator is our own state machine and is not counted: only what
-//! [`counted_target`] does is. [`pieces`] has single pieces of it.
+//! It covers the target's whole command path except sockets, threads and host files: framing, digests,
+//! session, logical unit, reservations, image format and encoding. Only [`counted_target`] is counted, not
+//! the initiator state machine that drives it. [`pieces`] has microbenchmarks.
 
 mod pieces;
 
@@ -47,17 +48,17 @@ const CID: Cid = Cid(0);
 const BLOCK: u32 = 512;
 const SIZE: u64 = 64 << 20;
 
-/// Commands under way at a time, and so what a receive brings and a transmit takes together.
+/// Queue depth, which is also the number of commands per receive and per transmit.
 const BATCH: usize = 8;
 
-/// What the disk is.
+/// The image format.
 #[derive(Clone, Copy)]
 enum Medium {
     Raw,
     Vhdx,
 }
 
-/// Who has reserved it: nobody, or sixteen registrants as a cluster has them.
+/// The reservation state: none, or sixteen registrants as in a cluster.
 #[derive(Clone, Copy)]
 enum Reserved {
     No,
@@ -107,7 +108,7 @@ struct Target {
     now: Instant,
 }
 
-/// All that the target does for what a receive brought, up to the PDUs that it would send.
+/// The counted code: processes the received bytes, and returns the encoded PDUs to send.
 #[inline(never)]
 fn counted_target(target: &mut Target, received: &[Bytes]) -> Vec<WirePdu<Segment>> {
     for bytes in received {
@@ -302,7 +303,7 @@ fn both(load: &Load) -> (Target, FullFeature) {
     (Target { framer, session, unit, disk, digests, now }, initiator)
 }
 
-/// Has commands carried out, and says how many ended with GOOD.
+/// Executes `requests`, and returns how many completed with GOOD.
 fn exchange(target: &mut Target, initiator: &mut FullFeature, requests: Vec<Request>) -> usize {
     let (now, mut open, mut good) = (target.now, requests.len(), 0);
     for request in requests {
@@ -338,7 +339,7 @@ fn work(load: &Load, count: usize) {
     let mut random = Random::new(1);
     let data = Bytes::from(vec![9; load.bytes as usize]);
     let blocks = load.bytes / BLOCK;
-    // The first commands bring the unit attention of a power-on.
+    // Consume the power-on unit attention.
     for _ in 0..2 {
         exchange(&mut target, &mut initiator, vec![TestUnitReady.request().expect("a command")]);
     }

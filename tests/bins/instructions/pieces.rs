@@ -1,4 +1,4 @@
-//! Single pieces of the data path and of the login, for who changes one of them.
+//! Microbenchmarks of the data path and the login.
 
 use std::hint::black_box;
 
@@ -18,13 +18,13 @@ use lunkeep_target::device::reservation::passes;
 
 use super::{Medium, Reserved, SIZE, disk, nexus, record};
 
-/// Something to count, done once with each call.
+/// One iteration of a microbenchmark.
 type Work = Box<dyn FnMut()>;
 
-/// Makes the work ready.
+/// Sets up a microbenchmark.
 type Make = fn() -> Work;
 
-/// Each piece by its name.
+/// The microbenchmarks, by name.
 pub(super) const PIECES: [(&str, Make); 5] = [
     ("piece-frame-and-decode", frame_and_decode),
     ("piece-encode", encode),
@@ -33,13 +33,13 @@ pub(super) const PIECES: [(&str, Make); 5] = [
     ("piece-bat-lookup", bat_lookup),
 ];
 
-/// What is counted. The name is what `tests/bench-instructions` looks for.
+/// The counted function. `tests/bench-instructions` looks for this name.
 #[inline(never)]
 pub(super) fn counted_target_piece(work: &mut Work) {
     work();
 }
 
-/// A SCSI Command with 4 KiB of immediate data, from bytes to its type.
+/// Frames and decodes a SCSI Command with 4 KiB of immediate data.
 fn frame_and_decode() -> Work {
     let mut cdb = [0; 16];
     (cdb[0], cdb[8]) = (0x2a, 8);
@@ -66,7 +66,7 @@ fn frame_and_decode() -> Work {
     })
 }
 
-/// A SCSI Response, from its type to bytes.
+/// Encodes a SCSI Response.
 fn encode() -> Work {
     let response = ScsiResponse {
         residual: Residual::None,
@@ -86,7 +86,7 @@ fn encode() -> Work {
     })
 }
 
-/// The operational keys of a login, from the initiator's text to what both sides use.
+/// Parses and negotiates the operational keys of a login.
 fn negotiation() -> Work {
     let offer = Offer::target().validate().expect("the usual offer");
     let text = b"HeaderDigest=CRC32C,None\0DataDigest=None\0MaxRecvDataSegmentLength=262144\0InitialR2T=No\0\
@@ -101,7 +101,7 @@ fn negotiation() -> Work {
     })
 }
 
-/// Whether a registrant may write, with sixteen of them.
+/// Checks a registrant's write access, with sixteen registrants.
 fn reservation_check() -> Work {
     let (record, nexus) = (record(Reserved::ByAll), nexus(7));
     let kind = record.reservation.as_ref().expect("a reservation").kind;
@@ -111,7 +111,7 @@ fn reservation_check() -> Work {
     })
 }
 
-/// Where a block of a VHDX is.
+/// Looks up a block in a VHDX's block allocation table.
 fn bat_lookup() -> Work {
     let disk = disk(Medium::Vhdx);
     let mut offset = 0;
