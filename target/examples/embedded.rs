@@ -1,4 +1,5 @@
-//! `embedded [IMAGE]` serves an image, or 64 MiB of memory, from inside this process. It prints the URL and stops at Enter.
+//! `embedded [IMAGE]` serves an image, or 64 MiB of memory, from inside this process. It prints the URL and
+//! stops at Enter.
 #![allow(clippy::print_stdout, reason = "an example prints its results")]
 
 use lunkeep_target::EmbeddedTarget;

@@ -12,7 +12,8 @@ use lunkeep_tests::{foreign, programs};
 
 const PROGRAMS: Programs = programs!();
 
-/// The pages use port 3260, which may be taken. After a failure, background servers would outlive the shell and keep its pipes open.
+/// The pages use port 3260, which may be taken. After a failure, background servers would outlive the shell
+/// and keep its pipes open.
 const NAMESPACES: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
 fn repository() -> &'static Path {
@@ -39,7 +40,8 @@ fn commands(page: &str) -> String {
 
 /// Runs a page's commands in one shell; `None` if the test was skipped.
 ///
-/// The programs are those built for this suite, except that `--full` really runs `cargo install` in a fresh clone.
+/// The programs are those built for this suite, except that `--full` really runs `cargo install` in a fresh
+/// clone.
 fn follow(page: &str) -> Option<Outcome> {
     let script = commands(&std::fs::read_to_string(repository().join(page)).unwrap());
     assert!(script.lines().count() > 10, "{page} has too few commands: {script}");

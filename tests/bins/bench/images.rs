@@ -67,7 +67,8 @@ impl Images {
         path
     }
 
-    /// Creates both formats. The VHDX comes from fresh data, because a load may write zeroes, which a conversion leaves unallocated.
+    /// Creates both formats. The VHDX comes from fresh data, because a load may write zeroes, which a
+    /// conversion leaves unallocated.
     fn create(&mut self, stem: &Path, size: u64) -> io::Result<()> {
         eprintln!("tests/bench: creating {}.raw and .vhdx", stem.display());
         let partial = stem.with_extension("partial.raw");
@@ -90,8 +91,9 @@ impl Images {
         fs::rename(partial, stem.with_extension("raw"))
     }
 
-    /// Brings an image into the page cache by rewriting it, so that the size of its folios follows from `pieces` and not from how it was
-    /// made or last read. On ext4 a 4 KiB write to a large folio costs 25 us and more, which would hide what the targets do.
+    /// Brings an image into the page cache by rewriting it, so that the size of its folios follows from
+    /// `pieces` and not from how it was made or last read. On ext4 a 4 KiB write to a large folio costs 25 us
+    /// and more, which would hide what the targets do.
     fn warm(&mut self, path: &Path) -> io::Result<()> {
         // A subject that uses O_DIRECT drops the pages it writes.
         if self.cached.contains(path) && resident(path)? >= fs::metadata(path)?.len() {

@@ -156,7 +156,8 @@ mod tests {
     use crate::settings::{Call, parse};
     use crate::subjects;
 
-    /// The results of a load in which each subject has these IOPS in the first round and three times as many in the second.
+    /// The results of a load in which each subject has these IOPS in the first round and three times as many
+    /// in the second.
     fn results(flags: &str, iops: &[f64], cpu_us: f64) -> Vec<Value> {
         let Ok(Call::Run(settings)) = parse(flags.split(' ').map(str::to_owned)) else { panic!("{flags}") };
         let load = settings.loads()[0];

@@ -128,7 +128,8 @@ impl Build {
 }
 
 impl Subject {
-    /// Fails if the subject is `cache=none` and the target does not start with that, as on a file system without O_DIRECT.
+    /// Fails if the subject is `cache=none` and the target does not start with that, as on a file system
+    /// without O_DIRECT.
     pub(crate) fn check(&self, settings: &Settings, images: &mut Images, load: &Load) -> Result<(), String> {
         let Kind::Judged(build @ Build { disk_options: Some(_), .. }) = &self.kind else { return Ok(()) };
         let image = images.prepare(self.format, load.cache, settings.size(load.cache));
@@ -143,7 +144,8 @@ impl Subject {
         Err(format!("{}{}", daemon.log(), daemon.output()))
     }
 
-    /// One round, in the format of `lunkeep-initiator bench --json`. Only fio returns an error; a target that fails ends the benchmark.
+    /// One round, in the format of `lunkeep-initiator bench --json`. Only fio returns an error; a target that
+    /// fails ends the benchmark.
     pub(crate) fn measure(
         &self,
         settings: &Settings,
@@ -189,8 +191,8 @@ fn limit(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds * 2.0) + SLACK
 }
 
-/// Runs the load generator. It takes CPU time from /proc/PID/stat, which sums all threads of the process, also those that have
-/// exited and the kernel's io_uring workers.
+/// Runs the load generator. It takes CPU time from /proc/PID/stat, which sums all threads of the process,
+/// also those that have exited and the kernel's io_uring workers.
 fn generate(settings: &Settings, load: &Load, url: &str, pid: Option<u32>) -> Value {
     let (seconds, warmup) = match load.cache {
         Cache::Cold => (cold_time(settings, load), 0.0),
@@ -222,7 +224,8 @@ fn generate(settings: &Settings, load: &Load, url: &str, pid: Option<u32>) -> Va
     result
 }
 
-/// Whether a sequential run wrapped around, or a random one touched so many pages that over a tenth of its commands were cache hits.
+/// Whether a sequential run wrapped around, or a random one touched so many pages that over a tenth of its
+/// commands were cache hits.
 fn revisits_pages(load: &Load, result: &Value) -> bool {
     let number = |pointer| result.pointer(pointer).and_then(Value::as_u64).expect("a number");
     let touched = number("/total/commands") * number("/block_size").max(4096);

@@ -1,10 +1,13 @@
-//! Path failover of one claim: an owner, three target ports, one block, and a rival that may fence the owner at any time.
+//! Path failover of one claim: an owner, three target ports, one block, and a rival that may fence the owner
+//! at any time.
 //!
 //! * The owner has one session at a time. It may abandon it at any moment and log in at any port.
-//! * Commands of an abandoned session stay in the network and can still arrive, until the next login at that port.
+//! * Commands of an abandoned session stay in the network and can still arrive, until the next login at that
+//!   port.
 //! * Reading the registrations is one step; the command that follows from it travels like any other.
 //!
-//! Not modelled: acquiring the claim (see [`crate::claim`]) and restarts of the owner, which the simulation covers.
+//! Not modelled: acquiring the claim (see [`crate::claim`]) and restarts of the owner, which the simulation
+//! covers.
 
 use stateright::{Model, Property};
 

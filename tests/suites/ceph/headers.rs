@@ -8,7 +8,8 @@ use lunkeep_tests::{foreign, report};
 
 const API: &str = include_str!("../../../target/src/ceph/ffi/api.rs");
 
-/// The C spelling of a Rust type, with qualifiers on the right so that pointers nest. Aliases become typedefs of the same name.
+/// The C spelling of a Rust type, with qualifiers on the right so that pointers nest. Aliases become typedefs
+/// of the same name.
 fn c_type(rust: &str) -> String {
     let rust = rust.trim();
     if let Some(target) = rust.strip_prefix("*mut ") {

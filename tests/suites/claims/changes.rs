@@ -49,8 +49,8 @@ impl World {
         self.nodes[node].machine.key().is_some_and(|key| KeyFlags::of(key).whole_disk)
     }
 
-    /// A node of release 0.1.0 can hold a LUN whose whole-disk record landed late, after a CLEAR. The target then rejects its next
-    /// attempt, so it cannot park its key, and another node has to take over by force.
+    /// A node of release 0.1.0 can hold a LUN whose whole-disk record landed late, after a CLEAR. The target
+    /// then rejects its next attempt, so it cannot park its key, and another node has to take over by force.
     pub(super) fn is_locked_out(&self, node: usize) -> bool {
         let idle = matches!(self.nodes[node].machine.phase(), Phase::Idle | Phase::Lost);
         self.is_released(node) && idle && is_whole_disk(&self.san.target.block(AREA))

@@ -15,7 +15,8 @@ use super::standby_rig::{PROGRAMS, Rig, connect, exit_code};
 
 const TOOLS: [&str; 4] = ["claim", "claim --foreground", "lock name", "attach"];
 
-/// Starts two workers that ignore SIGTERM: one in a session of its own and without a parent, one under timeout(1).
+/// Starts two workers that ignore SIGTERM: one in a session of its own and without a parent, one under
+/// timeout(1).
 const STUBBORN: &str = r#"
     worker='trap "" TERM; echo $0 $$; exec sleep 100'
     (setsid sh -c "$worker" detached &)

@@ -1,4 +1,5 @@
-//! Owners are killed or stopped while they write, and two standbys compete for the LUN. Each epoch writes to its own part of the image.
+//! Owners are killed or stopped while they write, and two standbys compete for the LUN. Each epoch writes to
+//! its own part of the image.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,7 +51,8 @@ impl Owner {
         Self { process, epoch, writers: (0..BLOCKS).filter_map(writer).collect(), acknowledged }
     }
 
-    /// Ends a replaced owner, and checks its blocks against `image`, which was read when its successor had the claim.
+    /// Ends a replaced owner, and checks its blocks against `image`, which was read when its successor had
+    /// the claim.
     fn check(mut self, image: &[u8], rig: &Rig, runtime: &Runtime) {
         self.process.signal(Signal::CONT);
         assert!(matches!(exit_code(&mut self.process), None | Some(10)), "{}", self.process);

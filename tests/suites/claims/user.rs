@@ -234,7 +234,8 @@ impl World {
                 if !self.plan.sabotage.keeps_old_writes {
                     self.nodes[node].writes.clear();
                 }
-                // If the response to parking is lost, the successor may have removed the parked key by the next read.
+                // If the response to parking is lost, the successor may have removed the parked key by the
+                // next read.
                 let parks_over_paths = self.variant.paths.is_some() && self.nodes[node].parking;
                 if !self.plan.faults && !parks_over_paths {
                     self.sim.wrong(format!("a planned move lost the claim of node {node}"));

@@ -1,4 +1,5 @@
-//! The packaged example as shipped: PostgreSQL on ext4 behind a floating address fails over while a client commits.
+//! The packaged example as shipped: PostgreSQL on ext4 behind a floating address fails over while a client
+//! commits.
 
 mod address;
 mod client;

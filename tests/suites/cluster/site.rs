@@ -1,4 +1,5 @@
-//! A cluster with the group `data` and any resources. `FOLDER` in the configuration stands for the test's directory.
+//! A cluster with the group `data` and any resources. `FOLDER` in the configuration stands for the test's
+//! directory.
 
 use std::collections::BTreeMap;
 use std::process::Command;

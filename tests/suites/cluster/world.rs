@@ -137,8 +137,8 @@ pub(crate) struct World {
     pub(crate) cut: BTreeSet<(NodeId, usize)>,
     /// Where `stop` fails: (node, group).
     pub(crate) stuck: BTreeSet<(NodeId, usize)>,
-    /// Resources that are still active after a failed stop, by (node, group), and for how long the node has since
-    /// been a member with its daemon running.
+    /// Resources that are still active after a failed stop, by (node, group), and for how long the node has
+    /// since been a member with its daemon running.
     leftovers: BTreeMap<(NodeId, usize), (BTreeSet<String>, u64)>,
     /// Resources fail once in this many steps on average. 0 means never.
     pub(crate) frailty: u64,

@@ -47,7 +47,8 @@ pub(super) fn archives(name: &str, write: impl FnOnce(Programs, &Folder)) -> Vec
 pub(super) struct Archive(PathBuf);
 
 impl Archive {
-    /// A fresh copy, with extended attributes and with the modification times that VHD parent locators depend on.
+    /// A fresh copy, with extended attributes and with the modification times that VHD parent locators depend
+    /// on.
     pub(super) fn unpack(&self) -> Folder {
         let folder = Folder::new();
         println!("unpacking {}", self.0.display());

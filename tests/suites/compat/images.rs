@@ -86,8 +86,8 @@ fn check_sidecar(format: &str) {
     }
 }
 
-/// The sidecar is named after the image's inode and holds the host's boot ID in bytes 16 to 31. No archive can keep
-/// these two valid, so they are set here. Everything else is as the release wrote it.
+/// The sidecar is named after the image's inode and holds the host's boot ID in bytes 16 to 31. No archive
+/// can keep these two valid, so they are set here. Everything else is as the release wrote it.
 fn rebind_sidecar(folder: &Folder, disk: &str, boot: Uuid) {
     let found = tools::find(folder.path(), &|name| name.starts_with(".lunkeep-open-"));
     let mut bytes = fs::read(&found[0]).unwrap();

@@ -399,7 +399,8 @@ fn metrics(facts: &mut Facts, page: &str) {
     }
 }
 
-/// Adds the fields that `schema` describes. Names of schemas and the way they are combined are free to change.
+/// Adds the fields that `schema` describes. Names of schemas and the way they are combined are free to
+/// change.
 fn schema_fields(facts: &mut Facts, api: &Value, path: &str, schema: &Value) {
     if let Some(reference) = schema["$ref"].as_str() {
         return schema_fields(facts, api, path, api.pointer(&reference[1..]).unwrap());

@@ -1,4 +1,5 @@
-//! The state directory of a LUN: identity, target name, port numbers, reservations, saved parameters and audit trail.
+//! The state directory of a LUN: identity, target name, port numbers, reservations, saved parameters and
+//! audit trail.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};

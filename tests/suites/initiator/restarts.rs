@@ -322,7 +322,8 @@ async fn unknown_file_system_reports_cache_loss() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writeback_error_reports_cache_loss() {
-    // Eviction drops the file's error and its write hint. Dropping the host's caches would disturb other tests.
+    // Eviction drops the file's error and its write hint. Dropping the host's caches would disturb other
+    // tests.
     const FORGET_HINT: &str = "import fcntl, sys; fcntl.fcntl(open(sys.argv[1]), 1036, bytes(8))";
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum Told {

@@ -43,7 +43,8 @@ impl Sandbox {
         self.run(Command::new(env!("CARGO")).args(arguments.split(' ')), directory)
     }
 
-    /// Packages the crates and unpacks them into the workspace `crates`, where they stand in for the registry's.
+    /// Packages the crates and unpacks them into the workspace `crates`, where they stand in for the
+    /// registry's.
     fn unpack_crates(&self) {
         self.cargo(&format!("package --locked --no-verify -p {}", CRATES.join(" -p ")), "clone");
         let mut manifest =

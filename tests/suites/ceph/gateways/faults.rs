@@ -1,4 +1,5 @@
-//! The active gateway fails under stamped writes. No acknowledged write may be lost, and no stale write may land.
+//! The active gateway fails under stamped writes. No acknowledged write may be lost, and no stale write may
+//! land.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

@@ -159,7 +159,8 @@ impl Group {
         })
     }
 
-    /// Runs `lunkeep-initiator ACTION... URL FLAGS...` through one gateway, always as the same initiator port.
+    /// Runs `lunkeep-initiator ACTION... URL FLAGS...` through one gateway, always as the same initiator
+    /// port.
     pub(super) fn operator(&self, number: usize, action: &[&str], flags: &[&str]) -> Outcome {
         PROGRAMS.initiator(
             [action, &[&self.url(number), "--state", &self.folder.name("operator")], flags].concat(),

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use crate::cluster::lab::now;
 
-/// Whether the network namespace of a process has the address. `fib_trie` lists a host route for each local address.
+/// Whether the network namespace of a process has the address. `fib_trie` lists a host route for each local
+/// address.
 pub(super) fn has_address(proc: &Path, address: Ipv4Addr) -> bool {
     std::fs::read_to_string(proc.join("net/fib_trie"))
         .is_ok_and(|routes| routes.contains(&format!("-- {address}\n")))

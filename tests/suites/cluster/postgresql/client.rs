@@ -1,5 +1,5 @@
-//! A client that commits numbered rows through the floating address. It speaks the protocol itself because libpq needs at least two seconds to give
-//! up on a connection attempt, which would count as outage.
+//! A client that commits numbered rows through the floating address. It speaks the protocol itself because
+//! libpq needs at least two seconds to give up on a connection attempt, which would count as outage.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -1,4 +1,5 @@
-//! A node's machine: a network host with its own mounts, processes, IPC objects and host name. Everything on it ends with the test's process.
+//! A node's machine: a network host with its own mounts, processes, IPC objects and host name. Everything on
+//! it ends with the test's process.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,8 @@ use lunkeep_tests::process::{Daemon, PATIENCE, run};
 /// checkout.
 pub(super) const POSTGRESQL_BIN: &str = "/run/usr/lib/postgresql/15/bin";
 
-/// Process 1, which also reaps orphans. Its arguments are the host name and the `usr` directory with PostgreSQL.
+/// Process 1, which also reaps orphans. Its arguments are the host name and the `usr` directory with
+/// PostgreSQL.
 const INIT: &str = r#"
 hostname "$1"
 # Copies of other tests' mounts would keep their devices busy.

@@ -155,7 +155,8 @@ impl Rig {
         has_address(&self.machines[node].proc(), FLOATING)
     }
 
-    /// Waits until the client commits, all nodes agree on the owner, and the others have neither the address nor the mount. Returns the owner.
+    /// Waits until the client commits, all nodes agree on the owner, and the others have neither the address
+    /// nor the mount. Returns the owner.
     pub(super) fn settle(&self) -> usize {
         self.wait("one node runs the group, and the others have cleaned up", || {
             self.await_commit(now());
