@@ -166,7 +166,7 @@ impl Lab {
         let (image, backup) = (self.folder.name("disk0.raw"), self.folder.name("backup.raw"));
         std::fs::File::create(&backup).unwrap().set_len(64 << 20).unwrap();
         std::fs::rename(backup, image).unwrap();
-        PROGRAMS.ctl(&self.target, &["lun", "reopen", "0"]);
+        PROGRAMS.ctl(&self.target, &["lun", "reopen", "0", "--force"]);
     }
 
     pub(crate) fn grow(&self, size: u64) {

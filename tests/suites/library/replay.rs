@@ -188,6 +188,17 @@ async fn lost_writes_end_idle_export() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reopen_keeps_the_buffer() {
+    let host = Host::new();
+    let claim = host.node(1).acquire().await.unwrap();
+    write(&claim, 0, 1).await;
+    punch(&host.folder.name("disk.raw"));
+    PROGRAMS.ctl(host.target.as_ref().unwrap(), &["lun", "reopen", "0", "--force"]);
+    claim.flush().await.unwrap();
+    assert_eq!(host.stored(0), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sharer_learns_that_data_it_read_is_lost() {
     let mut host = Host::new();
     let mut sharers = Vec::new();

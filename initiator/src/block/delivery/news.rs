@@ -33,8 +33,9 @@ impl Delivery {
         if restarts {
             self.start_replay();
         }
-        if asc == Asc::MEDIUM_MAY_HAVE_CHANGED && self.has_unflushed_entries() {
-            // The buffer belongs to the previous medium.
+        if asc == Asc::MEDIUM_MAY_HAVE_CHANGED && self.has_unflushed_entries() && !self.replay.checks_content
+        {
+            // The buffer may belong to the previous medium.
             self.stop_replay();
         }
         if deferred {

@@ -29,8 +29,9 @@ use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 /// How a claim protects unflushed data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClaimKind {
-    /// It keeps up to `replay_buffer` bytes for replay.
-    Exclusive { replay_buffer: u64 },
+    /// It keeps up to `replay_buffer` bytes for replay. With `checks_content` it resumes after MEDIUM MAY HAVE
+    /// CHANGED only if the content is the same.
+    Exclusive { replay_buffer: u64, checks_content: bool },
     /// A replay could overwrite another node's newer write. A read below `data_end`, where the locks begin,
     /// may return that node's unflushed data, and so counts as unflushed too.
     Shared { data_end: u64 },
@@ -43,6 +44,8 @@ pub(super) struct Replay {
     /// Bytes that may be unflushed. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
+    /// See [`ClaimKind::Exclusive`].
+    pub(super) checks_content: bool,
     /// The cache may hold writes of the previous owner.
     inherited: bool,
     /// The buffer must be written and flushed before callers' requests continue.
@@ -91,9 +94,10 @@ impl Delivery {
         self.stop_replay();
         self.cache.forget();
         let replay = &mut self.replay;
+        replay.checks_content = matches!(kind, ClaimKind::Exclusive { checks_content: true, .. });
         (replay.limit, replay.inherited, replay.shared_end) = match kind {
             _ if !self.shape.geometry.volatile_cache => (0, false, 0),
-            ClaimKind::Exclusive { replay_buffer } => (replay_buffer, true, 0),
+            ClaimKind::Exclusive { replay_buffer, .. } => (replay_buffer, true, 0),
             ClaimKind::Shared { data_end } => (0, false, data_end),
         };
     }

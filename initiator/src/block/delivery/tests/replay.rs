@@ -121,7 +121,7 @@ impl Claim {
         let mut shape = world::shape();
         (shape.geometry.unmap, shape.unmap_blocks_max) = (true, 16);
         let mut core = Delivery::new(world::LIMITS, shape);
-        core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit });
+        core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit, checks_content: false });
         Self { core, now: Instant::now(), last: 0 }
     }
 
@@ -224,7 +224,7 @@ fn new_claim_replays_nothing() {
     let mut claim = Claim::dirty();
     claim.reconnect();
     claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
-    claim.core.begin_claim(ClaimKind::Exclusive { replay_buffer: 1 << 20 });
+    claim.core.begin_claim(ClaimKind::Exclusive { replay_buffer: 1 << 20, checks_content: false });
     claim.core.go_on(None);
     assert_eq!(claim.run(Io::Flush), ["flush"]);
 }

@@ -197,7 +197,7 @@ impl World {
 
     /// Keeps up to `limit` bytes for replay, as an exclusive claim does.
     pub(super) fn claim(&mut self, limit: u64) {
-        self.core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit });
+        self.core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit, checks_content: false });
         self.promises = Some(Promises::default());
     }
 

@@ -325,7 +325,10 @@ impl Task {
                     let kind = if self.machine.is_shared() {
                         ClaimKind::Shared { data_end: self.space.borrow().size(Layout::METADATA_OFFSET) }
                     } else {
-                        ClaimKind::Exclusive { replay_buffer: self.options.replay_buffer }
+                        ClaimKind::Exclusive {
+                            replay_buffer: self.options.replay_buffer,
+                            checks_content: content_id.is_some(),
+                        }
                     };
                     self.lun.begin_claim(kind).await;
                 }
