@@ -1,7 +1,7 @@
-//! A file as a block device, with blocks of one byte.
+//! A file as a block device, with a block size of one byte.
 //!
-//! Holes are known from the file system (SEEK_HOLE), and are made where zeroes may be (FALLOC_FL_PUNCH_HOLE). A file system that knows
-//! neither has no holes, and gets its zeroes written.
+//! Holes are found with `SEEK_HOLE` and punched with `FALLOC_FL_PUNCH_HOLE`. On a file system without them,
+//! the whole file counts as data and zeroes are written out.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::limits::CHUNK_LEN;
 
-/// A file.
+/// A block device backed by a file.
 #[derive(Debug)]
 pub struct FileDevice {
     file: Arc<File>,
@@ -28,7 +28,7 @@ pub struct FileDevice {
 }
 
 impl FileDevice {
-    /// The first `size` bytes of `file`; requests beyond them are refused. `identity` is what tells it from other files.
+    /// Exposes the first `size` bytes of `file`. `identity` distinguishes it from other files.
     #[must_use]
     pub fn new(file: File, size: u64, read_only: bool, identity: String) -> Self {
         let geometry = Geometry {
@@ -152,7 +152,7 @@ fn zero(file: &File, offset: u64, len: u64, may_unmap: bool) -> io::Result<()> {
 
 /// The file's data and holes within `range`.
 fn extents(file: &File, range: Range<u64>) -> io::Result<Vec<Extent>> {
-    // A file that became shorter has no zeroes there.
+    // The missing tail of a truncated file must not be reported as a hole.
     if file.metadata()?.len() < range.end {
         return Err(ErrorKind::UnexpectedEof.into());
     }
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_is_read_and_zeroes_are_holes_where_they_may_be() {
+    async fn writes_read_back_and_zeroes_punch_holes() {
         let device = device(&[7; 3 << 20]);
         let data = Bytes::from_static(b"data");
         device.submit(Io::Write { offset: 5, data, force_unit_access: true }).await.unwrap();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_cut_off_a_file_is_no_hole() {
+    async fn truncated_tail_is_an_error() {
         let device = device(&[7; 1 << 20]);
         device.file.set_len(1 << 19).unwrap();
         assert_eq!(device.extents(0..1 << 19).unwrap().await.unwrap().len(), 1);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_goes_beyond_the_end() {
+    async fn out_of_range_requests_fail() {
         let device = device(&[7; 1000]);
         for io in [
             Io::Read { offset: 999, len: 2 },

@@ -1,17 +1,17 @@
-//! A LUN as an asynchronous block device: the seam between those who have storage and those who use it.
+//! A LUN as an asynchronous block device: the interface between storage providers and their users.
 //!
 //! ```text
 //! users      NBD server, command line, claims, your program
 //!                 |  BlockDevice (this module)
-//! providers  one session that is renewed after a cut (Lun), several paths, a claim's guard around either
+//! providers  one reconnecting session (Lun), several paths, or a claim around either
 //! ```
 //!
-//! A request ends in one of three ways, and the type says which: it was done; it was [not done](Outcome::NotDone) and never will be;
-//! or its outcome is [unknown](Outcome::Unknown): it was done, wholly or in part, or was not, and is no longer under way at the
-//! device. What is still under way has no answer yet: a provider answers only when the request can no longer change the medium, or
-//! when its session with the target is over for good, and says the latter by [`Cause::Lost`].
+//! A request succeeds, fails as [not done](Outcome::NotDone) with no effect now or later, or fails with an
+//! [unknown](Outcome::Unknown) outcome, meaning that all, part or none of it executed. A provider completes a
+//! request only once it can no longer change the medium. The exception is [`Cause::Lost`], which means that
+//! the provider has given up on the session.
 //!
-//! Deliberately not here: SCSI, iSCSI, retries. A provider decides per request what may be sent again.
+//! The interface hides SCSI, iSCSI and retries. The provider decides which requests are safe to retry.
 
 #[doc(hidden)]
 pub mod delivery;
@@ -46,7 +46,7 @@ pub use io::{Cause, Event, Geometry, Io, IoError, Outcome};
 /// The future of a request. Dropping it asks the provider to abort the request; its buffers stay alive until that is done.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Bytes, IoError>> + Send + 'static>>;
 
-/// The future of a question about what a range holds.
+/// The future of [`BlockDevice::extents`].
 pub type ExtentsAnswer = Pin<Box<dyn Future<Output = Result<Vec<Extent>, IoError>> + Send + 'static>>;
 
 /// The future of [`BlockDevice::refresh`].
@@ -55,44 +55,45 @@ pub type Refreshed = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
 /// A run of blocks of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// Bytes, whole blocks, more than none.
+    /// Length in bytes: a non-zero number of whole blocks.
     pub len: u64,
-    /// What they are.
+    /// The blocks' allocation status.
     pub kind: ExtentKind,
 }
 
-/// What is known of blocks without reading them.
+/// The allocation status of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExtentKind {
     /// They may hold anything.
     Data,
     /// They read as zero and take no space (deallocated, with LBPRZ).
     Hole,
-    /// They read as zero and have their space (anchored, with LBPRZ).
+    /// They read as zero and have space allocated (anchored, with LBPRZ).
     Zero,
 }
 
-/// A block device. Requests may be submitted from any number of tasks; those under way at the same time may be done in any order.
+/// A block device. Any number of tasks may submit requests, and concurrent requests may execute in any order.
 pub trait BlockDevice: Send + Sync + 'static {
-    /// What it is now, as far as it has told.
+    /// The geometry that the device reported last.
     fn geometry(&self) -> Geometry;
 
-    /// Asks it what it is now, for [`BlockDevice::geometry`]: a device that nobody uses has no occasion to tell that it has changed. When it cannot be
-    /// asked, this ends at once; it has no limit of its own.
+    /// Queries the device to update [`BlockDevice::geometry`], since an idle device cannot report changes.
+    /// Returns immediately if the device is unreachable, and has no timeout of its own.
     fn refresh(&self) -> Refreshed {
         Box::pin(async {})
     }
 
-    /// Submits a request. Its order among others is that of the calls only where the caller waits for the answer in between.
+    /// Submits a request. To order two requests, wait for the first to complete before submitting the second.
     fn submit(&self, io: Io) -> Answer;
 
-    /// What the blocks of a range are, from its beginning; the answer covers at least one block of it, and may end before its end or
-    /// go beyond it. It is true of a moment between the question and the answer. `None` when the device cannot tell: then all is data.
+    /// Returns the allocation status from the start of `range`. The result covers at least one block, and may
+    /// end before or after the end of the range. It was accurate at some time during the call. `None` means
+    /// that the device cannot report it, so all blocks count as data.
     fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {
         let _ = range;
         None
     }
 
-    /// Events from now on. A receiver that lags loses the oldest ones.
+    /// Subscribes to future events. A receiver that lags loses the oldest ones.
     fn events(&self) -> broadcast::Receiver<Event>;
 }

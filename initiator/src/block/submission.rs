@@ -1,4 +1,4 @@
-//! How a request reaches the task that a provider is.
+//! Passes a request to a provider's task.
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -7,8 +7,8 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::{Answer, Cause, IoError, Outcome};
 use crate::iscsi::engine::Pending;
 
-/// Submits `ask`, a request of the name `request`: at once where the queue has room, so that the order is that of the calls; else when
-/// the answer is waited for.
+/// Sends the message `ask` for the request named `request`. It is sent immediately if the queue has space, to
+/// keep the order of the calls, and otherwise when the future is polled.
 pub(crate) fn submit<A, F>(
     asks: &mpsc::Sender<A>,
     request: &'static str,

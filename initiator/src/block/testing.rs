@@ -12,7 +12,7 @@ use super::{
     Refreshed,
 };
 
-/// The device. Clones are the same device.
+/// The in-memory device. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct MemoryDevice {
     shared: Arc<Shared>,
@@ -20,7 +20,7 @@ pub(crate) struct MemoryDevice {
 
 struct Shared {
     state: Mutex<State>,
-    /// Closed and without permits while requests are held back.
+    /// Has no permits while requests are held back.
     gate: Semaphore,
     events: broadcast::Sender<Event>,
 }
@@ -28,18 +28,18 @@ struct Shared {
 struct State {
     geometry: Geometry,
     content: Vec<u8>,
-    /// Per block: whether it was written since it was unmapped last.
+    /// Whether each block is allocated.
     mapped: Vec<bool>,
     log: Vec<String>,
     failures: VecDeque<(Outcome, Cause)>,
     flush_failure: Option<Cause>,
     tells_extents: bool,
-    /// It has more blocks of zeroes, and tells when it is asked.
+    /// Zeroed blocks that the next refresh adds.
     grown: usize,
 }
 
 impl MemoryDevice {
-    /// `blocks` blocks of `block_len` bytes, zeroes.
+    /// Creates a zeroed device of `blocks` blocks of `block_len` bytes.
     pub(crate) fn new(block_len: u32, blocks: usize) -> Self {
         let size = blocks * block_len as usize;
         let geometry = Geometry {
@@ -82,17 +82,17 @@ impl MemoryDevice {
         self
     }
 
-    /// It has so many blocks more, and nobody was told.
+    /// Grows the device without an event. The new size shows after a refresh.
     pub(crate) fn grow(&self, blocks: usize) {
         self.state(|state| state.grown += blocks);
     }
 
-    /// Requests from now on wait for [`MemoryDevice::release`].
+    /// Makes later requests wait for [`MemoryDevice::release`].
     pub(crate) fn hold(&self) {
         self.shared.gate.forget_permits(Semaphore::MAX_PERMITS);
     }
 
-    /// Lets so many of them go on.
+    /// Releases this many held requests.
     pub(crate) fn release(&self, requests: usize) {
         self.shared.gate.add_permits(requests);
     }
@@ -115,7 +115,7 @@ impl MemoryDevice {
         self.state(|state| state.content.clone())
     }
 
-    /// What was submitted, in order.
+    /// The submitted requests, in order.
     pub(crate) fn log(&self) -> Vec<String> {
         self.state(|state| state.log.clone())
     }

@@ -1,4 +1,4 @@
-//! What a device may have lost of what it had answered, and whether anybody heard of it.
+//! Tracks acknowledged writes that the device may lose, and whether a loss has been reported.
 
 use std::num::NonZeroU128;
 
@@ -11,9 +11,9 @@ use super::RequestId;
 pub(super) struct Cache {
     answered: u64,
     flushed: u64,
-    /// The device lost some of them, and nobody was told.
+    /// Some unflushed writes may be lost, and no flush has reported it yet.
     lost: bool,
-    /// Who was told last.
+    /// The flush that last reported a loss.
     told: Option<RequestId>,
     /// The cache identifier that the device reported last.
     pub(super) id: Option<NonZeroU128>,
@@ -39,41 +39,41 @@ impl Cache {
         (self.flushed, self.lost, self.told) = (self.answered, false, None);
     }
 
-    /// What a flush covers that is sent now.
+    /// The position that a flush sent now would cover.
     pub(super) const fn answered(&self) -> u64 {
         self.answered
     }
 
-    /// The same, if there is something to flush.
+    /// Like [`Cache::answered`], but `None` if nothing is unflushed.
     pub(super) fn unflushed(&self) -> Option<u64> {
         (self.answered > self.flushed).then_some(self.answered)
     }
 
-    /// A flush that covers so many has succeeded.
+    /// Records a successful flush up to position `covers`.
     pub(super) fn handle_flush(&mut self, covers: u64) {
         self.flushed = self.flushed.max(covers);
     }
 
-    /// What was not flushed may be lost. Whether there was something.
+    /// Records a possible loss of the cache. Returns whether any writes were unflushed.
     ///
-    /// It stays unflushed: whatever survived is still in the volatile cache, and can be lost again.
+    /// They stay unflushed: any that survived are still in the volatile cache, and can be lost again.
     pub(super) fn handle_loss(&mut self) -> bool {
         let loses = self.unflushed().is_some();
         self.lost |= loses;
         loses
     }
 
-    /// Whether somebody must be told.
+    /// Whether the next flush must report a loss.
     pub(super) const fn is_lost(&self) -> bool {
         self.lost
     }
 
-    /// A request is told.
+    /// Records that request `id` has reported the loss.
     pub(super) const fn handle_told(&mut self, id: RequestId) {
         (self.lost, self.told) = (false, Some(id));
     }
 
-    /// Nobody has taken the answer of a request.
+    /// The caller dropped the result of request `id`. If it reported a loss, the next flush reports it again.
     pub(super) fn handle_unheard(&mut self, id: RequestId) {
         self.lost |= self.told.take_if(|told| *told == id).is_some();
     }

@@ -13,7 +13,7 @@ use crate::block::io::{Cause, Io};
 use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, TRIES_MAX};
 
 impl Delivery {
-    /// A command ended. One that is not known has been answered for already.
+    /// Handles the end of a command. Unknown commands are ignored: their requests were already dealt with.
     pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
         let deferred = ended.deferred_error();
         self.take_end(command, ended, now);
@@ -42,7 +42,7 @@ impl Delivery {
         let probe = Piece::Read { lba: 0, blocks: 0 };
         let judged = if flight.reads_back { &probe } else { &flight.piece };
         match judge(judged, read_len, ended) {
-            // Another device may have said so: it is asked again once that is out of the question.
+            // The status may come from a different device, or predate a cache loss: resend after the probe.
             Verdict::Done(_) if self.unsure || is_suspect => self.doubted(id, index, true),
             Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
                 self.doubted(id, index, false);
@@ -72,7 +72,7 @@ impl Delivery {
                 self.attention(asc, Some(command), now);
             }
             Verdict::NoWriteSame => {
-                // The piece is cut anew, as data: nothing of the request may be both.
+                // Split the request again as plain writes, so that it never mixes WRITE SAME and WRITE.
                 job.flights.remove(index);
                 job.flights.retain(|flight| {
                     !matches!((&flight.piece, flight.place), (Piece::Zero { .. }, Place::Waiting(_)))
@@ -86,7 +86,7 @@ impl Delivery {
             Verdict::Failed { cause, maybe_done } => {
                 let conflict = matches!(cause, Cause::ReservationConflict);
                 let told = cause.asc();
-                // Another one may take its place.
+                // Another logical unit may appear at this LUN.
                 let absent = told == Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
                 self.unsure |= absent;
                 self.probe_wanted |= absent || told == Some(Asc::LBA_OUT_OF_RANGE);
@@ -164,7 +164,7 @@ impl Delivery {
         self.finish_if_over(id);
     }
 
-    /// A piece of a request waits to be sent again, or there is more of it to send.
+    /// Queues a request that has a piece to retry or more pieces to send, at `until` if given.
     fn again(&mut self, id: RequestId, until: Option<Instant>) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         if job.failure.is_some() {
@@ -185,7 +185,7 @@ impl Delivery {
     }
 }
 
-/// What an earlier try may have done.
+/// Records that an earlier attempt may have executed. A COMPARE AND WRITE must then be read back.
 pub(super) const fn settle(flight: &mut Flight, maybe_done: bool) {
     flight.maybe_done |= maybe_done;
     if maybe_done && matches!(flight.piece, Piece::CompareAndWrite { .. }) {

@@ -1,4 +1,4 @@
-//! One request: its pieces under way, what was read so far, and how it will end.
+//! The state of one request: its outstanding pieces, the data read so far, and its failure, if any.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -9,65 +9,66 @@ use super::shape::{Cut, Piece, Shape};
 use super::{CommandId, RequestId};
 use crate::block::io::{Cause, Io, IoError, Outcome, overlap};
 
-/// Where a piece is.
+/// Location of an outstanding piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// Here, until this time if there is one.
+    /// Queued locally, with an optional retry time.
     Waiting(Option<Instant>),
-    /// At the target.
+    /// In flight at the target.
     Sent(CommandId),
-    /// Perhaps still at the target, by a session that is lost.
+    /// Sent on a session that was lost, so the target may still be executing it.
     Doubt,
 }
 
-/// A piece that was begun and has not ended.
+/// A piece that has been started and has not completed.
 #[derive(Clone, Debug)]
 pub(super) struct Flight {
-    /// Where its bytes stand in the request.
+    /// Byte offset within the request.
     pub(super) at: u64,
     pub(super) piece: Piece,
     pub(super) place: Place,
     pub(super) tries: u32,
-    /// Some of it may have been done by an earlier try.
+    /// An earlier attempt may have executed, at least in part.
     pub(super) maybe_done: bool,
-    /// Its place is read to find out whether it was done.
+    /// The next command reads the blocks, to find out whether the COMPARE AND WRITE executed.
     pub(super) reads_back: bool,
-    /// An ABORT TASK was asked for.
+    /// ABORT TASK was requested.
     pub(super) aborting: bool,
-    /// What a flush covers.
+    /// For a flush, the cache position that it covers.
     pub(super) covers: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) io: Io,
-    /// Place among all requests.
+    /// Submission sequence number.
     pub(super) number: u64,
     pub(super) deadline: Instant,
-    /// When the session is given up because an ABORT TASK was of no use.
+    /// When to drop the session if ABORT TASK has not ended the request's commands.
     pub(super) give_up: Option<Instant>,
     pub(super) cut: Cut,
     pub(super) flights: Vec<Flight>,
-    /// Unfinished requests before it that change the same blocks.
+    /// Number of older, unfinished requests that write to the same blocks.
     pub(super) waits_for: usize,
-    /// Requests that wait for it.
+    /// Newer requests that wait for this one.
     pub(super) blocks: Vec<RequestId>,
     pub(super) changes: Vec<Range<u64>>,
     pub(super) queued: bool,
-    /// A piece was done.
+    /// At least one modifying piece has completed.
     pub(super) touched: bool,
-    /// FUA by a flush of its own has begun.
+    /// The flush that emulates FUA has been started.
     flush_after: bool,
-    /// A piece was cut off that can be answered before it is on stable storage.
+    /// A piece without FUA was issued, so its data may be only in the cache.
     cached: bool,
-    /// A compare and write that was done once, as its place says or its answer did. Where it may be undone its place is read again.
+    /// The COMPARE AND WRITE has executed once, according to its status or a read-back. If a cache loss may
+    /// have undone it, its blocks are read again.
     pub(super) found_done: bool,
     pub(super) failure: Option<Failure>,
-    /// Nobody waits for it.
+    /// The caller has dropped the request.
     pub(super) abandoned: bool,
-    /// It belongs to `replay`, not to a caller.
+    /// Issued by `replay`, not by a caller.
     pub(super) internal: bool,
-    /// It is a flush, and what it covers may be lost.
+    /// This is a flush, and writes that it covers may be lost.
     pub(super) cache_lost: bool,
     read: BytesMut,
     whole: Bytes,
@@ -110,14 +111,14 @@ impl Job {
         overlap(&self.changes, ranges)
     }
 
-    /// The next flight that may be sent now: one that is sent again, else a new one.
+    /// Returns the next piece that can be sent now. Retries come before new pieces.
     pub(super) fn next(&mut self, shape: &Shape, now: Instant) -> Option<&mut Flight> {
         let ready = |flight: &Flight| matches!(flight.place, Place::Waiting(until) if until.is_none_or(|at| at <= now));
         let index = match self.flights.iter().position(ready) {
             Some(index) => index,
             None => {
                 let (at, piece) = self.begin(shape)?;
-                // It was done before the device restarted.
+                // It already executed once, before the device restarted.
                 let doubtful = self.found_done && matches!(piece, Piece::CompareAndWrite { .. });
                 self.flights.push(Flight {
                     at,
@@ -135,8 +136,8 @@ impl Job {
         self.flights.get_mut(index)
     }
 
-    /// Whether SYNCHRONIZE CACHE must follow: by what was sent, since what the device can do may have changed. What was found done when its
-    /// place was read may not have reached stable storage either.
+    /// Whether SYNCHRONIZE CACHE must follow. This depends on the commands that were sent, since the device's
+    /// FUA support may have changed since. Data found by a read-back may also be only in the cache.
     fn flushes_after(&self, shape: &Shape) -> bool {
         self.io.is_durable() && (self.cached || self.found_done) && shape.geometry.volatile_cache
     }
@@ -154,7 +155,7 @@ impl Job {
         Some((0, Piece::Flush))
     }
 
-    /// Whether [`Job::next`] has one.
+    /// Whether [`Job::next`] would return a piece.
     pub(super) fn has_next(&self, shape: &Shape, now: Instant) -> bool {
         let ready = |flight: &Flight| matches!(flight.place, Place::Waiting(until) if until.is_none_or(|at| at <= now));
         let flushes = self.flushes_after(shape);
@@ -162,13 +163,13 @@ impl Job {
         self.flights.iter().any(ready) || !self.cut.is_over() || flush
     }
 
-    /// Everything of it was done.
+    /// Whether all pieces have completed, including any final flush.
     pub(super) fn is_done(&self, shape: &Shape) -> bool {
         let flushes = self.flushes_after(shape);
         self.cut.is_over() && self.flights.is_empty() && (self.flush_after || !flushes)
     }
 
-    /// Takes what a piece brought.
+    /// Stores the data of a read piece at offset `at` of the request.
     pub(super) fn keep(&mut self, at: u64, data: Bytes) {
         let Io::Read { len, .. } = self.io else { return };
         if data.len() as u64 == len {
@@ -185,40 +186,40 @@ impl Job {
         }
     }
 
-    /// Its answer once it is done.
+    /// Takes the data of a completed request.
     pub(super) fn take_read(&mut self) -> Bytes {
         if self.read.is_empty() { std::mem::take(&mut self.whole) } else { self.read.split().freeze() }
     }
 
-    /// All of it is to be done again: the device may have forgotten what it did.
+    /// Restarts the request, because the device may have lost the pieces that it completed.
     pub(super) fn rewind(&mut self) {
         if !self.touched {
             return;
         }
         self.flush_after = false;
-        // What is here only waits will be cut off again.
+        // Queued pieces are produced again by the new split.
         self.flights.retain(|flight| !matches!(flight.place, Place::Waiting(_)));
         let is_swap = |flight: &Flight| matches!(flight.piece, Piece::CompareAndWrite { .. });
         self.found_done |= matches!(self.io, Io::CompareAndWrite { .. });
-        // Two swaps beside each other would not find what they expect.
+        // A second COMPARE AND WRITE beside the one in flight would miscompare.
         if !self.flights.iter().any(is_swap) {
             self.cut.rewind();
         }
     }
 
-    /// Something of it is, or may be, at the target.
+    /// Whether any piece is, or may be, in flight at the target.
     pub(super) fn is_out(&self) -> bool {
         self.flights.iter().any(|flight| !matches!(flight.place, Place::Waiting(_)))
     }
 
-    /// Notes why it fails; the first reason counts.
+    /// Marks the request as failed. The first cause is kept.
     pub(super) fn fail(&mut self, cause: Cause, maybe_done: bool) {
         let failure = self.failure.get_or_insert(Failure { cause, maybe_done });
         failure.maybe_done |= maybe_done;
         self.drop_waiting();
     }
 
-    /// Drops what is here only, and remembers what of it may have been done.
+    /// Drops the queued pieces, and records whether any of them may have executed.
     fn drop_waiting(&mut self) {
         let mut maybe_done = false;
         self.flights.retain(|flight| {
@@ -231,10 +232,10 @@ impl Job {
         }
     }
 
-    /// The error that it ends with now. What is still out may have been done.
+    /// Builds the request's error. Pieces still in flight count as possibly executed.
     pub(super) fn error(&self, cause: Cause, maybe_done: bool) -> IoError {
         let doubt = maybe_done || self.touched || self.is_out() || self.flights.iter().any(|f| f.maybe_done);
-        // To a flush that is sent again the device would say that all is well.
+        // Never report this as retryable: a repeated flush would succeed and hide the loss.
         let lost = matches!(cause, Cause::CacheLost);
         let outcome =
             if lost || doubt && self.io.changes_data() { Outcome::Unknown } else { Outcome::NotDone };

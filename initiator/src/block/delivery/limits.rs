@@ -1,17 +1,18 @@
-//! How long requests wait, and how many commands are under way.
+//! Request timeouts and queue depth.
 
 use std::time::Duration;
 
-/// How long to wait for what.
+/// Timeouts and queue depth of a LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// For the answer to a request, from its submission on. Then it is aborted.
+    /// Time from the submission of a request until it is aborted.
     pub request: Duration,
-    /// For a session, from the loss of the last one on. After that requests fail, at once, until there is one.
+    /// How long requests wait for a new session after one is lost. After that they fail immediately, until a
+    /// session is established.
     pub path: Duration,
-    /// For the end of what was aborted. Then the session is given up.
+    /// Time for an abort to take effect before the session is dropped.
     pub abort: Duration,
-    /// Commands under way, at most [`COMMANDS_MAX`](crate::limits::COMMANDS_MAX).
+    /// Maximum number of commands in flight, capped at [`COMMANDS_MAX`](crate::limits::COMMANDS_MAX).
     pub commands: usize,
 }
 

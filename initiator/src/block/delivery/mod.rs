@@ -1,36 +1,41 @@
-//! Getting requests done through cuts: what waits, what is under way, what may be sent again, and when a request has failed. A state
-//! machine without I/O and without a clock, above the sessions that come and go.
+//! The retry queue, which carries requests across session losses. It decides what to send, what may be
+//! retried and when a request has failed. It is a state machine without I/O or a clock, and outlives
+//! sessions.
 //!
-//! * [`submit`](Delivery::submit), [`abandon`](Delivery::abandon) are what users want; [`handle_up`](Delivery::handle_up),
-//!   [`handle_down`](Delivery::handle_down), [`handle_end`](Delivery::handle_end), [`handle_news`](Delivery::handle_news) and
-//!   [`handle_time`](Delivery::handle_time) are what happens; the `poll_…` methods are what must be done next.
+//! Users call [`submit`](Delivery::submit) and [`abandon`](Delivery::abandon). The driver reports events with
+//! [`handle_up`](Delivery::handle_up), [`handle_down`](Delivery::handle_down),
+//! [`handle_end`](Delivery::handle_end), [`handle_news`](Delivery::handle_news) and
+//! [`handle_time`](Delivery::handle_time), and gets its next actions from the `poll_…` methods.
 //!
 //! ```text
-//! submit --> waits --> (cut into pieces) --> sent ---- GOOD ---------------------------> answered
-//!              ^  ^                           |  |
-//!              |  +-- not executed -----------+  | the session is lost
-//!              |                                 v
-//!              +--- the next session is there: doubt --> COMPARE AND WRITE reads its place first
+//! submit --> queued --> (split into pieces) --> sent ---- GOOD ---> completed
+//!              ^  ^                              |  |
+//!              |  +-- not executed --------------+  | session lost
+//!              |                                    v
+//!              +--- new session <----------- outcome unknown (COMPARE AND WRITE is read back first)
 //! ```
 //!
 //! Invariants:
 //!
-//! * Of requests that change the same blocks only the oldest is at the target. So what is sent again can never undo what is newer, and a
-//!   write that was done twice cannot be told from one that was done once.
-//! * What was at the target when its session was lost is not sent again before a new session of the same initiator port is in the full
-//!   feature phase at the same target portal group: that ends the tasks of the old one (RFC 7143 §6.3.5).
-//! * What must not be done twice (COMPARE AND WRITE) is never sent again before its place was read.
-//! * What is answered while another device may be in its place is no answer: it is asked again of the one that was meant, or the request fails.
-//! * After a restart of the device, or when it says that a write has failed after its answer, requests that are not answered begin anew, and a flush
-//!   fails if what it covers may be lost. When nobody hears that, the next one does. Under an exclusive claim
-//!   `replay` repairs such a loss instead.
-//! * Every request is answered at its deadline, or as soon after it as the target says that it is aborted; for that there is a limit too.
-//! * A registration or a reservation is never made here.
+//! * Of the requests that write to the same blocks, only the oldest is in flight. A retry therefore never
+//!   overwrites newer data, and a write that executes twice has the same effect as one that executes once.
+//! * A command that was in flight when its session was lost is retried only after a new session of the same
+//!   initiator port has reached the full feature phase at the same target portal group. That terminates the
+//!   old session's tasks (RFC 7143 §6.3.5).
+//! * COMPARE AND WRITE is not idempotent, so it is never retried before its blocks have been read back.
+//! * A status is ignored while a different logical unit may be behind the LUN. The command is retried once
+//!   the identity is confirmed, or the request fails.
+//! * After a device restart or a deferred write error, unfinished requests start over, and a flush fails if
+//!   writes that it covers may be lost. If its caller never sees that error, the next flush fails. Under an
+//!   exclusive claim, `replay` repairs the loss instead.
+//! * Every request completes by its deadline, or as soon after it as the target confirms the abort, which has
+//!   its own timeout.
+//! * This module never registers or reserves.
 //!
-//! Short writes beside each other are not merged: the target takes them in one receive and answers them in one send as they are, so there
-//! is nothing to gain but latency to lose.
+//! Adjacent small writes are not merged. The target already receives them in one read and responds in one
+//! write, so merging would only add latency.
 //!
-//! Deliberately not here: sessions (`session`), when to log in again ([`Reconnect`]), several paths.
+//! Sessions (`session`), reconnect timing ([`Reconnect`]) and multipath are handled elsewhere.
 
 mod cache;
 mod completion;
@@ -72,7 +77,7 @@ use policy::Mode;
 use replay::Replay;
 use shape::Piece;
 
-/// Whether a safeguard is in force: always, but in the controls of the tests, which take one away.
+/// Whether a safeguard is enabled. Always true, except in control tests that disable one.
 macro_rules! keeps {
     ($delivery:expr, $safeguard:ident) => {{
         #[cfg(test)]
@@ -84,11 +89,11 @@ macro_rules! keeps {
 }
 use keeps;
 
-/// A request, as its submitter numbers it.
+/// Identifies a request. Chosen by the submitter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// A command that was handed out to be sent.
+/// Identifies a command returned by [`Delivery::poll_command`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CommandId(pub u64);
 
@@ -101,39 +106,39 @@ enum Link {
     Up,
 }
 
-/// Requests on their way. See the [module](self).
+/// The retry queue of one LUN. See the [module](self).
 pub struct Delivery {
     limits: Limits,
     policy: Option<Policy>,
     shape: Shape,
     link: Link,
     mode: Mode,
-    /// Of requests with higher numbers nothing is sent.
+    /// Requests with a higher sequence number are held back.
     admitted: u64,
     jobs: FxHashMap<RequestId, Job>,
     next_number: u64,
-    /// Requests that change data, by age.
+    /// Requests that change data, oldest first.
     changing: VecDeque<RequestId>,
-    /// Requests that may have something to send, by turn.
+    /// Requests that may have a command to send, in round-robin order.
     ready: VecDeque<RequestId>,
-    /// Commands at the target, by age, with their [`replay::cost`].
+    /// Commands in flight, oldest first, with their [`replay::cost`].
     commands: VecDeque<(CommandId, RequestId, u64)>,
     next_command: u64,
     aborts: VecDeque<CommandId>,
     answers: VecDeque<(RequestId, Result<Bytes, IoError>)>,
     events: VecDeque<Event>,
-    /// Of requests that are not over theirs, by age: each has the same time.
+    /// Deadlines of unfinished requests. All have the same timeout, so submission order keeps this sorted.
     deadlines: VecDeque<(Instant, RequestId)>,
     timers: BTreeSet<(Instant, RequestId)>,
     probe_wanted: bool,
-    /// Another device may be in its place: nothing is sent before it was looked at.
+    /// A different device may be behind the LUN. Nothing is sent until a probe has identified it.
     unsure: bool,
     give_up: bool,
     /// Why there is no session.
     reason: Reason,
     cache: Cache,
     replay: Replay,
-    /// The safeguard that a control takes away.
+    /// The safeguard that a control test disables.
     #[cfg(test)]
     without: Option<tests::Safeguard>,
 }
@@ -150,7 +155,7 @@ impl fmt::Debug for Delivery {
 }
 
 impl Delivery {
-    /// For a device that was probed over a session that is there.
+    /// Creates the queue for a device that was probed over a live session.
     #[must_use]
     pub fn new(limits: Limits, shape: Shape) -> Self {
         Self {
@@ -182,30 +187,31 @@ impl Delivery {
         }
     }
 
-    /// Has a policy asked from now on.
+    /// Sets or removes the policy.
     pub fn set_policy(&mut self, policy: Option<Policy>) {
         self.policy = policy;
     }
 
-    /// What the device is.
+    /// The device's geometry and capabilities.
     #[must_use]
     pub const fn shape(&self) -> &Shape {
         &self.shape
     }
 
-    /// Requests that are waiting or under way.
+    /// Number of queued and in-flight requests.
     #[must_use]
     pub fn under_way(&self) -> usize {
         self.jobs.len() - self.replay.jobs.len()
     }
 
-    /// Whether nothing is waiting or under way.
+    /// Whether no request is queued or in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.under_way() == 0
     }
 
-    /// Takes a request, with a number that none under way has. Its answer comes from [`Delivery::poll_answer`].
+    /// Queues a request. `id` must be unique among unfinished requests. The result comes from
+    /// [`Delivery::poll_answer`].
     pub fn submit(&mut self, id: RequestId, io: Io, now: Instant) {
         if let Err(cause) = self.check(&io, now) {
             let error = IoError { request: io.name(), outcome: Outcome::NotDone, cause };
@@ -250,7 +256,8 @@ impl Delivery {
         }
     }
 
-    /// Nobody waits for a request any more: it is aborted, and keeps its place until it is known not to be under way.
+    /// Aborts a request that its caller has dropped. It keeps blocking overlapping writes until it is known
+    /// not to be in flight.
     pub fn abandon(&mut self, id: RequestId, now: Instant) {
         let Some(job) = self.jobs.get_mut(&id) else {
             return self.cache.handle_unheard(id);
@@ -261,8 +268,8 @@ impl Delivery {
         self.finish_if_over(id);
     }
 
-    /// A session is there and what is known of the device is as `shape` says. It is of the same initiator port at the same target portal
-    /// group as the one before, so nothing of that one is under way any more.
+    /// Reports a new session, and the `shape` that its probe found. The session must have the same initiator
+    /// port and target portal group as the previous one, so that none of that one's tasks remain.
     pub fn handle_up(&mut self, shape: Shape, now: Instant) {
         (self.shape, self.unsure) = (shape, false);
         self.link = Link::Up;
@@ -271,7 +278,8 @@ impl Delivery {
         self.ask(Occasion::Session, now);
     }
 
-    /// A login of the same initiator port at the same target portal group has ended what the session before had at the target.
+    /// Reports a login of the same initiator port at the same target portal group, which has terminated the
+    /// previous session's tasks.
     pub fn handle_login(&mut self) {
         for job in self.jobs.values_mut() {
             for flight in job.flights.iter_mut().filter(|flight| flight.place == Place::Doubt) {
@@ -284,17 +292,18 @@ impl Delivery {
         }
     }
 
-    /// The device is as `shape` says; the session is the same.
+    /// Reports the result of a probe within the current session.
     pub fn handle_shape(&mut self, shape: Shape) {
         (self.shape, self.unsure) = (shape, false);
     }
 
-    /// The device is the same; more cannot be found out now.
+    /// Reports that a probe confirmed the device's identity, but could not read its other properties.
     pub const fn handle_same(&mut self) {
         self.unsure = false;
     }
 
-    /// There is no device at all: what waits fails with `cause`, and nothing is sent before there is one.
+    /// Reports that the LUN has no logical unit. Queued requests fail with `cause`, and nothing is sent until
+    /// a probe finds the device.
     pub fn handle_absence(&mut self, cause: Cause) {
         self.unsure = true;
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
@@ -307,14 +316,15 @@ impl Delivery {
         }
     }
 
-    /// Whether it is not known which device it is, until [`Delivery::handle_shape`], [`Delivery::handle_same`] or [`Delivery::handle_up`].
+    /// Whether the device's identity is unconfirmed. Cleared by [`Delivery::handle_shape`],
+    /// [`Delivery::handle_same`] and [`Delivery::handle_up`].
     #[must_use]
     pub const fn is_unsure(&self) -> bool {
         self.unsure
     }
 
-    /// The session is lost. What was sent may still be under way until the next one is there; what surely was not sent is to be told
-    /// before, as [`Ended::NeverSent`].
+    /// Reports the loss of the session. Its commands may keep executing until the next login. Report any that
+    /// are known to be unsent first, as [`Ended::NeverSent`].
     pub fn handle_down(&mut self, reason: Reason, now: Instant) {
         self.reason = reason;
         if self.link == Link::Up {
@@ -344,13 +354,13 @@ impl Delivery {
         self.ask(Occasion::Cut, now);
     }
 
-    /// The command that was handed out last.
+    /// The ID of the most recently issued command.
     #[must_use]
     pub const fn last_command(&self) -> CommandId {
         CommandId(self.next_command)
     }
 
-    /// Asks for the end of what a request has at the target.
+    /// Aborts a request's in-flight commands.
     fn abort_job(&mut self, id: RequestId, now: Instant) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let mut asked = false;
@@ -368,19 +378,20 @@ impl Delivery {
         }
     }
 
-    /// What a flush beside the requests would cover, if there is something to flush. Only while no command is under way.
+    /// The position that a flush sent outside this queue would cover, or `None` if nothing is unflushed.
+    /// Valid only while no command is in flight.
     #[must_use]
     pub fn unflushed(&self) -> Option<u64> {
         self.cache.unflushed().filter(|_| self.shape.geometry.volatile_cache)
     }
 
-    /// Such a flush has succeeded.
+    /// Reports the success of a flush sent outside this queue, with `covers` from [`Delivery::unflushed`].
     pub fn handle_flushed(&mut self, covers: u64) {
         self.retire(covers);
         self.unblock();
     }
 
-    /// What must happen now that it is `now`.
+    /// Processes the timers that have expired by `now`.
     pub fn handle_time(&mut self, now: Instant) {
         while let Some(&(_, id)) = self.deadlines.front().filter(|(at, _)| *at <= now) {
             self.deadlines.pop_front();
@@ -440,7 +451,7 @@ impl Delivery {
         !self.ready.is_empty() || self.wants_internal_jobs()
     }
 
-    /// The next command to send, and how it is named.
+    /// Returns the next command to send, with the name of its request.
     pub fn poll_command(&mut self, now: Instant) -> Option<(CommandId, &'static str, Request)> {
         let most = self.limits.commands.min(COMMANDS_MAX);
         while let Mode::Open(leave) = &self.mode
@@ -503,12 +514,12 @@ impl Delivery {
         None
     }
 
-    /// The next command to abort. It ends by [`Delivery::handle_end`] like any other.
+    /// Returns the next command to abort. Report its end to [`Delivery::handle_end`] as usual.
     pub fn poll_abort(&mut self) -> Option<CommandId> {
         self.aborts.pop_front()
     }
 
-    /// The next request that has ended, and how.
+    /// Returns the next completed request and its result.
     pub fn poll_answer(&mut self) -> Option<(RequestId, Result<Bytes, IoError>)> {
         self.answers.pop_front()
     }
@@ -518,22 +529,22 @@ impl Delivery {
         self.events.pop_front()
     }
 
-    /// Whether the device must be probed again, said once.
+    /// Whether the device must be probed again. Clears the flag.
     pub fn poll_probe(&mut self) -> bool {
         std::mem::take(&mut self.probe_wanted)
     }
 
-    /// Whether the session is of no use any more and must be ended, said once: it does not even abort.
+    /// Whether the session must be dropped because an abort timed out. Clears the flag.
     pub fn poll_give_up(&mut self) -> bool {
         std::mem::take(&mut self.give_up)
     }
 
-    /// There still is no session, and why.
+    /// Records why the latest reconnect attempt failed.
     pub fn handle_no_session(&mut self, reason: Reason) {
         self.reason = reason;
     }
 
-    /// There will not be a session any more: everything is answered with [`Cause::Lost`], now and later.
+    /// Gives up on reconnecting. All current and future requests fail with [`Cause::Lost`].
     pub fn end(&mut self, reason: Reason, now: Instant) {
         self.handle_down(reason, now);
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
@@ -543,7 +554,7 @@ impl Delivery {
         self.mode = Mode::Failing(self.lost());
     }
 
-    /// All requests in the order of their age.
+    /// Rebuilds the ready queue, oldest request first.
     fn queue_all(&mut self) {
         let mut all: Vec<_> = self.jobs.iter().map(|(&id, job)| (job.number, id)).collect();
         all.sort_unstable();
@@ -559,7 +570,7 @@ impl Delivery {
         }
     }
 
-    /// Answers a request that has failed once nothing of it is at the target.
+    /// Completes a failed request once none of its pieces is in flight.
     fn finish_if_over(&mut self, id: RequestId) {
         let Some(job) = self.jobs.get(&id).filter(|job| !job.is_out()) else { return };
         let Some(failure) = &job.failure else { return };
@@ -567,7 +578,7 @@ impl Delivery {
         self.answer(id, Err(error));
     }
 
-    /// Answers a request for which there is no session.
+    /// Fails a request for lack of a session.
     fn answer_lost(&mut self, id: RequestId) {
         let cause = self.lost();
         let Some(job) = self.jobs.get(&id) else { return };
@@ -610,7 +621,7 @@ impl Delivery {
     }
 }
 
-/// What nobody sees: there is a session at first.
+/// Placeholder for `reason`. It is never reported, because the queue starts with a live session.
 #[derive(Debug, thiserror::Error)]
 #[error("no session has been established yet")]
 struct NeverHad;

@@ -1,5 +1,4 @@
-//! What a device tells of besides the end of a command: that it restarted, was reset, became another one, or could not write what it had
-//! answered.
+//! Handles unit attentions and deferred errors: restarts, resets, replaced devices and failed write-back.
 
 use std::num::NonZeroU128;
 use std::time::Instant;
@@ -10,8 +9,10 @@ use super::{CommandId, Delivery, Occasion, keeps};
 use crate::block::io::{Event, Io, is_restart};
 
 impl Delivery {
-    /// Sense data that came with something else than a request's command; of no effect unless it [is news](Sense::is_news). `sent` is
-    /// [`Delivery::last_command`] as it was when that was sent, if it was a command: after a reset it is asked what became of those up to it.
+    /// Handles sense data that did not come with a request's command. Only [unit attentions and deferred
+    /// errors](Sense::is_news) have an effect. If it came with another command, `sent` is
+    /// [`Delivery::last_command`] at the time that command was sent: after a reset, the commands up to it are
+    /// aborted and retried.
     pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
         if sense.deferred {
             self.earlier_failed(sense);
@@ -23,7 +24,7 @@ impl Delivery {
     pub(super) fn attention(&mut self, asc: Asc, on: Option<CommandId>, now: Instant) {
         let restarts = is_restart(asc);
         let resets = [Asc::SCSI_BUS_RESET, Asc::BUS_DEVICE_RESET, Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR];
-        // A LUN that was removed and added begins as after a restart.
+        // A LUN that was removed and added again reports a restart.
         let replaces =
             [Asc::REPORTED_LUNS_CHANGED, Asc::INQUIRY_DATA_CHANGED, Asc::DEVICE_IDENTIFIER_CHANGED];
         let reshapes = [Asc::CAPACITY_DATA_CHANGED, Asc::MODE_PARAMETERS_CHANGED];
@@ -84,7 +85,7 @@ impl Delivery {
         }
     }
 
-    /// An earlier command has failed after it was answered: what was not flushed may be lost.
+    /// Handles a deferred error, after which unflushed writes may be lost.
     pub(super) fn earlier_failed(&mut self, sense: Sense) {
         if matches!(sense.key, SenseKey::NoSense | SenseKey::RecoveredError | SenseKey::Completed) {
             return;
@@ -116,7 +117,7 @@ impl Delivery {
         self.queue_all();
     }
 
-    /// A reset ends tasks without a status (SAM-5 §5.3.3): asks for the end of those that were sent before it was told.
+    /// Aborts the commands sent before `on`, because a reset can end tasks without a status (SAM-5 §5.3.3).
     fn recheck(&mut self, on: CommandId, now: Instant) {
         if !keeps!(self, Recheck) {
             return;

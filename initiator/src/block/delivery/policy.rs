@@ -1,4 +1,4 @@
-//! Who may stop requests, and what is asked of them: a claim has more at stake than each of its requests.
+//! Hooks that let a claim suspend or fail I/O when its reservation may be gone.
 
 use std::fmt;
 use std::time::Instant;
@@ -8,12 +8,12 @@ use lunkeep_common::scsi::Asc;
 use super::Delivery;
 use crate::block::io::Cause;
 
-/// What a policy is asked about.
+/// An event on which the policy is consulted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occasion {
-    /// The session is lost. Nothing is sent before there is another one.
+    /// The session was lost. Nothing is sent until there is a new one.
     Cut,
-    /// There is a session again. Asked before anything is sent over it.
+    /// A new session was established. The policy is consulted before any request uses it.
     Session,
     /// The device reported a unit attention.
     Attention(Asc),
@@ -21,24 +21,25 @@ pub enum Occasion {
     Conflict,
 }
 
-/// What a policy wants.
+/// A policy's decision.
 #[derive(Clone, Debug)]
 pub enum Reaction {
-    /// Nothing but what is always done.
+    /// Continue with the default handling.
     GoOn,
     /// Send nothing until [`Delivery::go_on`](super::Delivery::go_on) is called.
     Hold,
-    /// Answer everything with this until [`Delivery::go_on`](super::Delivery::go_on) is called; what is at the target is aborted.
+    /// Fail all requests with this cause until [`Delivery::go_on`](super::Delivery::go_on) is called.
+    /// Commands in flight are aborted.
     Fail(Cause),
 }
 
-/// Decides for whoever has more at stake than the requests: a claim.
+/// Callback that decides whether I/O continues after an event. Claims use it to check their reservation.
 pub type Policy = Box<dyn FnMut(Occasion) -> Reaction + Send + Sync>;
 
-/// Asked before each command is sent, and must be quick. While it says no nothing is sent.
+/// I/O gate, called before each command. No command is sent while it returns false. It must not block.
 pub type Leave = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// Whether something is sent.
+/// Whether requests are sent, held or failed.
 pub(super) enum Mode {
     Open(Option<Leave>),
     Held,
@@ -56,14 +57,14 @@ impl fmt::Debug for Mode {
 }
 
 impl Delivery {
-    /// Sends nothing from now on.
+    /// Stops sending commands.
     pub fn hold(&mut self) {
         if !matches!(self.mode, Mode::Failing(_)) {
             self.mode = Mode::Held;
         }
     }
 
-    /// Answers everything with `cause` from now on. What is at the target is aborted, and answered when that is done.
+    /// Fails all current and future requests with `cause`. In-flight requests complete once they are aborted.
     pub fn fail(&mut self, cause: Cause, now: Instant) {
         self.stop_replay();
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
@@ -78,13 +79,13 @@ impl Delivery {
         self.mode = Mode::Failing(cause);
     }
 
-    /// Ends [`Delivery::hold`] and [`Delivery::fail`]. Commands are sent while `leave` says so.
+    /// Ends [`Delivery::hold`] and [`Delivery::fail`]. Commands are sent while the gate `leave` returns true.
     pub fn go_on(&mut self, leave: Option<Leave>) {
         self.mode = Mode::Open(leave);
         self.queue_all();
     }
 
-    /// What was submitted is to be done; what comes from now on waits for [`Delivery::admit`].
+    /// Lets the requests submitted so far finish, and holds later ones until [`Delivery::admit`].
     pub fn drain(&mut self) {
         self.admitted = self.admitted.min(self.next_number);
     }
@@ -93,8 +94,7 @@ impl Delivery {
         self.admitted != u64::MAX
     }
 
-    /// Whether everything that [`Delivery::drain`] let through has ended, and what a claim has kept for replay
-    /// is flushed.
+    /// Whether all requests from before [`Delivery::drain`] have completed, and the replay buffer is flushed.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.jobs.values().all(|job| job.number > self.admitted) && !self.has_unflushed_entries()

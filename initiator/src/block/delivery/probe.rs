@@ -1,17 +1,17 @@
-//! Finding out what a device is: a list of commands, one after the other, over any session.
+//! Probes a device's identity and capabilities with a sequence of commands, over any session.
 //!
-//! | command | for |
+//! | Command | Purpose |
 //! |---|---|
-//! | TEST UNIT READY, until it is | unit attentions that a new session is told |
+//! | TEST UNIT READY, until ready | the unit attentions of a new session |
 //! | INQUIRY; pages 00h, 83h, B0h, B2h | device type, identity, limits, provisioning |
 //! | READ CAPACITY(16), else (10) | size |
 //! | MODE SENSE(6), page 08h | write cache, write protection, FUA |
-//! | INQUIRY, page D4h | cache identifier of a Lunkeep target; last, so that it is newer than any unit attention |
+//! | INQUIRY, page D4h | a Lunkeep target's cache identifier; last, so it is newer than any unit attention |
 //!
-//! Of a device that is not ready for long only the identity is found out, before the probe fails.
+//! If the device stays not ready, the probe reads only its identity and then fails.
 //!
-//! Optional commands that the device refuses leave what is usual: a device that does not say whether it has a volatile cache is taken to
-//! have one.
+//! Optional commands that the device rejects leave defaults. For example, a device that does not report its
+//! write cache is assumed to have a volatile one.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU128;
@@ -35,30 +35,30 @@ use crate::iscsi::commands::{
 };
 use crate::limits::{CHUNK_LEN, TRIES_MAX, UNIT_ATTENTIONS_MAX, WRITE_SAME_LEN_MAX};
 
-/// Pause before a device that becomes ready is asked again.
+/// Base delay between retries while the device is busy or becoming ready.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Why a device cannot be used.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProbeError {
-    /// A command that every disk has failed.
+    /// A command that every disk must support has failed.
     #[error("{0}")]
     Command(#[from] CommandError),
-    /// It has no logical unit there, or no disk.
+    /// The LUN has no logical unit, or one that is not a disk.
     #[error("{}: peripheral device type {kind:#04x}", if *kind == 0x1f { "no such LUN" } else { "not a disk" })]
     NotADisk {
         /// PERIPHERAL DEVICE TYPE; 1Fh for no logical unit.
         kind: u8,
     },
-    /// Lengths that cannot be worked with.
+    /// The capacity or block size is unsupported.
     #[error("unsupported geometry: {blocks} blocks of {block_len} bytes")]
     Size {
         /// Number of blocks.
         blocks: u64,
-        /// Bytes of each.
+        /// Block size in bytes.
         block_len: u32,
     },
-    /// It does not become ready, or its unit attentions do not end.
+    /// The device does not become ready, or reports unit attentions endlessly.
     #[error("the device did not become ready: {0}")]
     NotReady(CommandError),
     /// A command was lost or refused by the target.
@@ -70,7 +70,7 @@ pub enum ProbeError {
 }
 
 impl ProbeError {
-    /// Whether a reservation stands against a command of the probe.
+    /// Whether a probe command ended with RESERVATION CONFLICT.
     #[must_use]
     pub const fn is_conflict(&self) -> bool {
         matches!(self, Self::Command(error) if error.is_conflict())
@@ -87,16 +87,16 @@ impl ProbeError {
     }
 }
 
-/// What a probe does next.
+/// The next action of a probe.
 #[derive(Debug)]
 pub enum ProbeStep {
-    /// This command is to be sent.
+    /// Send this command.
     Send(&'static str, Request),
-    /// Nothing before this time.
+    /// Wait until this time.
     Wait(Instant),
-    /// It is over.
+    /// The probe succeeded.
     Done(Box<Shape>),
-    /// It is over, without success.
+    /// The probe failed.
     Failed(ProbeError),
 }
 
@@ -110,7 +110,7 @@ enum Ask {
     Caching,
 }
 
-/// A probe under way. At most one command is out at a time.
+/// A probe in progress. It has at most one command in flight.
 #[derive(Debug)]
 pub struct Probe {
     asks: VecDeque<Ask>,
@@ -118,7 +118,7 @@ pub struct Probe {
     wait: Option<Instant>,
     news: Vec<Sense>,
     failed: Option<ProbeError>,
-    /// It does not become ready by itself.
+    /// The NOT READY error of a device that will not become ready by itself.
     not_ready: Option<CommandError>,
     found: Found,
     /// The result if a reservation hides the capacity. Without it the probe fails then.
@@ -149,7 +149,7 @@ impl Default for Probe {
 }
 
 impl Probe {
-    /// A probe that has not begun.
+    /// Creates a probe.
     #[must_use]
     pub fn new() -> Self {
         let asks = [Ask::Ready, Ask::Inquiry, Ask::Page(vpd::SUPPORTED_PAGES), Ask::Capacity16, Ask::Caching];
@@ -177,7 +177,7 @@ impl Probe {
         Self { found: Found { block_len: 512, ..Found::default() }, ..Self::new() }.shape()
     }
 
-    /// What to do next.
+    /// Returns the next action.
     pub fn poll(&mut self, now: Instant) -> ProbeStep {
         if let Some(error) = self.failed.take() {
             return ProbeStep::Failed(error);
@@ -193,7 +193,7 @@ impl Probe {
         }
     }
 
-    /// The identity of the device, as far as it was found out: [`Geometry::identity`].
+    /// The device's [`Geometry::identity`], or an empty string until it has been read.
     #[must_use]
     pub fn identity(&self) -> &str {
         &self.found.identity
@@ -204,18 +204,18 @@ impl Probe {
         self.found.cache_id
     }
 
-    /// When [`Probe::poll`] has something to send; `None` for now.
+    /// When [`Probe::poll`] will have a command to send, or `None` if there is no delay.
     #[must_use]
     pub const fn wait(&self) -> Option<Instant> {
         self.wait
     }
 
-    /// Unit attentions and deferred errors that were reported since this was asked last, in order.
+    /// Takes the unit attentions and deferred errors seen since the last call, oldest first.
     pub fn take_news(&mut self) -> Vec<Sense> {
         std::mem::take(&mut self.news)
     }
 
-    /// Takes the end of the command.
+    /// Handles the end of the current command.
     pub fn handle(&mut self, ended: Ended, now: Instant) {
         let Some(&ask) = self.asks.front() else { return };
         let Ended::Completed(completion) = ended else {
@@ -241,7 +241,7 @@ impl Probe {
         }
     }
 
-    /// Whether the command is simply sent again.
+    /// Whether the sense data is transient, so that the command is retried.
     fn passes(&mut self, ask: Ask, sense: Option<&Sense>, now: Instant) -> bool {
         match sense {
             Some(sense) if sense.is_news() => {
@@ -398,7 +398,7 @@ impl Found {
     }
 }
 
-/// The best name of the logical unit: NAA before EUI-64 before T10 (SPC-4 §7.8.6).
+/// The logical unit's preferred designator: NAA, then EUI-64, then T10 (SPC-4 §7.8.6).
 fn identity(body: &[u8]) -> Option<String> {
     let hex = |bytes: &[u8]| data_encoding::HEXLOWER.encode(bytes);
     let names = vpd::decode_designations(body);

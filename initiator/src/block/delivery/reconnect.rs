@@ -1,26 +1,28 @@
-//! When to log in again, and where: a state machine without I/O and without a clock.
+//! Decides when and at which portal to reconnect. A state machine without I/O or a clock.
 //!
-//! * After a loss the first try comes when Time2Wait is over (RFC 7143 §13.15), which both sides can agree to be 0 s.
-//! * While there is no session, connections are tried at each portal in turn. The pause between two tries is a sixteenth of the time that
-//!   has passed, from [`ReconnectLimits::pause_min`] to [`ReconnectLimits::pause_max`]: so a network that was gone for a time is noticed
-//!   again after a sixteenth of it, and one that stays away is not flooded. A try that has no answer does not keep the next one from being
-//!   made, since what was sent into a dead network is not answered when it comes back.
-//! * A target that ends sessions as soon as they are there, time after time, is not fought with: most likely another machine logs in
-//!   with the same initiator name and ISID, and each of the two throws the other one out (session reinstatement, RFC 7143 §6.3.5). A target
-//!   that was away in between, because it restarted or the network comes and goes, is waited for.
+//! * The first attempt after a session loss waits for Time2Wait (RFC 7143 §13.15), which may be negotiated to
+//!   0.
+//! * Portals are tried round-robin. The delay is a sixteenth of the outage so far, clamped between
+//!   [`ReconnectLimits::pause_min`] and [`ReconnectLimits::pause_max`]. Recovery is thus noticed quickly, and
+//!   a long outage causes little traffic. A pending attempt does not delay the next one, because packets sent
+//!   during an outage get no reply when it ends.
+//! * Reconnecting stops if the target repeatedly closes sessions right after login. The likely cause is
+//!   another machine with the same initiator name and ISID, so that each login evicts the other's session
+//!   (session reinstatement, RFC 7143 §6.3.5). The count restarts if the target was unreachable in between,
+//!   as in a restart or with a flapping network.
 
 use std::time::{Duration, Instant};
 
-/// Bounds of what is done again.
+/// Backoff and retry limits for reconnecting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReconnectLimits {
-    /// Between two tries at first.
+    /// Initial delay between attempts.
     pub pause_min: Duration,
-    /// Between two tries at last.
+    /// Maximum delay between attempts.
     pub pause_max: Duration,
-    /// A session that the target ends sooner after its login counts as thrown out.
+    /// A session that the target closes within this time of its login counts as evicted.
     pub short_session: Duration,
-    /// So many of them in a row, at a target that could be reached all the time, end everything; 0 for never.
+    /// Give up after this many consecutive evictions by a target that stayed reachable. 0 means never.
     pub short_sessions_max: u32,
 }
 
@@ -35,12 +37,12 @@ impl Default for ReconnectLimits {
     }
 }
 
-/// How a session came to its end.
+/// Describes the loss of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// The target ended it, and nothing that we did or did not do.
+    /// The target closed the session, as opposed to a timeout or a local decision.
     pub by_target: bool,
-    /// What is to be waited before the next login.
+    /// Delay before the next login.
     pub time2wait: Duration,
 }
 
@@ -51,7 +53,7 @@ enum State {
     Stopped,
 }
 
-/// The portals of a target and when each is tried.
+/// The reconnect schedule for a target's portals.
 #[derive(Clone, Debug)]
 pub struct Reconnect {
     limits: ReconnectLimits,
@@ -64,21 +66,21 @@ pub struct Reconnect {
 }
 
 impl Reconnect {
-    /// With no session yet, and as many portals, at least one.
+    /// Starts without a session. `portals` is the number of portals; 0 counts as 1.
     #[must_use]
     pub fn new(limits: ReconnectLimits, portals: usize, now: Instant) -> Self {
         let state = State::Down { since: now, next: now };
         Self { limits, portals: portals.max(1), turn: 0, state, short_sessions: 0, last: 0 }
     }
 
-    /// The portal to try now, by its index.
+    /// Returns the index of the portal to try now, if an attempt is due.
     pub fn poll_try(&mut self, now: Instant) -> Option<usize> {
         let State::Down { since, next } = self.state else { return None };
         if next > now {
             return None;
         }
         let passed = now.saturating_duration_since(since) / 16;
-        // In each turn every portal is tried once.
+        // Divide the delay, so that each portal is tried once within it.
         let share = u32::try_from(self.portals).unwrap_or(u32::MAX);
         let pause = passed.clamp(self.limits.pause_min, self.limits.pause_max) / share;
         self.state = State::Down { since, next: now + pause };
@@ -87,7 +89,7 @@ impl Reconnect {
         Some(portal)
     }
 
-    /// When [`Reconnect::poll_try`] has one.
+    /// When the next attempt is due.
     #[must_use]
     pub const fn poll_time(&self) -> Option<Instant> {
         match self.state {
@@ -96,26 +98,26 @@ impl Reconnect {
         }
     }
 
-    /// Whether it was stopped because sessions did not last.
+    /// Whether reconnecting has stopped after repeated evictions.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.state == State::Stopped
     }
 
-    /// A session is there, at this portal.
+    /// Reports a session established at `portal`.
     pub fn handle_up(&mut self, portal: usize, now: Instant) {
-        // The one that works is tried first the next time.
+        // Try the working portal first next time.
         (self.turn, self.last) = (portal, portal);
         self.state = State::Up { since: now };
     }
 
-    /// The session is lost.
+    /// Reports the loss of the session.
     pub fn handle_loss(&mut self, loss: Loss, now: Instant) {
         let State::Up { since } = self.state else { return };
         let short = loss.by_target && now.saturating_duration_since(since) < self.limits.short_session;
         self.short_sessions = if short { self.short_sessions + 1 } else { 0 };
         if !loss.by_target {
-            // It fell silent: another portal comes first.
+            // The portal stopped responding, so try another one first.
             self.turn = self.turn.wrapping_add(1);
         }
         let next = now + loss.time2wait;
@@ -128,15 +130,15 @@ impl Reconnect {
         self.turn = portal;
     }
 
-    /// A portal could not be reached. If it is that of the last session, it was no other machine that ended it.
+    /// Reports an unreachable portal. If the last session used it, that session's end was not an eviction.
     pub const fn handle_absence(&mut self, portal: usize) {
         if portal == self.last {
             self.short_sessions = 0;
         }
     }
 
-    /// A login failed although the portal answered. Its reason will not pass within moments, so the usual pause is kept. `thrown_out`:
-    /// there was a session, and the target ended it before it was of any use.
+    /// Reports a failed login at a reachable portal, and keeps the minimum delay before the next attempt.
+    /// `thrown_out` means that the target accepted the login but closed the session before it could be used.
     pub fn handle_failure(&mut self, thrown_out: bool, now: Instant) {
         if let State::Down { since, next } = self.state {
             self.state = State::Down { since, next: next.max(now + self.limits.pause_min) };
@@ -159,7 +161,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const BY_TARGET: Loss = Loss { by_target: true, time2wait: Duration::ZERO };
 
-    /// Lost at the time that it gives.
+    /// Returns a schedule whose session was just lost, and the time of the loss.
     fn lost(portals: usize, loss: Loss) -> (Reconnect, Instant) {
         let now = Instant::now();
         let mut reconnect = Reconnect::new(ReconnectLimits::default(), portals, now);
@@ -169,7 +171,7 @@ mod tests {
         (reconnect, lost)
     }
 
-    /// When it tries, up to `end`.
+    /// The time and portal of each attempt up to `end`.
     fn tries(mut reconnect: Reconnect, end: Instant) -> Vec<(Instant, usize)> {
         let mut all = Vec::new();
         while let Some(at) = reconnect.poll_time().filter(|&at| at <= end) {
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_comes_back_is_tried_within_a_sixteenth_of_its_absence() {
+    fn delay_is_sixteenth_of_outage() {
         let (reconnect, lost) = lost(1, BY_TARGET);
         let tries = tries(reconnect, lost + MS * 120_000);
         assert_eq!(tries[0].0, lost, "at once");
@@ -190,13 +192,13 @@ mod tests {
             let most = (MS * away / 16).clamp(MS * 5, MS * 1000);
             assert!(next - back <= most, "away {away} ms: {:?}", next - back);
         }
-        // After a cut of one second well within the tenth of a second.
+        // After a one-second outage, the next attempt comes within 63 ms.
         let next = tries.iter().find(|(at, _)| *at >= lost + MS * 1000).unwrap().0;
         assert!(next - lost <= MS * 1063);
     }
 
     #[test]
-    fn a_target_that_stays_away_is_not_flooded() {
+    fn long_outage_limits_attempts() {
         let (reconnect, lost) = lost(1, BY_TARGET);
         let count = |seconds: u32| tries(reconnect.clone(), lost + MS * 1000 * seconds).len();
         assert!(count(1) < 80, "{}", count(1));
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn portals_are_tried_in_turn_and_first_the_one_that_worked() {
+    fn round_robin_starts_at_last_portal() {
         let now = Instant::now();
         let mut reconnect = Reconnect::new(ReconnectLimits::default(), 3, now);
         reconnect.handle_up(1, now);
@@ -214,13 +216,13 @@ mod tests {
     }
 
     #[test]
-    fn time2wait_is_waited_for_and_then_there_is_a_try_at_once() {
+    fn first_attempt_waits_for_time2wait() {
         let (reconnect, lost) = lost(1, Loss { by_target: true, time2wait: MS * 2000 });
         assert_eq!(tries(reconnect, lost + MS * 2004), [(lost + MS * 2000, 0)]);
     }
 
     #[test]
-    fn sessions_that_the_target_ends_at_once_stop_it_and_others_do_not() {
+    fn only_repeated_evictions_stop_reconnecting() {
         let limits = ReconnectLimits::default();
         let sessions = |length: Duration, loss: Loss| {
             let mut now = Instant::now();

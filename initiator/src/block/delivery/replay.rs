@@ -285,7 +285,7 @@ impl Delivery {
             vec![Io::Flush]
         };
         for io in requests {
-            // Submitters count upwards.
+            // Internal IDs count down from the maximum, because submitters count up.
             self.next_number += 1;
             let id = RequestId(u64::MAX - self.next_number);
             let mut job = Job::new(io, 0, now + self.limits.request);

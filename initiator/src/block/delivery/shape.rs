@@ -1,4 +1,4 @@
-//! What a device can do, and how a request is cut into commands for it.
+//! Device capabilities, and the splitting of requests into commands that fit them.
 
 use std::ops::Range;
 
@@ -12,28 +12,28 @@ use crate::block::io::{Cause, Geometry, Io};
 use crate::iscsi::commands::{CommandError, Operation, Read, Request, SynchronizeCache, Transfer, Write};
 use crate::limits::{CHUNK_LEN, REQUEST_LEN_MAX, UNMAP_DESCRIPTORS_MAX};
 
-/// What a device can do, as its [`probe`](super::Probe) found.
+/// A device's capabilities, as found by a [`Probe`](super::Probe).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shape {
-    /// What users of the device see.
+    /// The properties visible to users of the device.
     pub geometry: Geometry,
-    /// Most blocks of one READ or WRITE.
+    /// Maximum blocks per READ or WRITE.
     pub blocks_max: u32,
-    /// Most blocks of one UNMAP.
+    /// Maximum blocks per UNMAP.
     pub unmap_blocks_max: u32,
-    /// Most descriptors of one UNMAP.
+    /// Maximum descriptors per UNMAP.
     pub unmap_descriptors_max: u32,
-    /// WRITE SAME(16) is worth a try.
+    /// Try WRITE SAME(16) for zeroing. Cleared if the device rejects it.
     pub write_same: bool,
-    /// WRITE SAME(16) with UNMAP releases space, and what it releases reads as zero.
+    /// WRITE SAME(16) with UNMAP deallocates blocks, and they then read as zero.
     pub write_same_unmap: bool,
-    /// Most blocks of one WRITE SAME.
+    /// Maximum blocks per WRITE SAME.
     pub write_same_blocks_max: u32,
-    /// FUA is honoured (DPOFUA); without it a SYNCHRONIZE CACHE follows.
+    /// The device supports FUA (DPOFUA). Otherwise durable writes are followed by SYNCHRONIZE CACHE.
     pub force_unit_access: bool,
 }
 
-/// One command's share of a request.
+/// The part of a request that one command carries.
 #[derive(Clone, Debug)]
 pub(super) enum Piece {
     Read { lba: u64, blocks: u32 },
@@ -47,10 +47,10 @@ pub(super) enum Piece {
 static ZEROES: [u8; CHUNK_LEN as usize] = [0; CHUNK_LEN as usize];
 
 impl Piece {
-    /// The command.
+    /// Builds the SCSI command.
     ///
     /// # Errors
-    /// A value that its CDB has no room for.
+    /// Fails if a value does not fit its CDB field.
     pub(super) fn request(&self, block_len: u32) -> Result<Request, CommandError> {
         match self {
             Self::Read { lba, blocks } => {
@@ -97,7 +97,7 @@ impl Piece {
         )
     }
 
-    /// Bytes that the command must bring.
+    /// Number of bytes that a read of this piece must return.
     pub(super) fn read_len(&self, block_len: u32) -> usize {
         match self {
             Self::Read { blocks, .. } => *blocks as usize * block_len as usize,
@@ -107,19 +107,19 @@ impl Piece {
     }
 }
 
-/// Where the cutting of a request has got to.
+/// Progress in splitting a request into pieces.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cut {
-    /// Bytes that are cut off already; of UNMAP within the range `range`.
+    /// Bytes consumed so far. For UNMAP, this counts within the range at index `range`.
     at: u64,
     range: usize,
     all: bool,
-    /// WRITE SAME is no good: zeroes are written as data from here on.
+    /// The device rejected WRITE SAME, so zeroes are written as ordinary data.
     pub(super) plain_zeroes: bool,
 }
 
 impl Cut {
-    /// Begins anew.
+    /// Restarts from the beginning of the request.
     pub(super) fn rewind(&mut self) {
         (self.at, self.range, self.all) = (0, 0, false);
     }
@@ -128,7 +128,7 @@ impl Cut {
         self.all
     }
 
-    /// The next piece, and where its bytes stand in the request.
+    /// Returns the next piece and its byte offset within the request.
     pub(super) fn next(&mut self, io: &Io, shape: &Shape) -> Option<(u64, Piece)> {
         if self.all {
             return None;
@@ -220,10 +220,11 @@ pub(super) fn check_with_metadata(io: &Io, geometry: &Geometry) -> Result<(), Ca
     }
 }
 
-/// Whether the device can be asked for this at all.
+/// Validates a request against a device's geometry.
 ///
 /// # Errors
-/// [`Cause::Request`], [`Cause::ReadOnly`], [`Cause::NotSupported`].
+/// [`Cause::Request`] for an invalid range or length, [`Cause::ReadOnly`] for a write to a read-only device,
+/// and [`Cause::NotSupported`] if the device lacks the command.
 pub fn check(io: &Io, geometry: &Geometry) -> Result<(), Cause> {
     let range = |offset: u64, len: u64| {
         let block = u64::from(geometry.block_len.max(1));

@@ -1,17 +1,16 @@
-//! What the end of a command means for the request that it was sent for: one table.
+//! Maps the end of a command to its effect on the request.
 //!
-//! | end | means |
-//! |---|---|
-//! | GOOD, RECOVERED ERROR | done |
-//! | BUSY, TASK SET FULL, NOT READY that passes (04/01, 04/04, 04/0A, 04/1B) | not executed; again after a pause |
-//! | UNIT ATTENTION | not executed (SAM-5 §5.14); again, unless the policy says otherwise |
-//! | ABORTED COMMAND, TASK ABORTED, gone without a status | any part may be done; again |
-//! | never sent, rejected | not executed; again |
-//! | a deferred error | not executed (SPC-4 §4.5.5); again |
-//! | RESERVATION CONFLICT | not executed; the caller is told |
-//! | MISCOMPARE | not executed; the caller is told |
-//! | ILLEGAL REQUEST, WRITE PROTECTED, NOT READY otherwise | not executed; the caller is told |
-//! | anything else | any part may be done; the caller is told |
+//! | End of the command | Executed | Action |
+//! |---|---|---|
+//! | GOOD, RECOVERED ERROR | yes | complete |
+//! | BUSY, TASK SET FULL, transient NOT READY (04/01, 04/04, 04/0A, 04/1B) | no | retry after a delay |
+//! | UNIT ATTENTION | no (SAM-5 §5.14) | retry, unless the policy objects |
+//! | ABORTED COMMAND, TASK ABORTED, ended without a status | possibly in part | retry |
+//! | never sent, rejected | no | retry |
+//! | a deferred error | no (SPC-4 §4.5.5) | retry |
+//! | RESERVATION CONFLICT, MISCOMPARE | no | fail |
+//! | ILLEGAL REQUEST, WRITE PROTECTED, other NOT READY | no | fail |
+//! | anything else | possibly in part | fail |
 
 use bytes::Bytes;
 use lunkeep_common::pdu::scsi_response::Residual;
@@ -21,21 +20,21 @@ use super::shape::Piece;
 use crate::block::io::Cause;
 use crate::iscsi::commands::Completion;
 
-/// How a command ended, whatever carried it.
+/// How a command ended, independent of the transport.
 #[derive(Clone, Debug)]
 pub enum Ended {
     /// With a SCSI status.
     Completed(Completion),
     /// It was never sent.
     NeverSent,
-    /// The target has it no more and no status came: any part of it may have been done.
+    /// The task ended at the target without a status. Any part of it may have executed.
     Gone,
-    /// The target would not process it, and nothing of it was done.
+    /// The target rejected it without executing it.
     Refused,
 }
 
 impl Ended {
-    /// The error of an earlier command, if that is what it ended with.
+    /// The deferred error that the command reported, if any.
     pub(super) fn deferred_error(&self) -> Option<Sense> {
         match self {
             Self::Completed(completion) => completion.decoded_sense().filter(|sense| sense.deferred),
@@ -44,22 +43,21 @@ impl Ended {
     }
 }
 
-/// What follows from that.
+/// The action to take when a command has ended.
 #[derive(Debug)]
 pub(super) enum Verdict {
     Done(Bytes),
-    /// To be sent again.
+    /// Retry the command.
     Again {
-        /// When, and how often.
         pace: Pace,
-        /// Some of it may have been done.
+        /// The command may have executed in part.
         maybe_done: bool,
-        /// What is told when it was tried often enough.
+        /// The error to report when the retries are exhausted.
         cause: Cause,
     },
-    /// To be sent again after a unit attention.
+    /// Handle a unit attention, then retry.
     Attention(Asc),
-    /// The device has no WRITE SAME that does this.
+    /// The device does not support this form of WRITE SAME.
     NoWriteSame,
     Failed {
         cause: Cause,
@@ -67,21 +65,21 @@ pub(super) enum Verdict {
     },
 }
 
-/// How something is tried again.
+/// Retry timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pace {
     /// At once, a limited number of times.
     AtOnce,
     /// After a pause, a limited number of times.
     Limited,
-    /// After a pause, for as long as the request has time.
+    /// After a pause, until the request's deadline.
     Lasting,
 }
 
-/// ASCs of NOT READY that pass by themselves: becoming ready, format, asymmetric access state transition, sanitize.
+/// Transient NOT READY codes: becoming ready, format, asymmetric access state transition, and sanitize.
 const PASSING: [(u8, u8); 4] = [(0x04, 0x01), (0x04, 0x04), (0x04, 0x0a), (0x04, 0x1b)];
 
-/// The verdict on a command for `piece` that should bring `read_len` bytes.
+/// Classifies the end of a command for `piece`, which should return `read_len` bytes.
 pub(super) fn judge(piece: &Piece, read_len: usize, ended: Ended) -> Verdict {
     let completion = match ended {
         Ended::Completed(completion) => completion,
@@ -140,7 +138,7 @@ fn checked(piece: &Piece, read_len: usize, sense: Sense, completion: Completion)
     }
 }
 
-/// GOOD with less data than asked for, or with data that was not taken, is not good.
+/// Treats a short read or any residual as a failure, even with GOOD status.
 fn whole(read_len: usize, completion: Completion, cause: impl FnOnce() -> Cause) -> Verdict {
     let taken = matches!(completion.residual, Residual::None);
     if completion.data.len() == read_len && taken {

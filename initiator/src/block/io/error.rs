@@ -1,67 +1,67 @@
-//! How a request fails, and what is then known of it.
+//! Request errors, and what they imply about the data.
 
 use std::error::Error;
 use std::sync::Arc;
 
 use lunkeep_common::scsi::{Asc, Sense, Status};
 
-/// What is known of a request that failed.
+/// Whether a failed request may have changed the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It changed nothing and will not: it may be sent again as if it had never been.
+    /// The request changed nothing and never will. It is safe to retry.
     NotDone,
-    /// Any part of it may have been done. It is no longer under way unless the cause is [`Cause::Lost`]. A write may be sent again only
-    /// if nothing newer was written to its blocks since.
+    /// Any part of the request may have executed. It is no longer in flight, unless the cause is
+    /// [`Cause::Lost`]. Retry a write only if nothing newer has been written to its blocks.
     Unknown,
 }
 
 /// Why a request failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Cause {
-    /// A range beyond the end, or that is not whole blocks, or is too long. At fault: the caller.
+    /// The caller's range is out of bounds, unaligned or too long.
     #[error("{0}")]
     Request(String),
-    /// The device takes no writes. At fault: the caller.
+    /// The device is write-protected.
     #[error("the device is write-protected")]
     ReadOnly,
-    /// The device has no such command. At fault: the caller, who can see it in the geometry.
+    /// The device does not support the command. [`Geometry`](super::Geometry) shows which ones it does.
     #[error("the device does not support this request")]
     NotSupported,
-    /// What was compared differs, `offset` bytes into the request where the device tells it.
+    /// A compare and write found different data.
     #[error("the data differs from what was expected")]
     Miscompare {
-        /// Where.
+        /// Byte offset of the difference within the request, if the device reports it.
         offset: Option<u64>,
     },
-    /// A reservation of somebody else stands against the request.
+    /// Another initiator's reservation forbids the request.
     #[error("another node holds a reservation (RESERVATION CONFLICT)")]
     ReservationConflict,
-    /// The device restarted or could not write, and what was answered before that and not flushed may be lost. Said once, by the
-    /// first flush after it whose answer is waited for; write again what must be there, then flush.
+    /// The device restarted or failed a write-back, so acknowledged but unflushed writes may be lost.
+    /// Reported once, by the first later flush whose result is awaited. Rewrite the data, then flush again.
     #[error("the device restarted or failed to write; writes since the last flush may be lost")]
     CacheLost,
-    /// The answer of a compare and write was lost with the session, and what its place holds now is neither what was expected nor what
-    /// was to be written.
+    /// The response to a compare and write was lost with the session, and its blocks now hold neither the
+    /// expected data nor the new data.
     #[error("response lost; outcome unknown")]
     InDoubt,
-    /// The claim under which the request was made is gone.
+    /// The claim that covered the request was lost.
     #[error("the claim is lost: {0}")]
     ClaimLost(String),
-    /// The device refused it in another way.
+    /// The device returned another error.
     #[error("the device returned {status:?}{}", sense.as_ref().map_or_else(String::new, |sense| format!(": {sense}")))]
     Device {
-        /// The status.
+        /// The SCSI status.
         status: Status,
-        /// Why.
+        /// The sense data, if any.
         sense: Option<Sense>,
     },
-    /// No answer before the request's deadline; it was aborted.
+    /// The request timed out and was aborted.
     #[error("the request timed out")]
     Deadline,
-    /// No path to the target is left, for longer than is waited for one.
+    /// No path to the target was available within the path timeout.
     #[error("no path to the device: {0}")]
     Lost(#[source] Arc<dyn Error + Send + Sync>),
-    /// The host could not do it to the file that is the device.
+    /// I/O on the backing file failed.
     #[error("{0}")]
     Host(#[source] Arc<std::io::Error>),
     /// The device was closed.
@@ -70,7 +70,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// What the device gave as its reason.
+    /// The additional sense code, if the device returned one.
     pub(crate) fn asc(&self) -> Option<Asc> {
         match self {
             Self::Device { sense: Some(sense), .. } => Some(sense.asc),
@@ -79,14 +79,14 @@ impl Cause {
     }
 }
 
-/// A request that failed.
+/// The error of a failed request.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{request}: {cause}{}", match outcome { Outcome::NotDone => "", Outcome::Unknown => "; it may have been partly executed" })]
 pub struct IoError {
-    /// The request, for messages.
+    /// The request's name, for messages.
     pub request: &'static str,
-    /// What is known of it.
+    /// Whether it may have changed the device.
     pub outcome: Outcome,
-    /// Why.
+    /// Why it failed.
     pub cause: Cause,
 }

@@ -1,5 +1,4 @@
-//! What is asked of a block device, how it ends, and what such a device is: the vocabulary of [`block`](crate::block) and of the
-//! state machines below it. Values only.
+//! Requests, errors, geometry and events: the data types of [`block`](crate::block) and its state machines.
 
 mod error;
 
@@ -11,57 +10,57 @@ use lunkeep_common::scsi::{Asc, Sense};
 
 pub use error::{Cause, IoError, Outcome};
 
-/// What is asked of a block device. Offsets and lengths are bytes, and multiples of [`Geometry::block_len`].
+/// A block device request. Offsets and lengths are in bytes, and multiples of [`Geometry::block_len`].
 #[derive(Clone, PartialEq, Eq)]
 pub enum Io {
-    /// Reads; the answer has `len` bytes.
+    /// Reads exactly `len` bytes.
     Read {
-        /// Where it begins.
+        /// Start offset.
         offset: u64,
-        /// Bytes.
+        /// Length.
         len: u64,
     },
-    /// Writes.
+    /// Writes data.
     Write {
-        /// Where it begins.
+        /// Start offset.
         offset: u64,
-        /// What is written.
+        /// The data to write.
         data: Bytes,
-        /// Answered only when it is on stable storage.
+        /// Complete only once the data is on stable storage.
         force_unit_access: bool,
     },
-    /// Everything that was answered before this was submitted is on stable storage when it is answered.
+    /// Puts all writes that completed before this request was submitted on stable storage.
     Flush,
-    /// The ranges' data is of no use any more; what they read as is then [`Geometry::unmapped_reads_zero`].
+    /// Discards the ranges' data. They then read as zero if [`Geometry::unmapped_reads_zero`] is set.
     Unmap {
-        /// The ranges.
+        /// The byte ranges to discard.
         ranges: Vec<Range<u64>>,
     },
     /// Writes zero bytes.
     WriteZeroes {
-        /// Where they begin.
+        /// Start offset.
         offset: u64,
-        /// Bytes.
+        /// Length.
         len: u64,
-        /// The device may release the space where it then reads as zero.
+        /// Allow the device to deallocate the range, provided that it then reads as zero.
         may_unmap: bool,
-        /// Answered only when they are on stable storage.
+        /// Complete only once the zeroes are on stable storage.
         force_unit_access: bool,
     },
-    /// Writes `data` if the place holds `expected`, as one step; [`Cause::Miscompare`] if not. Both are of the same length. Answered only
-    /// when it is on stable storage.
+    /// Atomically writes `data` if the range holds `expected`, and else fails with [`Cause::Miscompare`].
+    /// Both must have the same length. Completes only once the data is on stable storage.
     CompareAndWrite {
-        /// Where both begin.
+        /// Start offset.
         offset: u64,
-        /// What must be there.
+        /// The data that the range must hold.
         expected: Bytes,
-        /// What is there afterwards.
+        /// The data to write.
         data: Bytes,
     },
 }
 
 impl Io {
-    /// Its name in messages.
+    /// The request's name, for messages.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -80,7 +79,7 @@ impl Io {
         !matches!(self, Self::Read { .. } | Self::Flush)
     }
 
-    /// The bytes that it can change.
+    /// The byte ranges that it can change.
     #[must_use]
     pub fn changes(&self) -> Vec<Range<u64>> {
         let one = |offset: u64, len: u64| std::iter::once(offset..offset.saturating_add(len)).collect();
@@ -94,7 +93,7 @@ impl Io {
         }
     }
 
-    /// Whether it is on stable storage when it is answered.
+    /// Whether its data is on stable storage when it completes.
     #[must_use]
     pub const fn is_durable(&self) -> bool {
         match self {
@@ -107,20 +106,20 @@ impl Io {
     }
 }
 
-/// Whether a unit attention tells that what was not flushed may be gone: with the volatile cache of a device that restarted, or with a medium.
+/// Whether a unit attention reports a restart or a medium change, after which unflushed writes may be lost.
 #[must_use]
 pub fn is_restart(asc: Asc) -> bool {
     let restarts = [Asc::POWER_ON_RESET, Asc::POWER_ON, Asc::DEVICE_INTERNAL_RESET];
     restarts.contains(&asc) || asc == Asc::MEDIUM_MAY_HAVE_CHANGED
 }
 
-/// Whether two requests can change the same bytes, by [`Io::changes`] of each.
+/// Whether two lists of ranges, as returned by [`Io::changes`], overlap.
 #[must_use]
 pub fn overlap(a: &[Range<u64>], b: &[Range<u64>]) -> bool {
     a.iter().any(|a| b.iter().any(|b| a.start < b.end && b.start < a.end))
 }
 
-/// Without the data, which may be long and is nobody's business.
+/// Omits the data, which may be large or confidential.
 impl fmt::Debug for Io {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -136,70 +135,74 @@ impl fmt::Debug for Io {
     }
 }
 
-/// What a device is.
+/// A device's size, capabilities and identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// Size in bytes.
     pub size: u64,
-    /// Bytes of a logical block, the unit of offsets and lengths.
+    /// Logical block size in bytes. Offsets and lengths must be multiples of it.
     pub block_len: u32,
-    /// Bytes of a physical block: shorter writes may cost the device a read.
+    /// Physical block size in bytes. Smaller writes may cause a read-modify-write.
     pub physical_block_len: u32,
-    /// Longest data of one request in bytes; longer ones are split by the provider, and are then not one step.
+    /// Maximum bytes per command. Longer requests are split, and are then not atomic.
     pub transfer_len_max: u64,
     /// Writes are refused.
     pub read_only: bool,
     /// [`Io::Unmap`] releases space.
     pub unmap: bool,
-    /// What was unmapped reads as zero (LBPRZ).
+    /// Unmapped blocks read as zero (LBPRZ).
     pub unmapped_reads_zero: bool,
-    /// Bytes that [`Io::CompareAndWrite`] may have; 0 when the device has no COMPARE AND WRITE.
+    /// Maximum length of [`Io::CompareAndWrite`] in bytes, or 0 if the device lacks COMPARE AND WRITE.
     pub compare_and_write_len_max: u32,
-    /// What is answered is on stable storage only after a flush (WCE).
+    /// Completed writes are durable only after a flush (WCE).
     pub volatile_cache: bool,
-    /// The unit's identity (VPD page 83h designator of the logical unit, as `naa.…`, `eui.…` or `t10.…`); the same over every path.
+    /// The logical unit's designator from VPD page 83h, as `naa.…`, `eui.…` or `t10.…`. It is the same on
+    /// every path.
     pub identity: String,
 }
 
-/// What happened to a device besides the answers to requests.
+/// An asynchronous notification from a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// It has another size or other limits now; [`BlockDevice::geometry`](crate::block::BlockDevice::geometry) tells.
+    /// The size or limits changed. See [`BlockDevice::geometry`](crate::block::BlockDevice::geometry).
     Geometry,
-    /// A path to it is gone; requests go over another or wait.
+    /// A path was lost. Requests use another one, or wait.
     PathLost {
         /// The portal, or another name of the path.
         path: String,
-        /// Why.
+        /// Why it was lost.
         reason: String,
     },
-    /// A path is in use (again).
+    /// A path came up.
     PathUp {
         /// The portal, or another name of the path.
         path: String,
     },
-    /// Another logical unit is in its place. Requests wait for the old one as they do for a path.
+    /// A different logical unit is behind the LUN. Requests wait for the original, as they do for a lost
+    /// path.
     Replaced {
-        /// Which, and where.
+        /// Names the unit that was found, and the portal.
         reason: String,
     },
-    /// All that was written is on stable storage: the target has asked for a logout, and it was flushed before.
+    /// All writes were flushed before a logout.
     Flushed,
-    /// The target was logged in to and does not have it any more. That has ended what was under way there. Told of one of several paths only.
+    /// A login found the LUN missing, and terminated its outstanding commands. Reported only for the paths of
+    /// a multipath device.
     Absent,
-    /// It could not write what it had answered (a deferred error). The next flush fails if that was not flushed.
+    /// The device failed to store an acknowledged write (a deferred error). The next flush fails if any
+    /// writes were unflushed.
     WriteLost {
-        /// What the device says of it.
+        /// The device's sense data.
         sense: Sense,
     },
-    /// A unit attention that no other event tells.
+    /// A unit attention that no other event covers.
     UnitAttention {
         /// Additional sense code and qualifier.
         asc: Asc,
     },
-    /// Nothing will be done any more, and why.
+    /// The device has failed permanently.
     Dead {
-        /// Why.
+        /// Why it failed.
         reason: String,
     },
 }

@@ -1,4 +1,4 @@
-//! What a LUN is opened with, and why it cannot be.
+//! Options and errors for opening a LUN.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use crate::block::delivery::{Limits, Policy, ProbeError, ReconnectLimits};
 use crate::iscsi::engine::state::Slot;
 use crate::iscsi::engine::{Config, Error};
 
-/// What [`Lun::open`](super::Lun::open) needs.
+/// Options for [`Lun::open`](super::Lun::open).
 pub struct LunConfig {
-    /// Who we are and how we log in.
+    /// Initiator identity and login settings.
     pub engine: Config,
-    /// The path slot that the identity is of, kept for as long as the LUN is open.
+    /// The path slot of that identity. It stays locked while the LUN is open.
     pub slot: Option<Slot>,
     /// Portals of the target, at least one. A claim uses all of them; a plain LUN only those of its first session's portal group.
     pub portals: Vec<TargetAddress>,
@@ -22,19 +22,19 @@ pub struct LunConfig {
     pub target: IscsiName,
     /// The logical unit.
     pub lun: LunNumber,
-    /// The identity that the unit must have, as [`Geometry::identity`](crate::block::Geometry::identity) writes it. Without it the one
-    /// that is found first counts.
+    /// The required [`Geometry::identity`](crate::block::Geometry::identity) of the logical unit. Defaults to
+    /// the identity found at the first login.
     pub identity: Option<String>,
-    /// How long requests wait for what.
+    /// Timeouts and queue depth.
     pub limits: Limits,
-    /// How a session is renewed.
+    /// Reconnect backoff and limits.
     pub reconnect: ReconnectLimits,
-    /// Asked from the beginning.
+    /// The initial policy.
     pub policy: Option<Policy>,
 }
 
 impl LunConfig {
-    /// With one portal and the usual limits.
+    /// Creates options with one portal and default limits.
     #[must_use]
     pub fn new(engine: Config, portal: TargetAddress, target: IscsiName, lun: LunNumber) -> Self {
         Self {
@@ -63,7 +63,7 @@ impl std::fmt::Debug for LunConfig {
 /// Why a LUN has no session.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum OpenError {
-    /// No portal was given. At fault: the caller.
+    /// The configuration lists no portal.
     #[error("no portal was given for {0}")]
     NoPortal(IscsiName),
     /// Connection or login failed.
@@ -76,10 +76,11 @@ pub enum OpenError {
         lun: LunNumber,
         /// The portal.
         portal: TargetAddress,
-        /// Why.
+        /// Why the probe failed.
         error: Arc<ProbeError>,
     },
-    /// The portal is not of the group that the first session was of: tasks of that session would not be ended by a login here.
+    /// The portal is in a different group from the first session, so a login there would not terminate that
+    /// session's tasks.
     #[error(
         "{portal} is in target portal group {found:?}, but the LUN is used through group {wanted:?}; open it once for each group"
     )]
@@ -88,25 +89,25 @@ pub enum OpenError {
         portal: TargetAddress,
         /// Its group.
         found: Option<PortalGroupTag>,
-        /// Of the first session.
+        /// The first session's group.
         wanted: Option<PortalGroupTag>,
     },
-    /// Another logical unit is there.
+    /// A different logical unit is behind the LUN.
     #[error("LUN {lun} at {portal} is {found:?}, expected {wanted:?}; no I/O is sent to it")]
     Identity {
         /// The logical unit number.
         lun: LunNumber,
         /// The portal.
         portal: TargetAddress,
-        /// What is there.
+        /// The identity that was found.
         found: String,
-        /// What should be.
+        /// The expected identity.
         wanted: String,
     },
-    /// The session was there, and gone before the device had said what it is.
+    /// The session was lost after login, before the probe finished.
     #[error("the session was lost right after its login: {0}")]
     Short(Error),
-    /// This process has a session of this initiator port there already.
+    /// This process already has a session of this initiator port at the portal group.
     #[error(
         "this process already uses the same initiator name and ISID at target portal group {group:?}; give each LUN its own path slot"
     )]
@@ -120,10 +121,10 @@ pub enum OpenError {
         /// The logical unit.
         lun: LunNumber,
     },
-    /// A LUN with a policy shares its session with nobody.
+    /// A LUN with a policy cannot share its session.
     #[error("LUN {lun} is claimed and needs its own session; open the other LUN with another path slot")]
     Alone {
-        /// The one that is alone.
+        /// The LUN that has the policy.
         lun: LunNumber,
     },
     /// The target ended sessions right after their logins.
@@ -132,9 +133,9 @@ pub enum OpenError {
          name and ISID (was the state directory copied?); giving up"
     )]
     ThrownOut {
-        /// The target.
+        /// The target's name.
         target: IscsiName,
-        /// How many.
+        /// Number of consecutive sessions that it closed.
         count: u32,
     },
 }

@@ -1,4 +1,4 @@
-//! What blocks of a LUN hold, by GET LBA STATUS.
+//! Allocation status of a LUN's blocks, from GET LBA STATUS.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use crate::iscsi::commands::GetLbaStatus;
 use crate::iscsi::engine::Error;
 use crate::limits::UNIT_ATTENTIONS_MAX;
 
-/// Asks; a question that is not answered is answered with "data", which is never wrong.
+/// Queries the extents of `range`. On any failure it reports the whole range as data, which is always safe.
 pub(super) async fn ask(lun: &Lun, range: Range<u64>, block_len: u32) -> Vec<Extent> {
     let block_len = u64::from(block_len.max(1));
     let lba = range.start / block_len;
@@ -35,7 +35,7 @@ fn all_data(range: &Range<u64>) -> Vec<Extent> {
     vec![Extent { len: range.end.saturating_sub(range.start), kind: ExtentKind::Data }]
 }
 
-/// Descriptors follow each other from the block that was asked for (SBC-3 §5.4.2.1); from the first one that does not, nothing is known.
+/// Descriptors must be contiguous from the requested LBA (SBC-3 §5.4.2.1). Those after a gap are ignored.
 fn extents(mut lba: u64, told: &[LbaStatus], block_len: u64, range: &Range<u64>) -> Vec<Extent> {
     let mut found = Vec::new();
     for status in told {
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_follows_without_a_gap_is_believed() {
+    fn descriptors_after_gap_are_ignored() {
         let of = |lba, blocks, status| LbaStatus { lba, blocks, status };
         let (mapped, gone) = (ProvisioningStatus::Mapped, ProvisioningStatus::Deallocated);
         let range = 4096..8192;

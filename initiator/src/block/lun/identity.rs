@@ -1,7 +1,7 @@
-//! Within one process: which initiator ports are in use at which target portal groups.
+//! Tracks which initiator ports this process uses at which target portal groups.
 //!
-//! Two sessions of one port at one group end each other, time after time. Between processes the lock of a path slot keeps that from
-//! happening (`engine::state`); this does it between the LUNs of one process.
+//! Two sessions of one port at one group would keep evicting each other. The path slot's lock
+//! (`engine::state`) prevents that between processes, and this module prevents it within one.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
@@ -19,7 +19,7 @@ type Port = (IscsiName, [u8; 6], IscsiName, Option<PortalGroupTag>);
 pub(super) struct PortInUse(Port);
 
 impl PortInUse {
-    /// `None` when it is in use already.
+    /// Marks the port as used. Returns `None` if it already is.
     pub(super) fn take(
         identity: &Identity,
         target: &IscsiName,

@@ -1,22 +1,24 @@
-//! LUNs over one target portal group: the session is renewed after every cut, as the same initiator port, and requests get through.
+//! LUNs behind one target portal group. After a disconnect, the same initiator port logs in again and
+//! requests are retried.
 //!
-//! One task owns everything: the session, which it drives in place, the state machine over logins,
-//! [`Reconnect`](crate::block::delivery::Reconnect), and for each LUN a `Unit` with that over its requests, [`Delivery`](crate::block::delivery::Delivery).
+//! One task owns the session, which it drives directly, the [`Reconnect`](crate::block::delivery::Reconnect)
+//! schedule, and one `Unit` per LUN with its retry queue, [`Delivery`](crate::block::delivery::Delivery).
 //! Most sessions have one LUN; [`Lun::beside`] opens more of the same target.
 //!
 //! ```text
-//! Lun (handles) --letters--> task { Unit { Delivery }... <-> session (engine::Direct) } <--TCP--> target
-//!                                 { Reconnect -> dials, one login at a time }
+//! Lun (handles) --messages--> task { Unit { Delivery }... <-> session (engine::Direct) } <--TCP--> target
+//!                                  { Reconnect -> dials, one login at a time }
 //! ```
 //!
-//! * A LUN is used over a new session only after a [`Probe`](crate::block::delivery::Probe) has found the same logical unit behind it. One that does
-//!   not answer keeps the others from nothing.
-//! * All sessions are of one target portal group, so that each login ends the tasks of the session before (RFC 7143 §6.3.5). A portal
-//!   of another group is used only by claims, which fence the session before (`roaming`).
-//! * LUNs of one session take turns with their commands, and share its end: one that does not even abort ends the session for all, and
-//!   requests of the others are sent again as after any cut. So a LUN with a [`Policy`], which a claim has, has its session for itself.
-//! * Nothing is ever registered or reserved here. What a claim needs is a policy, asked before anything is sent over a new session,
-//!   and [`Lun::run`], which sends one command once.
+//! * A LUN uses a new session only after a [`Probe`](crate::block::delivery::Probe) has found the same
+//!   logical unit. An unresponsive LUN does not delay the others.
+//! * All sessions use one target portal group, so that each login terminates the previous session's tasks
+//!   (RFC 7143 §6.3.5). Only claims use other groups, because they fence the previous session (`roaming`).
+//! * The LUNs of a session send commands round-robin. If an abort times out on one, the session is dropped
+//!   for all, and their requests are retried. A LUN with a [`Policy`], such as a claim, therefore gets its
+//!   own session.
+//! * This module never registers or reserves. Claims build on the policy, which is consulted before a new
+//!   session is used, and on [`Lun::run`], which sends a command exactly once.
 
 mod config;
 mod extents;
@@ -46,10 +48,10 @@ use crate::iscsi::engine::{Error, Pending, SessionInfo};
 use crate::iscsi::session::SubmitError;
 use task::Task;
 
-/// Names a LUN within its session.
+/// Identifies a LUN within its session.
 pub(super) type UnitId = u32;
 
-/// What users send.
+/// A message from a handle to the task.
 pub(super) struct Letter {
     pub(super) unit: UnitId,
     pub(super) what: What,
@@ -57,28 +59,28 @@ pub(super) struct Letter {
 
 pub(super) enum What {
     Io(u64, Io, oneshot::Sender<Result<Bytes, IoError>>),
-    /// One command, sent once.
+    /// A single command, which is never retried.
     Raw(u64, &'static str, Request, oneshot::Sender<Result<Completion, Error>>),
     Manage(TaskManagementFunction, oneshot::Sender<Result<TaskManagementResult, Error>>),
-    /// Nobody waits for the answer to this any more.
+    /// The caller dropped the request or command with this ID.
     Abandon(u64),
     Change(Change, oneshot::Sender<()>),
     Drain(oneshot::Sender<()>),
-    /// It is to say what it is.
+    /// Probe the LUN again.
     Refresh(oneshot::Sender<()>),
     Renew,
     /// A command that may only be sent through this relative target port.
     Through(Option<u16>, Box<Self>),
     /// Flush, log out, and log in at the portal with this index.
     Switch(usize),
-    /// Another LUN is wanted over the session.
+    /// Open another LUN on this session.
     Beside(LunNumber, oneshot::Sender<Result<Lun, OpenError>>),
     Close(oneshot::Sender<()>),
     /// The last handle was dropped.
     Gone,
 }
 
-/// Of what is done with requests.
+/// A change to the handling of requests.
 pub(super) enum Change {
     Policy(Option<Policy>),
     Hold,
@@ -88,7 +90,7 @@ pub(super) enum Change {
     BeginClaim(ClaimKind),
 }
 
-/// What handles see without asking the task.
+/// State that handles can read without messaging the task.
 #[derive(Debug)]
 struct Shared {
     portal: TargetAddress,
@@ -101,11 +103,11 @@ struct Shared {
     replay_transitions: AtomicU64,
 }
 
-/// What all handles of a LUN are.
+/// The inner value that all clones of a [`Lun`] share.
 struct Handle {
     unit: UnitId,
     letters: mpsc::UnboundedSender<Letter>,
-    /// For requests that the task has not ended yet.
+    /// Limits the number of outstanding requests.
     room: Arc<Semaphore>,
     next_id: AtomicU64,
     shared: Arc<Shared>,
@@ -113,13 +115,13 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // When nobody takes it, the task is gone already.
+        // This fails only if the task has already exited.
         drop(self.letters.send(Letter { unit: self.unit, what: What::Gone }));
     }
 }
 
-/// A LUN. Cheap to clone; when the last handle is dropped, and all requests are answered, it is closed, and its session logs out with its last
-/// LUN.
+/// A handle to an open LUN, cheap to clone. The LUN closes once the last handle is dropped and all requests
+/// have completed. The session logs out when its last LUN closes.
 #[derive(Clone)]
 pub struct Lun(Arc<Handle>);
 
@@ -135,18 +137,17 @@ impl Lun {
         self.0.shared.unproven_restarts.load(Ordering::SeqCst)
     }
 
-    /// Logs in and finds out what the LUN is. Each portal is tried once. Must be called within a tokio runtime, which then drives it.
+    /// Logs in and probes the LUN, trying each portal once. Must be called within a tokio runtime, which then
+    /// runs the LUN's task.
     ///
     /// # Errors
-    /// [`OpenError`], of the last portal.
+    /// Returns the last portal's error if the connection, login or probe fails at all of them.
     pub async fn open(config: LunConfig) -> Result<Self, OpenError> {
         Self::open_as(config, false).await
     }
 
-    /// The same for one of several paths: what waits fails at once when a login finds that the LUN is not there any more, and then takes another path.
-    ///
-    /// # Errors
-    /// As for [`Lun::open`].
+    /// Like [`Lun::open`], for one path of a multipath device. If a login finds the LUN missing, queued
+    /// requests fail immediately, so that they can use another path.
     pub(super) async fn open_path(config: LunConfig) -> Result<Self, OpenError> {
         Self::open_as(config, true).await
     }
@@ -159,26 +160,27 @@ impl Lun {
         Ok(lun)
     }
 
-    /// Opens another LUN of the target over the session of this one, with the same limits. What ends the session is a cut for both, so a LUN
-    /// with a policy has its session for itself.
+    /// Opens another LUN of the target on this LUN's session, with the same limits. Both then share every
+    /// disconnect, so a LUN with a policy refuses.
     ///
     /// # Errors
-    /// [`OpenError::Alone`], [`OpenError::LunInUse`], [`OpenError::Probe`]; [`OpenError::Engine`] while there is no session.
+    /// [`OpenError::Alone`] if the session's LUN has a policy, [`OpenError::LunInUse`] if `number` is already
+    /// open, [`OpenError::Probe`] if it is unusable, and [`OpenError::Engine`] while there is no session.
     pub async fn beside(&self, number: LunNumber) -> Result<Self, OpenError> {
         self.ask(|reply| What::Beside(number, reply)).await.unwrap_or(Err(closed().into()))
     }
 
-    /// The session that is used now; `None` while there is none.
+    /// The current session, if any.
     #[must_use]
     pub fn session(&self) -> Option<SessionInfo> {
         self.0.shared.session.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Runs an operation once, beside the requests and whatever holds them: it is never sent again.
+    /// Runs an operation exactly once. It bypasses the request queue and any hold on it.
     ///
     /// # Errors
-    /// [`Error::Lost`] while there is no session, or when it is lost: then the command may or may not have been done.
-    /// [`Error::Command`] for any status other than GOOD, unit attentions among them.
+    /// [`Error::Lost`] if there is no session or it is lost, in which case the command may have executed.
+    /// [`Error::Command`] for any status other than GOOD, including unit attentions.
     pub async fn run<O: Operation>(&self, operation: &O) -> Result<O::Output, Error> {
         let Shared { portal, lun, .. } = &*self.0.shared;
         let command = |error: CommandError| Error::Command { portal: portal.clone(), lun: *lun, error };
@@ -187,10 +189,11 @@ impl Lun {
         operation.finish(completion).map_err(command)
     }
 
-    /// Sends a command as it is, once. `operation` is for messages. Dropping the future aborts the command.
+    /// Sends a raw command once. `operation` names it in messages. Dropping the future aborts the command.
     ///
     /// # Errors
-    /// [`Error::Lost`], [`Error::Task`] when there is no SCSI status.
+    /// [`Error::Lost`] if there is no session or it is lost, and [`Error::Task`] if the command ends without
+    /// a SCSI status.
     pub async fn execute(&self, operation: &'static str, request: Request) -> Result<Completion, Error> {
         let (reply, answer) = oneshot::channel();
         let (id, pending) = self.pending(answer);
@@ -198,40 +201,41 @@ impl Lun {
         pending.await.unwrap_or(Err(closed()))
     }
 
-    /// Sends a task management function for the LUN. Requests that it ends are sent again.
+    /// Sends a task management function for the LUN. Requests that it aborts are retried.
     ///
     /// # Errors
-    /// [`Error::Lost`].
+    /// [`Error::Lost`] if there is no session or it is lost.
     pub async fn manage(&self, function: TaskManagementFunction) -> Result<TaskManagementResult, Error> {
         self.ask(|reply| What::Manage(function, reply)).await.unwrap_or(Err(closed()))
     }
 
-    /// Has a policy asked about new sessions, unit attentions and reservation conflicts from now on.
+    /// Sets the policy to consult on new sessions, unit attentions and reservation conflicts.
     pub async fn set_policy(&self, policy: Option<Policy>) {
         self.change(Change::Policy(policy)).await;
     }
 
-    /// Sends no requests from now on; they wait, within their limits.
+    /// Stops sending requests. They stay queued until they time out.
     pub async fn hold(&self) {
         self.change(Change::Hold).await;
     }
 
-    /// Answers all requests with `cause` from now on. Those at the target are aborted and answered when they are over.
+    /// Fails all current and future requests with `cause`. In-flight requests complete once they are aborted.
     pub async fn fail(&self, cause: Cause) {
         self.change(Change::Fail(cause)).await;
     }
 
-    /// Ends [`Lun::hold`] and [`Lun::fail`], and what a policy wanted of the kind.
+    /// Resumes I/O after [`Lun::hold`], [`Lun::fail`], or the same decision by a policy.
     pub async fn go_on(&self) {
         self.change(Change::GoOn(None)).await;
     }
 
-    /// As [`Lun::go_on`], and `leave` is asked before each command. Once it has said no, this must be called again.
+    /// Like [`Lun::go_on`], but checks the gate `leave` before each command. After the gate has returned
+    /// false, call this again to resume.
     pub async fn go_on_while(&self, leave: Leave) {
         self.change(Change::GoOn(Some(leave))).await;
     }
 
-    /// Waits until what was submitted before this has ended, also at the target. What comes later waits for [`Lun::admit`].
+    /// Waits until all earlier requests have ended, also at the target. Later ones wait for [`Lun::admit`].
     pub async fn drain(&self) {
         self.ask(What::Drain).await;
     }
@@ -241,14 +245,14 @@ impl Lun {
         self.change(Change::Admit).await;
     }
 
-    /// Ends the session and logs in anew, which ends everything that is under way at the target. Requests are sent again.
+    /// Drops the session and logs in again, which terminates its tasks at the target. Requests are retried.
     pub fn renew(&self) {
         self.send(What::Renew);
     }
 
-    /// Takes no more requests, waits until all are answered, and logs out, unless the session has other LUNs.
+    /// Rejects new requests, waits for the outstanding ones, and logs out unless the session has other LUNs.
     pub async fn close(&self) {
-        // When nobody answers, it is closed already.
+        // No reply means that it is already closed.
         self.ask(What::Close).await;
     }
 
@@ -266,7 +270,7 @@ impl Lun {
         self.shape(|shape| shape.force_unit_access)
     }
 
-    /// Most blocks of one READ or WRITE.
+    /// Maximum blocks per READ or WRITE.
     pub(crate) fn blocks_max(&self) -> u32 {
         self.shape(|shape| shape.blocks_max)
     }
@@ -279,7 +283,7 @@ impl Lun {
         self.ask(|reply| What::Change(change, reply)).await;
     }
 
-    /// Has the task do something, and waits for its answer; `None` when the LUN is closed.
+    /// Sends a message to the task and waits for the reply. Returns `None` if the LUN is closed.
     async fn ask<T>(&self, what: impl FnOnce(oneshot::Sender<T>) -> What) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.send(what(reply));
@@ -287,11 +291,11 @@ impl Lun {
     }
 
     fn send(&self, what: What) {
-        // When nobody takes it, who waits for an answer hears of that.
+        // If the task has exited, the caller sees its reply channel close.
         drop(self.0.letters.send(Letter { unit: self.0.unit, what }));
     }
 
-    /// A number for something that is asked, and the future of its answer.
+    /// Allocates a request ID, and a future for the reply that abandons the request when dropped.
     fn pending<T>(&self, answer: oneshot::Receiver<T>) -> (u64, Pending<T, impl FnOnce() + Unpin + use<T>>) {
         let Handle { unit, letters, next_id, .. } = &*self.0;
         let (unit, letters, id) = (*unit, letters.clone(), next_id.fetch_add(1, Ordering::Relaxed));
@@ -300,7 +304,7 @@ impl Lun {
     }
 }
 
-/// What a LUN says that was closed.
+/// The error that a closed LUN returns.
 fn closed() -> Error {
     SubmitError::Ending.into()
 }
@@ -322,7 +326,8 @@ impl BlockDevice for Lun {
         let (id, pending) = self.pending(answer);
         let (request, what) = (io.name(), What::Io(id, io, reply));
         let closed = move || Err(IoError { request, outcome: Outcome::NotDone, cause: Cause::Closed });
-        // At once where there is room, so that the order is that of the calls; else when the answer is waited for.
+        // Submit immediately if the queue has space, to keep the order of the calls. Otherwise submit when
+        // the future is polled.
         if let Ok(place) = self.0.room.try_acquire() {
             place.forget();
             self.send(what);
@@ -340,7 +345,8 @@ impl BlockDevice for Lun {
         })
     }
 
-    /// By GET LBA STATUS, where deallocated blocks read as zero (LBPRZ); what a device does not answer is data.
+    /// Uses GET LBA STATUS if deallocated blocks read as zero (LBPRZ). Blocks of unknown status count as
+    /// data.
     fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {
         let geometry = self.geometry();
         if !geometry.unmap || !geometry.unmapped_reads_zero {

@@ -91,7 +91,8 @@ impl Roaming {
         &self.lun
     }
 
-    /// The relative target port of the latest session. It is set before the policy hears of that session.
+    /// The relative target port of the latest session. It is set before the policy is notified of that
+    /// session.
     pub(crate) fn target_port(&self) -> Option<u16> {
         self.port.get()
     }

@@ -32,7 +32,7 @@ use crate::limits::{COMMANDS_MAX, RELOGIN_LIMIT_MIN, UNIT_ATTENTIONS_MAX};
 
 type Login = Pin<Box<dyn Future<Output = (usize, Result<Opened, OpenError>)> + Send>>;
 
-/// A LUN that is being opened, and who waits for it.
+/// A LUN that is being opened, and the channel for the result.
 struct Newcomer {
     number: LunNumber,
     reply: oneshot::Sender<Result<Lun, OpenError>>,
@@ -44,24 +44,24 @@ pub(super) struct Task {
     group: Option<PortalGroupTag>,
     /// Held for as long as a LUN is open.
     _port: PortInUse,
-    /// The LUN that shares the session with nobody.
+    /// The LUN that needs the session to itself, if any.
     alone: Option<LunNumber>,
-    /// Requests do not wait for a LUN that a login does not find any more.
+    /// Fail queued requests if a login finds their LUN missing, instead of waiting for it to return.
     pub(super) gives_back: bool,
     /// Set if sessions may use any portal group.
     pub(super) roaming: Option<ActivePort>,
     units: FxHashMap<UnitId, Unit>,
     newcomers: FxHashMap<UnitId, Newcomer>,
     next_unit: UnitId,
-    /// Units that are asked what they are, beside their requests.
+    /// Probes in progress, which run beside the units' requests.
     questions: FxHashMap<UnitId, Question>,
-    /// Unit attentions that logins were told.
+    /// Unit attentions and deferred errors received during logins.
     told: (mpsc::UnboundedSender<Told>, mpsc::UnboundedReceiver<Told>),
-    /// Units that want something.
+    /// Units with pending work.
     touched: Vec<UnitId>,
-    /// Units that may have a command to send, by turn.
+    /// Units that may have a command to send, in round-robin order.
     turns: VecDeque<UnitId>,
-    /// When a unit has something to do although nothing happens, or before.
+    /// The earliest timer of any unit. It may be earlier than needed.
     due: Option<Instant>,
     reconnect: Reconnect,
     wire: Option<Wire>,
@@ -71,15 +71,15 @@ pub(super) struct Task {
     login_limit: Duration,
     letters: mpsc::UnboundedSender<Letter>,
     inbox: mpsc::UnboundedReceiver<Letter>,
-    /// Who waits for the end of the last LUN.
+    /// Callers to notify once the last LUN has closed.
     closed: Vec<oneshot::Sender<()>>,
-    /// Rings while there is no session; else that keeps the time.
+    /// The timer used while there is no session. Otherwise the session's timer is used.
     alarm: Alarm,
     /// Why there is no session.
     last: Error,
 }
 
-/// What ended a wait.
+/// The event that woke the task.
 enum Happened {
     Turned(Result<(), Error>),
     Told(Letter),
@@ -89,7 +89,7 @@ enum Happened {
 }
 
 impl Task {
-    /// With the LUN that the session was opened for, and its first handle.
+    /// Creates the task, and the first handle to the LUN that the session was opened for.
     pub(super) fn new(mut config: LunConfig, opened: Opened, port: PortInUse) -> (Self, Lun) {
         let Opened { wire, first, .. } = opened;
         let now = now();
@@ -132,29 +132,29 @@ impl Task {
         (task, lun)
     }
 
-    /// Runs until all LUNs are closed and everything is answered.
+    /// Runs until all LUNs are closed and all requests have completed.
     pub(super) async fn run(mut self) {
         let mut now = now();
         loop {
-            // What waits already is taken, so that it leaves together.
+            // Drain the inbox first, so that its commands are sent in one batch.
             while let Ok(letter) = self.inbox.try_recv() {
                 self.take(letter, now);
             }
             self.pump(now);
             if !self.touched.is_empty() {
-                // The session was given up, and that has yet to be told.
+                // The session was just dropped, and the units have yet to report it.
                 continue;
             }
             if self.units.is_empty() && self.newcomers.is_empty() {
                 break;
             }
             let happened = self.happened().await;
-            // One look at the clock for all that came together.
+            // Read the clock once per batch of events.
             now = wire::now();
             match happened {
                 Happened::Turned(Ok(())) => {
                     self.take_events(now);
-                    // What is asked for next is taken too before there is a look at everything.
+                    // Let the woken callers submit their next requests before the next pass.
                     if self.tell() {
                         pass().await;
                         now = wire::now();
@@ -178,23 +178,23 @@ impl Task {
         tokio::select! {
             biased;
             turned = turn(&mut self.wire, &mut self.alarm, wake) => Happened::Turned(turned),
-            // This task has a sender too, so that there always may be another one.
+            // The task holds a sender itself, so the channel never closes.
             Some(letter) = self.inbox.recv() => Happened::Told(letter),
             (portal, result) = done(&mut self.login) => Happened::LoggedIn(portal, result),
             Some(joined) = self.dials.join_next(), if dialing => match joined {
                 Ok((portal, dialed)) => Happened::Dialed(portal, dialed),
-                // It was given up for a newer one.
+                // The attempt was aborted in favour of a newer one.
                 Err(_) => Happened::Time,
             },
         }
     }
 
     fn take(&mut self, Letter { unit: id, what }: Letter, now: Instant) {
-        // Who waits for an answer of a unit that is closed hears that there is none.
+        // For a closed unit, dropping the message closes its reply channel.
         let Some(unit) = self.units.get_mut(&id) else { return };
         unit.touch(&mut self.touched);
         match what {
-            // Not to another device in its place.
+            // Hold these until a probe has ruled out a different device.
             What::Raw(..) | What::Manage(..) if unit.up && unit.core.is_unsure() => {
                 unit.waiting.push((now + self.config.engine.timing.command, what));
             }
@@ -259,7 +259,7 @@ impl Task {
         }
     }
 
-    /// Takes what waited until it was known which device a unit is.
+    /// Resubmits the commands that waited for a unit's identity to be confirmed.
     fn take_waiting(&mut self, id: UnitId, now: Instant) {
         let Some(unit) = self.units.get_mut(&id).filter(|unit| !unit.up || !unit.core.is_unsure()) else {
             return;
@@ -277,7 +277,8 @@ impl Task {
         } else if open
             .any(|lun| lun == number || lun.number().is_some_and(|own| Some(own) == number.number()))
         {
-            // Only one of them would get its unit attentions. A number below 256 has two addresses (SAM-5 §4.7.7).
+            // Only one of two handles would get the unit attentions. A LUN below 256 has two encodings (SAM-5
+            // §4.7.7).
             Some(OpenError::LunInUse { lun: number })
         } else {
             self.wire.is_none().then(|| self.last.clone().into())
@@ -292,7 +293,7 @@ impl Task {
             .insert(id, Question::new(Wanted { unit: id, lun: number, identity: None, assumed: None }));
     }
 
-    /// Passes on what the state machines want.
+    /// Performs the state machines' pending actions.
     fn pump(&mut self, now: Instant) {
         self.hear();
         if self.due.is_some_and(|due| due <= now) {
@@ -311,7 +312,7 @@ impl Task {
             }
         }
         self.ask();
-        // Those too that have just been found again.
+        // This includes units whose probe has just finished.
         for id in &self.touched {
             if let Some(unit) = self.units.get_mut(id) {
                 unit.queue(&mut self.turns);
@@ -345,7 +346,7 @@ impl Task {
         self.dial();
     }
 
-    /// Says what has happened to the units that were touched. Whether a request was answered.
+    /// Delivers the events and results of the touched units. Returns whether any request completed.
     fn tell(&mut self) -> bool {
         let mut answered = false;
         for id in &self.touched {
@@ -358,7 +359,7 @@ impl Task {
         self.units.values_mut().for_each(|unit| unit.touch(&mut self.touched));
     }
 
-    /// Tells units what the device said to logins, whatever becomes of those.
+    /// Forwards sense data received during a login to the units, even if the login then fails.
     fn hear(&mut self) {
         if self.login.is_none() {
             return;
@@ -371,7 +372,7 @@ impl Task {
         }
     }
 
-    /// Asks units what they are.
+    /// Advances the probes in progress.
     fn ask(&mut self) {
         if self.questions.is_empty() {
             return;
@@ -384,7 +385,7 @@ impl Task {
             if let Some(unit) = &mut unit
                 && unit.core.poll_probe()
             {
-                // It has changed since it began to answer.
+                // The device changed during the probe, so start over.
                 *question = Question::new(unit.wanted());
             }
             let after = unit.as_ref().map(|unit| unit.core.last_command());
@@ -399,7 +400,7 @@ impl Task {
         answers.into_iter().for_each(|(id, answer)| self.answered(id, answer));
     }
 
-    /// A unit has said what it is, or cannot be used.
+    /// Handles the result of a unit's probe.
     fn answered(&mut self, id: UnitId, answer: Result<Found, OpenError>) {
         let Some(wire) = &self.wire else { return };
         let now = now();
@@ -436,7 +437,7 @@ impl Task {
         self.take_waiting(id, now);
     }
 
-    /// Sends commands, one of each unit in its turn, while the session has room.
+    /// Sends commands, round-robin over the units, while the session has capacity.
     fn send(&mut self, now: Instant) {
         let Some(wire) = &mut self.wire else { return };
         while !wire.is_leaving()
@@ -446,7 +447,7 @@ impl Task {
             && let Some(id) = self.turns.pop_front()
         {
             let Some(unit) = self.units.get_mut(&id) else { continue };
-            // This may answer requests too.
+            // Polling for a command may also complete requests.
             unit.touch(&mut self.touched);
             let Some((command, request)) = unit.next_command(now) else { continue };
             match wire.direct.submit_at(unit.number, request, now) {
@@ -462,7 +463,8 @@ impl Task {
         }
     }
 
-    /// Follows the target when it wants a logout: what is under way ends, what was written is flushed, and then a target that restarts has lost nothing.
+    /// Leaves the session when the target requests a logout or a better portal was found. It waits for the
+    /// commands in flight and flushes first, so that a restarting target loses nothing.
     fn leave_if_wanted(&mut self) {
         let Some(wire) = self.wire.as_mut().filter(|wire| wire.is_leaving() && wire.owners.is_empty()) else {
             return;
@@ -484,13 +486,13 @@ impl Task {
         }
     }
 
-    /// A LUN is closed.
+    /// Removes a closed LUN.
     fn remove(&mut self, id: UnitId) {
         let Some(mut unit) = self.units.remove(&id) else { return };
         self.questions.remove(&id);
         unit.set_session(None);
         if self.units.is_empty() && self.newcomers.is_empty() {
-            // Who waits may use the path slot then, and so hears of it after the logout.
+            // Reply only after the logout, because the caller may reuse the path slot.
             self.closed.append(&mut unit.closed);
         } else {
             unit.closed.into_iter().for_each(|reply| send(reply, ()));
@@ -538,7 +540,7 @@ impl Task {
         }
     }
 
-    /// A command has ended.
+    /// Routes the end of a command to its owner.
     fn take_end(
         &mut self,
         id: UnitId,
@@ -555,13 +557,14 @@ impl Task {
             (Owner::Probe { after }, unit) => {
                 let question = self.questions.get_mut(&id).filter(|question| question.waits_for(ticket));
                 let Some(unit) = unit else {
-                    // Who is not there yet is told with the answer.
+                    // A LUN that is still being opened gets its sense data with the probe's result.
                     if let Some(question) = question {
                         question.handle(result);
                     }
                     return;
                 };
-                // News is told once. It comes before the answers behind it, which may be those of a device that lost what it had, or of another one.
+                // Sense data is reported only once. Handle it before later responses, which may come from a
+                // device that lost its cache or was replaced.
                 if let Some(sense) = news(&result) {
                     unit.core.handle_news(sense, after, now);
                     unit.touch(&mut self.touched);
@@ -572,7 +575,8 @@ impl Task {
                 }
             }
             (Owner::Raw { after, operation, reply, .. }, unit) => {
-                // It is told once, and to the requests it matters as much as to whoever sent this.
+                // Sense data is reported only once, and the queued requests need it as much as this command's
+                // sender.
                 if let Some(unit) = unit {
                     if let Some(sense) = news(&result) {
                         unit.core.handle_news(sense, Some(after), now);
@@ -599,7 +603,7 @@ impl Task {
         }
     }
 
-    /// When something is to be done although nothing happens.
+    /// The task's next timer.
     fn wake(&self) -> Option<Instant> {
         let dials =
             if self.wire.is_none() && self.login.is_none() { self.reconnect.poll_time() } else { None };
@@ -626,7 +630,7 @@ impl Task {
             debug!(?left, "logged out");
         }
         let closed = std::mem::take(&mut self.closed);
-        // Who waits may use the path slot again at once.
+        // Release the path slot before replying, so that callers can reuse it immediately.
         drop(self);
         closed.into_iter().for_each(|reply| send(reply, ()));
     }
@@ -637,7 +641,7 @@ fn news(result: &Result<Completion, TaskFailure>) -> Option<Sense> {
     result.as_ref().ok()?.decoded_sense().filter(Sense::is_news)
 }
 
-/// Has the session go on, if there is one; ends at the time `wake` at the latest.
+/// Drives the session, if there is one. Returns by `wake` at the latest.
 async fn turn(wire: &mut Option<Wire>, alarm: &mut Alarm, wake: Option<Instant>) -> Result<(), Error> {
     if let Some(wire) = wire {
         return wire.direct.turn_until(wake).await;

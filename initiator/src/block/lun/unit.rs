@@ -1,4 +1,4 @@
-//! One LUN of a session: its requests, and who waits for them.
+//! One LUN of a session: its retry queue and the callers' reply channels.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -29,34 +29,34 @@ pub(super) struct Unit {
     identity: String,
     /// It was opened with a policy, as a claim is.
     has_policy: bool,
-    /// It was found behind the session that is there.
+    /// A probe has found it on the current session.
     pub(super) up: bool,
-    /// What was told of another one that is in its place.
+    /// The reason in the last [`Event::Replaced`], kept to avoid repeating it.
     replaced: Option<String>,
-    /// Commands that wait until it is known which device it is, and until when; in the order in which they came.
+    /// Commands that wait for the device's identity to be confirmed, oldest first, with their deadlines.
     pub(super) waiting: Vec<(Instant, What)>,
-    /// When it is asked again what it is.
+    /// When to probe it again.
     pub(super) again: Option<Instant>,
-    /// Who waits for what it says then.
+    /// Callers waiting for that probe.
     refreshing: Vec<oneshot::Sender<()>>,
     replies: FxHashMap<RequestId, oneshot::Sender<Result<Bytes, IoError>>>,
     pub(super) draining: Vec<oneshot::Sender<()>>,
-    /// Nothing is taken any more.
+    /// New requests are rejected.
     closing: bool,
-    /// Who waits for its end.
+    /// Callers waiting for it to close.
     pub(super) closed: Vec<oneshot::Sender<()>>,
     room: Arc<Semaphore>,
-    /// Places in the room that are taken.
+    /// Number of semaphore permits in use.
     taken: usize,
-    /// Whether it is on the task's list of those that want something.
+    /// Whether it is in the task's list of units with pending work.
     pub(super) touched: bool,
-    /// Whether it is in the queue of those that may have a command to send.
+    /// Whether it is in the task's send queue.
     in_turn: bool,
     shared: Arc<Shared>,
 }
 
 impl Unit {
-    /// A unit that was found behind the session that is there, and the first handle to it.
+    /// Creates a unit from a probe of the current session, and the first handle to it.
     pub(super) fn new(
         found: Found,
         (limits, policy): (Limits, Option<Policy>),
@@ -107,27 +107,27 @@ impl Unit {
         (unit, Lun(Arc::new(handle)))
     }
 
-    /// What must be found behind the next session.
+    /// What the next probe must find.
     pub(super) fn wanted(&self) -> Wanted {
         let assumed = self.has_policy.then(|| self.core.shape().clone());
         Wanted { unit: self.id, lun: self.number, identity: Some(self.identity.clone()), assumed }
     }
 
-    /// Puts it on the list of those that want something, once.
+    /// Adds the unit to the list of units with pending work, unless it is there already.
     pub(super) fn touch(&mut self, touched: &mut Vec<UnitId>) {
         if !std::mem::replace(&mut self.touched, true) {
             touched.push(self.id);
         }
     }
 
-    /// Puts it into the queue of those that may have a command to send, once, if it may have one.
+    /// Adds the unit to the send queue if it may have a command, unless it is there already.
     pub(super) fn queue(&mut self, turns: &mut VecDeque<UnitId>) {
         if self.core.is_ready() && !std::mem::replace(&mut self.in_turn, true) {
             turns.push_back(self.id);
         }
     }
 
-    /// The next command; it is not in that queue any more.
+    /// Returns the next command. Call it after taking the unit off the send queue.
     pub(super) fn next_command(&mut self, now: Instant) -> Option<(CommandId, Request)> {
         self.in_turn = false;
         self.core.poll_command(now).map(|(command, _, request)| (command, request))
@@ -141,7 +141,7 @@ impl Unit {
         now: Instant,
     ) {
         self.taken += 1;
-        // Without a reply who asked hears that it is closed.
+        // Dropping `reply` makes the caller see `Cause::Closed`.
         if !self.closing && !reply.is_closed() {
             self.replies.insert(id, reply);
             self.core.submit(id, io, now);
@@ -153,7 +153,7 @@ impl Unit {
         self.core.abandon(id, now);
     }
 
-    /// Has it asked what it is, if it can be.
+    /// Schedules a probe, if the unit is up.
     pub(super) fn refresh(&mut self, reply: oneshot::Sender<()>, now: Instant) {
         if self.up {
             self.again = Some(now);
@@ -161,7 +161,7 @@ impl Unit {
         }
     }
 
-    /// It has said what it is, or cannot.
+    /// Wakes the callers that wait for a probe, whether or not it succeeded.
     pub(super) fn refreshed(&mut self) {
         self.refreshing.clear();
     }
@@ -177,7 +177,7 @@ impl Unit {
         }
     }
 
-    /// Answers commands that have waited for `limit` in vain.
+    /// Fails the commands that have waited `limit` for the device's identity.
     pub(super) fn end_waiting(&mut self, limit: Duration, now: Instant) {
         let portal = &self.shared.portal;
         for (_, what) in self.waiting.extract_if(.., |(until, _)| *until <= now) {
@@ -197,12 +197,12 @@ impl Unit {
         self.room.close();
     }
 
-    /// Whether nobody needs it any more.
+    /// Whether it is closed and idle, and can be removed.
     pub(super) fn is_over(&self) -> bool {
         self.closing && self.core.is_idle()
     }
 
-    /// It is there again, behind a new session.
+    /// Brings the unit up on a new session.
     pub(super) fn rise(&mut self, found: Found, info: &SessionInfo, now: Instant) {
         (self.up, self.again, self.replaced) = (true, None, None);
         self.set_session(Some(info.clone()));
@@ -216,14 +216,14 @@ impl Unit {
         self.is_as_found();
     }
 
-    /// What the probe found already need not be asked again.
+    /// Cancels any new probe triggered by sense data that the finished probe has already covered.
     fn is_as_found(&mut self) {
         let shape = self.core.shape().clone();
         self.core.handle_shape(shape);
         self.core.poll_probe();
     }
 
-    /// Another one is in its place. Told once.
+    /// Announces, once, that a different logical unit is behind the LUN.
     pub(super) fn replaced(&mut self, error: &OpenError) {
         let reason = error.to_string();
         if self.replaced.as_ref() != Some(&reason) {
@@ -232,7 +232,8 @@ impl Unit {
         }
     }
 
-    /// There is no unit in its place. What waits hears that, as the target would say it, and nothing is sent before there is one.
+    /// Handles a missing logical unit. Waiting commands fail as they would at the target, and nothing is sent
+    /// until the unit returns.
     pub(super) fn absent(&mut self) {
         let sense = Sense::illegal_request(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
         for (_, what) in std::mem::take(&mut self.waiting) {
@@ -243,21 +244,22 @@ impl Unit {
                     send(reply, Ok(Completion { status, sense, data, residual }));
                 }
                 What::Manage(_, reply) => send(reply, Ok(TaskManagementResult::LunDoesNotExist)),
-                // Nothing else waits for that.
+                // No other message is ever held here.
                 _ => {}
             }
         }
         self.core.handle_absence(Cause::Device { status: Status::CheckCondition, sense: Some(sense) });
     }
 
-    /// A login has not found it. What waits fails, also what the last session had at the target: that has ended now.
+    /// Handles a login that found the LUN missing. All requests fail, including those in flight on the
+    /// previous session, which the login has terminated.
     pub(super) fn give_back(&mut self) {
         self.announce(Event::Absent);
         self.core.handle_login();
         self.absent();
     }
 
-    /// There is a session, and the unit was not found behind it: it is asked again at `again`.
+    /// Handles a failed probe on a live session, and schedules another at `again`.
     pub(super) fn stay_down(&mut self, error: OpenError, again: Instant) {
         if matches!(error, OpenError::Identity { .. }) {
             self.replaced(&error);
@@ -266,7 +268,7 @@ impl Unit {
         self.again = Some(again);
     }
 
-    /// The session is lost.
+    /// Handles the loss of the session.
     pub(super) fn fall(&mut self, error: &Error, path: &str, now: Instant) {
         self.refreshed();
         self.again = None;
@@ -277,21 +279,22 @@ impl Unit {
         }
     }
 
-    /// There will not be a session any more.
+    /// Fails the unit permanently.
     pub(super) fn end(&mut self, reason: Arc<OpenError>, now: Instant) {
         self.up = false;
         self.announce(Event::Dead { reason: reason.to_string() });
         self.core.end(reason, now);
     }
 
-    /// All that was written was flushed before a logout.
+    /// Announces that all writes were flushed before a logout.
     pub(super) fn flushed(&self) {
         self.announce(Event::Flushed);
     }
 
-    /// Says what has happened. Whether a request was answered.
+    /// Delivers pending events and results. Returns whether any request completed.
     pub(super) fn tell(&mut self) -> bool {
-        // Events first: who gets an answer can rely on having been told of what happened before it, a restart of the device above all.
+        // Send events first, so that a caller with a result can see every earlier event, especially a
+        // restart.
         while let Some(event) = self.core.poll_event() {
             self.shared.unproven_restarts.store(self.core.unproven_restarts(), Ordering::SeqCst);
             self.announce(event);
@@ -327,12 +330,12 @@ impl Unit {
     }
 
     fn announce(&self, event: Event) {
-        // Nobody need listen.
+        // There may be no subscribers.
         drop(self.shared.events.send(event));
     }
 }
 
-/// Who does not wait any more does not mind.
+/// Sends a reply, ignoring a dropped receiver.
 pub(super) fn send<T>(reply: oneshot::Sender<T>, value: T) {
     let _ = reply.send(value);
 }

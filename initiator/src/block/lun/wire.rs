@@ -1,4 +1,4 @@
-//! A session that is there, and how one comes about: connection, login, and a look at what is behind it.
+//! A live session, and the steps that establish it: connect, log in and probe.
 
 use std::num::NonZeroU128;
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use crate::iscsi::engine::{Dialed, Direct, Error, Initiator, LostCause, SessionI
 use crate::iscsi::session::{Event, SessionError, TaskFailure, Ticket};
 use crate::limits::{ACTIVE_PORT_POLL, ACTIVE_PORT_WAIT, RELOGIN_LIMIT_MIN};
 
-/// Who waits for a ticket.
+/// The consumer of a command's result.
 pub(super) enum Owner {
     Request(CommandId),
     Probe {
-        /// As for [`Owner::Raw`]; none of a unit that is not there yet.
+        /// As for [`Owner::Raw`]. `None` if the unit is not up yet.
         after: Option<CommandId>,
     },
     Raw {
         id: u64,
-        /// The last command of a request that was sent before it.
+        /// The retry queue's last command before this one.
         after: CommandId,
         operation: &'static str,
         reply: oneshot::Sender<Result<Completion, Error>>,
@@ -39,20 +39,20 @@ pub(super) enum Owner {
     Manage {
         reply: oneshot::Sender<Result<TaskManagementResult, Error>>,
     },
-    /// The flush before a logout, and what it covers.
+    /// The flush before a logout, with the cache position that it covers.
     LastFlush {
         covers: u64,
     },
 }
 
-/// A session, and who waits for what.
+/// A session, and the owners of its outstanding commands.
 pub(super) struct Wire {
     pub(super) direct: Direct,
     pub(super) info: SessionInfo,
-    /// Of its portal in the configuration.
+    /// Index of the session's portal in the configuration.
     pub(super) portal: usize,
     pub(super) owners: FxHashMap<Ticket, (UnitId, Owner)>,
-    /// How often all was flushed because the target wants a logout.
+    /// Rounds of flushes sent before the logout.
     pub(super) last_flushes: u32,
     /// The relative target port, for a LUN that may change it.
     pub(super) target_port: Option<u16>,
@@ -60,30 +60,30 @@ pub(super) struct Wire {
     pub(super) successor: Option<usize>,
 }
 
-/// What a login brought.
+/// The result of a successful login.
 pub(super) struct Opened {
     pub(super) wire: Wire,
-    /// A unit that has said what it is.
+    /// One unit whose probe succeeded.
     pub(super) first: Found,
-    /// Others that have.
+    /// Further units whose probes succeeded.
     pub(super) more: Vec<Found>,
-    /// Those that have yet to.
+    /// Probes still in progress.
     pub(super) questions: Vec<Question>,
-    /// Those that cannot be used.
+    /// Units whose probes failed.
     pub(super) failed: Vec<(UnitId, OpenError)>,
 }
 
-/// What a unit is.
+/// The result of a unit's probe.
 pub(super) struct Found {
     pub(super) unit: UnitId,
     pub(super) lun: LunNumber,
     pub(super) shape: Shape,
     pub(super) cache_id: Option<NonZeroU128>,
-    /// What the session was told by it first.
+    /// Unit attentions and deferred errors seen during the probe.
     pub(super) news: Vec<Sense>,
 }
 
-/// A unit that is looked for.
+/// The unit that a probe must find.
 #[derive(Clone, Debug)]
 pub(super) struct Wanted {
     pub(super) unit: UnitId,
@@ -93,17 +93,18 @@ pub(super) struct Wanted {
     pub(super) assumed: Option<Shape>,
 }
 
-/// A unit attention or deferred error, and of which unit.
+/// A unit attention or deferred error, with the unit that reported it.
 pub(super) type Told = (UnitId, Sense);
 
-/// What must be found behind a login after the first.
+/// What a reconnect must find.
 #[derive(Clone, Debug)]
 pub(super) struct Expected {
     pub(super) group: Option<PortalGroupTag>,
     /// The relative target port of `group`, if other groups may be used.
     pub(super) roams_from: Option<u16>,
     pub(super) units: Vec<Wanted>,
-    /// Takes what they tell of. A device tells each once, and a login that fails afterwards must not take it along.
+    /// Receives the units' sense data immediately. A device reports it only once, so it must survive a login
+    /// that fails later.
     pub(super) told: UnboundedSender<Told>,
 }
 
@@ -115,11 +116,11 @@ impl Expected {
     }
 }
 
-/// A unit that is asked what it is.
+/// A unit's probe in progress.
 pub(super) struct Question {
     wanted: Wanted,
     probe: Probe,
-    /// Its command under way.
+    /// The command in flight.
     command: Option<Ticket>,
 }
 
@@ -132,7 +133,7 @@ impl Question {
         self.wanted.unit
     }
 
-    /// Sends the next command, `after` the last one of a request. `None` while there is no answer yet.
+    /// Sends the probe's next command, or returns its result. `after` is the retry queue's last command.
     pub(super) fn go_on(
         &mut self,
         wire: &mut Wire,
@@ -145,7 +146,7 @@ impl Question {
         let (unit, lun) = (*unit, *lun);
         match self.probe.poll(now()) {
             ProbeStep::Send(_, request) => {
-                // A session that takes no more commands has some under way, and this goes on when one of them ends.
+                // If the session is full, this is retried when one of its commands completes.
                 if let Ok(ticket) = wire.direct.submit(lun, request) {
                     wire.owners.insert(ticket, (unit, Owner::Probe { after }));
                     self.command = Some(ticket);
@@ -173,37 +174,38 @@ impl Question {
         }
     }
 
-    /// Whether this command is the one that is under way.
+    /// Whether `ticket` is the probe's command in flight.
     pub(super) fn waits_for(&self, ticket: Ticket) -> bool {
         self.command == Some(ticket)
     }
 
-    /// Its command has ended.
+    /// Handles the end of the probe's command.
     pub(super) fn handle(&mut self, result: Result<Completion, TaskFailure>) {
         self.command = None;
         self.probe.handle(ended(result), now());
     }
 
-    /// Whether it is the unit that is wanted, whatever else could not be found out.
+    /// Whether the probe confirmed the expected identity, even if it failed later.
     pub(super) fn is_wanted_one(&self) -> bool {
         self.wanted.identity.as_deref() == Some(self.probe.identity())
     }
 
-    /// Unit attentions and deferred errors since this was asked last.
+    /// Takes the unit attentions and deferred errors seen since the last call.
     pub(super) fn take_news(&mut self) -> Vec<Sense> {
         self.probe.take_news()
     }
 
-    /// When it goes on although nothing happens.
+    /// The time of the probe's next retry, if it is waiting for one.
     pub(super) fn wait(&self) -> Option<std::time::Instant> {
         self.probe.wait().filter(|_| self.command.is_none())
     }
 }
 
-/// Names the LUN that a session is opened for.
+/// The ID of the LUN that a session is opened for.
 const FIRST: UnitId = 0;
 
-/// Tries each portal once. A LUN that `roams` over several tries again while a port reports that it is not active, as in a takeover.
+/// Tries each portal once. With `roams` and several portals, it retries for a while if a port reports that it
+/// is not active, as during a takeover.
 pub(super) async fn open(config: &LunConfig, roams: bool) -> Result<(Opened, PortInUse), OpenError> {
     let initiator = Initiator::new(config.engine.clone());
     let mut last = OpenError::NoPortal(config.target.clone());
@@ -217,7 +219,7 @@ pub(super) async fn open(config: &LunConfig, roams: bool) -> Result<(Opened, Por
             };
             match tried.await {
                 Ok((opened, Some(port))) => return Ok((opened, port)),
-                // A login without an expectation takes the port.
+                // Unreachable: a first login always returns the port.
                 Ok((_, None)) => {}
                 Err(error @ OpenError::PortInUse { .. }) => return Err(error),
                 Err(error) => last = error,
@@ -232,7 +234,7 @@ pub(super) async fn open(config: &LunConfig, roams: bool) -> Result<(Opened, Por
     }
 }
 
-/// Logs in over a connection and looks what is there.
+/// Logs in on a connection and probes the units.
 pub(super) async fn log_in(
     initiator: &Initiator,
     config: &LunConfig,
@@ -250,9 +252,9 @@ pub(super) async fn log_in(
     let at = info.portal.clone();
     let group = info.portal_group;
     let port = match expected {
-        // The task has it.
+        // The task already holds the port.
         Some(_) => None,
-        // Before anything else: whoever uses it has just been thrown out, and is about to come back.
+        // Check this first: if the port is in use, this login has just evicted a session that will reconnect.
         None => {
             let port = PortInUse::take(&config.engine.identity, &config.target, group);
             Some(port.ok_or(OpenError::PortInUse { group })?)
@@ -285,7 +287,7 @@ pub(super) async fn log_in(
     Ok((look(wire, units, told).await.map_err(short)?, port))
 }
 
-/// Asks all units at once what they are, until one has said it: the session is worth having then, and the others may take their time.
+/// Probes all units concurrently, and returns as soon as one succeeds. The other probes continue in the task.
 async fn look(
     mut wire: Wire,
     units: Vec<Wanted>,
@@ -321,7 +323,8 @@ async fn look(
                         question.handle(result);
                         if let Some(told) = &told {
                             for sense in question.take_news() {
-                                // Who listened is gone, and with him who would have to know.
+                                // This fails only if the task has exited, and then no unit needs the sense
+                                // data.
                                 let _ = told.send((question.unit(), sense));
                             }
                         }
@@ -337,7 +340,7 @@ async fn look(
     }
 }
 
-/// The end of a command as the state machine takes it.
+/// Converts a session's result for the retry queue.
 pub(super) fn ended(result: Result<Completion, TaskFailure>) -> Ended {
     match result {
         Ok(completion) => Ended::Completed(completion),
@@ -354,7 +357,7 @@ pub(super) fn ended(result: Result<Completion, TaskFailure>) -> Ended {
 }
 
 impl Wire {
-    /// Gives up the command of a unit whose owner is the one that is meant.
+    /// Aborts the command of `unit` whose owner matches `is_meant`.
     pub(super) fn abort(&mut self, unit: UnitId, is_meant: impl Fn(&Owner) -> bool) {
         let meant = self.owners.iter().find(|(_, (of, owner))| *of == unit && is_meant(owner));
         if let Some((&ticket, _)) = meant {
@@ -367,7 +370,7 @@ impl Wire {
         self.direct.machine().is_logout_wanted() || self.successor.is_some()
     }
 
-    /// What its loss means for the next login.
+    /// Describes the loss of this session for the reconnect schedule.
     pub(super) fn loss(&self, error: &Error) -> Loss {
         let agreed = Duration::from_secs(self.direct.machine().parameters().default_time2wait.into());
         let loss = loss(error, agreed);
@@ -375,14 +378,14 @@ impl Wire {
     }
 }
 
-/// What the loss of a session means for the next login, if this Time2Wait was agreed.
+/// Describes a session loss for the reconnect schedule. `agreed` is the negotiated Time2Wait.
 pub(super) fn loss(error: &Error, agreed: Duration) -> Loss {
     let Error::Lost { cause, .. } = error else { return Loss { by_target: false, time2wait: agreed } };
     match cause {
         LostCause::Session(SessionError::Dropped { time2wait, .. }) => {
             Loss { by_target: true, time2wait: Duration::from_secs((*time2wait).into()) }
         }
-        // Nothing is left to be waited for.
+        // A clean logout leaves no state to wait for.
         LostCause::Session(SessionError::LoggedOut) => Loss { by_target: true, time2wait: Duration::ZERO },
         LostCause::Session(SessionError::Closed) => Loss { by_target: true, time2wait: agreed },
         LostCause::Io(error) => {
@@ -394,12 +397,12 @@ pub(super) fn loss(error: &Error, agreed: Duration) -> Loss {
     }
 }
 
-/// How long the next login after a cut may take: twice as long as the one that stalled.
+/// The login timeout to use after one has expired: doubled, up to `most`.
 pub(super) fn longer(limit: Duration, most: Duration) -> Duration {
     limit.saturating_mul(2).clamp(RELOGIN_LIMIT_MIN.min(most), most)
 }
 
-/// The clock of all timers here.
+/// The current time on tokio's clock, which all timers of this module use.
 pub(super) fn now() -> std::time::Instant {
     Instant::now().into_std()
 }

@@ -1,4 +1,5 @@
-//! Deferred errors (SPC-4 §4.5.5): what an earlier command has done wrong, told by one that was not processed because of that.
+//! Deferred errors (SPC-4 §4.5.5): an earlier command's failure, reported by a later one that is not
+//! executed.
 
 use std::time::Instant;
 
@@ -30,7 +31,7 @@ fn write(core: &mut Delivery, id: RequestId, now: Instant) -> CommandId {
 }
 
 #[test]
-fn a_write_that_ends_with_the_error_of_another_is_sent_again() {
+fn deferred_error_retries_write() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, deferred(RECOVERED_WRITE_ERROR), now);
@@ -39,13 +40,13 @@ fn a_write_that_ends_with_the_error_of_another_is_sent_again() {
     assert_eq!(name, "write");
     core.handle_end(again, good(Vec::new()), now);
     assert!(matches!(core.poll_answer(), Some((RequestId(1), Ok(_)))));
-    // Nothing is lost.
+    // A recovered error loses no data, so the flush is sent.
     core.submit(RequestId(2), Io::Flush, now);
     assert!(core.poll_command(now).is_some());
 }
 
 #[test]
-fn a_read_that_tells_of_a_lost_write_is_sent_again_and_the_next_flush_fails() {
+fn deferred_error_fails_next_flush() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, good(Vec::new()), now);
@@ -87,7 +88,7 @@ fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
 }
 
 #[test]
-fn a_write_that_may_have_survived_one_loss_is_reported_again_after_the_next() {
+fn each_loss_reported_until_flushed() {
     let write_error = Sense { deferred: true, ..Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR) };
     for loss in [write_error, Sense::unit_attention(Asc::POWER_ON)] {
         assert_eq!(reported_losses(&loss, None), [true, true, false]);
@@ -96,7 +97,7 @@ fn a_write_that_may_have_survived_one_loss_is_reported_again_after_the_next() {
 }
 
 #[test]
-fn a_probe_asks_again_and_passes_on_what_it_was_told() {
+fn probe_retries_and_forwards_deferred_error() {
     let (mut probe, now) = (Probe::new(), Instant::now());
     for told in [true, false] {
         let ProbeStep::Send("TEST UNIT READY", _) = probe.poll(now) else { panic!("{probe:?}") };
@@ -114,7 +115,7 @@ fn a_probe_asks_again_and_passes_on_what_it_was_told() {
 }
 
 #[test]
-fn a_device_that_tells_of_nothing_else_is_not_asked_for_ever() {
+fn endless_deferred_errors_fail_request() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let mut command = write(&mut core, RequestId(1), now);
     for _ in 0..100 {

@@ -1,4 +1,4 @@
-//! What is to be on stable storage when it is answered: by FUA where the command has that, else by a SYNCHRONIZE CACHE that follows.
+//! Durable requests use FUA where the command and device support it, and else a following SYNCHRONIZE CACHE.
 
 use std::time::Instant;
 
@@ -16,7 +16,6 @@ fn over(force_unit_access: bool) -> (Delivery, Instant) {
     (Delivery::new(world::LIMITS, shape), Instant::now())
 }
 
-/// The next command.
 #[track_caller]
 fn next(core: &mut Delivery, now: Instant) -> (CommandId, Cdb) {
     let (command, _, request) = core.poll_command(now).expect("a command was due");
@@ -27,14 +26,14 @@ fn good(core: &mut Delivery, command: CommandId, now: Instant) {
     core.handle_end(command, Ended::Completed(medium::status(Status::Good)), now);
 }
 
-/// One block without FUA, that what is sent changes.
+/// A one-block device without FUA.
 struct Block {
     now: Bytes,
     durable: Bytes,
 }
 
 impl Block {
-    /// Answers all commands, those that are under way at the same time one after the other.
+    /// Executes commands in order until none is left.
     fn serve(&mut self, core: &mut Delivery, now: Instant) {
         loop {
             let sent: Vec<_> = std::iter::from_fn(|| core.poll_command(now)).collect();
@@ -73,7 +72,7 @@ fn restart(core: &mut Delivery, now: Instant) {
 }
 
 #[test]
-fn a_swap_that_a_restart_took_before_its_flush_is_done_again_and_once() {
+fn compare_and_write_survives_restarts() {
     let (old, new) = (Bytes::from(vec![1; 8]), Bytes::from(vec![2; 8]));
     for (left, restarts) in [(&old, 1), (&new, 1), (&old, 2), (&new, 2)] {
         let (mut core, now) = over(false);
@@ -83,7 +82,7 @@ fn a_swap_that_a_restart_took_before_its_flush_is_done_again_and_once() {
         assert!(matches!(cdb, Cdb::CompareAndWrite(_)), "{cdb:?}");
         good(&mut core, command, now);
         for _ in 0..restarts {
-            // What is sent now is lost.
+            // These commands never reach the device.
             while core.poll_command(now).is_some() {}
             restart(&mut core, now);
         }
@@ -96,7 +95,7 @@ fn a_swap_that_a_restart_took_before_its_flush_is_done_again_and_once() {
 }
 
 #[test]
-fn zeroes_that_were_written_without_fua_are_flushed_whatever_the_device_is_found_to_lack_meanwhile() {
+fn zeroes_flushed_after_write_same_fallback() {
     let (mut core, now) = over(true);
     let zeroes =
         |offset, force_unit_access| Io::WriteZeroes { offset, len: 8, may_unmap: false, force_unit_access };
@@ -117,7 +116,7 @@ fn zeroes_that_were_written_without_fua_are_flushed_whatever_the_device_is_found
 }
 
 #[test]
-fn a_write_that_was_sent_without_fua_is_flushed_though_the_device_has_it_by_then() {
+fn write_flushed_despite_late_fua_support() {
     let (mut core, now) = over(false);
     let write = Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: true };
     core.submit(RequestId(1), write, now);

@@ -1,4 +1,4 @@
-//! The simulated device: blocks of eight bytes, a volatile cache, tasks that run bit by bit, unit attentions.
+//! The simulated device: 8-byte blocks, a volatile cache, stepwise tasks and unit attentions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -13,13 +13,13 @@ use crate::iscsi::commands::{Completion, Request, Transfer};
 pub(super) const BLOCKS: usize = 16;
 pub(super) const BLOCK: usize = 8;
 
-/// What was in a block from when on.
+/// One value in a block's history.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
     pub(super) value: u64,
     pub(super) version: u64,
     pub(super) at: Instant,
-    /// It came back by a restart.
+    /// A cache loss restored this older value.
     pub(super) reverted: bool,
 }
 
@@ -28,10 +28,10 @@ pub(super) struct Entry {
 pub(super) struct Task {
     pub(super) cdb: Cdb,
     pub(super) data: Bytes,
-    /// Blocks that are still to be written, in the order in which it happens.
+    /// Blocks still to be written, in order.
     pub(super) left: VecDeque<(usize, u64)>,
     pub(super) begun: bool,
-    /// The blocks when it began. A flush covers no later write.
+    /// The blocks when the task began. A flush covers no later write.
     covers: [(u64, u64); BLOCKS],
 }
 
@@ -42,7 +42,7 @@ pub(super) struct Device {
     pub(super) log: Vec<Vec<Entry>>,
     pub(super) tasks: BTreeMap<(u64, CommandId), Task>,
     pub(super) attentions: VecDeque<Asc>,
-    /// The next command is told of a lost write.
+    /// The next command gets a deferred write error.
     lost_write: bool,
     version: u64,
 }
@@ -78,7 +78,7 @@ impl Device {
         self.tasks.insert(key, Task { cdb, data, left: VecDeque::new(), begun: false, covers: self.now });
     }
 
-    /// One step of a task: `None` when there is more to do, or what it ends with.
+    /// Runs one step of a task. Returns its completion after the last step.
     pub(super) fn step(&mut self, key: (u64, CommandId), at: Instant) -> Option<Completion> {
         if let Some(asc) =
             self.tasks.get(&key).filter(|task| !task.begun).and_then(|_| self.attentions.pop_front())
@@ -107,7 +107,7 @@ impl Device {
                         let sense = Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY);
                         return Some(check(&sense));
                     }
-                    // One step, whatever comes between.
+                    // COMPARE AND WRITE is atomic.
                     let (all, durable): (Vec<_>, _) =
                         ((block(c.lba)..).zip(values(data)).collect(), c.force_unit_access);
                     for (block, value) in all {
@@ -155,7 +155,7 @@ impl Device {
         self.log[block].push(Entry { value, version: self.version, at, reverted: false });
     }
 
-    /// Power is lost: what is not durable may be gone, block by block as `keeps` says.
+    /// Simulates a power loss. `keeps` decides whether each unflushed block survives.
     pub(super) fn restart(&mut self, at: Instant, keeps: impl FnMut() -> bool) {
         self.tasks.clear();
         self.attentions.clear();
@@ -165,7 +165,8 @@ impl Device {
         self.durable = self.now;
     }
 
-    /// Some of what is not durable cannot be written. What is being done meanwhile would fail by itself, so there must be nothing.
+    /// Simulates a failed write-back. Does nothing while a task is running, since that task would fail
+    /// instead.
     pub(super) fn lose_writes(&mut self, at: Instant, keeps: impl FnMut() -> bool) {
         if self.tasks.values().all(|task| !task.begun) {
             self.lost_write = true;

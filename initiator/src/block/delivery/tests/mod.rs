@@ -1,4 +1,4 @@
-//! Thousands of small worlds, each with its seed, and the controls that show what would be wrong without each safeguard.
+//! Seeded simulations, and control tests that show what fails without each safeguard.
 
 mod deferred;
 mod durable;
@@ -19,20 +19,20 @@ use crate::block::io::{Cause, Io, IoError, Outcome};
 use crate::iscsi::commands::Completion;
 use world::{Faults, Without, World};
 
-/// A safeguard of [`Delivery`](super::Delivery) that a control takes away.
+/// A safeguard of [`Delivery`](super::Delivery) that a control test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Safeguard {
-    /// Of requests that change the same blocks only the oldest is at the target.
+    /// Of overlapping writes, only the oldest is in flight.
     Order,
-    /// A flush fails when the device forgot what it covers.
+    /// A flush fails if the device may have lost writes that it covers.
     Cache,
     /// Writes stay unflushed after a loss, because some may have survived it.
     Survivors,
-    /// After a reset it is asked what became of the commands before it.
+    /// After a reset, the commands sent before it are aborted and retried.
     Recheck,
     /// Requests end at their deadline.
     Deadline,
-    /// A COMPARE AND WRITE that may have been done is looked for before it is sent again.
+    /// A COMPARE AND WRITE that may have executed is read back before a retry.
     ReadBack,
     /// Every new session starts a replay.
     Sessions,
@@ -72,7 +72,7 @@ const QUIET: Faults = Faults {
     abandon: 0,
 };
 
-/// Only a device that a command always reaches tells of every loss.
+/// Deferred errors without network faults, which could swallow the report of a loss.
 const LOSSES: Faults = Faults { write_lost: 15, busy: 40, aborted: 80, abandon: 30, ..QUIET };
 
 fn run(seed: u64, faults: Faults, without: Without) -> World {
@@ -81,7 +81,7 @@ fn run(seed: u64, faults: Faults, without: Without) -> World {
     world
 }
 
-/// The first seed, and how many: `LUNKEEP_SEED` gives one that is run alone.
+/// The seeds to run. `LUNKEEP_SEED` selects a single one.
 fn seeds() -> std::ops::Range<u64> {
     if let Some(seed) = std::env::var("LUNKEEP_SEED").ok().and_then(|seed| seed.parse().ok()) {
         return seed..seed + 1;
@@ -109,30 +109,30 @@ fn holds(faults: Faults) -> (u64, u64, u64) {
 }
 
 #[test]
-fn requests_get_through_cuts_delays_stalls_and_resets_and_none_is_lost_or_seen_twice() {
+fn requests_survive_faults_exactly_once() {
     let (cuts, _, done) = holds(FAULTS);
     assert!(cuts > 100 && done > 10_000, "{cuts} cuts, {done} done: the worlds are too quiet");
 }
 
 #[test]
-fn after_restarts_of_the_device_what_was_flushed_is_there_or_the_flush_failed() {
+fn flush_is_truthful_after_restarts() {
     let (_, restarts, done) = holds(Faults { restart: 25, ..FAULTS });
     assert!(restarts > 100 && done > 10_000, "{restarts} restarts, {done} done: the worlds are too quiet");
 }
 
 #[test]
-fn after_writes_that_failed_once_they_were_answered_the_flush_fails() {
+fn flush_is_truthful_after_deferred_errors() {
     let (_, _, done) = holds(LOSSES);
     assert!(done > 10_000, "{done} done: the worlds are too quiet");
 }
 
 #[test]
-fn a_network_that_is_away_most_of_the_time_delays_and_never_hangs() {
+fn frequent_outages_never_hang() {
     let (cuts, ..) = holds(Faults { cut: 6, stall: 12, lost: 20, ..FAULTS });
     assert!(cuts > 1000, "{cuts} cuts");
 }
 
-/// Some seed shows what is wrong without a safeguard.
+/// Asserts that some seed produces the violation `what` when a safeguard is disabled.
 #[track_caller]
 fn shows(faults: Faults, without: Without, what: &str) {
     let shown = (1..400).find(|&seed| {
@@ -143,18 +143,18 @@ fn shows(faults: Faults, without: Without, what: &str) {
 }
 
 #[test]
-fn control_without_order_an_old_write_comes_back() {
+fn control_unordered_writes_restore_old_data() {
     shows(FAULTS, Without::Safeguard(Safeguard::Order), "came back");
 }
 
 #[test]
-fn control_without_the_end_of_old_tasks_an_old_write_overtakes() {
+fn control_surviving_tasks_overwrite_new_data() {
     let faults = Faults { cut: 15, stall: 8, ..FAULTS };
     shows(faults, Without::Termination, "overtook");
 }
 
 #[test]
-fn control_without_reading_back_a_swap_that_was_done_is_called_undone() {
+fn control_no_read_back_misreports_outcome() {
     shows(
         Faults { cut: 20, ..FAULTS },
         Without::Safeguard(Safeguard::ReadBack),
@@ -163,7 +163,7 @@ fn control_without_reading_back_a_swap_that_was_done_is_called_undone() {
 }
 
 #[test]
-fn control_without_the_watch_over_the_cache_a_flush_lies() {
+fn control_untracked_cache_hides_loss() {
     shows(Faults { restart: 10, ..FAULTS }, Without::Safeguard(Safeguard::Cache), "not durable");
     shows(LOSSES, Without::Safeguard(Safeguard::Cache), "not durable");
 }
@@ -174,7 +174,7 @@ fn control_without_deadlines_requests_hang() {
 }
 
 #[test]
-fn what_a_reset_took_without_a_status_is_missed_at_once_and_not_at_its_deadline() {
+fn reset_retries_before_deadline() {
     let faults = Faults { reset: 10, ..QUIET };
     let slowest = |without| (1..60).map(|seed| run(seed, faults, without).oracle.longest).max().unwrap();
     let with = slowest(Without::Nothing);
@@ -183,12 +183,12 @@ fn what_a_reset_took_without_a_status_is_missed_at_once_and_not_at_its_deadline(
     assert!(control >= world::LIMITS.request, "nobody noticed: {control:?}");
 }
 
-/// Why a session is lost.
+/// A reason for a session loss.
 fn broken() -> Reason {
     Arc::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset))
 }
 
-/// A device with a volatile cache that restarted after a write, while the flush that is returned was under way.
+/// A device that restarted after a cached write, while the returned flush was in flight.
 fn restarted() -> (Delivery, Instant, RequestId) {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let (write, flush) = (RequestId(1), RequestId(2));
@@ -204,7 +204,7 @@ fn restarted() -> (Delivery, Instant, RequestId) {
     (core, now, flush)
 }
 
-/// Asserts that a flush is told of a loss, and the one after it is not.
+/// Asserts that `flush` reports a loss, and that the next flush does not.
 #[track_caller]
 fn assert_tells_once(core: &mut Delivery, flush: RequestId, now: Instant) {
     assert!(core.poll_command(now).is_none());
@@ -218,13 +218,13 @@ fn assert_tells_once(core: &mut Delivery, flush: RequestId, now: Instant) {
 }
 
 #[test]
-fn a_flush_that_was_under_way_tells_of_a_loss() {
+fn in_flight_flush_reports_loss() {
     let (mut core, now, flush) = restarted();
     assert_tells_once(&mut core, flush, now);
 }
 
 #[test]
-fn a_loss_is_told_to_the_next_flush_when_nobody_waits_for_the_first_any_more() {
+fn loss_report_survives_abandoned_flush() {
     let (mut core, now, flush) = restarted();
     core.abandon(flush, now);
     let next = RequestId(3);
@@ -233,7 +233,7 @@ fn a_loss_is_told_to_the_next_flush_when_nobody_waits_for_the_first_any_more() {
 }
 
 #[test]
-fn a_loss_is_told_to_the_next_flush_when_the_first_did_not_take_its_answer() {
+fn loss_report_survives_dropped_result() {
     let (mut core, now, flush) = restarted();
     assert!(core.poll_command(now).is_none());
     assert!(core.poll_answer().is_some());
@@ -244,7 +244,7 @@ fn a_loss_is_told_to_the_next_flush_when_the_first_did_not_take_its_answer() {
 }
 
 #[test]
-fn a_loss_is_told_to_the_next_flush_when_the_first_failed_for_another_reason() {
+fn loss_report_survives_flush_timeout() {
     let (mut core, now, flush) = restarted();
     core.hold();
     let late = now + world::LIMITS.request;
@@ -260,7 +260,8 @@ fn a_loss_is_told_to_the_next_flush_when_the_first_failed_for_another_reason() {
     assert_tells_once(&mut core, next, late);
 }
 
-/// Two writes and a read under way. The first was told that another device may be in its place, and the others were answered after that.
+/// Two writes and a read were in flight. The first got REPORTED LUNS DATA HAS CHANGED, then the others got
+/// GOOD.
 fn answered_by_whom() -> (Delivery, Instant) {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let write = |offset| Io::Write { offset, data: Bytes::from(vec![1; 8]), force_unit_access: false };
@@ -273,7 +274,7 @@ fn answered_by_whom() -> (Delivery, Instant) {
     (core, now)
 }
 
-/// Answers three commands with GOOD, or the first of them with something else.
+/// Completes three commands with GOOD, except that the first gets `first` if given.
 fn answer_all(core: &mut Delivery, mut first: Option<Completion>, now: Instant) {
     let sent: Vec<_> = std::iter::from_fn(|| core.poll_command(now)).collect();
     assert_eq!(sent.len(), 3);
@@ -287,7 +288,7 @@ fn answer_all(core: &mut Delivery, mut first: Option<Completion>, now: Instant) 
 }
 
 #[test]
-fn what_is_answered_while_another_device_may_be_there_is_asked_again_of_the_same_one() {
+fn commands_retried_after_identity_confirmed() {
     let (mut core, now) = answered_by_whom();
     core.handle_shape(world::shape());
     answer_all(&mut core, None, now);
@@ -296,7 +297,7 @@ fn what_is_answered_while_another_device_may_be_there_is_asked_again_of_the_same
 }
 
 #[test]
-fn what_another_device_has_answered_has_failed() {
+fn replaced_device_fails_requests() {
     let (mut core, now) = answered_by_whom();
     core.end(Arc::new(std::io::Error::other("another device")), now);
     let outcomes: Vec<_> =
@@ -305,7 +306,7 @@ fn what_another_device_has_answered_has_failed() {
 }
 
 #[test]
-fn nothing_is_sent_to_where_the_device_was_before_it_is_known_what_is_there() {
+fn absent_lun_holds_io_until_probed() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.submit(RequestId(1), Io::Flush, now);
     let (command, ..) = core.poll_command(now).unwrap();
@@ -314,7 +315,7 @@ fn nothing_is_sent_to_where_the_device_was_before_it_is_known_what_is_there() {
     assert!(matches!(core.poll_answer(), Some((_, Err(IoError { cause: Cause::Device { .. }, .. })))));
     core.submit(RequestId(2), Io::Flush, now);
     assert!(core.poll_command(now).is_none() && core.poll_probe());
-    // There is none: what waits hears it, and what comes waits for the next look.
+    // The LUN is absent: the queued request fails, and later ones wait for the next probe.
     core.handle_absence(Cause::Device { status: Status::CheckCondition, sense: Some(gone) });
     assert!(matches!(
         core.poll_answer(),

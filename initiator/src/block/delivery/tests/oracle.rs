@@ -1,4 +1,4 @@
-//! What must hold whatever happened: judged by the log of the medium, which sees more than any reader.
+//! Checks the simulation's invariants against the medium's full history, which shows more than reads could.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ struct Record {
     io: Io,
     submitted: Instant,
     answered: Option<(Instant, Fate)>,
-    /// Of a flush: what must be durable when it is answered.
+    /// For a flush, the block versions that must be durable when it completes.
     covers: [u64; BLOCKS],
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Oracle {
     pub(super) longest: Duration,
 }
 
-/// The blocks of a write and what it puts there.
+/// The blocks that a write changes, with their new values.
 pub(super) fn puts(io: &Io) -> Vec<(usize, u64)> {
     match io {
         Io::Write { offset, data, .. } | Io::CompareAndWrite { offset, data, .. } => {
@@ -54,7 +54,7 @@ impl Oracle {
         self.records.insert(id, Record { io: io.clone(), submitted: at, answered: None, covers });
     }
 
-    /// Nobody waits for it any more: it may be done or not.
+    /// Records a dropped request, whose outcome is unknown.
     pub(super) fn abandoned(&mut self, id: RequestId, at: Instant) {
         if let Some(record) = self.records.get_mut(&id) {
             record.answered = Some((at, Fate::Unknown));
@@ -134,7 +134,7 @@ impl Oracle {
         self.wrong.extend(wrong);
     }
 
-    /// When all is over.
+    /// Runs the final checks at the end of the simulation.
     pub(super) fn judge(&mut self, device: &Device) {
         let mut writes: HashMap<u64, &Record> = HashMap::new();
         for record in self.records.values() {
@@ -144,7 +144,7 @@ impl Oracle {
             }
         }
         for (block, log) in device.log.iter().enumerate() {
-            // Between two restarts, for those change what is there without a command.
+            // Check each span between cache losses separately, since they change blocks without a command.
             for epoch in log.split(|entry| entry.reverted) {
                 let mut values: Vec<u64> = epoch.iter().map(|entry| entry.value).collect();
                 values.dedup();
@@ -169,7 +169,7 @@ impl Oracle {
     }
 }
 
-/// Whether a block held a value at some time of a span.
+/// Whether a block held `value` at any time from `from` to `to`.
 fn was_there(log: &[Entry], value: u64, from: Instant, to: Instant) -> bool {
     log.iter().enumerate().any(|(index, entry)| {
         let until = log.get(index + 1).map(|next| next.at);

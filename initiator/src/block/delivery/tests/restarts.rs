@@ -41,7 +41,7 @@ fn reconnect(core: &mut Delivery, attention: Option<Asc>, id: u128, now: Instant
 }
 
 #[test]
-fn an_unchanged_identifier_sends_the_flush_again() {
+fn unchanged_cache_id_retries_flush() {
     let (mut core, now) = flushing();
     for _ in 0..2 {
         reconnect(&mut core, Some(Asc::POWER_ON), 7, now);
@@ -62,7 +62,7 @@ fn any_unproven_restart_fails_the_flush() {
 }
 
 #[test]
-fn a_medium_change_or_a_silent_change_of_the_identifier_fails_the_flush() {
+fn medium_or_cache_change_fails_flush() {
     for (attention, id) in [(Some(Asc::MEDIUM_MAY_HAVE_CHANGED), 7), (None, 8)] {
         let (mut core, now) = flushing();
         reconnect(&mut core, attention, id, now);
@@ -71,7 +71,7 @@ fn a_medium_change_or_a_silent_change_of_the_identifier_fails_the_flush() {
 }
 
 #[test]
-fn no_flush_completes_before_the_probe_has_decided() {
+fn flush_waits_for_probe() {
     let (mut core, now) = flushing();
     core.handle_news(Sense::unit_attention(Asc::POWER_ON), None, now);
     core.handle_end(core.last_command(), Ended::Completed(medium::status(Status::Good)), now);

@@ -1,4 +1,4 @@
-//! Users, a network that cuts and delays, and the device, with one clock.
+//! The simulation: users, an unreliable network and the device, on a virtual clock.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -20,37 +20,37 @@ use crate::random::Random;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// What goes wrong, each once in so many times; 0 for never.
+/// Fault rates. Each fault occurs once in N times, or never for 0.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Faults {
-    /// A command or an answer cuts the connection; digest errors at recovery level 0 are nothing else.
+    /// A command or response breaks the connection, as a digest error does at recovery level 0.
     pub(super) cut: u64,
     /// The device restarts.
     pub(super) restart: u64,
-    /// The device cannot write what it had answered, and tells the next command.
+    /// Write-back fails, and the next command gets a deferred error.
     pub(super) write_lost: u64,
-    /// A command is answered with BUSY or TASK SET FULL.
+    /// A command ends with BUSY or TASK SET FULL.
     pub(super) busy: u64,
-    /// A command is never heard of again.
+    /// The target silently drops a command.
     pub(super) lost: u64,
-    /// A command ends with ABORTED COMMAND in the middle.
+    /// A partly executed command ends with ABORTED COMMAND.
     pub(super) aborted: u64,
-    /// Another initiator resets the unit: all tasks are gone without a status.
+    /// Another initiator resets the unit, which ends all tasks without a status.
     pub(super) reset: u64,
-    /// The device changes somehow.
+    /// The device raises a unit attention.
     pub(super) attention: u64,
     /// A command takes seconds.
     pub(super) stall: u64,
-    /// A user loses interest.
+    /// A user drops its request.
     pub(super) abandon: u64,
 }
 
-/// Who is to be shown wrong.
+/// The guarantee that a control test removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Without {
     Nothing,
     Safeguard(Safeguard),
-    /// The device: a login does not end the tasks of the session before.
+    /// The target does not terminate the previous session's tasks at login.
     Termination,
 }
 
@@ -60,9 +60,9 @@ enum Happening {
     Step(u64, CommandId),
     Answer(u64, CommandId, Ended),
     Abort(u64, CommandId),
-    /// The initiator finds out that its session is lost.
+    /// The initiator detects the loss of its session.
     Notice(u64),
-    /// It is known again which device it is.
+    /// A probe confirms the device's identity.
     Probed(u64),
     LoggedIn(u64),
     NetworkBack,
@@ -100,12 +100,12 @@ pub(super) struct World {
     pub(super) oracle: Oracle,
     queue: BinaryHeap<Reverse<Scheduled>>,
     scheduled: u64,
-    /// The session that the initiator has, and the one that the target has.
+    /// The initiator's current session. `at_target` is the target's.
     session: Option<u64>,
     sessions: u64,
     at_target: u64,
     network: bool,
-    /// What leaves a side stays in order.
+    /// Latest arrival time in each direction, which keeps messages in order.
     up_until: Instant,
     down_until: Instant,
     tag: u64,
@@ -216,7 +216,7 @@ impl World {
         self.queue.push(Reverse(Scheduled(at, self.scheduled, what)));
     }
 
-    /// Runs until every request is answered.
+    /// Runs until every request has completed.
     pub(super) fn run(&mut self) {
         for _ in 0..200_000 {
             self.drain();
@@ -242,7 +242,7 @@ impl World {
         self.oracle.judge(&self.device);
     }
 
-    /// Does what the state machines want.
+    /// Performs the state machines' pending actions.
     fn drain(&mut self) {
         if let Some(promises) = &mut self.promises {
             promises.check_storage(&self.device);
@@ -267,7 +267,7 @@ impl World {
             }
             let delay = MS * u32::try_from(self.random.below(4)).unwrap();
             self.up_until = self.up_until.max(self.now + delay);
-            // What left before the cut may arrive long after it.
+            // A command sent before a disconnect may arrive long after it.
             self.plan_at(self.up_until, Happening::Arrive(session, command, request));
         }
         while let Some(command) = self.core.poll_abort() {
@@ -374,7 +374,7 @@ impl World {
             }
             5 | 6 => Io::Read { offset, len: (count * BLOCK) as u64 },
             7 => Io::Flush,
-            // Zeroes have no tag, so they have blocks of their own.
+            // Zeroes carry no unique tag, so they use separate blocks.
             8 => Io::WriteZeroes {
                 offset: 12 * BLOCK as u64,
                 len: 4 * BLOCK as u64,
@@ -442,7 +442,7 @@ impl World {
         }
     }
 
-    /// The network is gone for a while; the initiator notices at some time, the target only with the next login.
+    /// Starts a network outage. The initiator notices after a delay, the target only at the next login.
     fn cut(&mut self) {
         if !self.network {
             return;
@@ -477,7 +477,7 @@ impl World {
             return;
         }
         if self.without == Without::Termination {
-            // The old tasks go on, and what was sent by the old session is still taken.
+            // The old session's tasks keep running.
             let old: Vec<_> = self.device.tasks.keys().copied().collect();
             old.into_iter()
                 .for_each(|(session, command)| self.plan(MS * 900, Happening::Step(session, command)));

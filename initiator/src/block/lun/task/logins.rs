@@ -18,7 +18,7 @@ use crate::iscsi::engine::{Dialed, Error, LostCause};
 use crate::limits::{DIALS_MAX, RELOGIN_LIMIT_MIN};
 
 impl Task {
-    /// Begins a connection when its time has come.
+    /// Starts the connection attempts that are due.
     pub(super) fn dial(&mut self) {
         if self.wire.is_some() || self.login.is_some() {
             return;
@@ -39,7 +39,7 @@ impl Task {
     pub(super) fn dialed(&mut self, portal: usize, dialed: Result<Dialed, Error>) {
         match dialed {
             Ok(dialed) if self.wire.is_none() && self.login.is_none() => {
-                // One login at a time: two would end each other's session.
+                // One login at a time, because two would evict each other's session.
                 self.stop_dialing();
                 let (initiator, config, limit) =
                     (self.initiator.clone(), self.config.clone(), self.login_limit);
@@ -130,7 +130,7 @@ impl Task {
         }
     }
 
-    /// The session is over.
+    /// Handles the loss of the session.
     pub(super) fn lose(&mut self, error: Error) {
         let Some(mut wire) = self.wire.take() else { return };
         let (path, now) = (wire.info.portal.to_string(), now());
@@ -167,7 +167,7 @@ impl Task {
         self.give_up_if_thrown_out();
     }
 
-    /// Fights with nobody over an identity.
+    /// Fails all units after repeated evictions, which suggest that another machine uses our identity.
     fn give_up_if_thrown_out(&mut self) {
         if self.reconnect.is_stopped() {
             let count = self.config.reconnect.short_sessions_max;
