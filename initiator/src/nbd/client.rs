@@ -1,6 +1,7 @@
-//! The other end of a [server](super::serve_connection): a device that is served elsewhere, as a block device here.
+//! An NBD client that presents the export of a Lunkeep [server](super::serve_connection) as a block device.
 //!
-//! It uses simple replies and no options, which is all that two ends of one program need. Dropping the last handle ends the connection in order.
+//! It uses simple replies and negotiates no features, which is enough between Lunkeep nodes. Dropping the
+//! last handle disconnects cleanly.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +20,7 @@ use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError, Out
 use crate::iscsi::engine::let_go;
 use crate::limits::{EVENTS_MAX, NBD_REQUESTS_MAX, NBD_TRANSFER_LEN_MAX};
 
-/// A device behind a connection. Cheap to clone.
+/// A block device served over an NBD connection. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Remote {
     asks: mpsc::Sender<Ask>,
@@ -39,14 +40,16 @@ struct Waiting {
     reply: oneshot::Sender<Result<Bytes, Cause>>,
 }
 
-/// Requests by their cookies; `None` when there will be no more replies.
+/// Outstanding requests by cookie. `None` once the reader has stopped.
 type Table = Arc<Mutex<Option<HashMap<u64, Waiting>>>>;
 
 impl Remote {
-    /// Asks for the only export. `geometry` is what the device is known to be; it may have grown since, but a smaller one is refused.
+    /// Connects to the default export. `geometry` describes the device, which may have grown since but not
+    /// shrunk.
     ///
     /// # Errors
-    /// [`ConnectionError`]; at fault is the server.
+    /// Fails if the connection breaks, the server violates the protocol, or the export is smaller than
+    /// expected.
     pub async fn connect<S>(stream: S, geometry: Geometry) -> Result<Self, ConnectionError>
     where
         S: AsyncRead + AsyncWrite + Send + 'static,
@@ -74,7 +77,7 @@ impl Remote {
         let table: Table = Arc::new(Mutex::new(Some(HashMap::new())));
         let replies = tokio::spawn(read_replies(reader, table.clone()));
         tokio::spawn(async move {
-            // Either end is the end of both; those who wait hear of it as their replies are dropped.
+            // When either direction ends, so does the other. Callers then see their reply channels close.
             drop(write_requests(writer, &mut asked, &table).await);
             drop(replies.await);
             let_go(&mut asked).await;
@@ -113,7 +116,7 @@ async fn read_replies<S: AsyncRead>(mut reader: ReadHalf<S>, table: Table) {
     table.lock().unwrap_or_else(PoisonError::into_inner).take();
 }
 
-/// Whether the server keeps to the protocol.
+/// Reads and dispatches one reply. Returns false on a protocol violation.
 async fn read_reply<S: AsyncRead>(reader: &mut ReadHalf<S>, table: &Table) -> std::io::Result<bool> {
     let mut header = [0; REPLY_LEN];
     reader.read_exact(&mut header).await?;
@@ -131,12 +134,12 @@ async fn read_reply<S: AsyncRead>(reader: &mut ReadHalf<S>, table: &Table) -> st
     } else {
         Err(cause(errno))
     };
-    // Nobody waits any more, if this fails.
+    // The requester may have been dropped.
     drop(reply.send(result));
     Ok(true)
 }
 
-/// What a server meant by an error: the reverse of [`errno::of`], as far as its users can tell the difference.
+/// Converts an NBD error code: the inverse of [`errno::of`], as far as the code allows.
 fn cause(errno: u32) -> Cause {
     let device = |sense| Cause::Device { status: Status::CheckCondition, sense };
     match errno {
@@ -149,7 +152,7 @@ fn cause(errno: u32) -> Cause {
     }
 }
 
-/// A request in NBD's words, with its data.
+/// An NBD request with its payload.
 type Part = (Request, Bytes);
 
 fn parts(io: Io) -> Result<Vec<Part>, Cause> {

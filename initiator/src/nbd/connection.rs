@@ -1,4 +1,4 @@
-//! One client.
+//! Serves one NBD client: the handshake, then concurrent requests.
 
 use std::io;
 use std::iter;
@@ -27,13 +27,13 @@ use crate::limits::{
     NBD_REFRESH_LIMIT, NBD_REPLY_LIMIT, NBD_REQUESTS_MAX, NBD_TRANSFER_LEN_MAX,
 };
 
-/// Why a connection ended in another way than by NBD_CMD_DISC, NBD_OPT_ABORT or the server's own end. At fault: the client.
+/// Why a connection ended other than by NBD_CMD_DISC, NBD_OPT_ABORT or server shutdown.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
-    /// The socket broke, or the client is gone without a word.
+    /// The socket failed, or the client closed it without a disconnect request.
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
-    /// What came is not NBD, or not in this place.
+    /// The peer violated the NBD protocol.
     #[error("NBD protocol error from the client: {0}")]
     Protocol(&'static str),
     /// The handshake took too long.
@@ -41,23 +41,23 @@ pub enum ConnectionError {
     Slow,
 }
 
-/// How long a client may take.
+/// Timeouts for a client.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Patience {
-    /// For the handshake.
+    /// Time to finish the handshake.
     pub(super) handshake: Duration,
-    /// To take its last replies.
+    /// Time to read the remaining replies when the connection ends.
     pub(super) replies: Duration,
 }
 
-/// Units in which the bytes under way are counted.
+/// Bytes per permit of the semaphore that limits in-flight data.
 const BYTES_UNIT: u32 = 512;
 
-/// Serves one client until it leaves or `end` is cancelled. Requests that were taken by then are answered before this returns.
-/// Once the device has lost acknowledged writes, all requests of this client fail.
+/// Serves one client until it disconnects or `end` is cancelled. Accepted requests complete before this
+/// returns. Once the device has lost acknowledged writes, all requests of this client fail.
 ///
 /// # Errors
-/// See [`ConnectionError`].
+/// Fails if the socket breaks, the client violates the protocol, or the handshake times out.
 pub async fn serve_connection<S>(
     stream: S,
     export: &Export,
@@ -83,7 +83,7 @@ where
     serve_patiently(stream, exports, end, patience).await
 }
 
-/// [`serve_one_of`] with other limits.
+/// [`serve_one_of`] with custom timeouts.
 pub(super) async fn serve_patiently<S>(
     stream: S,
     exports: &[Export],
@@ -105,7 +105,7 @@ where
     }
 }
 
-/// The handshake; `None` when it ended in good order without a transmission.
+/// Runs the handshake. Returns `None` if it ends cleanly without entering the transmission phase.
 async fn shake<'a, R, W>(
     reader: &mut R,
     writer: &mut W,
@@ -135,7 +135,7 @@ where
             let mut data = vec![0; len as usize];
             reader.read_exact(&mut data).await?;
             if let Some(export) = negotiation.tells_size_of(option, &data) {
-                // A device that says nothing is what it was.
+                // On timeout, report the last known size.
                 drop(timeout(NBD_REFRESH_LIMIT, export.device.refresh()).await);
             }
             negotiation.handle(option, &data, &mut out)
@@ -152,7 +152,7 @@ where
     Err(ConnectionError::Protocol("too many options"))
 }
 
-/// A reply, with what its request keeps others from until it is written.
+/// A reply. It holds its request's permits until it has been written.
 struct Reply {
     head: Bytes,
     data: Bytes,
@@ -164,7 +164,7 @@ struct Permits {
     _bytes: OwnedSemaphorePermit,
 }
 
-/// A request with its data, checked.
+/// A request and its payload.
 struct Job {
     export: Export,
     agreed: Agreed,
@@ -190,7 +190,7 @@ where
     let mut jobs = JoinSet::new();
     let result = loop {
         let taken = tokio::select! {
-            // A request that has not come whole is not taken.
+            // Cancellation discards a partly received request.
             taken = take(&mut reader, export, &requests, &bytes) => taken,
             () = end.cancelled() => break Ok(()),
         };
@@ -199,7 +199,7 @@ where
             Ok(None) => break Ok(()),
             Err(error) => break Err(error),
         };
-        // What waited in the socket of a client that is gone would land on what the next one has written since.
+        // Writes left in a dead client's socket could overwrite what the next client has written since.
         if reply.is_closed() {
             break Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
         }
@@ -208,13 +208,13 @@ where
         let reply = reply.clone();
         jobs.spawn(async move {
             let (head, data) = job.run().await;
-            // Nobody writes any more: the client is gone.
+            // This fails only if the client has disconnected.
             drop(reply.send(Reply { head, data, _permits: permits }).await);
         });
     };
     drop(reply);
     while jobs.join_next().await.is_some() {}
-    // A client that does not read its replies keeps nobody from ending.
+    // A client that does not read its replies must not block shutdown.
     let stop = writing.abort_handle();
     if timeout(patience, writing).await.is_err() {
         stop.abort();
@@ -231,7 +231,7 @@ async fn write_replies<W: AsyncWrite + Unpin>(mut writer: W, mut replies: mpsc::
         };
         if let Err(error) = written.await {
             debug!(%error, "an NBD client is not reading its replies");
-            // Before this reply makes room for another request.
+            // Close before this reply's permits are released, so that no further request is accepted.
             replies.close();
             return;
         }
@@ -239,7 +239,7 @@ async fn write_replies<W: AsyncWrite + Unpin>(mut writer: W, mut replies: mpsc::
     drop(writer.shutdown().await);
 }
 
-/// The next request with its data; `None` when the client leaves.
+/// Reads the next request and its payload. Returns `None` on NBD_CMD_DISC.
 async fn take<R: AsyncRead + Unpin>(
     reader: &mut R,
     export: &Export,
@@ -283,14 +283,14 @@ async fn read_data<R: AsyncRead + Unpin>(reader: &mut R, len: usize) -> io::Resu
     Ok(data.freeze())
 }
 
-/// Reads data that nobody wants.
+/// Reads and discards `len` bytes.
 async fn skip<R: AsyncRead + Unpin>(reader: &mut R, len: u32) -> io::Result<()> {
     let mut limited = reader.take(len.into());
     let skipped = tokio::io::copy(&mut limited, &mut tokio::io::sink()).await?;
     if skipped == u64::from(len) { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// A request that cannot be carried out: NBD's number and a sentence.
+/// A request's NBD error code and message.
 struct Refusal(u32, String);
 
 impl Refusal {
@@ -307,7 +307,7 @@ impl From<IoError> for Refusal {
 }
 
 impl Job {
-    /// Carries it out: the reply's head and data.
+    /// Executes the request, and returns the reply's header and data.
     async fn run(self) -> (Bytes, Bytes) {
         let Request { cookie, offset, len, command, .. } = self.request;
         let done = match command {
@@ -331,7 +331,7 @@ impl Job {
         }
     }
 
-    /// Everything but NBD_CMD_BLOCK_STATUS; the data of a read.
+    /// Executes any command except NBD_CMD_BLOCK_STATUS. Returns the data of a read.
     async fn carry_out(&self) -> Result<Bytes, Refusal> {
         let Request { offset, len, flags, command, .. } = self.request;
         self.check()?;
@@ -360,7 +360,7 @@ impl Job {
         Ok(data)
     }
 
-    /// Flags, range and rights ("Request message", "Block size constraints").
+    /// Validates flags, range and permissions ("Request message", "Block size constraints").
     fn check(&self) -> Result<(), Refusal> {
         let Request { offset, len, flags, command: kind, .. } = self.request;
         let geometry = self.export.device.geometry();
@@ -421,7 +421,7 @@ impl Job {
         let Request { offset, len, flags, .. } = self.request;
         let extents = match self.export.device.extents(offset..offset + u64::from(len)) {
             Some(answer) => answer.await?,
-            // It could tell when the client asked whether it can: now all is data again.
+            // The device has stopped reporting extents since the negotiation, so everything counts as data.
             None => vec![Extent { len: len.into(), kind: ExtentKind::Data }],
         };
         let most = if flags & command::REQ_ONE != 0 { 1 } else { NBD_EXTENTS_MAX };
@@ -433,7 +433,8 @@ impl Job {
     }
 }
 
-/// Length and state of at most `most` extents, within the `left` bytes that were asked about. Neighbours of one state are one.
+/// Converts extents to at most `most` (length, state) pairs within the requested `left` bytes, merging
+/// neighbours of equal state.
 fn states(extents: &[Extent], mut left: u32, most: usize) -> Vec<(u32, u32)> {
     let mut found: Vec<(u32, u32)> = Vec::new();
     for extent in extents {

@@ -1,4 +1,5 @@
-//! Errors of a block device as NBD's ("Error values": these numbers, whatever the machine's own are).
+//! Maps block device errors to NBD error codes, which are independent of the host's errno values ("Error
+//! values").
 
 use lunkeep_common::scsi::{Asc, SenseKey};
 
@@ -11,11 +12,11 @@ pub(super) const ENOSPC: u32 = 28;
 pub(super) const ENOTSUP: u32 = 95;
 pub(super) const ESHUTDOWN: u32 = 108;
 
-/// What a client is told of `error`.
+/// The NBD error code for `error`.
 pub(super) fn of(error: &IoError) -> u32 {
     match &error.cause {
         Cause::Request(_) => EINVAL,
-        // Somebody else may write there, this node may not.
+        // A reservation conflict means that this node lacks permission to write.
         Cause::ReadOnly | Cause::ReservationConflict => EPERM,
         Cause::NotSupported => ENOTSUP,
         Cause::ClaimLost(_) | Cause::Closed => ESHUTDOWN,

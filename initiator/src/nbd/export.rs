@@ -1,4 +1,4 @@
-//! What a client is told of the device.
+//! An export, and the properties that it advertises to clients.
 
 use std::sync::Arc;
 
@@ -6,34 +6,34 @@ use super::wire::transmission;
 use crate::block::{BlockDevice, Geometry};
 use crate::limits::NBD_TRANSFER_LEN_MAX;
 
-/// The device of a server, with its name.
+/// A named device that a server offers.
 #[derive(Clone)]
 pub struct Export {
-    /// The name under which clients ask for it. The empty name stands for it as well.
+    /// The name that clients request. The empty name also selects the server's first export.
     pub name: String,
-    /// For people.
+    /// A human-readable description.
     pub description: String,
-    /// Nothing is written, whatever the device would take.
+    /// Reject writes, even if the device is writable.
     pub read_only: bool,
-    /// What is served.
+    /// The device to serve.
     pub device: Arc<dyn BlockDevice>,
 }
 
 /// Why a device cannot be exported.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExportError {
-    /// NBD knows powers of two up to 64 KiB.
+    /// NBD requires the block size to be a power of two up to 64 KiB.
     #[error("the LUN has blocks of {0} bytes; NBD supports only powers of two up to 65536")]
     BlockLen(u32),
-    /// Too long for the protocol.
+    /// The name or description is too long for the protocol.
     #[error("the export's name has more than 4096 bytes")]
     Name,
-    /// Clients could not tell it from another one.
+    /// The name already selects another export.
     #[error("duplicate export name {0:?}")]
     Taken(String),
 }
 
-/// Bytes of the blocks that a client is told of ("Block size constraints").
+/// The block sizes advertised to clients, in bytes ("Block size constraints").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockSizes {
     pub(super) minimum: u32,
@@ -42,10 +42,10 @@ pub(super) struct BlockSizes {
 }
 
 impl Export {
-    /// Whether clients can use it.
+    /// Checks that NBD can represent this export.
     ///
     /// # Errors
-    /// See [`ExportError`].
+    /// Fails if the block size is unsupported, or if the name or description is too long.
     pub fn check(&self) -> Result<(), ExportError> {
         let block_len = self.device.geometry().block_len;
         if !block_len.is_power_of_two() || block_len > 1 << 16 {
@@ -65,7 +65,7 @@ impl Export {
         self.read_only || geometry.read_only
     }
 
-    /// Whether base:allocation can be told.
+    /// Whether the device supports the base:allocation context.
     pub(super) fn tells_allocation(&self) -> bool {
         let geometry = self.device.geometry();
         self.device.extents(0..u64::from(geometry.block_len)).is_some()

@@ -1,4 +1,4 @@
-//! Stops an export for good once its device has lost acknowledged writes.
+//! Stops an export permanently once its device has lost acknowledged writes.
 //!
 //! A device reports a loss to one flush. That is not enough for a file system: the error may go to an
 //! application's `fdatasync`, and the file system then discards a journal that it still needs. If every later
@@ -33,7 +33,7 @@ struct State {
     device: Arc<dyn BlockDevice>,
     lost: CancellationToken,
     events: Mutex<Receiver<Event>>,
-    /// Signs of a possible loss so far, and how many of them a flush has ruled out.
+    /// Events so far that may precede a loss, and how many of them a flush has ruled out.
     warnings: AtomicU64,
     cleared: AtomicU64,
     /// Non-durable changes that were submitted, that have ended, and that a successful flush covers.

@@ -1,17 +1,17 @@
-//! The handshake after the greeting: options come, replies go ("Fixed newstyle negotiation"). Pure.
+//! Handles a client's options after the greeting ("Fixed newstyle negotiation"). Does no I/O.
 
 use bytes::{BufMut, BytesMut};
 
 use super::export::Export;
 use super::wire::{Fields, OptionReply, handshake, info, option, option_reply};
 
-/// The one metadata context that is known ("Metadata querying").
+/// The only supported metadata context ("Metadata querying").
 const BASE_ALLOCATION: &str = "base:allocation";
 
-/// The number that stands for it in replies.
+/// The context ID of base:allocation in replies.
 pub(super) const ALLOCATION_CONTEXT: u32 = 1;
 
-/// What was agreed on for the transmission phase.
+/// The features negotiated for the transmission phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Agreed {
     /// Replies are structured.
@@ -31,19 +31,20 @@ pub(super) enum Step<'a> {
     Close,
 }
 
-/// A handshake.
+/// The state of a handshake.
 pub(super) struct Negotiation<'a> {
     exports: &'a [Export],
     fixed: bool,
     no_zeroes: bool,
     structured: bool,
-    /// The export that base:allocation was chosen for: it counts for no other ("NBD_OPT_SET_META_CONTEXT").
+    /// The export for which base:allocation was selected. The selection applies to no other
+    /// ("NBD_OPT_SET_META_CONTEXT").
     allocation_of: Option<&'a Export>,
 }
 
 impl<'a> Negotiation<'a> {
-    /// Begins with the client's flags; `None` when there are some that this server does not know, and must then close ("Client
-    /// flags").
+    /// Starts a handshake. Returns `None` for unknown client flags, and the server must then close the
+    /// connection ("Client flags").
     pub(super) fn new(exports: &'a [Export], client_flags: u32) -> Option<Self> {
         let known = u32::from(handshake::FIXED_NEWSTYLE | handshake::NO_ZEROES);
         (client_flags & !known == 0).then_some(())?;
@@ -57,12 +58,12 @@ impl<'a> Negotiation<'a> {
         })
     }
 
-    /// The first export is the one without a name too.
+    /// Finds an export by name. The empty name selects the first.
     fn find(&self, name: &str) -> Option<&'a Export> {
         self.exports.iter().find(|export| export.is_called(name))
     }
 
-    /// The export whose size the answer to an option tells, if there is one.
+    /// The export whose size the reply to this option reports, if any.
     pub(super) fn tells_size_of(&self, number: u32, data: &[u8]) -> Option<&'a Export> {
         let name = match number {
             option::EXPORT_NAME => std::str::from_utf8(data).ok(),
@@ -77,7 +78,7 @@ impl<'a> Negotiation<'a> {
         Step::Transmit(export, Agreed { structured: self.structured, allocation })
     }
 
-    /// Answers an option that is longer than any that is understood; its data is skipped.
+    /// Replies to an oversized option, whose data was skipped.
     pub(super) fn too_big(&self, number: u32, out: &mut BytesMut) -> Step<'a> {
         if !self.fixed || number == option::EXPORT_NAME {
             return Step::Close;
@@ -86,10 +87,10 @@ impl<'a> Negotiation<'a> {
         Step::Option
     }
 
-    /// Answers an option.
+    /// Handles an option, and appends the replies to `out`.
     pub(super) fn handle(&mut self, number: u32, data: &[u8], out: &mut BytesMut) -> Step<'a> {
         if !self.fixed && number != option::EXPORT_NAME {
-            // Such a client does not understand replies to options.
+            // A client without fixed newstyle cannot parse option replies.
             return Step::Close;
         }
         match number {
@@ -117,7 +118,7 @@ impl<'a> Negotiation<'a> {
         }
     }
 
-    /// The only option without a reply of its own: an unknown name can only be answered by closing.
+    /// NBD_OPT_EXPORT_NAME has no error reply, so an unknown name closes the connection.
     fn export_name(&self, name: &[u8], out: &mut BytesMut) -> Step<'a> {
         let Some(export) = std::str::from_utf8(name).ok().and_then(|name| self.find(name)) else {
             return Step::Close;
@@ -166,7 +167,7 @@ impl<'a> Negotiation<'a> {
             option_reply(out, number, OptionReply::Info, &body);
         };
         tell(info::EXPORT, &|body| self.put_size_and_flags(export, body));
-        // Told unasked too: a client that ignores it gets EINVAL for what is not whole blocks.
+        // Sent even if not requested, because unaligned requests fail with EINVAL.
         let sizes = export.block_sizes();
         tell(info::BLOCK_SIZE, &|body| {
             [sizes.minimum, sizes.preferred, sizes.maximum].into_iter().for_each(|size| body.put_u32(size));
@@ -197,7 +198,7 @@ impl<'a> Negotiation<'a> {
             return Step::Option;
         };
         let asked = match queries.as_slice() {
-            // All that there are; to select needs names.
+            // An empty query lists all contexts, but selects none.
             [] => !sets,
             some => some.iter().any(|query| *query == BASE_ALLOCATION || (!sets && *query == "base:")),
         };
@@ -237,7 +238,7 @@ fn read_contexts(data: &[u8]) -> Option<(&str, Vec<&str>)> {
     let mut fields = Fields(data);
     let name = fields.text()?;
     let count = fields.u32()?;
-    // A count beyond the data ends at the data's end, so that it allocates nothing.
+    // Collecting stops at the end of the data, so a bogus count causes no large allocation.
     let queries = (0..count).map(|_| fields.text()).collect::<Option<Vec<&str>>>()?;
     fields.0.is_empty().then_some((name, queries))
 }

@@ -1,4 +1,4 @@
-//! Clients come and go; the server ends when it is told to.
+//! The NBD server's accept loop and shutdown.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::socket::Socket;
 use super::zeroing;
 use crate::limits::NBD_CLIENTS_MAX;
 
-/// A server of one export, or of several.
+/// An NBD server with one or more exports.
 pub struct Server {
     socket: Socket,
     exports: Vec<Export>,
@@ -25,10 +25,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server that accepts nobody yet.
+    /// Creates a server. It accepts clients once [`Server::run`] is called.
     ///
     /// # Errors
-    /// A device that NBD has no words for.
+    /// Fails if NBD cannot represent the export; see [`Export::check`].
     pub fn new(socket: Socket, export: Export) -> Result<Self, ExportError> {
         export.check()?;
         Ok(Self {
@@ -39,10 +39,10 @@ impl Server {
         })
     }
 
-    /// Serves another device too. Clients that name none get the first.
+    /// Adds an export. Clients that request the empty name get the first one.
     ///
     /// # Errors
-    /// A device that NBD has no words for, or a name that another one has.
+    /// Fails if NBD cannot represent the export, or if its name is empty or already in use.
     pub fn and(mut self, export: Export) -> Result<Self, ExportError> {
         export.check()?;
         if self.exports.iter().any(|other| other.is_called(&export.name)) {
@@ -52,8 +52,8 @@ impl Server {
         Ok(self)
     }
 
-    /// Cancelling it ends the server: nobody is accepted any more, clients' requests that were taken are answered, then they are
-    /// disconnected.
+    /// A token that shuts the server down when cancelled. The server stops accepting, completes the requests
+    /// that it has accepted, and disconnects its clients.
     #[must_use]
     pub fn end(&self) -> CancellationToken {
         self.end.clone()
@@ -66,10 +66,11 @@ impl Server {
         self.writes_lost.child_token()
     }
 
-    /// Serves until [`Server::end`] is cancelled. Then the socket is gone and no request is under way.
+    /// Serves until [`Server::end`] is cancelled. On return the socket is removed and no request is in
+    /// flight.
     ///
     /// # Errors
-    /// The listening socket broke.
+    /// Fails if the listening socket returns a permanent error.
     pub async fn run(mut self) -> io::Result<()> {
         let listener = self.socket.take_listener()?;
         let places = Arc::new(Semaphore::new(NBD_CLIENTS_MAX));
@@ -89,7 +90,7 @@ impl Server {
             while clients.try_join_next().is_some() {}
             let stream = match accepted {
                 Ok((stream, _)) => stream,
-                // Out of descriptors, or a client that was quicker to leave: it passes.
+                // Transient: out of descriptors or memory, or the client has already disconnected.
                 Err(error) if is_passing(&error) => {
                     warn!(%error, "cannot accept an NBD client");
                     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -111,7 +112,7 @@ impl Server {
         drop(self.socket);
         self.end.cancel();
         while clients.join_next().await.is_some() {}
-        // A flush that a monitor drops leaves its loss to the caller's final flush.
+        // If this cancels a monitor's flush, the caller's final flush reports any loss.
         monitors.shutdown().await;
         result
     }

@@ -1,4 +1,4 @@
-//! The Unix socket: for its owner alone, and never taken from a server that lives.
+//! The server's Unix socket. Only its owner can connect, and a live server's socket is never replaced.
 
 use std::fs;
 use std::io;
@@ -7,32 +7,32 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _}
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-/// Bytes of a socket's path (`sun_path`, unix(7)), without the zero at its end.
+/// Maximum length of a socket path, excluding the NUL (`sun_path`, unix(7)).
 const SOCKET_PATH_LEN_MAX: usize = 107;
 
-/// Why there is no socket.
+/// Why a socket could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    /// Another process serves there.
+    /// Another server is listening at the path.
     #[error("{}: a server is using this socket; stop it or choose another path", .0.display())]
     InUse(PathBuf),
-    /// Something else has that name.
+    /// The path exists and is not a socket.
     #[error("{}: the file exists and is not a socket; choose another path", .0.display())]
     NotASocket(PathBuf),
-    /// Nobody could connect to it.
+    /// The path is too long for a client to connect to.
     #[error("{}: the path of a socket has at most {SOCKET_PATH_LEN_MAX} bytes; choose a shorter one", .0.display())]
     Long(PathBuf),
-    /// It cannot be made.
+    /// A system call failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The path.
+        /// The socket's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// A bound socket. Its file goes when it is dropped.
+/// A bound socket. Dropping it removes its file.
 #[derive(Debug)]
 pub struct Socket {
     path: PathBuf,
@@ -42,10 +42,10 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Binds `path` with mode 0600. A socket that a server left behind is replaced; one that somebody answers at is not.
+    /// Binds `path` with mode 0600, replacing a stale socket.
     ///
     /// # Errors
-    /// See [`SocketError`].
+    /// Fails if the path is too long, is not a socket, belongs to a live server, or cannot be created.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
         let failed = |source| SocketError::Io { path: path.to_owned(), source };
         Self::fits(path)?;
@@ -58,14 +58,14 @@ impl Socket {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     fs::remove_file(path).map_err(failed)?;
                 }
-                // A full queue of a server that is busy, among others: not ours to take.
+                // For example, a busy server's backlog is full. The socket may be live, so leave it.
                 Err(source) => return Err(failed(source)),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(source) => return Err(failed(source)),
         }
-        // Bound under a name that nobody knows, so that nobody can connect before the mode is set; a link never replaces what
-        // another process made of the name in the meantime.
+        // Bind in a private directory, so that no client can connect before the mode is set. Then publish it
+        // with a hard link, which fails if another process has taken the name in the meantime.
         let folder = match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
@@ -73,7 +73,7 @@ impl Socket {
         let hidden = tempfile::Builder::new().prefix(".nbd-").tempdir_in(folder).map_err(failed)?;
         let name = hidden.path().join("s");
         let listener = if name.as_os_str().len() > SOCKET_PATH_LEN_MAX {
-            // Where the one that it gets is short enough, there is another name for this one.
+            // The temporary path may be too long even though the final one fits, so go through /proc.
             let open = fs::File::open(hidden.path()).map_err(failed)?;
             UnixListener::bind(format!("/proc/self/fd/{}/s", open.as_raw_fd()))
         } else {
@@ -94,25 +94,25 @@ impl Socket {
         Ok(Self { path: path.to_owned(), id, listener: Some(listener) })
     }
 
-    /// Whether a socket can have this path.
+    /// Checks that `path` is short enough for a Unix socket.
     ///
     /// # Errors
-    /// [`SocketError::Long`]
+    /// [`SocketError::Long`] if it exceeds 107 bytes.
     pub fn fits(path: &Path) -> Result<(), SocketError> {
         let long = path.as_os_str().len() > SOCKET_PATH_LEN_MAX;
         if long { Err(SocketError::Long(path.to_owned())) } else { Ok(()) }
     }
 
-    /// Its path.
+    /// The socket's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What accepts, once; the file stays until this is dropped. Must be called within a tokio runtime.
+    /// Takes the listener. The file stays until `self` is dropped. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// It was taken already, or the system's.
+    /// Fails if the listener was already taken, or cannot be registered with the runtime.
     pub fn take_listener(&mut self) -> io::Result<tokio::net::UnixListener> {
         let listener = self.listener.take().ok_or(io::ErrorKind::NotConnected)?;
         tokio::net::UnixListener::from_std(listener)
@@ -125,7 +125,7 @@ fn id(path: &Path) -> io::Result<(u64, u64)> {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // Another server may have the name by now.
+        // Another server may have replaced the socket.
         if id(&self.path).is_ok_and(|found| found == self.id) {
             drop(fs::remove_file(&self.path));
         }

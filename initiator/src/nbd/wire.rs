@@ -1,10 +1,11 @@
-//! Bytes of the NBD protocol: numbers, headers, replies. All integers are big-endian (proto.md, "Protocol phases").
+//! The NBD wire format: constants, headers and replies. All integers are big-endian (proto.md, "Protocol
+//! phases").
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// First bytes of a server, "NBDMAGIC".
 pub(super) const NBDMAGIC: u64 = 0x4e42_444d_4147_4943;
-/// "IHAVEOPT": after it in the greeting, and before each option.
+/// "IHAVEOPT": follows NBDMAGIC in the greeting, and precedes each option.
 pub(super) const IHAVEOPT: u64 = 0x4948_4156_454f_5054;
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
 const REQUEST: u32 = 0x2560_9513;
@@ -29,7 +30,7 @@ pub(super) mod transmission {
     pub(in super::super) const CAN_MULTI_CONN: u16 = 1 << 8;
 }
 
-/// Options that are understood ("Option types").
+/// Supported options ("Option types").
 pub(super) mod option {
     pub(in super::super) const EXPORT_NAME: u32 = 1;
     pub(in super::super) const ABORT: u32 = 2;
@@ -124,17 +125,17 @@ impl Command {
 pub(super) struct Request {
     pub(super) flags: u16,
     pub(super) command: Command,
-    /// The client's name of the request, repeated in the reply.
+    /// The client's identifier for the request, echoed in the reply.
     pub(super) cookie: u64,
     pub(super) offset: u64,
     pub(super) len: u32,
 }
 
-/// Bytes of a request's header.
+/// Length of a request header.
 pub(super) const REQUEST_LEN: usize = 28;
 
 impl Request {
-    /// Reads a header; `None` without the magic number: client and server do not understand each other any more.
+    /// Decodes a header. Returns `None` on a bad magic number, which means that the stream is out of sync.
     pub(super) fn decode(bytes: &[u8; REQUEST_LEN]) -> Option<Self> {
         let mut fields = Fields(bytes);
         if fields.u32()? != REQUEST {
@@ -162,7 +163,7 @@ impl Request {
     }
 }
 
-/// Bytes of an option's header.
+/// Length of an option header.
 pub(super) const OPTION_LEN: usize = 16;
 
 /// Option and length of its data; `None` without the magic number.
@@ -190,10 +191,10 @@ pub(super) fn simple_reply(cookie: u64, errno: u32) -> Bytes {
     out.freeze()
 }
 
-/// Bytes of a simple reply.
+/// Length of a simple reply.
 pub(super) const REPLY_LEN: usize = 16;
 
-/// Error and cookie of a simple reply; `None` when it is none.
+/// Error and cookie of a simple reply; `None` on a bad magic number.
 pub(super) fn read_simple_reply(bytes: &[u8; REPLY_LEN]) -> Option<(u32, u64)> {
     let mut fields = Fields(bytes);
     (fields.u32()? == SIMPLE_REPLY).then_some(())?;
@@ -204,11 +205,11 @@ pub(super) fn read_simple_reply(bytes: &[u8; REPLY_LEN]) -> Option<(u32, u64)> {
 pub(super) enum Chunk<'a> {
     /// Done, without data.
     None,
-    /// The data of a read at `offset` follows, so many bytes.
+    /// The header for `len` bytes of read data at `offset`.
     Data { offset: u64, len: u32 },
     /// Extents of a metadata context: length and state flags of each.
     BlockStatus { context: u32, extents: &'a [(u32, u32)] },
-    /// An error, with a sentence for people.
+    /// An error, with a human-readable message.
     Error { errno: u32, message: &'a str },
 }
 
@@ -251,16 +252,16 @@ impl Chunk<'_> {
     }
 }
 
-/// Longest sentence of an error ("Values": strings are at most 4096 bytes).
+/// Maximum length of an error message ("Values" limits strings to 4096 bytes).
 const MESSAGE_LEN_MAX: usize = 1024;
 
-/// At most `len` bytes of `text`, whole characters.
+/// Truncates `text` to at most `len` bytes, at a character boundary.
 fn cut(text: &str, len: usize) -> &str {
     let end = (0..=len.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
     text.get(..end.unwrap_or(0)).unwrap_or_default()
 }
 
-/// Takes fields from the front of bytes.
+/// A cursor that decodes fields from a byte slice.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -282,7 +283,7 @@ impl<'a> Fields<'a> {
         Some(u64::from_be_bytes(self.take(8)?.try_into().ok()?))
     }
 
-    /// A string with its length before it. Strings are UTF-8 of at most 4096 bytes ("Values").
+    /// A length-prefixed string: UTF-8 of at most 4096 bytes ("Values").
     pub(super) fn text(&mut self) -> Option<&'a str> {
         let len = usize::try_from(self.u32()?).ok().filter(|len| *len <= 4096)?;
         std::str::from_utf8(self.take(len)?).ok()

@@ -54,7 +54,7 @@ pub(super) fn attach(
     let attributes = [
         attribute(ATTR_SIZE_BYTES, &geometry.size.to_ne_bytes()),
         attribute(ATTR_BLOCK_SIZE_BYTES, &u64::from(geometry.block_len).to_ne_bytes()),
-        // They make the kernel send flushes and FUA (`nbd_parse_flags`).
+        // These flags make the kernel send flushes and FUA (`nbd_parse_flags`).
         attribute(ATTR_SERVER_FLAGS, &u64::from(geometry.flags).to_ne_bytes()),
         nested(ATTR_SOCKETS, &nested(SOCK_ITEM, &socket)),
         string(ATTR_BACKEND_IDENTIFIER, id),

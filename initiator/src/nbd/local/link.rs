@@ -59,7 +59,7 @@ impl Link {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             folder => folder?,
         };
-        // Not the path: it can name different links in different mount namespaces.
+        // Use the directory's inode, because one path can name different links in different mount namespaces.
         let metadata = folder.metadata()?;
         let place = [&metadata.dev().to_le_bytes(), &metadata.ino().to_le_bytes(), name.as_bytes()].concat();
         let id = format!("lunkeep-{}", HEXLOWER.encode(&Sha256::digest(place)[..8]));

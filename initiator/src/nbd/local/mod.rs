@@ -112,10 +112,10 @@ fn greeting(server: &Path) -> Vec<u8> {
     [server.as_os_str().as_bytes(), b"\0"].concat()
 }
 
-/// Who provides a device.
+/// The state of the process that provides a device.
 enum Provider {
     Nobody,
-    /// A process for another server than the expected one.
+    /// It is connected to a different server than expected.
     Other,
     Ready(BufReader<UnixStream>),
 }
@@ -165,7 +165,7 @@ pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::R
             // A file system that is still mounted has its own cache, which BLKFLSBUF writes back and fsync does not.
             drop(program("blockdev").arg("--flushbufs").arg(path).output());
             flushed = File::open(path).and_then(|device| device.sync_all());
-            // It may have exited since.
+            // The process may have exited since.
             drop(control.write_u8(0).await);
         }
     }

@@ -9,7 +9,7 @@ const NLMSG_ERROR: u16 = 2;
 const NLA_F_NESTED: u16 = 1 << 15;
 /// `struct nlmsghdr`
 const HEADER_LEN: usize = 16;
-/// That and `struct genlmsghdr`.
+/// `struct nlmsghdr` plus `struct genlmsghdr`.
 const HEADERS_LEN: usize = HEADER_LEN + 4;
 
 const CONTROLLER: Family = Family(0x10);
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_resolves_a_family_and_rejects_an_unknown_one() {
+    fn family_lookup_by_name() {
         assert_eq!(Family::find("nlctrl").unwrap().0, CONTROLLER.0);
         assert_eq!(Family::find("lunkeep").err().map(|error| error.kind()), Some(io::ErrorKind::NotFound));
     }

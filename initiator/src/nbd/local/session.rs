@@ -76,7 +76,8 @@ impl Session {
 
     /// Returns when the server has closed the connection, or has not responded for `silence` seconds.
     pub(super) async fn watch(mut self, silence: Option<u64>) -> io::Error {
-        // The server rejects an empty read without asking the target, so a slow target does not count as silence.
+        // The server rejects an empty read without contacting the target, so a slow target does not count as
+        // silence.
         let ping = Request { flags: 0, command: Command::Read, cookie: 0, offset: 0, len: 0 }.encode();
         while timeout(SECOND, self.stream.read_u8()).await.is_err() {
             let Some(silence) = silence else { continue };
@@ -84,7 +85,7 @@ impl Session {
                 self.stream.write_all(&ping).await?;
                 self.stream.read_exact(&mut [0; REPLY_LEN]).await
             });
-            // Counted in steps, so that a pause of the whole machine is one step.
+            // Count one-second steps, so that a pause of the whole machine counts only once.
             let mut waited = 0;
             while timeout(SECOND, &mut reply).await.is_err() {
                 waited += 1;

@@ -1,4 +1,4 @@
-//! Options and what is agreed on.
+//! Option negotiation.
 
 use super::*;
 
@@ -8,7 +8,7 @@ const UNKNOWN: u32 = (1 << 31) + 6;
 const TOO_BIG: u32 = (1 << 31) + 9;
 
 #[tokio::test]
-async fn go_tells_size_flags_and_block_sizes() {
+async fn go_reports_export_info() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::greeted(export(&device), 3).await;
     assert_eq!(client.option(8, &[]).await, [(1, vec![])]);
@@ -32,7 +32,7 @@ async fn go_tells_size_flags_and_block_sizes() {
 }
 
 #[tokio::test]
-async fn a_client_is_told_the_size_that_the_device_has_when_it_comes() {
+async fn handshake_reports_current_size() {
     for option in [1, 6, 7] {
         let device = MemoryDevice::new(512, 64);
         device.grow(64);
@@ -48,7 +48,7 @@ async fn a_client_is_told_the_size_that_the_device_has_when_it_comes() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_done_is_not_advertised() {
+async fn unsupported_features_not_advertised() {
     let flags = |device: MemoryDevice, read_only| {
         let export = Export { read_only, ..export(&device) };
         (export.flags(false), export.tells_allocation())
@@ -63,7 +63,7 @@ async fn what_cannot_be_done_is_not_advertised() {
 }
 
 #[tokio::test]
-async fn each_option_that_cannot_be_taken_gets_the_error_that_says_why() {
+async fn bad_options_get_specific_errors() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::greeted(export(&device), 3).await;
     let long = vec![0; 9000];
@@ -81,7 +81,7 @@ async fn each_option_that_cannot_be_taken_gets_the_error_that_says_why() {
         (7, &[0xff, 0xff, 0xff, 0xff], INVALID),
         (7, &[0, 0, 0, 1, 0xff, 0, 0], INVALID),
         (6, &long, TOO_BIG),
-        // Structured replies come first.
+        // Structured replies must be negotiated first.
         (10, &contexts("", &["base:allocation"]), INVALID),
     ];
     for (option, data, error) in table {
@@ -95,7 +95,7 @@ async fn each_option_that_cannot_be_taken_gets_the_error_that_says_why() {
 }
 
 #[tokio::test]
-async fn the_allocation_context_is_listed_and_set_where_the_device_can_tell() {
+async fn allocation_context_follows_device_support() {
     let device = MemoryDevice::new(512, 64);
     let context = |id: u32| [&id.to_be_bytes()[..], b"base:allocation"].concat();
     let mut client = Client::greeted(export(&device), 3).await;
@@ -117,7 +117,7 @@ async fn the_allocation_context_is_listed_and_set_where_the_device_can_tell() {
 }
 
 #[tokio::test]
-async fn of_several_exports_a_client_gets_the_one_that_it_names() {
+async fn export_selected_by_name() {
     let (first, second) = (MemoryDevice::new(512, 64), MemoryDevice::new(4096, 8));
     let second = Export { name: "3".into(), description: "another".into(), ..export(&second) };
     let exports = vec![export(&first), second];
@@ -132,13 +132,13 @@ async fn of_several_exports_a_client_gets_the_one_that_it_names() {
         assert_eq!(client.option(10, &contexts(chosen, &["base:allocation"])).await.len(), 2);
         let answers = client.option(7, &info("3", &[])).await;
         assert_eq!(answers[0].1[2..10], (8 * 4096_u64).to_be_bytes());
-        // What was chosen for another export does not count.
+        // A context selected for another export does not apply.
         assert_eq!(client.errno(0, 7, 0, 4096).await, errno, "{chosen}");
     }
 }
 
 #[tokio::test]
-async fn the_oldest_option_is_answered_with_or_without_its_zeroes() {
+async fn export_name_honours_no_zeroes() {
     for (flags, name, zeroes) in [(1, "disk", 124), (3, "", 0), (0, "disk", 124), (2, "disk", 0)] {
         let device = MemoryDevice::new(512, 64);
         let mut client = Client::greeted(export(&device), flags).await;
@@ -155,7 +155,7 @@ async fn the_oldest_option_is_answered_with_or_without_its_zeroes() {
 }
 
 #[tokio::test]
-async fn a_client_with_flags_that_nobody_knows_is_left() {
+async fn unknown_client_flags_disconnect() {
     let client = Client::greeted(export(&MemoryDevice::new(512, 64)), 4).await;
     assert!(matches!(client.ended().await, Err(ConnectionError::Protocol(_))));
 }

@@ -1,4 +1,4 @@
-//! Clients that do not keep to anything.
+//! Misbehaving clients.
 
 use proptest::prelude::*;
 use tokio::io::AsyncWriteExt as _;
@@ -10,7 +10,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Sends `bytes`, reads whatever comes, and waits for the end.
+/// Sends `bytes`, discards the replies, and waits for the connection to end.
 async fn shower(mut client: Client, bytes: &[u8]) -> Result<(), ConnectionError> {
     let (mut reader, mut writer) = tokio::io::split(client.stream);
     let reading = tokio::spawn(async move { tokio::io::copy(&mut reader, &mut tokio::io::sink()).await });
@@ -22,7 +22,7 @@ async fn shower(mut client: Client, bytes: &[u8]) -> Result<(), ConnectionError>
     ended.expect("it ends").unwrap()
 }
 
-/// Bytes that look like the protocol here and there.
+/// Random mixtures of protocol messages and garbage.
 fn messages() -> impl Strategy<Value = Vec<u8>> {
     let lengths = prop_oneof![0_u32..600, Just(u32::MAX), Just(1 << 25), any::<u32>()];
     let bytes = proptest::collection::vec(any::<u8>(), 0..600);
@@ -44,7 +44,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_a_client_sends_its_connection_ends_and_nothing_panics(bytes in messages(), go in any::<bool>()) {
+    fn random_input_ends_without_panic(bytes in messages(), go in any::<bool>()) {
         block_on(async {
             let device = MemoryDevice::new(512, 64);
             let client = if go {
@@ -58,7 +58,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn a_stranger_who_never_stops_asking_is_left() {
+async fn endless_negotiation_is_disconnected() {
     let mut client = Client::greeted(export(&MemoryDevice::new(512, 64)), 3).await;
     for _ in 0..NBD_OPTIONS_MAX {
         client.option(99, &[]).await;
@@ -67,14 +67,14 @@ async fn a_stranger_who_never_stops_asking_is_left() {
 }
 
 #[tokio::test]
-async fn a_stranger_who_says_nothing_is_left_in_time() {
+async fn silent_client_times_out() {
     let patience = Patience { handshake: Duration::from_millis(10), replies: Duration::from_secs(60) };
     let mut client = Client::with_patience(export(&MemoryDevice::new(512, 64)), patience);
     assert!(matches!((&mut client.served).await.unwrap(), Err(ConnectionError::Slow)));
 }
 
 #[tokio::test]
-async fn requests_beyond_the_bound_wait_in_the_socket() {
+async fn request_limit_applies_backpressure() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), false).await;
     let before = device.log().len();
@@ -97,12 +97,12 @@ async fn requests_beyond_the_bound_wait_in_the_socket() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_keeps_neither_memory_without_bound_nor_the_server_from_ending() {
+async fn stalled_reader_is_bounded_and_stoppable() {
     let device = MemoryDevice::new(512, 1 << 16);
     let patience = Patience { handshake: Duration::from_secs(60), replies: Duration::from_millis(10) };
     let mut client = Client::with_patience(export(&device), patience).greet(3).await;
     client.option(7, &info("", &[])).await;
-    // The pipe holds 64 KiB; two replies of 32 MiB use up the bytes of a client.
+    // The pipe holds 64 KiB, and two replies of 32 MiB exhaust the client's byte limit.
     for cookie in 0..3 {
         client.request(0, 0, cookie, 0, 32 << 20, &[]).await;
     }
@@ -118,7 +118,7 @@ async fn a_client_that_does_not_read_keeps_neither_memory_without_bound_nor_the_
 }
 
 #[tokio::test]
-async fn a_write_that_is_too_long_is_refused_without_keeping_it() {
+async fn oversized_write_is_discarded() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), false).await;
     let len = (32 << 20) + 512;

@@ -1,4 +1,4 @@
-//! A client made of bytes talks to a server over a pipe.
+//! Tests the server with a byte-level client over an in-memory pipe.
 
 mod handshake;
 mod hostile;
@@ -24,7 +24,7 @@ fn export(device: &MemoryDevice) -> Export {
     Export { name: "disk".into(), description: "a disk".into(), read_only: false, device }
 }
 
-/// A client, and the server's end of the pipe.
+/// A test client, and the task that serves it.
 struct Client {
     stream: DuplexStream,
     served: JoinHandle<Result<(), ConnectionError>>,
@@ -34,18 +34,18 @@ struct Client {
 type OptionAnswer = (u32, Vec<u8>);
 
 impl Client {
-    /// Connected; nothing was sent.
+    /// Connects without sending anything.
     fn connect(export: Export) -> Self {
         let patience = Duration::from_secs(60);
         Self::with_patience(export, Patience { handshake: patience, replies: patience })
     }
 
-    /// The server waits so long for it to read and write.
+    /// Connects to a server with custom timeouts.
     fn with_patience(export: Export, patience: Patience) -> Self {
         Self::among(vec![export], patience)
     }
 
-    /// Connected to a server of several exports.
+    /// Connects to a server with several exports.
     fn among(exports: Vec<Export>, patience: Patience) -> Self {
         let (stream, server) = tokio::io::duplex(1 << 16);
         let end = CancellationToken::new();
@@ -54,7 +54,7 @@ impl Client {
         Self { stream, served, end }
     }
 
-    /// The greeting is read and `flags` are sent.
+    /// Connects, reads the greeting and sends `flags`.
     async fn greeted(export: Export, flags: u32) -> Self {
         Self::connect(export).greet(flags).await
     }
@@ -67,7 +67,7 @@ impl Client {
         self
     }
 
-    /// In the transmission phase.
+    /// Connects and enters the transmission phase.
     async fn ready(export: Export, structured: bool) -> Self {
         let mut client = Self::greeted(export, 3).await;
         if structured {
@@ -97,7 +97,7 @@ impl Client {
         self.stream.write_all(&bytes).await.unwrap();
     }
 
-    /// An option and all replies to it.
+    /// Sends an option and returns all its replies.
     async fn option(&mut self, option: u32, data: &[u8]) -> Vec<OptionAnswer> {
         self.send_option(option, data).await;
         let mut answers = Vec::new();
@@ -144,7 +144,7 @@ impl Client {
         (cookie, kind, self.read(len as usize).await)
     }
 
-    /// Error of a request without data, by a structured reply.
+    /// Sends a request without a payload, and returns the error code of its structured reply.
     async fn errno(&mut self, flags: u16, kind: u16, offset: u64, len: u32) -> u32 {
         self.request(flags, kind, 9, offset, len, &[]).await;
         match self.chunk().await {
@@ -154,7 +154,7 @@ impl Client {
         }
     }
 
-    /// How the server's side ends when ours says nothing more.
+    /// Closes the client's end, and returns the server's result.
     async fn ended(self) -> Result<(), ConnectionError> {
         drop(self.stream);
         tokio::time::timeout(Duration::from_secs(30), self.served).await.expect("it ends").unwrap()

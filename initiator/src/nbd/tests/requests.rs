@@ -22,7 +22,7 @@ fn unmap(range: std::ops::Range<u64>) -> Io {
 }
 
 #[tokio::test]
-async fn data_comes_back_as_it_was_written_with_both_kinds_of_replies() {
+async fn data_round_trips_with_both_reply_types() {
     for structured in [false, true] {
         let device = MemoryDevice::new(512, 4096);
         let mut client = Client::ready(export(&device), structured).await;
@@ -31,7 +31,7 @@ async fn data_comes_back_as_it_was_written_with_both_kinds_of_replies() {
         client.request(FUA, WRITE, 1, 1024, len, &data).await;
         client.request(0, FLUSH, 2, 0, 0, &[]).await;
         for cookie in [1, 2] {
-            // One device, requests side by side: replies come in any order.
+            // The requests run concurrently, so replies come in any order.
             let answered = if structured { client.chunk().await.0 } else { client.simple().await.0 };
             assert!([1, 2].contains(&answered), "{cookie}");
         }
@@ -50,7 +50,7 @@ async fn data_comes_back_as_it_was_written_with_both_kinds_of_replies() {
 }
 
 #[tokio::test]
-async fn each_request_reaches_the_device_as_what_it_means() {
+async fn commands_map_to_device_requests() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), true).await;
     let table = [
@@ -86,7 +86,7 @@ async fn each_request_reaches_the_device_as_what_it_means() {
 }
 
 #[tokio::test]
-async fn requests_that_do_not_fit_are_refused_with_the_number_that_says_why_and_the_next_is_served() {
+async fn invalid_requests_fail_without_disconnect() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), true).await;
     let before = device.log().len();
@@ -111,7 +111,7 @@ async fn requests_that_do_not_fit_are_refused_with_the_number_that_says_why_and_
     ] {
         assert_eq!(client.errno(flags, kind, offset, len).await, errno, "{kind} {offset}+{len}");
     }
-    // A write's data is taken from the wire even if nobody wants it.
+    // The payload of a rejected write is still consumed.
     client.request(0, WRITE, 3, size, 512, &[1; 512]).await;
     assert_eq!(client.chunk().await.2[..4], 28_u32.to_be_bytes());
     assert_eq!(device.log().len(), before, "nothing reached the device");
@@ -119,7 +119,7 @@ async fn requests_that_do_not_fit_are_refused_with_the_number_that_says_why_and_
 }
 
 #[tokio::test]
-async fn a_read_only_export_refuses_everything_that_writes() {
+async fn read_only_export_rejects_writes() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(Export { read_only: true, ..export(&device) }, true).await;
     client.request(0, WRITE, 3, 0, 512, &[1; 512]).await;
@@ -132,7 +132,7 @@ async fn a_read_only_export_refuses_everything_that_writes() {
 }
 
 #[tokio::test]
-async fn each_failure_of_the_device_has_its_number() {
+async fn device_errors_map_to_errno() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), true).await;
     let sense =
@@ -163,7 +163,7 @@ async fn each_failure_of_the_device_has_its_number() {
 }
 
 #[tokio::test]
-async fn holes_are_told_block_by_block_within_what_was_asked() {
+async fn block_status_reports_holes_in_range() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), true).await;
     device
@@ -180,13 +180,13 @@ async fn holes_are_told_block_by_block_within_what_was_asked() {
     assert_eq!(status(0, 0, 8192).await, [(4096, 3), (1024, 0), (3072, 3)]);
     assert_eq!(status(8, 0, 8192).await, [(4096, 3)]);
     assert_eq!(status(0, 4608, 512).await, [(512, 0)]);
-    // Without the context chosen it is no command at all.
+    // Block status is invalid unless the context was selected.
     let mut client = Client::ready(export(&device.without_extents()), true).await;
     assert_eq!(client.errno(0, STATUS, 0, 512).await, 22);
 }
 
 #[tokio::test]
-async fn requests_go_side_by_side_and_each_is_answered_once() {
+async fn concurrent_requests_complete_once() {
     let device = MemoryDevice::new(512, 4096);
     let mut client = Client::ready(export(&device), false).await;
     device.hold();
@@ -206,7 +206,7 @@ async fn requests_go_side_by_side_and_each_is_answered_once() {
 }
 
 #[tokio::test]
-async fn at_the_end_what_was_taken_is_answered_and_nothing_else_is_taken() {
+async fn shutdown_completes_accepted_requests() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), false).await;
     device.hold();
@@ -225,7 +225,7 @@ async fn at_the_end_what_was_taken_is_answered_and_nothing_else_is_taken() {
 }
 
 #[tokio::test]
-async fn a_write_whose_client_is_gone_is_carried_out_and_nothing_is_written_of_half_a_request() {
+async fn disconnect_drops_only_partial_write() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), false).await;
     client.request(0, WRITE, 1, 0, 512, &[9; 512]).await;
@@ -236,7 +236,7 @@ async fn a_write_whose_client_is_gone_is_carried_out_and_nothing_is_written_of_h
 }
 
 #[tokio::test]
-async fn nothing_more_is_taken_of_a_client_that_is_gone_since_the_next_one_may_have_written_there() {
+async fn dead_clients_queued_writes_are_dropped() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), false).await;
     let before = device.log().len();
@@ -245,7 +245,7 @@ async fn nothing_more_is_taken_of_a_client_that_is_gone_since_the_next_one_may_h
     for cookie in 0..most as u64 {
         client.request(0, FLUSH, cookie, 0, 0, &[]).await;
     }
-    // It waits in the socket.
+    // This write stays in the socket, because the request limit is reached.
     client.request(0, WRITE, 999, 0, 512, &[1; 512]).await;
     while device.log().len() < before + most {
         tokio::task::yield_now().await;

@@ -9,7 +9,7 @@ use crate::limits::NBD_CLIENTS_MAX;
 use crate::nbd::{Server, Socket, SocketError};
 
 #[test]
-fn a_socket_is_its_owners_alone_and_goes_with_its_server() {
+fn socket_is_private_and_removed() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nbd.sock");
     let socket = Socket::bind(&path).unwrap();
@@ -20,7 +20,7 @@ fn a_socket_is_its_owners_alone_and_goes_with_its_server() {
 }
 
 #[test]
-fn a_socket_that_was_left_behind_is_replaced_and_one_in_use_is_not() {
+fn only_stale_socket_is_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nbd.sock");
     drop(UnixListener::bind(&path).unwrap());
@@ -36,7 +36,7 @@ fn a_socket_that_was_left_behind_is_replaced_and_one_in_use_is_not() {
 }
 
 #[test]
-fn a_server_that_ends_leaves_the_socket_of_another_one() {
+fn drop_keeps_replacement_socket() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nbd.sock");
     let ends = Socket::bind(&path).unwrap();
@@ -49,7 +49,7 @@ fn a_server_that_ends_leaves_the_socket_of_another_one() {
 }
 
 #[test]
-fn a_path_that_no_client_could_name_is_refused() {
+fn overlong_path_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let room = 107 - folder.path().as_os_str().len() - 1;
     let longest = folder.path().join("s".repeat(room));
@@ -64,7 +64,7 @@ fn a_path_that_no_client_could_name_is_refused() {
 }
 
 #[tokio::test]
-async fn a_server_takes_as_many_clients_as_it_has_places_for_and_ends_with_all_of_them() {
+async fn server_limits_clients_and_disconnects_them() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nbd.sock");
     let device = MemoryDevice::new(512, 64);
