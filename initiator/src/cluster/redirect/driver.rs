@@ -1,8 +1,8 @@
-//! A claimed unit as a block device whose requests go on when its node loses the path to it: [`redirect::Owner`](crate::cluster::redirect::Owner) with
-//! devices.
+//! A claimed LUN as a block device that keeps working when its node loses the path to the target. This is the
+//! driver of [`redirect::Owner`](crate::cluster::redirect::Owner).
 //!
-//! Who holds one does what its [`Action`]s say, and tells what came of it. Requests wait meanwhile, without a limit, and none fails before the unit
-//! is lost. A request whose future is dropped is carried out all the same.
+//! The caller performs each [`Action`] and reports its result. Meanwhile requests wait without a timeout, and
+//! a path failure fails them only if the LUN is lost. A request runs even if its future is dropped.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -24,7 +24,7 @@ use crate::limits::EVENTS_MAX;
 
 type Result<T> = std::result::Result<T, IoError>;
 
-/// The device. Clones are the same.
+/// The redirectable device. Clones share their state.
 #[derive(Clone)]
 pub struct Redirected {
     shared: Arc<Shared>,
@@ -40,18 +40,19 @@ struct State {
     owner: Owner,
     /// Its size follows the current path's device, and never shrinks.
     geometry: Geometry,
-    /// What the present way leads to.
+    /// The device behind the current route.
     device: Option<Arc<dyn BlockDevice>>,
-    /// Its events, until they are forwarded.
+    /// That device's events, until they are forwarded.
     device_events: Option<broadcast::Receiver<Event>>,
-    /// Cancelled when it is given up: nobody waits for its answers any more.
+    /// Cancelled when the route is abandoned, to drop its outstanding requests.
     given_up: CancellationToken,
     replies: HashMap<RequestId, oneshot::Sender<Result<Bytes>>>,
     actions: mpsc::UnboundedSender<Action>,
 }
 
 impl Redirected {
-    /// Of a unit that `me` holds with `claim`; `device` is the way to it. What is to be done about it comes out of the receiver.
+    /// Wraps `device`, which node `me` holds with the key `claim`. The receiver yields the actions that the
+    /// caller must perform.
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -59,7 +60,7 @@ impl Redirected {
         device: Arc<dyn BlockDevice>,
     ) -> (Self, mpsc::UnboundedReceiver<Action>) {
         let (actions, wanted) = mpsc::unbounded_channel();
-        // What needs COMPARE AND WRITE goes to the claim itself.
+        // Users of COMPARE AND WRITE must use the claim directly.
         let geometry = Geometry { compare_and_write_len_max: 0, ..device.geometry() };
         let state = State {
             owner: Owner::new(me, claim),
@@ -75,13 +76,13 @@ impl Redirected {
         (Self { shared: Arc::new(shared) }, wanted)
     }
 
-    /// Which way the requests take.
+    /// The current route of requests.
     #[must_use]
     pub fn way(&self) -> Way {
         self.shared.lock().owner.way()
     }
 
-    /// The key with which the unit is held for this node.
+    /// The key that holds the LUN for this node: its own or its helper's.
     #[must_use]
     pub fn claim(&self) -> Key {
         self.shared.lock().owner.claim()
@@ -92,12 +93,12 @@ impl Redirected {
         self.shared.with(|owner, _| owner.redirect(helper));
     }
 
-    /// See [`Owner::asked`]. The device is the way over the helper.
+    /// See [`Owner::asked`]. The device is the route through the helper.
     pub fn asked(&self, result: std::result::Result<(Continued, Arc<dyn BlockDevice>), Refusal>) {
         self.shared.change(result, Owner::asked);
     }
 
-    /// See [`Owner::claimed`]. The device is the unit itself.
+    /// See [`Owner::claimed`]. The device is the LUN itself.
     pub fn claimed(&self, result: std::result::Result<(Continued, Arc<dyn BlockDevice>), Refusal>) {
         self.shared.change(result, Owner::claimed);
     }
@@ -127,7 +128,7 @@ impl Redirected {
         self.shared.with(|_, _| {});
     }
 
-    /// Fails all requests from now on, and lets go of the devices.
+    /// Fails all current and future requests, and drops the devices.
     pub fn end(&self, reason: &str) {
         self.shared.with(|owner, _| owner.lose(reason));
         self.shared.lock().leave();
@@ -135,7 +136,7 @@ impl Redirected {
 }
 
 impl State {
-    /// Ends with the present way.
+    /// Abandons the current route.
     fn leave(&mut self) {
         (self.device, self.device_events) = (None, None);
         std::mem::take(&mut self.given_up).cancel();
@@ -153,7 +154,7 @@ impl Shared {
         self.act(&mut state);
     }
 
-    /// Tells the owner of a new way, or that there is none.
+    /// Reports the result of an attempt to open a new route to the state machine.
     fn change(
         self: &Arc<Self>,
         result: std::result::Result<(Continued, Arc<dyn BlockDevice>), Refusal>,
@@ -177,7 +178,7 @@ impl Shared {
         drop(self.events.send(Event::PathUp { path: "redirection".into() }));
     }
 
-    /// Does what the owner's machine wants.
+    /// Performs the state machine's pending actions.
     fn act(self: &Arc<Self>, state: &mut State) {
         // An event must precede the completions that followed it on the device.
         while let Some(events) = &mut state.device_events {
@@ -211,7 +212,7 @@ impl Shared {
             if action == Action::Leave {
                 state.leave();
             } else {
-                // Nobody carries it out any more, if this fails.
+                // This fails only if the caller has dropped the receiver.
                 let _ = state.actions.send(action);
             }
         }

@@ -1,28 +1,33 @@
-//! Redirected I/O: a node that does not reach a unit that it owns goes on through another node that does, and returns when the path is back.
+//! Redirected I/O: an owner that loses its path to a LUN continues through another node, the helper, and
+//! switches back when the path returns.
 //!
 //! ```text
 //!          Direct ──path lost──> Asking ──helper has claimed──> Through ──path is back──> Draining
-//!            ^                     │                              │ helper lost              │ nothing under way
+//!            ^                     │                              │ helper lost              │ drained
 //!            │                     └──refused──> None <───────────┘                          v
 //!            └──────────────────────claimed──────  └──path is back, or another helper──> Returning
 //! ```
 //!
-//! The helper does not write under the owner's claim, which the target would not let it: it claims the unit itself, in the owner's stead. So
+//! The target would reject the helper's writes under the owner's claim, so the helper claims the LUN itself,
+//! on the owner's behalf. As a result:
 //!
-//! * what the owner had under way can change nothing any more before the helper takes its first request: PREEMPT AND ABORT has ended it, as at
-//!   any takeover;
-//! * who takes the unit from a dead owner shuts its helper out at the target, and need not know that there was one.
+//! * As in any takeover, PREEMPT AND ABORT ends the owner's outstanding commands before the helper accepts
+//!   its first request.
+//! * A node that takes the LUN from a dead owner also fences the helper, without having to know about it.
 //!
-//! The owner's requests are sent again under each next claim. That is right only if nobody else had the unit in between, which epochs show: the next
-//! claim's is the next number. Otherwise the owner has lost the unit, and its requests fail.
+//! The owner's unfinished requests are retried under each new claim. That is safe only if no other node held
+//! the LUN in between, so the new epoch must be exactly one higher. Otherwise the owner has lost the LUN, and
+//! its requests fail.
 //!
-//! A helper's answer can be lost when it has the unit already. So before an owner believes that another node has taken the unit, it asks those again
-//! from which it has heard nothing, and a helper gives the same answer to the same question. One that cannot be asked any more keeps the unit from its
-//! owner: the reservation says who holds it, and not for whom.
+//! A helper's response can be lost after it has claimed the LUN. Before the owner concludes that another node
+//! has taken the LUN, it therefore repeats its request to the helpers that never responded; the request is
+//! idempotent. If such a helper stays unreachable, the owner loses the LUN, because the reservation shows who
+//! holds it but not on whose behalf.
 //!
-//! [`Owner`] has no clock, no session and no socket. `tests/suites/claims/redirect.rs` runs it with `claim` against the device server of the target.
+//! [`Owner`] has no clock, session or socket. `tests/suites/claims/redirect.rs` runs it with `claim` against
+//! the target's device server.
 //!
-//! Deliberately not here: when to ask whom (the node daemon's policy), and how requests travel between nodes.
+//! The choice of a helper (the node daemon's policy) and the transport between nodes are handled elsewhere.
 
 mod owner;
 mod queue;

@@ -1,4 +1,4 @@
-//! The owner of a unit whose path to it comes and goes: which way its requests take, and who holds the claim meanwhile.
+//! The owner's state machine: which route its requests take, and which node holds the claim for it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,51 +10,54 @@ use super::queue::{Dispatch, Moment, Queue, RequestId, WayId};
 use crate::block::io::{Cause, Io, IoError};
 use crate::cluster::keys::{ClaimKey, NodeId};
 
-/// How often a helper whose answer was lost is asked again that cannot be reached, when another node seems to have the unit. Whatever keeps it away may
-/// last: a second or more lies between two of them.
+/// How often to retry an unreachable helper whose response was lost, when another node appears to hold the
+/// LUN. Retries are at least a second apart, so that they outlast a short outage.
 const ASKED_AGAIN: u32 = 3;
 
-/// What is to be done.
+/// An action that the caller must perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Have another node claim the unit in this node's stead, from the holder of `over`: [`Owner::asked`].
+    /// Ask a helper to take the LUN from the holder of `over`, on this node's behalf. Report the result to
+    /// [`Owner::asked`].
     Ask {
-        /// The node.
+        /// The helper.
         helper: NodeId,
-        /// The claim that it continues.
+        /// The key of the claim to succeed.
         over: Key,
     },
-    /// Tell the helper that nothing more comes. It need not answer.
+    /// Notify the helper that no more requests follow. No response is needed.
     Leave,
-    /// Claim the unit directly, from the holder of `over`: [`Owner::claimed`].
+    /// Take the LUN directly from the holder of `over`. Report the result to [`Owner::claimed`].
     Claim {
-        /// The claim that is continued.
+        /// The key of the claim to succeed.
         over: Key,
     },
 }
 
-/// A claim that continues the one before.
+/// A claim that succeeds the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Continued {
-    /// Its key.
+    /// The new claim's key.
     pub key: Key,
-    /// For how long the device has not restarted, as far as the new holder can know. It has flushed the device after it had claimed it.
+    /// Time since the device last restarted, as far as the new holder knows. The holder flushed the device
+    /// after claiming it.
     pub quiet: Duration,
 }
 
-/// Why a claim was not continued.
+/// Why an attempt to succeed a claim failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Somebody else has or had the unit: what was written since is not this node's.
+    /// Another node holds or has held the LUN, and may have written to it.
     Taken(String),
-    /// It may go another time, or with another node.
+    /// A transient failure. A later attempt, or another helper, may succeed.
     Unreachable(String),
-    /// The helper was asked, and its answer was lost: it may hold the unit, or still get it.
+    /// The helper's response was lost, so it may hold the LUN or be about to.
     Unheard(String),
 }
 
 impl Refusal {
-    /// Of an attempt to continue `over` that has found the unit with `holder`. Who left it in order meanwhile has not taken it from anybody.
+    /// Classifies a failed attempt to succeed `over` that found the LUN held by `holder`. A parked key of the
+    /// same claim does not count as a takeover.
     #[must_use]
     pub fn of(over: Key, holder: Option<Key>, reason: String) -> Self {
         let same = |holder: Key| match (ClaimKey::of(over), ClaimKey::of(holder)) {
@@ -65,42 +68,42 @@ impl Refusal {
     }
 }
 
-/// Which way the requests take.
+/// The route of a LUN's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Over this node's own claim.
+    /// Directly, under this node's own claim.
     Direct,
-    /// A helper was asked. Requests wait; what is under way directly may still be answered.
+    /// Waiting for a helper's response. New requests wait, but direct ones in flight may still complete.
     Asking(NodeId),
-    /// Over a helper, which holds the unit in this node's stead.
+    /// Through a helper, which holds the LUN on this node's behalf.
     Through(NodeId),
-    /// The path is back: the last requests over the helper end, and others wait.
+    /// The path is back. Requests through the helper are finishing, and new ones wait.
     Draining(NodeId),
-    /// The unit is being claimed directly; requests wait.
+    /// This node is claiming the LUN back. Requests wait.
     Returning,
-    /// There is no way; requests wait.
+    /// There is no route. Requests wait.
     None,
-    /// The unit is another's; requests fail.
+    /// Another node has the LUN. Requests fail.
     Lost,
 }
 
-/// The owner of one unit. See the [module](super).
+/// The redirection state of one owned LUN. See the [module](super).
 #[derive(Debug)]
 pub struct Owner {
     me: NodeId,
-    /// What stands for this node's ownership: its own key, or that of its helper.
+    /// The key that holds the LUN for this node: its own or its helper's.
     claim: Key,
     way: Way,
-    /// The target has ended this node's own claim.
+    /// This node's own claim was preempted.
     preempted: bool,
-    /// Helpers that were asked to continue `claim`, and whose answer was lost; and how often each is asked again in vain.
+    /// Helpers whose response to the request to succeed `claim` was lost, with their remaining retries.
     unheard: BTreeMap<NodeId, u32>,
     queue: Queue,
     action: Option<Action>,
 }
 
 impl Owner {
-    /// Of a unit that the node has claimed with `claim`.
+    /// Starts on the direct route, for a LUN that node `me` holds with `claim`.
     #[must_use]
     pub const fn new(me: NodeId, claim: Key) -> Self {
         Self {
@@ -114,39 +117,41 @@ impl Owner {
         }
     }
 
-    /// Which way the requests take.
+    /// The current route of requests.
     #[must_use]
     pub const fn way(&self) -> Way {
         self.way
     }
 
-    /// The key with which the unit is held for this node.
+    /// The key that holds the LUN for this node: its own or its helper's.
     #[must_use]
     pub const fn claim(&self) -> Key {
         self.claim
     }
 
-    /// Takes a request; its answer comes from [`Owner::poll_answer`].
+    /// Queues a request. The result comes from [`Owner::poll_answer`].
     pub fn submit(&mut self, io: Io, now: Moment) -> RequestId {
         self.queue.submit(io, now)
     }
 
-    /// The next request to submit, to what [`Owner::way`] says.
+    /// Returns the next request to submit on the current route.
     pub fn poll_dispatch(&mut self) -> Option<Dispatch> {
         self.queue.poll_dispatch()
     }
 
-    /// The next request that has ended, and how.
+    /// Returns the next completed request and its result.
     pub fn poll_answer(&mut self) -> Option<(RequestId, Result<Bytes, IoError>)> {
         self.queue.poll_answer()
     }
 
-    /// Nobody waited any more for the answer that was this error. A loss that it told of is told again.
+    /// Reports that the caller dropped a request that failed with `error`. If that was a cache loss, the next
+    /// flush reports it again.
     pub const fn unheard(&mut self, error: &IoError) {
         self.queue.unheard(error);
     }
 
-    /// What is to be done; one thing at a time, but for [`Action::Leave`], which a claim follows.
+    /// Returns the next action. Only one is pending at a time, except that [`Action::Claim`] immediately
+    /// follows [`Action::Leave`].
     pub fn poll_action(&mut self) -> Option<Action> {
         let action = self.action.take();
         if action == Some(Action::Leave) {
@@ -155,20 +160,20 @@ impl Owner {
         action
     }
 
-    /// A way has answered a request.
+    /// Reports the result of a request that was dispatched on route `way`.
     pub fn answered(&mut self, way: WayId, id: RequestId, result: Result<Bytes, IoError>, now: Moment) {
         self.queue.answered(way, id, result, now);
         self.maybe_return();
     }
 
-    /// This node does not reach the target, and `helper` does.
+    /// Starts a redirection, because this node cannot reach the target and `helper` can.
     pub fn redirect(&mut self, helper: NodeId) {
         if matches!(self.way, Way::Direct | Way::None) {
             self.ask(helper);
         }
     }
 
-    /// What became of [`Action::Ask`].
+    /// Reports the result of [`Action::Ask`].
     pub fn asked(&mut self, result: Result<Continued, Refusal>, now: Moment) {
         let Way::Asking(helper) = self.way else { return };
         match result {
@@ -182,7 +187,7 @@ impl Owner {
                 if let Refusal::Unheard(_) = refusal {
                     self.unheard.insert(helper, ASKED_AGAIN);
                 }
-                // Its own claim may have held all the time.
+                // This node's own claim may still be valid.
                 if self.is_own() && !self.preempted {
                     self.way = Way::Direct;
                     self.queue.admit();
@@ -193,20 +198,20 @@ impl Owner {
         }
     }
 
-    /// The helper does not answer, or has ended its help.
+    /// Reports that the helper is unresponsive or has stopped forwarding.
     pub fn abandoned(&mut self) {
         match self.way {
             Way::Through(_) => {
                 self.queue.hold();
                 self.way = Way::None;
             }
-            // The way back is open already, and the claim ends what the helper has under way.
+            // The direct path is already back, and the claim aborts the helper's outstanding commands.
             Way::Draining(_) => self.claim_directly(),
             _ => {}
         }
     }
 
-    /// The target has ended this node's own claim: by its helper, or the unit is lost.
+    /// Reports that this node's own claim was preempted, either by its helper or by a new owner.
     pub fn preempted(&mut self, reason: &str) {
         self.preempted = true;
         if self.way == Way::Direct {
@@ -214,7 +219,7 @@ impl Owner {
         }
     }
 
-    /// This node reaches the target again.
+    /// Reports that this node can reach the target again.
     pub fn path_is_back(&mut self) {
         match self.way {
             Way::Through(helper) => {
@@ -227,7 +232,7 @@ impl Owner {
         }
     }
 
-    /// What became of [`Action::Claim`].
+    /// Reports the result of [`Action::Claim`].
     pub fn claimed(&mut self, result: Result<Continued, Refusal>, now: Moment) {
         if self.way != Way::Returning {
             return;
@@ -243,7 +248,7 @@ impl Owner {
         }
     }
 
-    /// Nobody uses the unit any more, or it is another's: requests fail from now on.
+    /// Gives the LUN up. All current and future requests fail.
     pub fn lose(&mut self, reason: &str) {
         self.way = Way::Lost;
         self.action = None;
@@ -254,7 +259,8 @@ impl Owner {
         ClaimKey::of(self.claim).is_some_and(|claim| claim.node == self.me)
     }
 
-    /// Whether nobody had the unit between this node's claim and that of `node`: epochs only grow, and none is returned twice.
+    /// Whether `next` is a claim of `node` that directly follows the current one. Epochs only grow and are
+    /// never reused, so no other node held the LUN in between.
     fn continues(&self, next: Key, node: NodeId) -> bool {
         match (ClaimKey::of(self.claim), ClaimKey::of(next)) {
             (Some(last), Some(next)) => next.node == node && Some(next.epoch) == last.epoch.checked_add(1),
@@ -268,7 +274,8 @@ impl Owner {
         self.action = Some(Action::Ask { helper, over: self.claim });
     }
 
-    /// Another node has the unit. If it is a helper whose answer was lost, it gives that again.
+    /// Handles a LUN held by another node. That may be a helper whose response was lost, so those are retried
+    /// first.
     fn taken(&mut self, reason: &str) {
         let next = self.unheard.iter_mut().find(|(_, left)| **left > 0);
         match next {

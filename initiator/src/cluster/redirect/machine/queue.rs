@@ -1,8 +1,11 @@
-//! The requests of a device whose way to the medium changes. Each stays here until it is answered, and goes again over the next way.
+//! The request queue of a redirectable device. A request stays queued until it completes, and is retried on
+//! each new route.
 //!
-//! * Of requests that change the same bytes only the oldest is out. So what goes again never undoes what is newer.
-//! * What the end of a way answers is no answer: the request waits for the next one.
-//! * A flush tells of a restart of the device between the ways, which neither of them knows for itself.
+//! * Of the requests that write to the same bytes, only the oldest is in flight, so a retry never overwrites
+//!   newer data.
+//! * An error that only reports the end of a route is ignored, and the request waits for the next route.
+//! * If the device restarted between two routes, neither of them can detect the lost writes, so this queue
+//!   fails the next flush.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -12,25 +15,25 @@ use bytes::Bytes;
 
 use crate::block::io::{Cause, Io, IoError, Outcome, overlap};
 
-/// A time, counted from any moment in the past that stays the same.
+/// A timestamp, relative to any fixed point in the past.
 pub type Moment = Duration;
 
-/// A request; later ones have higher numbers.
+/// Identifies a request. IDs increase with each submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// The number of a way; later ones have higher numbers.
+/// Identifies a route. IDs increase with each new route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct WayId(pub u64);
 
-/// A request that is to be submitted now.
+/// A request to submit now.
 #[derive(Debug)]
 pub struct Dispatch {
-    /// Which.
+    /// The request's ID.
     pub id: RequestId,
-    /// Over which way: its answer is told with this.
+    /// The route. Pass it back with the result.
     pub way: WayId,
-    /// What.
+    /// The request itself.
     pub io: Io,
 }
 
@@ -39,23 +42,23 @@ struct Request {
     io: Io,
     begun: Moment,
     changes: Vec<Range<u64>>,
-    /// Older requests that change the same bytes.
+    /// Number of older, unfinished requests that write to the same bytes.
     waits_for: usize,
-    /// Those that wait for it.
+    /// Newer requests that wait for this one.
     blocks: Vec<RequestId>,
 }
 
 #[derive(Debug)]
 pub(super) struct Queue {
     requests: BTreeMap<RequestId, Request>,
-    /// What may be sent and was not, on this way.
+    /// Unblocked requests that have not been sent on the current route.
     ready: BTreeSet<RequestId>,
     last: u64,
     way: WayId,
-    /// Requests are sent, those up to this number.
+    /// The highest request ID that may be sent. `None` holds all requests.
     admitted: Option<RequestId>,
     answers: VecDeque<(RequestId, Result<Bytes, IoError>)>,
-    /// When the first and the last change were answered that may be in a volatile cache.
+    /// Completion times of the first and the last unflushed write.
     unflushed: Option<(Moment, Moment)>,
     cache_lost: bool,
     over: Option<Cause>,
@@ -117,7 +120,7 @@ impl Queue {
         self.cache_lost |= matches!(error.cause, Cause::CacheLost);
     }
 
-    /// A way has answered.
+    /// Handles the result of a request that was dispatched on route `way`.
     pub(super) fn answered(
         &mut self,
         way: WayId,
@@ -141,7 +144,7 @@ impl Queue {
                 Err(IoError { request: "flush", outcome: Outcome::Unknown, cause: Cause::CacheLost })
             }
             (Io::Flush, Ok(data)) => {
-                // It covers what was answered before it was submitted.
+                // A flush covers the writes that completed before it was submitted.
                 self.unflushed = self
                     .unflushed
                     .filter(|(_, last)| *last >= request.begun)
@@ -159,7 +162,7 @@ impl Queue {
         self.answers.push_back((id, result));
     }
 
-    /// Sends nothing more over this way. What is under way there may still be answered.
+    /// Stops dispatching. Requests in flight may still complete.
     pub(super) const fn hold(&mut self) {
         self.admitted = None;
     }
@@ -169,7 +172,7 @@ impl Queue {
         self.admitted = ALL;
     }
 
-    /// Sends over this way what came before now, and no more.
+    /// Dispatches the requests submitted so far, and holds later ones.
     pub(super) const fn drain(&mut self) {
         self.admitted = Some(RequestId(self.last));
     }
@@ -178,8 +181,8 @@ impl Queue {
         self.requests.first_key_value().is_none_or(|(id, _)| self.admitted < Some(*id))
     }
 
-    /// There is a new way, and the one before can change nothing any more. What was answered before is on stable storage, if the device has not
-    /// restarted for `quiet`.
+    /// Switches to a new route, once the previous one is fenced. `quiet` is the time since the device last
+    /// restarted: unflushed writes older than that may be lost, and newer ones are now durable.
     pub(super) fn open(&mut self, quiet: Duration, now: Moment) {
         self.way = WayId(self.way.0 + 1);
         self.admitted = ALL;
@@ -188,7 +191,7 @@ impl Queue {
         self.ready = self.requests.iter().filter_map(free).collect();
     }
 
-    /// Answers everything with `cause`, now and later.
+    /// Fails all current and future requests with `cause`.
     pub(super) fn end(&mut self, cause: &Cause) {
         for (id, request) in std::mem::take(&mut self.requests) {
             let error =
@@ -200,7 +203,7 @@ impl Queue {
     }
 }
 
-/// Whether an error says that there is no way any more, and nothing of the request.
+/// Whether an error reports the end of the route, not a failure of the request itself.
 const fn is_end_of_way(error: &IoError) -> bool {
     matches!(error.cause, Cause::ClaimLost(_) | Cause::ReservationConflict | Cause::Closed | Cause::Lost(_))
 }

@@ -1,4 +1,4 @@
-//! What the simulation does not show: caches, and helpers that refuse.
+//! Cases that the simulation does not cover: cache losses and refusals by helpers.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -33,7 +33,7 @@ fn sent(owner: &mut Owner) -> Vec<(RequestId, WayId)> {
     std::iter::from_fn(|| owner.poll_dispatch()).map(|dispatch| (dispatch.id, dispatch.way)).collect()
 }
 
-/// Has everything done that is to be sent.
+/// Completes all dispatchable requests, and returns their number.
 fn done(owner: &mut Owner, now: Moment) -> usize {
     let sent = sent(owner);
     sent.iter().for_each(|(id, way)| owner.answered(*way, *id, Ok(Bytes::new()), now));
@@ -48,8 +48,8 @@ fn redirected(owner: &mut Owner, helper: u16, epoch: u32, quiet: Duration, now: 
 }
 
 #[test]
-fn a_flush_tells_of_a_restart_between_two_ways_once_and_only_if_it_may_have_cost_a_write() {
-    // When the helper says that the device restarted, and whether the flush fails.
+fn restart_between_routes_fails_one_flush() {
+    // Seconds since the device restarted, whether the write was flushed, and whether the next flush fails.
     for (quiet, flushes, lost) in [(3, false, true), (30, false, false), (3, true, false)] {
         let mut owner = Owner::new(node(1), key(1, 1));
         owner.submit(write(0), at(10));
@@ -70,7 +70,7 @@ fn a_flush_tells_of_a_restart_between_two_ways_once_and_only_if_it_may_have_cost
 }
 
 #[test]
-fn a_loss_that_nobody_heard_of_is_told_again() {
+fn dropped_loss_is_reported_again() {
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.submit(write(0), at(10));
     done(&mut owner, at(10));
@@ -85,7 +85,7 @@ fn a_loss_that_nobody_heard_of_is_told_again() {
 }
 
 #[test]
-fn what_was_not_answered_goes_again_in_order_and_answers_of_the_old_way_count_no_more() {
+fn new_route_retries_in_order() {
     let mut owner = Owner::new(node(1), key(1, 1));
     let [first, second, other] = [0, 0, 8].map(|offset| owner.submit(write(offset), at(1)));
     let before = sent(&mut owner);
@@ -95,7 +95,7 @@ fn what_was_not_answered_goes_again_in_order_and_answers_of_the_old_way_count_no
     assert!(owner.poll_answer().is_none());
     let after = sent(&mut owner);
     assert_eq!(after.iter().map(|(id, _)| *id).collect::<Vec<_>>(), [first, other]);
-    // The end of a way is no answer either.
+    // An error that reports the end of a route does not complete the request.
     let cause = Cause::ClaimLost("taken".into());
     owner.answered(
         after[1].1,
@@ -110,7 +110,7 @@ fn what_was_not_answered_goes_again_in_order_and_answers_of_the_old_way_count_no
 }
 
 #[test]
-fn a_helper_that_refuses_costs_nothing_unless_another_node_has_the_unit() {
+fn refusal_is_harmless_unless_lun_taken() {
     let refused = || Refusal::Unreachable("busy".into());
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.redirect(node(2));
@@ -119,7 +119,7 @@ fn a_helper_that_refuses_costs_nothing_unless_another_node_has_the_unit() {
     owner.asked(Err(refused()), at(2));
     assert_eq!((owner.way(), done(&mut owner, at(2))), (Way::Direct, 1));
 
-    // Its own claim was ended, and nobody holds the unit for it as far as it knows.
+    // The owner was preempted, and knows of no helper that holds the LUN for it.
     owner.redirect(node(2));
     owner.preempted("taken");
     owner.asked(Err(refused()), at(3));
@@ -132,10 +132,10 @@ fn a_helper_that_refuses_costs_nothing_unless_another_node_has_the_unit() {
 }
 
 #[test]
-fn a_helper_whose_answer_was_lost_is_asked_again_before_the_unit_counts_as_lost() {
+fn lost_helper_response_is_retried() {
     let taken = || Refusal::Taken("held by node 2".into());
     let ask = |number| Some(Action::Ask { helper: node(number), over: key(1, 5) });
-    // It is found out from the target, from another helper, and when the path is back.
+    // The takeover is discovered through the target, through another helper, or on return.
     for found in [
         |owner: &mut Owner, _: Refusal| owner.preempted("taken"),
         |owner: &mut Owner, taken: Refusal| {
@@ -164,7 +164,7 @@ fn a_helper_whose_answer_was_lost_is_asked_again_before_the_unit_counts_as_lost(
         owner.asked(Ok(Continued { key: key(2, 6), quiet: LONG }), at(3));
         assert_eq!((owner.way(), done(&mut owner, at(3))), (Way::Through(node(2)), 1));
     }
-    // As long as it can be reached it is there, and may have the unit.
+    // Each lost response renews the retries, because the helper may hold the LUN.
     let mut owner = Owner::new(node(1), key(1, 5));
     owner.redirect(node(2));
     for _ in 0..20 {
@@ -174,7 +174,7 @@ fn a_helper_whose_answer_was_lost_is_asked_again_before_the_unit_counts_as_lost(
         owner.claimed(Err(taken()), at(2));
         assert_eq!(owner.way(), Way::Asking(node(2)));
     }
-    // What keeps it away lasts for a while.
+    // An unreachable helper is retried a limited number of times.
     let mut owner = Owner::new(node(1), key(1, 5));
     owner.redirect(node(2));
     owner.asked(Err(Refusal::Unheard("the connection broke".into())), at(1));
@@ -190,7 +190,7 @@ fn a_helper_whose_answer_was_lost_is_asked_again_before_the_unit_counts_as_lost(
     owner.path_is_back();
     owner.claimed(Err(taken()), at(5));
     assert_eq!(owner.way(), Way::Lost);
-    // It has not taken it: somebody else has.
+    // The helper reports that a third node has the LUN.
     let mut owner = Owner::new(node(1), key(1, 5));
     owner.redirect(node(2));
     owner.asked(Err(Refusal::Unheard("the connection broke".into())), at(1));
@@ -200,14 +200,14 @@ fn a_helper_whose_answer_was_lost_is_asked_again_before_the_unit_counts_as_lost(
 }
 
 #[test]
-fn a_claim_that_does_not_follow_the_last_one_is_another_nodes() {
+fn nonconsecutive_claim_loses_lun() {
     for (next, follows) in [(key(2, 6), true), (key(2, 7), false), (key(2, 5), false), (key(3, 6), false)] {
         let mut owner = Owner::new(node(1), key(1, 5));
         owner.redirect(node(2));
         owner.asked(Ok(Continued { key: next, quiet: LONG }), at(1));
         assert_eq!(owner.way() == Way::Through(node(2)), follows, "{next}");
     }
-    // Who has just left the unit in order has not taken it from anybody.
+    // A parked key of the same claim is not a takeover.
     let parked = ClaimKey { kind: KeyKind::Parked, ..ClaimKey::of(key(2, 6)).unwrap() }.key();
     assert_eq!(Refusal::of(key(2, 6), Some(parked), String::new()), Refusal::Unreachable(String::new()));
 }
