@@ -1,4 +1,4 @@
-//! What a LUN is claimed with, where a claim stands, and why it does not.
+//! Options, status and errors of a claim.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -10,29 +10,29 @@ use crate::cluster::claim::{DiskLayout, Failure, LayoutError, Loss, Machine, Mod
 use crate::iscsi::engine::Error;
 use crate::limits::REPLAY_BUFFER;
 
-/// What [`Claimed::open`](super::Claimed::open) needs.
+/// Options for [`Claimed::open`](super::Claimed::open).
 #[derive(Debug)]
 pub struct ClaimedConfig {
-    /// The LUN. Its ISID is this claim's alone, and the same after every restart of the node; its policy is replaced. The time that a command
-    /// has (`engine.timing.command`) is also that of a fence, which the target may hold back for as long as its medium takes; when it is over,
-    /// a new login ends the command.
+    /// The LUN. Its ISID must be unique to this claim and stable across restarts of the node. Its policy is
+    /// replaced. The command timeout (`engine.timing.command`) also applies to a fence, which the target may
+    /// delay for as long as its storage takes. On timeout, a new login terminates the command.
     pub lun: LunConfig,
-    /// Tag of the cluster.
+    /// The cluster's tag.
     pub cluster: NonZeroU16,
-    /// The node; no other one of the cluster has this number.
+    /// This node's number, unique within the cluster.
     pub node: NodeId,
-    /// How.
+    /// Exclusive or shared.
     pub mode: Mode,
-    /// The nodes of the cluster, where it is known which ports they have: see [`Machine::among`].
+    /// The cluster's nodes and their initiator ports, if known. See [`Machine::among`].
     pub peers: Option<Peers>,
-    /// Time between two looks at the claim.
+    /// Interval between checks of the reservation.
     pub watch: Duration,
-    /// Requests that come before the first claim wait for it. Else they fail.
+    /// Queue requests that are submitted before the first claim, instead of failing them.
     pub early: bool,
 }
 
 impl ClaimedConfig {
-    /// With a look every second.
+    /// Creates options that check the reservation every second.
     #[must_use]
     pub const fn new(lun: LunConfig, cluster: NonZeroU16, node: NodeId, mode: Mode) -> Self {
         Self { lun, cluster, node, mode, peers: None, watch: Duration::from_secs(1), early: false }
@@ -65,12 +65,12 @@ impl Default for ClaimOptions {
     }
 }
 
-/// Where a claim stands.
+/// The current state of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// The phase.
+    /// The claim's phase.
     pub phase: Phase,
-    /// The key that this node is registered with, as far as is known.
+    /// This node's last known registration key.
     pub key: Option<Key>,
 }
 
@@ -80,40 +80,40 @@ impl Status {
     }
 }
 
-/// A command of the last attempt at a claim.
+/// A command of the latest claim attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What it was for: `look`, `register`, `fence` or `record`.
+    /// Its purpose: `look`, `register`, `fence` or `record`.
     pub what: &'static str,
-    /// How long its answer took.
+    /// Its latency.
     pub took: Duration,
 }
 
-/// Why a claim is not as it was to be.
+/// Why an operation on a claim failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClaimError {
     /// The LUN cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The LUN has no room for what claims need.
+    /// The LUN cannot hold the claim's metadata.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The unit was not claimed.
+    /// The attempt to claim the LUN failed.
     #[error(transparent)]
     Failed(#[from] Failure),
-    /// The claim was lost meanwhile.
+    /// The claim was lost during the operation.
     #[error("the claim was lost: {0}")]
     Lost(Loss),
-    /// The claim could not be left, and goes on.
+    /// Parking failed, and the claim remains in place.
     #[error("cannot release the claim: {0}")]
     NotParked(String),
-    /// The claim is in another phase.
+    /// The operation is not allowed in this phase.
     #[error("the operation is not allowed in claim state {0:?}")]
     Phase(Phase),
     /// A command failed.
     #[error(transparent)]
     Command(Error),
-    /// The LUN was closed, or is given up for good.
+    /// The LUN was closed, or has failed permanently.
     #[error("the LUN is closed")]
     Gone,
 }

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 const OUTAGE: Duration = Duration::from_millis(500);
 /// Extra time for the owner after an outage: up to 1 s until its next connection attempt, and 1 s for the login.
 const RECONNECTION: Duration = Duration::from_secs(2);
-/// Changes that show that the owner is connected. One is not enough: a stalled target still has old heartbeats to process.
+/// Generation changes needed to consider the owner connected. One is not enough, because a stalled target
+/// still has old heartbeats to process.
 const CHANGES_WHEN_CONNECTED: u8 = 3;
 
 /// Watches one owner over one session. A new detector assumes that the target has just restarted.
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_owner_is_dead_after_the_timeout() {
+    fn silent_owner_dies_at_timeout() {
         assert_eq!(Run::connected().verdict(50), Some(1000));
     }
 
@@ -109,12 +110,12 @@ mod tests {
     }
 
     #[test]
-    fn a_new_standby_allows_for_the_owners_reconnection() {
+    fn new_standby_allows_for_reconnection() {
         assert_eq!(Run::new().verdict(50), Some(3000));
     }
 
     #[test]
-    fn an_outage_discards_the_silence_before_it() {
+    fn outage_resets_silence() {
         let mut run = Run::connected();
         assert!((0..19).all(|_| !run.after(50)));
         assert!(!run.after(60_000));
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_from_before_an_outage_do_not_prove_a_reconnection() {
+    fn stale_heartbeats_do_not_prove_reconnection() {
         for (beats, verdict) in [(1, 3000), (2, 3000), (3, 1000)] {
             let mut run = Run::connected();
             assert!(!run.after(5000));
@@ -132,13 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn slow_responses_count_for_two_intervals_and_outages_for_nothing() {
+    fn slow_samples_are_discounted() {
         assert_eq!(Run::connected().verdict(400), Some(4000));
         assert_eq!(Run::connected().verdict(500), None);
     }
 
     #[test]
-    fn the_longest_timeout_does_not_overflow() {
+    fn maximum_timeout_does_not_overflow() {
         let mut run = Run { detector: FailureDetector::new(Duration::MAX), ..Run::new() };
         assert_eq!(run.verdict(50), None);
     }

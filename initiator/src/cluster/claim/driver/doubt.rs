@@ -1,7 +1,8 @@
-//! What puts a claim in doubt stops the requests at once, in the task of the LUN; the machine hears of it afterwards.
+//! Suspends I/O in the LUN's task as soon as an event may have ended the claim, and then notifies the state
+//! machine.
 //!
-//! Doubts are numbered. A leave to go on says up to which doubt the machine had heard when it gave it, and is void as soon as there is a newer
-//! one: so an answer that is older than a doubt never ends it.
+//! Suspensions are numbered. An I/O gate records the latest one that the machine had seen, and closes at the
+//! next. A check of the reservation that predates a suspension therefore never lifts it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +13,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::block::{Leave, Occasion, Policy, Reaction};
 use crate::cluster::claim::{Permit, Trigger};
 
-/// What the machine is told.
+/// The cause of a suspension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum What {
     Cut,
@@ -21,7 +22,7 @@ pub(super) enum What {
     Conflict,
 }
 
-/// A doubt, and its number.
+/// A suspension and its sequence number.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Told {
     pub(super) number: u64,
@@ -40,7 +41,7 @@ impl Doubts {
         (Self { latest: Arc::default(), told }, heard)
     }
 
-    /// Stops the requests and tells the machine, which alone decides whether the claim is lost.
+    /// A policy that suspends I/O and notifies the machine, which alone decides whether the claim is lost.
     pub(super) fn policy(&self) -> Policy {
         let (latest, told) = (self.latest.clone(), self.told.clone());
         Box::new(move |occasion| {
@@ -52,13 +53,13 @@ impl Doubts {
                 Occasion::Attention(asc) => What::Attention(asc),
             };
             let number = latest.fetch_add(1, Ordering::AcqRel) + 1;
-            // Nobody hears it when the claim's task is gone, and then nothing may be sent either.
+            // If the claim's task has exited, I/O must stay suspended anyway.
             let _ = told.send(Told { number, what });
             Reaction::Hold
         })
     }
 
-    /// Leave to send for as long as `permit` lives and there is no doubt after the one with the number `heard`.
+    /// An I/O gate that is open while `permit` is live and there is no suspension after number `heard`.
     pub(super) fn leave(&self, permit: Option<Permit>, heard: u64) -> Leave {
         let latest = self.latest.clone();
         Box::new(move || {
@@ -73,7 +74,7 @@ mod tests {
     use crate::cluster::claim::PermitGate;
 
     #[test]
-    fn a_leave_is_void_after_the_next_doubt_and_without_a_permit() {
+    fn gate_needs_permit_and_no_suspension() {
         let (doubts, mut heard) = Doubts::new();
         let mut policy = doubts.policy();
         let gate = PermitGate::default();

@@ -15,7 +15,7 @@ use crate::iscsi::commands::TestUnitReady;
 use crate::iscsi::engine::Error;
 use crate::limits::CLAIM_SILENCE;
 
-/// What a command needs to know.
+/// The context for executing one command.
 pub(super) struct Run {
     pub(super) lun: Lun,
     /// The target port for which the machine chose the command.
@@ -85,8 +85,9 @@ impl Run {
     }
 }
 
-/// Ends when the device was reset, or another node had its commands ended: what was under way then may never have an answer (TAS = 0 in most
-/// devices). Nodes that begin to share a LUN at the same time meet that, since the first of them resets it.
+/// Returns when the device was reset or another node cleared our commands. Outstanding commands may then
+/// never get a status (TAS = 0 on most devices). This happens when nodes start sharing a LUN simultaneously,
+/// because the first one resets it.
 async fn reset(lun: &Lun) {
     // The unit attention is reported once, and a heartbeat may get it.
     let mut events = lun.events();
@@ -103,11 +104,11 @@ async fn reset(lun: &Lun) {
     }
 }
 
-/// Without a status nothing is known; the next login makes sure that it is over.
+/// A command without a status has an unknown outcome. The next login guarantees that it has ended.
 fn failed(lun: &Lun, error: &Error) -> Answer {
     match error {
         Error::Lost { .. } => Answer::Unknown,
-        // The reset of another node may have ended it without an answer.
+        // Another node's reset may have ended it without a status.
         Error::Task { .. } => {
             lun.renew();
             Answer::Unknown

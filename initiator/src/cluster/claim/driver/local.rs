@@ -1,8 +1,8 @@
 //! Recognises this node's claims on ports other than the session's.
 //!
-//! A restarted claim normally gets the same port and so its registration. It does not if the earlier claim used
-//! a path slot or another URL, ran beside a second one, or is still logging out. The state directory's file locks
-//! tell such a claim from one that is still running, which is never fenced.
+//! A restarted claim normally gets the same port, and with it its registration. That fails if the earlier
+//! claim used a path slot or another URL, ran beside a second one, or is still logging out. The state
+//! directory's file locks distinguish such an abandoned claim from a running one, which is never fenced.
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
@@ -42,7 +42,7 @@ impl Claimed {
         Self { local: None, ..self.clone() }
     }
 
-    /// Claims the LUN, and fences what this node has abandoned there.
+    /// Claims the LUN, and fences this node's abandoned claims on it.
     pub(super) async fn attempt(&self, attempt: Attempt) -> Result<u32, ClaimError> {
         let mut result = self.ask(|reply| Ask::Claim(attempt.clone(), reply)).await;
         if let Err(ClaimError::Failed(Failure::Busy { holder: Some(holder) })) = result

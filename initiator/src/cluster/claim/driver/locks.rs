@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use super::space::Space;
 use crate::block::{BlockDevice, Cause, Io, IoError, Lun, Outcome};
 
-/// The blocks for locks, numbered from 0. Their requests pass, wait and fail like any other request of the claim.
+/// A LUN's lock blocks, numbered from 0. Their requests are gated by the claim like any other.
 #[derive(Clone, Debug)]
 pub struct LockArea {
     lun: Lun,
@@ -21,31 +21,32 @@ impl LockArea {
         Self { block_len: lun.geometry().block_len, lun, space, blocks }
     }
 
-    /// How many there are: none for a whole-disk claim on a target without a metadata area.
+    /// Number of lock blocks. Zero for a whole-disk claim on a target without a metadata area.
     #[must_use]
     pub const fn blocks(&self) -> u64 {
         self.blocks
     }
 
-    /// Bytes of one.
+    /// Block size in bytes.
     #[must_use]
     pub const fn block_len(&self) -> u32 {
         self.block_len
     }
 
-    /// Reads `count` blocks.
+    /// Reads `count` blocks, starting at `block`.
     ///
     /// # Errors
-    /// [`IoError`].
+    /// Fails if the range is outside the lock area, the claim is not held, or the read fails.
     pub async fn read(&self, block: u64, count: u64) -> Result<Bytes, IoError> {
         let offset = self.offset("read", block, count).await?;
         self.lun.submit(Io::Read { offset, len: count * u64::from(self.block_len) }).await
     }
 
-    /// Writes `new` if the block holds `expected`, as one step that is on stable storage when it is answered.
+    /// Atomically and durably writes `new` if the block holds `expected`.
     ///
     /// # Errors
-    /// [`Cause::Miscompare`] when it holds something else. [`Cause::InDoubt`] when the answer was lost and the block has changed since: read it.
+    /// [`Cause::Miscompare`] if the block holds other data. [`Cause::InDoubt`] if the response was lost and
+    /// the block has changed since; read it to find out its state. Otherwise as for [`LockArea::read`].
     pub async fn compare_and_write(&self, block: u64, expected: Bytes, new: Bytes) -> Result<(), IoError> {
         let offset = self.offset("compare and write", block, 1).await?;
         self.lun.submit(Io::CompareAndWrite { offset, expected, data: new }).await.map(drop)

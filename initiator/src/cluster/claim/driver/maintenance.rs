@@ -18,7 +18,8 @@ impl Claimed {
     /// The LUN's locks, read without a claim. A LUN without a lock area has none.
     ///
     /// # Errors
-    /// [`ClaimError::Command`], also while an exclusive claim admits no reads. [`Failure::Command`] for a damaged lock area.
+    /// [`ClaimError::Command`] if a read fails, for example because an exclusive claim blocks it.
+    /// [`Failure::Command`] if the lock area is damaged.
     pub async fn list_locks(&self) -> Result<Vec<Listed>, ClaimError> {
         let Some(layout) = self.space.borrow().location.locks() else { return Ok(Vec::new()) };
         let (first, blocks) = layout.locks();
@@ -29,7 +30,7 @@ impl Claimed {
         };
         let data =
             read_settled(first, area.blocks(), area.block_len(), read).await.map_err(ClaimError::Command)?;
-        // Keys are read last: an owner that is missing then is gone for good.
+        // Read the keys last, so that a lock owner that is missing from them is certainly gone.
         let keys = self.keys().await?;
         lock::list(area, &data, &keys).map_err(|error| Failure::Command { reason: error.to_string() }.into())
     }

@@ -16,7 +16,7 @@ use crate::iscsi::commands::{
 };
 use crate::iscsi::engine::Error;
 
-/// A node that joins a shared LUN waits this many pauses for the first sharer to write its record.
+/// How many times a node that joins a shared LUN waits for the first sharer to write its record.
 const MARK_WAITS: u32 = 20;
 const MARK_PAUSE: Duration = Duration::from_millis(100);
 
@@ -144,7 +144,7 @@ impl Metadata {
         Ok(Answer::Block(block))
     }
 
-    /// The record in the last MiB, or the answer that refuses its use.
+    /// Reads the record in the last MiB, or returns the answer that explains why that space cannot be used.
     async fn read_last_mib(
         &self,
         layout: Layout,
@@ -173,7 +173,7 @@ impl Metadata {
                 Answer::Good => {}
                 other => return Ok(other),
             }
-            // The command is repeated after a unit attention on a later copy.
+            // Update the expected data, because a unit attention on a later copy repeats the whole command.
             if let Some((_, copy)) = self.found().copies.get_mut(index) {
                 *copy = Bytes::copy_from_slice(new);
             }

@@ -1,25 +1,27 @@
-//! A LUN that this node claims: a block device whose requests pass while the claim holds, and only then.
+//! A claimed LUN: a block device that executes requests only while this node's claim is valid.
 //!
 //! ```text
-//! Claimed (handles) --asks--> task { claim::Machine } --Lun::execute, manage--> target
-//!     | submit                    ^ cuts, sessions, unit attentions, conflicts (Policy)
-//!     +-------------------------> Lun -- requests, each with the claim's leave --> target
+//! Claimed (handles) --messages--> task { claim::Machine } --Lun::execute, manage--> target
+//!     | submit                       ^ disconnects, sessions, unit attentions, conflicts (Policy)
+//!     +----------------------------> Lun -- requests, through the claim's I/O gate --> target
 //! ```
 //!
-//! | the claim | requests |
+//! | Claim | Requests |
 //! |---|---|
-//! | none, or it was left or lost | fail with [`Cause::ClaimLost`]; before the first one they may wait ([`ClaimedConfig::early`]) |
-//! | in the making, being left | wait |
-//! | holds | pass |
-//! | in doubt ([`Event::Suspended`](crate::cluster::claim::Event::Suspended)) | wait; then those without an answer are sent again, the oldest first |
+//! | none, parked or lost | fail with [`Cause::ClaimLost`] (but see [`ClaimedConfig::early`]) |
+//! | being acquired or parked | wait |
+//! | held | execute |
+//! | [suspended](crate::cluster::claim::Event::Suspended) | wait; then unfinished ones are retried in order |
 //!
-//! * There is one session, always of the same initiator port: the claim's. It may be at any portal group of the target: when the group
-//!   changes, requests wait until the reservation has moved and the previous nexus is fenced.
-//! * What puts the claim in doubt stops the requests where it is met, in the task of the [`Lun`], before the machine has heard of it. They go on
-//!   only by a leave that is younger than the last doubt.
-//! * The claim exposes the whole LUN, or all but its last MiB ([`DiskLayout`]). [`Claimed::locks`] reaches the blocks for locks.
+//! * There is one session, always from the claim's initiator port. It may use any portal group of the target.
+//!   When the group changes, requests wait until the reservation has moved and the previous nexus is fenced.
+//! * An event that may have ended the claim suspends I/O in the task of the [`Lun`], before the state machine
+//!   sees it. Only a check made after the latest such event resumes I/O.
+//! * The claim exposes the whole LUN, or all but its last MiB ([`DiskLayout`]). [`Claimed::locks`] gives
+//!   access to the lock blocks.
 //!
-//! The caller decides when to claim and when to leave, or lets [`Claimed::stand_by`] watch the owner's heartbeats.
+//! The caller decides when to claim and when to park, or lets [`Claimed::stand_by`] watch the owner's
+//! heartbeats.
 
 mod config;
 mod detector;
@@ -67,7 +69,8 @@ use local::LocalNode;
 use space::Space;
 use task::{Ask, Attempt, Task};
 
-/// A claimed LUN. Cheap to clone. When the last handle is dropped it logs out, and the LUN stays reserved: [`Claimed::park`] first.
+/// A claimed LUN. Cheap to clone. Dropping the last handle logs out but keeps the reservation, so call
+/// [`Claimed::park`] first.
 #[derive(Clone, Debug)]
 pub struct Claimed {
     lun: Lun,
@@ -84,18 +87,19 @@ pub struct Claimed {
 }
 
 impl Claimed {
-    /// Logs in. Nothing is claimed yet, and requests fail. Must be called within a tokio runtime.
+    /// Logs in without claiming the LUN. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`ClaimError::Open`], [`ClaimError::Layout`].
+    /// [`ClaimError::Open`] if the login or probe fails.
     pub async fn open(config: ClaimedConfig) -> Result<Self, ClaimError> {
         Self::open_with(config, ClaimOptions::default()).await
     }
 
-    /// As [`Claimed::open`], with further settings.
+    /// Like [`Claimed::open`], with further settings.
     ///
     /// # Errors
-    /// [`ClaimError::Open`], [`ClaimError::Layout`].
+    /// [`ClaimError::Open`] if the login or probe fails, and [`ClaimError::Layout`] if the LUN cannot hold a
+    /// requested last-MiB layout.
     pub async fn open_with(config: ClaimedConfig, options: ClaimOptions) -> Result<Self, ClaimError> {
         let ClaimedConfig { mut lun, cluster, node, mode, peers, watch, early } = config;
         let (doubts, told) = Doubts::new();
@@ -134,58 +138,62 @@ impl Claimed {
         Ok(Self { lun, cluster, shared, local, space, asks, events, status, steps, heartbeat })
     }
 
-    /// Claims the LUN and returns the epoch. Requests wait from now on.
+    /// Claims the LUN and returns the epoch. Requests wait during the attempt.
     ///
     /// If [`LunConfig::slot`](crate::block::LunConfig::slot) is set, claims that this node abandoned on other
     /// ports of the same state directory are fenced.
     ///
     /// # Errors
-    /// [`ClaimError::Failed`] says who holds it, or what is wrong.
+    /// [`ClaimError::Failed`] if the LUN is in use or cannot be claimed, and [`ClaimError::Phase`] if this
+    /// node already has a claim.
     pub async fn acquire(&self) -> Result<u32, ClaimError> {
         self.attempt(Attempt::default()).await
     }
 
-    /// As [`Claimed::acquire`], and takes it from an owner that takes part no more.
+    /// Like [`Claimed::acquire`], but also takes the LUN from the evicted owner that `departure` names.
     ///
     /// # Errors
-    /// [`ClaimError::Failed`].
+    /// As for [`Claimed::acquire`].
     pub async fn take_over(&self, departure: Departure) -> Result<u32, ClaimError> {
         let attempt = Attempt { departure: Some(departure), ..Attempt::default() };
         self.ask(|reply| Ask::Claim(attempt, reply)).await
     }
 
-    /// Leaves the claim: requests under way end, the cache is flushed, the unit stays reserved for whoever comes next. Requests that come
-    /// meanwhile wait, and fail when it is left.
+    /// Parks the claim: waits for outstanding requests, flushes, and leaves the LUN reserved for the next
+    /// owner. Requests submitted meanwhile wait, and fail once the claim is parked.
     ///
     /// # Errors
-    /// [`ClaimError::NotParked`], [`ClaimError::Lost`].
+    /// [`ClaimError::NotParked`] if the flush or the key change fails, and [`ClaimError::Lost`] if the claim
+    /// is lost first.
     pub async fn park(&self) -> Result<(), ClaimError> {
         self.ask(|reply| Ask::Leave(None, reply)).await
     }
 
-    /// As [`Claimed::park`], for one node alone where the target can do that (REGISTER AND MOVE). It must call [`Claimed::acquire`] either way.
+    /// Like [`Claimed::park`], but moves the reservation to `successor` if the target supports REGISTER AND
+    /// MOVE. The successor must call [`Claimed::acquire`] either way.
     ///
     /// # Errors
-    /// [`ClaimError::NotParked`], [`ClaimError::Lost`].
+    /// As for [`Claimed::park`].
     pub async fn hand_over(&self, successor: Successor) -> Result<(), ClaimError> {
         self.ask(|reply| Ask::Leave(Some(successor), reply)).await
     }
 
-    /// Shuts a node out of a shared claim. When this returns, nothing of it can change the unit any more.
+    /// Fences a node of a shared claim. Once this succeeds, none of its writes can reach the LUN.
     ///
     /// # Errors
-    /// [`ClaimError::Lost`], [`ClaimError::Phase`].
+    /// [`ClaimError::Lost`] if this node's claim is lost first, and [`ClaimError::Phase`] if it holds no
+    /// shared claim.
     pub async fn fence(&self, departure: Departure) -> Result<(), ClaimError> {
         self.ask(|reply| Ask::Fence(departure, reply)).await
     }
 
-    /// What happens to the claim from now on. [`BlockDevice::events`] has what happens to the device.
+    /// Subscribes to the claim's events. For device events, see [`BlockDevice::events`].
     #[must_use]
     pub fn claim_events(&self) -> broadcast::Receiver<claim::Event> {
         self.events.subscribe()
     }
 
-    /// Where the claim stands; also to wait for changes.
+    /// A receiver for the claim's current status and its changes.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.clone()
@@ -198,35 +206,36 @@ impl Claimed {
         self.heartbeat.clone()
     }
 
-    /// The commands of the last attempt at the claim, with the time that each took.
+    /// The commands of the latest claim attempt, with their latencies.
     #[must_use]
     pub fn steps(&self) -> Vec<Step> {
         self.steps.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Who holds the unit and who is registered, as the target says now.
+    /// Reads the current holder and registrations from the target.
     ///
     /// # Errors
-    /// [`ClaimError::Command`].
+    /// [`ClaimError::Command`] if PERSISTENT RESERVE IN fails.
     pub async fn look(&self) -> Result<View, ClaimError> {
         look(&self.lun).await.map_err(ClaimError::Command)
     }
 
-    /// The keys that are registered now.
+    /// Reads the registered keys from the target.
     ///
     /// # Errors
-    /// [`ClaimError::Command`].
+    /// As for [`Claimed::look`].
     pub async fn keys(&self) -> Result<Vec<Key>, ClaimError> {
         Ok(self.look().await?.keys)
     }
 
-    /// The blocks for locks.
+    /// The LUN's lock blocks.
     #[must_use]
     pub fn locks(&self) -> LockArea {
         LockArea::new(self.lun.clone(), self.space.clone())
     }
 
-    /// Whether the claim exposes the whole LUN. Until it is granted, this is what the LUN suggested at login.
+    /// Whether the claim exposes the whole LUN. Until the claim is granted, this is a prediction from the
+    /// login.
     #[must_use]
     pub fn is_whole_disk(&self) -> bool {
         self.space.borrow().location.last_mib.is_none()
@@ -239,13 +248,13 @@ impl Claimed {
         self.space.borrow().content_id
     }
 
-    /// The LUN below, for commands that are no requests. They pass whatever the claim is.
+    /// The underlying LUN, for raw commands. These are sent whatever the state of the claim.
     #[must_use]
     pub const fn lun(&self) -> &Lun {
         &self.lun
     }
 
-    /// Takes no more requests, waits until all are answered, and logs out. The unit stays reserved.
+    /// Rejects new requests, waits for the outstanding ones, and logs out. The LUN stays reserved.
     pub async fn close(&self) {
         self.lun.close().await;
     }
@@ -274,7 +283,7 @@ impl BlockDevice for Claimed {
         let (space, mut geometry) = (*self.space.borrow(), self.lun.geometry());
         let last_mib = geometry.size.saturating_sub(Layout::RESERVED_LEN);
         if !space.held && space::reaches(&io, last_mib) {
-            // Whether this is data is known only when the claim is granted.
+            // Whether the last MiB holds data or metadata is known only once the claim is granted.
             let this = self.clone();
             return Box::pin(async move {
                 Space::held(&this.lun, &this.space, io.name()).await?;

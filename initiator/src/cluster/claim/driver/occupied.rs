@@ -1,7 +1,7 @@
-//! Finds out what uses a LUN's last MiB.
+//! Detects whether a LUN's last MiB is in use.
 //!
-//! Zeroes there prove nothing, since a file system may have free space in it. So the format at the start of the LUN is asked for its size. Some
-//! formats record none (LUKS, ZFS) and count as unknown.
+//! Zeroes there prove nothing, since they may be a file system's free space. The size is therefore read from
+//! the format at the start of the LUN. Formats that record no size (LUKS, ZFS) count as unknown.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::cluster::claim::{ClaimRecord, LastMib, Layout, RecordError};
 use crate::cluster::lock::{Bucket, BucketError};
 
-/// The known formats have their superblocks within this many bytes: Btrfs has its own at 64 KiB.
+/// All known formats have their superblocks within this many bytes. Btrfs has its own at 64 KiB.
 const HEAD_LEN: u64 = 128 << 10;
 
 /// Whether `block` is a claim record, even a damaged one.
@@ -55,15 +55,15 @@ where
     Ok((found, record))
 }
 
-/// The first bytes of a unit.
+/// The first bytes of a LUN.
 struct Head {
     bytes: Bytes,
     block_len: u64,
-    /// Bytes of the whole unit.
+    /// The LUN's size in bytes.
     size: u64,
 }
 
-/// A format, and where what begins the unit with it ends, in bytes; `None` when it is another format.
+/// A format's name, and a parser that returns the byte offset of its end, or `None` for another format.
 type Format = (&'static str, fn(&Head) -> Option<u64>);
 
 const FORMATS: [Format; 10] = [
@@ -80,7 +80,7 @@ const FORMATS: [Format; 10] = [
 ];
 
 impl Head {
-    /// What has bytes at `end` or after it.
+    /// The name of a format that extends beyond byte `end`, if any.
     fn reaches_beyond(&self, end: u64) -> Option<&'static str> {
         let beyond = |(_, of): &&Format| of(self).is_some_and(|its_end| its_end > end);
         FORMATS.iter().find(beyond).map(|(name, _)| *name)
@@ -94,13 +94,13 @@ impl Head {
         self.bytes.get(at..).is_some_and(|rest| rest.starts_with(magic))
     }
 
-    /// A number of `len` bytes, the least significant first.
+    /// A little-endian integer of `len` bytes.
     fn little(&self, at: usize, len: usize) -> Option<u64> {
         let bytes = self.bytes.get(at..at.checked_add(len)?)?;
         Some(bytes.iter().rev().fold(0, |sum, &byte| sum << 8 | u64::from(byte)))
     }
 
-    /// A number of `len` bytes, the most significant first.
+    /// A big-endian integer of `len` bytes.
     fn big(&self, at: usize, len: usize) -> Option<u64> {
         let bytes = self.bytes.get(at..at.checked_add(len)?)?;
         Some(bytes.iter().fold(0, |sum, &byte| sum << 8 | u64::from(byte)))
@@ -111,14 +111,16 @@ impl Head {
         1_u64.checked_shl(u32::try_from(self.little(at, 1)?).ok()?)
     }
 
-    /// Its copy stands in the last blocks of the disk that it was made for (UEFI 2.10 §5.3.2: AlternateLBA, LastUsableLBA).
+    /// A GPT keeps its backup in the last blocks of the disk that it was made for (UEFI 2.10 §5.3.2:
+    /// AlternateLBA, LastUsableLBA).
     fn gpt(&self) -> Option<u64> {
         let at = usize::try_from(self.block_len).ok().filter(|&at| self.has(at, b"EFI PART"))?;
         let last = self.little(at + 32, 8)?.max(self.little(at + 48, 8)?);
         Some(last.saturating_add(1).saturating_mul(self.block_len))
     }
 
-    /// The last partition of a master boot record. The boot sector of a file system ends with the same two bytes and has code in the place of the table.
+    /// The end of an MBR's last partition. A file system's boot sector has the same signature, but code in
+    /// place of the table.
     fn mbr(&self) -> Option<u64> {
         let file_system = [Self::ntfs, Self::exfat, Self::fat].iter().any(|of| of(self).is_some());
         if file_system || !self.has(510, &[0x55, 0xaa]) {
@@ -130,13 +132,14 @@ impl Head {
             if active & 0x7f != 0 {
                 return None;
             }
-            // 0xee stands for a GUID partition table, which says more.
+            // Type 0xee is a GPT's protective entry, and the GPT itself is more precise.
             if ![0, 0xee].contains(&kind) {
                 last = last.max(Some(self.little(at + 8, 4)? + self.little(at + 12, 4)?));
             }
         }
         let sectors = last?;
-        // Guests of QEMU count sectors of 512 bytes also where blocks are longer, and as blocks these would end behind the unit.
+        // QEMU guests may use 512-byte sectors on a LUN with larger blocks. Assume so if the partition would
+        // not fit otherwise.
         let sector_len = if sectors * self.block_len > self.size { 512 } else { self.block_len };
         Some(sectors * sector_len)
     }
@@ -158,11 +161,11 @@ impl Head {
 
     fn btrfs(&self) -> Option<u64> {
         const SUPERBLOCK: usize = 64 << 10;
-        // Of this device, where there are several.
+        // The size of this device, since the file system may span several.
         self.has(SUPERBLOCK + 0x40, b"_BHRfS_M").then(|| self.little(SUPERBLOCK + 0xd1, 8))?
     }
 
-    /// A copy of its boot sector stands behind its last sector.
+    /// NTFS keeps a backup boot sector after its last sector.
     fn ntfs(&self) -> Option<u64> {
         let sectors = self.has(3, b"NTFS    ").then(|| self.little(0x28, 8))??;
         Some(sectors.saturating_add(1).saturating_mul(self.little(11, 2)?))
@@ -183,13 +186,13 @@ impl Head {
         Some(sectors * self.little(11, 2)?)
     }
 
-    /// Its label is in one of the first four sectors.
+    /// The LVM label is in one of the first four sectors.
     fn lvm(&self) -> Option<u64> {
         let label = |at: &usize| self.has(*at, b"LABELONE") && self.has(at + 24, b"LVM2 001");
         self.little((0..2048).step_by(512).find(label)? + 64, 8)
     }
 
-    /// Those of version 1.1 and 1.2; the others have what they are at the end.
+    /// md superblock versions 1.1 and 1.2. The other versions are stored at the end of the device.
     fn raid(&self) -> Option<u64> {
         let superblock = |at: &usize| self.little(*at, 8) == Some(1 << 32 | 0xa92b_4efc);
         let at = [0, 4096].into_iter().find(superblock)?;
@@ -203,14 +206,14 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// What stands where, for something that ends at a byte that 8192 divides.
+    /// Byte offsets and contents of a format's header fields.
     type Fields = Vec<(usize, Vec<u8>)>;
 
     fn number(at: usize, value: u64, len: usize) -> (usize, Vec<u8>) {
         (at, value.to_le_bytes()[..len].to_vec())
     }
 
-    /// Everything that is known, with the end `end`.
+    /// A header of each known format, ending at `end`, which must be a multiple of 8192.
     fn examples(end: u64) -> Vec<(&'static str, Fields)> {
         let (text, sectors) = (|at: usize, text: &str| (at, text.as_bytes().to_vec()), end / 512);
         let partition = vec![number(450, 0x83, 1), number(454, 8, 4), number(458, sectors - 8, 4)];
@@ -265,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_before_the_reserved_bytes_is_in_nobodys_way_and_what_reaches_into_them_is_named() {
+    fn formats_reaching_last_mib_are_named() {
         let examples = examples(64 * MIB);
         assert_eq!(examples.len(), FORMATS.len());
         for (name, fields) in &examples {
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn metadata_is_told_from_data_and_a_record_does_not_hide_a_format() {
+    async fn metadata_data_and_formats_are_distinguished() {
         let locks = Bucket { version: 1, entries: Vec::new() }.encode(512).unwrap();
         let record = ClaimRecord { key: lunkeep_common::scsi::persistent::Key(1), epoch: 1 }.encode(512);
         assert_eq!(examined(&[]).await, (true, false, None));
@@ -305,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_counts_its_partitions_in_512_bytes_also_where_blocks_are_longer() {
+    fn mbr_sector_size_is_inferred() {
         let reaches = |sector: u64, size: u64| {
             let mut bytes = vec![0; 4096];
             bytes[450] = 0x83;
@@ -321,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_beginning_that_is_cut_off_or_has_any_bytes_is_no_trouble() {
+    fn malformed_headers_do_not_panic() {
         for (_, fields) in examples(u64::MAX - 8191) {
             found(&fields, 0);
         }

@@ -8,7 +8,7 @@ use crate::iscsi::commands::{
 use crate::iscsi::engine::Error;
 use crate::limits::{REGISTRATION_LOOKS_MAX, UNIT_ATTENTIONS_MAX};
 
-/// READ FULL STATUS, or READ KEYS and READ RESERVATION in its place.
+/// Uses READ FULL STATUS, and falls back to READ KEYS and READ RESERVATION.
 pub(super) async fn read(lun: &Lun) -> Result<Registrations, Error> {
     let too_many = match lun.run(&PersistentReadFullStatus).await {
         Err(error @ Error::Command { error: CommandError::Registrations { .. }, .. }) => error,
@@ -27,7 +27,7 @@ pub(super) async fn read(lun: &Lun) -> Result<Registrations, Error> {
 /// repeated.
 ///
 /// # Errors
-/// [`Error`].
+/// Fails if the session is lost, the target rejects PERSISTENT RESERVE IN, or unit attentions do not stop.
 pub async fn look(lun: &Lun) -> Result<View, Error> {
     let mut tries = 0;
     loop {

@@ -1,6 +1,6 @@
-//! Reads lock blocks again before they are taken for damaged.
+//! Rereads invalid lock blocks before treating them as damaged.
 //!
-//! SBC does not make a READ atomic against a COMPARE AND WRITE, so some targets return a block that is half old and half new.
+//! SBC does not make READ atomic against COMPARE AND WRITE, so some targets return torn blocks.
 
 use std::time::Duration;
 

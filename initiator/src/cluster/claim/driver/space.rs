@@ -29,7 +29,7 @@ impl Space {
             RecordSite::Outside { .. } => false,
             RecordSite::LastMib(_) => match metadata.read_record(site).await {
                 Ok(answer) => matches!(answer, Answer::Block(_)) || wanted == DiskLayout::LastMib,
-                // An exclusive owner admits no reads.
+                // An exclusive owner's reservation blocks reads.
                 Err(_) => site.is_last_mib_for_sure(),
             },
         };

@@ -1,7 +1,8 @@
-//! Waits for a LUN, and takes it over when its owner's heartbeats stop. A waiting standby sends no reservation changes.
+//! Waits for a LUN, and takes it over when its owner's heartbeats stop. A waiting standby sends no
+//! reservation changes.
 //!
 //! Standbys do not know of each other, so each adds a random delay before it acts. The first one to register
-//! changes PRGENERATION, and the others then keep waiting instead of making the target store their attempts.
+//! changes PRGENERATION. The others then keep waiting, which saves the target from persisting their attempts.
 
 use std::time::{Duration, Instant};
 
@@ -76,7 +77,7 @@ impl Claimed {
     ) -> Result<u32, ClaimError> {
         let timeout = timeout.max(Self::STANDBY_TIMEOUT_MIN);
         let (mut dead, mut reported, mut failures) = (None, None, 0);
-        // Once for each holder, since the other contender may have died.
+        // Defer only once per holder, since the other contender may have died.
         let mut defers = true;
         loop {
             let departure = dead.take().map(|owner| {
@@ -146,7 +147,7 @@ impl Claimed {
         let mut last = None;
         for _ in 0..BACKOFF_ROUNDS {
             let Some(read) = self.poll().await else { return };
-            // The key of an all-registrants reservation is zero, whether or not all have parked it.
+            // An all-registrants reservation reports key zero, whether or not all registrants have parked.
             let in_use =
                 read.held.is_some_and(|held| !held.kind.is_all_registrants() && !is_parked(held.key));
             if in_use || last.replace(read.generation) == Some(read.generation) {

@@ -1,4 +1,4 @@
-//! The task that runs a claim's machine over its LUN.
+//! The task that drives a claim's state machine on its LUN.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -35,14 +35,14 @@ pub(super) struct Attempt {
     pub(super) defers: bool,
 }
 
-/// What handles ask for.
+/// A message from a handle to the task.
 pub(super) enum Ask {
     Claim(Attempt, Reply<u32>),
     Leave(Option<Successor>, Reply<()>),
     Fence(Departure, Reply<()>),
 }
 
-/// A future that is there or not.
+/// An optional pending future.
 type Slot<T> = Option<Pin<Box<dyn Future<Output = T> + Send>>>;
 
 pub(super) struct Task {
@@ -53,23 +53,23 @@ pub(super) struct Task {
     metadata: Arc<Metadata>,
     space: watch::Sender<Space>,
     doubts: Doubts,
-    /// The last doubt that the machine was told of.
+    /// The number of the latest suspension that the machine has seen.
     heard: u64,
     events: broadcast::Sender<Event>,
     status: watch::Sender<Status>,
-    /// The command under way.
+    /// The command in flight.
     running: Slot<(CommandId, Option<Answer>)>,
-    /// What it is for, and since when it is under way.
+    /// That command's purpose and start time.
     began: (&'static str, Instant),
     steps: Arc<Mutex<Vec<Step>>>,
-    /// There is a new session, and an older command has not ended here yet.
+    /// A new session is up, but the machine is notified only after the running command has ended.
     renewed: bool,
-    /// Requests of before, which must end before a claim begins or is left.
+    /// The drain of earlier requests, which must finish before claiming or parking.
     settling: Slot<()>,
     claiming: Option<(Attempt, Reply<u32>)>,
-    /// This is not the first claim: a shared one gets another incarnation.
+    /// There was an earlier attempt, so a shared claim needs a new incarnation.
     claimed_before: bool,
-    /// Requests wait for the first claim: nothing was sent yet.
+    /// Requests are queued for the first claim, and none has been sent.
     early: bool,
     leaving: Option<(Option<Successor>, Reply<()>)>,
     fences: VecDeque<(Departure, Reply<()>)>,
@@ -110,7 +110,7 @@ impl Task {
         }
     }
 
-    /// Where the commands of the last attempt stand.
+    /// The shared list of the latest attempt's commands.
     pub(super) fn steps(&self) -> Arc<Mutex<Vec<Step>>> {
         self.steps.clone()
     }
@@ -162,7 +162,8 @@ impl Task {
             tokio::select! {
                 biased;
                 (id, answer) = next(&mut self.running) => {
-                    // A unit attention is told before the answer that it came with. Heard later, one of before the claim would end the claim.
+                    // Handle unit attentions before the response that carried them. Otherwise one from before
+                    // the claim could end the claim.
                     while let Ok(told) = told.try_recv() {
                         self.hear(told);
                     }
@@ -178,7 +179,7 @@ impl Task {
                     None => return,
                 },
                 event = device.recv() => if matches!(event, Ok(DeviceEvent::Dead { .. }) | Err(RecvError::Closed)) {
-                    // There will not be a session any more.
+                    // The LUN has failed permanently.
                     return self.machine.disconnected();
                 },
                 _ = watch.tick() => self.machine.watch(),
@@ -206,12 +207,12 @@ impl Task {
         self.heard = number;
         match what {
             What::Cut => self.machine.disconnected(),
-            // One command at a time: whether this one was of the old session shows when it ends.
+            // Wait for the running command, whose result shows whether it used the old session.
             What::Session if self.running.is_some() => self.renewed = true,
             What::Session => self.reconnected(),
             What::Attention(asc) => self.machine.attention(asc),
-            // The target also rejects writes after the content was replaced, and then the key must still be parked. I/O is suspended
-            // already, so revalidation can find out which it is.
+            // The target also rejects writes after the content was replaced, and then the key must still be
+            // parked. I/O is already suspended, so revalidation can distinguish the two cases.
             What::Conflict if self.machine.phase() == Phase::Verifying => {
                 self.machine.attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
             }
@@ -254,7 +255,7 @@ impl Task {
         }
     }
 
-    /// Lets end what is under way; later requests wait.
+    /// Starts draining the outstanding requests. Later ones wait.
     fn settle(&mut self) {
         let (lun, early) = (self.lun.clone(), self.early);
         self.settling = Some(Box::pin(async move {
@@ -264,7 +265,7 @@ impl Task {
         }));
     }
 
-    /// Goes on with what waited for the end of the requests.
+    /// Continues the claim or park operation that waited for the drain.
     async fn settled(&mut self) {
         match (self.machine.phase(), &self.claiming, &self.leaving) {
             (Phase::Idle | Phase::Lost, Some((attempt, _)), _) => {
@@ -289,7 +290,7 @@ impl Task {
                         self.machine.defer_to_contenders();
                     }
                     self.steps.lock().unwrap_or_else(PoisonError::into_inner).clear();
-                    // Without a permit they wait.
+                    // Without a permit, requests stay queued.
                     self.lun.go_on_while(self.doubts.leave(None, self.heard)).await;
                     self.lun.admit().await;
                 }
@@ -300,12 +301,12 @@ impl Task {
                     self.machine.drained();
                 }
             }
-            // In doubt: it is left when it is known to hold.
+            // The claim is suspended. It is parked once it has been revalidated.
             _ => {}
         }
     }
 
-    /// Begins the first fence that can be.
+    /// Starts the first queued fence that the machine accepts, and fails those before it.
     fn fence(&mut self) {
         while let Some((departure, _)) = self.fences.front() {
             let Err(phase) = self.machine.fence(departure) else { return };
@@ -315,7 +316,7 @@ impl Task {
         }
     }
 
-    /// Does what the machine's events mean for the requests, and passes them on.
+    /// Applies the machine's events to the request queue, and publishes them.
     async fn tell(&mut self) {
         while let Some(event) = self.machine.poll_event() {
             match &event {
@@ -352,10 +353,10 @@ impl Task {
                 Event::NotParked { .. } => self.lun.admit().await,
                 Event::Drain | Event::StillOurs | Event::Fenced { .. } => {}
             }
-            // Who is told finds the claim as it was told.
+            // Publish the status first, so that a caller woken by the event sees the matching status.
             self.show();
             self.reply(&event);
-            // Nobody need listen.
+            // There may be no subscribers.
             drop(self.events.send(event));
         }
         self.show();

@@ -1,4 +1,4 @@
-//! The commands of a claim as SCSI, and what their completions mean to it.
+//! Encodes a claim's commands as SCSI, and interprets their completions.
 
 use lunkeep_common::scsi::cdb::{Cdb, CompareAndWrite};
 use lunkeep_common::scsi::persistent::{BasicList, Key, RegisterAndMoveList};
@@ -16,18 +16,18 @@ const NO_ROOM: &str = "the target has no room for another registration. If the n
 /// Where the claim record is.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordPlace {
-    /// Its block.
+    /// The record's LBA.
     pub lba: u64,
-    /// Bytes of a block.
+    /// Block size in bytes.
     pub block_len: u32,
-    /// The device has FUA (DPOFUA). Where it has not, [`Command::Flush`] must follow [`Command::WriteRecord`].
+    /// The device supports FUA (DPOFUA). Otherwise [`Command::Flush`] must follow [`Command::WriteRecord`].
     pub force_unit_access: bool,
 }
 
-/// The command as it is sent; `None` for LOGICAL UNIT RESET, which is a task management function.
+/// Encodes a command. Returns `None` for LOGICAL UNIT RESET, which is a task management function.
 ///
 /// # Errors
-/// A value that the command has no room for.
+/// Fails if a value does not fit its CDB field.
 pub fn request(command: &Command, record: RecordPlace) -> Result<Option<Request>, CommandError> {
     let RecordPlace { lba, block_len, force_unit_access } = record;
     let read = Read { lba, blocks: 1, block_len, force_unit_access };
@@ -62,7 +62,7 @@ fn list(key: Key, service_action_key: Key) -> BasicList {
 }
 
 fn reserve_out(command: &Command) -> Option<PersistentReserveOut> {
-    // APTPL belongs to registrations alone.
+    // APTPL applies only to registering service actions.
     let plain = |key, victim| BasicList { activate_persist: false, ..list(key, victim) };
     Some(match command {
         Command::RegisterAndIgnore { key } => {
@@ -97,7 +97,7 @@ fn reserve_out(command: &Command) -> Option<PersistentReserveOut> {
     })
 }
 
-/// What a completion of `command` means.
+/// Interprets a completion of `command`.
 #[must_use]
 pub fn answer(command: &Command, completion: Completion) -> Answer {
     let result = match command {
@@ -116,7 +116,7 @@ pub fn answer(command: &Command, completion: Completion) -> Answer {
     result.unwrap_or_else(|error| refusal(command, &error))
 }
 
-/// What it means that `command` has failed.
+/// Interprets an error of `command`.
 #[must_use]
 pub fn refusal(command: &Command, error: &CommandError) -> Answer {
     if let CommandError::Status { sense: Some(sense), .. } = error

@@ -333,7 +333,8 @@ impl Machine {
     }
 
     fn probe(&mut self) {
-        // A Lunkeep target recognises release 0.1.0 by its probe, and keeps it off a whole-disk LUN. A machine with a layout checks that itself.
+        // A Lunkeep target recognises release 0.1.0 by its probe key, and keeps it off a whole-disk LUN. A
+        // machine with a layout makes that check itself, so it uses a different key.
         let victim = self.key_of(KeyKind::Probe, u32::MAX - u32::from(self.layout.is_some()));
         self.preempt(Step::Probe, victim);
     }
@@ -434,7 +435,8 @@ impl Machine {
 
     fn purge(&mut self) {
         match (self.attempt.strangers.pop(), self.config.mode, self.key) {
-            // Without abort: its node may be joining again, and needs the responses to its commands.
+            // Preempt without abort: the parked key's node may be rejoining, and needs the responses to its
+            // commands.
             (Some(victim), Mode::Shared { .. }, Some(own)) if self.is_parked(victim) => {
                 let kind = self.config.mode.kind();
                 self.send(Step::Purge, Command::Preempt { own, victim, kind });
@@ -529,7 +531,7 @@ impl Machine {
             Holder::None => Key(0),
             Holder::One { key, .. } if exclusive && (key != own || !view.is_ours()) => Key(0),
             Holder::One { .. } | Holder::AllRegistrants { .. } => {
-                // Its layout is that of the key that it replaces.
+                // The parked key keeps the layout of the key that it replaces.
                 self.flags.whole_disk = KeyFlags::of(own).whole_disk;
                 self.key_of(KeyKind::Parked, self.epoch)
             }

@@ -1,15 +1,16 @@
-//! What the machine asks of its session, and what it is told.
+//! The commands that the machine issues, and their results.
 
 use lunkeep_common::scsi::Asc;
 use lunkeep_common::scsi::persistent::{Capabilities, Key, ReservationType, TransportId};
 
 use super::view::Registrations;
 
-/// Number of a command, in the order of their sending.
+/// A command's sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u64);
 
-/// A command. None is sent as immediate: the target takes them in order with everything that was sent before on the session.
+/// A command to send. None uses immediate delivery, so the target orders it after all earlier commands of the
+/// session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// TEST UNIT READY.
@@ -23,65 +24,67 @@ pub enum Command {
         /// The new key.
         key: Key,
     },
-    /// REGISTER, with APTPL: another key in the place of `own`.
+    /// REGISTER, with APTPL, to replace the key `own`.
     ChangeKey {
-        /// The present key.
+        /// The current key.
         own: Key,
         /// The new key; zero unregisters.
         new: Key,
     },
     /// RESERVE.
     Reserve {
-        /// The present key.
+        /// The current key.
         own: Key,
-        /// Type.
+        /// The reservation type.
         kind: ReservationType,
     },
     /// PREEMPT AND ABORT.
     PreemptAndAbort {
-        /// The present key.
+        /// The current key.
         own: Key,
-        /// Whose registrations end.
+        /// The key whose registrations are removed.
         victim: Key,
-        /// Type.
+        /// The reservation type.
         kind: ReservationType,
     },
-    /// PREEMPT: for a registration under which nothing is under way.
+    /// PREEMPT, for a registration that has no I/O in flight.
     Preempt {
-        /// The present key.
+        /// The current key.
         own: Key,
-        /// Whose registrations end.
+        /// The key whose registrations are removed.
         victim: Key,
-        /// Type.
+        /// The reservation type.
         kind: ReservationType,
     },
-    /// REPLACE LOST RESERVATION, with APTPL: what the target has lost is over, and the unit is reserved by this nexus alone.
+    /// REPLACE LOST RESERVATION, with APTPL. Discards the target's lost state, and reserves the LUN for this
+    /// nexus.
     ReplaceLost {
         /// The new key.
         key: Key,
-        /// Type.
+        /// The reservation type.
         kind: ReservationType,
     },
     /// REGISTER AND MOVE, with APTPL and UNREG.
     RegisterAndMove {
-        /// The present key.
+        /// The current key.
         own: Key,
-        /// The key at the other port.
+        /// The key to register for the destination.
         new: Key,
-        /// The other initiator port.
+        /// The destination initiator port.
         to: TransportId,
-        /// Relative identifier of its target port.
+        /// The destination's relative target port.
         relative_target_port: u16,
     },
     /// LOGICAL UNIT RESET.
     LogicalUnitReset,
-    /// Reads the claim record at [`Machine::record_site`](super::Machine::record_site). The last MiB may be in other use: [`Answer::Occupied`].
+    /// Reads the claim record at [`Machine::record_site`](super::Machine::record_site). Yields
+    /// [`Answer::Occupied`] if the last MiB holds other data.
     ReadRecord,
-    /// COMPARE AND WRITE of the block of the claim record, on stable storage when it is answered.
+    /// A durable COMPARE AND WRITE of the claim record's block.
     WriteRecord {
-        /// What is there.
+        /// The block's current content.
         expected: Vec<u8>,
-        /// What is to be there.
+        /// Its new content.
         new: Vec<u8>,
     },
     /// SYNCHRONIZE CACHE of the whole unit.
@@ -89,7 +92,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// What it is for, in one word: the steps of a claim.
+    /// A one-word label for the step of a claim that the command belongs to.
     #[must_use]
     pub const fn purpose(&self) -> &'static str {
         match self {
@@ -109,32 +112,32 @@ impl Command {
 /// How a command ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// GOOD, of a command without data.
+    /// GOOD status for a command without data.
     Good,
     /// REPORT CAPABILITIES.
     Capabilities(Capabilities),
-    /// READ FULL STATUS, or what stands in for it.
+    /// The result of READ FULL STATUS or its fallback.
     Status(Registrations),
     /// The block that was read.
     Block(Vec<u8>),
-    /// The block that was read is no claim record, and others use the place that claims need.
+    /// The space for the claim record is in other use.
     Occupied {
-        /// What does, as a part of a sentence.
+        /// A clause that describes that use.
         by: String,
     },
     /// RESERVATION CONFLICT.
     Conflict,
     /// UNIT ATTENTION: the command was not processed.
     Attention(Asc),
-    /// COMPARE AND WRITE found something else.
+    /// COMPARE AND WRITE found different data.
     Miscompare,
-    /// The device has no such command.
+    /// The device does not support the command.
     NotSupported,
     /// DATA PROTECT, PERSISTENT RESERVATION INFORMATION LOST.
     InformationLost,
-    /// It ended otherwise, and changed nothing.
+    /// Another failure, which changed nothing.
     Failed(String),
-    /// No answer: the session ended first. What the command did is not known, and it does nothing any more once
-    /// [`super::Machine::connected`] is called.
+    /// The session ended before the response. The outcome is unknown, but the command is no longer running
+    /// once [`super::Machine::connected`] is called.
     Unknown,
 }

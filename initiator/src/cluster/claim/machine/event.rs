@@ -1,4 +1,4 @@
-//! What comes of it.
+//! Events and errors of a claim.
 
 use lunkeep_common::claim_format::RecordError;
 use lunkeep_common::scsi::persistent::Key;
@@ -6,86 +6,87 @@ use lunkeep_common::scsi::persistent::Key;
 use super::view::Namesake;
 use crate::cluster::keys::{ClaimKey, KeyKind, who};
 
-/// What happened to the claim.
+/// A change in the state of a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The unit is ours; permits are given.
+    /// This node owns the LUN, and permits are available.
     Owned {
         /// Epoch, or for a shared claim the incarnation.
         epoch: u32,
     },
-    /// There is no claim, and nothing of the attempt gives the node access.
+    /// The attempt failed, and left this node without a claim.
     Failed(Failure),
-    /// The claim is in doubt: permits were revoked before this was said. Writes wait; those under way have an unknown outcome unless they
-    /// are answered.
+    /// The claim may have been lost, and permits are already revoked. New writes wait. Those in flight have
+    /// an unknown outcome unless they complete.
     Suspended,
-    /// The claim has held all the time; permits are given again. Writes whose outcome is unknown must be sent again before newer ones.
+    /// The claim was valid throughout, and permits are available again. Writes with an unknown outcome must
+    /// be retried before newer ones.
     Resumed,
-    /// A look found the claim unchanged.
+    /// A periodic check found the claim unchanged.
     StillOurs,
-    /// The claim is gone: permits were revoked before this was said.
+    /// The claim is lost, and permits are already revoked.
     Lost(Loss),
-    /// Permits were revoked because the claim is being left. To be answered with [`super::Machine::drained`] when no write is under way.
+    /// Permits were revoked for parking. Call [`super::Machine::drained`] once no write is in flight.
     Drain,
-    /// The claim was left in order. The unit stays reserved with this key, for whoever comes next.
+    /// The claim was parked. The LUN stays reserved for the next owner.
     Parked {
-        /// The key.
+        /// The parked key.
         key: Key,
     },
-    /// The claim could not be left in order; it goes on.
+    /// Parking failed, and the claim remains in place.
     NotParked {
-        /// Why.
+        /// Why it failed.
         reason: String,
     },
-    /// A node that shared the claim is shut out.
+    /// A node of the shared claim was fenced.
     Fenced {
-        /// Its key.
+        /// The fenced key.
         victim: Key,
     },
 }
 
-/// Whose a unit is that another node wants.
+/// Describes the LUN's current holder.
 fn held(key: Key) -> String {
     let parked = ClaimKey::of(key).is_some_and(|known| known.kind == KeyKind::Parked);
     format!("it {} {}", if parked { "was" } else { "is used by" }, who(key))
 }
 
-/// Why there is no claim.
+/// Why a claim attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// Others use the unit.
+    /// The LUN is in use.
     #[error("{}", holder.map_or_else(|| "it is held by all registrants".to_owned(), held))]
     Busy {
-        /// The key of its holder, or of a stranger who is registered; none when all registrants hold it.
+        /// The key of its holder or of a foreign registrant. `None` if all registrants hold it.
         holder: Option<Key>,
     },
-    /// Another cluster has the tag of this one, and the unit.
+    /// Another cluster with the same tag holds the LUN.
     #[error("another cluster with the same tag uses it: {}, from {}", who(.0.key), .0.port)]
     Namesake(Namesake),
-    /// Another was faster.
+    /// Another node claimed the LUN first.
     #[error("another node claimed it first{}", now.map_or_else(String::new, |key| format!(": {}", held(key))))]
     LostRace {
-        /// Who holds the unit now.
+        /// The current holder's key, if known.
         now: Option<Key>,
     },
     /// The claim record cannot be used.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// The place of the claim record has data of others, or will have.
+    /// The space for the claim record holds other data, or belongs to a format that may use it.
     #[error(
         "the LUN's last MiB cannot hold the claim's metadata: {by}. `claim URL --migrate` switches to a whole-disk claim"
     )]
     Occupied {
-        /// What is there: a part of a sentence.
+        /// A clause that describes that use.
         by: String,
     },
-    /// The target lacks what a claim rests on.
+    /// The target lacks a feature that claims need.
     #[error("this target does not support claims: {reason}")]
     Unfit {
-        /// What.
+        /// The missing feature.
         reason: String,
     },
-    /// The target says that what it knew of reservations is lost (44/01).
+    /// The target reports PERSISTENT RESERVATION INFORMATION LOST.
     #[error(
         "the target has lost its persistent reservations (PERSISTENT RESERVATION INFORMATION LOST). When no node uses the LUN any more, `claim --force` \
          takes it"
@@ -97,13 +98,13 @@ pub enum Failure {
     /// A command failed.
     #[error("{reason}")]
     Command {
-        /// How.
+        /// The error message.
         reason: String,
     },
     /// The session was lost too often.
     #[error("the session was lost {times} times during the attempt")]
     Sessions {
-        /// How often.
+        /// Number of lost sessions.
         times: u32,
     },
 }
@@ -114,7 +115,7 @@ pub enum Loss {
     /// Another node took it.
     #[error("another node has taken it{}", by.map_or_else(String::new, |by| format!(": {}", who(by))))]
     Preempted {
-        /// Its key, if it is known.
+        /// That node's key, if known.
         by: Option<Key>,
     },
     /// The reservation was lost, cleared or changed in type, or the LUN's content was replaced.

@@ -74,7 +74,8 @@ impl Machine {
         self.send(Step::FailoverLook, Command::ReadFullStatus);
     }
 
-    /// Takes the answer to a failover command. Returns any other answer, and a failure if the failover cannot go on.
+    /// Handles the result of a failover command. Passes any other result through, and returns a failure if
+    /// the failover cannot continue.
     pub(super) fn failing_over(&mut self, step: Step, answer: Answer) -> Option<Answer> {
         let failed = |reason: &str| Some(Answer::Failed(format!("path failover failed: {reason}")));
         match (step, answer) {
@@ -109,12 +110,12 @@ impl Machine {
         let unverified = &mut self.path.unverified;
         let mut elsewhere = view.elsewhere().filter(|&(_, other)| other == key).map(|(at, _)| at).peekable();
         let is_elsewhere = elsewhere.peek().is_some();
-        // Nobody becomes the single holder by registering.
+        // Registering cannot make a nexus the single holder, so holding the reservation verifies it.
         let verified_here = here == Some(key)
             && (!unverified.contains(&port) || view.is_ours() && view.holder_key() == Some(key));
         let alive = verified_here || elsewhere.any(|at| !unverified.contains(&at));
         let step = match (alive, here == Some(key)) {
-            // The fencer is registered, so this cannot end a type 7 reservation.
+            // The node that fenced us is registered, so unregistering cannot end a type 7 reservation.
             (false, true) => return Some(Command::ChangeKey { own: key, new: Key(0) }),
             (false, false) => None,
             (true, false) => {

@@ -10,7 +10,7 @@ use lunkeep_common::scsi::persistent::Key;
 use super::view::{Holder, View};
 use crate::cluster::keys::{KeyFlags, KeyKind};
 
-/// The layout that a node asks for.
+/// The layout that a node requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DiskLayout {
@@ -36,28 +36,28 @@ pub enum RecordSite {
     LastMib(Basis),
 }
 
-/// The reason to believe that the last MiB belongs to claims.
+/// The evidence that the last MiB holds claim metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Basis {
-    /// The caller asked for [`DiskLayout::LastMib`].
+    /// The caller requested [`DiskLayout::LastMib`].
     Requested,
     /// Last-MiB keys of this cluster have held the LUN until now.
     OwnKeys,
-    /// The same, and other nodes are sharing the LUN.
+    /// As `OwnKeys`, and other nodes are sharing the LUN.
     Sharers,
     /// A key that looks like another cluster's last-MiB claim holds the LUN.
     OtherKeys,
-    /// There is none: anything may have been written since the last claim.
+    /// No evidence: anything may have been written since the last claim.
     None,
 }
 
-/// What a node has found out about the last MiB.
+/// The result of examining the last MiB.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastMib {
     /// It contains a claim record or locks.
     pub has_metadata: bool,
-    /// What else uses it, as a clause.
+    /// A clause that describes any other use of it.
     pub occupant: Option<String>,
     /// The start of the LUN is blank, or has a known format that ends before the last MiB.
     pub content_fits: bool,
@@ -66,10 +66,10 @@ pub struct LastMib {
 }
 
 impl LastMib {
-    /// Whether a claim may use the last MiB.
+    /// Checks that a claim may use the last MiB.
     ///
     /// # Errors
-    /// Why not, as a clause.
+    /// Returns a clause that explains why the space is, or may be, in use.
     pub fn usable(&self, basis: Basis) -> Result<(), String> {
         if let Some(occupant) = &self.occupant {
             return Err(occupant.clone());
@@ -100,7 +100,7 @@ struct Holders {
 }
 
 impl Holders {
-    /// `own` is the key of the attempt under way, which is no evidence.
+    /// `own` is the key of the current attempt, which does not count as evidence.
     fn of(view: &View, cluster: NonZeroU16, own: Option<Key>) -> Option<Self> {
         let of_kind = |kind| -> Vec<Key> {
             let keys = view.keys.iter().copied().filter(|&key| Some(key) != own);
@@ -132,10 +132,10 @@ impl DiskLayout {
         }
     }
 
-    /// Where a claim on a LUN in the state `view` looks for its record. `joins` is set for a shared claim.
+    /// Chooses the record's location for a LUN in the state `view`. `joins` is set for a shared claim.
     ///
     /// # Errors
-    /// Why the layout is impossible, as a sentence.
+    /// Returns a message if the requested layout conflicts with that of the LUN's holders.
     pub(crate) fn site(
         self,
         view: &View,
@@ -162,7 +162,8 @@ impl DiskLayout {
 }
 
 impl RecordSite {
-    /// Whether it is in the last MiB on more than a guess. Until then a node registers a whole-disk key, which is harmless if it stays.
+    /// Whether the record is known to be in the last MiB. Until then a node registers a whole-disk key, which
+    /// is harmless if left behind.
     pub(crate) const fn is_last_mib_for_sure(self) -> bool {
         matches!(self, Self::LastMib(Basis::Requested | Basis::OwnKeys | Basis::Sharers))
     }
@@ -173,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leftover_record_needs_keys_or_content_that_fits() {
+    fn leftover_record_needs_more_evidence() {
         let leftover = LastMib { has_metadata: true, metadata_area: true, ..LastMib::default() };
         assert!(leftover.usable(Basis::None).is_err());
         assert_eq!(leftover.usable(Basis::OwnKeys), Ok(()));
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_lun_uses_its_last_mib_only_if_it_is_free_and_the_target_has_no_metadata_area() {
+    fn new_lun_prefers_metadata_area() {
         for (content_fits, metadata_area) in [(false, false), (false, true), (true, false), (true, true)] {
             let found = LastMib { content_fits, metadata_area, ..LastMib::default() };
             for basis in [Basis::None, Basis::OtherKeys] {

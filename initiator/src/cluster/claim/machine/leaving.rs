@@ -1,4 +1,4 @@
-//! How a claim is left: flush, then park or move.
+//! Releases a claim: flush, then park the key or move the reservation.
 
 use lunkeep_common::scsi::persistent::Key;
 
@@ -20,7 +20,7 @@ impl Machine {
             }
             (Step::ParkLook, Answer::Status(status)) => {
                 let view = self.view(&status);
-                // In this order: a request that was delayed on another path may have parked that nexus alone.
+                // Check this first: a command delayed on another path may have parked only that nexus.
                 if self.holds(&view) {
                     self.send(Step::Flush, Command::Flush);
                 } else if self.given_key().is_some_and(|key| view.has(key)) {
@@ -34,7 +34,7 @@ impl Machine {
         }
     }
 
-    /// The key that the unit is left with.
+    /// The parked key to leave on the LUN.
     fn given_key(&self) -> Option<Key> {
         let node = self.successor.as_ref().map_or(self.config.node, |successor| successor.node);
         let cluster = self.config.cluster;

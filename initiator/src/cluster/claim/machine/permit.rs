@@ -1,16 +1,16 @@
-//! Permits: what a write needs while a claim holds.
+//! Permits, which allow writes while a claim is valid.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Where permits are given and revoked. Clones are the same gate.
+/// Issues and revokes permits. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct PermitGate {
-    /// Serial number of the permits that are live; zero when there are none. It never comes again.
+    /// Serial number of the live permits, or zero if there are none. Numbers are never reused.
     live: Arc<AtomicU64>,
 }
 
-/// Leave to begin a write. It must be live when the write is handed to the session, and again each time that it is sent.
+/// Permission to write. It must be live when the write is passed to the session, and again at each retry.
 #[derive(Clone, Debug)]
 pub struct Permit {
     live: Arc<AtomicU64>,
@@ -18,7 +18,7 @@ pub struct Permit {
 }
 
 impl PermitGate {
-    /// A permit; `None` while there is no claim, or while it is in doubt.
+    /// Returns a permit, or `None` while there is no claim or it is suspended.
     #[must_use]
     pub fn permit(&self) -> Option<Permit> {
         match self.live.load(Ordering::Acquire) {
@@ -27,7 +27,7 @@ impl PermitGate {
         }
     }
 
-    /// Makes permits with a number that none had before.
+    /// Starts issuing permits. `serial` must not have been used before.
     pub(crate) fn open(&self, serial: u64) {
         self.live.store(serial, Ordering::Release);
     }
@@ -39,7 +39,7 @@ impl PermitGate {
 }
 
 impl Permit {
-    /// Whether it was not revoked.
+    /// Whether the permit has not been revoked.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.live.load(Ordering::Acquire) == self.serial
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_permit_that_was_revoked_never_lives_again() {
+    fn revoked_permit_stays_revoked() {
         let gate = PermitGate::default();
         assert!(gate.permit().is_none());
         gate.open(1);

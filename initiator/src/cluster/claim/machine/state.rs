@@ -1,4 +1,4 @@
-//! The machine: its states, what it is told from outside, and one command at a time.
+//! The claim state machine: its states, its inputs, and the sequencing of its commands.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU16;
@@ -17,24 +17,24 @@ use super::view::{Registrations, View};
 use crate::cluster::keys::{ClaimKey, Departure, KeyFlags, KeyKind, NodeId, Peers, same_claim};
 use crate::limits::CLAIM_ATTENTIONS_MAX;
 
-/// How a unit is claimed.
+/// Whether a LUN is claimed exclusively or shared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// By one node. One session: another session of the node is another nexus, and is refused.
+    /// One node, over one session. Another session of the same node is a different nexus, and is rejected.
     Exclusive {
-        /// Others cannot read either (type 3); else they can (type 1), and a node that lost the unit may read what its successor
-        /// writes.
+        /// Also block other nodes' reads (type 3). Otherwise (type 1), a node that lost the LUN can read what
+        /// its successor writes.
         fence_reads: bool,
     },
-    /// By any number of nodes at a time, each with its own key (type 7).
+    /// Any number of nodes, each with its own key (type 7).
     Shared {
-        /// Never the same in two lives of the node.
+        /// Must differ between runs of the node.
         incarnation: u32,
     },
 }
 
 impl Mode {
-    /// Type of the reservation.
+    /// The reservation type of this mode.
     #[must_use]
     pub const fn kind(self) -> ReservationType {
         match self {
@@ -51,47 +51,47 @@ impl Mode {
     }
 }
 
-/// Who claims, and how.
+/// The claimant's identity and mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Tag of the cluster.
+    /// The cluster's tag.
     pub cluster: NonZeroU16,
-    /// The node; no other one of the cluster has this number.
+    /// This node's number, unique within the cluster.
     pub node: NodeId,
-    /// How.
+    /// Exclusive or shared.
     pub mode: Mode,
-    /// Bytes of a block of the unit.
+    /// The LUN's block size in bytes.
     pub block_len: u32,
 }
 
 impl Config {
-    /// A key of this cluster.
+    /// Decodes `key` if it belongs to this cluster.
     pub(super) fn known(&self, key: Key) -> Option<ClaimKey> {
         ClaimKey::of(key).filter(|known| known.cluster == self.cluster)
     }
 }
 
-/// Where a claim stands.
+/// The phase of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// There is none.
+    /// There is no claim.
     Idle,
-    /// In the making.
+    /// An attempt is in progress.
     Claiming,
-    /// It holds; permits are given.
+    /// The claim is held, and permits are available.
     Owned,
-    /// In doubt.
+    /// The claim is suspended until the reservation has been checked.
     Verifying,
-    /// Being left.
+    /// The claim is being parked.
     Draining,
-    /// It was lost.
+    /// The claim was lost.
     Lost,
 }
 
-/// What the command under way is for.
+/// The purpose of the outstanding command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Nothing is under way.
+    /// No command is outstanding.
     Rest,
     Ready,
     Capabilities,
@@ -126,37 +126,37 @@ pub(super) enum Step {
     ParkLook,
 }
 
-/// A claim in the making.
+/// The state of a claim attempt.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempt {
-    /// Whom the caller has proof against.
+    /// The key that the caller's eviction proof names.
     pub(super) proof: Option<Key>,
-    /// Nobody else's unit is taken, not even when it is parked.
+    /// Take the LUN only from that claim, and not from a later one even if it is parked.
     pub(super) directly: bool,
     /// See [`Machine::defer_to_contenders`].
     pub(super) defers: bool,
-    /// Whose reservation we are after: a key, zero for all registrants, or nobody's.
+    /// The holder to preempt: its key, zero for all registrants, or `None` if there is none.
     pub(super) taken: Option<Key>,
-    /// A reservation that an earlier life of this node may have left to this nexus.
+    /// A reservation that an earlier run of this node may have left on this nexus.
     pub(super) inherited: Option<Key>,
-    /// The last look showed our key.
+    /// The last read of the registrations showed our key.
     pub(super) registered: bool,
     /// The block of the claim record as it was read.
     pub(super) block: Vec<u8>,
-    /// With which key it was written, or may have been.
+    /// The key that this attempt wrote, or may have written, to the record.
     pub(super) recorded: Option<Key>,
-    /// Registrations that have no business on the unit.
+    /// Registrations that remain to be removed.
     pub(super) strangers: Vec<Key>,
-    /// What will be said when the attempt has been taken back.
+    /// The failure to report once the attempt has been withdrawn.
     pub(super) failure: Option<Failure>,
     pub(super) sessions: u32,
     pub(super) rounds: u32,
 }
 
-/// Where a claim moves when it is left.
+/// The node that a claim is handed over to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Successor {
-    /// The node.
+    /// The successor's node number.
     pub node: NodeId,
     /// Its initiator port.
     pub port: TransportId,
@@ -164,7 +164,7 @@ pub struct Successor {
     pub relative_target_port: u16,
 }
 
-/// The claim of one node on one unit, over one session.
+/// The claim of one node on one LUN, over one session.
 #[derive(Debug)]
 pub struct Machine {
     pub(super) config: Config,
@@ -176,7 +176,7 @@ pub struct Machine {
     pub(super) phase: Phase,
     pub(super) step: Step,
     pub(super) attempt: Attempt,
-    /// What we registered with last.
+    /// The key that this node registered last.
     pub(super) key: Option<Key>,
     pub(super) epoch: u32,
     /// `None` for programs written for release 0.1.0, whose shared claims do not touch the record.
@@ -184,11 +184,11 @@ pub struct Machine {
     pub(super) site: RecordSite,
     /// The flags of `key`.
     pub(super) flags: KeyFlags,
-    /// The target was seen to do what claims rest on.
+    /// The target has passed the capability checks.
     pub(super) fit: bool,
     pub(super) drained: bool,
     pub(super) successor: Option<Successor>,
-    /// Whom to shut out of a shared claim.
+    /// The key to fence from a shared claim.
     pub(super) victim: Option<Key>,
     /// The victim's key as it is registered, if that has other flags.
     victim_registered: Option<Key>,
@@ -201,7 +201,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// No claim yet, over a session that is up.
+    /// Creates an idle machine, whose session is connected.
     #[must_use]
     pub fn new(config: Config) -> Self {
         Self {
@@ -233,15 +233,16 @@ impl Machine {
         }
     }
 
-    /// The initiator port of the session. With it a reservation of another port is never taken for ours, not even when a second node has our
-    /// number and so our key.
+    /// Sets the session's initiator port. Another port's reservation is then never mistaken for ours, even if
+    /// a second node has the same number and so the same key.
     #[must_use]
     pub fn at(mut self, port: InitiatorPort) -> Self {
         self.port = Some(port);
         self
     }
 
-    /// The nodes of the cluster. With them a claim of another cluster with the same tag is never taken for one of this cluster.
+    /// Sets the cluster's nodes. A claim of another cluster with the same tag is then never mistaken for one
+    /// of this cluster.
     #[must_use]
     pub fn among(self, peers: Option<Peers>) -> Self {
         Self { peers, ..self }
@@ -282,26 +283,26 @@ impl Machine {
         matches!(self.config.mode, Mode::Shared { .. })
     }
 
-    /// Where it stands.
+    /// The claim's phase.
     #[must_use]
     pub const fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// The key that the node is registered with, as far as is known.
+    /// This node's last known registration key.
     #[must_use]
     pub const fn key(&self) -> Option<Key> {
         self.key
     }
 
-    /// Where permits come from.
+    /// The gate that issues this claim's permits.
     #[must_use]
     pub fn permits(&self) -> PermitGate {
         self.gate.clone()
     }
 
-    /// The incarnation of the next claim, if it is a shared one: each needs one of its own, or what was done to the key of the one before would be
-    /// done to it. Nothing happens while there is a claim.
+    /// Sets the incarnation of the next shared claim. Each needs its own, or a fence aimed at the previous
+    /// key would hit it too. Ignored while there is a claim.
     pub const fn set_incarnation(&mut self, next: u32) {
         if let (Phase::Idle | Phase::Lost, Mode::Shared { incarnation }) = (self.phase, &mut self.config.mode)
         {
@@ -309,20 +310,20 @@ impl Machine {
         }
     }
 
-    /// Begins to claim a unit that nobody holds, that was parked, or that an earlier life of this node holds. Before this, every write that
-    /// the node sent under an earlier claim must have been dropped or have ended.
+    /// Starts claiming a LUN that is free, parked, or held by an earlier run of this node. All writes under
+    /// earlier claims must have completed or been dropped.
     ///
     /// # Errors
-    /// The phase, when there is a claim already.
+    /// Returns the current phase if there is already a claim.
     pub fn acquire(&mut self) -> Result<(), Phase> {
         self.begin(None, false)
     }
 
-    /// As [`Machine::acquire`], and also if the unit is held with the key that `departure` is about. A key of zero stands for all who share it, or
-    /// whom the target has forgotten.
+    /// Like [`Machine::acquire`], but also preempts the key that `departure` names. Key zero means all
+    /// sharers, or all former users if the target has lost its reservations.
     ///
     /// # Errors
-    /// The phase, when there is a claim already.
+    /// Returns the current phase if there is already a claim.
     pub fn take_over(&mut self, departure: &Departure) -> Result<(), Phase> {
         self.begin(Some(departure.victim()), departure.is_direct())
     }
@@ -345,7 +346,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Looks whether the claim still holds; to be called now and then. Nothing happens while a command is under way.
+    /// Checks that the claim is still held. Call it periodically. Ignored while a command is outstanding.
     pub fn watch(&mut self) {
         match (self.phase, self.step) {
             (Phase::Owned, Step::Rest) => self.send(Step::Watch, Command::ReadFullStatus),
@@ -354,10 +355,10 @@ impl Machine {
         }
     }
 
-    /// Shuts a node out of a shared claim. [`Event::Fenced`] follows, or a loss.
+    /// Fences a node of a shared claim. [`Event::Fenced`] or [`Event::Lost`] follows.
     ///
     /// # Errors
-    /// The phase, when there is no claim, or none that is shared.
+    /// Returns the current phase if no shared claim is held.
     pub fn fence(&mut self, departure: &Departure) -> Result<(), Phase> {
         if !self.is_shared() || !matches!(self.phase, Phase::Owned | Phase::Verifying) {
             return Err(self.phase);
@@ -369,13 +370,13 @@ impl Machine {
         Ok(())
     }
 
-    /// Begins to leave the claim in order: [`Event::Drain`] comes first.
+    /// Starts parking the claim, and emits [`Event::Drain`].
     ///
-    /// With a successor, the reservation is moved to its port where the target can do that (REGISTER AND MOVE); else, and where it cannot,
-    /// the successor preempts the parked key. Either way it calls [`Machine::acquire`].
+    /// With a successor, the reservation is moved to its port if the target supports REGISTER AND MOVE.
+    /// Otherwise the next owner preempts the parked key. Either way it calls [`Machine::acquire`].
     ///
     /// # Errors
-    /// The phase, when the claim does not hold.
+    /// Returns the current phase unless it is [`Phase::Owned`].
     pub fn park(&mut self, successor: Option<Successor>) -> Result<(), Phase> {
         if self.phase != Phase::Owned {
             return Err(self.phase);
@@ -389,7 +390,7 @@ impl Machine {
         Ok(())
     }
 
-    /// No write of the claim is under way any more.
+    /// Reports that no write of the claim is in flight any more.
     pub fn drained(&mut self) {
         if self.phase == Phase::Draining && !self.drained {
             self.drained = true;
@@ -399,7 +400,7 @@ impl Machine {
         }
     }
 
-    /// The session is gone. Permits are revoked.
+    /// Reports the loss of the session, and revokes all permits.
     pub fn disconnected(&mut self) {
         self.connected = false;
         self.rest();
@@ -408,7 +409,8 @@ impl Machine {
         }
     }
 
-    /// A session is up, and the target has ended all commands of the previous one on that nexus. See also [`Machine::set_target_port`].
+    /// Reports a new session, whose login has terminated the previous session's commands on that nexus. See
+    /// also [`Machine::set_target_port`].
     pub fn connected(&mut self) {
         self.connected = true;
         self.rest();
@@ -419,7 +421,7 @@ impl Machine {
         }
     }
 
-    /// Moves the claim to this session's nexus if necessary, then finds out where it stands.
+    /// Moves the claim to this session's nexus if necessary, then checks its state.
     pub(super) fn go_on_connected(&mut self) {
         match self.phase {
             Phase::Idle | Phase::Owned | Phase::Lost => {}
@@ -441,14 +443,14 @@ impl Machine {
         }
     }
 
-    /// A command of the claim's user ended with this unit attention.
+    /// Reports a unit attention on one of the user's commands.
     pub fn attention(&mut self, asc: Asc) {
         match (self.phase, self.trigger(asc)) {
             (Phase::Owned | Phase::Verifying | Phase::Draining, Trigger::Lose) => {
                 self.lose(Loss::Preempted { by: None });
             }
             (Phase::Owned, Trigger::Verify) => self.verify(),
-            // What is being looked at may be older than this.
+            // Start over, because the check in progress may predate this event.
             (Phase::Verifying, Trigger::Verify) if self.connected && !self.path.moving => {
                 self.send(Step::VerifyReady, Command::TestUnitReady);
             }
@@ -456,14 +458,14 @@ impl Machine {
         }
     }
 
-    /// A command of the claim's user ended with RESERVATION CONFLICT.
+    /// Reports RESERVATION CONFLICT on one of the user's commands.
     pub fn conflict(&mut self) {
         if matches!(self.phase, Phase::Owned | Phase::Verifying | Phase::Draining) {
             self.lose(Loss::Preempted { by: None });
         }
     }
 
-    /// The next command to send; none while one is under way or the session is gone.
+    /// Returns the next command to send. There is none while one is outstanding or the session is down.
     pub fn poll_command(&mut self) -> Option<(CommandId, Command)> {
         if !self.connected {
             return None;
@@ -480,7 +482,7 @@ impl Machine {
         self.events.pop_front()
     }
 
-    /// How a command ended. An answer that nobody waits for any more is ignored.
+    /// Reports a command's result. Results of superseded commands are ignored.
     pub fn answer(&mut self, id: CommandId, answer: Answer) {
         let Some((_, command)) = self.outstanding.take_if(|(waited, _)| *waited == id) else { return };
         match answer {
@@ -493,7 +495,7 @@ impl Machine {
         }
     }
 
-    /// A unit attention in the place of an answer: the command was not processed.
+    /// Handles a unit attention on the machine's own command, which was therefore not executed.
     fn command_met(&mut self, asc: Asc, command: Command) {
         let held = matches!(self.phase, Phase::Owned | Phase::Verifying | Phase::Draining);
         self.attentions += 1;
@@ -519,7 +521,7 @@ impl Machine {
         }
     }
 
-    /// What an owner sends: looks, and the fence of a shared claim.
+    /// Handles the results of an owner's commands: reservation checks, and the fences of a shared claim.
     fn defending(&mut self, step: Step, answer: Answer) {
         match (step, answer) {
             (Step::Abandon, _) | (_, Answer::InformationLost) => self.lose(Loss::ReservationGone),
@@ -564,12 +566,12 @@ impl Machine {
                     None => {}
                 }
             }
-            // A look that failed has shown nothing; the next one may.
+            // A failed check proves nothing, so wait for the next one.
             _ => {}
         }
     }
 
-    /// What waited while a command was under way.
+    /// Starts a fence that was requested while a command was outstanding.
     fn go_on(&mut self) {
         if self.victim.is_some() {
             self.send_fence();
@@ -615,7 +617,7 @@ impl Machine {
         self.events.push_back(event);
     }
 
-    /// Gives permits.
+    /// Starts issuing new permits.
     pub(super) fn open(&mut self) {
         self.serial += 1;
         self.gate.open(self.serial);
@@ -632,7 +634,7 @@ impl Machine {
         self.send(Step::VerifyReady, Command::TestUnitReady);
     }
 
-    /// The claim could not be left, and may hold.
+    /// Handles a failure to park. The claim may still be valid, so it is revalidated.
     pub(super) fn stay(&mut self, reason: String) {
         self.events.push_back(Event::NotParked { reason });
         self.phase = Phase::Verifying;

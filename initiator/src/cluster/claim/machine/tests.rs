@@ -1,4 +1,4 @@
-//! The machine against a unit that does what it is told, one command at a time.
+//! Tests the machine against a simple model of a logical unit.
 
 mod others;
 
@@ -30,25 +30,25 @@ fn port(node: u16) -> InitiatorPort {
     InitiatorPort { name, isid: Isid([0x80, 0, 0, 0, 0, u8::try_from(node).unwrap()]) }
 }
 
-/// Who holds a unit that `node` has reserved.
+/// The value of `Unit::held` after `node` has reserved the unit.
 fn holder(node: u16, kind: ReservationType) -> (Option<u16>, ReservationType) {
     ((!kind.is_all_registrants()).then_some(node), kind)
 }
 
-/// A unit whose answers are not lost and whose reservations follow SPC-4 as far as claims use them.
+/// A logical unit that models the SPC-4 reservation rules that claims use.
 #[derive(Default)]
 struct Unit {
     registered: BTreeMap<u16, Key>,
     /// `None` as the holder stands for all registrants.
     held: Option<(Option<u16>, ReservationType)>,
     block: Vec<u8>,
-    /// It has forgotten who is registered.
+    /// The unit has lost its reservation state.
     lost: bool,
-    /// Its end belongs to somebody else.
+    /// The last MiB holds other data.
     occupied: bool,
     resets: u32,
     flushes: u32,
-    /// Answered to the next commands instead.
+    /// Injected results for the next commands.
     instead: Vec<Answer>,
     cannot_move: bool,
     good_for_nobody: bool,
@@ -193,7 +193,7 @@ impl Bench {
         Self { unit: Unit::new(), sent: Vec::new() }
     }
 
-    /// Runs the machine until it wants nothing more, and gives its events.
+    /// Runs the machine until it has no more commands, and returns its events.
     fn run(&mut self, machine: &mut Machine) -> Vec<Event> {
         let node = machine.config.node.number();
         while let Some((id, command)) = machine.poll_command() {
@@ -204,7 +204,7 @@ impl Bench {
         std::iter::from_fn(|| machine.poll_event()).collect()
     }
 
-    /// Runs it up to a command that `last` names, does that, and loses the answer.
+    /// Runs the machine up to the command that matches `last`, executes that, and loses its response.
     fn lose_answer(&mut self, machine: &mut Machine, last: impl Fn(&Command) -> bool) {
         let node = machine.config.node.number();
         while let Some((id, command)) = machine.poll_command() {
@@ -240,7 +240,7 @@ fn departed(victim: Key) -> Departure {
 }
 
 #[test]
-fn a_free_unit_is_registered_reserved_reset_recorded_and_then_owned() {
+fn acquire_steps_run_in_order() {
     let mut bench = Bench::new();
     let owner = bench.owner(1);
     let own = key(1, KeyKind::Exclusive, 1);
@@ -259,7 +259,7 @@ fn a_free_unit_is_registered_reserved_reset_recorded_and_then_owned() {
 }
 
 #[test]
-fn a_held_unit_is_busy_until_there_is_proof_against_that_very_key() {
+fn takeover_needs_proof_for_exact_key() {
     let mut bench = Bench::new();
     let old = bench.owner(1).key().unwrap();
     let mut other = machine(2);
@@ -276,7 +276,7 @@ fn a_held_unit_is_busy_until_there_is_proof_against_that_very_key() {
 }
 
 #[test]
-fn an_epoch_never_comes_again_though_the_unit_was_cleared() {
+fn epoch_not_reused_after_clear() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     (bench.unit.registered, bench.unit.held) = (BTreeMap::new(), None);
@@ -285,7 +285,7 @@ fn an_epoch_never_comes_again_though_the_unit_was_cleared() {
 }
 
 #[test]
-fn a_foreign_holders_key_says_nothing_of_epochs_and_the_record_does() {
+fn foreign_takeover_uses_recorded_epoch() {
     let mut bench = Bench::new();
     bench.owner(1);
     bench.unit.registered = BTreeMap::from([(9, Key(0xabc))]);
@@ -297,7 +297,7 @@ fn a_foreign_holders_key_says_nothing_of_epochs_and_the_record_does() {
 }
 
 #[test]
-fn a_win_whose_answer_was_lost_is_adopted_and_not_taken_back() {
+fn acquire_survives_lost_response() {
     let lost: [fn(&Command) -> bool; 4] = [
         |c| matches!(c, Command::Reserve { .. }),
         |c| matches!(c, Command::LogicalUnitReset),
@@ -319,7 +319,7 @@ fn a_win_whose_answer_was_lost_is_adopted_and_not_taken_back() {
 }
 
 #[test]
-fn a_node_that_comes_back_finds_its_own_reservation_and_gives_it_a_new_epoch() {
+fn restarted_owner_gets_new_epoch() {
     let mut bench = Bench::new();
     drop(bench.owner(1));
     assert_eq!(bench.owner(1).key(), Some(key(1, KeyKind::Exclusive, 2)));
@@ -327,7 +327,7 @@ fn a_node_that_comes_back_finds_its_own_reservation_and_gives_it_a_new_epoch() {
 }
 
 #[test]
-fn whatever_puts_a_claim_in_doubt_revokes_its_permits_before_it_is_told() {
+fn triggers_revoke_permits_immediately() {
     type Trigger = fn(&mut Machine);
     let triggers: [(&str, Trigger, Phase); 6] = [
         ("conflict", Machine::conflict, Phase::Lost),
@@ -351,7 +351,7 @@ fn whatever_puts_a_claim_in_doubt_revokes_its_permits_before_it_is_told() {
 }
 
 #[test]
-fn what_is_no_business_of_a_claim_leaves_it_alone() {
+fn unrelated_attention_is_ignored() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.attention(Asc::CAPACITY_DATA_CHANGED);
@@ -359,7 +359,7 @@ fn what_is_no_business_of_a_claim_leaves_it_alone() {
 }
 
 #[test]
-fn a_claim_in_doubt_goes_on_if_it_holds_and_is_lost_if_not() {
+fn suspended_claim_resumes_or_is_lost() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.disconnected();
@@ -381,7 +381,7 @@ fn a_claim_in_doubt_goes_on_if_it_holds_and_is_lost_if_not() {
 }
 
 #[test]
-fn nothing_registers_again_by_itself() {
+fn lost_claim_never_reregisters() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     (bench.unit.registered, bench.unit.held) = (BTreeMap::new(), None);
@@ -397,7 +397,7 @@ fn nothing_registers_again_by_itself() {
 }
 
 #[test]
-fn who_leaves_drains_flushes_and_parks_and_the_next_one_needs_no_proof() {
+fn parked_lun_needs_no_proof() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.park(None).unwrap();
@@ -413,7 +413,7 @@ fn who_leaves_drains_flushes_and_parks_and_the_next_one_needs_no_proof() {
 }
 
 #[test]
-fn a_claim_that_cannot_be_flushed_is_not_left() {
+fn failed_flush_prevents_parking() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.park(None).unwrap();
@@ -425,7 +425,7 @@ fn a_claim_that_cannot_be_flushed_is_not_left() {
 }
 
 #[test]
-fn a_lost_answer_while_leaving_is_looked_up() {
+fn parking_survives_lost_response() {
     for last in
         [(|c| matches!(c, Command::ChangeKey { .. })) as fn(&Command) -> bool, |c| *c == Command::Flush]
     {
@@ -441,7 +441,7 @@ fn a_lost_answer_while_leaving_is_looked_up() {
 }
 
 #[test]
-fn a_claim_is_moved_where_the_target_can_and_parked_where_it_cannot() {
+fn handover_falls_back_to_parking() {
     for cannot_move in [false, true] {
         let mut bench = Bench::new();
         let mut owner = bench.owner(1);
@@ -458,7 +458,7 @@ fn a_claim_is_moved_where_the_target_can_and_parked_where_it_cannot() {
 }
 
 #[test]
-fn other_peoples_data_in_the_place_of_the_record_is_left_alone() {
+fn foreign_record_block_is_preserved() {
     let mut bench = Bench::new();
     bench.unit.block = vec![0xeb; 512];
     let mut machine = machine(1);
@@ -469,7 +469,7 @@ fn other_peoples_data_in_the_place_of_the_record_is_left_alone() {
 }
 
 #[test]
-fn a_target_that_cannot_fence_is_refused_before_anything_is_reserved() {
+fn target_without_fencing_is_rejected() {
     let unfit = |answers: Vec<Answer>, good_for_nobody: bool| {
         let mut bench = Bench::new();
         bench.unit.good_for_nobody = good_for_nobody;
@@ -496,7 +496,7 @@ fn a_target_that_cannot_fence_is_refused_before_anything_is_reserved() {
 }
 
 #[test]
-fn a_session_that_is_lost_again_and_again_ends_the_attempt() {
+fn repeated_session_loss_fails_attempt() {
     let mut machine = machine(1);
     machine.acquire().unwrap();
     for _ in 0..=crate::limits::CLAIM_SESSIONS_MAX {
@@ -509,7 +509,7 @@ fn a_session_that_is_lost_again_and_again_ends_the_attempt() {
 }
 
 #[test]
-fn attentions_are_taken_by_sending_again_and_do_not_go_on_for_ever() {
+fn attention_retries_are_bounded() {
     let mut bench = Bench::new();
     bench.unit.instead = vec![Answer::Attention(Asc::POWER_ON); 5];
     assert_eq!(bench.owner(1).phase(), Phase::Owned);
@@ -523,7 +523,7 @@ fn attentions_are_taken_by_sending_again_and_do_not_go_on_for_ever() {
 }
 
 #[test]
-fn a_shared_claim_has_several_owners_and_shuts_out_a_dead_one() {
+fn shared_claim_fences_dead_node() {
     let mut bench = Bench::new();
     let mut first = of_mode(1, Mode::Shared { incarnation: 10 });
     let mut second = of_mode(2, Mode::Shared { incarnation: 20 });
@@ -547,7 +547,7 @@ fn a_shared_claim_has_several_owners_and_shuts_out_a_dead_one() {
 }
 
 #[test]
-fn a_unit_that_all_who_shared_it_have_left_can_be_owned_by_one() {
+fn parked_shared_lun_becomes_exclusive() {
     let mut bench = Bench::new();
     for node in [1, 2] {
         let mut shared = of_mode(node, Mode::Shared { incarnation: 1 });
@@ -563,7 +563,7 @@ fn a_unit_that_all_who_shared_it_have_left_can_be_owned_by_one() {
 }
 
 #[test]
-fn who_joins_ends_the_registrations_of_those_who_have_left_and_of_nobody_else() {
+fn join_removes_only_parked_keys() {
     let mut bench = Bench::new();
     let mut stays = of_mode(1, Mode::Shared { incarnation: 1 });
     stays.acquire().unwrap();
@@ -584,7 +584,7 @@ fn who_joins_ends_the_registrations_of_those_who_have_left_and_of_nobody_else() 
 }
 
 #[test]
-fn who_is_shut_out_while_it_tidies_up_owns_nothing() {
+fn fence_during_cleanup_fails_join() {
     let mut bench = Bench::new();
     let mut first = of_mode(1, Mode::Shared { incarnation: 10 });
     let mut left = of_mode(2, Mode::Shared { incarnation: 20 });
@@ -608,7 +608,7 @@ fn who_is_shut_out_while_it_tidies_up_owns_nothing() {
 }
 
 #[test]
-fn a_unit_is_taken_from_all_who_share_it_when_all_are_dead() {
+fn takeover_removes_all_dead_sharers() {
     let mut bench = Bench::new();
     for node in [1, 2] {
         let mut shared = of_mode(node, Mode::Shared { incarnation: 1 });
@@ -622,7 +622,7 @@ fn a_unit_is_taken_from_all_who_share_it_when_all_are_dead() {
 }
 
 #[test]
-fn who_may_only_follow_directly_leaves_what_another_node_has_parked() {
+fn direct_takeover_rejects_later_parked_key() {
     let mut bench = Bench::new();
     let mut first = bench.owner(1);
     let over = first.key().unwrap();
@@ -645,7 +645,7 @@ fn who_may_only_follow_directly_leaves_what_another_node_has_parked() {
 }
 
 #[test]
-fn a_phase_that_does_not_fit_is_refused() {
+fn wrong_phase_is_rejected() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     assert_eq!(owner.acquire(), Err(Phase::Owned));
@@ -658,7 +658,7 @@ fn a_phase_that_does_not_fit_is_refused() {
 }
 
 #[test]
-fn an_answer_that_nobody_waits_for_is_ignored() {
+fn stale_response_is_ignored() {
     let mut machine = machine(1);
     machine.acquire().unwrap();
     let (old, _) = machine.poll_command().unwrap();
@@ -670,7 +670,7 @@ fn an_answer_that_nobody_waits_for_is_ignored() {
 }
 
 #[test]
-fn a_unit_that_one_node_has_left_can_be_shared_by_many() {
+fn parked_exclusive_lun_becomes_shared() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.park(None).unwrap();
@@ -685,7 +685,7 @@ fn a_unit_that_one_node_has_left_can_be_shared_by_many() {
 }
 
 #[test]
-fn a_node_that_comes_back_with_another_mode_changes_its_reservation() {
+fn restart_can_change_mode() {
     let mut bench = Bench::new();
     drop(bench.owner(1));
     let mut shared = of_mode(1, Mode::Shared { incarnation: 5 });
@@ -697,7 +697,7 @@ fn a_node_that_comes_back_with_another_mode_changes_its_reservation() {
 }
 
 #[test]
-fn a_live_owner_is_not_made_to_share() {
+fn exclusive_owner_blocks_sharing() {
     let mut bench = Bench::new();
     let holder = bench.owner(1).key();
     let mut shared = of_mode(2, Mode::Shared { incarnation: 5 });
@@ -705,8 +705,8 @@ fn a_live_owner_is_not_made_to_share() {
     assert_eq!(bench.run(&mut shared), [Event::Failed(Failure::Busy { holder })]);
 }
 
-/// Runs two machines that have one number, and so one key, at two ports; the first reserves before the second. What becomes of that one, and how
-/// often the unit was reset.
+/// Races two machines with the same node number, and so the same key, at two ports. The first reserves first.
+/// Returns the second one's events and the number of resets.
 fn twins(knows_port: bool) -> (Vec<Event>, u32) {
     let mut bench = Bench::new();
     let number = |at: u16| if knows_port { machine(7).at(port(at)) } else { machine(7) };
@@ -722,7 +722,7 @@ fn twins(knows_port: bool) -> (Vec<Event>, u32) {
     while second.step != Step::Win && step(&mut bench, &mut second, 2) {}
     while step(&mut bench, &mut first, 1) {}
     assert_eq!(first.phase(), Phase::Owned);
-    // Its answer is lost, and it looks whose the unit is.
+    // The second machine loses its session, and reads the reservation again.
     second.disconnected();
     second.connected();
     while step(&mut bench, &mut second, 2) {}
@@ -730,14 +730,14 @@ fn twins(knows_port: bool) -> (Vec<Event>, u32) {
 }
 
 #[test]
-fn two_nodes_with_one_number_never_take_each_others_reservation_for_theirs() {
+fn duplicate_node_number_cannot_adopt_reservation() {
     let (events, resets) = twins(true);
     assert!(matches!(events[..], [Event::Failed(_)]) && resets == 1, "{events:?}");
     assert_eq!(twins(false).1, 2, "control: without the port the second goes on as if it had won");
 }
 
 #[test]
-fn who_was_shut_out_while_it_joined_does_not_come_back_under_the_same_key() {
+fn fenced_joiner_does_not_reregister() {
     for fenced in [false, true] {
         let mut bench = Bench::new();
         let mut first = of_mode(1, Mode::Shared { incarnation: 10 });

@@ -1,19 +1,19 @@
-//! What puts a claim in doubt: the table of unit attentions and what follows from each.
+//! The unit attentions that suspend or end a claim.
 
 use lunkeep_common::scsi::Asc;
 
-/// What follows from something that was seen on the session of a claim.
+/// The effect of a unit attention on a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trigger {
     /// The claim is lost.
     Lose,
-    /// Permits are revoked until the reservation was read.
+    /// Permits are revoked until the reservation has been read.
     Verify,
-    /// Nothing.
+    /// The claim is unaffected.
     None,
 }
 
-/// The codes, with the qualifier where it matters. What is not here is no business of a claim.
+/// Additional sense codes, with the qualifier where it matters. Other codes do not affect a claim.
 const TABLE: &[(u8, Option<u8>, Trigger)] = &[
     (0x2a, Some(0x03), Trigger::Lose),   // RESERVATIONS PREEMPTED
     (0x2a, Some(0x05), Trigger::Lose),   // REGISTRATIONS PREEMPTED
@@ -28,7 +28,7 @@ const TABLE: &[(u8, Option<u8>, Trigger)] = &[
 ];
 
 impl Trigger {
-    /// What follows from a unit attention.
+    /// Looks up the effect of a unit attention.
     #[must_use]
     pub fn of(asc: Asc) -> Self {
         let fits = |(code, qualifier): (u8, Option<u8>)| {
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_preempted_has_lost_and_who_was_reset_looks() {
+    fn preemption_loses_and_reset_verifies() {
         assert_eq!(Trigger::of(Asc::RESERVATIONS_PREEMPTED), Trigger::Lose);
         assert_eq!(Trigger::of(Asc::REGISTRATIONS_PREEMPTED), Trigger::Lose);
         for asc in [Asc::POWER_ON, Asc::BUS_DEVICE_RESET, Asc::NEXUS_LOSS, Asc::RESERVATIONS_RELEASED] {

@@ -40,7 +40,7 @@ impl Registrations {
 /// The holder of a LUN's reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder {
-    /// Nobody.
+    /// The LUN is not reserved.
     None,
     /// One nexus.
     One {
@@ -80,7 +80,7 @@ struct OwnNexuses {
     here: Option<Key>,
     /// Other relative target ports, with their keys.
     elsewhere: Vec<(u16, Key)>,
-    /// One of the others holds the reservation.
+    /// One of those other nexuses holds the reservation.
     holds_elsewhere: bool,
 }
 

@@ -1,13 +1,13 @@
-//! Who else is on the unit: other software, other clusters, and nodes that come at the same time.
+//! Other users of the LUN: other software, other clusters, and concurrent claimants.
 
 use super::*;
 
 const SHARED: ReservationType = ReservationType::WriteExclusiveAllRegistrants;
-/// What clusters of other software reserve with.
+/// The reservation type that other cluster software uses.
 const REGISTRANTS_ONLY: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
 
 impl Bench {
-    /// A unit that `registered` use, and `held` by one of them, by all, or by nobody.
+    /// A unit with these registrations and this reservation.
     fn used(registered: &[(u16, Key)], held: Option<(Option<u16>, ReservationType)>) -> Self {
         let unit = Unit { registered: registered.iter().copied().collect(), held, ..Unit::new() };
         Self { unit, ..Self::new() }
@@ -29,7 +29,7 @@ impl Bench {
         assert!(matches!(self.run(machine)[..], [Event::Drain, Event::Parked { .. }]));
     }
 
-    /// Has them claim the unit at the same time, until all are registered.
+    /// Steps concurrent attempts in turn until all have registered.
     fn register<const N: usize>(&mut self, mut machines: [&mut Machine; N]) {
         machines.iter_mut().for_each(|machine| machine.acquire().unwrap());
         while machines.iter().any(|machine| machine.step != Step::Probe) {
@@ -51,7 +51,7 @@ fn busy(holder: Option<Key>) -> [Event; 1] {
 }
 
 #[test]
-fn an_epoch_never_comes_again_for_the_node_that_had_it_though_others_had_the_unit_since() {
+fn epoch_not_reused_after_foreign_holder() {
     let mut bench = Bench::new();
     bench.owner(1);
     bench.unit.registered = BTreeMap::from([(9, Key(0xabc))]);
@@ -60,7 +60,7 @@ fn an_epoch_never_comes_again_for_the_node_that_had_it_though_others_had_the_uni
 }
 
 #[test]
-fn who_begins_to_share_what_all_had_left_is_not_shut_out_by_one_who_wants_it_alone() {
+fn exclusive_attempt_spares_new_sharer() {
     let mut bench = Bench::new();
     let mut left = shared(1);
     bench.acquire(&mut left);
@@ -75,7 +75,7 @@ fn who_begins_to_share_what_all_had_left_is_not_shut_out_by_one_who_wants_it_alo
 }
 
 #[test]
-fn of_two_who_want_alone_what_all_have_left_one_gets_it() {
+fn one_exclusive_contender_wins() {
     let mut bench = Bench::new();
     let mut left = shared(1);
     bench.acquire(&mut left);
@@ -88,7 +88,7 @@ fn of_two_who_want_alone_what_all_have_left_one_gets_it() {
 }
 
 #[test]
-fn two_clusters_do_not_share_a_unit() {
+fn second_cluster_cannot_share() {
     let mut bench = Bench::new();
     let mut first = shared(1);
     bench.acquire(&mut first);
@@ -107,7 +107,7 @@ fn two_clusters_do_not_share_a_unit() {
 }
 
 #[test]
-fn two_clusters_that_begin_at_once_do_not_share_a_unit() {
+fn racing_clusters_cannot_share() {
     let mut bench = Bench::new();
     let config = Config { cluster: NonZeroU16::new(8).unwrap(), ..shared(2).config };
     let (mut first, mut second) = (shared(1), Machine::new(config));
@@ -118,7 +118,7 @@ fn two_clusters_that_begin_at_once_do_not_share_a_unit() {
 }
 
 #[test]
-fn who_shares_a_unit_taken_from_other_software_has_shut_out_all_of_it() {
+fn shared_takeover_fences_all_foreign_keys() {
     let registered = [(7, Key(0xa1)), (8, Key(0xa2)), (9, Key(0xa3))];
     let mut bench = Bench::used(&registered, Some((Some(7), REGISTRANTS_ONLY)));
     let mut machine = shared(1);
@@ -133,7 +133,7 @@ fn who_shares_a_unit_taken_from_other_software_has_shut_out_all_of_it() {
 }
 
 #[test]
-fn what_other_software_shares_and_lets_nobody_else_read_is_taken_from_all_of_it() {
+fn takeover_of_exclusive_access_all_registrants() {
     let held = Some((None, ReservationType::ExclusiveAccessAllRegistrants));
     for mut machine in [machine(1), shared(1)] {
         let mut bench = Bench::used(&[(8, Key(0xa1)), (9, Key(0xa2))], held);
@@ -147,7 +147,7 @@ fn what_other_software_shares_and_lets_nobody_else_read_is_taken_from_all_of_it(
 }
 
 #[test]
-fn a_node_that_shares_what_a_dead_one_had_alone_lets_in_nobody_who_was_shut_out() {
+fn shared_takeover_removes_excluded_registrants() {
     let mut bench = Bench::new();
     let dead = bench.owner(1).key().unwrap();
     bench.unit.registered.insert(9, Key(0xabc));
@@ -157,7 +157,7 @@ fn a_node_that_shares_what_a_dead_one_had_alone_lets_in_nobody_who_was_shut_out(
 }
 
 #[test]
-fn registrations_of_others_are_not_ended_unasked_where_nobody_holds_the_unit() {
+fn foreign_registration_blocks_unreserved_lun() {
     for mut machine in [machine(1), shared(1)] {
         let mut bench = Bench::used(&[(9, Key(0xabc))], None);
         assert_eq!(bench.acquire(&mut machine), busy(Some(Key(0xabc))));
@@ -173,7 +173,7 @@ fn registrations_of_others_are_not_ended_unasked_where_nobody_holds_the_unit() {
 }
 
 #[test]
-fn who_is_registered_where_nobody_holds_the_unit_has_not_left_it_whatever_its_key_looks_like() {
+fn key_on_unreserved_lun_is_not_parked() {
     let looks =
         ClaimKey { cluster: NonZeroU16::new(8).unwrap(), node: id(9), kind: KeyKind::Parked, epoch: 1 };
     for mut machine in [machine(1), shared(1)] {
@@ -191,7 +191,7 @@ fn who_is_registered_where_nobody_holds_the_unit_has_not_left_it_whatever_its_ke
 }
 
 #[test]
-fn who_may_only_follow_directly_leaves_what_others_have_shared_since() {
+fn direct_takeover_rejects_later_shared_claim() {
     let mut bench = Bench::new();
     let over = bench.owner(1).key().unwrap();
     let mut since = shared(2);
@@ -206,8 +206,8 @@ fn who_may_only_follow_directly_leaves_what_others_have_shared_since() {
 }
 
 #[test]
-fn a_key_of_other_software_that_looks_like_one_of_a_claim_is_none() {
-    // The last four bytes are what Windows ends its keys with.
+fn lookalike_foreign_key_is_not_a_claim() {
+    // Windows ends its keys with these four bytes.
     for kind in [KeyKind::Parked, KeyKind::Exclusive] {
         let theirs = key(1, kind, u32::from_be_bytes(*b"MSFT"));
         for mut machine in [machine(1), shared(1)] {
@@ -219,7 +219,7 @@ fn a_key_of_other_software_that_looks_like_one_of_a_claim_is_none() {
 }
 
 #[test]
-fn a_unit_that_somebody_needs_to_its_end_is_left_as_it_is() {
+fn occupied_last_mib_is_preserved() {
     let occupied = [Event::Failed(Failure::Occupied { by: OCCUPANT.into() })];
     for mut machine in [machine(1), shared(1)] {
         let theirs = [(9, Key(0xabc))];
@@ -231,7 +231,7 @@ fn a_unit_that_somebody_needs_to_its_end_is_left_as_it_is() {
             assert_eq!((bench.unit.held, bench.unit.resets), (held, 0));
         }
     }
-    // Its holder lets nobody look.
+    // The holder's reservation blocks reads.
     let mut bench = Bench::used(&[(9, Key(0xabc))], Some((Some(9), KIND)));
     bench.unit.occupied = true;
     assert_eq!(bench.take_over(&mut machine(1), Key(0xabc)), occupied);
@@ -239,7 +239,7 @@ fn a_unit_that_somebody_needs_to_its_end_is_left_as_it_is() {
 }
 
 #[test]
-fn a_unit_whose_reservations_are_lost_is_taken_from_all_who_had_it_and_from_nobody_else() {
+fn lost_reservations_need_proof_for_all() {
     for shares in [false, true] {
         let mut bench = Bench::new();
         let mut owner = bench.owner(1);
@@ -263,7 +263,7 @@ fn a_unit_whose_reservations_are_lost_is_taken_from_all_who_had_it_and_from_nobo
     }
 }
 
-/// Two nodes of a cluster whose ISIDs begin like this.
+/// A cluster of two nodes whose ISIDs start with `seed`.
 fn peers(seed: u8) -> Peers {
     let origin = |node| {
         let isid = Isid([0x80, seed, 0, 0, 0, 0]);
@@ -275,14 +275,14 @@ fn peers(seed: u8) -> Peers {
 }
 
 #[test]
-fn a_copy_of_a_cluster_gets_nothing_that_the_first_one_has_or_has_left() {
+fn cloned_cluster_cannot_claim() {
     let units = [
         (KeyKind::Exclusive, Some(1), KIND),
         (KeyKind::Parked, Some(1), KIND),
         (KeyKind::Shared, None, SHARED),
         (KeyKind::Parked, None, SHARED),
     ];
-    // The first cluster itself, its copy, a node of that which has heard of nobody yet.
+    // The original cluster, a copy of it, and a node of the copy that knows no peers yet.
     for (peers, is_copy) in [(peers(0), false), (peers(1), true), (Peers::default(), true)] {
         for (kind, holder, reservation) in units {
             for machine in [machine(2), shared(2)] {
@@ -298,7 +298,7 @@ fn a_copy_of_a_cluster_gets_nothing_that_the_first_one_has_or_has_left() {
 }
 
 #[test]
-fn a_cluster_takes_what_an_operator_hands_over() {
+fn cluster_takes_operator_handover() {
     let left = ClaimKey {
         node: NodeId::of_name(&port(9).name),
         ..ClaimKey::of(key(9, KeyKind::Parked, 3)).unwrap()
@@ -309,7 +309,7 @@ fn a_cluster_takes_what_an_operator_hands_over() {
 }
 
 #[test]
-fn cluster_takes_only_a_parked_default_claim_of_another_tag() {
+fn cluster_takes_only_parked_default_claims() {
     use crate::cluster::claim::DEFAULT_CLUSTER;
     let node = NodeId::of_name(&port(9).name);
     let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };
@@ -331,7 +331,7 @@ fn cluster_takes_only_a_parked_default_claim_of_another_tag() {
 }
 
 #[test]
-fn deferring_attempt_leaves_the_lun_to_a_contender() {
+fn deferring_attempt_yields_to_contender() {
     let parked = key(1, KeyKind::Parked, 3);
     for (defers, epoch, wins) in [(true, 4, false), (false, 4, true), (true, 3, true)] {
         let mut bench =
@@ -348,7 +348,7 @@ fn deferring_attempt_leaves_the_lun_to_a_contender() {
 }
 
 #[test]
-fn who_has_the_number_of_the_holder_waits_without_a_registration() {
+fn duplicate_node_number_does_not_register() {
     let theirs = key(7, KeyKind::Exclusive, 3);
     let mut bench = Bench::used(&[(1, theirs)], Some((Some(1), KIND)));
     assert_eq!(bench.acquire(&mut machine(7).at(port(7))), busy(Some(theirs)));
