@@ -1,23 +1,23 @@
-//! A timer that is set anew all the time and hardly ever rings.
+//! A timer that is rescheduled constantly and rarely fires.
 //!
-//! What it is set to mostly moves away with each answer. So it is not moved along: it rings at the earlier time, finds that nothing is
-//! due, and is set again then. That spares two operations on the runtime's timers for each command.
+//! Most responses move the deadline later. The timer is not reset for that: it fires early, finds nothing
+//! due, and is set again. This saves two timer operations per command.
 
 use std::pin::Pin;
 use std::time::Instant;
 
 use tokio::time::{Sleep, sleep_until};
 
-/// The timer. It may ring too early, never too late.
+/// A timer that may fire early, but never late.
 #[derive(Debug, Default)]
 pub(crate) struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// It was set and has not rung since.
+    /// It was set and has not fired since.
     armed: bool,
 }
 
 impl Alarm {
-    /// Has it ring at `at` or before; with `None` it need not ring.
+    /// Schedules it to fire no later than `at`. `None` changes nothing.
     pub(crate) fn set(&mut self, at: Option<Instant>) {
         let Some(at) = at.map(tokio::time::Instant::from_std) else { return };
         match &mut self.sleep {
@@ -28,7 +28,7 @@ impl Alarm {
         self.armed = true;
     }
 
-    /// Waits until it rings, once for each time that it was set to. May be dropped at any time.
+    /// Waits until it fires, once per `set`. Cancel-safe.
     pub(crate) async fn rings(&mut self) {
         match &mut self.sleep {
             Some(sleep) if self.armed => sleep.await,
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_rings_for_the_earliest_time_and_then_only_when_it_is_set_again() {
+    async fn fires_once_at_earliest_deadline() {
         let (mut alarm, start) = (Alarm::default(), Instant::now());
         let soon = Duration::from_millis(5);
         assert!(timeout(soon, alarm.rings()).await.is_err(), "it was not set");

@@ -1,4 +1,4 @@
-//! What an initiator is and how it behaves.
+//! An initiator's identity and settings.
 
 use std::time::Duration;
 
@@ -9,55 +9,58 @@ use lunkeep_common::name::{IscsiName, Isid};
 
 use crate::iscsi::session::Timing;
 
-/// The initiator port. Persistent reservations are kept under it, so it must be the same after every restart; see
+/// The initiator port. Persistent reservations are tied to it, so it must be stable across restarts; see
 /// [`state`](super::state).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// InitiatorName.
     pub name: IscsiName,
-    /// ISID. Two sessions to one target portal group at the same time need two of them.
+    /// The ISID. Concurrent sessions to one target portal group need different ones.
     pub isid: Isid,
 }
 
-/// Everything that a login needs besides an address.
+/// The settings for a login, apart from the address.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Who we are.
+    /// The initiator port.
     pub identity: Identity,
-    /// What we prove, and what the target must prove. Used for discovery too.
+    /// Credentials of the initiator and, for mutual CHAP, of the target. Also used for discovery.
     pub authentication: InitiatorAuthentication,
-    /// What is offered in the negotiation.
+    /// The parameters offered in the login negotiation.
     pub offer: ValidOffer,
-    /// Limits in the full feature phase.
+    /// Timeouts in the full feature phase.
     pub timing: Timing,
-    /// For the connection and the whole login, each.
+    /// Timeout for connecting, and separately for the login.
     pub login_limit: Duration,
-    /// TCP_USER_TIMEOUT: how long what was sent may stay without acknowledgement before the connection breaks. `None` for what the
-    /// operating system has, which is many minutes.
+    /// TCP_USER_TIMEOUT: how long sent data may stay unacknowledged before the connection fails. `None` keeps
+    /// the system default of many minutes.
     pub unacknowledged_limit: Option<Duration>,
 }
 
-/// The CHAP algorithms in the order in which they are offered. SHA-256 comes last: tgt and others that share its code take its
-/// number, 7, for SHA-1 and choose the first number of the list that they know, so with 7 before 5 no login would succeed.
-/// Targets that choose by strength are free to take it.
+/// The CHAP algorithms, in the order offered.
+///
+/// SHA-256 comes last because tgt and its derivatives mistake its number, 7, for SHA-1, and choose the first
+/// number that they know. With 7 before 5, every login to them would fail. Targets that choose by strength
+/// can still select it.
 pub const CHAP_ALGORITHMS: [ChapAlgorithm; 4] =
     [ChapAlgorithm::Sha3_256, ChapAlgorithm::Sha1, ChapAlgorithm::Md5, ChapAlgorithm::Sha256];
 
-/// Proof of `ours` by CHAP with [`CHAP_ALGORITHMS`]; with `theirs` the target must prove itself too.
+/// CHAP authentication as `ours`, offering [`CHAP_ALGORITHMS`]. With `theirs`, the target must authenticate
+/// too.
 #[must_use]
 pub fn chap(ours: ChapCredentials, theirs: Option<ChapCredentials>) -> InitiatorAuthentication {
     let algorithms = CHAP_ALGORITHMS.to_vec();
     InitiatorAuthentication::Chap(Box::new(ChapIdentity { credentials: ours, algorithms, mutual: theirs }))
 }
 
-/// DefaultTime2Retain that is offered with error recovery level 2, in seconds: what targets usually offer too.
+/// The DefaultTime2Retain offered at error recovery level 2, in seconds. Targets commonly use the same value.
 pub const RETAIN_SECONDS: u16 = 20;
 
 impl Config {
-    /// No authentication, the usual offer and limits.
+    /// Creates settings without authentication, and with default parameters and timeouts.
     ///
     /// # Errors
-    /// None in practice: the usual offer is valid.
+    /// Never fails in practice, because the default offer is valid.
     pub fn new(identity: Identity) -> Result<Self, OfferError> {
         Ok(Self {
             identity,
@@ -69,14 +72,15 @@ impl Config {
         })
     }
 
-    /// Offers so many connections per session, 1 to 65535 (at most [`CONNECTIONS_MAX`](crate::limits::CONNECTIONS_MAX) are opened), and
-    /// an error recovery level, 0 to 2. The target agrees to as much of both as it can.
+    /// Offers `connections` per session (1 to 65535, of which at most
+    /// [`CONNECTIONS_MAX`](crate::limits::CONNECTIONS_MAX) are opened) and an error recovery `level` (0 to
+    /// 2). The target may lower both.
     ///
-    /// Above level 0 one R2T at a time is taken, since what is missing must be told from what is yet to come; at level 2 the target
-    /// is asked to keep the commands of a lost connection for [`RETAIN_SECONDS`].
+    /// Above level 0, MaxOutstandingR2T is 1, so that a lost R2T can be distinguished from a pending one. At
+    /// level 2 the target is asked to keep a lost connection's commands for [`RETAIN_SECONDS`].
     ///
     /// # Errors
-    /// [`OfferError::OutOfRange`].
+    /// [`OfferError::OutOfRange`] if either value is outside its range.
     pub fn with_recovery(mut self, connections: u16, level: u8) -> Result<Self, OfferError> {
         let mut offer = Offer::clone(&self.offer);
         (offer.max_connections, offer.error_recovery_level) = (connections, level);

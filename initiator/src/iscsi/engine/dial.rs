@@ -13,7 +13,7 @@ use super::config::Config;
 use super::error::Error;
 use crate::limits::NEXT_ADDRESS_AFTER;
 
-/// Connects to the first address of the portal that answers, within the limit for logins in all.
+/// Connects to the first of the portal's addresses that responds. The login timeout covers all attempts.
 pub(super) async fn dial(config: &Config, portal: &TargetAddress) -> Result<TcpStream, Error> {
     let limit = config.login_limit;
     let slow = |_| Error::Slow { portal: portal.clone(), what: "accept a connection", limit };
@@ -35,7 +35,8 @@ async fn connect(config: &Config, portal: &TargetAddress) -> Result<TcpStream, E
     connected.await.map_err(|source| broken(portal, source))
 }
 
-/// Connects to the first of these addresses that answers. One that is silent holds up the next for a moment only (RFC 8305 §5).
+/// Connects to the first address that responds. An unresponsive one delays the next only briefly (RFC 8305
+/// §5).
 async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let (mut addresses, mut trying) = (addresses.into_iter(), JoinSet::new());
     let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
@@ -68,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    /// A socket whose queue is full, and who fills it: what comes then is not answered.
+    /// A listener with a full backlog, which ignores new connections, and the sockets that fill it.
     fn silent() -> (Socket, Vec<Socket>, SocketAddr) {
         let new = || Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         let listener = new();
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_is_silent_or_refuses_hides_none_behind_it() {
+    async fn dead_addresses_are_skipped() {
         let (_listener, _queued, silent) = silent();
         let good = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let closed = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();

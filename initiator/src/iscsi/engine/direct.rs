@@ -1,11 +1,11 @@
-//! A session that its caller drives in place.
+//! A session that its caller drives directly.
 //!
-//! What [`Session`](super::Session) does in a task of its own, reached over channels, happens here in the caller's task. That
-//! saves two task switches per command, for callers with many commands under way and nothing else to do: a load generator,
-//! a block device.
+//! [`Session`](super::Session) runs in its own task and is reached through channels. This runs in the
+//! caller's task instead, which saves two task switches per command. It suits callers that keep many commands
+//! in flight, such as a load generator or a block device.
 //!
-//! A connection that breaks is the end of the session, unless error recovery level 2 was agreed: then [`Joiner`] logs another one in,
-//! and the state machine lets the tasks go on there.
+//! A broken connection ends the session, except at error recovery level 2. Then [`Joiner`] logs in a
+//! replacement, and the state machine reassigns the tasks to it.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -26,8 +26,8 @@ use crate::iscsi::commands::Request;
 use crate::iscsi::session::{Event, FullFeature, Ticket};
 use crate::limits::OUTPUT_LEN_MAX;
 
-/// A session in the full feature phase without a task. It makes progress only in [`Direct::turn`]. Dropping it closes its
-/// connections without a logout.
+/// A session in the full feature phase, without a task of its own. It makes progress only in
+/// [`Direct::turn`]. Dropping it closes its connections without a logout.
 pub struct Direct {
     portal: TargetAddress,
     machine: FullFeature,
@@ -43,13 +43,13 @@ struct Link {
     sender: Sender,
 }
 
-/// What ended a wait.
+/// The event that ended a wait.
 enum Happened {
-    /// A connection moved bytes, or broke.
+    /// A connection sent or received data, or failed.
     Moved(usize, Result<(), LostCause>),
-    /// A login ended.
+    /// The login of a further connection finished.
     Joined(Cid, Box<Result<LoggedIn, Error>>),
-    /// It is time for something.
+    /// The timer fired.
     Time,
 }
 
@@ -65,13 +65,13 @@ impl Direct {
         Self { portal, machine, links: vec![Link { cid, receiver, sender }], joiner, alarm: Alarm::default() }
     }
 
-    /// Where the session was opened, after redirections.
+    /// The session's portal, after redirections.
     #[must_use]
     pub const fn portal(&self) -> &TargetAddress {
         &self.portal
     }
 
-    /// The session's state, for what was agreed and whether it takes more.
+    /// The session's state machine, for its negotiated parameters and queue capacity.
     #[must_use]
     pub const fn machine(&self) -> &FullFeature {
         &self.machine
@@ -81,16 +81,16 @@ impl Direct {
         &mut self.machine
     }
 
-    /// Connections that are logged in now.
+    /// Number of logged-in connections.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.links.len()
     }
 
-    /// Logs in all connections that were agreed on, one after the other.
+    /// Logs in the remaining negotiated connections, one at a time.
     ///
     /// # Errors
-    /// Why one of them could not be had.
+    /// Fails if any of the logins fails.
     pub(super) async fn connect_all(&mut self) -> Result<(), Error> {
         while self.links.len() < self.joiner.wanted() {
             let (cid, joined) = self.joiner.join_now(&self.machine).await;
@@ -99,15 +99,15 @@ impl Direct {
         Ok(())
     }
 
-    /// Takes a command. It is sent by the next [`Direct::turn`] for which the target's window has room.
+    /// Queues a command. [`Direct::turn`] sends it once the command window has room.
     ///
     /// # Errors
-    /// [`Error::Submit`].
+    /// [`Error::Submit`] if the queue is full, the transfer is too long, or the session is logging out.
     pub fn submit(&mut self, lun: Lun, request: Request) -> Result<Ticket, Error> {
         self.submit_at(lun, request, now())
     }
 
-    /// The same for a caller that has just looked at the clock.
+    /// Like [`Direct::submit`], for a caller that already has the current time.
     pub(crate) fn submit_at(
         &mut self,
         lun: Lun,
@@ -117,15 +117,16 @@ impl Direct {
         Ok(self.machine.submit(lun, request, now)?)
     }
 
-    /// Gives up a command: it ends as aborted when the target has confirmed that, or as it would have ended if that comes first.
+    /// Aborts a command. It ends as aborted once the target confirms that, unless it completes first.
     pub fn abort(&mut self, ticket: Ticket) {
         self.machine.abort(ticket, now());
     }
 
-    /// Sends a task management function for a logical unit or the target; [`Event::Management`] brings the answer.
+    /// Sends a task management function for a logical unit or the target. The response arrives as
+    /// [`Event::Management`].
     ///
     /// # Errors
-    /// [`Error::Submit`].
+    /// [`Error::Submit`] if the session is logging out.
     pub fn manage(&mut self, function: TaskManagementFunction, lun: Lun) -> Result<Ticket, Error> {
         Ok(self.machine.manage(function, lun, now())?)
     }
@@ -140,26 +141,26 @@ impl Direct {
         self.machine.start_pacing(now());
     }
 
-    /// Takes no more commands and logs out when those under way have ended; [`Event::LoggedOut`] tells.
+    /// Rejects new commands, and logs out once the outstanding ones have ended. [`Event::LoggedOut`] follows.
     pub fn logout(&mut self) {
         self.machine.logout(now());
     }
 
-    /// The next event, in the order in which things happened.
+    /// Returns the oldest pending event.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.machine.poll_event()
     }
 
-    /// Sends what waits, and waits until there is room for more of it, the target has sent something, or a time has come. Take
-    /// all events before the next turn. May be dropped at any time without losing anything.
+    /// Sends queued PDUs, and waits until more can be sent, data arrives or a timer fires. Drain all events
+    /// before calling it again. Cancel-safe.
     ///
     /// # Errors
-    /// [`Error::Lost`].
+    /// [`Error::Lost`] if the session has ended.
     pub async fn turn(&mut self) -> Result<(), Error> {
         self.turn_until(None).await
     }
 
-    /// As [`Direct::turn`], for a caller that has something to do at a time of its own: it ends then at the latest.
+    /// Like [`Direct::turn`], but returns by `until` at the latest.
     pub(crate) async fn turn_until(&mut self, until: Option<std::time::Instant>) -> Result<(), Error> {
         self.step(until).await.map_err(|cause| Error::Lost { portal: self.portal.clone(), cause })
     }
@@ -167,7 +168,8 @@ impl Direct {
     pub(super) async fn step(&mut self, until: Option<std::time::Instant>) -> Result<(), LostCause> {
         self.joiner.tend(&self.machine, self.links.len(), now)?;
         self.fill()?;
-        // Only now, when the caller may have dropped what it read last: its memory is still in the processor's cache.
+        // Choose receive buffers only now: the caller may have dropped its last read, whose memory is still
+        // in the CPU cache.
         for link in &mut self.links {
             link.receiver.place(|bhs| self.machine.place(bhs));
         }
@@ -200,7 +202,7 @@ impl Direct {
         Ok(())
     }
 
-    /// Encodes what may leave, each connection in its turn, so that they share the load.
+    /// Encodes pending PDUs, round-robin over the connections to share the load.
     fn fill(&mut self) -> Result<(), LostCause> {
         loop {
             let mut idle = true;
@@ -218,10 +220,10 @@ impl Direct {
         }
     }
 
-    /// Hands in every PDU of a connection that is complete.
+    /// Passes a connection's complete PDUs to the state machine.
     fn take(&mut self, at: usize) -> Result<(), LostCause> {
         let Some(link) = self.links.get_mut(at) else { return Ok(()) };
-        // One look at the clock for all that came together.
+        // Read the clock once per batch.
         let now = now();
         self.machine.handle_bytes(link.cid, now);
         while let Some(received) = link.receiver.take()? {
@@ -243,7 +245,7 @@ impl Direct {
         self.joiner.succeeded();
     }
 
-    /// A connection broke, or the session did.
+    /// Handles an error on a connection. Fails if it ends the session.
     fn lose(&mut self, at: usize, cause: LostCause) -> Result<(), LostCause> {
         let Some(link) = self.links.get(at).filter(|_| cause.is_of_a_connection()) else { return Err(cause) };
         if self.machine.lose_connection(link.cid, now()).is_err() {
@@ -264,14 +266,14 @@ impl Direct {
     }
 }
 
-/// Waits until a connection has received bytes, or has sent some where more wait to be encoded. May be dropped at any time without losing any.
+/// Waits until a connection has received data, or has freed space in a full send queue. Cancel-safe.
 async fn moved(links: &mut [Link]) -> (usize, Result<(), LostCause>) {
     poll_fn(|context| {
         for (at, link) in links.iter_mut().enumerate() {
             while link.sender.len() > 0 {
                 let more = link.sender.len() >= OUTPUT_LEN_MAX;
                 match pin!(link.sender.write()).poll(context) {
-                    // Nothing is to be done before there is an answer.
+                    // No further PDUs are waiting to be encoded, so there is no need to wake the caller.
                     Poll::Ready(Ok(())) if !more => {}
                     Poll::Ready(written) => return Poll::Ready((at, written)),
                     Poll::Pending => break,
@@ -286,7 +288,7 @@ async fn moved(links: &mut [Link]) -> (usize, Result<(), LostCause>) {
     .await
 }
 
-/// The clock of all timers of the engine.
+/// The current time on tokio's clock, which all timers of the engine use.
 pub(super) fn now() -> std::time::Instant {
     Instant::now().into_std()
 }

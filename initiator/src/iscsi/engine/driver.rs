@@ -15,7 +15,7 @@ use crate::iscsi::session::{
     Event, FullFeature, SessionError, SubmitError, TaskFailure, TextFailure, Ticket,
 };
 
-/// What a handle wants.
+/// A message from a handle to the task.
 pub(super) enum Ask {
     Command { id: u64, lun: Lun, request: Request, reply: Reply<Result<Completion, TaskFailure>> },
     Manage { function: TaskManagementFunction, lun: Lun, reply: Reply<TaskManagementResult> },
@@ -23,10 +23,10 @@ pub(super) enum Ask {
     Logout,
 }
 
-/// Where the answer goes. It is dropped without one when the session ends.
+/// A reply channel. It is dropped unused if the session ends.
 pub(super) type Reply<T> = oneshot::Sender<Result<T, SubmitError>>;
 
-/// Who waits for a ticket.
+/// The reply channel of an outstanding request.
 enum Waiting {
     Command(u64, Reply<Result<Completion, TaskFailure>>),
     Management(Reply<TaskManagementResult>),
@@ -36,9 +36,9 @@ enum Waiting {
 pub(super) struct Driver {
     pub(super) direct: Direct,
     pub(super) asks: mpsc::Receiver<Ask>,
-    /// Commands for which nobody waits any more.
+    /// IDs of commands whose callers have dropped them.
     pub(super) abandoned: mpsc::UnboundedReceiver<u64>,
-    /// Set when the session is over, before waiting requests are let go.
+    /// Set when the session ends, before the outstanding reply channels are dropped.
     pub(super) end: watch::Sender<Option<Error>>,
 }
 
@@ -71,7 +71,7 @@ impl Driver {
             if answered {
                 pass().await;
             }
-            // What waits already is taken, so that it leaves together.
+            // Drain the channel first, so that its commands are sent in one batch.
             for _ in 0..self.asks.len() {
                 if self.direct.machine().has_room()
                     && let Ok(ask) = self.asks.try_recv()
@@ -97,7 +97,7 @@ impl Driver {
 
 fn take(machine: &mut FullFeature, waiting: &mut FxHashMap<Ticket, Waiting>, ask: Ask) {
     let (ticket, waiter) = match ask {
-        // Its caller is gone already.
+        // The caller has already dropped the command.
         Ask::Command { reply, .. } if reply.is_closed() => return,
         Ask::Command { id, lun, request, reply } => match machine.submit(lun, request, now()) {
             Ok(ticket) => (ticket, Waiting::Command(id, reply)),
@@ -116,7 +116,7 @@ fn take(machine: &mut FullFeature, waiting: &mut FxHashMap<Ticket, Waiting>, ask
     waiting.insert(ticket, waiter);
 }
 
-/// Ends a command at the target.
+/// Aborts the command with the handle's `id`.
 fn abort(direct: &mut Direct, waiting: &FxHashMap<Ticket, Waiting>, id: u64) {
     let is_it = |waiting: &Waiting| matches!(waiting, Waiting::Command(own, _) if *own == id);
     if let Some((&ticket, _)) = waiting.iter().find(|(_, waiting)| is_it(waiting)) {
@@ -124,12 +124,12 @@ fn abort(direct: &mut Direct, waiting: &FxHashMap<Ticket, Waiting>, id: u64) {
     }
 }
 
-/// A caller that went away does not mind.
+/// Sends a reply, ignoring a dropped receiver.
 fn send<T>(reply: Reply<T>, result: Result<T, SubmitError>) {
     let _ = reply.send(result);
 }
 
-/// Hands an event to who waits for it.
+/// Routes an event to its reply channel.
 fn answer(waiting: &mut FxHashMap<Ticket, Waiting>, event: Event, portal: &TargetAddress) {
     match event {
         Event::Command { ticket, result } => {

@@ -1,4 +1,4 @@
-//! Everything that can go wrong, each naming the culprit.
+//! Errors of connections, logins and commands.
 
 use std::io;
 use std::sync::Arc;
@@ -16,36 +16,36 @@ use crate::iscsi::session::{SessionError, SubmitError, TaskFailure, TextFailure}
 /// Why an operation of the library failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The portal's name is unknown.
+    /// The portal's host name could not be resolved.
     #[error("cannot resolve {portal}: {source}")]
     Resolve {
         /// The portal.
         portal: TargetAddress,
-        /// Why.
+        /// The resolver's error.
         source: Arc<io::Error>,
     },
-    /// Nobody listens there, or the network does not lead there.
+    /// The connection was refused, or the host is unreachable.
     #[error("cannot connect to {portal}: {source}")]
     Connect {
         /// The portal.
         portal: TargetAddress,
-        /// Why.
+        /// The socket error.
         source: Arc<io::Error>,
     },
-    /// No connection, no end of the login, or no word of which device a LUN is, in time.
+    /// Connecting, logging in or identifying a LUN timed out.
     #[error("{portal} did not {what} within {:.1} s", limit.as_secs_f64())]
     Slow {
         /// The portal.
         portal: TargetAddress,
-        /// What it did not do.
+        /// The step that timed out.
         what: &'static str,
-        /// How long was waited.
+        /// The timeout.
         limit: Duration,
     },
-    /// Our configuration cannot be used for a login.
+    /// The initiator's configuration is invalid for a login.
     #[error("cannot log in with this configuration: {0}")]
     LoginConfig(#[from] InitiatorConfigError),
-    /// No random bytes from the operating system.
+    /// The operating system could not provide random bytes.
     #[error("cannot get random bytes: {0}")]
     Random(#[from] getrandom::Error),
     /// The login failed.
@@ -53,7 +53,7 @@ pub enum Error {
     Login {
         /// The portal.
         portal: TargetAddress,
-        /// Why.
+        /// Why it failed.
         error: InitiatorLoginError,
     },
     /// The target redirected too often.
@@ -64,15 +64,15 @@ pub enum Error {
         /// The limit.
         limit: u32,
     },
-    /// The connection broke, during the login or after it. What was under way may or may not have been done.
+    /// The connection was lost during or after the login. Outstanding commands may or may not have executed.
     #[error("{portal}: {cause}")]
     Lost {
         /// The portal.
         portal: TargetAddress,
-        /// How.
+        /// How it was lost.
         cause: LostCause,
     },
-    /// The target answered SendTargets with something else.
+    /// The response to SendTargets is malformed.
     #[error("malformed SendTargets response from {portal}: {error}")]
     Listing {
         /// The portal.
@@ -80,35 +80,35 @@ pub enum Error {
         /// What is wrong.
         error: ListingError,
     },
-    /// The target did not answer a text request.
+    /// A text request failed.
     #[error("{portal}: {error}")]
     Text {
         /// The portal.
         portal: TargetAddress,
-        /// Why.
+        /// Why it failed.
         error: TextFailure,
     },
-    /// A command has no status.
+    /// A command ended without a SCSI status.
     #[error("{portal}: {operation}: {failure}")]
     Task {
         /// The portal.
         portal: TargetAddress,
         /// The command.
         operation: &'static str,
-        /// Why.
+        /// Why there is no status.
         failure: TaskFailure,
     },
-    /// The device refused a command, or answered it with nonsense.
+    /// The device failed a command, or returned malformed data.
     #[error("LUN {lun} at {portal}: {error}")]
     Command {
         /// The portal.
         portal: TargetAddress,
         /// The logical unit.
         lun: lunkeep_common::scsi::Lun,
-        /// Its answer.
+        /// The command's error.
         error: CommandError,
     },
-    /// The session took no request. At fault: our caller.
+    /// The session rejected the request.
     #[error(transparent)]
     Submit(#[from] SubmitError),
 }
@@ -132,28 +132,28 @@ const fn is_target_error(error: &InitiatorLoginError) -> bool {
 /// How a connection broke.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LostCause {
-    /// The protocol came to an end.
+    /// The session ended at the iSCSI level.
     #[error(transparent)]
     Session(#[from] SessionError),
     /// The socket failed.
     #[error("the connection failed: {0}")]
     Io(Arc<io::Error>),
-    /// A PDU of ours could not be laid out. At fault: this program.
+    /// An outgoing PDU could not be encoded, which is a bug in this library.
     #[error("cannot encode a PDU: {0}")]
     Encode(#[from] EncodeError),
-    /// A connection was lost, and the session has no other.
+    /// The session's last connection was lost, and could not be replaced.
     #[error("a connection was lost and could not be replaced: {0}")]
     Rejoin(Arc<Error>),
-    /// It was ended here, so that a new login ends what was under way.
+    /// The initiator dropped the session, so that a new login terminates its outstanding commands.
     #[error("the session was dropped to terminate its outstanding commands")]
     Renewed,
-    /// The task that drives the session is gone, with the runtime that it ran in.
+    /// The session's task has exited, because its runtime shut down.
     #[error("the session's task has exited")]
     Gone,
 }
 
 impl LostCause {
-    /// Whether it is the end of one connection, which a session may outlive.
+    /// Whether the error affects only one connection, which a session may survive.
     pub(super) const fn is_of_a_connection(&self) -> bool {
         matches!(self, Self::Io(_) | Self::Session(SessionError::Closed | SessionError::Frame(_)))
     }
@@ -165,7 +165,7 @@ impl From<io::Error> for LostCause {
     }
 }
 
-/// What to do about a login that failed, where it is known.
+/// A hint to append to the message of a common login failure.
 fn advice(error: &InitiatorLoginError) -> &'static str {
     match error {
         InitiatorLoginError::Refused { status: LoginStatus::AuthenticationFailure } => {

@@ -1,4 +1,4 @@
-//! Handles to a session and to its logical units. Cheap to clone, usable from any number of tasks at once.
+//! Handles to a session and its logical units. They are cheap to clone, and can be used concurrently.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +23,7 @@ use crate::iscsi::commands::{
 use crate::iscsi::session::SubmitError;
 use crate::limits::UNIT_ATTENTIONS_MAX;
 
-/// What a session is.
+/// A session's peer and negotiated parameters.
 #[derive(Clone, Debug)]
 pub struct SessionInfo {
     /// The portal, after redirections.
@@ -34,11 +34,11 @@ pub struct SessionInfo {
     pub alias: Option<String>,
     /// The target portal group.
     pub portal_group: Option<PortalGroupTag>,
-    /// The session's handle.
+    /// The target's session identifying handle (TSIH).
     pub tsih: Tsih,
-    /// What was agreed for the session.
+    /// The negotiated session parameters.
     pub parameters: SessionParameters,
-    /// What was agreed for its connection.
+    /// The negotiated parameters of the first connection.
     pub connection: ConnectionParameters,
 }
 
@@ -62,22 +62,24 @@ impl Session {
         Self { asks, abandoned, next_id: Arc::default(), end, info: Arc::new(info) }
     }
 
-    /// What was agreed with whom.
+    /// The session's peer and negotiated parameters.
     #[must_use]
     pub fn info(&self) -> &SessionInfo {
         &self.info
     }
 
-    /// A handle to a logical unit. Whether it exists shows with the first command.
+    /// Returns a handle to a logical unit, without checking that it exists.
     #[must_use]
     pub fn lun(&self, lun: Lun) -> LunHandle {
         LunHandle { session: self.clone(), lun }
     }
 
-    /// Sends a command as it is. Dropping the future aborts the command at the target (ABORT TASK).
+    /// Sends a raw command. `operation` names it in messages. Dropping the future aborts the command with
+    /// ABORT TASK.
     ///
     /// # Errors
-    /// [`Error::Lost`], [`Error::Submit`]; [`Error::Task`] when there is no SCSI status. `operation` is for messages.
+    /// [`Error::Lost`] if the session ends, [`Error::Submit`] if it rejects the command, and [`Error::Task`]
+    /// if the command ends without a SCSI status.
     pub async fn execute(
         &self,
         operation: &'static str,
@@ -87,17 +89,18 @@ impl Session {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let abandoned = self.abandoned.clone();
         let abandon = move || {
-            // The session may be over.
+            // This fails only if the session has ended.
             let _ = abandoned.send(id);
         };
         let result = self.ask(|reply| Ask::Command { id, lun, request, reply }, abandon).await?;
         result.map_err(|failure| Error::Task { portal: self.info.portal.clone(), operation, failure })
     }
 
-    /// Sends a task management function for a logical unit or the target. Commands that it ends fail as aborted.
+    /// Sends a task management function for a logical unit or the target. Commands that it ends fail as
+    /// aborted.
     ///
     /// # Errors
-    /// [`Error::Lost`], [`Error::Submit`].
+    /// [`Error::Lost`] if the session ends, and [`Error::Submit`] if it is logging out.
     pub async fn manage(
         &self,
         function: TaskManagementFunction,
@@ -106,21 +109,22 @@ impl Session {
         self.ask(|reply| Ask::Manage { function, lun, reply }, || ()).await
     }
 
-    /// Sends keys and collects the target's.
+    /// Sends a text request, and returns the target's keys.
     ///
     /// # Errors
-    /// [`Error::Lost`], [`Error::Submit`], [`Error::Text`].
+    /// [`Error::Lost`] if the session ends, [`Error::Submit`] if it is logging out or the text is too long,
+    /// and [`Error::Text`] if the request is rejected or the response is malformed.
     pub async fn text(&self, pairs: Pairs) -> Result<Pairs, Error> {
         let result = self.ask(|reply| Ask::Text { pairs, reply }, || ()).await?;
         result.map_err(|error| Error::Text { portal: self.info.portal.clone(), error })
     }
 
-    /// Logs out when the commands under way have ended, and waits for that. New commands are refused from now on.
+    /// Rejects new commands, waits for the outstanding ones, and logs out.
     ///
     /// # Errors
-    /// [`Error::Lost`] when the session ended in another way.
+    /// [`Error::Lost`] if the session ends without a clean logout.
     pub async fn logout(self) -> Result<(), Error> {
-        // If nobody takes the request the session is over already, and its end says how.
+        // If this fails, the session has already ended, and `ended` reports how.
         drop(self.asks.send(Ask::Logout).await);
         match self.ended().await {
             Error::Lost {
@@ -130,14 +134,15 @@ impl Session {
         }
     }
 
-    /// Waits for the end of the session and says how it ended.
+    /// Waits for the session to end, and returns the reason.
     pub async fn ended(&self) -> Error {
         let gone = || Error::Lost { portal: self.info.portal.clone(), cause: LostCause::Gone };
         let mut end = self.end.clone();
         end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone()).unwrap_or_else(gone)
     }
 
-    /// Asks the session's task, which hears by `abandon` when the answer is not waited for any more.
+    /// Sends a message to the session's task and waits for the reply. Calls `abandon` if the future is
+    /// dropped first.
     async fn ask<T>(
         &self,
         ask: impl FnOnce(Reply<T>) -> Ask,
@@ -163,13 +168,13 @@ pub struct LunHandle {
 }
 
 impl LunHandle {
-    /// Its number.
+    /// The logical unit number.
     #[must_use]
     pub const fn lun(&self) -> Lun {
         self.lun
     }
 
-    /// Its session.
+    /// The session that this handle uses.
     #[must_use]
     pub const fn session(&self) -> &Session {
         &self.session
@@ -178,18 +183,18 @@ impl LunHandle {
     /// Runs an operation.
     ///
     /// # Errors
-    /// [`Error::Command`] for any status other than GOOD, unit attentions among them, and for data that cannot be read;
-    /// those of [`Session::execute`].
+    /// [`Error::Command`] for any status other than GOOD, including unit attentions, and for malformed data.
+    /// Otherwise as for [`Session::execute`].
     pub async fn run<O: Operation>(&self, operation: &O) -> Result<O::Output, Error> {
         let request = operation.request().map_err(|error| self.command(error))?;
         let completion = self.session.execute(operation.name(), self.lun, request).await?;
         operation.finish(completion).map_err(|error| self.command(error))
     }
 
-    /// TEST UNIT READY until no unit attention is left, and what the unit attentions were.
+    /// Repeats TEST UNIT READY until no unit attention is left, and returns the unit attentions.
     ///
     /// # Errors
-    /// Those of [`LunHandle::run`]; the last unit attention when they do not end.
+    /// As for [`LunHandle::run`]. Fails with the last unit attention if they do not stop.
     pub async fn ready(&self) -> Result<Vec<Asc>, Error> {
         let mut attentions = Vec::new();
         loop {
@@ -206,26 +211,26 @@ impl LunHandle {
         }
     }
 
-    /// Standard INQUIRY data.
+    /// Reads the standard INQUIRY data.
     ///
     /// # Errors
-    /// Those of [`LunHandle::run`].
+    /// As for [`LunHandle::run`].
     pub async fn inquiry(&self) -> Result<StandardInquiry, Error> {
         self.run(&Inquiry).await
     }
 
-    /// The body of a vital product data page.
+    /// Reads the body of a vital product data page.
     ///
     /// # Errors
-    /// Those of [`LunHandle::run`]; a device without the page answers ILLEGAL REQUEST.
+    /// As for [`LunHandle::run`]. A device without the page returns ILLEGAL REQUEST.
     pub async fn vital_product_data(&self, page: u8) -> Result<Bytes, Error> {
         self.run(&VitalProductData(page)).await
     }
 
-    /// Size and block length, by READ CAPACITY(16), or by (10) from devices that know only that.
+    /// Reads the capacity and block size with READ CAPACITY(16), falling back to READ CAPACITY(10).
     ///
     /// # Errors
-    /// Those of [`LunHandle::run`].
+    /// As for [`LunHandle::run`].
     pub async fn read_capacity(&self) -> Result<Capacity, Error> {
         match self.run(&ReadCapacity16).await {
             Err(Error::Command { error: CommandError::Status { sense: Some(sense), .. }, .. })
@@ -237,34 +242,35 @@ impl LunHandle {
         }
     }
 
-    /// All logical units of the target that this initiator may see.
+    /// Lists the target's logical units that are visible to this initiator.
     ///
     /// # Errors
-    /// Those of [`LunHandle::run`].
+    /// As for [`LunHandle::run`].
     pub async fn report_luns(&self) -> Result<Vec<Lun>, Error> {
         self.run(&ReportLuns).await
     }
 
-    /// Reads blocks of `block_len` bytes each, which [`LunHandle::read_capacity`] tells.
+    /// Reads blocks. `block_len` comes from [`LunHandle::read_capacity`].
     ///
     /// # Errors
-    /// Those of [`LunHandle::run`].
+    /// As for [`LunHandle::run`].
     pub async fn read(&self, lba: u64, blocks: u32, block_len: u32) -> Result<Bytes, Error> {
         self.run(&Read { lba, blocks, block_len, force_unit_access: false }).await
     }
 
-    /// Writes whole blocks. They are on stable storage after a [`LunHandle::flush`] that began later has succeeded.
+    /// Writes whole blocks. They are durable once a later [`LunHandle::flush`] has succeeded.
     ///
     /// # Errors
-    /// Those of [`LunHandle::run`]. After [`Error::Lost`] or [`Error::Task`] any part of the data may have been written.
+    /// As for [`LunHandle::run`]. After [`Error::Lost`] or [`Error::Task`], any part of the data may have
+    /// been written.
     pub async fn write(&self, lba: u64, data: Bytes, block_len: u32) -> Result<(), Error> {
         self.run(&Write { lba, data, block_len, force_unit_access: false }).await
     }
 
-    /// SYNCHRONIZE CACHE of the whole unit.
+    /// Flushes the whole unit with SYNCHRONIZE CACHE.
     ///
     /// # Errors
-    /// Those of [`LunHandle::run`]: then nothing is known about what was written since the last flush.
+    /// As for [`LunHandle::run`]. After an error, any write since the last successful flush may be lost.
     pub async fn flush(&self) -> Result<(), Error> {
         self.run(&SynchronizeCache).await
     }

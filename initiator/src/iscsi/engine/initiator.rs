@@ -1,4 +1,4 @@
-//! The library's front door.
+//! The engine's entry point: discovery and login.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub struct Initiator {
     config: Arc<Config>,
 }
 
-/// A connection to a portal over which nothing was sent yet.
+/// A TCP connection to a portal, before the login.
 #[derive(Debug)]
 pub struct Dialed {
     portal: TargetAddress,
@@ -35,17 +35,17 @@ pub struct Dialed {
 }
 
 impl Initiator {
-    /// An initiator. Nothing is done before the first call.
+    /// Creates an initiator. This does no I/O.
     #[must_use]
     pub fn new(config: Config) -> Self {
         Self { config: Arc::new(config) }
     }
 
-    /// Asks a portal for all targets that this initiator may see (SendTargets=All in a discovery session). A target whose name cannot be read is
-    /// left out, and logged.
+    /// Lists the targets that a portal shows to this initiator, with SendTargets=All in a discovery session.
+    /// Targets with malformed names are logged and omitted.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Fails if the connection, login or text request fails, or if the response is malformed.
     pub async fn discover(&self, portal: &TargetAddress) -> Result<Vec<DiscoveredTarget>, Error> {
         let session = self.open(portal, InitiatorSession::Discovery).await?;
         let mut pairs = Pairs::new();
@@ -67,32 +67,33 @@ impl Initiator {
     /// Logs in to a target. Must be called within a tokio runtime, which then drives the session.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Fails if the portal is unreachable, or the login is refused or times out.
     pub async fn login(&self, portal: &TargetAddress, target: &IscsiName) -> Result<Session, Error> {
         self.open(portal, InitiatorSession::Normal { target: target.clone() }).await
     }
 
-    /// Logs in to a target for a caller that drives the session itself.
+    /// Logs in to a target, for a caller that drives the session itself.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// As for [`Initiator::login`].
     pub async fn login_direct(&self, portal: &TargetAddress, target: &IscsiName) -> Result<Direct, Error> {
         let kind = InitiatorSession::Normal { target: target.clone() };
         Ok(self.direct(portal, kind).await?.0)
     }
 
-    /// Connects to a portal, and no more: a login over it has yet to be begun.
+    /// Connects to a portal without logging in.
     ///
     /// # Errors
-    /// [`Error::Resolve`], [`Error::Connect`], [`Error::Slow`].
+    /// [`Error::Resolve`] for an unknown host, [`Error::Connect`] if the connection fails, and
+    /// [`Error::Slow`] if it times out.
     pub async fn dial(&self, portal: &TargetAddress) -> Result<Dialed, Error> {
         Ok(Dialed { portal: portal.clone(), stream: dial(&self.config, portal).await? })
     }
 
-    /// Logs in over a connection of [`Initiator::dial`], for a caller that drives the session itself.
+    /// Logs in on a connection from [`Initiator::dial`], for a caller that drives the session itself.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// As for [`Initiator::login`].
     pub async fn login_over(
         &self,
         dialed: Dialed,
@@ -106,7 +107,7 @@ impl Initiator {
         Ok((direct, info))
     }
 
-    /// A session with all connections that were agreed on, and what the first login agreed to.
+    /// Opens a session with all negotiated connections, and also returns the result of its leading login.
     async fn direct(
         &self,
         portal: &TargetAddress,

@@ -1,8 +1,8 @@
-//! Further connections of a session: at its beginning, and in place of lost ones.
+//! Adds connections to a session, at its start and to replace lost ones.
 //!
-//! A session has as many connections as both sides agreed to (MaxConnections). One that is lost at error recovery level 2 is replaced
-//! after Time2Wait; when none is left, that is tried until Time2Wait and Time2Retain are over and the target has forgotten the
-//! session (RFC 7143 §7.5, §13.15, §13.16).
+//! A session has as many connections as were negotiated (MaxConnections). At error recovery level 2, a lost
+//! one is replaced after Time2Wait. If none is left, attempts continue until Time2Wait plus Time2Retain have
+//! passed and the target has discarded the session (RFC 7143 §7.5, §13.15, §13.16).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use super::login::{LoggedIn, Place, log_in};
 use crate::iscsi::session::{FullFeature, SessionError};
 use crate::limits::{REJOIN_PAUSE_MAX, REJOIN_PAUSE_MIN};
 
-/// Logs in connections for a session that is there.
+/// Logs in further connections of an existing session.
 pub(super) struct Joiner {
     config: Arc<Config>,
     portal: TargetAddress,
@@ -29,13 +29,13 @@ pub(super) struct Joiner {
     next_cid: u16,
     /// The CID of the connection that was lost last.
     lost_cid: Option<Cid>,
-    /// The login that is under way.
+    /// The login in progress.
     login: JoinSet<(Cid, Result<LoggedIn, Error>)>,
     /// When the next login may begin.
     at: Option<Instant>,
     /// How long to wait after the next failure.
     pause: Duration,
-    /// When the target forgets the session; while no connection is left.
+    /// When the target discards the session. Set only while no connection is left.
     until: Option<Instant>,
     /// Why the session has no connection.
     cause: Option<LostCause>,
@@ -65,7 +65,7 @@ impl Joiner {
         }
     }
 
-    /// Connections that the session should have.
+    /// Number of connections that the session should have.
     pub(super) const fn wanted(&self) -> usize {
         self.wanted
     }
@@ -77,8 +77,8 @@ impl Joiner {
         (cid, log_in(&self.config, &self.portal, &self.session, place).await)
     }
 
-    /// A CID that nobody has. Where no connection is left it is that of the lost one, which the login logs out then
-    /// (RFC 7143 §6.3.4).
+    /// Chooses an unused CID. If no connection is left, it reuses the lost one's, which the login then logs
+    /// out implicitly (RFC 7143 §6.3.4).
     fn place(&mut self, machine: &FullFeature, links: usize) -> Place {
         let again = self.lost_cid.take().filter(|&cid| links == 0 && machine.is_free(cid));
         let cid = again.unwrap_or_else(|| {
@@ -93,12 +93,12 @@ impl Joiner {
         Place { tsih: machine.tsih(), cid, cmd_sn: machine.cmd_sn() }
     }
 
-    /// Why the session lost its last connection, for when there is no other.
+    /// Records why a connection was lost, to report it if no replacement succeeds.
     pub(super) fn note(&mut self, cause: LostCause) {
         self.cause = Some(cause);
     }
 
-    /// A connection is gone.
+    /// Schedules the replacement of a lost connection.
     pub(super) fn lost(&mut self, machine: &FullFeature, now: Instant) {
         let parameters = machine.parameters();
         let wait = Duration::from_secs(parameters.default_time2wait.into());
@@ -110,16 +110,17 @@ impl Joiner {
         }
     }
 
-    /// A connection was logged in.
+    /// Resets the backoff after a successful login.
     pub(super) fn succeeded(&mut self) {
         (self.at, self.until, self.cause) = (None, None, None);
         self.pause = REJOIN_PAUSE_MIN;
     }
 
-    /// A login failed: it is tried again, unless the target says that there is nothing to come back to.
+    /// Schedules a retry after a failed login.
     ///
     /// # Errors
-    /// [`LostCause::Rejoin`]; that the session is logged out, where that was asked for.
+    /// Fails if no connection is left and the target reports that the session does not exist. The cause is
+    /// [`LostCause::Rejoin`], or a clean logout if one was in progress.
     pub(super) fn failed(
         &mut self,
         error: Error,
@@ -136,7 +137,7 @@ impl Joiner {
         );
         let cause = LostCause::Rejoin(Arc::new(error));
         if gone && machine.connection_count() == 0 {
-            // The logout was carried out, and its answer was lost with the connection.
+            // The logout succeeded, but its response was lost with the connection.
             let over = || LostCause::Session(SessionError::LoggedOut);
             return Err(if machine.is_logging_out() { over() } else { cause });
         }
@@ -146,23 +147,23 @@ impl Joiner {
         Ok(())
     }
 
-    /// Whether a connection is missing that no login is under way for.
+    /// Whether a connection must be replaced, and no login is in progress.
     fn is_short(&self, machine: &FullFeature, links: usize) -> bool {
-        // A logout needs one connection to be answered on.
+        // A logout needs only one connection, for its response.
         let wanted = if machine.is_logging_out() { 1 } else { self.wanted };
         machine.keeps_tasks() && links < wanted && self.login.is_empty()
     }
 
-    /// When [`Joiner::tend`] has something to do.
+    /// When [`Joiner::tend`] next has work.
     pub(super) fn poll_time(&self, machine: &FullFeature, links: usize) -> Option<Instant> {
         let at = self.at.filter(|_| self.is_short(machine, links));
         at.into_iter().chain(self.until).min()
     }
 
-    /// Begins the login of a connection that is missing, when its time has come. Mostly there is none, and nobody looks at the clock.
+    /// Starts the login of a missing connection if it is due. `now` is lazy, because usually none is missing.
     ///
     /// # Errors
-    /// Why the session has no connection, once the target does not wait for one any more.
+    /// Returns the cause of the loss once no connection is left and Time2Retain has expired.
     pub(super) fn tend(
         &mut self,
         machine: &FullFeature,
@@ -184,11 +185,11 @@ impl Joiner {
         Ok(())
     }
 
-    /// Waits for the end of the login that is under way; for ever when there is none.
+    /// Waits for the login in progress. Never returns if there is none.
     pub(super) async fn joined(&mut self) -> (Cid, Box<Result<LoggedIn, Error>>) {
         let Some(joined) = self.login.join_next().await else { return std::future::pending().await };
         let (cid, result) = joined.unwrap_or_else(|error: JoinError| {
-            // It neither panics nor is it aborted while somebody waits here; the runtime may be going down.
+            // The login task neither panics nor is aborted here, so the runtime is shutting down.
             let cause = LostCause::Gone;
             tracing::debug!(%error, "a login task has exited");
             (Cid(0), Err(Error::Lost { portal: self.portal.clone(), cause }))

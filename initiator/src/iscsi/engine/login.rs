@@ -1,4 +1,4 @@
-//! A login over a connection, with the redirections that targets may ask for.
+//! Logs in on a connection, following redirections.
 
 use lunkeep_common::limits::AHS_LEN_MAX;
 use lunkeep_common::login::ChapRandom;
@@ -20,7 +20,7 @@ use super::wire::{Receiver, Sender, split};
 use crate::iscsi::session::SessionError;
 use crate::limits::REDIRECTS_MAX;
 
-/// Which connection of which session a login is for.
+/// The session and connection that a login is for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
     /// 0 for a new session.
@@ -38,14 +38,14 @@ impl Place {
 /// A connection in the full feature phase.
 pub(super) struct LoggedIn {
     pub(super) cid: Cid,
-    /// Where it ended up after redirections.
+    /// The portal, after redirections.
     pub(super) portal: TargetAddress,
     pub(super) established: EstablishedLogin,
     pub(super) receiver: Receiver,
     pub(super) sender: Sender,
 }
 
-/// What a login ended with.
+/// The outcome of a login at one portal.
 enum End {
     Done(Box<LoggedIn>),
     Redirect(TargetAddress),
@@ -62,7 +62,7 @@ pub(super) async fn log_in(
     log_in_over(config, stream, portal, session, place).await
 }
 
-/// Logs in over a connection that is there.
+/// Logs in on an established TCP connection.
 pub(super) async fn log_in_over(
     config: &Config,
     stream: TcpStream,

@@ -1,19 +1,21 @@
-//! The tokio adapter: sockets, timers, random bytes and the state folder around the pure state machines.
+//! The tokio adapter, which provides the state machines with sockets, timers, randomness and the state
+//! directory.
 //!
 //! ```text
 //! Initiator::discover --- dial --- login --- SendTargets --- logout
-//! Initiator::login ------ dial --- login --- driver task <--(channel)-- Session, LunHandle, in any number of tasks
+//! Initiator::login ------ dial --- login --- driver task <--(channel)-- Session, LunHandle (any task)
 //! ```
 //!
-//! [`Direct`] drives every session: it alone reads, writes, and keeps the time for [`FullFeature`](crate::iscsi::session::FullFeature).
-//! [`Session`] polls it from a task that takes requests over a channel and logs out when the last handle is dropped.
-//! [`block::Lun`](crate::block::Lun) polls it from its own task, which saves a channel hop per command.
+//! [`Direct`] drives every session: it does all reads, writes and timekeeping for
+//! [`FullFeature`](crate::iscsi::session::FullFeature). [`Session`] polls it from a task that takes requests
+//! over a channel and logs out when the last handle is dropped. [`block::Lun`](crate::block::Lun) polls it
+//! from its own task, which saves a channel hop per command.
 //!
-//! A session has as many connections as were agreed on, by default one. Where error recovery level 2 was agreed, a lost connection is
-//! replaced and its commands go on (`joiner`).
+//! A session has as many connections as were negotiated, by default one. At error recovery level 2, a lost
+//! connection is replaced and its commands continue (`joiner`).
 //!
-//! Deliberately not here: a new session in place of a lost one, which [`block::Lun`](crate::block::Lun) makes. A session that is lost stays lost, with [`Error::Lost`] for all that
-//! was under way; commands under way then may or may not have been done.
+//! The engine does not reconnect a lost session; [`block::Lun`](crate::block::Lun) does. Its outstanding
+//! commands fail with [`Error::Lost`], and may or may not have executed.
 
 mod alarm;
 mod config;

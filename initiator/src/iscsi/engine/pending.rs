@@ -1,5 +1,4 @@
-//! The future of something that was asked of a task: when it is dropped before the answer came, the task hears of it. And what the task does
-//! for those who ask.
+//! Helpers for requests to a task, including a reply future that notifies the task when it is dropped.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -7,28 +6,29 @@ use std::task::{Context, Poll, ready};
 
 use tokio::sync::{mpsc, oneshot};
 
-/// Lets go of whoever still asks a task that has ended. To drop the receiver is not enough: what is being sent at that moment stays in the channel as long
-/// as anybody could send more, and who waits for its answer waits for ever.
+/// Closes and drains the channel of a task that is exiting. Dropping the receiver is not enough: a message
+/// sent at that moment would stay in the channel while any sender exists, and its caller would hang.
 pub(crate) async fn let_go<T>(asked: &mut mpsc::Receiver<T>) {
     asked.close();
     while asked.recv().await.is_some() {}
 }
 
-/// Lets the tasks run that are ready. Who has an answer mostly asks for more at once, and a task that begins to wait before that has most of its work twice.
+/// Yields to the ready tasks. A caller that has just received a result usually submits again immediately, and
+/// going to sleep before that would cost the task a second pass.
 pub(crate) async fn pass() {
     let mut passed = false;
     poll_fn(|context| {
         if std::mem::replace(&mut passed, true) {
             return Poll::Ready(());
         }
-        // Not `tokio::task::yield_now`, which has the runtime ask the operating system for events before.
+        // Not `tokio::task::yield_now`, which makes the runtime poll the operating system first.
         context.waker().wake_by_ref();
         Poll::Pending
     })
     .await;
 }
 
-/// The answer, and what to do when nobody waits for it any more.
+/// A reply future that calls `abandon` if it is dropped before the reply arrives.
 pub(crate) struct Pending<T, F: FnOnce()> {
     answer: oneshot::Receiver<T>,
     abandon: Option<F>,
@@ -53,7 +53,7 @@ impl<T, F: FnOnce() + Unpin> Future for Pending<T, F> {
 impl<T, F: FnOnce()> Drop for Pending<T, F> {
     fn drop(&mut self) {
         if let Some(abandon) = self.abandon.take() {
-            // First, so that what was not taken yet is not begun any more.
+            // Close first, so that the task skips the request if it has not started it.
             self.answer.close();
             abandon();
         }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_has_an_answer_asks_again_before_the_task_goes_on() {
+    async fn pass_lets_woken_caller_resubmit() {
         let (reply, answer) = oneshot::channel();
         let (asks, mut asked) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_asks_while_the_task_ends_hears_that_it_ended() {
+    async fn late_request_sees_closed_channel() {
         for lets_go in [true, false] {
             let (asks, mut asked) = mpsc::channel(1);
             let place = asks.reserve().await.unwrap();
@@ -93,7 +93,7 @@ mod tests {
             tokio::task::yield_now().await;
             place.send(reply);
             ended.await.unwrap();
-            // The control: when this fails, tokio has learnt it.
+            // The run without draining is the control. If it fails, tokio no longer needs this workaround.
             assert_eq!(answer.try_recv() == Err(oneshot::error::TryRecvError::Closed), lets_go);
         }
     }

@@ -10,7 +10,7 @@ use tracing::info;
 use super::Error;
 use crate::limits::UNIT_ATTENTIONS_MAX;
 
-/// Pause before a busy device is asked again.
+/// Delay before retrying on a busy device.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs a command until it was processed, a bounded number of times.

@@ -1,4 +1,4 @@
-//! Secrets that stand in files.
+//! Reads secrets from files.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -10,10 +10,10 @@ use zeroize::Zeroizing;
 
 use crate::limits::SECRET_FILE_LEN_MAX;
 
-/// The CHAP secret in a file: its first line, decoded if the file is UTF-16 or has a byte order mark.
+/// Reads a CHAP secret: the file's first line, decoded if the file is UTF-16 or has a byte order mark.
 ///
 /// # Errors
-/// A sentence that names the file.
+/// Fails if the file is unreadable or too large, or its first line is empty. The message names the file.
 pub fn chap(path: &Path) -> Result<ChapSecret, String> {
     let bytes = read(path)?;
     let text = typed(&bytes);
@@ -23,10 +23,11 @@ pub fn chap(path: &Path) -> Result<ChapSecret, String> {
     }
 }
 
-/// All bytes of a file, without one line end at the end. It is not decoded: nodes of every version must get the same key from their copies.
+/// Reads a whole file, less one trailing line ending. It is not decoded, because nodes of every version must
+/// derive the same key from their copies.
 ///
 /// # Errors
-/// A sentence that names the file.
+/// Fails if the file is unreadable or too large. The message names the file.
 pub fn whole(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let mut bytes = read(path)?;
     let len = verbatim(&bytes).len();
@@ -38,7 +39,7 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let name = path.display();
     let unreadable = |error| format!("cannot read the secret file {name}: {error}");
     let file = File::open(path).map_err(unreadable)?;
-    // With room for all, so that no copy stays where the vector was before it grew.
+    // Preallocate, so that growing the vector leaves no copy of the secret behind.
     let mut bytes = Zeroizing::new(Vec::with_capacity(SECRET_FILE_LEN_MAX + 1));
     file.take(SECRET_FILE_LEN_MAX as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() > SECRET_FILE_LEN_MAX {
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_end_is_no_part_of_a_secret_and_any_other_byte_is() {
+    fn only_line_ending_is_stripped() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("secret");
         for (content, all, first) in [

@@ -1,7 +1,8 @@
-//! Files that are there after a power cut or a failed replacement: as they were before, or as they are to be.
+//! Atomic file replacement: after a power failure or an error, a file has either its old or its new content.
 //!
-//! A rename that fails on SMB may have unlinked its destination (`cifs_rename2` in Linux). A missing file would be read as "nothing was ever
-//! stored", so the old content is kept as `NAME.lunkeep-old` during the rename, and read from there while `NAME` is missing.
+//! A failed rename on SMB may have unlinked its destination (`cifs_rename2` in Linux), and a missing file
+//! would look as if nothing had ever been stored. The old content is therefore kept as `NAME.lunkeep-old`
+//! during the rename, and read from there while `NAME` is missing.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -9,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-/// Puts `content` in the place of a file. It is on stable storage when this returns.
+/// Durably replaces a file's content.
 ///
 /// # Errors
-/// [`read`] gives the old content or the new one.
+/// Fails on any I/O error. [`read`] then returns either the old or the new content.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_by(path, content, |temporary| Ok(temporary.persist(path).map(drop)?))
 }
@@ -26,7 +27,7 @@ fn replace_by(
     let mut temporary = NamedTempFile::new_in(folder)?;
     temporary.write_all(content)?;
     temporary.as_file().sync_all()?;
-    // Unlike `stat`, `open` asks the server of a network file system.
+    // Unlike `stat`, `open` revalidates with the server of a network file system.
     match File::open(path).map(drop) {
         Ok(()) => {
             remove_if_present(&backup)?;
@@ -37,15 +38,15 @@ fn replace_by(
         Err(error) => return Err(error),
     }
     rename(temporary)?;
-    // If it stays, the new file hides it.
+    // A leftover backup is harmless, because the new file takes precedence.
     drop(fs::remove_file(&backup));
     File::open(folder)?.sync_all()
 }
 
-/// What [`replace`] has stored.
+/// Reads the content that [`replace`] has stored.
 ///
 /// # Errors
-/// What the host reports; `NotFound` when nothing is stored.
+/// `NotFound` if nothing is stored, or any other I/O error.
 pub(crate) fn read(path: &Path) -> io::Result<String> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => fs::read_to_string(backup(path)),
@@ -53,17 +54,17 @@ pub(crate) fn read(path: &Path) -> io::Result<String> {
     }
 }
 
-/// Removes what is stored, if anything is.
+/// Removes the file and its backup, if they exist.
 ///
 /// # Errors
-/// What the host reports.
+/// Fails if either exists and cannot be removed.
 #[cfg(any(feature = "cli", test))]
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     remove_if_present(&backup(path))?;
     remove_if_present(path)
 }
 
-/// The folder that a file is in.
+/// The directory that contains `path`.
 pub(crate) fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_whose_name_was_lost_is_read_until_it_is_replaced_or_removed() {
+    fn backup_survives_failed_rename() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("state");
         replace(&path, b"old").unwrap();

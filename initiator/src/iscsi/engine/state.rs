@@ -56,7 +56,7 @@ pub enum StateError {
     /// Another process has this slot.
     #[error("path slot {slot} of {} is used by another process", path.display())]
     SlotTaken {
-        /// The folder.
+        /// The state directory.
         path: PathBuf,
         /// The slot.
         slot: u16,
@@ -64,7 +64,7 @@ pub enum StateError {
     /// Other processes have all slots.
     #[error("all {SLOTS_MAX} path slots of {} are used by other processes", path.display())]
     NoSlot {
-        /// The folder.
+        /// The state directory.
         path: PathBuf,
     },
     /// There is no such slot.
@@ -73,7 +73,7 @@ pub enum StateError {
         /// The slot.
         slot: u16,
     },
-    /// No random bytes from the operating system.
+    /// The operating system could not provide random bytes.
     #[error("cannot get random bytes: {0}")]
     Random(#[from] getrandom::Error),
 }
@@ -128,7 +128,7 @@ impl StateFolder {
     /// Opens the directory. If it is missing, it is created with a new identity.
     ///
     /// # Errors
-    /// See [`StateError`].
+    /// Fails if the directory or its identity file cannot be created or read, or if the file is damaged.
     pub fn open(path: &Path) -> Result<Self, StateError> {
         fs::create_dir_all(path).map_err(|source| io_error(path, source))?;
         if let Some(found) = Self::find(path)? {
@@ -143,7 +143,7 @@ impl StateFolder {
     /// Opens the directory if it has an identity. Creates nothing.
     ///
     /// # Errors
-    /// See [`StateError`].
+    /// Fails if the identity file is unreadable or damaged.
     pub fn find(path: &Path) -> Result<Option<Self>, StateError> {
         let file = identity_file(path);
         let Some(content) = read(&file)? else { return Ok(None) };
@@ -165,17 +165,19 @@ impl StateFolder {
         &self.name
     }
 
-    /// What this node's path slots have in common. `name` overrides the initiator name.
+    /// The initiator name and ISID prefix that this node's path slots share. `name` overrides the initiator
+    /// name.
     #[must_use]
     pub fn origin(&self, name: Option<&IscsiName>) -> Origin {
         let name = name.unwrap_or(&self.name).clone();
         Origin::of(&InitiatorPort { name, isid: isid(self.seed, 0) })
     }
 
-    /// Takes the path slot `wanted`, or else the first free one.
+    /// Takes the path slot `wanted`, or the first free one if that is `None`.
     ///
     /// # Errors
-    /// [`StateError::SlotTaken`], [`StateError::NoSlot`], [`StateError::BadSlot`], [`StateError::Io`].
+    /// Fails if the slot is out of range or in use, if all slots are in use, or if the lock file cannot be
+    /// created.
     pub fn take_slot(&self, wanted: Option<u16>) -> Result<Slot, StateError> {
         if let Some(slot) = wanted {
             if slot >= SLOTS_MAX {
@@ -198,7 +200,7 @@ impl StateFolder {
         let [a, b, c, d] = crc32c::crc32c_append(crc32c::crc32c(&self.seed), purpose).to_be_bytes();
         let ports = (0..=u8::MAX).map(|index| (index.into(), Isid([0x80, a, b, c, d, index])));
         let port = self.lock_first(ports)?;
-        // The lock file is the proof that the port is this node's, also after a power failure.
+        // The lock file proves that the port belongs to this node, so it must survive a power failure.
         let synced = File::open(&self.path).and_then(|directory| directory.sync_all());
         synced.map(|()| port).map_err(|source| io_error(&self.path, source))
     }
@@ -353,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_identity_is_the_same_after_every_opening() {
+    fn identity_is_stable() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("deep/state");
         let first = StateFolder::open(&path).unwrap().take_slot(None).unwrap().identity().clone();
@@ -366,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_has_one_owner_and_is_free_after_it() {
+    fn slot_is_exclusive_until_dropped() {
         let folder = tempfile::tempdir().unwrap();
         let state = StateFolder::open(folder.path()).unwrap();
         let zero = state.take_slot(None).unwrap();
@@ -427,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spoiled_identity_is_named_and_never_replaced() {
+    fn damaged_identity_is_never_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("identity.json");
         for content in [
@@ -444,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn of_processes_that_start_at_once_all_get_the_same_identity() {
+    fn concurrent_creation_yields_one_identity() {
         let folder = tempfile::tempdir().unwrap();
         let names: Vec<_> = std::thread::scope(|scope| {
             let open = || StateFolder::open(folder.path()).unwrap().name().clone();

@@ -29,10 +29,10 @@ impl Url {
     }
 }
 
-/// Reads a URL.
+/// Parses a URL.
 ///
 /// # Errors
-/// What is wrong. It never repeats the password.
+/// Fails if the URL is malformed or has arguments. The message never contains the password.
 pub fn parse(text: &str) -> Result<Url, String> {
     let url::Url { user, password, portal, target, lun, arguments } = url::parse(text)?;
     if arguments != Arguments::default() {

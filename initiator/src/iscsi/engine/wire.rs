@@ -22,14 +22,14 @@ pub(super) struct Receiver {
     framer: Framer,
 }
 
-/// What arrived.
+/// A received PDU.
 #[derive(Debug)]
 pub(super) enum Received {
-    /// A sound PDU.
+    /// An intact PDU.
     Pdu(TargetPdu),
-    /// A sound Data-In PDU whose data is in the memory that [`Receiver::place`] was given.
+    /// An intact Data-In PDU, whose data is in the buffer given to [`Receiver::place`].
     DataIn(DataIn, BytesMut),
-    /// A PDU whose data digest is wrong; its header is sound.
+    /// The intact header of a PDU with a wrong data digest.
     Damaged(Box<Bhs>),
 }
 
@@ -39,7 +39,7 @@ pub(super) struct Sender {
     half: OwnedWriteHalf,
     digests: Digests,
     queue: VecDeque<WirePdu>,
-    /// Bytes of the first PDU that have left.
+    /// Bytes of the first queued PDU that have been written.
     sent_of_first: usize,
     len: usize,
 }
@@ -47,8 +47,8 @@ pub(super) struct Sender {
 /// PDUs in one write: three slices each, far below the operating system's limit of 1024.
 const PDUS_PER_WRITE: usize = 32;
 
-/// Bytes of a data segment that must be missing to have them received in place: fewer are copied in less time than an additional
-/// receive takes.
+/// Minimum number of outstanding bytes for receiving a data segment in place. Copying fewer is cheaper than
+/// an extra receive call.
 const PLACED_LEN_MIN: usize = 16 * 1024;
 
 pub(super) fn split(stream: TcpStream) -> (Receiver, Sender) {
@@ -66,7 +66,7 @@ impl Receiver {
         self.framer.set_limits(limits);
     }
 
-    /// A PDU that is complete already.
+    /// Returns the next complete PDU, without waiting.
     pub(super) fn take(&mut self) -> Result<Option<Received>, SessionError> {
         let taken = match self.framer.next_placed() {
             Ok(Some((bhs, data))) => return Ok(Some(Received::DataIn(DataIn::decode(&bhs)?, data))),
@@ -81,12 +81,13 @@ impl Receiver {
         }
     }
 
-    /// Asks where the data of a PDU belongs of which much has yet to come. To be called when [`Receiver::take`] has no more.
+    /// Lets `memory` provide the final buffer for a long, partly received PDU. Call it once
+    /// [`Receiver::take`] returns `None`.
     pub(super) fn place(&mut self, memory: impl FnOnce(&Bhs) -> Option<BytesMut>) {
         self.framer.place(PLACED_LEN_MIN, memory);
     }
 
-    /// Waits for more bytes. May be dropped at any time without losing any.
+    /// Reads more bytes from the socket. Cancel-safe.
     pub(super) async fn fill(&mut self) -> Result<(), LostCause> {
         match self.half.read_buf(&mut self.framer.room()).await? {
             0 => Err(SessionError::Closed.into()),
@@ -94,7 +95,7 @@ impl Receiver {
         }
     }
 
-    /// Waits for a PDU of the login, in which there are no digests.
+    /// Waits for a PDU during the login, which uses no digests.
     pub(super) async fn receive(&mut self) -> Result<TargetPdu, LostCause> {
         loop {
             match self.take()? {
@@ -123,12 +124,12 @@ impl Sender {
         Ok(())
     }
 
-    /// Bytes that wait to be written.
+    /// Number of queued bytes.
     pub(super) const fn len(&self) -> usize {
         self.len
     }
 
-    /// Writes once, as much as the socket takes. May be dropped at any time: then nothing was written.
+    /// Writes as much as the socket accepts in one call. Cancel-safe.
     pub(super) async fn write(&mut self) -> Result<(), LostCause> {
         let mut slices = SmallVec::<[IoSlice<'_>; 6]>::new();
         for pdu in self.queue.iter().take(PDUS_PER_WRITE) {
@@ -152,7 +153,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Writes all that waits.
+    /// Writes all queued bytes.
     pub(super) async fn flush(&mut self) -> Result<(), LostCause> {
         while self.len > 0 {
             self.write().await?;
