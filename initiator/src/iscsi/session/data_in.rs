@@ -1,7 +1,7 @@
-//! The data of one command as it arrives, in order and without holes.
+//! Reassembles the Data-In PDUs of one command.
 //!
-//! Short data stays in the receive buffer that brought it. Long data is received into its final place, which
-//! [`DataInBuffer::place`] gives; what comes in several PDUs and was received apart is copied there.
+//! Data from a single short PDU stays in the receive buffer. Long data is received directly into its final
+//! buffer, provided by [`DataInBuffer::place`]. Other segments are copied there.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use super::memory::Memory;
 pub(super) enum Segment {
     /// A part of a receive buffer.
     Apart(Bytes),
-    /// The memory that [`DataInBuffer::place`] gave, filled.
+    /// The filled buffer from [`DataInBuffer::place`].
     InPlace(BytesMut),
 }
 
@@ -34,11 +34,11 @@ impl Segment {
 pub(super) struct DataInBuffer {
     limit: u32,
     next_sn: DataSn,
-    /// The data of the first PDU, as long as no other came.
+    /// The data of the first PDU, while it is the only one.
     first: Bytes,
-    /// All data otherwise.
+    /// The reassembled data otherwise.
     all: BytesMut,
-    /// What came after a piece that did not, by DataSN.
+    /// Segments received after a gap, by DataSN.
     early: BTreeMap<u32, (u32, Segment)>,
 }
 
@@ -52,7 +52,7 @@ impl Default for DataInBuffer {
 }
 
 impl DataInBuffer {
-    /// For a command that expects so many bytes.
+    /// Creates a buffer for a command that expects `limit` bytes.
     pub(super) fn new(limit: u32) -> Self {
         let (first, all, early) = (Bytes::new(), BytesMut::new(), BTreeMap::new());
         Self { limit, next_sn: DataSn(0), first, all, early }
@@ -62,7 +62,8 @@ impl DataInBuffer {
         self.first.len() + self.all.len()
     }
 
-    /// Memory for the data of a PDU whose header has come, if that is the next: it is empty, and lies right behind what is here.
+    /// If `header` is the next PDU in order, returns an empty buffer for its data, directly after the data
+    /// received so far.
     pub(super) fn place(&mut self, header: &DataIn, memory: &mut Memory) -> Option<BytesMut> {
         let here = self.len();
         if header.data_sn != self.next_sn || header.buffer_offset as usize != here {
@@ -71,19 +72,19 @@ impl DataInBuffer {
         Some(self.together(memory).split_off(here))
     }
 
-    /// What came, with room for all that is expected.
+    /// The reassembly buffer, with capacity for the whole transfer.
     fn together(&mut self, memory: &mut Memory) -> &mut BytesMut {
         let limit = self.limit as usize;
         if self.all.is_empty() && self.all.capacity() < limit {
             self.all = memory.take(limit);
         }
-        // Of no effect, unless the memory was lost with a PDU.
+        // This allocates only if a placed buffer was dropped with a lost PDU.
         self.all.reserve(limit.saturating_sub(self.all.len()));
         self.all.extend_from_slice(&std::mem::take(&mut self.first));
         &mut self.all
     }
 
-    /// Takes one PDU, which may come out of order or a second time.
+    /// Accepts a PDU that may be out of order or a duplicate.
     pub(super) fn push_or_keep(
         &mut self,
         header: &DataIn,
@@ -104,24 +105,24 @@ impl DataInBuffer {
         Ok(())
     }
 
-    /// The pieces that are missing before one that came, or before `end`: the first DataSN and how many.
+    /// The first DataSN and the length of the gap before a received segment, or before `end`.
     pub(super) fn missing(&self, end: Option<DataSn>) -> Option<(DataSn, u32)> {
         let known = self.early.first_key_value().map(|(&number, _)| DataSn(number));
         let until = known.or(end.filter(|&end| end > self.next_sn))?;
         Some((self.next_sn, until.distance_from(self.next_sn)))
     }
 
-    /// The first DataSN that did not come.
+    /// The first DataSN that has not been received.
     pub(super) const fn next_sn(&self) -> DataSn {
         self.next_sn
     }
 
-    /// Drops what came after a hole: it will come again.
+    /// Drops the segments after a gap, because the target will resend them.
     pub(super) fn forget_early(&mut self) {
         self.early.clear();
     }
 
-    /// Takes one PDU, which must be the next.
+    /// Accepts a PDU, which must be the next in order.
     pub(super) fn push(
         &mut self,
         header: &DataIn,
@@ -136,7 +137,7 @@ impl DataInBuffer {
 
     fn append(&mut self, offset: u32, segment: Segment, memory: &mut Memory) -> Result<(), DataInFault> {
         let expected = u32::try_from(self.len()).unwrap_or(u32::MAX);
-        // A PDU without data has no place that could be wrong.
+        // The offset of an empty PDU does not matter.
         if offset != expected && segment.len() > 0 {
             return Err(DataInFault::Offset { expected, found: offset });
         }
@@ -148,13 +149,13 @@ impl DataInBuffer {
         match segment {
             Segment::Apart(data) if self.len() == 0 => self.first = data,
             Segment::Apart(data) => self.together(memory).extend_from_slice(&data),
-            // Nothing is copied: it is the memory right behind.
+            // The buffers are adjacent, so this copies nothing.
             Segment::InPlace(data) => self.all.unsplit(data),
         }
         Ok(())
     }
 
-    /// Everything that came.
+    /// Returns the received data.
     pub(super) fn finish(self, memory: &mut Memory) -> Bytes {
         match self.first.len() {
             0 => {

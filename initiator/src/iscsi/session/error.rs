@@ -9,30 +9,30 @@ use lunkeep_common::pdu::{FrameError, InitiatorTaskTag, PduError, RejectReason};
 use lunkeep_common::serial::{DataSn, R2tSn, StatSn};
 use lunkeep_common::text::TextError;
 
-/// Why the session is over. What goes on the wire is always the same: the connection is closed.
+/// Why a session ended. In every case the connection is closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    /// The stream cannot be cut into PDUs. At fault: the target or the network.
+    /// The target's byte stream cannot be split into PDUs.
     #[error("cannot parse the data stream from the target: {0}")]
     Frame(#[from] FrameError),
-    /// A PDU cannot be read. At fault: the target.
+    /// The target sent a malformed PDU.
     #[error("malformed PDU from the target: {0}")]
     Pdu(#[from] PduError),
-    /// A PDU that has no place in the full feature phase. At fault: the target.
+    /// The target sent a PDU that is invalid in the full feature phase.
     #[error("the target sent {name}, which is not allowed in the full feature phase")]
     UnexpectedPdu {
-        /// Its name.
+        /// The PDU's name.
         name: &'static str,
     },
-    /// A status is missing or came twice; error recovery level 0 has no way to ask for it. At fault: the target.
+    /// The target skipped or repeated a StatSN, which error recovery level 0 cannot recover from.
     #[error("the target sent {found:?}, expected {expected:?} (RFC 7143 4.2.2.2)")]
     StatSn {
-        /// What was due.
+        /// The expected StatSN.
         expected: StatSn,
-        /// What came.
+        /// The received StatSN.
         found: StatSn,
     },
-    /// Data-In that does not follow what came before. At fault: the target.
+    /// The target sent an invalid Data-In PDU.
     #[error("Data-In for task {:#x}: {fault}", itt.0)]
     DataIn {
         /// The task.
@@ -40,7 +40,7 @@ pub enum SessionError {
         /// What is wrong.
         fault: DataInFault,
     },
-    /// An R2T that cannot be served. At fault: the target.
+    /// The target sent an invalid R2T.
     #[error("R2T for task {:#x}: {fault}", itt.0)]
     R2t {
         /// The task.
@@ -48,7 +48,7 @@ pub enum SessionError {
         /// What is wrong.
         fault: R2tFault,
     },
-    /// A text response that cannot be followed. At fault: the target.
+    /// The target sent an invalid Text Response.
     #[error("Text Response for task {:#x}: {rule}", itt.0)]
     Text {
         /// The task.
@@ -56,7 +56,7 @@ pub enum SessionError {
         /// The rule that was broken.
         rule: &'static str,
     },
-    /// The target rejected a PDU of ours in a way that leaves the two sides apart. At fault: unclear.
+    /// The target rejected a PDU, and the session cannot continue consistently.
     #[error("the target rejected a PDU with opcode {opcode:#04x}: {reason:?}")]
     Rejected {
         /// Opcode of our PDU.
@@ -64,33 +64,33 @@ pub enum SessionError {
         /// The reason.
         reason: RejectReason,
     },
-    /// The target says that it drops the connection or the session.
+    /// The target announced that it is dropping the connection or the session.
     #[error(
         "the target is dropping the session ({event:?}) and asks to wait {time2wait} s before reconnecting"
     )]
     Dropped {
-        /// Its event.
+        /// The asynchronous event.
         event: AsyncEvent,
         /// Seconds to wait before a reconnect.
         time2wait: u16,
         /// Seconds that the target keeps the session's state, counted after the wait.
         time2retain: u16,
     },
-    /// Nothing came from the target in time. At fault: the target or the network.
+    /// The target did not respond in time.
     #[error("the target did not answer {what} within {}", seconds(*limit))]
     Unanswered {
-        /// What was not answered.
+        /// The request that timed out.
         what: &'static str,
-        /// How long was waited.
+        /// The timeout.
         limit: Duration,
     },
-    /// A command ran out of time and the target would not abort it, so its fate is unknown.
+    /// A command timed out and the target did not abort it, so its outcome is unknown.
     #[error("a command timed out and the target did not abort it ({result:?})")]
     NotAborted {
         /// The target's answer to ABORT TASK.
         result: TaskManagementResult,
     },
-    /// A PDU of the target was damaged, and error recovery level 0 has no way to get it again. At fault: the network.
+    /// A PDU from the target has a wrong data digest, which error recovery level 0 cannot recover from.
     #[error(
         "a PDU of the target with opcode {opcode:#04x} has a wrong data digest; error recovery level 0 cannot recover it"
     )]
@@ -98,16 +98,16 @@ pub enum SessionError {
         /// Its opcode.
         opcode: u8,
     },
-    /// The target closed the connection without a word.
+    /// The target closed the connection without a logout.
     #[error("the target closed the connection")]
     Closed,
-    /// The session ended as it should.
+    /// The session logged out cleanly.
     #[error("the session is logged out")]
     LoggedOut,
     /// The target refused the logout.
     #[error("the target answered the logout with {result:?}")]
     LogoutRefused {
-        /// Its answer.
+        /// The logout response.
         result: LogoutResult,
     },
 }
@@ -119,26 +119,26 @@ fn seconds(limit: Duration) -> String {
 /// What is wrong with a Data-In PDU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DataInFault {
-    /// A PDU is missing or came twice.
+    /// A PDU is missing or duplicated.
     #[error("received {found:?}, expected {expected:?}")]
     DataSn {
-        /// What was due.
+        /// The expected DataSN.
         expected: DataSn,
-        /// What came.
+        /// The received DataSN.
         found: DataSn,
     },
-    /// Not where the last PDU ended (DataPDUInOrder=Yes and DataSequenceInOrder=Yes are agreed).
+    /// The data is not contiguous, although DataPDUInOrder=Yes and DataSequenceInOrder=Yes were negotiated.
     #[error("received Buffer Offset {found}, expected {expected}")]
     Offset {
         /// Where the last PDU ended.
         expected: u32,
-        /// What came.
+        /// The received Buffer Offset.
         found: u32,
     },
-    /// More than the command asked for.
+    /// The data exceeds the command's transfer length.
     #[error("received {end} bytes, requested {limit}")]
     TooLong {
-        /// End of the data that came.
+        /// End offset of the received data.
         end: u64,
         /// Expected Data Transfer Length.
         limit: u32,
@@ -148,22 +148,22 @@ pub enum DataInFault {
 /// What is wrong with an R2T.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum R2tFault {
-    /// An R2T is missing or came twice.
+    /// An R2T is missing or duplicated.
     #[error("received {found:?}, expected {expected:?}")]
     R2tSn {
-        /// What was due.
+        /// The expected R2TSN.
         expected: R2tSn,
-        /// What came.
+        /// The received R2TSN.
         found: R2tSn,
     },
-    /// Data that the command does not have.
+    /// The requested range is outside the command's data.
     #[error("it asks for bytes {offset} to {end}, the command has {available}")]
     OutOfRange {
         /// Buffer Offset.
         offset: u32,
-        /// End of what is asked for.
+        /// End offset of the requested range.
         end: u64,
-        /// Bytes that the command has.
+        /// Length of the command's data.
         available: u32,
     },
     /// Longer than MaxBurstLength.
@@ -174,7 +174,7 @@ pub enum R2tFault {
         /// MaxBurstLength.
         limit: u32,
     },
-    /// More at a time than MaxOutstandingR2T.
+    /// More R2Ts are outstanding than MaxOutstandingR2T allows.
     #[error("more than MaxOutstandingR2T={limit} are outstanding")]
     TooMany {
         /// MaxOutstandingR2T.
@@ -197,22 +197,22 @@ pub enum TaskFailure {
         /// The reason.
         reason: RejectReason,
     },
-    /// Its connection was lost, and the target does not have it any more: whether it had an effect is unknown.
+    /// The command's connection was lost, and the target could not reassign it. Its outcome is unknown.
     #[error("the command was lost with its connection ({result:?})")]
     NotReassigned {
         /// The target's answer to TASK REASSIGN.
         result: TaskManagementResult,
     },
-    /// It was aborted as the caller asked.
+    /// The command was aborted by the caller or by a task management function.
     #[error("the command was aborted")]
     Aborted,
-    /// It ran out of time; it was aborted, or never sent.
+    /// The command timed out, and was aborted or never sent.
     #[error("the command timed out{}", if *sent { " and was aborted" } else { " before it could be sent" })]
     TimedOut {
         /// Whether it was sent: only then may it have had an effect.
         sent: bool,
     },
-    /// The sense data of the response cannot be read.
+    /// The response's sense data is malformed.
     #[error("malformed response from the target: {0}")]
     Response(PduError),
 }
@@ -220,7 +220,7 @@ pub enum TaskFailure {
 /// Why a text exchange has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextFailure {
-    /// The text cannot be read.
+    /// The target's text is malformed.
     #[error("invalid text from the target: {0}")]
     Text(#[from] TextError),
     /// The target rejected the request.
@@ -231,19 +231,19 @@ pub enum TextFailure {
     },
 }
 
-/// Why a request was not taken. At fault: our caller.
+/// Why the session rejected a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
-    /// No more requests fit; wait for one to end.
+    /// The queue is full. Wait for a request to complete.
     #[error("the session's command queue is full")]
     Full,
     /// The session is logging out.
     #[error("the session is logging out")]
     Ending,
-    /// The data is longer than one request may have.
+    /// The data exceeds the limit for one request.
     #[error("{len} bytes are too long for one request; the limit is {limit}")]
     TooLong {
-        /// Its length.
+        /// The data's length.
         len: usize,
         /// The limit.
         limit: u32,

@@ -1,5 +1,5 @@
-//! Requests other than SCSI commands: task management, text, ping, logout. All of them are sent immediate, so that a full command
-//! window never keeps them (RFC 7143 §4.2.2.1).
+//! Requests other than SCSI commands: task management, text, ping and logout. All use immediate delivery, so
+//! a full command window never delays them (RFC 7143 §4.2.2.1).
 
 use std::time::Instant;
 
@@ -20,16 +20,16 @@ use lunkeep_common::text::{Key, Pairs, TextBounds, TextReceiver};
 use super::task::AbortCause;
 use super::{Event, FullFeature, Phase, SessionError, SubmitError, TaskFailure, Ticket};
 
-/// A request under way that is not a command.
+/// An outstanding request other than a SCSI command.
 #[derive(Debug)]
 pub(super) struct Exchange {
     pub(super) deadline: Instant,
     pub(super) kind: Kind,
-    /// Where it was asked.
+    /// The connection that it was sent on.
     pub(super) cid: Cid,
-    /// What was sent, to be sent again where that can be lost, and when last.
+    /// The PDU and its last send time, kept for retransmission above error recovery level 0.
     pub(super) request: Option<(InitiatorPdu, Instant)>,
-    /// Connections that were given up because nothing answered on them.
+    /// Number of connections dropped because this request timed out on them.
     pub(super) given_up: u32,
 }
 
@@ -40,7 +40,7 @@ pub(super) enum Kind {
     Abort {
         task: InitiatorTaskTag,
     },
-    /// A function that our caller asked for.
+    /// A task management function requested by the caller.
     Management {
         ticket: Ticket,
         function: TaskManagementFunction,
@@ -52,12 +52,12 @@ pub(super) enum Kind {
         receiver: TextReceiver,
         rounds: u32,
     },
-    /// An empty request, because the target asked for a negotiation.
+    /// An empty Text Request, in response to the target's request for a negotiation.
     Renegotiation,
     Logout,
-    /// Closes the connection that it is asked on, and not the session.
+    /// A logout of only the connection that it is sent on.
     LeaveConnection,
-    /// Removes a lost connection, so that its tasks can go on elsewhere.
+    /// Removes a lost connection, so that its tasks can be reassigned.
     RemoveConnection {
         cid: Cid,
     },
@@ -68,7 +68,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// For messages: what was not answered.
+    /// The request's name, for timeout messages.
     pub(super) const fn name(&self) -> &'static str {
         match self {
             Self::Ping => "NOP-Out",
@@ -84,11 +84,11 @@ impl Kind {
 }
 
 impl FullFeature {
-    /// Sends a task management function that concerns a logical unit or the whole target; for one task see
-    /// [`FullFeature::abort`]. Tasks of this session that it ended end as [`TaskFailure::Aborted`].
+    /// Sends a task management function for a logical unit or the whole target. For a single task, see
+    /// [`FullFeature::abort`]. Affected tasks of this session end as [`TaskFailure::Aborted`].
     ///
     /// # Errors
-    /// [`SubmitError::Ending`].
+    /// [`SubmitError::Ending`] if the session is logging out.
     pub fn manage(
         &mut self,
         function: TaskManagementFunction,
@@ -102,10 +102,11 @@ impl FullFeature {
         Ok(ticket)
     }
 
-    /// Sends keys, and collects all text that the target answers with.
+    /// Sends a text request, and collects the target's complete response.
     ///
     /// # Errors
-    /// [`SubmitError::Ending`]; [`SubmitError::TooLong`] for text that does not fit 512 bytes, which every target takes.
+    /// [`SubmitError::Ending`] if the session is logging out. [`SubmitError::TooLong`] if the text exceeds
+    /// the 512 bytes that every target accepts.
     pub fn text(&mut self, pairs: &Pairs, now: Instant) -> Result<Ticket, SubmitError> {
         self.check_open()?;
         let data = pairs.encode();
@@ -120,7 +121,7 @@ impl FullFeature {
         Ok(ticket)
     }
 
-    /// Takes no more requests and logs out when those under way have ended.
+    /// Rejects new requests, and logs out once the outstanding ones have ended.
     pub fn logout(&mut self, now: Instant) {
         if self.phase == Phase::Open {
             self.phase = Phase::Ending;
@@ -128,7 +129,7 @@ impl FullFeature {
         }
     }
 
-    /// Sends the logout once nothing is under way.
+    /// Sends a pending logout once no request is outstanding.
     pub(super) fn log_out_if_idle(&mut self, now: Instant) {
         let waits = |exchange: &Exchange| !matches!(exchange.kind, Kind::Ping | Kind::Renegotiation);
         if self.phase != Phase::Ending || !self.tasks.is_empty() || self.exchanges.values().any(waits) {
@@ -147,7 +148,7 @@ impl FullFeature {
         self.send_request(itt, Pdu::new(header).into());
     }
 
-    /// Logs out of the connections that the target wants closed, once nothing is under way on them. The session goes on on the others.
+    /// Logs out the idle connections that the target has asked to close. The session continues on the others.
     pub(super) fn leave_connections_if_idle(&mut self, now: Instant) {
         if self.phase != Phase::Open || !self.links.iter().any(|link| link.logout_requested) {
             return;
@@ -173,14 +174,14 @@ impl FullFeature {
         }
     }
 
-    /// Whether a logout was asked for on a connection that the session outlives.
+    /// Whether a logout of only this connection is outstanding.
     pub(super) fn is_leaving(&self, cid: Cid) -> bool {
         let leaves =
             |exchange: &Exchange| exchange.cid == cid && matches!(exchange.kind, Kind::LeaveConnection);
         self.exchanges.values().any(leaves)
     }
 
-    /// Aborts a task: at once when it was not sent, else by asking the target.
+    /// Aborts a task: locally if it was not sent, and else with ABORT TASK.
     pub(super) fn abort_task(&mut self, itt: InitiatorTaskTag, cause: AbortCause, now: Instant) {
         let Some(task) = self.tasks.get_mut(&itt) else { return };
         let Some(ref_cmd_sn) = task.sent else {
@@ -188,7 +189,7 @@ impl FullFeature {
             return self.log_out_if_idle(now);
         };
         let under_way = task.abort.is_some();
-        // A command that its caller gave up and that then runs out of time has run out of time.
+        // A timeout overrides an earlier abort by the caller.
         task.abort = Some(cause);
         let lun = task.lun;
         if !under_way {
@@ -221,7 +222,7 @@ impl FullFeature {
         self.send_request(itt, Pdu::new(header).into());
     }
 
-    /// The answer to a task management function.
+    /// Handles a task management response.
     pub(super) fn management_answered(
         &mut self,
         itt: InitiatorTaskTag,
@@ -237,7 +238,8 @@ impl FullFeature {
                 let Some(task) = self.tasks.get_mut(&tag) else { return Ok(()) };
                 let cause = task.abort.take().unwrap_or(AbortCause::Caller);
                 match (result, cause) {
-                    // Its status may still come, or come again, where PDUs are recovered: then that is how it ended.
+                    // With PDU recovery, the task's status may still arrive or be retransmitted, so wait for
+                    // it.
                     (R::TaskDoesNotExist, _) if recovers && !task.doubted => {
                         task.doubted = true;
                         task.deadline = task.deadline.max(now + answer);
@@ -246,12 +248,12 @@ impl FullFeature {
                         return Err(SessionError::NotAborted { result });
                     }
                     (R::TaskDoesNotExist, AbortCause::Caller) if recovers => {}
-                    // A task that does not exist, and whose status did not come before this answer on the one connection
-                    // there is, is gone.
+                    // The status would have preceded this response on the same connection, so the task is
+                    // gone.
                     (R::FunctionComplete | R::TaskDoesNotExist, _) => {
                         self.end_task(tag, Err(failure(cause, true)));
                     }
-                    // The caller's wish was refused; the command goes on.
+                    // The abort was refused, and the command keeps running.
                     (_, AbortCause::Caller) => {}
                     (result, AbortCause::Time) => return Err(SessionError::NotAborted { result }),
                 }
@@ -274,7 +276,7 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Tasks that a completed function ended on the target: no status will come for them (RFC 7143 §4.2.3.3).
+    /// Ends the tasks that a completed function aborted, since they get no status (RFC 7143 §4.2.3.3).
     fn end_tasks_of(&mut self, function: TaskManagementFunction, lun: Lun, before: CmdSn) {
         use TaskManagementFunction as F;
         let ends = |task_lun: Lun| match function {
@@ -309,7 +311,7 @@ impl FullFeature {
         self.send_request(itt, Pdu::with_data(header, data).into());
     }
 
-    /// Asks the target on a connection whether it is there.
+    /// Sends a NOP-Out ping on a connection.
     pub(super) fn ping(&mut self, cid: Cid, now: Instant) -> InitiatorTaskTag {
         let itt = self.begin_on(cid, Kind::Ping, now);
         let header = nop(Lun(0), itt, TargetTransferTag::RESERVED);
@@ -318,7 +320,7 @@ impl FullFeature {
         itt
     }
 
-    /// Queues a request of an exchange on its connection, and keeps it where it may have to be sent again.
+    /// Queues an exchange's request on its connection, and keeps a copy if it may need retransmission.
     pub(super) fn send_request(&mut self, itt: InitiatorTaskTag, pdu: InitiatorPdu) {
         let (recovers, now) = (self.recovers(), self.now);
         let Some(exchange) = self.exchanges.get_mut(&itt) else { return };
@@ -336,7 +338,7 @@ impl FullFeature {
         }
     }
 
-    /// Begins an exchange: about a task on the connection of that task, else on the first one.
+    /// Starts an exchange on the connection of the task that it concerns, or else on the main connection.
     pub(super) fn begin(&mut self, kind: Kind, now: Instant) -> InitiatorTaskTag {
         let of_task = match &kind {
             Kind::Abort { task } => self.tasks.get(task).map(|task| task.cid),

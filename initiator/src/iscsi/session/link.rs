@@ -1,4 +1,4 @@
-//! One connection of a session: what is to be sent on it, and which statuses came on it.
+//! One connection of a session: its send queues and status numbering.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
@@ -13,20 +13,20 @@ use lunkeep_common::serial::StatSn;
 pub(super) struct Link {
     pub(super) cid: Cid,
     pub(super) parameters: ConnectionParameters,
-    /// The first status that did not come.
+    /// The first StatSN that has not been received.
     pub(super) exp_stat_sn: StatSn,
-    /// Statuses that came after one that did not.
+    /// StatSNs received after a gap.
     early: BTreeSet<u32>,
     /// One after the last status that the target is known to have sent.
     known: StatSn,
-    /// Immediate requests and answers; sequence numbers are set when they leave.
+    /// Immediate requests and replies. Their sequence numbers are set when they are sent.
     pub(super) urgent: VecDeque<InitiatorPdu>,
     /// The task whose unsolicited data is being sent: it must be complete before the next command goes out.
     pub(super) unsolicited: Option<InitiatorTaskTag>,
-    /// Tasks with solicited data to send, served in turn.
+    /// Tasks with solicited data to send, served round-robin.
     pub(super) solicited: VecDeque<InitiatorTaskTag>,
     pub(super) last_heard: Instant,
-    /// The target asked for a logout on it.
+    /// The target has requested a logout of this connection.
     pub(super) logout_requested: bool,
 }
 
@@ -46,7 +46,7 @@ impl Link {
         }
     }
 
-    /// Notes a status that came, in order or not; false when it came before.
+    /// Records a received StatSN, in any order. Returns false for a duplicate.
     pub(super) fn take_status(&mut self, stat_sn: StatSn) -> bool {
         if stat_sn < self.exp_stat_sn || self.early.contains(&stat_sn.0) {
             return false;
@@ -63,14 +63,14 @@ impl Link {
         true
     }
 
-    /// The target says which status it will send next.
+    /// Records the next StatSN that the target has announced.
     pub(super) fn reveal(&mut self, next: StatSn) {
         if next > self.known {
             self.known = next;
         }
     }
 
-    /// The first run of statuses that were sent and did not come: its first number and its length.
+    /// The start and length of the first run of missing StatSNs.
     pub(super) fn missing(&self) -> Option<(StatSn, u32)> {
         if self.exp_stat_sn == self.known {
             return None;
@@ -79,7 +79,7 @@ impl Link {
         Some((self.exp_stat_sn, came.unwrap_or_else(|| self.known.distance_from(self.exp_stat_sn))))
     }
 
-    /// Drops what is to be sent for a task.
+    /// Drops a task's queued data.
     pub(super) fn forget(&mut self, tag: InitiatorTaskTag) {
         self.unsolicited.take_if(|sending| *sending == tag);
         self.solicited.retain(|&sending| sending != tag);

@@ -1,9 +1,11 @@
-//! Memory of long reads, which is used again once the caller has dropped the data.
+//! Reuses the buffers of long reads once the caller has dropped their data.
 //!
-//! Fresh memory costs as much as the data that is received into it: the operating system clears each page and maps it. What is handed out
-//! is remembered here, by a reference that copies nothing, and taken back when nobody else has one.
+//! Fresh memory costs as much as receiving into it, because the operating system must clear and map each
+//! page. The pool keeps a reference to each buffer that it hands out, and reclaims the buffer when that is
+//! the only one left.
 //!
-//! Bounds: so many bytes are remembered ([`REUSED_LEN_MAX`]), also while the caller keeps them; a session without anything to do gives all back.
+//! It tracks at most [`REUSED_LEN_MAX`] bytes, including those that callers still hold. An idle session
+//! releases them all.
 
 use std::collections::VecDeque;
 
@@ -11,10 +13,10 @@ use bytes::{Bytes, BytesMut};
 
 use crate::limits::REUSED_LEN_MAX;
 
-/// Shorter data is not worth it: the allocator has such memory at hand.
+/// Shorter buffers are not pooled, because the allocator reuses them anyway.
 const LONG: usize = 64 * 1024;
 
-/// What was handed out, the oldest first.
+/// The buffers that were handed out, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     given: VecDeque<Bytes>,
@@ -22,11 +24,11 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    /// Empty memory with room for `len` bytes.
+    /// Returns an empty buffer with capacity for `len` bytes.
     pub(super) fn take(&mut self, len: usize) -> BytesMut {
-        // Not for much less than it can hold: a caller may keep it for long.
+        // Avoid a much larger buffer, since the caller may keep it for a long time.
         let fits = |data: &Bytes| (len..=len.saturating_mul(2)).contains(&data.len()) && data.is_unique();
-        // The youngest is most likely still in the processor's cache.
+        // The newest buffer is the most likely to be in the CPU cache.
         let found = if len < LONG { None } else { self.given.iter().rposition(fits) };
         let taken = found.and_then(|at| self.given.remove(at)).and_then(|data| {
             self.len -= data.len();
@@ -41,7 +43,7 @@ impl Memory {
         }
     }
 
-    /// Remembers data that is handed out.
+    /// Tracks a buffer that is handed to the caller.
     pub(super) fn give(&mut self, data: &Bytes) {
         if data.len() < LONG || data.len() > REUSED_LEN_MAX {
             return;
@@ -55,7 +57,7 @@ impl Memory {
         }
     }
 
-    /// Forgets all.
+    /// Releases all buffers.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
@@ -74,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_used_again_when_its_data_was_dropped_and_not_before() {
+    fn buffer_reused_only_after_drop() {
         let mut memory = Memory::default();
         let first = filled(&mut memory, 1 << 20);
         let place = first.as_ptr();
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_remembered_than_the_limit_and_nothing_far_too_long_is_used() {
+    fn pool_is_bounded_and_size_matched() {
         let mut memory = Memory::default();
         let kept: Vec<Bytes> = (0..100).map(|_| filled(&mut memory, 1 << 20)).collect();
         assert_eq!((memory.len, memory.given.len()), (REUSED_LEN_MAX, REUSED_LEN_MAX >> 20));

@@ -1,29 +1,33 @@
-//! An iSCSI session from the initiator's side as a state machine (RFC 7143 §4.2, §7), from the end of its login on. No I/O, no
+//! The initiator's state machine for an iSCSI session after login (RFC 7143 §4.2, §7). It has no I/O and no
+//! clock.
 //! clock.
 //!
 //! [`FullFeature`] has methods of three kinds:
 //!
-//! * `submit`, `abort`, `manage`, `text`, `logout` are what our side wants;
-//! * `handle_pdu`, `handle_data_in` and `handle_time` are what came from outside;
-//! * `poll_pdu`, `poll_event` and `poll_time` are what must happen next: after each call of the other kinds the caller drains
-//!   the first two and sleeps until the third.
+//! * `submit`, `abort`, `manage`, `text` and `logout` start requests.
+//! * `handle_pdu`, `handle_data_in` and `handle_time` report input.
+//! * `poll_pdu`, `poll_event` and `poll_time` return output. After any other call, the caller drains the
+//!   first two and sleeps until the third.
 //!
 //! ```text
 //!  submit --> queue --(window open)--> sent --- status ----------------------> Event::Command
 //!               |                       |  ^-- Data-In, R2T -> Data-Out
-//!               |                       +- out of time or abort() --> ABORT TASK --> Event::Command (Aborted, TimedOut)
-//!               +-- out of time or abort() ---------------------------------------> Event::Command (never sent)
+//!               |                       +- timeout or abort() --> ABORT TASK --> Event::Command (aborted)
+//!               +-- timeout or abort() ---------------------------------------> Event::Command (never sent)
 //! ```
 //!
-//! Invariants: sequence numbers are given when a PDU is polled, so their order is the wire's order; each ticket ends in
-//! exactly one event unless the session ends first; a command that was sent ends as timed out or aborted only after the target
-//! confirmed that it is gone, so nobody takes a write for undone that may still land.
+//! Invariants:
 //!
-//! At error recovery level 0 whatever breaks the order of a connection ends the session. At level 1 what is missing is asked for
-//! again (`recovery`), and at level 2 the tasks of a lost connection go on on another one. A session has any number of connections;
-//! each answers on the one that it was asked on (allegiance, RFC 7143 §4.2.2.1).
+//! * Sequence numbers are assigned when a PDU is polled, so they follow the order on the wire.
+//! * Each ticket ends in exactly one event, unless the session ends first.
+//! * A sent command ends as timed out or aborted only after the target has confirmed that it is gone, so a
+//!   write reported that way cannot land later.
 //!
-//! Deliberately not here: login (`common`), sockets and reconnects (engine), what a CDB means (commands).
+//! At error recovery level 0, any sequence error ends the session. At level 1, missing PDUs are requested
+//! again (`recovery`). At level 2, the tasks of a lost connection continue on another. A session may have
+//! several connections, and each response uses the connection of its request (allegiance, RFC 7143 §4.2.2.1).
+//!
+//! Login is in `common`, sockets and reconnects are in the engine, and CDBs are in `commands`.
 
 mod data_in;
 mod error;
@@ -66,30 +70,32 @@ use pacing::Pacer;
 use rustc_hash::FxHashMap;
 use task::{AbortCause, Task};
 
-/// What was asked of a session: a command, a task management function or a text exchange.
+/// Identifies a request: a command, a task management function or a text exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
 impl Ticket {
-    /// The tag on the wire: the lower half, which comes again only after 2^32 others.
+    /// The Initiator Task Tag: the ticket's low 32 bits.
     #[expect(clippy::cast_possible_truncation, reason = "it is the lower half")]
     const fn tag(self) -> InitiatorTaskTag {
         InitiatorTaskTag(self.0 as u32)
     }
 }
 
-/// How long to wait for what.
+/// A session's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// For the end of a command, from its submission on. Then it is aborted.
+    /// Time from the submission of a command until it is aborted.
     pub command: Duration,
-    /// For an answer to anything else but a NOP-Out: ABORT TASK, text, logout. Then the session ends.
+    /// Time to wait for the response to ABORT TASK, text, logout or any other request except NOP-Out. On
+    /// timeout the session ends.
     pub answer: Duration,
-    /// Of silence until the target is asked by NOP-Out whether it is there.
+    /// Idle time after which the target is pinged with NOP-Out.
     pub silence: Duration,
-    /// For anything from the target after that NOP-Out. Then the connection is given up.
+    /// Time to wait for any data after that ping, before the connection is dropped.
     pub ping: Duration,
-    /// Above error recovery level 0: for what was sent or asked for, until it is taken for lost and sent or asked for again.
+    /// Above error recovery level 0, the time after which an unanswered PDU counts as lost, and is resent or
+    /// requested again.
     pub recovery: Duration,
 }
 
@@ -106,54 +112,55 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// For whoever must know within a second that the target is out of reach, on a network that never is silent for so long: a claim.
-    /// A target that is asked after 200 ms of silence and says nothing within 600 ms is given up.
+    /// Timeouts that detect an unreachable target within a second, as claims need. The target is pinged after
+    /// 200 ms of silence, and dropped 600 ms later. The network must never stall for that long.
     #[must_use]
     pub fn tight() -> Self {
         Self { silence: Duration::from_millis(200), ping: Duration::from_millis(600), ..Self::default() }
     }
 }
 
-/// What came of a request, or of the target's own will.
+/// The result of a request, or a notification from the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A command ended.
     Command {
-        /// Of [`FullFeature::submit`].
+        /// The ticket from [`FullFeature::submit`].
         ticket: Ticket,
         /// Its status with data, or why there is none.
         result: Result<Completion, TaskFailure>,
     },
     /// A task management function was answered.
     Management {
-        /// Of [`FullFeature::manage`].
+        /// The ticket from [`FullFeature::manage`].
         ticket: Ticket,
         /// The target's answer.
         result: TaskManagementResult,
     },
     /// A text exchange ended.
     Text {
-        /// Of [`FullFeature::text`].
+        /// The ticket from [`FullFeature::text`].
         ticket: Ticket,
         /// All keys of the target, in order.
         result: Result<Pairs, TextFailure>,
     },
-    /// The target tells something. Requests to log out or to negotiate are already being followed, but for [`FullFeature::leave_last_word`].
+    /// An asynchronous message. The session follows requests to log out or negotiate by itself, except as set
+    /// by [`FullFeature::leave_last_word`].
     Message {
         /// The message.
         message: AsyncMessage,
-        /// Its data: sense of a SCSI event.
+        /// The data segment, which holds the sense data of a SCSI event.
         data: Bytes,
     },
     /// The logout is done; close the connection.
     LoggedOut,
 }
 
-/// Whether new requests are taken.
+/// The session's progress towards logout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// Log out when nothing is under way any more.
+    /// Waiting for outstanding requests before the logout.
     Ending,
     /// The logout was sent.
     LoggingOut,
@@ -166,7 +173,7 @@ pub struct FullFeature {
     parameters: SessionParameters,
     tsih: Tsih,
     links: Vec<Link>,
-    /// Lost connections whose tasks wait, and whose removal for recovery was not asked for yet; and when it may be, which is
+    /// Lost connections whose removal for recovery has not been requested yet, with the earliest time for it:
     /// Time2Wait after the loss (RFC 7143 §13.15).
     lost: Vec<(Cid, Instant)>,
     /// Lost connections that the target was asked to remove.
@@ -174,7 +181,7 @@ pub struct FullFeature {
     timing: Timing,
     /// CmdSN of the next command.
     cmd_sn: CmdSn,
-    /// The target has every command before this one.
+    /// The target has received all commands before this CmdSN.
     exp_cmd_sn: CmdSn,
     max_cmd_sn: CmdSn,
     next_ticket: Ticket,
@@ -194,14 +201,14 @@ pub struct FullFeature {
     /// See [`FullFeature::leave_last_word`].
     last_word: bool,
     logout_wanted: bool,
-    /// When to look for what was lost.
+    /// When to check for lost PDUs.
     recover_at: Option<Instant>,
-    /// The time that the caller told last.
+    /// The latest time passed in by the caller.
     now: Instant,
 }
 
 impl FullFeature {
-    /// The state after a login. `parameters` is what was agreed when the session's first connection logged in.
+    /// Creates the state machine from the result of the session's leading login.
     #[must_use]
     pub fn new(login: &EstablishedLogin, cid: Cid, timing: Timing, now: Instant) -> Self {
         Self {
@@ -231,25 +238,26 @@ impl FullFeature {
         }
     }
 
-    /// When the target wants a logout from all connections, the user follows, who has something to say before: [`FullFeature::is_logout_wanted`]. Without
-    /// this it is followed at once, and no more commands are taken.
+    /// Leaves it to the caller to log out when the target requests that on all connections, so that it can
+    /// send final commands; see [`FullFeature::is_logout_wanted`]. By default the session immediately stops
+    /// accepting commands and logs out.
     pub const fn leave_last_word(&mut self) {
         self.last_word = true;
     }
 
-    /// Whether the target waits for [`FullFeature::logout`].
+    /// Whether the target is waiting for the caller to call [`FullFeature::logout`].
     #[must_use]
     pub fn is_logout_wanted(&self) -> bool {
         self.logout_wanted && self.phase == Phase::Open
     }
 
-    /// What was agreed for the session.
+    /// The negotiated session parameters.
     #[must_use]
     pub const fn parameters(&self) -> &SessionParameters {
         &self.parameters
     }
 
-    /// The session's handle, for the login of another connection.
+    /// The session's TSIH, for the login of another connection.
     #[must_use]
     pub const fn tsih(&self) -> Tsih {
         self.tsih
@@ -261,13 +269,13 @@ impl FullFeature {
         self.cmd_sn
     }
 
-    /// Whether [`FullFeature::submit`] takes one more command.
+    /// Whether [`FullFeature::submit`] can accept another command.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.tasks.len() < TASKS_MAX
     }
 
-    /// Connections that are there.
+    /// Number of open connections.
     #[must_use]
     pub fn connection_count(&self) -> usize {
         self.links.len()
@@ -279,16 +287,16 @@ impl FullFeature {
         self.phase == Phase::LoggingOut
     }
 
-    /// Whether a logout was asked for, by either side.
+    /// Whether either side has started a logout.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.phase != Phase::Open
     }
 
-    /// Takes a command. It goes out as soon as the target's window has room.
+    /// Queues a command. It is sent as soon as the command window has room.
     ///
     /// # Errors
-    /// See [`SubmitError`].
+    /// Fails if the session is logging out, the queue is full, or the transfer is too long.
     pub fn submit(&mut self, lun: Lun, request: Request, now: Instant) -> Result<Ticket, SubmitError> {
         self.check_open()?;
         if !self.has_room() {
@@ -313,28 +321,28 @@ impl FullFeature {
         Ok(ticket)
     }
 
-    /// Whether a command is under way and none of it has left: then it has had no effect.
+    /// Whether a command is still queued, and so has had no effect.
     #[must_use]
     pub fn is_unsent(&self, ticket: Ticket) -> bool {
         self.task(ticket).is_some_and(|task| task.sent.is_none())
     }
 
-    /// Bytes came on a connection, of whatever: the target is there.
+    /// Reports that a connection received any bytes, which shows that the target is alive.
     pub fn handle_bytes(&mut self, cid: Cid, now: Instant) {
         if let Some(link) = self.link_mut(cid) {
             link.last_heard = now;
         }
     }
 
-    /// Gives up a command: it ends as aborted when the target has confirmed that, or as it would have ended if that comes
-    /// first. Of no effect when it has ended already.
+    /// Aborts a command. It ends as aborted once the target confirms that, unless it completes first. Does
+    /// nothing if it has already ended.
     pub fn abort(&mut self, ticket: Ticket, now: Instant) {
         if self.task(ticket).is_some() {
             self.abort_task(ticket.tag(), AbortCause::Caller, now);
         }
     }
 
-    /// The next event, in the order in which things happened.
+    /// Returns the oldest pending event.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -343,12 +351,12 @@ impl FullFeature {
         if self.phase == Phase::Open { Ok(()) } else { Err(SubmitError::Ending) }
     }
 
-    /// The task of a command that is under way.
+    /// The task of an outstanding command.
     fn task(&self, ticket: Ticket) -> Option<&Task> {
         self.tasks.get(&ticket.tag()).filter(|task| task.ticket == ticket)
     }
 
-    /// A ticket whose tag nothing under way has.
+    /// Allocates a ticket whose tag is not in use.
     fn new_ticket(&mut self) -> Ticket {
         loop {
             let (ticket, tag) = (self.next_ticket, self.next_ticket.tag());
@@ -362,7 +370,7 @@ impl FullFeature {
         }
     }
 
-    /// Takes out a task that ends.
+    /// Removes a task that is ending.
     fn take_task(&mut self, tag: InitiatorTaskTag) -> Option<Task> {
         let task = self.tasks.remove(&tag)?;
         if let Some(pacer) = &mut self.pacer {

@@ -105,7 +105,8 @@ impl Pacer {
         let delay = self.delay(now).unwrap_or_default();
         (self.probe, self.next_probe) = (None, now + PROBE_INTERVAL);
         if delay > DELAY_MAX {
-            // Only the share of a command's latency that is excess queueing; the rest is needed for the storage.
+            // Shrink only by the share of the latency that is excess queueing. The rest keeps the storage
+            // busy.
             let latency = self.latency.max(delay);
             let kept = latency.saturating_sub(delay.saturating_sub(DELAY_MAX));
             let fitting = u128::from(self.window.min(self.in_flight)) * kept.as_nanos() / latency.as_nanos();

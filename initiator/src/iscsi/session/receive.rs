@@ -1,4 +1,4 @@
-//! What the target sends.
+//! Handles PDUs from the target.
 
 use std::time::Instant;
 
@@ -27,10 +27,10 @@ use crate::iscsi::commands::Completion;
 use crate::limits::TEXT_ROUNDS_MAX;
 
 impl FullFeature {
-    /// Takes a PDU of the target from a connection.
+    /// Handles a PDU received on a connection.
     ///
     /// # Errors
-    /// [`SessionError`]: the session is over.
+    /// Fails if the PDU violates the protocol or otherwise ends the session.
     pub fn handle_pdu(&mut self, cid: Cid, pdu: TargetPdu, now: Instant) -> Result<(), SessionError> {
         if !self.hears(cid, now) {
             return Ok(());
@@ -60,17 +60,17 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Memory for the data segment of a PDU whose header has come: its final place, if it is the next Data-In of a command. Filled, it
-    /// goes to [`FullFeature::handle_data_in`]; when the connection is lost before that, it is dropped.
+    /// Given a received header, returns the final buffer for its data if it is a command's next Data-In. Pass
+    /// the filled buffer to [`FullFeature::handle_data_in`], or drop it if the connection is lost.
     pub fn place(&mut self, bhs: &Bhs) -> Option<BytesMut> {
         let Ok(TargetHeader::DataIn(header)) = TargetHeader::decode(bhs) else { return None };
         self.tasks.get_mut(&header.itt)?.data_in.place(&header, &mut self.memory)
     }
 
-    /// Takes a Data-In PDU whose data was received into the memory of [`FullFeature::place`].
+    /// Handles a Data-In PDU whose data was received into a buffer from [`FullFeature::place`].
     ///
     /// # Errors
-    /// [`SessionError`]: the session is over.
+    /// Fails if the PDU violates the protocol, which ends the session.
     pub fn handle_data_in(
         &mut self,
         cid: Cid,
@@ -86,7 +86,8 @@ impl FullFeature {
         Ok(())
     }
 
-    /// A PDU came on a connection. `false` when it counts for nothing: nothing follows the Logout Response (RFC 7143 §11.15).
+    /// Records activity on a connection. Returns false if the PDU must be ignored, because the connection is
+    /// gone or the Logout Response has arrived (RFC 7143 §11.15).
     fn hears(&mut self, cid: Cid, now: Instant) -> bool {
         self.now = now;
         if self.phase == Phase::Ended {
@@ -124,7 +125,8 @@ impl FullFeature {
         Ok(())
     }
 
-    /// The command window. MaxCmdSN never goes back, and counts only with an ExpCmdSN that fits it (RFC 7143 §4.2.2.1).
+    /// Updates the command window. MaxCmdSN never decreases, and is ignored if inconsistent with ExpCmdSN
+    /// (RFC 7143 §4.2.2.1).
     fn numbers(&mut self, exp: CmdSn, max: CmdSn) {
         if max.next() < exp {
             return;
@@ -137,7 +139,8 @@ impl FullFeature {
         }
     }
 
-    /// A status number. At recovery level 0 there is neither a hole nor a repetition; else it says whether this one is new.
+    /// Records a StatSN, and returns whether it is new. At recovery level 0, a gap or a duplicate is an
+    /// error.
     fn consume(&mut self, cid: Cid, found: StatSn) -> Result<bool, SessionError> {
         let recovers = self.recovers();
         let Some(link) = self.link_mut(cid) else { return Ok(false) };
@@ -170,7 +173,7 @@ impl FullFeature {
             return late("Data-In", itt);
         }
         match header.response() {
-            // Data before it may be missing, as before one that comes alone.
+            // Treat it like a separate response, since earlier data may be missing.
             Some(response) => self.response(cid, &response, &Bytes::new()),
             None if recovers => self.data_came(cid, itt),
             None => Ok(()),
@@ -226,7 +229,7 @@ impl FullFeature {
             .map_err(|fault| SessionError::R2t { itt, fault })?;
         let Some(link) = self.link_mut(cid) else { return Ok(()) };
         if recovers && taken {
-            // What was left of its data was given up by the target, if it asks already.
+            // A new R2T means that the target has abandoned the rest of the previous burst.
             link.forget(itt);
         }
         if idle || recovers && taken {
@@ -284,7 +287,7 @@ impl FullFeature {
                 if rounds >= TEXT_ROUNDS_MAX {
                     return broken("the text response is too long");
                 }
-                // Every piece but the last is kept as it is: a pair may be cut anywhere.
+                // Buffer all but the last piece unparsed, because a key-value pair may be split anywhere.
                 let result = match receiver.push(data, more) {
                     Ok(None) => {
                         let deadline = now + self.timing.answer;
@@ -301,7 +304,7 @@ impl FullFeature {
                 Ok(())
             }
             None if self.recovers() => Ok(()),
-            // We have nothing to negotiate, and do not take part in what the target would like to.
+            // We have nothing to negotiate, and ignore the target's proposals.
             Some(Kind::Renegotiation) => Ok(()),
             _ => broken("no text request is outstanding"),
         }
@@ -323,10 +326,11 @@ impl FullFeature {
                 if let Some(link) = self.link_mut(cid) {
                     link.logout_requested = true;
                 }
-                // RFC 7143 §11.9.1: it is about this connection, and about the session only when there is no other.
+                // The request applies to this connection, and to the session only if there is no other (RFC
+                // 7143 §11.9.1).
                 if self.links.iter().all(|link| link.logout_requested) {
                     if self.last_word {
-                        // The connections are of use until then.
+                        // Keep using the connections until the caller logs out.
                         self.links.iter_mut().for_each(|link| link.logout_requested = false);
                         self.logout_wanted = true;
                     } else {
@@ -334,7 +338,7 @@ impl FullFeature {
                     }
                 }
             }
-            // The connection will be closed, and that is when it is lost; another one is lost now (Parameter1 names it).
+            // Parameter1 names the dropped connection. Another one is lost now, and this one when it closes.
             AsyncEvent::ConnectionDropped if self.keeps_tasks() => {
                 let dropped = Cid(message.parameter1);
                 if dropped != cid && self.link(dropped).is_some() {
@@ -352,7 +356,7 @@ impl FullFeature {
                 let itt = self.begin(Kind::Renegotiation, now);
                 self.send_text(itt, Lun(0), TargetTransferTag::RESERVED, Bytes::new());
             }
-            // RFC 7143 §11.9.1: the tasks of this unit are over, and the target is told that this is known.
+            // The unit's tasks have ended, and the target needs an acknowledgement (RFC 7143 §11.9.1).
             AsyncEvent::TasksTerminated if self.parameters.task_reporting == TaskReporting::FastAbort => {
                 self.tasks_terminated(cid, message.lun);
                 let known = nop(message.lun, InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED);
@@ -369,7 +373,8 @@ impl FullFeature {
         Ok(())
     }
 
-    /// A PDU of ours was refused. Only what surely does not leave a hole in the sequence of commands is survived.
+    /// Handles a Reject. The session survives only if the rejection cannot leave a gap in the command
+    /// sequence.
     fn reject(&mut self, cid: Cid, header: &Reject, data: &[u8]) -> Result<(), SessionError> {
         self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
         if !self.consume(cid, header.stat_sn)? {
@@ -405,7 +410,7 @@ impl FullFeature {
     }
 }
 
-/// For a task that has ended: what was under way when it was aborted still arrives.
+/// Ignores a PDU for a task that has ended. PDUs that were in flight during an abort still arrive.
 fn late(what: &'static str, itt: InitiatorTaskTag) -> Result<(), SessionError> {
     debug!(what, itt = itt.0, "dropped: the task has ended");
     Ok(())

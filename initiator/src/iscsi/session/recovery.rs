@@ -1,8 +1,9 @@
-//! Asking again for what did not come, sending again what did not arrive, and going on elsewhere when a connection is lost
-//! (RFC 7143 §7). Nothing of this happens at error recovery level 0.
+//! Error recovery above level 0: requests missing PDUs, resends lost ones, and moves tasks off lost
+//! connections (RFC 7143 §7).
 //!
-//! What is missing shows by a number that is skipped, or by time: every [`Timing::recovery`](super::Timing::recovery) what has had no
-//! answer is sent or asked for once more, and a NOP-Out on each connection brings the target's present numbers.
+//! A loss shows as a gap in the sequence numbers, or as a timeout. At each
+//! [`Timing::recovery`](super::Timing::recovery) interval, unanswered requests are repeated, and a NOP-Out on
+//! each connection fetches the target's current sequence numbers.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +28,7 @@ use super::{FullFeature, Phase, SessionError, TaskFailure};
 use crate::iscsi::commands::Transfer;
 
 impl FullFeature {
-    /// Whether a PDU may be lost without the session.
+    /// Whether the session can recover from a lost PDU.
     pub(super) const fn recovers(&self) -> bool {
         self.parameters.error_recovery_level >= 1
     }
@@ -46,22 +47,22 @@ impl FullFeature {
         self.links.iter_mut().find(|link| link.cid == cid)
     }
 
-    /// The connection for what belongs to no task.
+    /// The connection for requests that belong to no task.
     pub(super) fn main_cid(&self) -> Cid {
         let staying = self.links.iter().find(|link| !link.logout_requested);
         staying.or(self.links.first()).map_or(Cid(0), |link| link.cid)
     }
 
-    /// A connection on which nothing is under way is closed.
+    /// Forgets a closed connection that has no outstanding tasks.
     pub(super) fn forget_connection(&mut self, cid: Cid) {
         self.links.retain(|link| link.cid != cid);
         self.exchanges.retain(|_, exchange| exchange.cid != cid);
     }
 
-    /// A PDU whose data was damaged: it is as if it had not come. What it was shows by what is missing (RFC 7143 §7.8).
+    /// Discards a PDU with a wrong data digest. The resulting gap triggers its recovery (RFC 7143 §7.8).
     ///
     /// # Errors
-    /// [`SessionError::Unrecoverable`] at error recovery level 0: the session is over.
+    /// [`SessionError::Unrecoverable`] at error recovery level 0, which ends the session.
     pub fn handle_damaged(&mut self, cid: Cid, bhs: &Bhs, now: Instant) -> Result<(), SessionError> {
         if self.phase == Phase::Ended {
             return Ok(());
@@ -77,15 +78,15 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Whether a new connection may have this CID. One that was removed for recovery keeps it for good: a repeated request to remove
-    /// it may still be on its way, and would remove the new one.
+    /// Whether a new connection may use this CID. One that was removed for recovery is never reused, because
+    /// a repeated removal request may still be in flight and would remove the new connection.
     #[must_use]
     pub fn is_free(&self, cid: Cid) -> bool {
         self.link(cid).is_none() && !self.removed.contains(&cid)
     }
 
-    /// Another connection of the session, or one in place of a lost one with the same CID, has logged in; see
-    /// [`FullFeature::is_free`].
+    /// Adds a connection that has logged in, either as a new one or to replace a lost one with the same CID.
+    /// See [`FullFeature::is_free`].
     pub fn add_connection(&mut self, login: &EstablishedLogin, cid: Cid, now: Instant) {
         self.now = now;
         self.links.push(Link::new(login, cid, now));
@@ -102,20 +103,22 @@ impl FullFeature {
         self.arm(now);
     }
 
-    /// A connection is gone, and its tasks wait for another one. Of no effect when it is not there or the session is logged out.
+    /// Reports a lost connection, whose tasks then wait for another. Does nothing if the connection is
+    /// unknown or the session has logged out.
     ///
     /// # Errors
-    /// [`SessionError::Closed`] where tasks are not kept: the session is over.
+    /// [`SessionError::Closed`] if the target does not keep tasks, which ends the session.
     pub fn lose_connection(&mut self, cid: Cid, now: Instant) -> Result<(), SessionError> {
         if self.phase == Phase::Ended || self.link(cid).is_none() {
             return Ok(());
         }
-        // Closed before the answer to its own logout came.
+        // The connection closed before the response to its own logout.
         if self.is_leaving(cid) && self.links.len() > 1 {
             self.forget_connection(cid);
             return Ok(());
         }
-        // Nothing is under way during the logout of the session but the logout itself, and that ends the lost connection too.
+        // During a session logout nothing else is outstanding, and the logout also cleans up the lost
+        // connection.
         let asked_here = |exchange: &Exchange| matches!(exchange.kind, Kind::Logout) && exchange.cid == cid;
         let logging_out = self.phase == Phase::LoggingOut;
         let needed = !logging_out || self.exchanges.values().any(asked_here);
@@ -140,7 +143,8 @@ impl FullFeature {
             task.forget_bursts();
             task.data_in.forget_early();
         }
-        // A ping was about this connection; a task that was moved to it is moved again.
+        // A ping concerned only this connection, and a task that was being reassigned to it is reassigned
+        // again.
         self.exchanges.retain(|_, exchange| {
             exchange.cid != cid || !matches!(exchange.kind, Kind::Ping | Kind::Reassign { .. })
         });
@@ -151,7 +155,7 @@ impl FullFeature {
         Ok(())
     }
 
-    /// The connection that was lost last and is not removed: a login may take its place.
+    /// The most recently lost connection that has not been removed. A login may reuse its CID.
     #[must_use]
     pub fn last_lost(&self) -> Option<Cid> {
         self.lost.last().map(|&(cid, _)| cid)
@@ -162,7 +166,7 @@ impl FullFeature {
         self.lost.iter().map(|&(_, due)| due).min().filter(|_| !self.links.is_empty())
     }
 
-    /// Asks on a connection that is there to remove those that are lost (RFC 7143 §11.14).
+    /// Requests the removal of lost connections on a live one (RFC 7143 §11.14).
     pub(super) fn remove_lost(&mut self, now: Instant) {
         let Some(cid) = self.links.first().map(|link| link.cid) else { return };
         self.move_exchanges(cid, now);
@@ -184,8 +188,8 @@ impl FullFeature {
         }
     }
 
-    /// What was asked on a connection that is gone is asked again on this one, at once: the target keeps the tasks of a lost
-    /// connection for a limited time, and connections may come and go faster than patience runs out.
+    /// Immediately resends the requests of lost connections on `to`. The target keeps their tasks only for a
+    /// limited time, and connections may flap faster than the retry timer.
     fn move_exchanges(&mut self, to: Cid, now: Instant) {
         let (links, answer) = (&self.links, self.timing.answer);
         let orphans = self
@@ -212,7 +216,7 @@ impl FullFeature {
         now: Instant,
     ) -> Result<(), SessionError> {
         match result {
-            // Not found: its time is over, and so are its tasks; reassigning them says so.
+            // If the CID is not found, its tasks have expired, which reassigning them will report.
             LogoutResult::Closed | LogoutResult::CidNotFound => {
                 let to = self.main_cid();
                 self.move_tasks(lost, to, now);
@@ -222,8 +226,8 @@ impl FullFeature {
         }
     }
 
-    /// Lets the tasks of a lost connection go on on another one: a command that the target did not get is sent again, others are
-    /// reassigned (RFC 7143 §7.2).
+    /// Moves the tasks of a lost connection to another. Commands that the target did not receive are resent,
+    /// and the others are reassigned (RFC 7143 §7.2).
     fn move_tasks(&mut self, lost: Cid, to: Cid, now: Instant) {
         let mut moving: Vec<_> = self
             .tasks
@@ -269,7 +273,8 @@ impl FullFeature {
         use TaskManagementResult as R;
         match result {
             R::FunctionComplete => {}
-            // A request that came twice, or a connection that is not yet removed: the task goes on, or is tried again.
+            // The request was a duplicate, or the old connection is not removed yet. The task continues or is
+            // retried.
             R::TaskStillAllegiant => self.arm(now),
             _ => {
                 self.end_task(itt, Err(TaskFailure::NotReassigned { result }));
@@ -277,7 +282,7 @@ impl FullFeature {
         }
     }
 
-    /// The target sends a status next that was not heard of: what is before it is missing.
+    /// Records the target's next StatSN, and requests any missing ones before it.
     pub(super) fn reveal_status(&mut self, cid: Cid, next: StatSn) {
         if let Some(link) = self.link_mut(cid) {
             link.reveal(next);
@@ -294,12 +299,13 @@ impl FullFeature {
         self.arm(now);
     }
 
-    /// Data of a task came: asks for what is missing before it, acknowledges it, and ends the task if that was all.
+    /// After a Data-In, requests missing data, sends a pending acknowledgement, and ends the task if it is
+    /// complete.
     pub(super) fn data_came(&mut self, cid: Cid, itt: InitiatorTaskTag) -> Result<(), SessionError> {
         let Some(task) = self.tasks.get_mut(&itt) else { return Ok(()) };
         let end = task.response.as_ref().map(|(response, _)| response.exp_data_sn);
         if let Some((from, count)) = task.data_in.missing(end) {
-            // Once for each hole; then again by time.
+            // Request each gap once. The recovery timer repeats it.
             if task.snacked != Some(from) {
                 task.snacked = Some(from);
                 self.push_urgent(cid, snack(SnackKind::DataOrR2t, itt, from.0, count));
@@ -321,7 +327,8 @@ impl FullFeature {
         }
     }
 
-    /// Whether a response came before all data; then it is not acknowledged yet (RFC 7143 §7.9).
+    /// Holds back a response that arrived before all of its data, so that it is not acknowledged yet (RFC
+    /// 7143 §7.9). Returns whether it did.
     pub(super) fn waits_for_data(&mut self, cid: Cid, header: &ScsiResponse, segment: &bytes::Bytes) -> bool {
         let Some(task) = self.tasks.get_mut(&header.itt) else { return false };
         let reads = matches!(task.request.transfer, Transfer::In(_));
@@ -336,12 +343,12 @@ impl FullFeature {
         true
     }
 
-    /// Whether a Reject says only that a PDU must come again, or came once too often.
+    /// Whether a Reject only means that a PDU must be resent, or was a duplicate.
     pub(super) fn rejected_for_now(&mut self, rejected: &InitiatorHeader, reason: RejectReason) -> bool {
         match (rejected, reason) {
-            // Whatever it was, its absence is noticed: commands and requests by time, data by the target.
+            // The loss is detected later: by our timer for commands and requests, and by the target for data.
             (_, RejectReason::DataDigestError | RejectReason::TaskInProgress) => {}
-            // A SNACK that crossed with what it asked for.
+            // The SNACK crossed with the PDU that it requested.
             (InitiatorHeader::SnackRequest(_), _) => {}
             _ => return false,
         }
@@ -350,7 +357,7 @@ impl FullFeature {
         true
     }
 
-    /// FastAbort: no status will come for the tasks of this connection on a logical unit.
+    /// Ends this connection's tasks on a logical unit after FastAbort, since they get no status.
     pub(super) fn tasks_terminated(&mut self, cid: Cid, lun: Lun) {
         let over = |task: &Task| task.sent.is_some() && task.cid == cid && task.lun == lun;
         let mut over: Vec<_> =
@@ -361,7 +368,7 @@ impl FullFeature {
         }
     }
 
-    /// The next command that is sent again on a connection.
+    /// The next command to resend on a connection.
     pub(super) fn next_retry(&mut self, cid: Cid) -> Option<InitiatorPdu> {
         let at = self
             .retries
@@ -371,14 +378,14 @@ impl FullFeature {
         self.command(cid, itt)
     }
 
-    /// Makes sure that [`FullFeature::recover`] runs in time.
+    /// Schedules [`FullFeature::recover`], unless it is already scheduled.
     pub(super) fn arm(&mut self, now: Instant) {
         if self.recovers() {
             self.recover_at.get_or_insert(now + self.timing.recovery);
         }
     }
 
-    /// Looks for what has had no answer for too long.
+    /// Repeats the requests that have gone unanswered for too long.
     pub(super) fn recover(&mut self, now: Instant) {
         if !self.recovers() || self.recover_at.is_none_or(|at| at > now) {
             return;
@@ -418,7 +425,8 @@ impl FullFeature {
             }
         }
         again.into_iter().for_each(|(cid, pdu)| self.push_urgent(cid, pdu));
-        // What the target may have sent last and nothing followed: its answer tells its numbers.
+        // The loss of the target's last PDU leaves no gap. The ping's response reveals it through its
+        // sequence numbers.
         for cid in cids {
             if self.tasks.values().any(|task| task.sent.is_some() && task.cid == cid) && !self.is_pinging(cid)
             {

@@ -1,16 +1,16 @@
-//! Which states of RFC 7143 §8 a session and its connections are in.
+//! Maps a session and its connections to the states of RFC 7143 §8.
 //!
-//! | transition | what makes it |
+//! | Transition | Cause |
 //! |---|---|
-//! | T9, T10 | the Logout Request leaves once nothing is under way: [`FullFeature::logout`] |
+//! | T9, T10 | the Logout Request is sent once the session is idle: [`FullFeature::logout`] |
 //! | T11, T12 | Asynchronous Message 1 |
 //! | T13, T18 | Logout Response |
-//! | T15, T16, T17 | [`FullFeature::lose_connection`] where tasks are kept |
+//! | T15, T16, T17 | [`FullFeature::lose_connection`], if tasks are kept |
 //! | M1 | [`FullFeature::add_connection`] with the same CID |
-//! | M2, M3, M4 | the removal for recovery that is asked for on another connection, and its answer |
-//! | N3, N5, N6 | the logout; the last connection goes, with and without tasks that are kept |
+//! | M2, M3, M4 | the removal for recovery on another connection, and its response |
+//! | N3, N5, N6 | the logout; the loss of the last connection, with and without kept tasks |
 //!
-//! What is not here: S2 and S4, in which there is no session yet or the session does not see the connection yet.
+//! S2 and S4 are omitted, because the connection is not part of a session in them.
 
 use lunkeep_common::login::{ConnectionState, SessionState};
 use lunkeep_common::name::Cid;
@@ -27,7 +27,7 @@ impl FullFeature {
             let removal = self.exchanges.values().find(|exchange| removes(&exchange.kind));
             return match removal {
                 Some(removal) if self.link(removal.cid).is_some() => ConnectionState::InCleanup,
-                // What was asked on a connection that is gone too is asked again on the next.
+                // The removal's own connection was lost too, so it will be repeated on the next one.
                 Some(_) => ConnectionState::CleanupWait,
                 None if self.lost.iter().any(|&(lost, _)| lost == cid) => ConnectionState::CleanupWait,
                 None => ConnectionState::Free,
@@ -42,7 +42,7 @@ impl FullFeature {
         }
     }
 
-    /// The state of the session. What ended with an error is over, whatever this says.
+    /// The state of the session. It is meaningless after an error has ended the session.
     #[must_use]
     pub fn state(&self) -> SessionState {
         match (self.phase, self.links.is_empty()) {

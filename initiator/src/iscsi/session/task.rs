@@ -1,4 +1,4 @@
-//! One SCSI task: its data on the way in and on the way out.
+//! One SCSI task and its Data-In and Data-Out state.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -32,23 +32,24 @@ pub(super) struct Task {
     pub(super) sent: Option<CmdSn>,
     pub(super) deadline: Instant,
     pub(super) abort: Option<AbortCause>,
-    /// The target said after the time was over that it does not know the task; its status may still come, once.
+    /// The target answered an abort with "task does not exist". The task is kept for one more period, in case
+    /// its status is still to arrive.
     pub(super) doubted: bool,
-    /// When the command was sent, the last time.
+    /// When the command was last sent.
     pub(super) sent_at: Instant,
     /// The connection that it is allegiant to, once it was sent.
     pub(super) cid: Cid,
-    /// Its connection is gone; it waits for another one.
+    /// Its connection was lost, and it waits for another.
     pub(super) lost: bool,
-    /// The first DataSN of the hole that was asked for last.
+    /// The first DataSN of the gap that was last requested by SNACK.
     pub(super) snacked: Option<DataSn>,
-    /// The response came before all data did.
+    /// A response that arrived before all of the data.
     pub(super) response: Option<(ScsiResponse, Bytes)>,
-    /// The target wants to know that everything so far has arrived, under this tag.
+    /// The LUN and tag for a DataACK that the target has requested.
     pub(super) acknowledge: Option<(Lun, TargetTransferTag)>,
     pub(super) data_in: DataInBuffer,
     next_r2t_sn: R2tSn,
-    /// What the target asked for and was not sent yet, in the order in which it asked (DataSequenceInOrder=Yes).
+    /// Unsent bursts, in the order that the target requested them (DataSequenceInOrder=Yes).
     bursts: VecDeque<Burst>,
 }
 
@@ -91,17 +92,18 @@ impl Task {
         u32::try_from(self.data_out().len()).unwrap_or(u32::MAX)
     }
 
-    /// Data that goes out without being asked for, after the command: from the end of the immediate data on.
+    /// Queues the unsolicited burst, which starts where the immediate data ends.
     pub(super) fn begin_unsolicited(&mut self, from: u32, to: u32) {
         self.bursts.push_front(Burst::new(TargetTransferTag::RESERVED, from, to));
     }
 
-    /// Sends nothing more of what was asked for.
+    /// Drops all unsent bursts.
     pub(super) fn forget_bursts(&mut self) {
         self.bursts.clear();
     }
 
-    /// Takes an R2T; false when it came before. With `recovers` it may follow one that never came, and replaces the one before.
+    /// Accepts an R2T, or returns false for a duplicate. With `recovers`, it may follow a lost R2T, and
+    /// replaces the previous one.
     pub(super) fn solicit(
         &mut self,
         r2t: &R2t,
@@ -114,7 +116,7 @@ impl Task {
                 // RFC 7143 §7.9: a duplicate is dropped.
                 return Ok(false);
             }
-            // There is one at a time (§13.19), so what was asked for before is not wanted any more, or was not heard of.
+            // Only one R2T is outstanding (§13.19), so any earlier one is superseded or was lost.
             self.bursts.clear();
         }
         if r2t.r2t_sn != self.next_r2t_sn && !recovers {
@@ -180,7 +182,7 @@ impl Burst {
     }
 }
 
-/// What one Data-Out PDU carries.
+/// The fields and data of one Data-Out PDU.
 #[derive(Debug)]
 pub(super) struct Piece {
     pub(super) ttt: TargetTransferTag,

@@ -1,4 +1,4 @@
-//! What happens when nothing comes.
+//! Timeouts and keepalives.
 
 use std::time::Instant;
 
@@ -29,10 +29,10 @@ impl FullFeature {
         first
     }
 
-    /// Ends what has run out of time.
+    /// Processes the timers that have expired by `now`.
     ///
     /// # Errors
-    /// [`SessionError::Unanswered`]: the session is over.
+    /// [`SessionError::Unanswered`] if a ping or another request has timed out, which ends the session.
     pub fn handle_time(&mut self, now: Instant) -> Result<(), SessionError> {
         self.now = now;
         if self.phase == Phase::Ended {
@@ -64,12 +64,13 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Whether somebody can answer: while the session has no connection, nobody can.
+    /// Whether the exchange's connection is open. Without one, it cannot time out.
     fn is_asked(&self, exchange: &Exchange) -> bool {
         self.link(exchange.cid).is_some()
     }
 
-    /// Nothing answered in time. Where tasks are kept it is the connection that is given up, and what was asked is asked on another.
+    /// Handles requests that have timed out. If tasks are kept, only their connection is dropped, and they
+    /// are resent on another.
     fn give_up_unanswered(&mut self, now: Instant) -> Result<(), SessionError> {
         let timing = self.timing;
         loop {
@@ -98,7 +99,7 @@ impl FullFeature {
         task.abort == Some(AbortCause::Time)
     }
 
-    /// Whether something is under way that shows whether the target is there.
+    /// Whether an outstanding ping or logout already tests this connection.
     pub(super) fn is_asked_already(&self, cid: Cid) -> bool {
         self.is_pinging(cid) || self.is_leaving(cid)
     }
@@ -108,7 +109,7 @@ impl FullFeature {
     }
 }
 
-/// When an exchange has waited too long. Whatever comes from the target answers the question that a ping asks: the answer itself may wait
+/// An exchange's deadline. Any received data extends that of a ping, because its response may be queued
 /// behind much data.
 fn due(links: &[Link], timing: &Timing, exchange: &Exchange) -> Instant {
     let heard = links.iter().find(|link| link.cid == exchange.cid).map(|link| link.last_heard + timing.ping);

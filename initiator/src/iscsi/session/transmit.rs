@@ -1,5 +1,5 @@
-//! What goes out next, and in which order: immediate requests, unsolicited data of the last command, commands while the window
-//! is open, then solicited data of all tasks in turn.
+//! Chooses the next PDU to send, in this order: immediate requests, unsolicited data of the last command,
+//! commands while the window is open, then solicited data round-robin over the tasks.
 
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::data_out::DataOut;
@@ -52,8 +52,8 @@ impl FullFeature {
         None
     }
 
-    /// The command of a task, with its immediate data; unsolicited Data-Out is begun. A task that was sent before keeps its CmdSN
-    /// (RFC 7143 §7.2.1).
+    /// Builds a task's command with its immediate data, and queues any unsolicited Data-Out. A resent task
+    /// keeps its CmdSN (RFC 7143 §7.2.1).
     pub(super) fn command(&mut self, cid: Cid, itt: InitiatorTaskTag) -> Option<InitiatorPdu> {
         let link = self.link(cid)?;
         let (exp_stat_sn, segment_max) =
@@ -123,7 +123,7 @@ impl FullFeature {
         })
     }
 
-    /// Sets CmdSN, which immediate requests do not use up, and ExpStatSN.
+    /// Sets ExpStatSN and CmdSN. Immediate requests do not advance CmdSN.
     fn stamp(&self, cid: Cid, header: &mut InitiatorHeader) {
         let acknowledged = self.link(cid).map_or(StatSn(0), |link| link.exp_stat_sn);
         let (cmd_sn, exp_stat_sn) = match header {
@@ -144,7 +144,7 @@ impl FullFeature {
 /// The next Data-Out of a task.
 struct DataOutSent {
     pdu: InitiatorPdu,
-    /// Whether it was not the last of its burst.
+    /// More PDUs of the same burst follow.
     burst_goes_on: bool,
     /// Whether the task has more to send, in this burst or in another.
     more: bool,

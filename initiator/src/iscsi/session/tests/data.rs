@@ -6,7 +6,7 @@ use lunkeep_common::pdu::snack::SnackKind;
 use super::*;
 
 #[test]
-fn data_in_pieces_is_put_together_and_ends_with_its_status() {
+fn data_in_is_reassembled() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::In(1500));
     let command = peer.command().header;
@@ -21,14 +21,14 @@ fn data_in_pieces_is_put_together_and_ends_with_its_status() {
     assert_eq!((completion.status, completion.data), (Status::Good, data));
 }
 
-/// The header of a Data-In as it comes, before its data does.
+/// Encodes the header of a Data-In, as it arrives before the data.
 fn arriving(header: &DataIn) -> Bhs {
     let wire = TargetPdu::new(header.clone().into()).encode(Digests::NONE).unwrap().to_bytes();
     *wire.first_chunk().unwrap()
 }
 
 #[test]
-fn long_data_stays_where_it_was_received_and_what_was_lost_on_the_way_does_no_harm() {
+fn placed_data_avoids_copy_and_survives_loss() {
     for lost in [None, Some(0), Some(1), Some(2)] {
         let mut peer = Peer::new();
         let ticket = peer.submit(Transfer::In(1500));
@@ -40,7 +40,7 @@ fn long_data_stays_where_it_was_received_and_what_was_lost_on_the_way_does_no_ha
             let wrong = [data_in(itt, piece + 1, at, None), data_in(itt, piece, at + 1, None)];
             assert!(wrong.into_iter().all(|header| peer.session.place(&arriving(&header)).is_none()));
             if lost == Some(piece) {
-                // The connection is gone, or the digest was wrong.
+                // Simulate a lost connection or a digest error.
                 drop(peer.session.place(&arriving(&header)).unwrap());
             }
             let mut memory = peer.session.place(&arriving(&header)).unwrap();
@@ -56,7 +56,7 @@ fn long_data_stays_where_it_was_received_and_what_was_lost_on_the_way_does_no_ha
 }
 
 #[test]
-fn data_may_be_followed_by_a_response_with_its_residual() {
+fn response_after_data_carries_residual() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::In(255));
     let itt = peer.command().header.itt;
@@ -68,7 +68,7 @@ fn data_may_be_followed_by_a_response_with_its_residual() {
 }
 
 #[test]
-fn a_status_with_the_last_data_waits_for_the_data_that_was_damaged() {
+fn status_waits_for_damaged_data() {
     let mut peer = Peer::with(SessionParameters { error_recovery_level: 1, ..parameters() });
     let ticket = peer.submit(Transfer::In(1500));
     let (itt, data) = (peer.command().header.itt, pattern(1500));
@@ -92,7 +92,7 @@ fn a_status_with_the_last_data_waits_for_the_data_that_was_damaged() {
 }
 
 #[test]
-fn data_in_with_a_hole_a_repetition_or_too_much_ends_the_session() {
+fn invalid_data_in_ends_session() {
     let fault = |sn, offset, len| {
         let mut peer = Peer::new();
         peer.submit(Transfer::In(1000));
@@ -116,7 +116,7 @@ fn data_in_with_a_hole_a_repetition_or_too_much_ends_the_session() {
 }
 
 #[test]
-fn data_for_a_command_that_takes_none_ends_the_session() {
+fn unexpected_data_in_ends_session() {
     let mut peer = Peer::new();
     peer.submit(Transfer::None);
     let itt = peer.command().header.itt;
@@ -124,7 +124,7 @@ fn data_for_a_command_that_takes_none_ends_the_session() {
 }
 
 #[test]
-fn a_short_write_goes_with_its_command() {
+fn short_write_uses_immediate_data() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::Out(pattern(512)));
     let command = peer.command();
@@ -136,7 +136,7 @@ fn a_short_write_goes_with_its_command() {
 }
 
 #[test]
-fn the_first_burst_follows_unasked_and_the_rest_waits_for_r2ts() {
+fn unsolicited_burst_precedes_r2t_data() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::Out(pattern(4000)));
     let command = peer.command();
@@ -174,7 +174,7 @@ fn the_first_burst_follows_unasked_and_the_rest_waits_for_r2ts() {
 }
 
 #[test]
-fn negotiated_limits_rule_what_goes_unasked() {
+fn negotiation_limits_unsolicited_data() {
     for (initial_r2t, immediate_data, immediate, unsolicited) in
         [(true, true, 512, 0), (true, false, 0, 0), (false, false, 0, 1024), (false, true, 512, 512)]
     {
@@ -191,7 +191,7 @@ fn negotiated_limits_rule_what_goes_unasked() {
 }
 
 #[test]
-fn an_r2t_during_unsolicited_data_is_served_after_it() {
+fn early_r2t_follows_unsolicited_data() {
     let mut peer = Peer::with(SessionParameters { immediate_data: false, ..parameters() });
     peer.submit(Transfer::Out(pattern(2048)));
     let itt = peer.command().header.itt;
@@ -207,7 +207,7 @@ fn an_r2t_during_unsolicited_data_is_served_after_it() {
 }
 
 #[test]
-fn an_r2t_that_cannot_be_served_ends_the_session() {
+fn invalid_r2t_ends_session() {
     let fault = |r2ts: &[(u32, u32, u32)]| {
         let mut peer = Peer::new();
         peer.submit(Transfer::Out(pattern(4000)));
@@ -236,7 +236,7 @@ fn an_r2t_that_cannot_be_served_ends_the_session() {
 }
 
 #[test]
-fn large_writes_share_the_wire_and_let_commands_pass() {
+fn large_writes_interleave_with_commands() {
     let mut peer = Peer::with(SessionParameters { initial_r2t: true, ..parameters() });
     peer.submit(Transfer::Out(pattern(2560)));
     peer.submit(Transfer::Out(pattern(2560)));
@@ -253,7 +253,7 @@ fn large_writes_share_the_wire_and_let_commands_pass() {
 }
 
 #[test]
-fn a_task_whose_r2t_came_early_gets_no_more_turns_than_others() {
+fn early_r2t_keeps_round_robin_fair() {
     let unsolicited = SessionParameters { immediate_data: false, first_burst_length: 2048, ..parameters() };
     let mut peer = Peer::with(unsolicited);
     peer.submit(Transfer::Out(pattern(4096)));
@@ -270,7 +270,7 @@ fn a_task_whose_r2t_came_early_gets_no_more_turns_than_others() {
 }
 
 #[test]
-fn unsolicited_data_is_complete_before_the_next_command_goes_out() {
+fn unsolicited_data_precedes_next_command() {
     let mut peer = Peer::new();
     peer.submit(Transfer::Out(pattern(1024)));
     peer.submit(Transfer::None);
@@ -280,7 +280,7 @@ fn unsolicited_data_is_complete_before_the_next_command_goes_out() {
 }
 
 #[test]
-fn data_still_to_send_is_dropped_when_the_command_ends_early() {
+fn early_status_drops_unsent_data() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::Out(pattern(4000)));
     let itt = peer.command().header.itt;

@@ -1,4 +1,4 @@
-//! Time running out, and the ways in which a session ends.
+//! Timeouts, logouts and other ends of a session.
 
 use lunkeep_common::login::ConnectionState;
 use lunkeep_common::pdu::async_message::{AsyncEvent, AsyncMessage};
@@ -8,7 +8,7 @@ use lunkeep_common::pdu::logout::{LogoutReason, LogoutRequest, LogoutResponse, L
 use super::*;
 
 #[test]
-fn a_command_out_of_time_is_aborted_and_then_ends_as_timed_out() {
+fn timeout_aborts_command() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::Out(pattern(10)));
     peer.command();
@@ -23,7 +23,7 @@ fn a_command_out_of_time_is_aborted_and_then_ends_as_timed_out() {
 }
 
 #[test]
-fn a_command_that_had_no_room_in_time_had_no_effect() {
+fn queued_command_times_out_unsent() {
     let mut peer = Peer::new();
     peer.window = u32::MAX; // MaxCmdSN is ExpCmdSN-1: closed
     for _ in 0..32 {
@@ -38,7 +38,7 @@ fn a_command_that_had_no_room_in_time_had_no_effect() {
 }
 
 #[test]
-fn a_target_that_cannot_abort_loses_the_session() {
+fn failed_abort_ends_session() {
     let mut peer = Peer::new();
     peer.submit(Transfer::None);
     peer.command();
@@ -51,7 +51,7 @@ fn a_target_that_cannot_abort_loses_the_session() {
 }
 
 #[test]
-fn a_target_that_does_not_answer_an_abort_loses_the_session() {
+fn unanswered_abort_ends_session() {
     let mut peer = Peer::new();
     peer.submit(Transfer::None);
     peer.command();
@@ -64,14 +64,14 @@ fn a_target_that_does_not_answer_an_abort_loses_the_session() {
     assert!(matches!(peer.tick(40), Err(SessionError::Unanswered { what: "ABORT TASK", .. })));
 }
 
-/// The target is heard of at this second.
+/// Advances the clock to `seconds`, and delivers a NOP-In.
 fn hear(peer: &mut Peer, seconds: u64) {
     peer.now = peer.start + Duration::from_secs(seconds);
     peer.send(nop_in(InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED), Bytes::new()).unwrap();
 }
 
 #[test]
-fn a_silent_target_is_asked_once_and_then_given_up() {
+fn unanswered_ping_ends_session() {
     let mut peer = Peer::new();
     assert_eq!(peer.session.poll_time(), Some(peer.start + Duration::from_secs(5)));
     peer.tick(4).unwrap();
@@ -85,11 +85,11 @@ fn a_silent_target_is_asked_once_and_then_given_up() {
 }
 
 #[test]
-fn a_target_that_is_slow_to_answer_and_sends_anything_at_all_is_not_given_up() {
+fn any_traffic_extends_ping_timeout() {
     let mut peer = Peer::new();
     peer.tick(5).unwrap();
     peer.nop_out();
-    // Its answer waits behind data of which only a part has come.
+    // The ping's response is queued behind data that has only partly arrived.
     peer.session.handle_bytes(Cid(0), peer.start + Duration::from_secs(14));
     peer.tick(15).unwrap();
     peer.tick(23).unwrap();
@@ -97,7 +97,7 @@ fn a_target_that_is_slow_to_answer_and_sends_anything_at_all_is_not_given_up() {
 }
 
 #[test]
-fn an_answered_ping_starts_the_silence_anew() {
+fn ping_response_resets_idle_timer() {
     let mut peer = Peer::new();
     peer.tick(5).unwrap();
     let ping = peer.nop_out();
@@ -122,7 +122,7 @@ fn logged_out(itt: InitiatorTaskTag, response: LogoutResult) -> LogoutResponse {
 }
 
 #[test]
-fn a_logout_waits_for_what_is_under_way_and_takes_nothing_new() {
+fn logout_drains_and_rejects_commands() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::None);
     let itt = peer.command().header.itt;
@@ -139,7 +139,7 @@ fn a_logout_waits_for_what_is_under_way_and_takes_nothing_new() {
 }
 
 #[test]
-fn a_target_that_wants_one_of_two_connections_closed_gets_that_and_keeps_the_session() {
+fn connection_logout_keeps_session() {
     let mut peer = Peer::with(SessionParameters { max_connections: 2, ..parameters() });
     let login = two_connections(&peer);
     peer.session.add_connection(&login, Cid(1), peer.now);
@@ -147,7 +147,7 @@ fn a_target_that_wants_one_of_two_connections_closed_gets_that_and_keeps_the_ses
     let itt = peer.command().header.itt;
     peer.send(message(AsyncEvent::LogoutRequested), Bytes::new()).unwrap();
     assert_eq!(peer.session.connection_state(Cid(0)), ConnectionState::LogoutRequested);
-    // New commands take the other connection, and the logout waits for what is under way.
+    // New commands use the other connection, and the logout waits for the outstanding one.
     let other = peer.submit(Transfer::None);
     assert_eq!(peer.pdu(), None);
     let moved = peer.session.poll_pdu(Cid(1)).expect("a command on the other connection");
@@ -167,7 +167,7 @@ fn a_target_that_wants_one_of_two_connections_closed_gets_that_and_keeps_the_ses
     assert!(peer.result(other).is_ok());
 }
 
-/// A second connection, like the first.
+/// The login result for a second connection.
 fn two_connections(peer: &Peer) -> EstablishedLogin {
     EstablishedLogin {
         tsih: Tsih(1),
@@ -207,7 +207,7 @@ fn message(event: AsyncEvent) -> AsyncMessage {
 }
 
 #[test]
-fn a_logout_that_the_target_asks_for_is_done_and_told() {
+fn requested_logout_is_followed() {
     let mut peer = Peer::new();
     peer.send(message(AsyncEvent::LogoutRequested), Bytes::new()).unwrap();
     assert!(peer.session.is_ending());
@@ -216,7 +216,7 @@ fn a_logout_that_the_target_asks_for_is_done_and_told() {
 }
 
 #[test]
-fn a_session_that_the_target_drops_ends_with_the_times_it_gave() {
+fn dropped_session_reports_wait_times() {
     for event in [AsyncEvent::ConnectionDropped, AsyncEvent::SessionDropped] {
         let end = Peer::new().send(message(event), Bytes::new());
         assert_eq!(end, Err(SessionError::Dropped { event, time2wait: 3, time2retain: 20 }));
@@ -224,7 +224,7 @@ fn a_session_that_the_target_drops_ends_with_the_times_it_gave() {
 }
 
 #[test]
-fn a_negotiation_that_the_target_asks_for_is_offered_empty() {
+fn requested_negotiation_sends_empty_text() {
     let mut peer = Peer::new();
     peer.send(message(AsyncEvent::NegotiationRequested), Bytes::new()).unwrap();
     let pdu = peer.pdu().unwrap();
@@ -232,7 +232,7 @@ fn a_negotiation_that_the_target_asks_for_is_offered_empty() {
 }
 
 #[test]
-fn events_of_other_kinds_are_told_and_nothing_more() {
+fn other_async_events_are_only_reported() {
     let mut peer = Peer::new();
     for event in [AsyncEvent::ScsiEvent, AsyncEvent::Vendor(255)] {
         peer.send(message(event), &b"sense"[..]).unwrap();
@@ -243,7 +243,7 @@ fn events_of_other_kinds_are_told_and_nothing_more() {
 }
 
 #[test]
-fn a_status_number_out_of_order_ends_the_session() {
+fn out_of_order_stat_sn_ends_session() {
     for (shift, found) in [(1, StatSn(501)), (u32::MAX, StatSn(499))] {
         let mut peer = Peer::new();
         peer.submit(Transfer::None);
@@ -256,7 +256,7 @@ fn a_status_number_out_of_order_ends_the_session() {
 }
 
 #[test]
-fn every_request_confirms_the_statuses_that_came() {
+fn requests_acknowledge_stat_sn() {
     let mut peer = Peer::new();
     peer.submit(Transfer::None);
     let command = peer.command().header;
@@ -267,7 +267,7 @@ fn every_request_confirms_the_statuses_that_came() {
 }
 
 #[test]
-fn a_login_response_has_no_place_here() {
+fn login_response_ends_session() {
     let header = LoginResponse {
         transit: false,
         continues: false,
@@ -288,14 +288,14 @@ fn a_login_response_has_no_place_here() {
 }
 
 #[test]
-fn a_response_to_nobody_costs_a_number_and_nothing_else() {
+fn unknown_task_response_is_ignored() {
     let mut peer = Peer::new();
     peer.respond(InitiatorTaskTag(77), Status::Good, &[]);
     peer.send(data_in(InitiatorTaskTag(77), 0, 0, None), pattern(8)).unwrap();
     assert_eq!((peer.event(), peer.pdu()), (None, None));
 }
 
-/// A session at a level with a second connection.
+/// A session with two connections at this error recovery level.
 fn with_two_connections(level: u8) -> Peer {
     let peer_parameters = SessionParameters {
         error_recovery_level: level,
@@ -327,7 +327,7 @@ fn logout_on(peer: &mut Peer, cid: Cid) -> LogoutRequest {
 }
 
 #[test]
-fn a_target_may_close_the_other_connections_before_it_answers_the_logout() {
+fn logout_tolerates_closed_connections() {
     for level in [0, 2] {
         let mut peer = with_two_connections(level);
         peer.session.logout(peer.now);
@@ -349,7 +349,7 @@ fn a_target_may_close_the_other_connections_before_it_answers_the_logout() {
 }
 
 #[test]
-fn a_logout_whose_connection_breaks_is_asked_for_on_another_where_that_was_agreed() {
+fn logout_moves_connection_at_level_2() {
     let mut peer = with_two_connections(0);
     peer.session.logout(peer.now);
     logout_on(&mut peer, Cid(0));
@@ -364,12 +364,12 @@ fn a_logout_whose_connection_breaks_is_asked_for_on_another_where_that_was_agree
 }
 
 #[test]
-fn a_connection_that_answers_no_ping_is_given_up_before_the_session_is_where_tasks_are_kept() {
+fn unanswered_ping_drops_only_connection() {
     let mut peer = with_two_connections(2);
     peer.tick(5).unwrap();
     let on_the_second = peer.session.poll_pdu(Cid(1)).expect("a ping");
     assert!(matches!(on_the_second.header, InitiatorHeader::NopOut(_)));
-    // The first answers, the second does not.
+    // Only the first connection responds.
     let ping = peer.nop_out();
     peer.send(nop_in(ping.itt, TargetTransferTag::RESERVED), Bytes::new()).unwrap();
     peer.tick(15).unwrap();
@@ -380,7 +380,7 @@ fn a_connection_that_answers_no_ping_is_given_up_before_the_session_is_where_tas
 }
 
 #[test]
-fn what_was_asked_on_a_lost_connection_is_asked_again_at_once_on_the_next() {
+fn requests_resent_on_next_connection() {
     let mut peer = with_two_connections(2);
     peer.submit(Transfer::In(512));
     peer.command();

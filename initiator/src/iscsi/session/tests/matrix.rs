@@ -1,6 +1,6 @@
-//! Every state of a connection and of its session by everything that can come from the target, from the network, from time and from
-//! our own side. A change of behaviour shows as a changed line of the snapshot; a new PDU, message or reason does not compile, or
-//! fails, until the matrix has it.
+//! Crosses every connection and session state with every event from the target, the network, timers and the
+//! caller. A change in behaviour shows as a changed line of the snapshot. A new PDU, message or reason fails
+//! to compile, or fails the test, until it is added to the matrix.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -14,10 +14,10 @@ use lunkeep_common::pdu::text::TextResponse;
 
 use super::*;
 
-/// The connection that everything comes on, unless it was lost.
+/// The connection that events arrive on, unless it was lost.
 const CID: Cid = Cid(0);
 const OTHER: Cid = Cid(1);
-/// Tags of what is under way: a read, and a write that waits for R2T.
+/// Tags of the outstanding tasks: a read, and a write that waits for R2T.
 const READ: InitiatorTaskTag = InitiatorTaskTag(1);
 const WRITE: InitiatorTaskTag = InitiatorTaskTag(2);
 const NOBODY: InitiatorTaskTag = InitiatorTaskTag(0x7777);
@@ -115,16 +115,16 @@ fn state(name: &str) -> Case {
 
 enum What {
     Pdu(Box<TargetHeader>, Bytes),
-    /// A PDU whose status number is not the next one.
+    /// A PDU whose StatSN is off by this amount.
     Numbered(Box<TargetHeader>, i32),
     Damaged,
     Act(Act),
 }
 
-/// Something other than a PDU.
+/// An event other than a PDU.
 type Act = fn(&mut Case) -> Result<(), SessionError>;
 
-/// Does not compile when a PDU, a message or a result is new; then it belongs into [`events`] too.
+/// Stops compiling when a PDU, message or result is added. Add it to [`events`] too.
 fn ordinal(header: &TargetHeader) -> (u8, u8) {
     match header {
         TargetHeader::NopIn(_) => (0, 0),
@@ -159,7 +159,7 @@ fn ordinal(header: &TargetHeader) -> (u8, u8) {
     }
 }
 
-/// How many of each [`ordinal`] there are.
+/// Number of variants of each PDU in [`ordinal`].
 const KINDS: [u8; 10] = [1, 1, 1, 1, 1, 1, 4, 1, 7, 1];
 
 fn message(event: AsyncEvent) -> AsyncMessage {
@@ -349,7 +349,7 @@ fn play(case: &mut Case, what: What) -> String {
         });
     }
     if let Err(error) = taken {
-        // What is queued does not leave any more.
+        // Queued PDUs are not sent after an error.
         out.push(format!("the session ends: {error}"));
         return out.join(", ");
     }
@@ -368,7 +368,7 @@ fn play(case: &mut Case, what: What) -> String {
     format!("{}{change}", out.join(", "))
 }
 
-/// Hands in a PDU of the connection that the case listens to, with a status number that is off by so many.
+/// Delivers a PDU on the case's connection, with its StatSN offset by `by`.
 fn send_from(case: &mut Case, header: TargetHeader, data: Bytes, by: i32) -> Result<(), SessionError> {
     let peer = &mut case.peer;
     if case.from == OTHER {
@@ -394,7 +394,7 @@ fn every_state_answers_every_event() {
 }
 
 #[test]
-fn the_matrix_has_every_pdu_message_and_result_and_every_state() {
+fn matrix_is_exhaustive() {
     let have: BTreeSet<_> = events(&state(STATES[0]))
         .iter()
         .filter_map(|(_, what)| match what {

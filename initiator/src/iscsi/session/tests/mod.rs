@@ -1,4 +1,4 @@
-//! The session against a scripted target: each test says what the target sends and what must come out.
+//! Tests the session against a scripted target.
 
 mod data;
 mod ends;
@@ -30,7 +30,7 @@ use lunkeep_common::serial::{CmdSn, DataSn, R2tSn, StatSn};
 
 use super::*;
 
-/// A session and the target's numbers.
+/// A session, and the scripted target's sequence numbers.
 struct Peer {
     session: FullFeature,
     start: Instant,
@@ -50,7 +50,7 @@ fn timing() -> Timing {
     }
 }
 
-/// Short limits, so that every way of cutting data is seen with little data: segments of 512 bytes to the target.
+/// Small limits, so that little data exercises every kind of split. The target accepts segments of 512 bytes.
 fn parameters() -> SessionParameters {
     SessionParameters {
         initial_r2t: false,
@@ -97,7 +97,7 @@ impl Peer {
         self.session.submit(Lun(0), Request::new([0x2a; 16], transfer), self.now).unwrap()
     }
 
-    /// The next PDU of the session, which must be readable for a target.
+    /// The session's next PDU, checked by an encode and decode round trip.
     fn pdu(&mut self) -> Option<InitiatorPdu> {
         let pdu = self.session.poll_pdu(Cid(0))?;
         let mut framer = Framer::default();
@@ -131,7 +131,7 @@ impl Peer {
         header
     }
 
-    /// Gives the PDU the target's numbers and hands it in. StatSN is used up where the PDU has a status.
+    /// Sets the target's sequence numbers and delivers the PDU. StatSN advances if the PDU carries a status.
     fn send(&mut self, header: impl Into<TargetHeader>, data: impl Into<Bytes>) -> Result<(), SessionError> {
         self.send_on(Cid(0), header, data)
     }
@@ -177,7 +177,7 @@ impl Peer {
         self.session.poll_event()
     }
 
-    /// The next event, which ends this command.
+    /// The command's result, which must be the next event.
     fn result(&mut self, ticket: Ticket) -> Result<Completion, TaskFailure> {
         match self.event() {
             Some(Event::Command { ticket: ended, result }) if ended == ticket => result,
@@ -245,7 +245,7 @@ fn managed(itt: InitiatorTaskTag, response: TaskManagementResult) -> TaskManagem
     TaskManagementResponse { response, itt, stat_sn: StatSn(0), exp_cmd_sn: N, max_cmd_sn: N }
 }
 
-/// Bytes that tell their own place.
+/// Bytes whose values depend on their offsets.
 fn pattern(len: usize) -> Bytes {
     (0..len).map(|n| u8::try_from(n / 7 % 251).unwrap()).collect()
 }

@@ -25,7 +25,7 @@ fn reservation_commands_overtake_simple_tasks_only() {
 }
 
 #[test]
-fn the_last_slot_of_the_window_is_kept_for_reservation_commands() {
+fn last_slot_kept_for_reservations() {
     let mut peer = Peer::new();
     submit(&mut peer, RESERVE_IN, TaskAttribute::Simple);
     (0..40).for_each(|_| submit(&mut peer, WRITE, TaskAttribute::Simple));
@@ -37,7 +37,7 @@ fn the_last_slot_of_the_window_is_kept_for_reservation_commands() {
 }
 
 #[test]
-fn a_window_of_one_command_still_carries_io() {
+fn single_slot_window_carries_io() {
     let mut peer = Peer::new();
     peer.window = 0;
     submit(&mut peer, RESERVE_IN, TaskAttribute::Simple);

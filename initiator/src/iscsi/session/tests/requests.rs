@@ -9,7 +9,7 @@ use lunkeep_common::text::Key;
 use super::*;
 
 #[test]
-fn commands_wait_for_the_window_and_keep_their_order() {
+fn commands_wait_for_window_in_order() {
     let mut peer = Peer::new();
     for _ in 0..40 {
         peer.submit(Transfer::None);
@@ -25,7 +25,7 @@ fn commands_wait_for_the_window_and_keep_their_order() {
 }
 
 #[test]
-fn a_window_that_moves_back_is_ignored() {
+fn shrinking_window_is_ignored() {
     let mut peer = Peer::new();
     (peer.exp_cmd_sn, peer.window) = (CmdSn(90), 5);
     peer.send(nop_in(InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED), Bytes::new()).unwrap();
@@ -34,7 +34,7 @@ fn a_window_that_moves_back_is_ignored() {
 }
 
 #[test]
-fn a_window_that_contradicts_itself_is_ignored() {
+fn inconsistent_window_is_ignored() {
     let mut peer = Peer::new();
     for _ in 0..32 {
         peer.submit(Transfer::None);
@@ -51,7 +51,7 @@ fn a_window_that_contradicts_itself_is_ignored() {
 }
 
 #[test]
-fn more_commands_than_the_limit_are_refused() {
+fn submit_enforces_limits() {
     let mut peer = Peer::new();
     for _ in 0..TASKS_MAX {
         peer.submit(Transfer::None);
@@ -68,7 +68,7 @@ fn more_commands_than_the_limit_are_refused() {
 }
 
 #[test]
-fn a_command_that_was_not_sent_is_given_up_at_once() {
+fn unsent_command_aborts_immediately() {
     let mut peer = Peer::new();
     (peer.exp_cmd_sn, peer.window) = (CmdSn(132), 0);
     for _ in 0..32 {
@@ -82,7 +82,7 @@ fn a_command_that_was_not_sent_is_given_up_at_once() {
 }
 
 #[test]
-fn a_sent_command_ends_as_aborted_only_after_the_target_said_so() {
+fn abort_waits_for_confirmation() {
     for result in [TaskManagementResult::FunctionComplete, TaskManagementResult::TaskDoesNotExist] {
         let mut peer = Peer::new();
         let ticket = peer.submit(Transfer::Out(pattern(10)));
@@ -100,7 +100,7 @@ fn a_sent_command_ends_as_aborted_only_after_the_target_said_so() {
 }
 
 #[test]
-fn a_status_that_comes_before_the_abort_is_what_counts() {
+fn early_status_overrides_abort() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::None);
     let itt = peer.command().header.itt;
@@ -113,7 +113,7 @@ fn a_status_that_comes_before_the_abort_is_what_counts() {
 }
 
 #[test]
-fn an_abort_that_is_refused_leaves_the_command_running() {
+fn refused_abort_leaves_command_running() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::None);
     let itt = peer.command().header.itt;
@@ -126,7 +126,7 @@ fn an_abort_that_is_refused_leaves_the_command_running() {
 }
 
 #[test]
-fn a_reset_ends_the_commands_of_its_unit_that_were_sent_before_it() {
+fn reset_aborts_units_earlier_commands() {
     let mut peer = Peer::new();
     let submit = |peer: &mut Peer, lun| {
         peer.session.submit(Lun(lun), Request::new([0; 16], Transfer::None), peer.now).unwrap()
@@ -150,7 +150,7 @@ fn a_reset_ends_the_commands_of_its_unit_that_were_sent_before_it() {
 }
 
 #[test]
-fn a_ping_of_the_target_is_answered_with_its_tag_and_unit() {
+fn target_ping_is_echoed() {
     let mut peer = Peer::new();
     peer.send(nop_in(InitiatorTaskTag::RESERVED, TargetTransferTag(9)), Bytes::new()).unwrap();
     let answer = peer.nop_out();
@@ -178,7 +178,7 @@ fn send_targets(peer: &mut Peer) -> (Ticket, InitiatorTaskTag) {
 }
 
 #[test]
-fn text_in_several_responses_is_asked_for_until_its_end() {
+fn continued_text_is_reassembled() {
     let mut peer = Peer::new();
     let (ticket, itt) = send_targets(&mut peer);
     peer.send(text_response(itt, TargetTransferTag(5), true), &b"TargetName=iqn.2026-11.org:"[..]).unwrap();
@@ -195,7 +195,7 @@ fn text_in_several_responses_is_asked_for_until_its_end() {
 }
 
 #[test]
-fn text_that_does_not_end_is_not_followed_for_ever() {
+fn endless_text_ends_session() {
     let mut peer = Peer::new();
     let (_, itt) = send_targets(&mut peer);
     let end = (0..=crate::limits::TEXT_ROUNDS_MAX)
@@ -204,7 +204,7 @@ fn text_that_does_not_end_is_not_followed_for_ever() {
 }
 
 #[test]
-fn nonsense_text_fails_the_request_and_not_the_session() {
+fn malformed_text_fails_only_request() {
     let mut peer = Peer::new();
     let (ticket, itt) = send_targets(&mut peer);
     peer.send(text_response(itt, TargetTransferTag::RESERVED, false), &b"no pair"[..]).unwrap();
@@ -219,7 +219,7 @@ fn reject(peer: &mut Peer, reason: RejectReason, rejected: &InitiatorHeader) -> 
 }
 
 #[test]
-fn a_rejected_command_fails_alone_when_its_number_was_used_up() {
+fn reject_is_survivable_without_sequence_gap() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::None);
     let header = peer.command().header.into();
@@ -235,7 +235,7 @@ fn a_rejected_command_fails_alone_when_its_number_was_used_up() {
 }
 
 #[test]
-fn a_rejected_text_request_fails_alone() {
+fn rejected_text_fails_only_request() {
     let mut peer = Peer::new();
     let mut pairs = Pairs::new();
     pairs.push(Key::SendTargets, "All");
@@ -247,7 +247,7 @@ fn a_rejected_text_request_fails_alone() {
 }
 
 #[test]
-fn a_target_failure_and_unreadable_sense_are_failures_of_the_command() {
+fn target_failure_and_bad_sense_fail_command() {
     let mut peer = Peer::new();
     let (a, b) = (peer.submit(Transfer::None), peer.submit(Transfer::None));
     let (first, second) = (peer.command().header.itt, peer.command().header.itt);
