@@ -1,4 +1,4 @@
-//! Claims on the LUNs of a group, and fences where they are shared.
+//! Claims a group's LUNs, and fences nodes from shared ones.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ impl Task {
         for number in 0..self.units.len() {
             let own = match first {
                 None => over.clone(),
-                // Who won the first has the right to the others.
+                // The winner of the first LUN may take the others without further proof.
                 Some(_) => None,
             };
             match self.claim_one(number, own, first.is_some()).await {
                 Ok(epoch) => first = first.or(Some(epoch)),
                 Err(refusal) => {
-                    // What was won already is left to others.
+                    // Park the LUNs that were already claimed, so that other nodes can take them.
                     self.leave().await;
                     return self.tell(StorageEvent::Refused(refusal));
                 }
@@ -76,18 +76,19 @@ impl Task {
         };
         match timeout(CLAIM_LIMIT, attempt).await {
             Ok(Ok(epoch)) => Ok(epoch),
-            // Others only began at the same time.
+            // Other nodes started sharing the LUN at the same time.
             Ok(Err(ClaimError::Failed(Failure::Busy { holder: None }))) if self.shared => Err(Refusal::Raced),
             Ok(Err(error)) => Err(refusal(error, disk)),
             Err(_) => {
-                // An attempt cannot be taken back; what it won is found by the next one.
+                // An attempt cannot be cancelled, so reopen the LUN. The next attempt adopts any reservation
+                // that this one has won.
                 self.open(number, Duration::ZERO);
                 Err(Refusal::Unreachable(format!("no claim within {} s", CLAIM_LIMIT.as_secs())))
             }
         }
     }
 
-    /// The steps of the claims, with the time that the target took for each: `fence 1200 us`.
+    /// Formats the total latency of each claim step, such as `fence 1200 us`.
     fn took(&self) -> String {
         let mut steps: Vec<Step> = Vec::new();
         for step in self.units.iter().filter_map(|unit| unit.claimed.as_ref()).flat_map(Claimed::steps) {
@@ -100,7 +101,7 @@ impl Task {
         steps.collect::<Vec<_>>().join(", ")
     }
 
-    /// Shuts a node out of what is shared with it. Who shares a unit registers with a key of its own, and may have several.
+    /// Reports all of a node's keys on shared LUNs to their lock managers, which fence them.
     pub(super) async fn fence(&mut self, node: NodeId, evidence: &Evidence) {
         for unit in &self.units {
             let (Some(claimed), Some(locks)) = (&unit.claimed, &unit.locks) else { continue };
@@ -118,7 +119,7 @@ impl Task {
     }
 }
 
-/// Claims a unit from the holder of `over`, and says whether anybody else had it in between.
+/// Claims a LUN directly from the holder of `over`. Fails with `Taken` if another node has held it since.
 pub(super) async fn go_on_with(claimed: &Claimed, over: Key, reason: &str) -> Result<u32, Interrupted> {
     let mut last = Interrupted::Unreachable(String::new());
     for _ in 0..CONTINUE_TRIES {
@@ -136,7 +137,7 @@ pub(super) async fn go_on_with(claimed: &Claimed, over: Key, reason: &str) -> Re
         if let Interrupted::Taken(_) = last {
             break;
         }
-        // Its holder was just leaving it.
+        // The holder was in the middle of parking, so retry.
     }
     Err(last)
 }
@@ -146,7 +147,7 @@ fn refusal(error: ClaimError, disk: u32) -> Refusal {
         ClaimError::Failed(Failure::Busy { holder: Some(key) }) => Refusal::Held(Held { key: key.0, disk }),
         ClaimError::Failed(failure @ Failure::Namesake(_)) => Refusal::Namesake(failure.to_string()),
         ClaimError::Failed(Failure::InformationLost) => Refusal::Forgotten,
-        // Of the last: it was just lent to its owner, who needs it no more.
+        // A phase error means that this node still holds the LUN for an owner that no longer needs it.
         ClaimError::Failed(Failure::LostRace { .. }) | ClaimError::Phase(_) => Refusal::Raced,
         ClaimError::Failed(Failure::Command { reason }) => Refusal::Failed(reason),
         error

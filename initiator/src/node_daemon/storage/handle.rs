@@ -1,4 +1,4 @@
-//! What the daemon sees of the LUNs of a group: what it can ask of them, and what it is told.
+//! The daemon's handle to a group's LUNs: its commands and events.
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -17,61 +17,61 @@ use crate::node_daemon::policy::Refusal;
 use crate::node_daemon::relay::Asked;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, PathLost};
 
-/// What became of the LUNs.
+/// An event from a group's storage task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StorageEvent {
-    /// There is a session to every one of them, or what keeps one from being there.
+    /// `Ok` if every LUN has a session, or else the reason why one has none.
     Path(Result<(), String>),
-    /// One of the disks that the group has, by the checksum of its identity.
+    /// The checksum of the identity of one of the group's disks.
     Disk(u32),
-    /// They are claimed.
+    /// All LUNs are claimed.
     Claimed {
-        /// Epoch of the first.
+        /// The first LUN's epoch.
         epoch: u32,
-        /// What resources find in their environment.
+        /// Environment variables for the group's resources.
         environment: Vec<(String, String)>,
-        /// How long each step took, for people.
+        /// The latency of each step, for the log.
         took: String,
     },
-    /// They are not.
+    /// The LUNs could not be claimed.
     Refused(Refusal),
-    /// A claim is in doubt.
+    /// A claim is suspended.
     Suspended,
-    /// The target says that the claims hold.
+    /// The target has confirmed all claims.
     Confirmed,
-    /// A claim is gone.
+    /// A claim was lost.
     Lost(String),
     /// A LUN has lost unflushed writes, and all exports of the group have stopped.
     WritesLost(String),
-    /// They are left; the text says which could not be parked.
+    /// The LUNs were released. The text lists any lost writes and failures to park.
     Released(String),
-    /// One is used through another node, or all are used directly again.
+    /// A LUN is now accessed through another node, or all are accessed directly again.
     Redirected {
-        /// The node.
+        /// The helper node, or `None` for direct access.
         through: Option<NodeId>,
-        /// Epoch of the first, whoever holds it now.
+        /// The first LUN's current epoch, whichever node holds it.
         epoch: Option<u32>,
     },
-    /// The other node could not help.
+    /// The helper refused the redirection, or was unreachable.
     NotRedirected(String),
-    /// The target did not answer, and a node may still share a LUN.
+    /// The target did not respond, so this node may still be registered on a shared LUN.
     NotFenced(NodeId),
-    /// One is held in the stead of another node; none: none is any more.
+    /// The node on whose behalf this one holds a LUN, or `None` if it no longer holds any.
     Lent(Option<NodeId>),
 }
 
-/// What is asked of them.
+/// A command to the storage task.
 pub(super) enum Order {
     Claim(Option<Departure>),
     LetGo,
-    /// When this is done.
+    /// Release the LUNs once this future completes.
     Release(Pin<Box<dyn Future<Output = ()> + Send>>),
     Redirect(NodeId),
     Recall,
     Fence(NodeId, Evidence),
 }
 
-/// The LUNs of a group.
+/// A handle to the task that manages a group's LUNs.
 pub struct Storage {
     orders: UnboundedSender<Order>,
     pleas: UnboundedSender<Asked>,
@@ -79,7 +79,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Begins to log in. StorageEvent go to `teller` with the number `group`; the slots of the state folder from `slot` on are theirs.
+    /// Starts the task, which logs in to each LUN using the path slots from `slot` on. Events go to `teller`,
+    /// tagged with `group`.
     pub(crate) fn spawn(
         place: StorageContext,
         group: usize,
@@ -113,38 +114,41 @@ impl Storage {
         Self { orders, pleas, task }
     }
 
-    /// Where owners go that ask for help.
+    /// The channel for other nodes' redirection requests.
     #[must_use]
     pub fn pleas(&self) -> UnboundedSender<Asked> {
         self.pleas.clone()
     }
 
-    /// Has another node hold those that are out of reach: `StorageEvent::Redirected` or `StorageEvent::NotRedirected` follows.
+    /// Redirects the unreachable LUNs through `helper`. `StorageEvent::Redirected` or
+    /// `StorageEvent::NotRedirected` follows.
     pub fn redirect(&self, helper: NodeId) {
         drop(self.orders.send(Order::Redirect(helper)));
     }
 
-    /// Shuts a node out of LUNs that are shared with it, and frees the locks that it had.
+    /// Fences a node from the shared LUNs, and frees its locks.
     pub fn fence(&self, node: NodeId, evidence: Evidence) {
         drop(self.orders.send(Order::Fence(node, evidence)));
     }
 
-    /// Ends the help for another node: `StorageEvent::Lent` follows.
+    /// Stops holding LUNs on behalf of another node. `StorageEvent::Lent` follows.
     pub fn recall(&self) {
         drop(self.orders.send(Order::Recall));
     }
 
-    /// Claims them: `StorageEvent::Claimed` or `StorageEvent::Refused` follows.
+    /// Claims the LUNs. `StorageEvent::Claimed` or `StorageEvent::Refused` follows.
     pub fn claim(&self, over: Option<Departure>) {
         drop(self.orders.send(Order::Claim(over)));
     }
 
-    /// What uses them is being killed for good, and is not to wait for one that is out of reach: a process that does so in the kernel does not die.
+    /// Reports that the group's programs are being killed. Requests then fail if a LUN is unreachable,
+    /// because a process blocked on I/O in the kernel cannot die.
     pub fn let_go(&self) {
         drop(self.orders.send(Order::LetGo));
     }
 
-    /// Parks them when nothing uses them any more, which is when `free` is done: `StorageEvent::Released` follows.
+    /// Parks the LUNs once `free` completes, which must mean that nothing uses them. `StorageEvent::Released`
+    /// follows.
     pub fn release(&self, free: impl Future<Output = ()> + Send + 'static) {
         drop(self.orders.send(Order::Release(Box::pin(free))));
     }
@@ -156,21 +160,21 @@ impl Drop for Storage {
     }
 }
 
-/// Who claims, and where things are kept.
+/// The node's identity, settings and directories, for its storage tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct StorageContext {
-    /// The cluster.
+    /// The cluster's configuration.
     pub(crate) cluster: Arc<ClusterSettings>,
     /// This node.
     pub(crate) node: NodeId,
-    /// The folder with this node's initiator name and ISIDs.
+    /// The state directory with this node's initiator name and ISIDs.
     pub(crate) state: StateFolder,
-    /// The initiator name, if it is not that of the folder.
+    /// Overrides the state directory's initiator name.
     pub(crate) initiator: Option<IscsiName>,
-    /// The folder for sockets.
+    /// The directory for NBD sockets.
     pub(crate) sockets: PathBuf,
-    /// What the nodes share.
+    /// The cluster's shared secret.
     pub(crate) secret: Secret,
-    /// From where they claim LUNs.
+    /// The initiator ports of the cluster's nodes.
     pub(crate) peers: Peers,
 }

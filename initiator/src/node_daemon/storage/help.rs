@@ -1,4 +1,5 @@
-//! Holding a unit in the stead of a node that owns it and does not reach it: the claim is this node's, and the requests are the other's.
+//! The helper's side of redirection: this node claims a LUN on behalf of an owner that cannot reach it, and
+//! forwards the owner's requests.
 
 use std::sync::Arc;
 
@@ -20,14 +21,14 @@ use crate::limits::CLAIM_LIMIT;
 use crate::nbd::{Export, serve_connection};
 use crate::node_daemon::relay::{Asked, Plea, Reply, say};
 
-/// A unit that is held for another node.
+/// A LUN that this node holds on behalf of another.
 pub(super) struct Loan {
-    /// The node.
+    /// The owner.
     to: NodeId,
-    /// The claim that it asked to continue, and the one that continues it.
+    /// The key of the owner's previous claim, and that of this node's claim which succeeds it.
     over: Key,
     key: Key,
-    /// Tells it from later ones.
+    /// Distinguishes this redirection from later ones.
     number: u64,
     pub(super) end: CancellationToken,
     pub(super) server: JoinHandle<()>,
@@ -65,7 +66,7 @@ impl Task {
                 Ok(()) => serve_connection(stream, &export, &ends).await.is_ok(),
                 Err(_) => false,
             };
-            // Without a goodbye the owner may come again, and nobody else gets the unit before that is out of the question.
+            // Without a clean disconnect the owner may reconnect, so keep the LUN until that is ruled out.
             if over {
                 drop(heard.send((number, Heard::Returned(loan))));
             }
@@ -76,7 +77,7 @@ impl Task {
         self.tell_loans();
     }
 
-    /// Claims a unit in the stead of its owner. What the owner has under way there has ended when this returns.
+    /// Claims a LUN on behalf of its owner. On success, the owner's outstanding commands have been aborted.
     async fn stand_in(&mut self, plea: &Plea) -> Result<(Claimed, Key), Refusal> {
         let refused = |reason: &str| Refusal::Unreachable(reason.to_owned());
         if self.holds {
@@ -88,7 +89,7 @@ impl Task {
         if let Some(again) = self.say_again(plea) {
             return Ok(again);
         }
-        // An earlier connection of the owner may have requests under way.
+        // An earlier connection of the owner may have requests in flight.
         self.leave_unit(plea.lun).await;
         let unit = self.units.get(plea.lun).ok_or_else(|| refused("there is no such LUN"))?;
         let claimed = unit.claimed.clone().filter(|_| unit.up).ok_or_else(|| refused(&unit.trouble))?;
@@ -104,7 +105,7 @@ impl Task {
             self.leave_unit(plea.lun).await;
             return Err(Refusal::Taken("another node has held the LUN since".into()));
         }
-        // What the owner was answered is in the device's cache, if anywhere.
+        // The owner's acknowledged writes may still be only in the device's cache.
         match claimed.submit(Io::Flush).await {
             Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => {}
             Err(error) => {
@@ -116,8 +117,8 @@ impl Task {
         Ok((claimed, key.ok_or_else(|| refused("it has lost the claim again"))?))
     }
 
-    /// The claim that this node has made for the same plea already, and still has. Its owner has not heard of it, or would ask to continue that one:
-    /// so nothing was sent under it.
+    /// Returns the claim that this node already holds for the same request. The owner never received that
+    /// response, or it would name the new key, so no I/O was sent under it.
     fn say_again(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
         let unit = self.units.get_mut(plea.lun)?;
         let claimed = unit.claimed.clone()?;
@@ -128,7 +129,7 @@ impl Task {
         Some((claimed, loan.key))
     }
 
-    /// The owner needs the unit here no more.
+    /// Handles the owner's clean disconnect from a redirection.
     pub(super) async fn returned(&mut self, number: usize, loan: u64) {
         let this = |unit: &super::Unit| unit.loan.as_ref().is_some_and(|known| known.number == loan);
         if self.units.get(number).is_some_and(this) {
@@ -141,7 +142,7 @@ impl Task {
         self.tell_loans();
     }
 
-    /// Ends all help.
+    /// Ends all redirections through this node.
     pub(super) async fn recall(&mut self) {
         for number in 0..self.units.len() {
             if self.units.get(number).is_some_and(|unit| unit.loan.is_some()) {
@@ -158,7 +159,7 @@ impl Task {
     }
 }
 
-/// The unit for its owner: that a reservation stands against a request means the same to it as that the claim is lost.
+/// The LUN as exported to its owner. A reservation conflict is reported as a lost claim.
 struct Stead(Claimed);
 
 impl BlockDevice for Stead {

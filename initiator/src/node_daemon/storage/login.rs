@@ -1,4 +1,4 @@
-//! Sessions: who logs in to a LUN, and what happens to it then.
+//! Logs in to a group's LUNs, and forwards their events.
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use crate::iscsi::engine::{Config, chap, secret};
 use crate::iscsi::session::Timing;
 use crate::node_daemon::settings::LunSettings;
 
-/// Who logs in to a LUN, and how, by a slot of the state folder.
+/// Takes a path slot, and builds the login settings for a LUN.
 ///
 /// # Errors
-/// A sentence that names the target or the file.
+/// Fails if the slot cannot be taken or the CHAP secret cannot be read. The message names the target or the
+/// file.
 pub(crate) fn login_config(
     place: &StorageContext,
     slot: u16,
@@ -50,7 +51,7 @@ pub(super) async fn open(
     let url = &spec.url;
     let (slot, engine) = login_config(place, slot, spec)?;
     let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
-    // How long the group waits for the target is decided elsewhere; requests wait with it.
+    // The group's policy decides how long to wait for the target, so requests must not time out first.
     let forever = Duration::from_secs(24 * 3600);
     let limits = Limits { request: forever, path: forever, ..Limits::default() };
     let lun = LunConfig { slot: Some(slot), portals, limits, identity, ..config };
@@ -73,7 +74,7 @@ pub(super) async fn open(
     })
 }
 
-/// Passes on what happens to a unit until it is dead.
+/// Forwards a LUN's claim and device events until it is closed.
 pub(super) async fn listen(number: usize, claimed: &Claimed, heard: &UnboundedSender<(usize, Heard)>) {
     let (mut claim, mut device) = (claimed.claim_events(), claimed.events());
     loop {

@@ -1,18 +1,18 @@
-//! The LUNs of one group on one node: a session to each from the start, claims when the group comes, sockets for its resources, and parking when it
-//! goes.
+//! The LUNs of one group on one node. Each has a session from the start. They are claimed and exported over
+//! NBD when the group starts, and parked when it stops.
 //!
-//! | file | |
+//! | Module | Purpose |
 //! |---|---|
-//! | `handle` | what the daemon asks of them, and what it is told |
+//! | `handle` | the daemon's commands and events |
 //! | `login` | sessions |
-//! | `claims` | claims, and fences where they are shared |
-//! | `serve` | sockets, and how all of it is left |
-//! | `served` | what is behind a socket |
-//! | `redirect` | a unit out of reach is used through another node, where the configuration says so |
-//! | `help` | this node does the same for others |
+//! | `claims` | claiming, and fencing on shared LUNs |
+//! | `serve` | NBD sockets, and parking |
+//! | `served` | the device behind a socket |
+//! | `redirect` | access to an unreachable LUN through another node, if configured |
+//! | `help` | the same service for other nodes |
 //!
-//! They are claimed in the order of the configuration. Who has the first gets the others too, whoever held them: so a group never ends up on two
-//! nodes, each with a part of it.
+//! LUNs are claimed in the order of the configuration. The node that wins the first one takes the others from
+//! any node of the cluster, so a group is never split between two nodes.
 
 mod claims;
 mod handle;
@@ -54,34 +54,35 @@ use crate::limits::{OPEN_PAUSE, PARK_LIMIT};
 use handle::Order;
 use login::{listen, open};
 
-/// One of them.
+/// The state of one LUN.
 struct Unit {
     slot: u16,
     spec: LunSettings,
-    /// That of the URL first.
+    /// The URL's portal comes first.
     portals: Vec<TargetAddress>,
     claimed: Option<Claimed>,
-    /// What was there first. Another disk may be that of another group, whatever its address is.
+    /// The identity found at the first login. A different disk at the same address may belong to another
+    /// group.
     identity: Option<String>,
     /// The content identifier of the claim under which the group started.
     content_id: Option<u64>,
-    /// There is a session.
+    /// The LUN has a session.
     up: bool,
     suspended: bool,
     trouble: String,
-    /// Passes on what is heard of it.
+    /// The task that opens the LUN and forwards its events.
     listener: Option<AbortHandle>,
     server: Option<(CancellationToken, JoinHandle<std::io::Result<()>>)>,
-    /// What is served, where its way can change.
+    /// The exported device, if it supports redirection.
     device: Option<Redirected>,
     /// See [`Task::attend`].
     attendant: Option<AbortHandle>,
-    /// How often in a row the path was there again.
+    /// Number of consecutive checks that found the direct path restored.
     looks: u32,
     loan: Option<help::Loan>,
-    /// Of a unit that is shared.
+    /// The lock manager of a shared LUN.
     locks: Option<Locks>,
-    /// When the device restarted last, as far as this node knows, and what may tell of it.
+    /// The device's last known restart, and the events that reveal the next one.
     restarted: Instant,
     news: Option<broadcast::Receiver<DeviceEvent>>,
 }
@@ -113,19 +114,19 @@ impl Unit {
         }
     }
 
-    /// Checksum of the identity of the disk. One that has none is known by its address.
+    /// Checksum of the disk's identity, or of its address if it has none.
     fn disk(&self) -> u32 {
         let identity = self.identity.as_ref().filter(|identity| !identity.is_empty());
         let address = || format!("{}/{}", self.spec.url.target, self.spec.url.lun);
         crc32c::crc32c(identity.cloned().unwrap_or_else(address).as_bytes())
     }
 
-    /// For how long the device has not restarted.
+    /// Time since the device last restarted.
     fn quiet(&mut self) -> Duration {
         while let Some(news) = &mut self.news {
             match news.try_recv() {
                 Ok(DeviceEvent::UnitAttention { asc }) if !is_restart(asc) => {}
-                // What was missed may have been a restart.
+                // A missed event may have been a restart.
                 Ok(DeviceEvent::UnitAttention { .. }) | Err(TryRecvError::Lagged(_)) => {
                     self.restarted = Instant::now();
                 }
@@ -149,27 +150,27 @@ impl Drop for Unit {
     }
 }
 
-/// What happens to a unit.
+/// An event of one LUN.
 enum Heard {
     Opened(Result<Claimed, String>),
     Claim(Event),
     Device(DeviceEvent),
-    /// The way of its requests is to change.
+    /// The redirection state machine requests an action.
     Wanted(Action),
-    /// What became of the request to continue a claim.
+    /// A helper's response to the request to succeed the claim with this key.
     Answered(Key, Result<(Continued, Arc<dyn BlockDevice>), Refusal>),
     Reclaimed(Key, Result<u32, Refusal>),
-    /// Time to look whether the path is back; the helper, if there is one, answers.
+    /// Time to check whether the direct path is back. The helper, if any, is responsive.
     Look,
-    /// The helper does not answer.
+    /// The helper is unresponsive.
     Abandoned,
-    /// The owner whom this node helped with the loan of this number has said goodbye.
+    /// The owner has disconnected cleanly from the redirection with this number.
     Returned(u64),
     /// Its export has stopped, because acknowledged writes were lost.
     WritesLost,
 }
 
-/// Sees to all of them, one thing at a time.
+/// The task that manages a group's LUNs, one command or event at a time.
 struct Task {
     place: StorageContext,
     group: usize,
@@ -180,11 +181,11 @@ struct Task {
     holds: bool,
     redirects: bool,
     shared: bool,
-    /// How many there were.
+    /// Number of redirections granted so far.
     loans: u64,
-    /// What uses the units is being killed, and none of it starts again.
+    /// The group's programs are being killed, and will not be restarted.
     dying: bool,
-    /// Cancelled when nobody is to wait for them any more.
+    /// Cancelled to fail all requests to the group's exports.
     end: CancellationToken,
 }
 
@@ -198,7 +199,8 @@ impl Task {
         for unit in 0..self.units.len() {
             self.open(unit, Duration::ZERO);
         }
-        // When nothing uses them any more. Until then they answer, and are told of what happens.
+        // Completes when nothing uses the LUNs any more. Until then they keep serving requests and handling
+        // events.
         let mut free: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(pending());
         loop {
             tokio::select! {
@@ -236,7 +238,7 @@ impl Task {
         }
     }
 
-    /// Begins to open a unit; a dead one is forgotten.
+    /// Starts opening a LUN after the delay `after`, closing any previous session first.
     fn open(&mut self, number: usize, after: Duration) {
         let Some(unit) = self.units.get_mut(number) else { return };
         if let Some(listener) = unit.listener.take() {
@@ -249,7 +251,7 @@ impl Task {
         let (identity, portals) = (unit.identity.clone(), unit.portals.clone());
         let listener = tokio::spawn(async move {
             if let Some(old) = old {
-                // What it still waits for is nobody's business any more.
+                // Bounded, because its outstanding requests no longer matter.
                 drop(timeout(PARK_LIMIT, old.close()).await);
             }
             sleep(after).await;
@@ -266,7 +268,7 @@ impl Task {
     async fn hear(&mut self, number: usize, heard: Heard) {
         let Some(unit) = self.units.get_mut(number) else { return };
         let name = unit.spec.url.target.clone();
-        // What the claim of this node means for those who use the unit.
+        // This node's own claim matters to the LUN's users only while they use the direct route.
         let way = unit.device.as_ref().map_or(Way::Direct, Redirected::way);
         let direct = matches!(way, Way::Direct | Way::Asking(_));
         unit.device.iter().for_each(Redirected::forward_events);
@@ -285,13 +287,13 @@ impl Task {
             Heard::Device(DeviceEvent::PathUp { .. }) => unit.up = true,
             Heard::Device(DeviceEvent::PathLost { reason, .. }) => {
                 (unit.up, unit.trouble) = (false, format!("{name}: {reason}"));
-                // Nobody can help before it is known what became of the claim with which this node returns.
+                // No helper can take over until the outcome of this node's attempt to reclaim is known.
                 if way == Way::Returning {
                     unit.suspended = true;
                     self.tell(StorageEvent::Suspended);
                 }
             }
-            // What the group had is not there, and its programs are not to wait for it.
+            // The group's disk is gone, so its programs must not wait for it.
             Heard::Device(DeviceEvent::Dead { reason } | DeviceEvent::Replaced { reason }) => {
                 unit.trouble = format!("{name}: {reason}");
                 if self.holds && direct {
@@ -318,7 +320,7 @@ impl Task {
                 });
                 match way {
                     Way::Lost => self.tell(StorageEvent::Lost(reason)),
-                    // A helper may hold it, and is asked.
+                    // A helper may hold the LUN, and is being queried.
                     Way::Asking(_) => {
                         unit.suspended = true;
                         self.tell(StorageEvent::Suspended);
@@ -326,7 +328,7 @@ impl Task {
                     _ => {}
                 }
             }
-            // Its owner has it again, or somebody else.
+            // The owner has reclaimed the LUN, or another node has taken it.
             Heard::Claim(Event::Lost(_)) if unit.loan.is_some() => self.end_loan(number).await,
             Heard::Claim(_) => {}
             Heard::Wanted(action) => self.carry_out(number, action),
@@ -345,7 +347,7 @@ impl Task {
         }
     }
 
-    /// The target has said that a claim holds; that counts when all do.
+    /// Reports the claims as confirmed, once none is suspended.
     fn confirm(&self) {
         if self.holds && self.units.iter().all(|unit| !unit.suspended) {
             self.tell(StorageEvent::Confirmed);

@@ -1,4 +1,4 @@
-//! Going on through another node when a unit that this node owns is out of its reach, and coming back.
+//! The owner's side of redirection: switches an unreachable LUN to a helper node, and back.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::limits::{HELP_PAUSE, HELP_SILENCE, PATH_LOOKS};
 use crate::node_daemon::relay::{self, Plea};
 
 impl Task {
-    /// Has `helper` hold what this node does not reach.
+    /// Redirects the unreachable LUNs through `helper`.
     pub(super) fn redirect(&mut self, helper: NodeId) {
         for unit in &self.units {
             if let Some(device) = unit.device.as_ref().filter(|_| unit.suspended || !unit.up) {
@@ -25,7 +25,7 @@ impl Task {
         }
     }
 
-    /// Does what the machine of a unit wants.
+    /// Performs an action of a LUN's redirection state machine.
     pub(super) fn carry_out(&mut self, number: usize, action: Action) {
         let heard = self.heard.clone();
         let Some(unit) = self.units.get_mut(number) else { return };
@@ -46,9 +46,9 @@ impl Task {
                 });
             }
             Action::Claim { over } => {
-                // Which lets go of the helper.
+                // This drops the monitor's connection to the helper.
                 unit.look_after(None);
-                // Without a path no attempt is begun, since it would wait for one: a helper can go on instead.
+                // Without a path the attempt would block, so fail it and let a helper continue instead.
                 let claimed = unit.claimed.clone().filter(is_back);
                 tokio::spawn(async move {
                     let result = match claimed {
@@ -58,12 +58,12 @@ impl Task {
                     drop(heard.send((number, Heard::Reclaimed(over, result))));
                 });
             }
-            // The device has let go of the helper by itself.
+            // The device has already dropped the helper.
             Action::Leave => {}
         }
     }
 
-    /// A helper has answered.
+    /// Handles a helper's response.
     pub(super) fn helped(
         &mut self,
         number: usize,
@@ -71,7 +71,7 @@ impl Task {
         answer: Result<(Continued, Arc<dyn BlockDevice>), Refusal>,
     ) {
         let Some(unit) = self.units.get_mut(number) else { return };
-        // The group may have come and gone since it was asked.
+        // The group may have been stopped or restarted since the request.
         let Some(device) = unit.device.clone().filter(|device| device.claim() == over) else { return };
         let way = answer.as_ref().ok().map(|(_, way)| Arc::clone(way));
         let reason = match &answer {
@@ -89,7 +89,7 @@ impl Task {
                 self.confirm();
             }
             Way::Lost => self.tell(StorageEvent::Lost(reason)),
-            // Another one, which may hold it already.
+            // Another helper is being queried, which may already hold the LUN.
             Way::Asking(_) => {}
             way => {
                 if way == Way::None {
@@ -100,13 +100,13 @@ impl Task {
         }
     }
 
-    /// What became of the claim with which this node returns.
+    /// Handles the result of this node's attempt to reclaim the LUN.
     pub(super) fn reclaimed(&mut self, number: usize, over: Key, result: Result<u32, Refusal>) {
         let node = self.place.node;
         let Some(unit) = self.units.get_mut(number) else { return };
         let quiet = unit.quiet();
         let Some(device) = unit.device.clone() else { return };
-        // There is none if the session was replaced meanwhile: the device has to hear that, too.
+        // The session may have been replaced meanwhile. The device must get that failure too.
         let claimed = unit.claimed.clone().ok_or_else(|| Refusal::Unreachable("no session".into()));
         let key =
             |epoch| ClaimKey::of(over).map(|last| ClaimKey { node, kind: KeyKind::Exclusive, epoch, ..last });
@@ -123,7 +123,7 @@ impl Task {
         }));
         match device.way() {
             Way::Direct => {
-                // The path may be gone again, and nobody listened.
+                // The path may have failed again while the claim's events were being ignored.
                 let phase = unit.claimed.as_ref().map(|claimed| claimed.status().borrow().phase);
                 unit.suspended = phase != Some(Phase::Owned);
                 if unit.suspended {
@@ -143,7 +143,7 @@ impl Task {
         }
     }
 
-    /// Nothing comes from the helper any more.
+    /// Handles an unresponsive helper.
     pub(super) fn abandoned(&mut self, number: usize) {
         let device = self.units.get(number).and_then(|unit| unit.device.clone());
         let Some(device) = device else { return };
@@ -167,7 +167,7 @@ impl Task {
         self.tell(StorageEvent::Suspended);
     }
 
-    /// Returns to the unit when it is in reach again, and not to one that comes and goes.
+    /// Switches back to the direct path once several consecutive checks have found it up, to avoid flapping.
     pub(super) fn look(&mut self, number: usize) {
         let Some(unit) = self.units.get_mut(number) else { return };
         unit.looks = if unit.claimed.as_ref().is_some_and(is_back) { unit.looks + 1 } else { 0 };
@@ -177,7 +177,7 @@ impl Task {
         self.confirm();
     }
 
-    /// Looks after a unit that is not reached directly: whether its helper answers, and when to look for the path.
+    /// Monitors a LUN without a direct path: probes its helper, and triggers the periodic path checks.
     fn attend(&mut self, number: usize, way: Option<Arc<dyn BlockDevice>>) {
         let heard = self.heard.clone();
         let Some(unit) = self.units.get_mut(number) else { return };
@@ -199,27 +199,28 @@ impl Task {
     }
 }
 
-/// Whether a helper does what it is asked for. The target lets it only while the claim holds.
+/// Whether the helper still serves reads. The target allows them only while its claim is valid.
 async fn answers(way: &dyn BlockDevice) -> bool {
     let read = way.submit(Io::Read { offset: 0, len: way.geometry().block_len.into() });
     let gone = |error: IoError| matches!(error.cause, Cause::Lost(_) | Cause::ClaimLost(_) | Cause::Closed);
     timeout(HELP_SILENCE, read).await.is_ok_and(|result| !result.is_err_and(gone))
 }
 
-/// The target answers again, and has said that this node's own claim is gone.
+/// Whether the target is reachable again, and this node's own claim is known to have ended.
 fn is_back(claimed: &Claimed) -> bool {
     let phase = claimed.status().borrow().phase;
     claimed.lun().session().is_some() && matches!(phase, Phase::Idle | Phase::Lost)
 }
 
-/// Claims a unit that was held in this node's stead. What was answered to it before is on stable storage then.
+/// Reclaims a LUN from its helper, and flushes the writes that were acknowledged through it.
 ///
-/// This takes as long as the target does: an attempt cannot be taken back, and once it has won nobody can continue the claim before it any more.
+/// There is no timeout: an attempt cannot be cancelled, and once it has won, no helper can succeed the
+/// previous claim.
 async fn reclaim(claimed: Claimed, over: Key, content_id: Option<u64>) -> Result<u32, Refusal> {
     let epoch = go_on_with(&claimed, over, "it was held on behalf of this node").await?;
     relay::check_content(content_id, claimed.content_id())?;
     match claimed.submit(Io::Flush).await {
-        // Which changes a restart has cost is known by whoever has submitted them.
+        // The redirection queue tracks which of its writes a restart may have lost.
         Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => Ok(epoch),
         Err(error) => Err(Refusal::Taken(error.to_string())),
     }

@@ -1,4 +1,4 @@
-//! The LUNs for those who use them: a socket for each while the group is here, and how they are left.
+//! Exports a group's LUNs over NBD while it runs on this node, and parks them afterwards.
 
 use std::fs::DirBuilder;
 use std::ops::Range;
@@ -22,12 +22,12 @@ use crate::limits::PARK_LIMIT;
 use crate::nbd::{Export, Server, Socket};
 
 impl Task {
-    /// Serves each LUN at a socket of its own.
+    /// Exports each LUN on its own socket. Returns the environment variables for the resources.
     pub(super) fn serve(&mut self) -> Result<Vec<(String, String)>, String> {
         let mut environment = Vec::new();
         (self.dying, self.end) = (false, CancellationToken::new());
         if !self.place.sockets.exists() {
-            // Somebody has tidied up.
+            // Something has removed the directory since the daemon started.
             let made = DirBuilder::new().mode(0o700).create(&self.place.sockets);
             made.map_err(|error| format!("{}: {error}", self.place.sockets.display()))?;
         }
@@ -78,28 +78,29 @@ impl Task {
         self.tell(StorageEvent::Released(trouble));
     }
 
-    /// Programs that are being killed may wait in the kernel for a LUN, and die only when it answers: with an error, if it is out of reach.
+    /// Fails all requests if programs are being killed and a LUN is unreachable. A process blocked on it in
+    /// the kernel dies only once its I/O ends.
     pub(super) fn let_go(&self) {
         if self.dying && self.units.iter().any(|unit| unit.suspended && !unit.up) {
             self.end.cancel();
         }
     }
 
-    /// Ends the sockets and parks what is claimed. Says what could not be parked.
+    /// Closes the sockets and parks the claimed LUNs. Returns a description of any problems.
     pub(super) async fn leave(&mut self) -> String {
         self.holds = false;
         let mut trouble = self.leave_units(1..self.units.len()).await;
-        // Last: it says who has the group.
+        // Park the first LUN last, because it decides which node has the group.
         trouble.extend(self.leave_units(0..1).await);
         trouble.join("; ")
     }
 
-    /// Ends what serves a unit, for resources or for another node, and parks it.
+    /// Stops serving one LUN, to resources or to another node, and parks it.
     pub(super) async fn leave_unit(&mut self, number: usize) {
         self.leave_units(number..number + 1).await;
     }
 
-    /// The same with several at the same time. Gives what kept them from being parked.
+    /// Stops serving and parks several LUNs concurrently. Returns any problems.
     async fn leave_units(&mut self, numbers: Range<usize>) -> Vec<String> {
         let units = self.units.iter_mut().enumerate().filter(|(number, _)| numbers.contains(number));
         let leaving: Vec<_> = units.map(|(number, unit)| (number, tokio::spawn(unit.leave()))).collect();
@@ -111,7 +112,7 @@ impl Task {
                     troubles.push(trouble);
                     self.open(number, Duration::ZERO);
                 }
-                // The program is ending.
+                // The runtime is shutting down.
                 Err(_) => {}
             }
         }
@@ -120,7 +121,7 @@ impl Task {
 }
 
 impl Unit {
-    /// Done when it is left; see [`park`].
+    /// Stops serving the LUN and parks it. See [`park`] for the result.
     fn leave(&mut self) -> impl Future<Output = Result<Option<String>, String>> + Send + 'static {
         self.look_after(None);
         let (device, server, locks, loan) =
@@ -129,12 +130,12 @@ impl Unit {
             (self.claimed.clone(), self.suspended, self.spec.url.target.to_string());
         async move {
             if let Some(device) = device.as_ref().filter(|device| device.way() != Way::Direct) {
-                // Its requests wait for a way, and nobody for them.
+                // Its requests may be waiting for a route, and their callers are gone.
                 device.end("this node has released the claim");
             }
             if let Some((end, server)) = server {
                 end.cancel();
-                // Its clients are dead; what they left under way ends now, or with the session.
+                // The clients are dead. Their outstanding requests end now, or with the session.
                 drop(timeout(PARK_LIMIT, server).await);
             }
             if let Some(device) = device {
@@ -152,7 +153,8 @@ impl Unit {
     }
 }
 
-/// Parks a unit, if it is claimed. Gives what the device has lost, or what kept it from being parked: then it must be opened anew.
+/// Parks a LUN if it is claimed. `Ok(Some(_))` describes lost writes. After an error the LUN must be
+/// reopened.
 async fn park(claimed: &Claimed, suspended: bool) -> Result<Option<String>, String> {
     let phase = claimed.status().borrow().phase;
     if claimed.lun().session().is_none() && !matches!(phase, Phase::Idle | Phase::Lost) {
@@ -160,7 +162,7 @@ async fn park(claimed: &Claimed, suspended: bool) -> Result<Option<String>, Stri
     }
     let mut lost = None;
     let leaving = async {
-        // The programs are dead, and nobody else would hear what a restart of the target has lost.
+        // The programs are dead, so only this flush can report writes that a restart of the target has lost.
         if let Err(error @ IoError { cause: Cause::CacheLost, .. }) = claimed.submit(Io::Flush).await {
             lost = Some(error.to_string());
         }
@@ -168,7 +170,7 @@ async fn park(claimed: &Claimed, suspended: bool) -> Result<Option<String>, Stri
     };
     let trouble = match timeout(PARK_LIMIT, leaving).await {
         Ok(Ok(())) => return Ok(lost),
-        // There was nothing to leave.
+        // There was no claim to park.
         Ok(Err(ClaimError::Phase(_) | ClaimError::Lost(_))) if !suspended => return Ok(lost),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("the target did not answer within {} s", PARK_LIMIT.as_secs()),
@@ -176,10 +178,10 @@ async fn park(claimed: &Claimed, suspended: bool) -> Result<Option<String>, Stri
     Err(lost.into_iter().chain([trouble]).collect::<Vec<_>>().join("; "))
 }
 
-/// `NBD_SOCKET` and `NBD_URI` of the first, and the same with its name for each.
+/// The variables `NBD_SOCKET_name` and `NBD_URI_name`, plus `NBD_SOCKET` and `NBD_URI` for the first LUN.
 fn names(name: &str, number: usize, path: &Path) -> Vec<(String, String)> {
     let socket = path.display().to_string();
-    // The NBD project's `doc/uri.md`. The folder has a plain name.
+    // See the NBD project's `doc/uri.md`. The directory's name needs no escaping.
     let uri = format!("nbd+unix:///?socket={socket}");
     let mut names =
         vec![(format!("NBD_SOCKET_{name}"), socket.clone()), (format!("NBD_URI_{name}"), uri.clone())];

@@ -1,4 +1,4 @@
-//! A LUN as programs see it at its socket: when nobody is to wait for it any more, all that they ask is answered with an error.
+//! The device behind a group's NBD socket, which can be switched to fail all requests.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,8 +10,9 @@ use crate::block::{
     Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, IoError, Outcome, Refreshed,
 };
 
-/// The LUNs of a group have `end` together: what a program makes of the error of one it cannot write to another. What was under way then may still
-/// reach the medium, as after a power cut, until the next claim ends it.
+/// A group's LUNs share `end`, so that a program cannot react to an error on one by writing to another.
+/// Requests in flight at that point may still reach the medium, as after a power failure, until the next
+/// claim aborts them.
 pub(super) struct Served {
     pub(super) device: Arc<dyn BlockDevice>,
     pub(super) end: CancellationToken,
