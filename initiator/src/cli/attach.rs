@@ -60,13 +60,13 @@ fn number(text: &str) -> Result<Lun, String> {
     url::lun(text).ok_or_else(|| "not a number from 0 to 65535".into())
 }
 
-/// A device that knows whether there is something to flush.
+/// A device wrapper that tracks whether there are unflushed writes.
 struct Noting {
     device: Arc<dyn BlockDevice>,
     changes: Arc<Changes>,
 }
 
-/// How many changes have ended, and how many of them had when the last good flush began: that many it covers.
+/// The number of writes that have ended, and the number that the last successful flush covers.
 #[derive(Default)]
 struct Changes {
     ended: AtomicU64,
@@ -79,7 +79,7 @@ impl Changes {
     }
 }
 
-/// A change that ends when this is dropped: with its answer, or because nobody waits for that.
+/// Counts a write as ended on drop, whether it completed or was cancelled.
 struct Change(Arc<Changes>);
 
 impl Drop for Change {
@@ -126,7 +126,7 @@ impl BlockDevice for Noting {
     }
 }
 
-/// A LUN that is attached, and its export.
+/// An attached LUN and its export.
 struct Attached {
     lun: Lun,
     opened: Opened,
@@ -153,7 +153,7 @@ impl Attached {
     }
 }
 
-/// All LUNs that are wanted, that of the URL first.
+/// Opens the URL's LUN and those of `--also`.
 async fn open(arguments: &Arguments) -> Result<(Attached, Vec<Attached>), Failure> {
     let Arguments { url, connection, paths, .. } = arguments;
     let first = device::open(url, &paths.paths, connection, paths).await?;
@@ -176,13 +176,13 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     };
     let result = serve(arguments, &first, &more, socket, &place, &mut signals).await;
     drop(place);
-    // What was served is what counts; a session that ends badly after a good flush took nothing with it.
+    // The result of serving takes precedence. A failed logout after a successful flush loses nothing.
     let ended = end(more.into_iter().chain([first]), &mut signals).await;
     let code = result?;
     ended.map(|()| code)
 }
 
-/// Serves until a signal, the end of the command, or the end of the device.
+/// Serves until a signal arrives, the command exits, or the device fails.
 async fn serve(
     arguments: &Arguments,
     first: &Attached,
@@ -241,7 +241,7 @@ async fn serve(
     }
 }
 
-/// Reports the LUN's events, and returns when the disk has ended. Every reason to stop COMMAND is here.
+/// Reports the LUN's events, and returns when the device has failed permanently.
 async fn disk_ended(events: &mut Receiver<Event>, device: &Arc<dyn BlockDevice>) -> Failure {
     let message = loop {
         match events.recv().await {
@@ -254,12 +254,12 @@ async fn disk_ended(events: &mut Receiver<Event>, device: &Arc<dyn BlockDevice>)
     Failure { exit: Exit::Lost, message }
 }
 
-/// Flushes what no client has, and logs out.
+/// Flushes any writes that clients left unflushed, and logs out.
 async fn end(all: impl Iterator<Item = Attached>, signals: &mut Signals) -> Result<(), Failure> {
     let orderly = async {
         let mut result = Ok(());
         for Attached { lun, opened, served, .. } in all {
-            // Where there is nothing to flush nothing can fail, whoever has the LUN reserved by now.
+            // Skip a needless flush, which would fail if another node has reserved the LUN since.
             if !served.changes.are_flushed() {
                 let flushed = opened.device.submit(Io::Flush).await.map(drop);
                 let failed = |error| Failure::from(error).while_doing(format_args!("LUN {lun}"));
@@ -289,7 +289,7 @@ fn no_ublk() -> Failure {
     })
 }
 
-/// What happens to a LUN, for whoever looks at standard error.
+/// Reports a LUN's event on standard error.
 fn tell(event: &Event, device: &Arc<dyn BlockDevice>, lun: &str) {
     match event {
         Event::Flushed | Event::Absent => {}
@@ -304,7 +304,7 @@ fn tell(event: &Event, device: &Arc<dyn BlockDevice>, lun: &str) {
     }
 }
 
-/// Tells what happens to a LUN beside the first. Of their session the first one tells.
+/// Reports the events of an additional LUN. Path events are left to the first LUN, which shares the session.
 async fn listen(number: String, device: Arc<dyn BlockDevice>) {
     let mut events = device.events();
     loop {
@@ -359,7 +359,7 @@ fn announce(arguments: &Arguments, first: &Attached, more: &[Attached], place: &
     output::line(if more.is_empty() { "Ctrl-C detaches it." } else { "Ctrl-C detaches them." });
 }
 
-/// What the JSON has of a LUN beside the first.
+/// The JSON description of an additional LUN.
 fn also(attached: &Attached, place: &Place) -> serde_json::Value {
     let Attached { opened, export, read_only, .. } = attached;
     let geometry = opened.device.geometry();
@@ -380,7 +380,7 @@ mod tests {
     use crate::block::{Cause, Outcome};
 
     #[tokio::test]
-    async fn only_a_good_flush_that_began_after_the_last_change_covers_it() {
+    async fn flush_covers_only_earlier_writes() {
         let device = MemoryDevice::new(512, 8);
         let noting = Noting { device: Arc::new(device.clone()), changes: Arc::default() };
         let write = || {
@@ -400,7 +400,7 @@ mod tests {
         assert!(!is_flushed());
         noting.submit(Io::Flush).await.unwrap();
         assert!(is_flushed());
-        // Nobody waits for its answer, and it may have been done.
+        // A cancelled write may still have executed.
         drop(write());
         assert!(!is_flushed());
     }

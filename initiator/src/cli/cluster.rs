@@ -148,8 +148,8 @@ async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), F
     Err(failure.while_doing(format_args!("the command was accepted, but is {what}{when}")))
 }
 
-/// Watches the status, and keeps in `last` what is still missing. Returns `true` when the command is in effect,
-/// and `false` when a block makes further waiting pointless.
+/// Watches the status, and keeps the latest obstacle in `last`. Returns `true` when the command is in effect,
+/// and `false` when a blocked group makes further waiting pointless.
 async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<bool, Failure> {
     let mut client = ask(path, &Request::Watch).await?;
     let mut is_noted = false;
@@ -239,7 +239,7 @@ async fn status(path: &Path, json: bool, watch: bool) -> Result<(), Failure> {
     let mut next = Some(client.prompt::<Status>().await?.ok_or_else(|| silent(path))?);
     while let Some(status) = next {
         match (json, watch) {
-            // One line for each, so that a script can read them.
+            // One line per update, so that a script can read them.
             (true, true) => output::line(serde_json::to_string(&status).unwrap_or_default()),
             (true, false) => output::json(&status),
             (false, _) => show(&status),

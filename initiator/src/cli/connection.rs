@@ -111,7 +111,7 @@ impl ConnectionArguments {
         }
     }
 
-    /// Takes a path slot and makes an initiator of it.
+    /// Takes a path slot and creates an initiator for it.
     pub(super) fn node(&self, url: &Url) -> Result<Node, Failure> {
         let (slot, identity) = self.login().take_slot(0)?;
         let name = identity.name.clone();

@@ -14,7 +14,7 @@ use crate::node_daemon::settings::LoadError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Done.
+    /// The command succeeded.
     Success = 0,
     /// A local failure, or a cluster command that did not take effect.
     Failure = 1,
@@ -37,7 +37,7 @@ pub enum Exit {
     Differs = 9,
     /// A claim was lost.
     ClaimLost = 10,
-    /// Others hold the lock.
+    /// Another node holds the lock.
     Locked = 11,
 }
 
@@ -83,7 +83,7 @@ impl Failure {
         Self { exit: Exit::Usage, message: message.into() }
     }
 
-    /// A RESERVATION CONFLICT. The usual surprise is a LUN that is still reserved after its last claim.
+    /// A RESERVATION CONFLICT. Its usual cause is a LUN that is still reserved after its last claim.
     pub(super) fn conflict(error: impl fmt::Display) -> Self {
         let hint = "`claim URL --status` shows who reserved the LUN; if it is parked, `claim URL --release` frees it";
         Self { exit: Exit::Conflict, message: format!("{error}. {hint}") }

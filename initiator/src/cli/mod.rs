@@ -1,7 +1,7 @@
 //! The command line of `lunkeep-initiator`.
 //!
-//! Each command is a module with its arguments and a `run`. What a command prints is made in `output`; how it ends is a
-//! [`Failure`] with one of the documented exit codes.
+//! Each command is a module with its arguments and a `run` function. Commands print through `output`, and
+//! fail with a [`Failure`] that has one of the documented exit codes.
 
 mod argument;
 mod attach;
@@ -128,7 +128,8 @@ enum Command {
 }
 
 impl Command {
-    /// Whether others depend on it while it runs, so that it must never wait for the reader of its output.
+    /// Whether other processes depend on the command while it runs, so that it must never block on its
+    /// output.
     fn is_service(&self) -> bool {
         match self {
             Self::Attach(_) | Self::Device(_) | Self::Guard { .. } | Self::Warden | Self::Supervise => true,
@@ -140,7 +141,7 @@ impl Command {
     }
 }
 
-/// Runs `lunkeep-initiator` with the process's arguments. A wrong command line ends with [`Exit::Usage`].
+/// Runs `lunkeep-initiator` with the process's arguments. An invalid command line exits with [`Exit::Usage`].
 #[must_use]
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse().map_err(argument::without_secrets) {
@@ -166,7 +167,7 @@ pub fn main() -> ExitCode {
 fn start_log() {
     let default = || EnvFilter::new(format!("warn,{}=info", crate::node_daemon::journal::LOG_TARGET));
     let filter = EnvFilter::try_from_env("LUNKEEP_LOG").unwrap_or_else(|_| default());
-    // Fails only when a program around us logs already.
+    // This fails only if an embedding program has already set up logging.
     drop(lunkeep_console::log::start(filter, true));
 }
 
@@ -175,7 +176,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Guard { cgroup } => return node::run_guard(cgroup),
         Command::Warden => return node::run_warden(),
         Command::Supervise => return job::run_supervisor(),
-        // Its sessions never wait for each other, so a second thread would only add switches.
+        // The benchmark's sessions never wait for each other, so a second thread would only add context
+        // switches.
         Command::Bench(_) => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
@@ -217,12 +219,12 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_definition_of_the_command_line_is_sound() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn no_error_of_the_command_line_repeats_a_password() {
+    fn usage_errors_hide_passwords() {
         let url = "iscsi://me%hunter2@host/iqn.2026-11.org:a/0";
         for words in [
             &["info", url, url][..],

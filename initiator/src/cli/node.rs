@@ -1,4 +1,4 @@
-//! `node`: the node daemon; and `guard`, the small process that it starts for each group.
+//! `node`, the node daemon, and `guard`, the watchdog process that it starts for each group.
 
 mod resources;
 
@@ -89,13 +89,13 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(Exit::Success.into())
 }
 
-/// The guard's process: it does without the runtime of the other commands.
+/// Runs the watchdog process, without the runtime that other commands use.
 pub(super) fn run_guard(cgroup: Option<PathBuf>) -> Result<ExitCode, Failure> {
     guard::main(cgroup).map_err(|error| Failure::local(format!("the watchdog failed: {error}")))?;
     Ok(Exit::Success.into())
 }
 
-/// The warden's process, likewise.
+/// Runs the subreaper process, also without that runtime.
 pub(super) fn run_warden() -> Result<ExitCode, Failure> {
     guard::warden().map_err(|error| Failure::local(format!("the subreaper of a program failed: {error}")))?;
     Ok(Exit::Success.into())

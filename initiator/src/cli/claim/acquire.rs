@@ -1,4 +1,5 @@
-//! Gets the claim for `claim`: at once, by waiting, as a standby or by force. Explains why a LUN is not available.
+//! Gets the claim for `claim`: at once, by waiting, as a standby or by force. Explains why a LUN is not
+//! available.
 
 use std::time::Duration;
 
@@ -14,9 +15,9 @@ use crate::cluster::claim::{self, ClaimKey, Departure, Evidence, Holder, KeyKind
 
 /// The pause between two attempts on a LUN in use.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The same while COMMAND's requests wait.
+/// The shorter pause with `--early`, when COMMAND's requests are waiting.
 const SHORT_PAUSE: Duration = Duration::from_millis(10);
-/// The least time for one attempt, however short `--wait` is.
+/// The minimum time for one attempt, however short `--wait` is.
 const ATTEMPT: Duration = Duration::from_secs(1);
 /// How many successive owners `--force` fences.
 const FORCED_MAX: u32 = 8;
@@ -78,14 +79,14 @@ pub(super) async fn acquire(
     }
 }
 
-/// An attempt was abandoned and may still succeed.
+/// The failure for an attempt that was abandoned and may still succeed.
 pub(super) fn unanswered(why: &str) -> Failure {
     let message =
         format!("{why}; the LUN may now be reserved for this node, whose next claim resumes from there");
     Failure { exit: Exit::Lost, message }
 }
 
-/// Says who has the LUN, and what the user can do.
+/// The failure for a LUN in use. It names the holder and suggests what to do.
 async fn held(lun: &Claimed, holder: Option<Key>) -> Failure {
     let view = lun.look().await.ok();
     let claim = |key| claim_of(view.as_ref(), key);

@@ -145,7 +145,7 @@ pub(super) fn standby_timeout(text: &str) -> Result<Duration, String> {
     timeout.ok_or_else(|| format!("not a number of seconds of at least {}", least.as_secs_f64()))
 }
 
-/// A random number that tells this run of a node from its earlier ones.
+/// A random number that distinguishes this run of a node from its earlier ones.
 pub(in super::super) fn incarnation() -> Result<u32, Failure> {
     getrandom::u32().map_err(|error| Failure::local(format!("cannot get random bytes: {error}")))
 }

@@ -1,4 +1,5 @@
-//! The block device of `claim --device`. Other processes provide and flush it, because this one must stay able to serve its requests and to exit.
+//! The block device of `claim --device`. Other processes provide and flush it, because this one must stay
+//! able to serve its requests and to exit.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ pub(super) struct Device {
     aborting: Option<Helper>,
 }
 
-/// Finds the usual mistakes before anybody is fenced.
+/// Checks for common mistakes before any node is fenced.
 pub(super) fn check(link: &Path) -> Result<(), Failure> {
     local::check(link).map_err(|error| failure(link, error))
 }
@@ -35,7 +36,7 @@ impl Device {
         let mut device = Self { link, socket: socket.to_owned(), process: None, aborting: None };
         device.process = Some(device.helper("run", &["--timeout", &silence.to_string()])?);
         let link = device.link.clone();
-        // The process has a time limit for each of its steps.
+        // No timeout is needed here, because the helper process has one for each step.
         let ready = async {
             while local::status(&link, Some(socket)).await.is_err() {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -54,7 +55,7 @@ impl Device {
         &self.link
     }
 
-    /// Returns once, when the device has stopped by itself.
+    /// Waits until the device stops by itself. Completes at most once.
     pub(super) async fn failed(&mut self) -> Failure {
         let Some(process) = &mut self.process else { return std::future::pending().await };
         drop((&mut process.exit).await);

@@ -24,7 +24,7 @@ use crate::nbd::{Export, Server};
 /// An attempt at the claim that continues while COMMAND runs (`--early`).
 pub(super) type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
 
-/// Runs the command, and leaves the claim after it.
+/// Runs the command, then parks the claim.
 pub(super) async fn run(
     arguments: &Arguments,
     lun: &Claimed,
@@ -87,7 +87,7 @@ pub(super) async fn run(
         Err(failure) => Err(failure),
     };
     if matches!(&result, Err(failure) if failure.exit == Exit::Lost) {
-        // Abandoned processes still exist, so the LUN is not handed on.
+        // Abandoned processes still exist, so the LUN is not parked.
         return result.map(ExitCode::from);
     }
     if let Some(device) = &mut device {
@@ -107,7 +107,7 @@ pub(super) async fn run(
         // The loss may have been found only by the final flush of the device.
         let failure = if lost { result.err() } else { None };
         let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
-        // Any node can recover from here.
+        // Park, so that any node can claim the LUN and recover it.
         drop(timeout(ENDING, lun.park()).await);
         return Err(failure);
     }
@@ -117,13 +117,13 @@ pub(super) async fn run(
     result.map(ExitCode::from)
 }
 
-/// The claim could not be left.
+/// The failure for a claim that could not be parked.
 fn stays(why: &str) -> Failure {
     let message = format!("{why}; the LUN stays reserved for this node, whose next claim resumes from there");
     Failure { exit: Exit::Lost, message }
 }
 
-/// The claim was lost between the end of the command and the flush.
+/// The failure for a claim that was lost between the command's exit and the flush.
 fn unflushed(reporter: &Reporter) -> Failure {
     let message = "the claim was lost before the final flush; the last writes may be missing";
     reporter.lost(message);
@@ -144,7 +144,7 @@ fn hurried() -> Failure {
     stays("interrupted by a second signal")
 }
 
-/// Flushes and parks the LUN if it is claimed. An attempt that is under way completes first.
+/// Flushes and parks the LUN if it is claimed. An attempt in progress completes first.
 pub(super) async fn leave(
     arguments: &Arguments,
     lun: &Claimed,
@@ -180,7 +180,7 @@ pub(super) async fn leave(
     Ok(())
 }
 
-/// Why the disk has ended while COMMAND ran.
+/// Why the disk became unusable while COMMAND ran.
 enum End {
     /// The claim is lost, or another node may have taken it.
     Lost(String),
@@ -204,7 +204,7 @@ struct Disk<'a> {
 }
 
 impl Disk<'_> {
-    /// Runs until COMMAND and its descendants have exited, and stops them if the disk ends first.
+    /// Runs until COMMAND and its descendants have exited, and stops them if the disk becomes unusable first.
     async fn supervise(
         mut self,
         mut job: Job,
@@ -232,7 +232,7 @@ impl Disk<'_> {
             End::Device(failure) => failure,
         });
         if failure.as_ref().is_some_and(|failure| failure.exit == Exit::ClaimLost) {
-            // A process that waits for the device cannot be stopped.
+            // A process blocked on the device cannot be killed.
             self.device.iter_mut().for_each(|device| device.abort());
         }
         job.stop(signals).await;
@@ -244,14 +244,15 @@ impl Disk<'_> {
         if let (Ok(code), true) = (&code, job.has_command()) {
             self.reporter.ended(*code);
         }
-        // Unless a standby has taken over, the LUN would stay held by nobody.
+        // Without parking, the LUN would stay reserved for this node unless a standby has taken over.
         if parks && code.is_ok() {
             drop(timeout(ENDING, self.lun.park()).await);
         }
         failure.map_or(code, Err)
     }
 
-    /// Reports the claim's events, and returns when the disk has ended. Every reason to stop COMMAND is here.
+    /// Reports the claim's events, and returns when the disk becomes unusable. Every such reason to stop
+    /// COMMAND is detected here.
     async fn ended(&mut self, granted: impl Fn(u32)) -> End {
         let patience = self.arguments.patience();
         let mut unconfirmed = pin!(unconfirmed(self.lun, patience));

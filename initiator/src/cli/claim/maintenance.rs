@@ -1,4 +1,5 @@
-//! `claim --release` and `claim --migrate`. Both claim the LUN first, so they cannot race with a node that starts to use it.
+//! `claim --release` and `claim --migrate`. Both claim the LUN first, so they cannot race with a node that
+//! starts to use it.
 
 use tokio::time::timeout;
 

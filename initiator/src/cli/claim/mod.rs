@@ -42,7 +42,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let mut signals = Signals::listen()?;
     let reporter = Reporter { json: arguments.connection.json };
     let lun = arguments.open().await?;
-    // Before the claim is granted, so that its loss cannot be missed.
+    // Subscribe before the claim is granted, so that its loss cannot be missed.
     let events = lun.claim_events();
     let mut claiming: guard::Claiming<'_> = Box::pin(acquire(arguments, &lun, &reporter));
     let early = async {

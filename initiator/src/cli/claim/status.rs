@@ -1,4 +1,4 @@
-//! `claim --status`: who has a LUN, its layout, and what the user can do.
+//! `claim --status`: shows a LUN's holder and layout, and suggests what to do.
 
 use lunkeep_common::claim_format::KeyFlags;
 use lunkeep_common::scsi::persistent::{Key, ReservationType};
@@ -17,7 +17,7 @@ use crate::iscsi::commands::{
 use crate::iscsi::engine::Error;
 use crate::iscsi::engine::retry::until_processed;
 
-/// Who has the LUN, and what can be done.
+/// Describes the LUN's holder, with advice for the user.
 pub(in super::super) async fn explain(
     url: &Url,
     connection: &ConnectionArguments,
@@ -78,7 +78,7 @@ pub(super) async fn run(url: &Url, connection: &ConnectionArguments) -> Result<(
     Ok(())
 }
 
-/// The key that shows the layout of the claim on the LUN. Of those that share it, a node that has not left is preferred.
+/// The key that shows the claim's layout. On a shared LUN, an unparked key is preferred.
 fn deciding_key(view: &View) -> Option<Key> {
     let is_claim = |key: &Key| view.claim(*key).is_some();
     match view.holder {
@@ -97,7 +97,7 @@ fn kind(status: &Registrations) -> Option<ReservationType> {
     }
 }
 
-/// The keys, and whose they are as far as that is known.
+/// The registered keys, with their initiator ports if known.
 fn each(status: &Registrations) -> Vec<(Key, Option<String>)> {
     match status {
         Registrations::Each(status) => {

@@ -6,7 +6,7 @@ use tokio::net::UnixListener;
 use super::*;
 use crate::node_daemon::status::ShareStatus;
 
-/// A cluster whose only group is in this state, on its only node.
+/// The status of a cluster with one group, in this state on its only node.
 fn told(quorate: bool, state: &str) -> Status {
     let share = ShareStatus {
         name: "a".into(),
@@ -27,7 +27,8 @@ fn told(quorate: bool, state: &str) -> Status {
     Status { node: "b".into(), quorate, groups: vec![group], ..Status::default() }
 }
 
-/// Answers one client after the other, each with a line, and then ends or falls silent. Returns how the command has ended.
+/// Runs `command` against a fake daemon that sends each client one of `answers`, and then closes (`ends`) or
+/// hangs.
 async fn ask_node(command: Command, answers: Vec<String>, ends: bool) -> Result<(), Failure> {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("control.sock");
@@ -47,7 +48,7 @@ async fn ask_node(command: Command, answers: Vec<String>, ends: bool) -> Result<
     };
     let node = tokio::spawn(node);
     let arguments = Arguments { socket: Some(socket), json: false, command };
-    // Not for ever, whatever is wrong.
+    // A timeout, so that a bug cannot hang the test.
     let result = timeout(4 * CONTROL_LIMIT, run(&arguments)).await.expect("an end");
     node.abort();
     result

@@ -1,4 +1,4 @@
-//! `lock --list`: who holds what. It looks only, and joins nobody.
+//! `lock --list`: shows lock holders and waiters, without claiming the LUN.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! `lock`: a command that runs while one name of a shared LUN is held, like flock(1).
+//! `lock`: runs a command while holding a named lock on a shared LUN, like flock(1).
 
 mod list;
 
@@ -170,7 +170,7 @@ impl Arguments {
         // A holder polls several times a second, so a longer silence is already suspect.
         lun.engine.timing.silence = Duration::from_secs(1);
         if !self.portals.is_empty() {
-            // A silent path must be left before the --holder-timeout of other nodes expires.
+            // Fail over from a silent path before the --holder-timeout of other nodes expires.
             lun.engine.timing = Timing { command: lun.engine.timing.command, ..Timing::tight() };
         }
         lun.limits.path = Duration::from_secs(self.path_timeout);
@@ -183,7 +183,8 @@ impl Arguments {
     }
 }
 
-/// Claims the LUN and any lock LUN in shared mode. That blocks the writes of other initiators, so checks come first.
+/// Claims the LUN and any lock LUN in shared mode. That blocks the writes of other initiators, so checks come
+/// first.
 async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dyn LockSpace>), Failure> {
     let incarnation = incarnation()?;
     let Some(url) = &arguments.lock_lun else {
@@ -241,7 +242,7 @@ fn config(holder_timeout: u64) -> LocksConfig {
     }
 }
 
-/// The lock; `None` after a signal.
+/// Acquires the lock. Returns `None` if a signal arrives first.
 async fn wait(
     arguments: &Arguments,
     locks: &Locks,
@@ -278,7 +279,7 @@ enum Held {
     Kept(Failure),
 }
 
-/// Runs the command, and releases the lock when everything that it wrote is on the LUN.
+/// Runs the command, and releases the lock once its writes are flushed.
 async fn hold(
     arguments: &Arguments,
     name: &Resource,

@@ -15,16 +15,16 @@ const IMPLICIT: [&str; 4] = ["trace_ra", "trace_file", "trace_dir", "OCF_CHECK_L
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// The resource cannot start.
+    /// Problems that keep a resource from starting.
     pub(super) errors: Vec<String>,
-    /// Warnings; for example, the resource may need its storage to be there.
+    /// Warnings, such as a validation that may fail only because the storage is not attached.
     pub(super) notes: Vec<String>,
 }
 
 /// Checks the resources that `node` may run. Blocks while agents run.
 pub(super) fn check(cluster: &ClusterSettings, node: NodeId) -> Findings {
     let mut all = Findings::default();
-    // Opening it would arm it.
+    // Only check access, because opening the watchdog would arm it.
     if let Some(device) = &cluster.watchdog
         && let Err(error) = access(device, Access::WRITE_OK)
     {
