@@ -1,4 +1,4 @@
-//! A claim that this node holds, and the task that notices its end.
+//! A claim that this node holds, and the task that detects its end.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -17,10 +17,12 @@ use crate::cluster::claim::{Event, Phase};
 
 /// A LUN that this node owns. It dereferences to a [`Disk`].
 ///
-/// The target enforces the claim: once another node has taken over, no write of this one reaches the disk. Requests wait while the claim is
-/// being revalidated, for example after a reconnection, and fail once it is [lost](Self::lost). A lost claim never comes back.
+/// The target enforces the claim: once another node has taken over, no write of this one reaches the disk.
+/// Requests wait while the claim is being revalidated, for example after a reconnection, and fail once it is
+/// [lost](Self::lost). A lost claim never comes back.
 ///
-/// Clones share the claim. End it with [`park`](Self::park). Dropping it only logs out, and leaves the LUN reserved as a crash would.
+/// Clones share the claim. End it with [`park`](Self::park). Dropping it only logs out, and leaves the LUN
+/// reserved as a crash would.
 #[derive(Clone, Debug)]
 pub struct Claim {
     disk: Disk,
@@ -28,7 +30,7 @@ pub struct Claim {
     epoch: u32,
 }
 
-/// What the clones of a claim and of its disk share.
+/// State shared by the clones of a claim and of its disk.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) claimed: Claimed,
@@ -65,7 +67,8 @@ impl Claim {
         Ok(Self { disk: Disk::new(Backend::Claim(held.clone())), held, epoch })
     }
 
-    /// A number that increases with every exclusive claim of the LUN, for use as a fencing token. It is random for a shared claim.
+    /// A number that increases with every exclusive claim of the LUN, for use as a fencing token. It is
+    /// random for a shared claim.
     #[must_use]
     pub const fn epoch(&self) -> u32 {
         self.epoch
@@ -73,9 +76,9 @@ impl Claim {
 
     /// Completes when the claim has ended, even if no I/O is in progress. Cancel safe.
     ///
-    /// The error is [`ErrorKind::ClaimLost`] if this node was fenced, or could not confirm its claim within [`Options::path_timeout`]. It is
-    /// [`ErrorKind::Closed`] after `park`, `release` or `close`. Drop or [`close`](Disk::close) the claim before
-    /// claiming the LUN again.
+    /// The error is [`ErrorKind::ClaimLost`] if this node was fenced, or could not confirm its claim within
+    /// [`Options::path_timeout`]. It is [`ErrorKind::Closed`] after `park`, `release` or `close`. Drop or
+    /// [`close`](Disk::close) the claim before claiming the LUN again.
     pub async fn lost(&self) -> Error {
         match self.held.ended().await {
             cause @ Cause::ClaimLost(_) => Error::new(ErrorKind::ClaimLost, cause),
@@ -83,28 +86,32 @@ impl Claim {
         }
     }
 
-    /// Flushes, gives up the claim and logs out. The LUN stays reserved for the cluster, and any of its nodes can claim it at once.
+    /// Flushes, gives up the claim and logs out. The LUN stays reserved for the cluster, and any of its nodes
+    /// can claim it at once.
     ///
     /// If the flush fails, this node keeps the claim, so that it can repeat lost writes.
     pub async fn park(&self) -> Result<(), Error> {
         self.leave(self.held.claimed.park()).await
     }
 
-    /// Flushes, removes the reservation and all registrations, and logs out. Any initiator can use the LUN afterwards.
+    /// Flushes, removes the reservation and all registrations, and logs out. Any initiator can use the LUN
+    /// afterwards.
     ///
     /// Not available for a shared claim. If the flush fails, this node keeps the claim.
     pub async fn release(&self) -> Result<(), Error> {
         self.leave(self.held.claimed.release()).await
     }
 
-    /// The other registered nodes, which for a shared claim are those that can write. This includes nodes that have crashed.
+    /// The other registered nodes, which for a shared claim are those that can write. This includes nodes
+    /// that have crashed.
     pub async fn peers(&self) -> Result<Vec<Owner>, Error> {
         let keys = self.unless_lost(self.held.claimed.keys()).await?;
         let own = self.held.claimed.status().borrow().key;
         Ok(keys.into_iter().filter(|&key| Some(key) != own).map(Owner).collect())
     }
 
-    /// Removes one of the [`peers`](Self::peers) from a shared claim. When this returns, none of its writes can reach the disk any more.
+    /// Removes one of the [`peers`](Self::peers) from a shared claim. When this returns, none of its writes
+    /// can reach the disk any more.
     pub async fn fence(&self, peer: Owner) -> Result<(), Error> {
         self.unless_lost(self.held.claimed.fence(peer.departure())).await
     }
@@ -122,7 +129,8 @@ impl Claim {
         Ok(())
     }
 
-    /// Operations on a claim wait for an unreachable target indefinitely. This ends the wait when the claim is lost.
+    /// Operations on a claim wait for an unreachable target indefinitely. This ends the wait when the claim
+    /// is lost.
     async fn unless_lost<T>(
         &self,
         operation: impl Future<Output = Result<T, ClaimError>>,
@@ -169,7 +177,8 @@ fn set_once(end: &watch::Sender<Option<Cause>>, cause: Cause) {
     });
 }
 
-/// Publishes the end of the claim. A lost claim is also closed, so that it cannot resume and send heartbeats for a service that has stopped.
+/// Publishes the end of the claim. A lost claim is also closed, so that it cannot resume and send heartbeats
+/// for a service that has stopped.
 async fn monitor(
     claimed: Claimed,
     events: broadcast::Receiver<Event>,
@@ -185,7 +194,7 @@ async fn monitor(
     claimed.close().await;
 }
 
-/// Waits for the claim to end and returns why it was lost; `None` if it was given up.
+/// Waits for the claim to end. Returns why it was lost, or `None` if it was parked or released.
 async fn loss(claimed: &Claimed, mut events: broadcast::Receiver<Event>, limit: Duration) -> Option<String> {
     const NO_SESSION: &str = "the session cannot be re-established";
     let mut status = claimed.status();

@@ -15,11 +15,12 @@ use crate::block::{Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, I
 
 /// An open LUN, which reconnects and resends requests when its connection breaks.
 ///
-/// Offsets and lengths are in bytes and must be multiples of [`block_size`](Self::block_size). A request can be up to 64 MiB; one that needs
-/// several commands is not atomic. Concurrent requests complete in any order, and dropping a request's future aborts it.
+/// Offsets and lengths are in bytes and must be multiples of [`block_size`](Self::block_size). A request can
+/// be up to 64 MiB; one that needs several commands is not atomic. Concurrent requests complete in any order,
+/// and dropping a request's future aborts it.
 ///
-/// Clones share the session, which ends when the last one is dropped. A resent write can overwrite another node's newer write, so use a
-/// [`Claim`](super::Claim) if several nodes write to the LUN.
+/// Clones share the session, which ends when the last one is dropped. A resent write can overwrite another
+/// node's newer write, so use a [`Claim`](super::Claim) if several nodes write to the LUN.
 pub struct Disk {
     backend: Backend,
     writer: Arc<Writer>,
@@ -65,7 +66,8 @@ impl Disk {
         Options::new(url).open().await
     }
 
-    /// The size in bytes. After the LUN has grown, it is updated by the next request or by [`BlockDevice::refresh`].
+    /// The size in bytes. After the LUN has grown, it is updated by the next request or by
+    /// [`BlockDevice::refresh`].
     #[must_use]
     pub fn size(&self) -> u64 {
         self.geometry().size
@@ -105,9 +107,11 @@ impl Disk {
         self.run(Io::WriteZeroes { offset, len, may_unmap: true, force_unit_access: false }).await
     }
 
-    /// Atomically and durably replaces `expected` with `data`, or fails with [`Miscompare`](super::ErrorKind::Miscompare).
+    /// Atomically and durably replaces `expected` with `data`, or fails with
+    /// [`Miscompare`](super::ErrorKind::Miscompare).
     ///
-    /// If the response is lost, the blocks are read to find the outcome. Use values that never repeat, such as counters.
+    /// If the response is lost, the blocks are read to find the outcome. Use values that never repeat, such
+    /// as counters.
     pub async fn compare_and_write(
         &self,
         offset: u64,
@@ -117,7 +121,8 @@ impl Disk {
         self.run(Io::CompareAndWrite { offset, expected: expected.into(), data: data.into() }).await
     }
 
-    /// Waits for outstanding requests and logs out, without flushing. A claimed LUN stays reserved for this node.
+    /// Waits for outstanding requests and logs out, without flushing. A claimed LUN stays reserved for this
+    /// node.
     pub async fn close(&self) {
         match &self.backend {
             Backend::Lun(lun) => lun.close().await,

@@ -32,8 +32,8 @@ pub enum ErrorKind {
     InvalidInput,
     /// The state directory or another local resource cannot be used.
     Local,
-    /// The target cannot be reached, or temporarily refuses logins. A request that was already sent may still be
-    /// executing.
+    /// The target cannot be reached, or temporarily refuses logins. A request that was already sent may still
+    /// be executing.
     Unreachable,
     /// The target refused the login, or failed mutual CHAP. Trying again will not help.
     LoginRefused,
@@ -41,7 +41,8 @@ pub enum ErrorKind {
     Busy,
     /// The claim has been lost. Stop the service.
     ClaimLost,
-    /// The target may have lost unflushed writes. Repeat every write since the last successful flush, then flush.
+    /// The target may have lost unflushed writes. Repeat every write since the last successful flush, then
+    /// flush.
     WritesLost,
     /// A compare-and-write found other data than expected.
     Miscompare,
@@ -74,7 +75,7 @@ impl Error {
         self.kind
     }
 
-    /// Who prevented a claim, for [`Options::take_over`](super::Options::take_over).
+    /// The owner that prevented a claim, for [`Options::take_over`](super::Options::take_over).
     ///
     /// `None` for other errors, and if the LUN changed hands during the attempt and the new owner is unknown.
     #[must_use]
@@ -86,13 +87,14 @@ impl Error {
         }
     }
 
-    /// Whether a failed request may have been executed, wholly or in part. Otherwise it changed nothing and never will.
+    /// Whether a failed request may have been executed, wholly or in part. Otherwise it changed nothing and
+    /// never will.
     #[must_use]
     pub fn is_outcome_unknown(&self) -> bool {
         self.inner.downcast_ref::<IoError>().is_some_and(|error| error.outcome == Outcome::Unknown)
     }
 
-    /// The underlying error, for downcasting. That of a request is an [`IoError`], which has the sense data.
+    /// The underlying error, for downcasting. For a request it is an [`IoError`], which has the sense data.
     #[must_use]
     pub fn get_ref(&self) -> &(dyn std::error::Error + Send + Sync + 'static) {
         &*self.inner

@@ -35,20 +35,21 @@ pub(crate) const PATH_TIMEOUT: u64 = 60;
 const SLOT_WAIT: Duration = Duration::from_secs(5);
 const SLOT_PAUSE: Duration = Duration::from_millis(10);
 
-/// The default path timeout of a claim. An owner cannot tell a restarting target from a broken path, behind which a standby has replaced it,
-/// so with heartbeats it waits just long enough for a restart.
+/// The default path timeout of a claim. An owner cannot distinguish a restarting target from a broken path,
+/// behind which a standby may have replaced it. With heartbeats it therefore waits just long enough for a
+/// restart.
 pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
     Duration::from_secs(if heartbeat { 10 } else { PATH_TIMEOUT })
 }
 
-/// Who logs in, with which credentials and session parameters.
+/// The initiator's identity, credentials and session parameters.
 #[derive(Clone, Debug)]
 pub(crate) struct Login {
     pub(crate) initiator_name: Option<IscsiName>,
     pub(crate) state_dir: Option<PathBuf>,
     /// The path slot of the first session. Further sessions take the slots after it.
     pub(crate) slot: Option<u16>,
-    /// Ports that are passed over when a free slot is chosen.
+    /// ISIDs to skip when choosing a free slot.
     pub(crate) skipped: Vec<Isid>,
     pub(crate) chap_user: Option<String>,
     pub(crate) chap_secret: Option<Secret>,
@@ -65,7 +66,7 @@ pub(crate) struct Login {
     pub(crate) warn: fn(&str),
 }
 
-/// Who claims a LUN.
+/// The cluster and node that claim a LUN.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claimant {
     pub(crate) cluster: NonZeroU16,
@@ -155,7 +156,8 @@ impl Login {
         Ok(LunConfig { slot: Some(slot), limits: self.limits(path_timeout), ..config })
     }
 
-    /// A LUN to be claimed, and the node's number. An owner must notice quickly that the target is unreachable.
+    /// A LUN to be claimed, and the node's number. An owner must notice quickly that the target is
+    /// unreachable.
     pub(crate) async fn claimed_lun(
         &self,
         url: &Url,
@@ -196,7 +198,7 @@ impl Login {
         Ok(PathConfig { engine, slot: Some(slot), portal, target, lun })
     }
 
-    /// A request has time for one path failure and one command.
+    /// Timeouts that give a request time for one path failure and one command.
     pub(crate) fn limits(&self, path_timeout: Duration) -> Limits {
         Limits { path: path_timeout, request: path_timeout.saturating_add(self.timeout), ..Limits::default() }
     }
@@ -290,7 +292,8 @@ fn claim_purpose(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: 
     format!("{initiator} {cluster} {} {target} {:016x}", node.number(), url.lun.0).into_bytes()
 }
 
-/// Takes a path slot, and waits if its holder has no claim: a dropped claim keeps it until it has logged out.
+/// Takes a path slot. If its holder has no claim, waits for it, since a dropped claim keeps its slot until it
+/// has logged out.
 async fn wait_for_slot(state: &StateFolder, slot: u16) -> Result<Slot, StateError> {
     let deadline = Instant::now() + SLOT_WAIT;
     while state.is_slot_idle(slot) && Instant::now() < deadline {

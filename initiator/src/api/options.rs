@@ -29,14 +29,15 @@ pub enum Mode {
     Exclusive,
     /// They can read. A former owner can therefore read its successor's data.
     OpenReads,
-    /// Nodes of the same cluster can claim the LUN too. They must coordinate their writes, and [fence](Claim::fence) failed nodes.
+    /// Nodes of the same cluster can claim the LUN too. They must coordinate their writes, and
+    /// [fence](Claim::fence) failed nodes.
     Shared,
 }
 
 /// Opens a LUN as a [`Disk`], a [`Claim`] or a [`Standby`].
 ///
-/// The defaults are those of the `lunkeep-initiator` program, so its commands and your program can share a LUN. An invalid setting is reported
-/// when the LUN is opened.
+/// The defaults are those of the `lunkeep-initiator` program, so its commands and your program can share a
+/// LUN. An invalid setting is reported when the LUN is opened.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), lunkeep_initiator::Error> {
@@ -65,8 +66,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// The default options for `iscsi://[user[%password]@]host[:port]/target/lun`. libiscsi's arguments, such as `?header_digest=crc32c`,
-    /// override the other options.
+    /// The default options for `iscsi://[user[%password]@]host[:port]/target/lun`. libiscsi's arguments, such
+    /// as `?header_digest=crc32c`, override the other options.
     pub fn new(url: &str) -> Self {
         let options = Self {
             error: None,
@@ -85,20 +86,24 @@ impl Options {
 
     /// Adds the URL of another path to the same LUN, in any portal group.
     ///
-    /// A [`Disk`] uses all paths at once. A [`Claim`] uses one at a time, and its URLs may differ only in the portal.
+    /// A [`Disk`] uses all paths at once. A [`Claim`] uses one at a time, and its URLs may differ only in the
+    /// portal.
     pub fn path(self, url: &str) -> Self {
         let url = url::parse(url).map_err(|error| format!("invalid URL: {error}"));
         self.set(url, |options, url| options.urls.push(url))
     }
 
-    /// Adds a fallback portal, `host[:port]`. Unless the LUN is claimed, it must be in the same portal group as the URL's.
+    /// Adds a fallback portal, `host[:port]`. Unless the LUN is claimed, it must be in the same portal group
+    /// as the URL's.
     pub fn portal(self, portal: &str) -> Self {
         self.set(url::portal(portal), |options, portal| options.portals.push(portal))
     }
 
-    /// The directory that stores this node's initiator name and ISIDs. It is created if missing, and must never be copied to another machine.
+    /// The directory that stores this node's initiator name and ISIDs. It is created if missing, and must
+    /// never be copied to another machine.
     ///
-    /// The default is `$LUNKEEP_INITIATOR_STATE`, `$XDG_STATE_HOME/lunkeep/initiator` or `~/.local/state/lunkeep/initiator`.
+    /// The default is `$LUNKEEP_INITIATOR_STATE`, `$XDG_STATE_HOME/lunkeep/initiator` or
+    /// `~/.local/state/lunkeep/initiator`.
     pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.login.state_dir = Some(path.into());
         self
@@ -110,8 +115,8 @@ impl Options {
         self.set(name, |options, name| options.login.initiator_name = Some(name))
     }
 
-    /// The path slot, 0 to 255, which determines the ISID. Further paths use the following slots. By default a
-    /// [`Disk`] takes the first free one, and a claim gets an ISID that nothing else uses.
+    /// The path slot, 0 to 255, which determines the ISID. Further paths use the following slots. By default
+    /// a [`Disk`] takes the first free one, and a claim gets an ISID that nothing else uses.
     pub fn slot(mut self, slot: u16) -> Self {
         self.login.slot = Some(slot);
         self
@@ -165,15 +170,16 @@ impl Options {
         self.set(bounded("timeout", timeout), |options, timeout| options.login.timeout = timeout)
     }
 
-    /// How long requests wait for an unreachable target. A claim is lost after this time. The default is 60 seconds, or 10 for a claim
-    /// that sends heartbeats.
+    /// How long requests wait for an unreachable target. A claim is lost after this time. The default is 60
+    /// seconds, or 10 for a claim that sends heartbeats.
     pub fn path_timeout(self, timeout: Duration) -> Self {
         self.set(bounded("path_timeout", timeout), |options, timeout| options.path_timeout = Some(timeout))
     }
 
     /// This node's number, 0 to 4095, which must be unique in the cluster.
     ///
-    /// The default is a hash of the initiator name, so two nodes get the same number once in 4096 times. Set it in production.
+    /// The default is a hash of the initiator name, so two nodes get the same number once in 4096 times. Set
+    /// it in production.
     pub fn node(self, number: u16) -> Self {
         let node =
             NodeId::new(number).ok_or_else(|| format!("node number {number} is above {}", NodeId::MAX));
@@ -192,7 +198,8 @@ impl Options {
         self
     }
 
-    /// Whether a claim exposes the whole LUN or keeps its metadata in the last MiB. By default this is detected.
+    /// Whether a claim exposes the whole LUN or keeps its metadata in the last MiB. By default this is
+    /// detected.
     pub fn layout(mut self, layout: DiskLayout) -> Self {
         self.claim.layout = layout;
         self
@@ -202,21 +209,22 @@ impl Options {
     /// cache. 64 MiB by default. With zero such a loss fails a flush with
     /// [`WritesLost`](super::ErrorKind::WritesLost).
     ///
-    /// The claim holds on to the buffers that were passed to [`Disk::write`], and flushes by itself when half of
-    /// the limit is used.
+    /// The claim holds on to the buffers that were passed to [`Disk::write`], and flushes by itself when half
+    /// of the limit is used.
     pub fn replay_buffer(mut self, bytes: u64) -> Self {
         self.claim.replay_buffer = bytes;
         self
     }
 
-    /// Makes [`acquire`](Self::acquire) and [`take_over`](Self::take_over) send heartbeats, so that a [`Standby`] can replace this node. Off by
-    /// default; a claim won by a standby always sends them.
+    /// Makes [`acquire`](Self::acquire) and [`take_over`](Self::take_over) send heartbeats, so that a
+    /// [`Standby`] can replace this node. Off by default; a claim won by a standby always sends them.
     pub fn heartbeat(mut self, enabled: bool) -> Self {
         self.claim.heartbeat = enabled;
         self
     }
 
-    /// How long a [`Standby`] waits for the owner's next heartbeat. The default is 2 seconds, and the minimum 250 ms.
+    /// How long a [`Standby`] waits for the owner's next heartbeat. The default is 2 seconds, and the minimum
+    /// 250 ms.
     pub fn standby_timeout(self, timeout: Duration) -> Self {
         let min = Claimed::STANDBY_TIMEOUT_MIN;
         let timeout = match bounded("standby_timeout", timeout) {
@@ -226,9 +234,9 @@ impl Options {
         self.set(timeout, |options, timeout| options.standby_timeout = timeout)
     }
 
-    /// How long [`standby`](Self::standby), [`acquire`](Self::acquire) and [`take_over`](Self::take_over) retry
-    /// their first login while the target is unreachable or temporarily refuses it. `Duration::MAX` waits
-    /// indefinitely. The default is zero: each portal is tried once.
+    /// How long [`standby`](Self::standby), [`acquire`](Self::acquire) and [`take_over`](Self::take_over)
+    /// retry their first login while the target is unreachable or temporarily refuses it. `Duration::MAX`
+    /// waits indefinitely. The default is zero: each portal is tried once.
     pub fn wait_for_target(mut self, limit: Duration) -> Self {
         self.claim.wait_for_target = limit;
         self
@@ -249,12 +257,14 @@ impl Options {
 
     /// Claims the LUN if it is free or parked, or fails with [`ErrorKind::Busy`].
     ///
-    /// If the target becomes unreachable or the future is dropped, the LUN may stay reserved for this node, whose next claim continues from there.
+    /// If the target becomes unreachable or the future is dropped, the LUN may stay reserved for this node,
+    /// whose next claim continues from there.
     pub async fn acquire(&self) -> Result<Claim, Error> {
         self.claim_from(None).await
     }
 
-    /// Fences `owner`, dead or alive, and claims the LUN. Fails with [`ErrorKind::Busy`] if another claim has replaced that one.
+    /// Fences `owner`, dead or alive, and claims the LUN. Fails with [`ErrorKind::Busy`] if another claim has
+    /// replaced that one.
     pub async fn take_over(&self, owner: Owner) -> Result<Claim, Error> {
         self.claim_from(Some(owner)).await
     }
@@ -265,7 +275,8 @@ impl Options {
         Ok(Standby { claimed, timeout: self.standby_timeout, path_timeout })
     }
 
-    /// One attempt, with the time limit of a request: `Claimed` itself waits for an unreachable target indefinitely.
+    /// One attempt, with the time limit of a request: `Claimed` itself waits for an unreachable target
+    /// indefinitely.
     async fn claim_from(&self, owner: Option<Owner>) -> Result<Claim, Error> {
         let (claimed, path_timeout) = self.open_claimed(self.claim.heartbeat).await?;
         let attempt = async {

@@ -1,7 +1,8 @@
 //! Opens a LUN without a claim, for the library and the command line alike.
 //!
-//! A claim that was given a path slot, as all were up to release 0.1.1, leaves its registration on that slot's
-//! port. A session that took the slot by default would inherit the reservation, so it moves to another slot.
+//! A claim that was given a path slot, as all were up to release 0.1.1, leaves its registration on that
+//! slot's port. A session that took the slot by default would inherit the reservation, so it moves to another
+//! slot.
 
 use std::time::Duration;
 
@@ -67,8 +68,8 @@ impl Login {
         }
     }
 
-    /// Excludes those of `ports` that have a claim's registration from later choices, and returns whether there
-    /// are any. A requested slot is always used.
+    /// Excludes the `ports` that have a claim's registration from later slot choices, and returns whether
+    /// there were any. A requested slot is always used.
     async fn skip_claimed(&mut self, lun: &Lun, ports: &[InitiatorPort]) -> bool {
         if self.slot.is_some() {
             return false;

@@ -7,9 +7,10 @@ use crate::cluster::claim::driver::Claimed;
 
 /// A node that is logged in to a LUN and ready to take it over.
 ///
-/// Failures are detected through the LUN alone: the owner sends heartbeats to the target, and standbys watch them. Heartbeats run on the
-/// owner's tokio runtime, so they stop when its process dies, freezes or loses the target, but not when a single task hangs. A wrong verdict
-/// cannot damage data, because the old owner is fenced before the new one starts.
+/// Failures are detected through the LUN alone: the owner sends heartbeats to the target, and standbys watch
+/// them. Heartbeats run on the owner's tokio runtime, so they stop when its process dies, freezes or loses
+/// the target, but not when a single task hangs. A wrong verdict cannot damage data, because the old owner is
+/// fenced before the new one starts.
 #[derive(Debug)]
 pub struct Standby {
     pub(super) claimed: Claimed,
@@ -25,10 +26,12 @@ impl Standby {
 
     /// Waits indefinitely until this node owns the LUN. The claim sends heartbeats in its turn.
     ///
-    /// A free or parked LUN is claimed at once. An owner is fenced when its heartbeats have stopped for [`Options::standby_timeout`]. An owner
-    /// that does not send heartbeats, or belongs to another cluster, is never fenced.
+    /// A free or parked LUN is claimed at once. An owner is fenced when its heartbeats have stopped for
+    /// [`Options::standby_timeout`]. An owner that does not send heartbeats, or belongs to another cluster,
+    /// is never fenced.
     ///
-    /// Dropping the future logs out. If that interrupts a takeover, the LUN stays reserved until the next standby takes it.
+    /// Dropping the future logs out. If that interrupts a takeover, the LUN stays reserved until the next
+    /// standby takes it.
     pub async fn wait(self) -> Result<Claim, Error> {
         let attempt = async { Ok(self.claimed.stand_by(self.timeout).await?) };
         Claim::establish(&self.claimed, self.path_timeout, attempt).await

@@ -1,4 +1,4 @@
-//! Reports lost writes to every handle of a disk that made them, not only to the first that flushes.
+//! Reports a loss to every handle of a disk that had unflushed writes, not only to the first that flushes.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -7,7 +7,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::block::flush_queue::FlushQueue;
 use crate::block::{Answer, Cause, IoError, Outcome};
 
-/// The state of all handles of one disk, by their numbers.
+/// The state of all handles of one disk, by handle number.
 #[derive(Default)]
 struct Table {
     handles: u64,
@@ -42,14 +42,15 @@ impl Writer {
         Arc::new(Self { number, parent, table: self.table.clone(), flushes: self.flushes.clone() })
     }
 
-    /// Runs a change that is not durable.
+    /// Runs a non-durable write, and records it as unflushed.
     pub(super) fn write(self: &Arc<Self>, submit: impl FnOnce() -> Answer) -> Answer {
         let (writer, losses) = (self.clone(), lock(&self.table).losses);
         let answer = submit();
         Box::pin(async move {
             let done = answer.await?;
             let mut table = lock(&writer.table);
-            // It may have completed before that loss, while this future was not polled.
+            // A loss was reported since the submission. The write may have completed before it, while this
+            // future was not polled.
             if table.losses != losses {
                 table.lost.insert(writer.number);
             }
@@ -60,7 +61,7 @@ impl Writer {
         })
     }
 
-    /// Runs a flush.
+    /// Runs a flush, which also fails if this handle has an unreported loss.
     pub(super) fn flush(self: &Arc<Self>, submit: impl FnOnce() -> Answer + Send + 'static) -> Answer {
         let (writer, table) = (self.clone(), self.table.clone());
         let flush = self.flushes.flush(move || {

@@ -157,7 +157,8 @@ impl FailStop {
             // Even without writes: under a shared claim, data that was read can be lost too.
             if let Err(IoError { cause, .. }) = self.flush().await
                 && state.is_dirty()
-                // A device reports a loss without sending the flush, so a refusal by the target rules one out.
+                // A device reports a loss without sending the flush, so a refusal by the target rules one
+                // out.
                 && !matches!(cause, Cause::ReservationConflict | Cause::ReadOnly | Cause::NotSupported)
             {
                 return Err(IoError { request, outcome: Outcome::Unknown, cause });

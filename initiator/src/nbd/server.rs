@@ -59,8 +59,8 @@ impl Server {
         self.end.clone()
     }
 
-    /// Cancelled when a device has lost acknowledged writes. All requests to all exports fail from then on, so
-    /// that their users recover as from a power failure. Stop them, and start a new server.
+    /// Cancelled when a device has lost acknowledged writes. All requests to all exports fail from then on,
+    /// so that their users recover as from a power failure. Stop them, and start a new server.
     #[must_use]
     pub fn writes_lost(&self) -> CancellationToken {
         self.writes_lost.child_token()

@@ -1,7 +1,8 @@
 //! A view of a device on which TRIM always leaves zeroes.
 //!
-//! The loop driver writes zeroes by punching a hole (`do_req_filebacked` in Linux), and nbdfuse sends a hole as NBD_CMD_TRIM. UNMAP is only a
-//! hint, so a file system on the loop device would find old data in blocks that it has zeroed.
+//! The loop driver writes zeroes by punching a hole (`do_req_filebacked` in Linux), and nbdfuse sends a hole
+//! as NBD_CMD_TRIM. UNMAP is only a hint, so a file system on the loop device would find old data in blocks
+//! that it has zeroed.
 
 use std::sync::Arc;
 

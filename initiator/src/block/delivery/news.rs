@@ -54,8 +54,8 @@ impl Delivery {
         self.ask(Occasion::Attention(asc), now);
     }
 
-    /// Takes the cache identifier that a probe found, before the rest of its result; `None` if the probe failed. A restart that left the
-    /// identifier unchanged has lost nothing.
+    /// Takes the cache identifier that a probe found, before the rest of its result; `None` if the probe
+    /// failed. A restart that left the identifier unchanged has lost nothing.
     pub(crate) fn handle_cache_id(&mut self, id: Option<NonZeroU128>) {
         let before = self.cache.id;
         if let Some(asc) = self.cache.restart.take() {

@@ -166,8 +166,9 @@ impl Probe {
         }
     }
 
-    /// A probe that ends with `assumed` if READ CAPACITY gets RESERVATION CONFLICT. LIO refuses it to all but the holder of an Exclusive
-    /// Access reservation, and a claim needs a session to become the holder or to learn that it is not.
+    /// A probe that ends with `assumed` if READ CAPACITY gets RESERVATION CONFLICT. LIO refuses it to all but
+    /// the holder of an Exclusive Access reservation, and a claim needs a session to become the holder or to
+    /// learn that it is not.
     pub(crate) fn assuming(assumed: Option<Shape>) -> Self {
         Self { assumed, ..Self::new() }
     }

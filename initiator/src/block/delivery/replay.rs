@@ -184,7 +184,8 @@ impl Delivery {
         true
     }
 
-    /// Turns replay off until the next claim. An unfinished replay becomes a loss that the next flush reports.
+    /// Turns replay off until the next claim. An unfinished replay becomes a loss that the next flush
+    /// reports.
     pub(super) fn stop_replay(&mut self) {
         self.replay.buffer = ReplayBuffer::default();
         self.replay.limit = 0;

@@ -16,7 +16,8 @@ pub struct LunConfig {
     pub engine: Config,
     /// The path slot of that identity. It stays locked while the LUN is open.
     pub slot: Option<Slot>,
-    /// Portals of the target, at least one. A claim uses all of them; a plain LUN only those of its first session's portal group.
+    /// Portals of the target, at least one. A claim uses all of them; a plain LUN only those of its first
+    /// session's portal group.
     pub portals: Vec<TargetAddress>,
     /// The target.
     pub target: IscsiName,

@@ -1,10 +1,10 @@
 //! A LUN whose session may move between target portal groups, for claims.
 //!
-//! A login at another group is another I_T nexus, and does not end the commands of the previous session. The LUN's policy must therefore
-//! hold all requests until the previous nexus is fenced.
+//! A login at another group is another I_T nexus, and does not end the commands of the previous session. The
+//! LUN's policy must therefore hold all requests until the previous nexus is fenced.
 //!
-//! The session moves when it is lost, when its port reports the standby or unavailable state, and when a reachable port is
-//! active/optimized while its own is not (SPC-4 §5.15).
+//! The session moves when it is lost, when its port reports the standby or unavailable state, and when a
+//! reachable port is active/optimized while its own is not (SPC-4 §5.15).
 
 use std::io;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// The longest pause between attempts at the first login.
 const OPEN_RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// The relative target port of the latest session. Zero, which SPC-4 §7.8.6.7 reserves, means that the target reports none.
+/// The relative target port of the latest session. Zero, which SPC-4 §7.8.6.7 reserves, means that the target
+/// reports none.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ActivePort(Arc<AtomicU16>);
 
@@ -110,7 +111,8 @@ impl Roaming {
         pending.await.unwrap_or(Err(closed()))
     }
 
-    /// Keeps the session on an active/optimized port where possible. Runs until it is dropped or the LUN is closed.
+    /// Keeps the session on an active/optimized port where possible. Runs until it is dropped or the LUN is
+    /// closed.
     pub(crate) async fn prefer_optimized(self) {
         let (engine, _, portals) = &*self.config;
         let mut isid = [0x80; 6];
@@ -161,7 +163,8 @@ impl Roaming {
         let any = groups.iter().any(|group| group.state == AccessState::Optimized);
         let (true, Ok(own)) = (any, self.lun.run(&page).await) else { return false };
         for (index, portal) in portals.iter().enumerate() {
-            // INQUIRY alone: any other command could consume a unit attention on targets that keep them per initiator name.
+            // INQUIRY alone: any other command could consume a unit attention on targets that keep them per
+            // initiator name.
             let asked = async {
                 let session = scout.login(portal, target).await?;
                 let found = session.lun(self.lun.0.shared.lun).run(&page).await;

@@ -116,8 +116,8 @@ impl Redirected {
     /// See [`Owner::path_is_back`].
     pub fn path_is_back(&self) {
         if matches!(self.way(), Way::Through(_)) {
-            // The helper has replayed what an earlier restart lost. Once that is flushed, the restart does not
-            // count as a loss on return.
+            // The helper has replayed what an earlier restart lost. Once that is flushed, the restart does
+            // not count as a loss on return.
             drop(self.submit(Io::Flush));
         }
         self.shared.with(|owner, _| owner.path_is_back());

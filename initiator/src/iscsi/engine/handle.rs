@@ -42,7 +42,8 @@ pub struct SessionInfo {
     pub connection: ConnectionParameters,
 }
 
-/// A session in the full feature phase. It logs out when the last handle is dropped; [`Session::logout`] waits for that.
+/// A session in the full feature phase. It logs out when the last handle is dropped; [`Session::logout`]
+/// waits for that.
 #[derive(Clone, Debug)]
 pub struct Session {
     asks: mpsc::Sender<Ask>,

@@ -1,4 +1,5 @@
-//! Repeats a command that the device did not process because of a unit attention, a deferred error or a busy state.
+//! Repeats a command that the device did not process because of a unit attention, a deferred error or a busy
+//! state.
 //!
 //! Sessions return all of these to their callers, since a claim must see them.
 

@@ -1,4 +1,5 @@
-//! URLs without arguments, as in a node's configuration. [`lunkeep_common::text::url`] has the parser and the full form.
+//! URLs without arguments, as in a node's configuration. [`lunkeep_common::text::url`] has the parser and the
+//! full form.
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun;
@@ -22,7 +23,8 @@ pub struct Url {
 }
 
 impl Url {
-    /// Whether `other` is another LUN of the same target, through the same portal and with the same credentials.
+    /// Whether `other` is another LUN of the same target, through the same portal and with the same
+    /// credentials.
     #[must_use]
     pub fn differs_in_lun(&self, other: &Self) -> bool {
         self.lun != other.lun && Self { lun: self.lun, ..other.clone() } == *self

@@ -1,8 +1,9 @@
 //! Keeps PERSISTENT RESERVE commands from waiting behind I/O.
 //!
-//! They carry heartbeats and fences, which matter most when the storage is slow and the command window is full. They therefore go to
-//! the front of the queue, and a session that has used one keeps the last slot of its window for them. Immediate delivery (RFC 7143
-//! §4.2.2.1) is no alternative: LIO checks the CmdSN of an immediate SCSI command like that of any other.
+//! They carry heartbeats and fences, which matter most when the storage is slow and the command window is
+//! full. They therefore go to the front of the queue, and a session that has used one keeps the last slot of
+//! its window for them. Immediate delivery (RFC 7143 §4.2.2.1) is no alternative: LIO checks the CmdSN of an
+//! immediate SCSI command like that of any other.
 
 use lunkeep_common::pdu::InitiatorTaskTag;
 use lunkeep_common::pdu::scsi_command::TaskAttribute;

@@ -11,7 +11,8 @@ use super::{FullFeature, Phase};
 use crate::iscsi::commands::Transfer;
 
 impl FullFeature {
-    /// The next PDU to send on a connection, with its sequence numbers; `None` when there is nothing to send now.
+    /// The next PDU to send on a connection, with its sequence numbers; `None` when there is nothing to send
+    /// now.
     pub fn poll_pdu(&mut self, cid: Cid) -> Option<InitiatorPdu> {
         let link = self.link_mut(cid)?;
         if let Some(mut pdu) = link.urgent.pop_front() {

@@ -1,6 +1,7 @@
 //! A loop device on a file of nbdfuse, for kernels without NBD.
 //!
-//! The loop driver turns a flush into `fsync` (`lo_req_flush` in Linux), FUA into a write and a flush, and nbdfuse `fsync` into NBD_CMD_FLUSH.
+//! The loop driver turns a flush into `fsync` (`lo_req_flush` in Linux), FUA into a write and a flush, and
+//! nbdfuse `fsync` into NBD_CMD_FLUSH.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, Read as _};
@@ -79,7 +80,8 @@ pub(super) async fn attach(link: &Link, server: &Path, geometry: Geometry) -> io
             return Err(io::Error::other("nbdfuse did not mount its file in time"));
         }
     }
-    // Without direct I/O the file would have a page cache of its own, which O_DIRECT on the device does not bypass.
+    // Without direct I/O the file would have a page cache of its own, which O_DIRECT on the device does not
+    // bypass.
     let mut losetup = program("losetup");
     losetup.args(["--find", "--show", "--direct-io=on", "--sector-size", &geometry.block_len.to_string()]);
     if geometry.flags & crate::nbd::wire::transmission::READ_ONLY != 0 {

@@ -1,7 +1,8 @@
 //! The kernel's NBD client, configured through netlink (`linux/nbd-netlink.h`).
 //!
-//! The kernel gets a socket to this process, not to the server. A sender that is blocked on a frozen server holds the lock that a disconnect
-//! needs (`tx_lock` in `nbd.c`), and only closing the other end of its socket releases it.
+//! The kernel gets a socket to this process, not to the server. A sender that is blocked on a frozen server
+//! holds the lock that a disconnect needs (`tx_lock` in `nbd.c`), and only closing the other end of its
+//! socket releases it.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -40,7 +41,8 @@ pub(super) fn family() -> Option<Family> {
     })
 }
 
-/// Connects a free device. Its I/O makes progress while the returned future is polled, and new requests fail once that is dropped.
+/// Connects a free device. Its I/O makes progress while the returned future is polled, and new requests fail
+/// once that is dropped.
 pub(super) fn attach(
     family: &Family,
     id: &str,
@@ -70,10 +72,12 @@ pub(super) fn attach(
     Ok((Path::new("/dev").join(format!("nbd{index}")), relay))
 }
 
-/// Disconnects the device if it is still connected for `id`, which fails the requests in flight. It is not opened, because that can wait for them.
+/// Disconnects the device if it is still connected for `id`, which fails the requests in flight. It is not
+/// opened, because that can wait for them.
 pub(super) fn detach(index: u32, id: &str) -> io::Result<()> {
     let (family, index) = (Family::find("nbd")?, attribute(ATTR_INDEX, &index.to_ne_bytes()));
-    // This changes nothing. It rejects a device that is disconnected already, and so may be freed and reused at any moment.
+    // This changes nothing. It rejects a device that is disconnected already, and so may be freed and reused
+    // at any moment.
     match family.call(CMD_RECONFIGURE, &[index.clone(), string(ATTR_BACKEND_IDENTIFIER, id)].concat()) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
         checked => checked.and_then(|_| family.call(CMD_DISCONNECT, &index)).map(drop),

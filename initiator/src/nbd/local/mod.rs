@@ -5,12 +5,12 @@
 //! link ──> /dev/loopN ──> nbdfuse, a child      ──> server      otherwise
 //! ```
 //!
-//! [`run`] has a process of its own, apart from the server's. All I/O passes through its process group, so SIGKILL to that group, followed by
-//! [`abort`] or [`stop`], fails every pending and later request, even if the server is frozen. For the same reason that process never waits for
-//! the device.
+//! [`run`] has a process of its own, apart from the server's. All I/O passes through its process group, so
+//! SIGKILL to that group, followed by [`abort`] or [`stop`], fails every pending and later request, even if
+//! the server is frozen. For the same reason that process never waits for the device.
 //!
-//! The kernel device stays allocated until then, so a link that a killed process left never leads to another disk. Each [`run`]
-//! gets a new device with an empty page cache.
+//! The kernel device stays allocated until then, so a link that a killed process left never leads to another
+//! disk. Each [`run`] gets a new device with an empty page cache.
 
 mod fuse;
 mod kernel;
@@ -40,8 +40,8 @@ const SETUP_LIMIT: Duration = Duration::from_secs(15);
 const START_LIMIT: Duration = Duration::from_millis(300);
 const POLL_PAUSE: Duration = Duration::from_millis(3);
 
-/// Provides the export at `server` as the block device `path` until [`stop`] is called or `interrupted` completes. With `silence`, the device fails
-/// when the server has not responded for that many seconds.
+/// Provides the export at `server` as the block device `path` until [`stop`] is called or `interrupted`
+/// completes. With `silence`, the device fails when the server has not responded for that many seconds.
 pub(crate) async fn run(
     path: &Path,
     server: &Path,
@@ -49,7 +49,8 @@ pub(crate) async fn run(
     interrupted: impl Future<Output = ()>,
 ) -> io::Result<()> {
     check(path)?;
-    // Memory reclaim must not make this process and its children wait for the device. Needs CAP_SYS_RESOURCE and Linux 5.6.
+    // Memory reclaim must not make this process and its children wait for the device. Needs CAP_SYS_RESOURCE
+    // and Linux 5.6.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let link = Link::create(path)?;
     let mut control = link.lock().map_err(io::Error::other)?;
@@ -89,7 +90,8 @@ async fn provide(link: &Link, server: &Path, silence: Option<u64>, control: &Uni
     }
 }
 
-/// Sends each client the server's path, which means that the device is ready. Returns when a client sends a byte.
+/// Sends each client the server's path, which means that the device is ready. Returns when a client sends a
+/// byte.
 async fn answer(control: &UnixListener, server: &Path) -> io::Result<()> {
     let mut clients = JoinSet::new();
     loop {
@@ -120,7 +122,8 @@ enum Provider {
     Ready(BufReader<UnixStream>),
 }
 
-/// Waits for a device that is being set up. Connection errors that `is_early` accepts are retried for a moment.
+/// Waits for a device that is being set up. Connection errors that `is_early` accepts are retried for a
+/// moment.
 async fn provider(
     link: &Link,
     server: Option<&Path>,
@@ -153,8 +156,8 @@ pub(crate) async fn status(path: &Path, server: Option<&Path>) -> io::Result<()>
     }
 }
 
-/// Flushes and detaches the device, or removes what a killed process has left of it. A device of another server than `server` is left alone. The
-/// inner result is that of the flush.
+/// Flushes and detaches the device, or removes what a killed process has left of it. A device of another
+/// server than `server` is left alone. The inner result is that of the flush.
 pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::Result<()>> {
     let Some(link) = Link::open(path)? else { return Ok(Ok(())) };
     let mut flushed = Ok(());
@@ -162,7 +165,8 @@ pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::R
         Provider::Other => return Ok(flushed),
         Provider::Nobody => {}
         Provider::Ready(mut control) => {
-            // A file system that is still mounted has its own cache, which BLKFLSBUF writes back and fsync does not.
+            // A file system that is still mounted has its own cache, which BLKFLSBUF writes back and fsync
+            // does not.
             drop(program("blockdev").arg("--flushbufs").arg(path).output());
             flushed = File::open(path).and_then(|device| device.sync_all());
             // The process may have exited since.
@@ -173,8 +177,9 @@ pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::R
     release(&link).map(|()| flushed)
 }
 
-/// Fails the requests that were in flight when the device's process was killed, and keeps the link. Only kernel NBD needs this: without a timeout
-/// it waits for their replies until it is disconnected (`recv_work` and `nbd_xmit_timeout` in `nbd.c`).
+/// Fails the requests that were in flight when the device's process was killed, and keeps the link. Only
+/// kernel NBD needs this: without a timeout it waits for their replies until it is disconnected (`recv_work`
+/// and `nbd_xmit_timeout` in `nbd.c`).
 pub(crate) async fn abort(path: &Path) -> io::Result<()> {
     let Some(link) = Link::open(path)? else { return Ok(()) };
     let indices: Vec<u32> = devices(&link)?.iter().filter_map(|name| nbd_index(name)).collect();
@@ -195,7 +200,8 @@ async fn lock_after_exit(link: &Link) -> io::Result<Socket> {
     }
 }
 
-/// Removes the link and frees the devices that were made for it. A device that is still open, as by a mount, is freed when it is closed.
+/// Removes the link and frees the devices that were made for it. A device that is still open, as by a mount,
+/// is freed when it is closed.
 fn release(link: &Link) -> io::Result<()> {
     link.remove()?;
     for name in devices(link)? {

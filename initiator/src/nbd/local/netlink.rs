@@ -1,4 +1,5 @@
-//! Generic netlink requests with one reply (netlink(7), `linux/genetlink.h`). Integers are in the host's byte order.
+//! Generic netlink requests with one reply (netlink(7), `linux/genetlink.h`). Integers are in the host's byte
+//! order.
 
 use std::io;
 

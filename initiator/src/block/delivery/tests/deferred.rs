@@ -63,7 +63,8 @@ fn deferred_error_fails_next_flush() {
     assert_tells_once(&mut core, RequestId(3), now);
 }
 
-/// One write, then three rounds of a loss and a flush, with a successful flush before the last. Returns which flushes reported the loss.
+/// One write, then three rounds of a loss and a flush, with a successful flush before the last. Returns which
+/// flushes reported the loss.
 fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.without = without;

@@ -1,13 +1,17 @@
-//! Decides from samples of PRGENERATION that an owner's heartbeats have stopped. A state machine without I/O or a clock.
+//! Decides from samples of PRGENERATION that an owner's heartbeats have stopped. A state machine without I/O
+//! or a clock.
 //!
-//! Silence counts only while the target answers the standby promptly. A gap between two samples means that the target or the standby
-//! stalled, and says nothing about the owner. A wrong verdict costs the owner its claim, never data: the takeover fences it.
+//! Silence counts only while the target answers the standby promptly. A gap between two samples means that
+//! the target or the standby stalled, and says nothing about the owner. A wrong verdict costs the owner its
+//! claim, never data: the takeover fences it.
 
 use std::time::{Duration, Instant};
 
-/// A gap of this length may have cost the owner its session ([`Timing::tight`](crate::iscsi::session::Timing::tight)).
+/// A gap of this length may have cost the owner its session
+/// ([`Timing::tight`](crate::iscsi::session::Timing::tight)).
 const OUTAGE: Duration = Duration::from_millis(500);
-/// Extra time for the owner after an outage: up to 1 s until its next connection attempt, and 1 s for the login.
+/// Extra time for the owner after an outage: up to 1 s until its next connection attempt, and 1 s for the
+/// login.
 const RECONNECTION: Duration = Duration::from_secs(2);
 /// Generation changes needed to consider the owner connected. One is not enough, because a stalled target
 /// still has old heartbeats to process.

@@ -1,4 +1,5 @@
-//! Operator tasks on a LUN: listing its locks, migrating it to the whole-disk layout, and releasing it for ordinary use.
+//! Operator tasks on a LUN: listing its locks, migrating it to the whole-disk layout, and releasing it for
+//! ordinary use.
 
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::BasicList;
@@ -35,8 +36,9 @@ impl Claimed {
         lock::list(area, &data, &keys).map_err(|error| Failure::Command { reason: error.to_string() }.into())
     }
 
-    /// Claims a free or parked LUN as a whole disk, and returns the epoch. If the LUN had the last-MiB layout, its locks move to the target's
-    /// metadata area and that MiB becomes usable. Nodes of release 0.1.0 cannot claim the LUN afterwards.
+    /// Claims a free or parked LUN as a whole disk, and returns the epoch. If the LUN had the last-MiB
+    /// layout, its locks move to the target's metadata area and that MiB becomes usable. Nodes of release
+    /// 0.1.0 cannot claim the LUN afterwards.
     ///
     /// # Errors
     /// As for [`Claimed::acquire`]. The claim must be exclusive.
@@ -56,7 +58,8 @@ impl Claimed {
         Ok(epoch)
     }
 
-    /// Moves the locks, whose dead holders may still need recovery, and zeroes the old metadata. Other blocks are left alone.
+    /// Moves the locks, whose dead holders may still need recovery, and zeroes the old metadata. Other blocks
+    /// are left alone.
     async fn vacate_last_mib(&self) -> Result<(), IoError> {
         let geometry = self.geometry();
         let block_len = u64::from(geometry.block_len);
@@ -89,7 +92,8 @@ impl Claimed {
         self.submit(Io::Flush).await.map(drop)
     }
 
-    /// Empties lock blocks in the metadata area that have a wrong checksum. No node holds a lock while the LUN is claimed exclusively.
+    /// Empties lock blocks in the metadata area that have a wrong checksum. No node holds a lock while the
+    /// LUN is claimed exclusively.
     async fn reset_damaged_locks(&self) -> Result<(), IoError> {
         let locks = self.locks();
         if locks.blocks() == 0 {
@@ -104,8 +108,8 @@ impl Claimed {
         Ok(())
     }
 
-    /// Ends an exclusive claim and removes the reservation and all keys, so that any initiator can use the LUN. Fenced nodes are no longer
-    /// kept out. A Lunkeep target keeps the epoch.
+    /// Ends an exclusive claim and removes the reservation and all keys, so that any initiator can use the
+    /// LUN. Fenced nodes are no longer kept out. A Lunkeep target keeps the epoch.
     ///
     /// # Errors
     /// As for [`Claimed::park`]. [`Failure::LostRace`] if another node claimed the LUN in the meantime.

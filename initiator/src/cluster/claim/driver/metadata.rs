@@ -87,7 +87,8 @@ impl Metadata {
         Ok(self.support().await?.is_some_and(|now| now.content_id != before))
     }
 
-    /// The last MiB of the LUN as it is now. The size at login may be out of date, and would put the record into user data.
+    /// The last MiB of the LUN as it is now. The size at login may be out of date, and would put the record
+    /// into user data.
     async fn last_mib(&self) -> Result<Result<Layout, String>, Error> {
         let capacity = match self.lun.run(&ReadCapacity16).await {
             Err(Error::Command { error, .. }) if is_missing(&error) => self.lun.run(&ReadCapacity10).await?,

@@ -20,7 +20,8 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// The layout that a claim would get now. Changes nothing on the LUN, and guesses where the target does not answer.
+    /// The layout that a claim would get now. Changes nothing on the LUN, and guesses where the target does
+    /// not answer.
     pub(super) async fn expected(lun: &Lun, wanted: DiskLayout, cluster: NonZeroU16) -> Self {
         let metadata = Metadata::new(lun.clone());
         let site = look(lun).await.ok().and_then(|view| wanted.site(&view, cluster, None, false).ok());

@@ -54,14 +54,17 @@ impl Claimed {
     /// Waits until this node owns the LUN, and returns the epoch.
     ///
     /// A free or parked LUN is claimed at once. An owner of the same cluster that was opened with
-    /// [`ClaimOptions::heartbeat`](super::ClaimOptions::heartbeat) is fenced when it has been silent for `timeout`, or for 2 s longer if it may
-    /// be reconnecting to the target. A random delay of up to a quarter of `timeout`, at most 500 ms, keeps standbys
-    /// from contending. Any other holder is waited for. Set the option on the standby too, so that it can be replaced in turn.
+    /// [`ClaimOptions::heartbeat`](super::ClaimOptions::heartbeat) is fenced when it has been silent for
+    /// `timeout`, or for 2 s longer if it may be reconnecting to the target. A random delay of up to a
+    /// quarter of `timeout`, at most 500 ms, keeps standbys from contending. Any other holder is waited for.
+    /// Set the option on the standby too, so that it can be replaced in turn.
     ///
-    /// If the future is dropped, an attempt that has begun continues and may succeed; see [`Claimed::status`].
+    /// If the future is dropped, an attempt that has begun continues and may succeed; see
+    /// [`Claimed::status`].
     ///
     /// # Errors
-    /// As [`Claimed::acquire`], except that a LUN in use, a lost race and an unreachable target are not errors.
+    /// As [`Claimed::acquire`], except that a LUN in use, a lost race and an unreachable target are not
+    /// errors.
     pub async fn stand_by(&self, timeout: Duration) -> Result<u32, ClaimError> {
         self.stand_by_with(timeout, |_| {}).await
     }
@@ -123,7 +126,8 @@ impl Claimed {
         KeyFlags::of(key).heartbeat && ClaimKey::of(key).is_some_and(|claim| claim.cluster == self.cluster)
     }
 
-    /// Watches the heartbeats of `owner`. Returns false if it is not the owner any more, or if a poll fails: the target may have restarted.
+    /// Watches the heartbeats of `owner`. Returns false if it is not the owner any more, or if a poll fails:
+    /// the target may have restarted.
     async fn falls_silent(&self, owner: Key, limit: Duration) -> bool {
         use ReservationType::{ExclusiveAccess, WriteExclusive};
         let mut detector = FailureDetector::new(limit.saturating_add(random_delay(limit)));

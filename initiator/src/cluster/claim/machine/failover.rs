@@ -9,8 +9,9 @@
 //! | on this nexus alone, verified | done |
 //! | on no verified nexus | unregister here; the claim is lost |
 //!
-//! A registration made here is *unverified* until one read shows it together with a verified one. The node may have been fenced before
-//! the REGISTER arrived, and under type 7 the new registration would let it back in. `tests/model/src/failover.rs` is the model.
+//! A registration made here is *unverified* until one read shows it together with a verified one. The node
+//! may have been fenced before the REGISTER arrived, and under type 7 the new registration would let it back
+//! in. `tests/model/src/failover.rs` is the model.
 
 use lunkeep_common::scsi::persistent::Key;
 
@@ -40,15 +41,17 @@ impl Path {
         self.unverified.clear();
     }
 
-    /// Whether REGISTRATIONS PREEMPTED may report the node's own failover: the target keeps it for the nexus that was left.
+    /// Whether REGISTRATIONS PREEMPTED may report the node's own failover: the target keeps it for the nexus
+    /// that was left.
     pub(super) const fn may_be_self_preempted(&self, connected: bool) -> bool {
         self.moved || self.port.is_some() && !connected
     }
 }
 
 impl Machine {
-    /// Sets the relative target port (VPD page 83h) of the session: at first, and before each [`Machine::connected`]. If it changes, the
-    /// claim moves to the new nexus before permits are given again, which also ends the commands of the old one. Needs [`Machine::at`].
+    /// Sets the relative target port (VPD page 83h) of the session: at first, and before each
+    /// [`Machine::connected`]. If it changes, the claim moves to the new nexus before permits are given
+    /// again, which also ends the commands of the old one. Needs [`Machine::at`].
     ///
     /// The caller must send each command only through the port that was set when it was polled.
     pub fn set_target_port(&mut self, port: u16) {

@@ -1,7 +1,8 @@
 //! Chooses between a whole-disk claim and one that keeps its metadata in the LUN's last MiB.
 //!
-//! The keys that hold a LUN carry its layout ([`KeyFlags::whole_disk`]), so every node reaches the same result and the reservation
-//! orders each change. Without such keys the last MiB is used only on positive evidence, since a whole-disk claim is always harmless.
+//! The keys that hold a LUN carry its layout ([`KeyFlags::whole_disk`]), so every node reaches the same
+//! result and the reservation orders each change. Without such keys the last MiB is used only on positive
+//! evidence, since a whole-disk claim is always harmless.
 
 use std::num::NonZeroU16;
 
@@ -14,8 +15,8 @@ use crate::cluster::keys::{KeyFlags, KeyKind};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DiskLayout {
-    /// Keep the layout that the LUN has. A LUN without one is claimed whole, except on a target without a metadata area, where a last MiB
-    /// that is known to be free is used.
+    /// Keep the layout that the LUN has. A LUN without one is claimed whole, except on a target without a
+    /// metadata area, where a last MiB that is known to be free is used.
     #[default]
     Auto,
     /// Expose every byte. Converts a last-MiB LUN, unless other nodes are sharing it.
@@ -32,7 +33,8 @@ pub enum RecordSite {
         /// The previous claim may have used the last MiB, so the epoch of a record there counts too.
         check_last_mib: bool,
     },
-    /// In the last MiB, if [`LastMib::usable`] agrees. Otherwise the read ends with [`Answer::Occupied`](super::Answer::Occupied).
+    /// In the last MiB, if [`LastMib::usable`] agrees. Otherwise the read ends with
+    /// [`Answer::Occupied`](super::Answer::Occupied).
     LastMib(Basis),
 }
 
@@ -74,7 +76,8 @@ impl LastMib {
         if let Some(occupant) = &self.occupant {
             return Err(occupant.clone());
         }
-        // A leftover record proves nothing: a format that records no size, such as LUKS, may have been put over it.
+        // A leftover record proves nothing: a format that records no size, such as LUKS, may have been put
+        // over it.
         let known_free = self.content_fits && (self.has_metadata || !self.metadata_area);
         let usable = match basis {
             Basis::Requested | Basis::OwnKeys | Basis::Sharers => true,
@@ -84,7 +87,8 @@ impl LastMib {
         if usable { Ok(()) } else { Err("it is not known to be free".into()) }
     }
 
-    /// Whether other nodes may be using a last MiB that has since moved. A target with a metadata area refuses such a resize.
+    /// Whether other nodes may be using a last MiB that has since moved. A target with a metadata area
+    /// refuses such a resize.
     #[must_use]
     pub fn may_have_moved(&self, basis: Basis) -> bool {
         basis == Basis::Sharers && !self.has_metadata && !self.metadata_area

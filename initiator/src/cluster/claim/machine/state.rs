@@ -248,7 +248,8 @@ impl Machine {
         Self { peers, ..self }
     }
 
-    /// Sets the layout of later claims; the default is [`DiskLayout::LastMib`]. The caller must then honour [`Machine::record_site`].
+    /// Sets the layout of later claims; the default is [`DiskLayout::LastMib`]. The caller must then honour
+    /// [`Machine::record_site`].
     pub const fn set_layout(&mut self, layout: DiskLayout) {
         self.layout = Some(layout);
     }
@@ -260,7 +261,8 @@ impl Machine {
         self
     }
 
-    /// Where [`Command::ReadRecord`] and [`Command::WriteRecord`] go. Once the claim is granted, this is its layout.
+    /// Where [`Command::ReadRecord`] and [`Command::WriteRecord`] go. Once the claim is granted, this is its
+    /// layout.
     #[must_use]
     pub const fn record_site(&self) -> RecordSite {
         self.site
@@ -270,7 +272,8 @@ impl Machine {
         ClaimKey { cluster: self.config.cluster, node: self.config.node, kind, epoch }.key_with(self.flags)
     }
 
-    /// Ends a claim whose LUN now has other content. The key is parked so that any node can claim the LUN; [`Event::Lost`] follows.
+    /// Ends a claim whose LUN now has other content. The key is parked so that any node can claim the LUN;
+    /// [`Event::Lost`] follows.
     pub fn content_replaced(&mut self) {
         let (Phase::Owned | Phase::Verifying, Some(own)) = (self.phase, self.key) else { return };
         if self.phase == Phase::Owned {
@@ -328,8 +331,8 @@ impl Machine {
         self.begin(Some(departure.victim()), departure.is_direct())
     }
 
-    /// Makes the attempt that has just begun fail with [`Failure::LostRace`](super::Failure::LostRace), without
-    /// changing anything, if another node has already registered for the next epoch.
+    /// Makes the attempt that has just begun fail with [`Failure::LostRace`](super::Failure::LostRace),
+    /// without changing anything, if another node has already registered for the next epoch.
     pub(crate) const fn defer_to_contenders(&mut self) {
         self.attempt.defers = true;
     }
