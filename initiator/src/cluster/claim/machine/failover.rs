@@ -5,7 +5,7 @@
 //! | The claim's key is registered | Step |
 //! |---|---|
 //! | on a verified nexus, but not on this one | REGISTER the same key here |
-//! | on a verified nexus, on this one, and on others | PREEMPT AND ABORT the own key: this takes the reservation and fences the other nexuses |
+//! | on a verified nexus, this one and others | PREEMPT AND ABORT that key, to take over and fence them |
 //! | on this nexus alone, verified | done |
 //! | on no verified nexus | unregister here; the claim is lost |
 //!
