@@ -7,26 +7,26 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::{Answer, Cause, IoError, Outcome};
 use crate::iscsi::engine::Pending;
 
-/// Sends the message `ask` for the request named `request`. It is sent immediately if the queue has space, to
+/// Sends the message `message` for the request named `request`. It is sent immediately if the queue has space, to
 /// keep the order of the calls, and otherwise when the future is polled.
 pub(crate) fn submit<A, F>(
-    asks: &mpsc::Sender<A>,
+    queue: &mpsc::Sender<A>,
     request: &'static str,
-    ask: A,
+    message: A,
     pending: Pending<Result<Bytes, IoError>, F>,
 ) -> Answer
 where
     A: Send + 'static,
     F: FnOnce() + Unpin + Send + 'static,
 {
-    let late = match asks.try_send(ask) {
+    let late = match queue.try_send(message) {
         Ok(()) => None,
-        Err(TrySendError::Full(ask) | TrySendError::Closed(ask)) => Some((asks.clone(), ask)),
+        Err(TrySendError::Full(message) | TrySendError::Closed(message)) => Some((queue.clone(), message)),
     };
     Box::pin(async move {
         let closed = || Err(IoError { request, outcome: Outcome::NotDone, cause: Cause::Closed });
-        if let Some((asks, ask)) = late
-            && asks.send(ask).await.is_err()
+        if let Some((queue, message)) = late
+            && queue.send(message).await.is_err()
         {
             return closed();
         }

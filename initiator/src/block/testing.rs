@@ -33,7 +33,7 @@ struct State {
     log: Vec<String>,
     failures: VecDeque<(Outcome, Cause)>,
     flush_failure: Option<Cause>,
-    tells_extents: bool,
+    reports_extents: bool,
     /// Zeroed blocks that the next refresh adds.
     grown: usize,
 }
@@ -61,7 +61,7 @@ impl MemoryDevice {
             log: Vec::new(),
             failures: VecDeque::new(),
             flush_failure: None,
-            tells_extents: true,
+            reports_extents: true,
             grown: 0,
         };
         let gate = Semaphore::new(Semaphore::MAX_PERMITS);
@@ -78,7 +78,7 @@ impl MemoryDevice {
     }
 
     pub(crate) fn without_extents(self) -> Self {
-        self.state(|state| state.tells_extents = false);
+        self.state(|state| state.reports_extents = false);
         self
     }
 
@@ -208,7 +208,7 @@ impl BlockDevice for MemoryDevice {
 
     fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {
         self.state(|state| {
-            if !state.tells_extents {
+            if !state.reports_extents {
                 return None;
             }
             let block = u64::from(state.geometry.block_len);

@@ -61,7 +61,7 @@ fn number(text: &str) -> Result<Lun, String> {
 }
 
 /// A device wrapper that tracks whether there are unflushed writes.
-struct Noting {
+struct FlushTracker {
     device: Arc<dyn BlockDevice>,
     changes: Arc<Changes>,
 }
@@ -88,7 +88,7 @@ impl Drop for Change {
     }
 }
 
-impl BlockDevice for Noting {
+impl BlockDevice for FlushTracker {
     fn geometry(&self) -> Geometry {
         self.device.geometry()
     }
@@ -130,7 +130,7 @@ impl BlockDevice for Noting {
 struct Attached {
     lun: Lun,
     opened: Opened,
-    served: Arc<Noting>,
+    served: Arc<FlushTracker>,
     export: String,
     read_only: bool,
 }
@@ -138,7 +138,7 @@ struct Attached {
 impl Attached {
     fn new(arguments: &Arguments, lun: Lun, opened: Opened, export: String) -> Self {
         let read_only = arguments.read_only || opened.device.geometry().read_only;
-        let served = Noting { device: opened.device.clone(), changes: Arc::default() };
+        let served = FlushTracker { device: opened.device.clone(), changes: Arc::default() };
         Self { lun, opened, served: Arc::new(served), export, read_only }
     }
 
@@ -246,7 +246,7 @@ async fn disk_ended(events: &mut Receiver<Event>, device: &Arc<dyn BlockDevice>)
     let message = loop {
         match events.recv().await {
             Ok(Event::Dead { reason }) => break reason,
-            Ok(event) => tell(&event, device, "the LUN"),
+            Ok(event) => report(&event, device, "the LUN"),
             Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => break "the LUN is no longer available".into(),
         }
@@ -290,7 +290,7 @@ fn no_ublk() -> Failure {
 }
 
 /// Reports a LUN's event on standard error.
-fn tell(event: &Event, device: &Arc<dyn BlockDevice>, lun: &str) {
+fn report(event: &Event, device: &Arc<dyn BlockDevice>, lun: &str) {
     match event {
         Event::Flushed | Event::Absent => {}
         Event::Geometry => output::note(format_args!("{lun} has {} bytes now", device.geometry().size)),
@@ -310,7 +310,7 @@ async fn listen(number: String, device: Arc<dyn BlockDevice>) {
     loop {
         match events.recv().await {
             Ok(Event::PathLost { .. } | Event::PathUp { .. }) | Err(RecvError::Lagged(_)) => {}
-            Ok(event) => tell(&event, &device, &format!("LUN {number}")),
+            Ok(event) => report(&event, &device, &format!("LUN {number}")),
             Err(RecvError::Closed) => return,
         }
     }
@@ -382,23 +382,28 @@ mod tests {
     #[tokio::test]
     async fn flush_covers_only_earlier_writes() {
         let device = MemoryDevice::new(512, 8);
-        let noting = Noting { device: Arc::new(device.clone()), changes: Arc::default() };
+        let tracker = FlushTracker { device: Arc::new(device.clone()), changes: Arc::default() };
         let write = || {
-            noting.submit(Io::WriteZeroes { offset: 0, len: 512, may_unmap: false, force_unit_access: false })
+            tracker.submit(Io::WriteZeroes {
+                offset: 0,
+                len: 512,
+                may_unmap: false,
+                force_unit_access: false,
+            })
         };
-        let is_flushed = || noting.changes.are_flushed();
-        noting.submit(Io::Read { offset: 0, len: 512 }).await.unwrap();
+        let is_flushed = || tracker.changes.are_flushed();
+        tracker.submit(Io::Read { offset: 0, len: 512 }).await.unwrap();
         assert!(is_flushed());
         write().await.unwrap();
         assert!(!is_flushed());
-        let early = noting.submit(Io::Flush);
+        let early = tracker.submit(Io::Flush);
         write().await.unwrap();
         early.await.unwrap();
         assert!(!is_flushed());
         device.fail(Outcome::Unknown, Cause::CacheLost);
-        noting.submit(Io::Flush).await.unwrap_err();
+        tracker.submit(Io::Flush).await.unwrap_err();
         assert!(!is_flushed());
-        noting.submit(Io::Flush).await.unwrap();
+        tracker.submit(Io::Flush).await.unwrap();
         assert!(is_flushed());
         // A cancelled write may still have executed.
         drop(write());

@@ -17,19 +17,19 @@ use super::wire::{
     Command, IHAVEOPT, NBDMAGIC, REPLY_LEN, Request, command, handshake, option, read_simple_reply,
 };
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError, Outcome};
-use crate::iscsi::engine::let_go;
+use crate::iscsi::engine::close_and_drain;
 use crate::limits::{EVENTS_MAX, NBD_REQUESTS_MAX, NBD_TRANSFER_LEN_MAX};
 
 /// A block device served over an NBD connection. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Remote {
-    asks: mpsc::Sender<Ask>,
+    queue: mpsc::Sender<Submission>,
     geometry: Geometry,
     events: broadcast::Sender<Event>,
 }
 
 #[derive(Debug)]
-struct Ask {
+struct Submission {
     request: Request,
     data: Bytes,
     reply: oneshot::Sender<Result<Bytes, Cause>>,
@@ -73,26 +73,26 @@ impl Remote {
         if size < geometry.size {
             return Err(ConnectionError::Protocol("the server's device is smaller than expected"));
         }
-        let (asks, mut asked) = mpsc::channel(NBD_REQUESTS_MAX as usize);
+        let (queue, mut submissions) = mpsc::channel(NBD_REQUESTS_MAX as usize);
         let table: Table = Arc::new(Mutex::new(Some(HashMap::new())));
         let replies = tokio::spawn(read_replies(reader, table.clone()));
         tokio::spawn(async move {
             // When either direction ends, so does the other. Callers then see their reply channels close.
-            drop(write_requests(writer, &mut asked, &table).await);
+            drop(write_requests(writer, &mut submissions, &table).await);
             drop(replies.await);
-            let_go(&mut asked).await;
+            close_and_drain(&mut submissions).await;
         });
-        Ok(Self { asks, geometry: Geometry { size, ..geometry }, events: broadcast::channel(EVENTS_MAX).0 })
+        Ok(Self { queue, geometry: Geometry { size, ..geometry }, events: broadcast::channel(EVENTS_MAX).0 })
     }
 }
 
 async fn write_requests<S: AsyncWrite>(
     mut writer: WriteHalf<S>,
-    asked: &mut mpsc::Receiver<Ask>,
+    submissions: &mut mpsc::Receiver<Submission>,
     table: &Table,
 ) -> std::io::Result<()> {
     let mut cookie = 0;
-    while let Some(Ask { request, data, reply }) = asked.recv().await {
+    while let Some(Submission { request, data, reply }) = submissions.recv().await {
         cookie += 1;
         let request = Request { cookie, ..request };
         let read_len = if request.command == Command::Read { request.len as usize } else { 0 };
@@ -102,7 +102,7 @@ async fn write_requests<S: AsyncWrite>(
         }
         writer.write_all(&request.encode()).await?;
         writer.write_all(&data).await?;
-        if asked.is_empty() {
+        if submissions.is_empty() {
             writer.flush().await?;
         }
     }
@@ -191,7 +191,7 @@ impl BlockDevice for Remote {
     }
 
     fn submit(&self, io: Io) -> Answer {
-        let (request, asks) = (io.name(), self.asks.clone());
+        let (request, queue) = (io.name(), self.queue.clone());
         Box::pin(async move {
             let error = |outcome, cause| IoError { request, outcome, cause };
             let gone = || {
@@ -201,7 +201,7 @@ impl BlockDevice for Remote {
             let mut data = Bytes::new();
             for (request, written) in parts(io).map_err(|cause| error(Outcome::NotDone, cause))? {
                 let (reply, answer) = oneshot::channel();
-                asks.send(Ask { request, data: written, reply }).await.map_err(|_| gone())?;
+                queue.send(Submission { request, data: written, reply }).await.map_err(|_| gone())?;
                 data = answer.await.map_err(|_| gone())?.map_err(|cause| error(Outcome::Unknown, cause))?;
             }
             Ok(data)

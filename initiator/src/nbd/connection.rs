@@ -43,7 +43,7 @@ pub enum ConnectionError {
 
 /// Timeouts for a client.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Patience {
+pub(super) struct Timeouts {
     /// Time to finish the handshake.
     pub(super) handshake: Duration,
     /// Time to read the remaining replies when the connection ends.
@@ -79,34 +79,34 @@ pub(super) async fn serve_one_of<S>(
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let patience = Patience { handshake: NBD_HANDSHAKE_LIMIT, replies: NBD_REPLY_LIMIT };
-    serve_patiently(stream, exports, end, patience).await
+    let timeouts = Timeouts { handshake: NBD_HANDSHAKE_LIMIT, replies: NBD_REPLY_LIMIT };
+    serve_with_timeouts(stream, exports, end, timeouts).await
 }
 
 /// [`serve_one_of`] with custom timeouts.
-pub(super) async fn serve_patiently<S>(
+pub(super) async fn serve_with_timeouts<S>(
     stream: S,
     exports: &[Export],
     end: &CancellationToken,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<(), ConnectionError>
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reader, mut writer) = split(stream);
     let mut reader = BufReader::new(reader);
-    let shaken = tokio::select! {
-        shaken = timeout(patience.handshake, shake(&mut reader, &mut writer, exports)) => shaken,
+    let negotiated = tokio::select! {
+        negotiated = timeout(timeouts.handshake, negotiate(&mut reader, &mut writer, exports)) => negotiated,
         () = end.cancelled() => return Ok(()),
     };
-    match shaken.map_err(|_| ConnectionError::Slow)?? {
-        Some((export, agreed)) => transmit(reader, writer, export, agreed, end, patience.replies).await,
+    match negotiated.map_err(|_| ConnectionError::Slow)?? {
+        Some((export, agreed)) => transmit(reader, writer, export, agreed, end, timeouts.replies).await,
         None => Ok(()),
     }
 }
 
 /// Runs the handshake. Returns `None` if it ends cleanly without entering the transmission phase.
-async fn shake<'a, R, W>(
+async fn negotiate<'a, R, W>(
     reader: &mut R,
     writer: &mut W,
     exports: &'a [Export],
@@ -134,7 +134,7 @@ where
         } else {
             let mut data = vec![0; len as usize];
             reader.read_exact(&mut data).await?;
-            if let Some(export) = negotiation.tells_size_of(option, &data) {
+            if let Some(export) = negotiation.reports_size_of(option, &data) {
                 // On timeout, report the last known size.
                 drop(timeout(NBD_REFRESH_LIMIT, export.device.refresh()).await);
             }
@@ -178,7 +178,7 @@ async fn transmit<S>(
     export: &Export,
     agreed: Agreed,
     end: &CancellationToken,
-    patience: Duration,
+    reply_timeout: Duration,
 ) -> Result<(), ConnectionError>
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
@@ -216,7 +216,7 @@ where
     while jobs.join_next().await.is_some() {}
     // A client that does not read its replies must not block shutdown.
     let stop = writing.abort_handle();
-    if timeout(patience, writing).await.is_err() {
+    if timeout(reply_timeout, writing).await.is_err() {
         stop.abort();
     }
     result
@@ -291,15 +291,15 @@ async fn skip<R: AsyncRead + Unpin>(reader: &mut R, len: u32) -> io::Result<()> 
 }
 
 /// A request's NBD error code and message.
-struct Refusal(u32, String);
+struct RequestError(u32, String);
 
-impl Refusal {
+impl RequestError {
     fn invalid(why: impl Into<String>) -> Self {
         Self(errno::EINVAL, why.into())
     }
 }
 
-impl From<IoError> for Refusal {
+impl From<IoError> for RequestError {
     fn from(error: IoError) -> Self {
         debug!(%error, "an NBD request failed");
         Self(errno::of(&error), error.to_string())
@@ -312,7 +312,7 @@ impl Job {
         let Request { cookie, offset, len, command, .. } = self.request;
         let done = match command {
             Command::BlockStatus => return (self.block_status().await, Bytes::new()),
-            _ => self.carry_out().await,
+            _ => self.execute().await,
         };
         match done {
             Err(refusal) => (self.refused(&refusal), Bytes::new()),
@@ -322,7 +322,7 @@ impl Job {
         }
     }
 
-    fn refused(&self, Refusal(errno, message): &Refusal) -> Bytes {
+    fn refused(&self, RequestError(errno, message): &RequestError) -> Bytes {
         let cookie = self.request.cookie;
         if self.agreed.structured {
             Chunk::Error { errno: *errno, message }.encode(cookie)
@@ -332,7 +332,7 @@ impl Job {
     }
 
     /// Executes any command except NBD_CMD_BLOCK_STATUS. Returns the data of a read.
-    async fn carry_out(&self) -> Result<Bytes, Refusal> {
+    async fn execute(&self) -> Result<Bytes, RequestError> {
         let Request { offset, len, flags, command, .. } = self.request;
         self.check()?;
         let (force_unit_access, len) = (flags & command::FUA != 0, u64::from(len));
@@ -347,7 +347,7 @@ impl Job {
             }
             Command::Trim => Io::Unmap { ranges: iter::once(offset..offset.saturating_add(len)).collect() },
             Command::Disconnect | Command::BlockStatus | Command::Unknown(_) => {
-                return Err(Refusal::invalid("unsupported command"));
+                return Err(RequestError::invalid("unsupported command"));
             }
         };
         let data = device.submit(io).await?;
@@ -355,13 +355,13 @@ impl Job {
             device.submit(Io::Flush).await?;
         }
         if command == Command::Read && data.len() as u64 != len {
-            return Err(Refusal(errno::EIO, "the device returned the wrong number of bytes".into()));
+            return Err(RequestError(errno::EIO, "the device returned the wrong number of bytes".into()));
         }
         Ok(data)
     }
 
     /// Validates flags, range and permissions ("Request message", "Block size constraints").
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RequestError> {
         let Request { offset, len, flags, command: kind, .. } = self.request;
         let geometry = self.export.device.geometry();
         let allowed = match kind {
@@ -371,36 +371,36 @@ impl Job {
             _ => command::FUA,
         };
         if flags & !allowed != 0 {
-            return Err(Refusal::invalid(format!("flags {flags:#x} are invalid for this command")));
+            return Err(RequestError::invalid(format!("flags {flags:#x} are invalid for this command")));
         }
         let writes = matches!(kind, Command::Write | Command::Trim | Command::WriteZeroes);
         if writes && self.export.is_read_only(&geometry) {
-            return Err(Refusal(errno::EPERM, "the export is read-only".into()));
+            return Err(RequestError(errno::EPERM, "the export is read-only".into()));
         }
         if kind == Command::Trim && !geometry.unmap {
-            return Err(Refusal::invalid("the LUN cannot unmap"));
+            return Err(RequestError::invalid("the LUN cannot unmap"));
         }
         if kind == Command::Flush {
             let zero = offset == 0 && len == 0;
             return if zero {
                 Ok(())
             } else {
-                Err(Refusal::invalid("a flush must have zero offset and length"))
+                Err(RequestError::invalid("a flush must have zero offset and length"))
             };
         }
         if matches!(kind, Command::Read | Command::Write) && len > NBD_TRANSFER_LEN_MAX {
-            return Err(Refusal::invalid(format!("{len} bytes are more than {NBD_TRANSFER_LEN_MAX}")));
+            return Err(RequestError::invalid(format!("{len} bytes are more than {NBD_TRANSFER_LEN_MAX}")));
         }
         let (len, block_len) = (u64::from(len), u64::from(geometry.block_len));
         if len == 0 || !offset.is_multiple_of(block_len) || !len.is_multiple_of(block_len) {
-            return Err(Refusal::invalid(format!(
+            return Err(RequestError::invalid(format!(
                 "{len} bytes at {offset} are not aligned to blocks of {block_len}"
             )));
         }
         if offset.checked_add(len).is_none_or(|end| end > geometry.size) {
             // "Error values" prescribes ENOSPC for writes, and EINVAL for reads and trims.
             let errno = if writes && kind != Command::Trim { errno::ENOSPC } else { errno::EINVAL };
-            return Err(Refusal(errno, format!("the LUN ends at {}", geometry.size)));
+            return Err(RequestError(errno, format!("the LUN ends at {}", geometry.size)));
         }
         Ok(())
     }
@@ -413,9 +413,9 @@ impl Job {
         }
     }
 
-    async fn extents(&self) -> Result<Vec<(u32, u32)>, Refusal> {
+    async fn extents(&self) -> Result<Vec<(u32, u32)>, RequestError> {
         if !self.agreed.allocation {
-            return Err(Refusal::invalid("no metadata context was selected"));
+            return Err(RequestError::invalid("no metadata context was selected"));
         }
         self.check()?;
         let Request { offset, len, flags, .. } = self.request;
@@ -427,7 +427,7 @@ impl Job {
         let most = if flags & command::REQ_ONE != 0 { 1 } else { NBD_EXTENTS_MAX };
         let cut = states(&extents, len, most);
         if cut.is_empty() {
-            return Err(Refusal(errno::EIO, "the device reported no status for these blocks".into()));
+            return Err(RequestError(errno::EIO, "the device reported no status for these blocks".into()));
         }
         Ok(cut)
     }

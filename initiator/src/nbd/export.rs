@@ -57,7 +57,7 @@ impl Export {
         Ok(())
     }
 
-    pub(super) fn is_called(&self, name: &str) -> bool {
+    pub(super) fn matches_name(&self, name: &str) -> bool {
         name.is_empty() || name == self.name
     }
 
@@ -66,7 +66,7 @@ impl Export {
     }
 
     /// Whether the device supports the base:allocation context.
-    pub(super) fn tells_allocation(&self) -> bool {
+    pub(super) fn supports_allocation(&self) -> bool {
         let geometry = self.device.geometry();
         self.device.extents(0..u64::from(geometry.block_len)).is_some()
     }

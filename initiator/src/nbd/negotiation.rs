@@ -60,11 +60,11 @@ impl<'a> Negotiation<'a> {
 
     /// Finds an export by name. The empty name selects the first.
     fn find(&self, name: &str) -> Option<&'a Export> {
-        self.exports.iter().find(|export| export.is_called(name))
+        self.exports.iter().find(|export| export.matches_name(name))
     }
 
     /// The export whose size the reply to this option reports, if any.
-    pub(super) fn tells_size_of(&self, number: u32, data: &[u8]) -> Option<&'a Export> {
+    pub(super) fn reports_size_of(&self, number: u32, data: &[u8]) -> Option<&'a Export> {
         let name = match number {
             option::EXPORT_NAME => std::str::from_utf8(data).ok(),
             option::INFO | option::GO => read_info(data).map(|(name, _)| name),
@@ -160,23 +160,23 @@ impl<'a> Negotiation<'a> {
             return Step::Option;
         };
         let mut body = BytesMut::new();
-        let mut tell = |kind: u16, fill: &dyn Fn(&mut BytesMut)| {
+        let mut put_info = |kind: u16, fill: &dyn Fn(&mut BytesMut)| {
             body.clear();
             body.put_u16(kind);
             fill(&mut body);
             option_reply(out, number, OptionReply::Info, &body);
         };
-        tell(info::EXPORT, &|body| self.put_size_and_flags(export, body));
+        put_info(info::EXPORT, &|body| self.put_size_and_flags(export, body));
         // Sent even if not requested, because unaligned requests fail with EINVAL.
         let sizes = export.block_sizes();
-        tell(info::BLOCK_SIZE, &|body| {
+        put_info(info::BLOCK_SIZE, &|body| {
             [sizes.minimum, sizes.preferred, sizes.maximum].into_iter().for_each(|size| body.put_u32(size));
         });
         if asked.contains(&info::NAME) {
-            tell(info::NAME, &|body| body.put_slice(export.name.as_bytes()));
+            put_info(info::NAME, &|body| body.put_slice(export.name.as_bytes()));
         }
         if asked.contains(&info::DESCRIPTION) {
-            tell(info::DESCRIPTION, &|body| body.put_slice(export.description.as_bytes()));
+            put_info(info::DESCRIPTION, &|body| body.put_slice(export.description.as_bytes()));
         }
         option_reply(out, number, OptionReply::Ack, &[]);
         if number == option::GO { self.transmit(export) } else { Step::Option }
@@ -202,7 +202,7 @@ impl<'a> Negotiation<'a> {
             [] => !sets,
             some => some.iter().any(|query| *query == BASE_ALLOCATION || (!sets && *query == "base:")),
         };
-        if asked && export.tells_allocation() {
+        if asked && export.supports_allocation() {
             let mut body = BytesMut::new();
             body.put_u32(if sets { ALLOCATION_CONTEXT } else { 0 });
             body.put_slice(BASE_ALLOCATION.as_bytes());

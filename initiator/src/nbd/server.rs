@@ -45,7 +45,7 @@ impl Server {
     /// Fails if NBD cannot represent the export, or if its name is empty or already in use.
     pub fn and(mut self, export: Export) -> Result<Self, ExportError> {
         export.check()?;
-        if self.exports.iter().any(|other| other.is_called(&export.name)) {
+        if self.exports.iter().any(|other| other.matches_name(&export.name)) {
             return Err(ExportError::Taken(export.name));
         }
         self.exports.push(export);
@@ -91,7 +91,7 @@ impl Server {
             let stream = match accepted {
                 Ok((stream, _)) => stream,
                 // Transient: out of descriptors or memory, or the client has already disconnected.
-                Err(error) if is_passing(&error) => {
+                Err(error) if is_transient(&error) => {
                     warn!(%error, "cannot accept an NBD client");
                     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
                     continue;
@@ -126,7 +126,7 @@ async fn serve(stream: UnixStream, exports: &[Export], end: CancellationToken) {
     }
 }
 
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     const EMFILE: i32 = 24;
     const ENFILE: i32 = 23;
     error.kind() == io::ErrorKind::ConnectionAborted

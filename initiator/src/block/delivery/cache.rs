@@ -9,12 +9,12 @@ use super::RequestId;
 /// A running count of the changes that were acknowledged without being durable. With replay it counts bytes.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    answered: u64,
+    acknowledged: u64,
     flushed: u64,
     /// Some unflushed writes may be lost, and no flush has reported it yet.
     lost: bool,
     /// The flush that last reported a loss.
-    told: Option<RequestId>,
+    reported_to: Option<RequestId>,
     /// The cache identifier that the device reported last.
     pub(super) id: Option<NonZeroU128>,
     /// The unit attention of a restart whose outcome the next probe decides.
@@ -26,27 +26,27 @@ pub(super) struct Cache {
 impl Cache {
     /// Counts an acknowledged change, and returns its position.
     pub(super) const fn handle_change(&mut self, amount: u64) -> u64 {
-        self.answered += amount;
-        self.answered
+        self.acknowledged += amount;
+        self.acknowledged
     }
 
     pub(super) const fn unflushed_amount(&self) -> u64 {
-        self.answered - self.flushed
+        self.acknowledged - self.flushed
     }
 
     /// Forgets all changes so far, and their loss.
     pub(super) const fn forget(&mut self) {
-        (self.flushed, self.lost, self.told) = (self.answered, false, None);
+        (self.flushed, self.lost, self.reported_to) = (self.acknowledged, false, None);
     }
 
     /// The position that a flush sent now would cover.
-    pub(super) const fn answered(&self) -> u64 {
-        self.answered
+    pub(super) const fn acknowledged(&self) -> u64 {
+        self.acknowledged
     }
 
-    /// Like [`Cache::answered`], but `None` if nothing is unflushed.
+    /// Like [`Cache::acknowledged`], but `None` if nothing is unflushed.
     pub(super) fn unflushed(&self) -> Option<u64> {
-        (self.answered > self.flushed).then_some(self.answered)
+        (self.acknowledged > self.flushed).then_some(self.acknowledged)
     }
 
     /// Records a successful flush up to position `covers`.
@@ -69,12 +69,12 @@ impl Cache {
     }
 
     /// Records that request `id` has reported the loss.
-    pub(super) const fn handle_told(&mut self, id: RequestId) {
-        (self.lost, self.told) = (false, Some(id));
+    pub(super) const fn handle_reported(&mut self, id: RequestId) {
+        (self.lost, self.reported_to) = (false, Some(id));
     }
 
     /// The caller dropped the result of request `id`. If it reported a loss, the next flush reports it again.
-    pub(super) fn handle_unheard(&mut self, id: RequestId) {
-        self.lost |= self.told.take_if(|told| *told == id).is_some();
+    pub(super) fn handle_dropped(&mut self, id: RequestId) {
+        self.lost |= self.reported_to.take_if(|reported_to| *reported_to == id).is_some();
     }
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use lunkeep_common::scsi::Asc;
 
-use super::job::{Flight, Place};
+use super::job::{Flight, PieceState};
 use super::shape::Piece;
-use super::verdict::{Pace, Verdict, judge};
+use super::verdict::{Backoff, Verdict, classify};
 use super::{CommandId, Delivery, Ended, Occasion, RequestId, keeps};
 use crate::block::io::{Cause, Io};
 use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, TRIES_MAX};
@@ -18,7 +18,7 @@ impl Delivery {
         let deferred = ended.deferred_error();
         self.take_end(command, ended, now);
         if let Some(sense) = deferred {
-            self.earlier_failed(sense);
+            self.handle_deferred_error(sense);
         }
         self.unblock();
     }
@@ -31,7 +31,7 @@ impl Delivery {
         let can_replay = self.has_unflushed_entries();
         let block_len = self.shape.geometry.block_len;
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        let place = Place::Sent(command);
+        let place = PieceState::Sent(command);
         let Some(index) = job.flights.iter().position(|flight| flight.place == place) else { return };
         let Some(flight) = job.flights.get_mut(index) else { return };
         flight.aborting = false;
@@ -40,71 +40,71 @@ impl Delivery {
             (piece, _) => piece.read_len(block_len),
         };
         let probe = Piece::Read { lba: 0, blocks: 0 };
-        let judged = if flight.reads_back { &probe } else { &flight.piece };
-        match judge(judged, read_len, ended) {
+        let classified = if flight.reads_back { &probe } else { &flight.piece };
+        match classify(classified, read_len, ended) {
             // The status may come from a different device, or predate a cache loss: resend after the probe.
-            Verdict::Done(_) if self.unsure || is_suspect => self.doubted(id, index, true),
+            Verdict::Done(_) if self.unsure || is_suspect => self.resend(id, index, true),
             Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
-                self.doubted(id, index, false);
+                self.resend(id, index, false);
             }
             Verdict::Done(data) => self.done(id, index, data, now),
             // A device may drop the writes that it could not flush, and complete the next flush.
             Verdict::Failed { maybe_done: true, .. }
                 if matches!(flight.piece, Piece::Flush) && can_replay && !job.internal =>
             {
-                self.doubted(id, index, false);
+                self.resend(id, index, false);
                 self.start_replay();
             }
-            Verdict::Again { pace, maybe_done, cause } => {
+            Verdict::Retry { backoff, maybe_done, cause } => {
                 flight.tries += 1;
-                if flight.tries > TRIES_MAX && pace != Pace::Lasting {
+                if flight.tries > TRIES_MAX && backoff != Backoff::UntilDeadline {
                     let maybe_done = maybe_done || flight.maybe_done;
                     return self.failed(id, index, cause, maybe_done);
                 }
-                let until = (pace != Pace::AtOnce).then(|| now + pause(flight.tries));
-                flight.place = Place::Waiting(until);
-                settle(flight, maybe_done && keeps!(self, ReadBack));
-                self.again(id, until);
+                let until = (backoff != Backoff::Immediate).then(|| now + pause(flight.tries));
+                flight.place = PieceState::Waiting(until);
+                note_maybe_done(flight, maybe_done && keeps!(self, ReadBack));
+                self.requeue(id, until);
             }
             Verdict::Attention(asc) => {
-                flight.place = Place::Waiting(None);
-                self.again(id, None);
+                flight.place = PieceState::Waiting(None);
+                self.requeue(id, None);
                 self.attention(asc, Some(command), now);
             }
             Verdict::NoWriteSame => {
                 // Split the request again as plain writes, so that it never mixes WRITE SAME and WRITE.
                 job.flights.remove(index);
                 job.flights.retain(|flight| {
-                    !matches!((&flight.piece, flight.place), (Piece::Zero { .. }, Place::Waiting(_)))
+                    !matches!((&flight.piece, flight.place), (Piece::Zero { .. }, PieceState::Waiting(_)))
                 });
-                if !std::mem::replace(&mut job.cut.plain_zeroes, true) {
-                    job.cut.rewind();
+                if !std::mem::replace(&mut job.splitter.plain_zeroes, true) {
+                    job.splitter.rewind();
                 }
                 self.shape.write_same = false;
-                self.again(id, None);
+                self.requeue(id, None);
             }
             Verdict::Failed { cause, maybe_done } => {
                 let conflict = matches!(cause, Cause::ReservationConflict);
-                let told = cause.asc();
+                let failure_asc = cause.asc();
                 // Another logical unit may appear at this LUN.
-                let absent = told == Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
+                let absent = failure_asc == Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
                 self.unsure |= absent;
-                self.probe_wanted |= absent || told == Some(Asc::LBA_OUT_OF_RANGE);
+                self.probe_wanted |= absent || failure_asc == Some(Asc::LBA_OUT_OF_RANGE);
                 let maybe_done = maybe_done || flight.maybe_done;
                 self.failed(id, index, cause, maybe_done);
                 if conflict {
-                    self.ask(Occasion::Conflict, now);
+                    self.consult_policy(Occasion::Conflict, now);
                 }
             }
         }
     }
 
     /// Sends a piece again, because its status proves nothing.
-    fn doubted(&mut self, id: RequestId, index: usize, maybe_done: bool) {
+    fn resend(&mut self, id: RequestId, index: usize, maybe_done: bool) {
         let Some(flight) = self.jobs.get_mut(&id).and_then(|job| job.flights.get_mut(index)) else { return };
-        flight.place = Place::Waiting(None);
-        settle(flight, maybe_done);
-        self.again(id, None);
+        flight.place = PieceState::Waiting(None);
+        note_maybe_done(flight, maybe_done);
+        self.requeue(id, None);
     }
 
     fn done(&mut self, id: RequestId, index: usize, data: Bytes, now: Instant) {
@@ -118,8 +118,8 @@ impl Delivery {
             (flight.reads_back, flight.maybe_done) = (false, false);
             if data != *wanted {
                 if data == *expected {
-                    flight.place = Place::Waiting(None);
-                    return self.again(id, None);
+                    flight.place = PieceState::Waiting(None);
+                    return self.requeue(id, None);
                 }
                 return self.failed(id, index, Cause::InDoubt, true);
             }
@@ -154,23 +154,23 @@ impl Delivery {
             let read = job.take_read();
             return self.answer(id, Ok(read));
         }
-        self.again(id, None);
+        self.requeue(id, None);
     }
 
     fn failed(&mut self, id: RequestId, index: usize, cause: Cause, maybe_done: bool) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         job.flights.remove(index);
         job.fail(cause, maybe_done);
-        self.finish_if_over(id);
+        self.complete_if_failed(id);
     }
 
     /// Queues a request that has a piece to retry or more pieces to send, at `until` if given.
-    fn again(&mut self, id: RequestId, until: Option<Instant>) {
+    fn requeue(&mut self, id: RequestId, until: Option<Instant>) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         if job.failure.is_some() {
             let cause = Cause::Closed;
             job.fail(cause, false);
-            return self.finish_if_over(id);
+            return self.complete_if_failed(id);
         }
         match until {
             Some(until) => {
@@ -186,7 +186,7 @@ impl Delivery {
 }
 
 /// Records that an earlier attempt may have executed. A COMPARE AND WRITE must then be read back.
-pub(super) const fn settle(flight: &mut Flight, maybe_done: bool) {
+pub(super) const fn note_maybe_done(flight: &mut Flight, maybe_done: bool) {
     flight.maybe_done |= maybe_done;
     if maybe_done && matches!(flight.piece, Piece::CompareAndWrite { .. }) {
         flight.reads_back = true;

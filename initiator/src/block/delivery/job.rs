@@ -5,19 +5,19 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 
-use super::shape::{Cut, Piece, Shape};
+use super::shape::{Piece, Shape, Splitter};
 use super::{CommandId, RequestId};
 use crate::block::io::{Cause, Io, IoError, Outcome, overlap};
 
 /// Location of an outstanding piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PieceState {
     /// Queued locally, with an optional retry time.
     Waiting(Option<Instant>),
     /// In flight at the target.
     Sent(CommandId),
     /// Sent on a session that was lost, so the target may still be executing it.
-    Doubt,
+    Orphaned,
 }
 
 /// A piece that has been started and has not completed.
@@ -26,7 +26,7 @@ pub(super) struct Flight {
     /// Byte offset within the request.
     pub(super) at: u64,
     pub(super) piece: Piece,
-    pub(super) place: Place,
+    pub(super) place: PieceState,
     pub(super) tries: u32,
     /// An earlier attempt may have executed, at least in part.
     pub(super) maybe_done: bool,
@@ -46,7 +46,7 @@ pub(super) struct Job {
     pub(super) deadline: Instant,
     /// When to drop the session if ABORT TASK has not ended the request's commands.
     pub(super) give_up: Option<Instant>,
-    pub(super) cut: Cut,
+    pub(super) splitter: Splitter,
     pub(super) flights: Vec<Flight>,
     /// Number of older, unfinished requests that write to the same blocks.
     pub(super) waits_for: usize,
@@ -88,7 +88,7 @@ impl Job {
             number,
             deadline,
             give_up: None,
-            cut: Cut::default(),
+            splitter: Splitter::default(),
             flights: Vec::new(),
             waits_for: 0,
             blocks: Vec::new(),
@@ -113,7 +113,7 @@ impl Job {
 
     /// Returns the next piece that can be sent now. Retries come before new pieces.
     pub(super) fn next(&mut self, shape: &Shape, now: Instant) -> Option<&mut Flight> {
-        let ready = |flight: &Flight| matches!(flight.place, Place::Waiting(until) if until.is_none_or(|at| at <= now));
+        let ready = |flight: &Flight| matches!(flight.place, PieceState::Waiting(until) if until.is_none_or(|at| at <= now));
         let index = match self.flights.iter().position(ready) {
             Some(index) => index,
             None => {
@@ -123,7 +123,7 @@ impl Job {
                 self.flights.push(Flight {
                     at,
                     piece,
-                    place: Place::Waiting(None),
+                    place: PieceState::Waiting(None),
                     tries: 0,
                     maybe_done: doubtful,
                     reads_back: doubtful,
@@ -143,7 +143,7 @@ impl Job {
     }
 
     fn begin(&mut self, shape: &Shape) -> Option<(u64, Piece)> {
-        if let Some((at, piece)) = self.cut.next(&self.io, shape) {
+        if let Some((at, piece)) = self.splitter.next(&self.io, shape) {
             self.cached |= !piece.has_force_unit_access();
             return Some((at, piece));
         }
@@ -157,16 +157,16 @@ impl Job {
 
     /// Whether [`Job::next`] would return a piece.
     pub(super) fn has_next(&self, shape: &Shape, now: Instant) -> bool {
-        let ready = |flight: &Flight| matches!(flight.place, Place::Waiting(until) if until.is_none_or(|at| at <= now));
+        let ready = |flight: &Flight| matches!(flight.place, PieceState::Waiting(until) if until.is_none_or(|at| at <= now));
         let flushes = self.flushes_after(shape);
         let flush = self.flights.is_empty() && !self.flush_after && flushes;
-        self.flights.iter().any(ready) || !self.cut.is_over() || flush
+        self.flights.iter().any(ready) || !self.splitter.is_over() || flush
     }
 
     /// Whether all pieces have completed, including any final flush.
     pub(super) fn is_done(&self, shape: &Shape) -> bool {
         let flushes = self.flushes_after(shape);
-        self.cut.is_over() && self.flights.is_empty() && (self.flush_after || !flushes)
+        self.splitter.is_over() && self.flights.is_empty() && (self.flush_after || !flushes)
     }
 
     /// Stores the data of a read piece at offset `at` of the request.
@@ -198,18 +198,18 @@ impl Job {
         }
         self.flush_after = false;
         // Queued pieces are produced again by the new split.
-        self.flights.retain(|flight| !matches!(flight.place, Place::Waiting(_)));
+        self.flights.retain(|flight| !matches!(flight.place, PieceState::Waiting(_)));
         let is_swap = |flight: &Flight| matches!(flight.piece, Piece::CompareAndWrite { .. });
         self.found_done |= matches!(self.io, Io::CompareAndWrite { .. });
         // A second COMPARE AND WRITE beside the one in flight would miscompare.
         if !self.flights.iter().any(is_swap) {
-            self.cut.rewind();
+            self.splitter.rewind();
         }
     }
 
     /// Whether any piece is, or may be, in flight at the target.
-    pub(super) fn is_out(&self) -> bool {
-        self.flights.iter().any(|flight| !matches!(flight.place, Place::Waiting(_)))
+    pub(super) fn is_in_flight(&self) -> bool {
+        self.flights.iter().any(|flight| !matches!(flight.place, PieceState::Waiting(_)))
     }
 
     /// Marks the request as failed. The first cause is kept.
@@ -223,7 +223,7 @@ impl Job {
     fn drop_waiting(&mut self) {
         let mut maybe_done = false;
         self.flights.retain(|flight| {
-            let waits = matches!(flight.place, Place::Waiting(_));
+            let waits = matches!(flight.place, PieceState::Waiting(_));
             maybe_done |= waits && flight.maybe_done;
             !waits
         });
@@ -234,7 +234,8 @@ impl Job {
 
     /// Builds the request's error. Pieces still in flight count as possibly executed.
     pub(super) fn error(&self, cause: Cause, maybe_done: bool) -> IoError {
-        let doubt = maybe_done || self.touched || self.is_out() || self.flights.iter().any(|f| f.maybe_done);
+        let doubt =
+            maybe_done || self.touched || self.is_in_flight() || self.flights.iter().any(|f| f.maybe_done);
         // Never report this as retryable: a repeated flush would succeed and hide the loss.
         let lost = matches!(cause, Cause::CacheLost);
         let outcome =

@@ -71,8 +71,8 @@ use crate::block::io::{Cause, Event, Io, IoError, Outcome};
 use crate::iscsi::commands::Request;
 use crate::limits::COMMANDS_MAX;
 use cache::Cache;
-use completion::settle;
-use job::{Job, Place};
+use completion::note_maybe_done;
+use job::{Job, PieceState};
 use policy::Mode;
 use replay::Replay;
 use shape::Piece;
@@ -179,7 +179,7 @@ impl Delivery {
             probe_wanted: false,
             unsure: false,
             give_up: false,
-            reason: std::sync::Arc::new(NeverHad),
+            reason: std::sync::Arc::new(NoSessionYet),
             cache: Cache::default(),
             replay: Replay::default(),
             #[cfg(test)]
@@ -260,12 +260,12 @@ impl Delivery {
     /// not to be in flight.
     pub fn abandon(&mut self, id: RequestId, now: Instant) {
         let Some(job) = self.jobs.get_mut(&id) else {
-            return self.cache.handle_unheard(id);
+            return self.cache.handle_dropped(id);
         };
         job.abandoned = true;
         job.fail(Cause::Closed, false);
         self.abort_job(id, now);
-        self.finish_if_over(id);
+        self.complete_if_failed(id);
     }
 
     /// Reports a new session, and the `shape` that its probe found. The session must have the same initiator
@@ -275,16 +275,16 @@ impl Delivery {
         self.link = Link::Up;
         self.handle_login();
         self.queue_all();
-        self.ask(Occasion::Session, now);
+        self.consult_policy(Occasion::Session, now);
     }
 
     /// Reports a login of the same initiator port at the same target portal group, which has terminated the
     /// previous session's tasks.
     pub fn handle_login(&mut self) {
         for job in self.jobs.values_mut() {
-            for flight in job.flights.iter_mut().filter(|flight| flight.place == Place::Doubt) {
-                flight.place = Place::Waiting(None);
-                settle(flight, keeps!(self, ReadBack));
+            for flight in job.flights.iter_mut().filter(|flight| flight.place == PieceState::Orphaned) {
+                flight.place = PieceState::Waiting(None);
+                note_maybe_done(flight, keeps!(self, ReadBack));
             }
             if job.failure.is_some() {
                 job.fail(Cause::Closed, false);
@@ -312,7 +312,7 @@ impl Delivery {
             if let Some(job) = self.jobs.get_mut(&id) {
                 job.fail(cause.clone(), false);
             }
-            self.finish_if_over(id);
+            self.complete_if_failed(id);
         }
     }
 
@@ -340,8 +340,9 @@ impl Delivery {
         self.give_up = false;
         let mut over = Vec::new();
         for (&id, job) in &mut self.jobs {
-            for flight in job.flights.iter_mut().filter(|flight| matches!(flight.place, Place::Sent(_))) {
-                flight.place = Place::Doubt;
+            for flight in job.flights.iter_mut().filter(|flight| matches!(flight.place, PieceState::Sent(_)))
+            {
+                flight.place = PieceState::Orphaned;
                 flight.aborting = false;
             }
             job.give_up = None;
@@ -350,8 +351,8 @@ impl Delivery {
             }
         }
         over.sort_unstable();
-        over.into_iter().for_each(|id| self.answer_lost(id));
-        self.ask(Occasion::Cut, now);
+        over.into_iter().for_each(|id| self.fail_for_lost_session(id));
+        self.consult_policy(Occasion::Cut, now);
     }
 
     /// The ID of the most recently issued command.
@@ -365,7 +366,7 @@ impl Delivery {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let mut asked = false;
         for flight in job.flights.iter_mut().filter(|flight| !flight.aborting) {
-            if let Place::Sent(command) = flight.place {
+            if let PieceState::Sent(command) = flight.place {
                 flight.aborting = true;
                 asked = true;
                 self.aborts.push_back(command);
@@ -415,7 +416,7 @@ impl Delivery {
             let mut ids: Vec<_> =
                 self.jobs.iter().filter(|(_, job)| !job.abandoned).map(|(&id, _)| id).collect();
             ids.sort_unstable();
-            ids.into_iter().for_each(|id| self.answer_lost(id));
+            ids.into_iter().for_each(|id| self.fail_for_lost_session(id));
         }
     }
 
@@ -424,12 +425,12 @@ impl Delivery {
             return;
         }
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        if self.link != Link::Up && job.is_out() && !job.abandoned {
-            return self.answer_lost(id);
+        if self.link != Link::Up && job.is_in_flight() && !job.abandoned {
+            return self.fail_for_lost_session(id);
         }
         job.fail(Cause::Deadline, false);
         self.abort_job(id, now);
-        self.finish_if_over(id);
+        self.complete_if_failed(id);
     }
 
     /// When [`Delivery::handle_time`] must be called at the latest.
@@ -475,14 +476,14 @@ impl Delivery {
             }
             if matches!(job.io, Io::Flush) && !job.internal && (self.cache.is_lost() || job.cache_lost) {
                 job.fail(Cause::CacheLost, true);
-                self.finish_if_over(id);
+                self.complete_if_failed(id);
                 continue;
             }
             let name = job.io.name();
             let block_len = self.shape.geometry.block_len;
             let Some(flight) = job.next(&self.shape, now) else { continue };
             if matches!(flight.piece, Piece::Flush) {
-                flight.covers = self.cache.answered();
+                flight.covers = self.cache.acknowledged();
             }
             let made = match &flight.piece {
                 Piece::CompareAndWrite { lba, expected, .. } if flight.reads_back => {
@@ -495,13 +496,13 @@ impl Delivery {
                 Ok(request) => request,
                 Err(error) => {
                     job.fail(Cause::Request(error.to_string()), false);
-                    self.finish_if_over(id);
+                    self.complete_if_failed(id);
                     continue;
                 }
             };
             self.next_command += 1;
             let command = CommandId(self.next_command);
-            flight.place = Place::Sent(command);
+            flight.place = PieceState::Sent(command);
             let cost = replay::cost(&flight.piece);
             self.commands.push_back((command, id, cost));
             self.replay.in_flight += cost;
@@ -549,7 +550,7 @@ impl Delivery {
         self.handle_down(reason, now);
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
         ids.sort_unstable();
-        ids.into_iter().for_each(|id| self.answer_lost(id));
+        ids.into_iter().for_each(|id| self.fail_for_lost_session(id));
         self.stop_replay();
         self.mode = Mode::Failing(self.lost());
     }
@@ -566,20 +567,20 @@ impl Delivery {
             if job.queued {
                 self.ready.push_back(id);
             }
-            self.finish_if_over(id);
+            self.complete_if_failed(id);
         }
     }
 
     /// Completes a failed request once none of its pieces is in flight.
-    fn finish_if_over(&mut self, id: RequestId) {
-        let Some(job) = self.jobs.get(&id).filter(|job| !job.is_out()) else { return };
+    fn complete_if_failed(&mut self, id: RequestId) {
+        let Some(job) = self.jobs.get(&id).filter(|job| !job.is_in_flight()) else { return };
         let Some(failure) = &job.failure else { return };
         let error = job.error(failure.cause.clone(), failure.maybe_done);
         self.answer(id, Err(error));
     }
 
     /// Fails a request for lack of a session.
-    fn answer_lost(&mut self, id: RequestId) {
+    fn fail_for_lost_session(&mut self, id: RequestId) {
         let cause = self.lost();
         let Some(job) = self.jobs.get(&id) else { return };
         let maybe_done = job.failure.as_ref().is_some_and(|failure| failure.maybe_done);
@@ -615,7 +616,7 @@ impl Delivery {
             return;
         }
         if matches!(&result, Err(IoError { cause: Cause::CacheLost, .. })) {
-            self.cache.handle_told(id);
+            self.cache.handle_reported(id);
         }
         self.answers.push_back((id, result));
     }
@@ -624,4 +625,4 @@ impl Delivery {
 /// Placeholder for `reason`. It is never reported, because the queue starts with a live session.
 #[derive(Debug, thiserror::Error)]
 #[error("no session has been established yet")]
-struct NeverHad;
+struct NoSessionYet;

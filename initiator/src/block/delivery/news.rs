@@ -15,7 +15,7 @@ impl Delivery {
     /// aborted and retried.
     pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
         if sense.deferred {
-            self.earlier_failed(sense);
+            self.handle_deferred_error(sense);
         } else if sense.is_news() {
             self.attention(sense.asc, sent.map(|CommandId(last)| CommandId(last + 1)), now);
         }
@@ -51,7 +51,7 @@ impl Delivery {
         if !reshapes.contains(&asc) && !deferred {
             self.events.push_back(Event::UnitAttention { asc });
         }
-        self.ask(Occasion::Attention(asc), now);
+        self.consult_policy(Occasion::Attention(asc), now);
     }
 
     /// Takes the cache identifier that a probe found, before the rest of its result; `None` if the probe
@@ -86,7 +86,7 @@ impl Delivery {
     }
 
     /// Handles a deferred error, after which unflushed writes may be lost.
-    pub(super) fn earlier_failed(&mut self, sense: Sense) {
+    pub(super) fn handle_deferred_error(&mut self, sense: Sense) {
         if matches!(sense.key, SenseKey::NoSense | SenseKey::RecoveredError | SenseKey::Completed) {
             return;
         }
@@ -108,7 +108,7 @@ impl Delivery {
         }
         let lost = self.cache.handle_loss();
         if !keeps!(self, Survivors) {
-            self.cache.handle_flush(self.cache.answered());
+            self.cache.handle_flush(self.cache.acknowledged());
         }
         for job in self.jobs.values_mut() {
             job.cache_lost |= lost && matches!(job.io, Io::Flush);

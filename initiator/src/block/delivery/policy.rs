@@ -74,7 +74,7 @@ impl Delivery {
                 job.fail(cause.clone(), false);
             }
             self.abort_job(id, now);
-            self.finish_if_over(id);
+            self.complete_if_failed(id);
         }
         self.mode = Mode::Failing(cause);
     }
@@ -106,7 +106,7 @@ impl Delivery {
         self.queue_all();
     }
 
-    pub(super) fn ask(&mut self, occasion: Occasion, now: Instant) {
+    pub(super) fn consult_policy(&mut self, occasion: Occasion, now: Instant) {
         let reaction = self.policy.as_mut().map_or(Reaction::GoOn, |policy| policy(occasion));
         match reaction {
             Reaction::GoOn => {}

@@ -101,7 +101,7 @@ pub enum ProbeStep {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ask {
+enum ProbeCommand {
     Ready,
     Inquiry,
     Page(u8),
@@ -113,7 +113,7 @@ enum Ask {
 /// A probe in progress. It has at most one command in flight.
 #[derive(Debug)]
 pub struct Probe {
-    asks: VecDeque<Ask>,
+    commands: VecDeque<ProbeCommand>,
     tries: u32,
     wait: Option<Instant>,
     news: Vec<Sense>,
@@ -152,9 +152,15 @@ impl Probe {
     /// Creates a probe.
     #[must_use]
     pub fn new() -> Self {
-        let asks = [Ask::Ready, Ask::Inquiry, Ask::Page(vpd::SUPPORTED_PAGES), Ask::Capacity16, Ask::Caching];
+        let commands = [
+            ProbeCommand::Ready,
+            ProbeCommand::Inquiry,
+            ProbeCommand::Page(vpd::SUPPORTED_PAGES),
+            ProbeCommand::Capacity16,
+            ProbeCommand::Caching,
+        ];
         Self {
-            asks: asks.into(),
+            commands: commands.into(),
             tries: 0,
             wait: None,
             news: Vec::new(),
@@ -187,8 +193,8 @@ impl Probe {
             return ProbeStep::Wait(at);
         }
         self.wait = None;
-        let Some(&ask) = self.asks.front() else { return ProbeStep::Done(Box::new(self.shape())) };
-        match ask.request() {
+        let Some(&command) = self.commands.front() else { return ProbeStep::Done(Box::new(self.shape())) };
+        match command.request() {
             Ok((name, request)) => ProbeStep::Send(name, request),
             Err(error) => ProbeStep::Failed(error.into()),
         }
@@ -218,71 +224,82 @@ impl Probe {
 
     /// Handles the end of the current command.
     pub fn handle(&mut self, ended: Ended, now: Instant) {
-        let Some(&ask) = self.asks.front() else { return };
+        let Some(&command) = self.commands.front() else { return };
         let Ended::Completed(completion) = ended else {
             self.tries += 1;
             if self.tries > TRIES_MAX {
-                self.failed = Some(ProbeError::Unanswered { operation: ask.name() });
+                self.failed = Some(ProbeError::Unanswered { operation: command.name() });
             }
             return;
         };
         let (status, sense) = (completion.status, completion.decoded_sense());
-        if status == Status::CheckCondition && self.passes(ask, sense.as_ref(), now)
-            || matches!(status, Status::Busy | Status::TaskSetFull) && self.again(ask, status, None, now)
+        if status == Status::CheckCondition && self.retry_on_sense(command, sense.as_ref(), now)
+            || matches!(status, Status::Busy | Status::TaskSetFull)
+                && self.retry_later(command, status, None, now)
         {
             return;
         }
         self.tries = 0;
-        self.asks.pop_front();
-        if let Err(error) = self.take(ask, completion) {
+        self.commands.pop_front();
+        if let Err(error) = self.take(command, completion) {
             self.failed = Some(error);
         }
-        if self.asks.front() == Some(&Ask::Capacity16) {
+        if self.commands.front() == Some(&ProbeCommand::Capacity16) {
             self.failed = self.failed.take().or(self.not_ready.take().map(Into::into));
         }
     }
 
     /// Whether the sense data is transient, so that the command is retried.
-    fn passes(&mut self, ask: Ask, sense: Option<&Sense>, now: Instant) -> bool {
+    fn retry_on_sense(&mut self, command: ProbeCommand, sense: Option<&Sense>, now: Instant) -> bool {
         match sense {
             Some(sense) if sense.is_news() => {
                 self.news.push(sense.clone());
                 self.tries += 1;
                 if self.tries > UNIT_ATTENTIONS_MAX {
                     let (status, sense) = (Status::CheckCondition, Some(sense.clone()));
-                    let error = CommandError::Status { operation: ask.name(), status, sense };
+                    let error = CommandError::Status { operation: command.name(), status, sense };
                     self.failed = Some(ProbeError::NotReady(error));
                 }
                 true
             }
-            Some(sense) if sense.key == SenseKey::NotReady && ask == Ask::Ready && sense.asc.code == 0x04 => {
-                let passing = [0x01, 0x04, 0x0a, 0x1b].contains(&sense.asc.qualifier);
-                passing && self.again(ask, Status::CheckCondition, Some(sense.clone()), now)
+            Some(sense)
+                if sense.key == SenseKey::NotReady
+                    && command == ProbeCommand::Ready
+                    && sense.asc.code == 0x04 =>
+            {
+                let transient = [0x01, 0x04, 0x0a, 0x1b].contains(&sense.asc.qualifier);
+                transient && self.retry_later(command, Status::CheckCondition, Some(sense.clone()), now)
             }
             _ => false,
         }
     }
 
-    fn again(&mut self, ask: Ask, status: Status, sense: Option<Sense>, now: Instant) -> bool {
+    fn retry_later(
+        &mut self,
+        command: ProbeCommand,
+        status: Status,
+        sense: Option<Sense>,
+        now: Instant,
+    ) -> bool {
         self.tries += 1;
         self.wait = Some(now + PAUSE.saturating_mul(self.tries));
         if self.tries > TRIES_MAX {
-            let error = CommandError::Status { operation: ask.name(), status, sense };
+            let error = CommandError::Status { operation: command.name(), status, sense };
             self.failed = Some(ProbeError::NotReady(error));
         }
         true
     }
 
-    fn take(&mut self, ask: Ask, completion: Completion) -> Result<(), ProbeError> {
+    fn take(&mut self, command: ProbeCommand, completion: Completion) -> Result<(), ProbeError> {
         let found = &mut self.found;
         let optional = |page| VitalProductData(page).finish(completion.clone()).ok();
-        match ask {
-            Ask::Ready | Ask::Capacity16 | Ask::Capacity10
+        match command {
+            ProbeCommand::Ready | ProbeCommand::Capacity16 | ProbeCommand::Capacity10
                 if completion.status == Status::ReservationConflict && self.assumed.is_some() =>
             {
-                self.hidden |= ask != Ask::Ready;
+                self.hidden |= command != ProbeCommand::Ready;
             }
-            Ask::Ready => {
+            ProbeCommand::Ready => {
                 let not_ready =
                     completion.decoded_sense().is_some_and(|sense| sense.key == SenseKey::NotReady);
                 match TestUnitReady.finish(completion) {
@@ -290,31 +307,31 @@ impl Probe {
                     finished => finished?,
                 }
             }
-            Ask::Inquiry => {
+            ProbeCommand::Inquiry => {
                 let inquiry: StandardInquiry = Inquiry.finish(completion)?;
                 let kind = inquiry.peripheral.device_type();
                 if kind != 0 {
                     return Err(ProbeError::NotADisk { kind });
                 }
             }
-            Ask::Page(vpd::SUPPORTED_PAGES) => {
+            ProbeCommand::Page(vpd::SUPPORTED_PAGES) => {
                 let pages = optional(vpd::SUPPORTED_PAGES).unwrap_or_default();
                 let wanted = [vpd::DEVICE_IDENTIFICATION, vpd::BLOCK_LIMITS, vpd::LOGICAL_BLOCK_PROVISIONING];
                 for page in wanted.into_iter().rev().filter(|page| pages.contains(page)) {
-                    self.asks.push_front(Ask::Page(page));
+                    self.commands.push_front(ProbeCommand::Page(page));
                 }
                 if pages.contains(&ClaimSupport::PAGE) {
-                    self.asks.push_back(Ask::Page(ClaimSupport::PAGE));
+                    self.commands.push_back(ProbeCommand::Page(ClaimSupport::PAGE));
                 }
             }
-            Ask::Page(page) => found.page(page, optional(page)),
-            Ask::Capacity16 => match ReadCapacity16.finish(completion) {
+            ProbeCommand::Page(page) => found.page(page, optional(page)),
+            ProbeCommand::Capacity16 => match ReadCapacity16.finish(completion) {
                 Ok(capacity) => found.capacity(&capacity)?,
-                Err(error) if error.is_not_supported() => self.asks.push_front(Ask::Capacity10),
+                Err(error) if error.is_not_supported() => self.commands.push_front(ProbeCommand::Capacity10),
                 Err(error) => return Err(error.into()),
             },
-            Ask::Capacity10 => found.capacity(&ReadCapacity10.finish(completion)?)?,
-            Ask::Caching => found.caching(&completion),
+            ProbeCommand::Capacity10 => found.capacity(&ReadCapacity10.finish(completion)?)?,
+            ProbeCommand::Caching => found.caching(&completion),
         }
         Ok(())
     }
@@ -416,7 +433,7 @@ fn identity(body: &[u8]) -> Option<String> {
     ranked.min_by_key(|(rank, _)| *rank).map(|(_, name)| name)
 }
 
-impl Ask {
+impl ProbeCommand {
     const fn name(self) -> &'static str {
         match self {
             Self::Ready => "TEST UNIT READY",

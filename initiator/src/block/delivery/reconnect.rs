@@ -122,7 +122,7 @@ impl Reconnect {
         }
         let next = now + loss.time2wait;
         self.state = State::Down { since: next, next };
-        self.stop_if_thrown_out();
+        self.stop_if_evicted();
     }
 
     /// Tries this portal first.
@@ -143,11 +143,11 @@ impl Reconnect {
         if let State::Down { since, next } = self.state {
             self.state = State::Down { since, next: next.max(now + self.limits.pause_min) };
             self.short_sessions += u32::from(thrown_out);
-            self.stop_if_thrown_out();
+            self.stop_if_evicted();
         }
     }
 
-    fn stop_if_thrown_out(&mut self) {
+    fn stop_if_evicted(&mut self) {
         if self.limits.short_sessions_max > 0 && self.short_sessions >= self.limits.short_sessions_max {
             self.state = State::Stopped;
         }

@@ -177,7 +177,7 @@ impl Delivery {
         if !self.replays() {
             return false;
         }
-        let (lost_at, replay) = (self.cache.answered(), &mut self.replay);
+        let (lost_at, replay) = (self.cache.acknowledged(), &mut self.replay);
         replay.interruptions += u32::from(replay.active);
         (replay.lost_at, replay.suspect) = (lost_at, self.next_command);
         replay.set_active(!replay.buffer.is_empty());
@@ -197,7 +197,7 @@ impl Delivery {
             if let Some(job) = self.jobs.get_mut(&id) {
                 job.fail(Cause::Closed, false);
             }
-            self.finish_if_over(id);
+            self.complete_if_failed(id);
         }
     }
 

@@ -109,7 +109,7 @@ impl Piece {
 
 /// Progress in splitting a request into pieces.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Cut {
+pub(super) struct Splitter {
     /// Bytes consumed so far. For UNMAP, this counts within the range at index `range`.
     at: u64,
     range: usize,
@@ -118,7 +118,7 @@ pub(super) struct Cut {
     pub(super) plain_zeroes: bool,
 }
 
-impl Cut {
+impl Splitter {
     /// Restarts from the beginning of the request.
     pub(super) fn rewind(&mut self) {
         (self.at, self.range, self.all) = (0, 0, false);

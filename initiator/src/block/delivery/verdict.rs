@@ -48,8 +48,8 @@ impl Ended {
 pub(super) enum Verdict {
     Done(Bytes),
     /// Retry the command.
-    Again {
-        pace: Pace,
+    Retry {
+        backoff: Backoff,
         /// The command may have executed in part.
         maybe_done: bool,
         /// The error to report when the retries are exhausted.
@@ -67,58 +67,60 @@ pub(super) enum Verdict {
 
 /// Retry timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pace {
+pub(super) enum Backoff {
     /// At once, a limited number of times.
-    AtOnce,
+    Immediate,
     /// After a pause, a limited number of times.
     Limited,
     /// After a pause, until the request's deadline.
-    Lasting,
+    UntilDeadline,
 }
 
 /// Transient NOT READY codes: becoming ready, format, asymmetric access state transition, and sanitize.
-const PASSING: [(u8, u8); 4] = [(0x04, 0x01), (0x04, 0x04), (0x04, 0x0a), (0x04, 0x1b)];
+const TRANSIENT: [(u8, u8); 4] = [(0x04, 0x01), (0x04, 0x04), (0x04, 0x0a), (0x04, 0x1b)];
 
 /// Classifies the end of a command for `piece`, which should return `read_len` bytes.
-pub(super) fn judge(piece: &Piece, read_len: usize, ended: Ended) -> Verdict {
+pub(super) fn classify(piece: &Piece, read_len: usize, ended: Ended) -> Verdict {
     let completion = match ended {
         Ended::Completed(completion) => completion,
-        Ended::NeverSent => return again(Pace::AtOnce, false, Cause::Deadline),
+        Ended::NeverSent => return retry(Backoff::Immediate, false, Cause::Deadline),
         Ended::Refused => {
-            return again(Pace::Limited, false, Cause::Device { status: Status::Busy, sense: None });
+            return retry(Backoff::Limited, false, Cause::Device { status: Status::Busy, sense: None });
         }
-        Ended::Gone => return again(Pace::AtOnce, true, Cause::Deadline),
+        Ended::Gone => return retry(Backoff::Immediate, true, Cause::Deadline),
     };
     let sense = completion.decoded_sense();
     let status = completion.status;
     let device = || Cause::Device { status, sense: sense.clone() };
     match status {
-        Status::Good | Status::ConditionMet => whole(read_len, completion, device),
-        Status::Busy | Status::TaskSetFull | Status::AcaActive => again(Pace::Lasting, false, device()),
+        Status::Good | Status::ConditionMet => require_full_transfer(read_len, completion, device),
+        Status::Busy | Status::TaskSetFull | Status::AcaActive => {
+            retry(Backoff::UntilDeadline, false, device())
+        }
         Status::ReservationConflict => {
             Verdict::Failed { cause: Cause::ReservationConflict, maybe_done: false }
         }
-        Status::TaskAborted => again(Pace::Limited, true, device()),
+        Status::TaskAborted => retry(Backoff::Limited, true, device()),
         Status::CheckCondition => match &sense {
-            Some(found) => checked(piece, read_len, found.clone(), completion),
+            Some(found) => classify_sense(piece, read_len, found.clone(), completion),
             None => Verdict::Failed { cause: device(), maybe_done: true },
         },
     }
 }
 
-fn checked(piece: &Piece, read_len: usize, sense: Sense, completion: Completion) -> Verdict {
+fn classify_sense(piece: &Piece, read_len: usize, sense: Sense, completion: Completion) -> Verdict {
     let status = completion.status;
     let device = Cause::Device { status, sense: Some(sense.clone()) };
     let code = (sense.asc.code, sense.asc.qualifier);
     let refused = |cause| Verdict::Failed { cause, maybe_done: false };
     match sense.key {
-        _ if sense.deferred => again(Pace::AtOnce, false, device),
+        _ if sense.deferred => retry(Backoff::Immediate, false, device),
         SenseKey::NoSense | SenseKey::RecoveredError | SenseKey::Completed => {
-            whole(read_len, completion, || device)
+            require_full_transfer(read_len, completion, || device)
         }
         SenseKey::UnitAttention => Verdict::Attention(sense.asc),
-        SenseKey::AbortedCommand => again(Pace::Limited, true, device),
-        SenseKey::NotReady if PASSING.contains(&code) => again(Pace::Lasting, false, device),
+        SenseKey::AbortedCommand => retry(Backoff::Limited, true, device),
+        SenseKey::NotReady if TRANSIENT.contains(&code) => retry(Backoff::UntilDeadline, false, device),
         SenseKey::Miscompare => refused(Cause::Miscompare { offset: sense.information }),
         SenseKey::IllegalRequest
             if matches!(piece, Piece::Zero { .. })
@@ -139,7 +141,7 @@ fn checked(piece: &Piece, read_len: usize, sense: Sense, completion: Completion)
 }
 
 /// Treats a short read or any residual as a failure, even with GOOD status.
-fn whole(read_len: usize, completion: Completion, cause: impl FnOnce() -> Cause) -> Verdict {
+fn require_full_transfer(read_len: usize, completion: Completion, cause: impl FnOnce() -> Cause) -> Verdict {
     let taken = matches!(completion.residual, Residual::None);
     if completion.data.len() == read_len && taken {
         return Verdict::Done(completion.data);
@@ -147,6 +149,6 @@ fn whole(read_len: usize, completion: Completion, cause: impl FnOnce() -> Cause)
     Verdict::Failed { cause: cause(), maybe_done: true }
 }
 
-const fn again(pace: Pace, maybe_done: bool, cause: Cause) -> Verdict {
-    Verdict::Again { pace, maybe_done, cause }
+const fn retry(backoff: Backoff, maybe_done: bool, cause: Cause) -> Verdict {
+    Verdict::Retry { backoff, maybe_done, cause }
 }

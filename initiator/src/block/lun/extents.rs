@@ -12,7 +12,7 @@ use crate::iscsi::engine::Error;
 use crate::limits::UNIT_ATTENTIONS_MAX;
 
 /// Queries the extents of `range`. On any failure it reports the whole range as data, which is always safe.
-pub(super) async fn ask(lun: &Lun, range: Range<u64>, block_len: u32) -> Vec<Extent> {
+pub(super) async fn query(lun: &Lun, range: Range<u64>, block_len: u32) -> Vec<Extent> {
     let block_len = u64::from(block_len.max(1));
     let lba = range.start / block_len;
     for _ in 0..UNIT_ATTENTIONS_MAX {
@@ -20,7 +20,7 @@ pub(super) async fn ask(lun: &Lun, range: Range<u64>, block_len: u32) -> Vec<Ext
         match lun.run(&GetLbaStatus { lba }).await {
             // A lost write looks like a hole until it is replayed.
             Ok(_) if !before.is_multiple_of(2) || before != lun.replay_transitions() => break,
-            Ok(told) => return extents(lba, &told, block_len, &range),
+            Ok(descriptors) => return extents(lba, &descriptors, block_len, &range),
             Err(Error::Command { error, .. }) if error.is_news() => {}
             Err(error) => {
                 debug!(%error, "cannot read the allocation status of the LUN");
@@ -36,9 +36,9 @@ fn all_data(range: &Range<u64>) -> Vec<Extent> {
 }
 
 /// Descriptors must be contiguous from the requested LBA (SBC-3 §5.4.2.1). Those after a gap are ignored.
-fn extents(mut lba: u64, told: &[LbaStatus], block_len: u64, range: &Range<u64>) -> Vec<Extent> {
+fn extents(mut lba: u64, descriptors: &[LbaStatus], block_len: u64, range: &Range<u64>) -> Vec<Extent> {
     let mut found = Vec::new();
-    for status in told {
+    for status in descriptors {
         if status.lba != lba || status.blocks == 0 {
             break;
         }

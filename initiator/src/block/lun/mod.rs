@@ -52,12 +52,12 @@ use task::Task;
 pub(super) type UnitId = u32;
 
 /// A message from a handle to the task.
-pub(super) struct Letter {
+pub(super) struct Envelope {
     pub(super) unit: UnitId,
-    pub(super) what: What,
+    pub(super) message: Message,
 }
 
-pub(super) enum What {
+pub(super) enum Message {
     Io(u64, Io, oneshot::Sender<Result<Bytes, IoError>>),
     /// A single command, which is never retried.
     Raw(u64, &'static str, Request, oneshot::Sender<Result<Completion, Error>>),
@@ -106,7 +106,7 @@ struct Shared {
 /// The inner value that all clones of a [`Lun`] share.
 struct Handle {
     unit: UnitId,
-    letters: mpsc::UnboundedSender<Letter>,
+    mailbox: mpsc::UnboundedSender<Envelope>,
     /// Limits the number of outstanding requests.
     room: Arc<Semaphore>,
     next_id: AtomicU64,
@@ -116,7 +116,7 @@ struct Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         // This fails only if the task has already exited.
-        drop(self.letters.send(Letter { unit: self.unit, what: What::Gone }));
+        drop(self.mailbox.send(Envelope { unit: self.unit, message: Message::Gone }));
     }
 }
 
@@ -152,10 +152,10 @@ impl Lun {
         Self::open_as(config, true).await
     }
 
-    async fn open_as(config: LunConfig, gives_back: bool) -> Result<Self, OpenError> {
+    async fn open_as(config: LunConfig, fails_if_absent: bool) -> Result<Self, OpenError> {
         let (opened, port) = wire::open(&config, false).await?;
         let (mut task, lun) = Task::new(config, opened, port);
-        task.gives_back = gives_back;
+        task.fails_if_absent = fails_if_absent;
         tokio::spawn(task.run());
         Ok(lun)
     }
@@ -167,7 +167,7 @@ impl Lun {
     /// [`OpenError::Alone`] if the session's LUN has a policy, [`OpenError::LunInUse`] if `number` is already
     /// open, [`OpenError::Probe`] if it is unusable, and [`OpenError::Engine`] while there is no session.
     pub async fn beside(&self, number: LunNumber) -> Result<Self, OpenError> {
-        self.ask(|reply| What::Beside(number, reply)).await.unwrap_or(Err(closed().into()))
+        self.call(|reply| Message::Beside(number, reply)).await.unwrap_or(Err(closed().into()))
     }
 
     /// The current session, if any.
@@ -197,7 +197,7 @@ impl Lun {
     pub async fn execute(&self, operation: &'static str, request: Request) -> Result<Completion, Error> {
         let (reply, answer) = oneshot::channel();
         let (id, pending) = self.pending(answer);
-        self.send(What::Raw(id, operation, request, reply));
+        self.send(Message::Raw(id, operation, request, reply));
         pending.await.unwrap_or(Err(closed()))
     }
 
@@ -206,7 +206,7 @@ impl Lun {
     /// # Errors
     /// [`Error::Lost`] if there is no session or it is lost.
     pub async fn manage(&self, function: TaskManagementFunction) -> Result<TaskManagementResult, Error> {
-        self.ask(|reply| What::Manage(function, reply)).await.unwrap_or(Err(closed()))
+        self.call(|reply| Message::Manage(function, reply)).await.unwrap_or(Err(closed()))
     }
 
     /// Sets the policy to consult on new sessions, unit attentions and reservation conflicts.
@@ -237,7 +237,7 @@ impl Lun {
 
     /// Waits until all earlier requests have ended, also at the target. Later ones wait for [`Lun::admit`].
     pub async fn drain(&self) {
-        self.ask(What::Drain).await;
+        self.call(Message::Drain).await;
     }
 
     /// Ends [`Lun::drain`].
@@ -247,13 +247,13 @@ impl Lun {
 
     /// Drops the session and logs in again, which terminates its tasks at the target. Requests are retried.
     pub fn renew(&self) {
-        self.send(What::Renew);
+        self.send(Message::Renew);
     }
 
     /// Rejects new requests, waits for the outstanding ones, and logs out unless the session has other LUNs.
     pub async fn close(&self) {
         // No reply means that it is already closed.
-        self.ask(What::Close).await;
+        self.call(Message::Close).await;
     }
 
     /// Starts the accounting of a claim that was just granted. Replay lasts until [`Lun::fail`].
@@ -280,26 +280,26 @@ impl Lun {
     }
 
     async fn change(&self, change: Change) {
-        self.ask(|reply| What::Change(change, reply)).await;
+        self.call(|reply| Message::Change(change, reply)).await;
     }
 
     /// Sends a message to the task and waits for the reply. Returns `None` if the LUN is closed.
-    async fn ask<T>(&self, what: impl FnOnce(oneshot::Sender<T>) -> What) -> Option<T> {
+    async fn call<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Option<T> {
         let (reply, answer) = oneshot::channel();
-        self.send(what(reply));
+        self.send(message(reply));
         answer.await.ok()
     }
 
-    fn send(&self, what: What) {
+    fn send(&self, message: Message) {
         // If the task has exited, the caller sees its reply channel close.
-        drop(self.0.letters.send(Letter { unit: self.0.unit, what }));
+        drop(self.0.mailbox.send(Envelope { unit: self.0.unit, message }));
     }
 
     /// Allocates a request ID, and a future for the reply that abandons the request when dropped.
     fn pending<T>(&self, answer: oneshot::Receiver<T>) -> (u64, Pending<T, impl FnOnce() + Unpin + use<T>>) {
-        let Handle { unit, letters, next_id, .. } = &*self.0;
-        let (unit, letters, id) = (*unit, letters.clone(), next_id.fetch_add(1, Ordering::Relaxed));
-        let abandon = move || drop(letters.send(Letter { unit, what: What::Abandon(id) }));
+        let Handle { unit, mailbox, next_id, .. } = &*self.0;
+        let (unit, mailbox, id) = (*unit, mailbox.clone(), next_id.fetch_add(1, Ordering::Relaxed));
+        let abandon = move || drop(mailbox.send(Envelope { unit, message: Message::Abandon(id) }));
         (id, Pending::new(answer, abandon))
     }
 }
@@ -317,30 +317,30 @@ impl BlockDevice for Lun {
     fn refresh(&self) -> Refreshed {
         let lun = self.clone();
         Box::pin(async move {
-            lun.ask(What::Refresh).await;
+            lun.call(Message::Refresh).await;
         })
     }
 
     fn submit(&self, io: Io) -> Answer {
         let (reply, answer) = oneshot::channel();
         let (id, pending) = self.pending(answer);
-        let (request, what) = (io.name(), What::Io(id, io, reply));
+        let (request, message) = (io.name(), Message::Io(id, io, reply));
         let closed = move || Err(IoError { request, outcome: Outcome::NotDone, cause: Cause::Closed });
         // Submit immediately if the queue has space, to keep the order of the calls. Otherwise submit when
         // the future is polled.
         if let Ok(place) = self.0.room.try_acquire() {
             place.forget();
-            self.send(what);
+            self.send(message);
             return Box::pin(async move { pending.await.unwrap_or_else(|_| closed()) });
         }
-        let Handle { unit, letters, room, .. } = &*self.0;
-        let (room, letters, letter) = (room.clone(), letters.clone(), Letter { unit: *unit, what });
+        let Handle { unit, mailbox, room, .. } = &*self.0;
+        let (room, mailbox, envelope) = (room.clone(), mailbox.clone(), Envelope { unit: *unit, message });
         Box::pin(async move {
             match room.acquire().await {
                 Ok(place) => place.forget(),
                 Err(_) => return closed(),
             }
-            drop(letters.send(letter));
+            drop(mailbox.send(envelope));
             pending.await.unwrap_or_else(|_| closed())
         })
     }
@@ -353,7 +353,7 @@ impl BlockDevice for Lun {
             return None;
         }
         let lun = self.clone();
-        Some(Box::pin(async move { Ok(extents::ask(&lun, range, geometry.block_len).await) }))
+        Some(Box::pin(async move { Ok(extents::query(&lun, range, geometry.block_len).await) }))
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::task::Task;
-use super::{Lun, LunConfig, OpenError, What, closed, wire};
+use super::{Lun, LunConfig, Message, OpenError, closed, wire};
 use crate::block::delivery::ProbeError;
 use crate::block::{BlockDevice as _, Event};
 use crate::iscsi::commands::{
@@ -107,7 +107,7 @@ impl Roaming {
     ) -> Result<Completion, Error> {
         let (reply, answer) = oneshot::channel();
         let (id, pending) = self.lun.pending(answer);
-        self.lun.send(What::Through(port, Box::new(What::Raw(id, operation, request, reply))));
+        self.lun.send(Message::Through(port, Box::new(Message::Raw(id, operation, request, reply))));
         pending.await.unwrap_or(Err(closed()))
     }
 
@@ -176,7 +176,7 @@ impl Roaming {
                         && unit_names(&found) == unit_names(&own) =>
                 {
                     info!(%portal, "moving to an active/optimized port");
-                    self.lun.send(What::Switch(index));
+                    self.lun.send(Message::Switch(index));
                     break;
                 }
                 Ok(Err(error)) => debug!(%error, "a portal cannot be used"),

@@ -22,18 +22,18 @@ use super::config::{LunConfig, OpenError};
 use super::identity::PortInUse;
 use super::roaming::{self, ActivePort};
 use super::unit::{Unit, send};
-use super::wire::{self, Found, Opened, Owner, Question, Told, Wanted, Wire, ended, now};
-use super::{Letter, Lun, UnitId, What};
+use super::wire::{self, Found, Opened, Owner, UnitProbe, UnitSense, Wanted, Wire, ended, now};
+use super::{Envelope, Lun, Message, UnitId};
 use crate::block::delivery::{Ended, Reconnect, RequestId};
 use crate::iscsi::commands::{Completion, Operation as _, SynchronizeCache};
-use crate::iscsi::engine::{Alarm, Dialed, Error, Initiator, LostCause, pass};
+use crate::iscsi::engine::{Alarm, Dialed, Error, Initiator, LostCause, yield_to_ready};
 use crate::iscsi::session::{Event as SessionEvent, SessionError, TaskFailure, Ticket};
 use crate::limits::{COMMANDS_MAX, RELOGIN_LIMIT_MIN, UNIT_ATTENTIONS_MAX};
 
 type Login = Pin<Box<dyn Future<Output = (usize, Result<Opened, OpenError>)> + Send>>;
 
 /// A LUN that is being opened, and the channel for the result.
-struct Newcomer {
+struct PendingOpen {
     number: LunNumber,
     reply: oneshot::Sender<Result<Lun, OpenError>>,
 }
@@ -47,16 +47,16 @@ pub(super) struct Task {
     /// The LUN that needs the session to itself, if any.
     alone: Option<LunNumber>,
     /// Fail queued requests if a login finds their LUN missing, instead of waiting for it to return.
-    pub(super) gives_back: bool,
+    pub(super) fails_if_absent: bool,
     /// Set if sessions may use any portal group.
     pub(super) roaming: Option<ActivePort>,
     units: FxHashMap<UnitId, Unit>,
-    newcomers: FxHashMap<UnitId, Newcomer>,
+    pending_opens: FxHashMap<UnitId, PendingOpen>,
     next_unit: UnitId,
     /// Probes in progress, which run beside the units' requests.
-    questions: FxHashMap<UnitId, Question>,
+    probes: FxHashMap<UnitId, UnitProbe>,
     /// Unit attentions and deferred errors received during logins.
-    told: (mpsc::UnboundedSender<Told>, mpsc::UnboundedReceiver<Told>),
+    login_sense: (mpsc::UnboundedSender<UnitSense>, mpsc::UnboundedReceiver<UnitSense>),
     /// Units with pending work.
     touched: Vec<UnitId>,
     /// Units that may have a command to send, in round-robin order.
@@ -69,8 +69,8 @@ pub(super) struct Task {
     dial_order: VecDeque<AbortHandle>,
     login: Option<Login>,
     login_limit: Duration,
-    letters: mpsc::UnboundedSender<Letter>,
-    inbox: mpsc::UnboundedReceiver<Letter>,
+    mailbox: mpsc::UnboundedSender<Envelope>,
+    inbox: mpsc::UnboundedReceiver<Envelope>,
     /// Callers to notify once the last LUN has closed.
     closed: Vec<oneshot::Sender<()>>,
     /// The timer used while there is no session. Otherwise the session's timer is used.
@@ -80,9 +80,9 @@ pub(super) struct Task {
 }
 
 /// The event that woke the task.
-enum Happened {
+enum Wakeup {
     Turned(Result<(), Error>),
-    Told(Letter),
+    Received(Envelope),
     Dialed(usize, Result<Dialed, Error>),
     LoggedIn(usize, Box<Result<Opened, OpenError>>),
     Time,
@@ -93,12 +93,12 @@ impl Task {
     pub(super) fn new(mut config: LunConfig, opened: Opened, port: PortInUse) -> (Self, Lun) {
         let Opened { wire, first, .. } = opened;
         let now = now();
-        let (letters, inbox) = mpsc::unbounded_channel();
+        let (mailbox, inbox) = mpsc::unbounded_channel();
         let mut reconnect = Reconnect::new(config.reconnect, config.portals.len(), now);
         reconnect.handle_up(wire.portal, now);
         let alone = config.policy.is_some().then_some(config.lun);
         let (id, ways) = (first.unit, (config.limits, config.policy.take()));
-        let (mut unit, lun) = Unit::new(first, ways, &wire.info, letters.clone(), now);
+        let (mut unit, lun) = Unit::new(first, ways, &wire.info, mailbox.clone(), now);
         let mut touched = Vec::new();
         unit.touch(&mut touched);
         let task = Self {
@@ -107,13 +107,13 @@ impl Task {
             group: wire.info.portal_group,
             _port: port,
             alone,
-            gives_back: false,
+            fails_if_absent: false,
             roaming: None,
             units: std::iter::once((id, unit)).collect(),
-            newcomers: FxHashMap::default(),
+            pending_opens: FxHashMap::default(),
             next_unit: id + 1,
-            questions: FxHashMap::default(),
-            told: mpsc::unbounded_channel(),
+            probes: FxHashMap::default(),
+            login_sense: mpsc::unbounded_channel(),
             touched,
             turns: VecDeque::new(),
             due: None,
@@ -124,7 +124,7 @@ impl Task {
             dial_order: VecDeque::new(),
             login: None,
             login_limit: RELOGIN_LIMIT_MIN,
-            letters,
+            mailbox,
             inbox,
             closed: Vec::new(),
             alarm: Alarm::default(),
@@ -137,76 +137,76 @@ impl Task {
         let mut now = now();
         loop {
             // Drain the inbox first, so that its commands are sent in one batch.
-            while let Ok(letter) = self.inbox.try_recv() {
-                self.take(letter, now);
+            while let Ok(envelope) = self.inbox.try_recv() {
+                self.take(envelope, now);
             }
             self.pump(now);
             if !self.touched.is_empty() {
                 // The session was just dropped, and the units have yet to report it.
                 continue;
             }
-            if self.units.is_empty() && self.newcomers.is_empty() {
+            if self.units.is_empty() && self.pending_opens.is_empty() {
                 break;
             }
-            let happened = self.happened().await;
+            let wakeup = self.wakeup().await;
             // Read the clock once per batch of events.
             now = wire::now();
-            match happened {
-                Happened::Turned(Ok(())) => {
+            match wakeup {
+                Wakeup::Turned(Ok(())) => {
                     self.take_events(now);
                     // Let the woken callers submit their next requests before the next pass.
-                    if self.tell() {
-                        pass().await;
+                    if self.deliver() {
+                        yield_to_ready().await;
                         now = wire::now();
                     }
                 }
-                Happened::Turned(Err(error)) => {
+                Wakeup::Turned(Err(error)) => {
                     self.take_events(now);
                     self.lose(error);
                 }
-                Happened::Told(letter) => self.take(letter, now),
-                Happened::Time => {}
-                Happened::Dialed(portal, dialed) => self.dialed(portal, dialed),
-                Happened::LoggedIn(portal, result) => self.logged_in(portal, *result),
+                Wakeup::Received(envelope) => self.take(envelope, now),
+                Wakeup::Time => {}
+                Wakeup::Dialed(portal, dialed) => self.dialed(portal, dialed),
+                Wakeup::LoggedIn(portal, result) => self.logged_in(portal, *result),
             }
         }
         self.leave().await;
     }
 
-    async fn happened(&mut self) -> Happened {
+    async fn wakeup(&mut self) -> Wakeup {
         let (wake, dialing) = (self.wake(), !self.dials.is_empty());
         tokio::select! {
             biased;
-            turned = turn(&mut self.wire, &mut self.alarm, wake) => Happened::Turned(turned),
+            turned = turn(&mut self.wire, &mut self.alarm, wake) => Wakeup::Turned(turned),
             // The task holds a sender itself, so the channel never closes.
-            Some(letter) = self.inbox.recv() => Happened::Told(letter),
-            (portal, result) = done(&mut self.login) => Happened::LoggedIn(portal, result),
+            Some(envelope) = self.inbox.recv() => Wakeup::Received(envelope),
+            (portal, result) = done(&mut self.login) => Wakeup::LoggedIn(portal, result),
             Some(joined) = self.dials.join_next(), if dialing => match joined {
-                Ok((portal, dialed)) => Happened::Dialed(portal, dialed),
+                Ok((portal, dialed)) => Wakeup::Dialed(portal, dialed),
                 // The attempt was aborted in favour of a newer one.
-                Err(_) => Happened::Time,
+                Err(_) => Wakeup::Time,
             },
         }
     }
 
-    fn take(&mut self, Letter { unit: id, what }: Letter, now: Instant) {
+    fn take(&mut self, Envelope { unit: id, message }: Envelope, now: Instant) {
         // For a closed unit, dropping the message closes its reply channel.
         let Some(unit) = self.units.get_mut(&id) else { return };
         unit.touch(&mut self.touched);
-        match what {
+        match message {
             // Hold these until a probe has ruled out a different device.
-            What::Raw(..) | What::Manage(..) if unit.up && unit.core.is_unsure() => {
-                unit.waiting.push((now + self.config.engine.timing.command, what));
+            Message::Raw(..) | Message::Manage(..) if unit.up && unit.core.is_unsure() => {
+                unit.waiting.push((now + self.config.engine.timing.command, message));
             }
-            What::Io(request, io, reply) => unit.submit(RequestId(request), io, reply, now),
-            What::Through(port, what) => match *what {
-                What::Raw(.., reply) if self.roaming.as_ref().and_then(ActivePort::get) != port => {
+            Message::Io(request, io, reply) => unit.submit(RequestId(request), io, reply, now),
+            Message::Through(port, message) => match *message {
+                Message::Raw(.., reply) if self.roaming.as_ref().and_then(ActivePort::get) != port => {
                     send(reply, Err(self.last.clone()));
                 }
-                what => self.take(Letter { unit: id, what }, now),
+                message => self.take(Envelope { unit: id, message }, now),
             },
-            What::Switch(portal) => self.wire.iter_mut().for_each(|wire| wire.successor = Some(portal)),
-            What::Raw(raw, operation, request, reply) => {
+            Message::Switch(portal) => self.wire.iter_mut().for_each(|wire| wire.successor = Some(portal)),
+            Message::Raw(raw, operation, request, reply) => {
                 let Some(wire) = self.wire.as_mut().filter(|wire| unit.up && wire.successor.is_none()) else {
                     return send(reply, Err(self.last.clone()));
                 };
@@ -218,7 +218,7 @@ impl Task {
                     Err(error) => send(reply, Err(error)),
                 }
             }
-            What::Manage(function, reply) => {
+            Message::Manage(function, reply) => {
                 let Some(wire) = self.wire.as_mut().filter(|wire| unit.up && wire.successor.is_none()) else {
                     return send(reply, Err(self.last.clone()));
                 };
@@ -229,33 +229,34 @@ impl Task {
                     Err(error) => send(reply, Err(error)),
                 }
             }
-            What::Abandon(request) => {
+            Message::Abandon(request) => {
                 unit.abandon(RequestId(request), now);
-                unit.waiting.retain(|(_, what)| !matches!(what, What::Raw(id, ..) if *id == request));
+                unit.waiting
+                    .retain(|(_, message)| !matches!(message, Message::Raw(id, ..) if *id == request));
                 if let Some(wire) = &mut self.wire {
                     wire.abort(id, |owner| matches!(owner, Owner::Raw { id: raw, .. } if *raw == request));
                 }
             }
-            What::Change(change, reply) => {
+            Message::Change(change, reply) => {
                 unit.change(change, now);
                 send(reply, ());
             }
-            What::Drain(reply) => {
+            Message::Drain(reply) => {
                 unit.core.drain();
                 unit.draining.push(reply);
             }
-            What::Refresh(reply) => unit.refresh(reply, now),
-            What::Renew => {
+            Message::Refresh(reply) => unit.refresh(reply, now),
+            Message::Renew => {
                 if let Some(portal) = self.wire.as_ref().map(|wire| wire.info.portal.clone()) {
                     self.lose(Error::Lost { portal, cause: LostCause::Renewed });
                 }
             }
-            What::Beside(number, reply) => self.open_beside(number, reply),
-            What::Close(reply) => {
+            Message::Beside(number, reply) => self.open_beside(number, reply),
+            Message::Close(reply) => {
                 unit.close();
                 unit.closed.push(reply);
             }
-            What::Gone => unit.close(),
+            Message::Gone => unit.close(),
         }
     }
 
@@ -264,14 +265,14 @@ impl Task {
         let Some(unit) = self.units.get_mut(&id).filter(|unit| !unit.up || !unit.core.is_unsure()) else {
             return;
         };
-        for (_, what) in std::mem::take(&mut unit.waiting) {
-            self.take(Letter { unit: id, what }, now);
+        for (_, message) in std::mem::take(&mut unit.waiting) {
+            self.take(Envelope { unit: id, message }, now);
         }
     }
 
     fn open_beside(&mut self, number: LunNumber, reply: oneshot::Sender<Result<Lun, OpenError>>) {
         let open = self.units.values().map(|unit| unit.number);
-        let mut open = open.chain(self.newcomers.values().map(|newcomer| newcomer.number));
+        let mut open = open.chain(self.pending_opens.values().map(|pending_open| pending_open.number));
         let refused = if let Some(lun) = self.alone {
             Some(OpenError::Alone { lun })
         } else if open
@@ -288,14 +289,14 @@ impl Task {
         }
         let id = self.next_unit;
         self.next_unit += 1;
-        self.newcomers.insert(id, Newcomer { number, reply });
-        self.questions
-            .insert(id, Question::new(Wanted { unit: id, lun: number, identity: None, assumed: None }));
+        self.pending_opens.insert(id, PendingOpen { number, reply });
+        self.probes
+            .insert(id, UnitProbe::new(Wanted { unit: id, lun: number, identity: None, assumed: None }));
     }
 
     /// Performs the state machines' pending actions.
     fn pump(&mut self, now: Instant) {
-        self.hear();
+        self.forward_login_sense();
         if self.due.is_some_and(|due| due <= now) {
             self.due = None;
             self.touch_all();
@@ -308,10 +309,10 @@ impl Task {
             unit.end_waiting(self.config.engine.timing.command, now);
             let again = unit.again.take_if(|at| *at <= now).is_some();
             if self.wire.is_some() && (again || unit.core.poll_probe()) {
-                self.questions.insert(id, Question::new(unit.wanted()));
+                self.probes.insert(id, UnitProbe::new(unit.wanted()));
             }
         }
-        self.ask();
+        self.advance_probes();
         // This includes units whose probe has just finished.
         for id in &self.touched {
             if let Some(unit) = self.units.get_mut(id) {
@@ -329,7 +330,7 @@ impl Task {
                 }
             }
             useless |= unit.core.poll_give_up();
-            unit.tell();
+            unit.deliver();
             unit.touched = false;
             let waits = unit.waiting.first().map(|(until, _)| *until);
             self.due = [self.due, unit.core.poll_time(), unit.again, waits].into_iter().flatten().min();
@@ -347,12 +348,12 @@ impl Task {
     }
 
     /// Delivers the events and results of the touched units. Returns whether any request completed.
-    fn tell(&mut self) -> bool {
-        let mut answered = false;
+    fn deliver(&mut self) -> bool {
+        let mut any_completed = false;
         for id in &self.touched {
-            answered |= self.units.get_mut(id).is_some_and(Unit::tell);
+            any_completed |= self.units.get_mut(id).is_some_and(Unit::deliver);
         }
-        answered
+        any_completed
     }
 
     fn touch_all(&mut self) {
@@ -360,11 +361,11 @@ impl Task {
     }
 
     /// Forwards sense data received during a login to the units, even if the login then fails.
-    fn hear(&mut self) {
+    fn forward_login_sense(&mut self) {
         if self.login.is_none() {
             return;
         }
-        while let Ok((id, sense)) = self.told.1.try_recv() {
+        while let Ok((id, sense)) = self.login_sense.1.try_recv() {
             if let Some(unit) = self.units.get_mut(&id) {
                 unit.core.handle_news(sense, None, now());
                 unit.touch(&mut self.touched);
@@ -373,41 +374,41 @@ impl Task {
     }
 
     /// Advances the probes in progress.
-    fn ask(&mut self) {
-        if self.questions.is_empty() {
+    fn advance_probes(&mut self) {
+        if self.probes.is_empty() {
             return;
         }
-        self.hear();
+        self.forward_login_sense();
         let Some(wire) = &mut self.wire else { return };
         let mut answers = Vec::new();
-        self.questions.retain(|&id, question| {
+        self.probes.retain(|&id, probe| {
             let mut unit = self.units.get_mut(&id).filter(|unit| unit.up);
             if let Some(unit) = &mut unit
                 && unit.core.poll_probe()
             {
                 // The device changed during the probe, so start over.
-                *question = Question::new(unit.wanted());
+                *probe = UnitProbe::new(unit.wanted());
             }
             let after = unit.as_ref().map(|unit| unit.core.last_command());
-            let answer = question.go_on(wire, after);
-            if let (Some(Err(_)), Some(unit), true) = (&answer, unit, question.is_wanted_one()) {
+            let answer = probe.go_on(wire, after);
+            if let (Some(Err(_)), Some(unit), true) = (&answer, unit, probe.is_wanted_one()) {
                 unit.core.handle_same();
             }
             let goes_on = answer.is_none();
             answers.extend(answer.map(|answer| (id, answer)));
             goes_on
         });
-        answers.into_iter().for_each(|(id, answer)| self.answered(id, answer));
+        answers.into_iter().for_each(|(id, answer)| self.handle_probe_result(id, answer));
     }
 
     /// Handles the result of a unit's probe.
-    fn answered(&mut self, id: UnitId, answer: Result<Found, OpenError>) {
+    fn handle_probe_result(&mut self, id: UnitId, answer: Result<Found, OpenError>) {
         let Some(wire) = &self.wire else { return };
         let now = now();
-        if let Some(Newcomer { reply, .. }) = self.newcomers.remove(&id) {
+        if let Some(PendingOpen { reply, .. }) = self.pending_opens.remove(&id) {
             let opened = answer.map(|found| {
                 let ways = (self.config.limits, None);
-                let (mut unit, lun) = Unit::new(found, ways, &wire.info, self.letters.clone(), now);
+                let (mut unit, lun) = Unit::new(found, ways, &wire.info, self.mailbox.clone(), now);
                 unit.touch(&mut self.touched);
                 self.units.insert(id, unit);
                 lun
@@ -422,7 +423,7 @@ impl Task {
                 unit.reshape(&found.shape);
                 unit.core.handle_shape(found.shape);
             }
-            Ok(found) => unit.rise(found, &wire.info, now),
+            Ok(found) => unit.handle_up(found, &wire.info, now),
             Err(error @ OpenError::Identity { .. }) if unit.up => unit.end(Arc::new(error), now),
             Err(error) if unit.up => {
                 debug!(%error, "cannot read the device's current properties");
@@ -489,9 +490,9 @@ impl Task {
     /// Removes a closed LUN.
     fn remove(&mut self, id: UnitId) {
         let Some(mut unit) = self.units.remove(&id) else { return };
-        self.questions.remove(&id);
+        self.probes.remove(&id);
         unit.set_session(None);
-        if self.units.is_empty() && self.newcomers.is_empty() {
+        if self.units.is_empty() && self.pending_opens.is_empty() {
             // Reply only after the logout, because the caller may reuse the path slot.
             self.closed.append(&mut unit.closed);
         } else {
@@ -555,11 +556,11 @@ impl Task {
                 unit.touch(&mut self.touched);
             }
             (Owner::Probe { after }, unit) => {
-                let question = self.questions.get_mut(&id).filter(|question| question.waits_for(ticket));
+                let probe = self.probes.get_mut(&id).filter(|probe| probe.waits_for(ticket));
                 let Some(unit) = unit else {
                     // A LUN that is still being opened gets its sense data with the probe's result.
-                    if let Some(question) = question {
-                        question.handle(result);
+                    if let Some(probe) = probe {
+                        probe.handle(result);
                     }
                     return;
                 };
@@ -569,9 +570,9 @@ impl Task {
                     unit.core.handle_news(sense, after, now);
                     unit.touch(&mut self.touched);
                 }
-                if let Some(question) = question {
-                    question.handle(result);
-                    drop(question.take_news());
+                if let Some(probe) = probe {
+                    probe.handle(result);
+                    drop(probe.take_news());
                 }
             }
             (Owner::Raw { after, operation, reply, .. }, unit) => {
@@ -582,7 +583,7 @@ impl Task {
                         unit.core.handle_news(sense, Some(after), now);
                     }
                     // The sender must be able to see any loss that was reported before this status.
-                    unit.tell();
+                    unit.deliver();
                     unit.touch(&mut self.touched);
                 }
                 let Some(wire) = &self.wire else { return };
@@ -607,8 +608,8 @@ impl Task {
     fn wake(&self) -> Option<Instant> {
         let dials =
             if self.wire.is_none() && self.login.is_none() { self.reconnect.poll_time() } else { None };
-        let questions = self.questions.values().filter_map(Question::wait);
-        questions.chain(self.due).chain(dials).min()
+        let probes = self.probes.values().filter_map(UnitProbe::wait);
+        probes.chain(self.due).chain(dials).min()
     }
 
     async fn leave(mut self) {
@@ -647,7 +648,7 @@ async fn turn(wire: &mut Option<Wire>, alarm: &mut Alarm, wake: Option<Instant>)
         return wire.direct.turn_until(wake).await;
     }
     alarm.set(wake);
-    alarm.rings().await;
+    alarm.fired().await;
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 
 use super::config::OpenError;
 use super::wire::{Found, Wanted};
-use super::{Change, Handle, Letter, Lun, Shared, UnitId, What};
+use super::{Change, Envelope, Handle, Lun, Message, Shared, UnitId};
 use crate::block::delivery::{CommandId, Delivery, Limits, Policy, RequestId, Shape};
 use crate::block::io::{Cause, Event, Io, IoError};
 use crate::iscsi::commands::{Completion, Request};
@@ -34,7 +34,7 @@ pub(super) struct Unit {
     /// The reason in the last [`Event::Replaced`], kept to avoid repeating it.
     replaced: Option<String>,
     /// Commands that wait for the device's identity to be confirmed, oldest first, with their deadlines.
-    pub(super) waiting: Vec<(Instant, What)>,
+    pub(super) waiting: Vec<(Instant, Message)>,
     /// When to probe it again.
     pub(super) again: Option<Instant>,
     /// Callers waiting for that probe.
@@ -61,7 +61,7 @@ impl Unit {
         found: Found,
         (limits, policy): (Limits, Option<Policy>),
         info: &SessionInfo,
-        letters: mpsc::UnboundedSender<Letter>,
+        mailbox: mpsc::UnboundedSender<Envelope>,
         now: Instant,
     ) -> (Self, Lun) {
         let Found { unit: id, lun: number, shape, cache_id, news } = found;
@@ -102,8 +102,8 @@ impl Unit {
             unit.core.handle_news(sense, None, now);
         }
         unit.core.handle_cache_id(cache_id);
-        unit.is_as_found();
-        let handle = Handle { unit: id, letters, room, next_id: 1.into(), shared };
+        unit.mark_probed();
+        let handle = Handle { unit: id, mailbox, room, next_id: 1.into(), shared };
         (unit, Lun(Arc::new(handle)))
     }
 
@@ -180,12 +180,12 @@ impl Unit {
     /// Fails the commands that have waited `limit` for the device's identity.
     pub(super) fn end_waiting(&mut self, limit: Duration, now: Instant) {
         let portal = &self.shared.portal;
-        for (_, what) in self.waiting.extract_if(.., |(until, _)| *until <= now) {
+        for (_, message) in self.waiting.extract_if(.., |(until, _)| *until <= now) {
             let missing = "identify the LUN";
             let error = Error::Slow { portal: portal.clone(), what: missing, limit };
-            match what {
-                What::Raw(_, _, _, reply) => send(reply, Err(error)),
-                What::Manage(_, reply) => send(reply, Err(error)),
+            match message {
+                Message::Raw(_, _, _, reply) => send(reply, Err(error)),
+                Message::Manage(_, reply) => send(reply, Err(error)),
                 _ => {}
             }
         }
@@ -203,7 +203,7 @@ impl Unit {
     }
 
     /// Brings the unit up on a new session.
-    pub(super) fn rise(&mut self, found: Found, info: &SessionInfo, now: Instant) {
+    pub(super) fn handle_up(&mut self, found: Found, info: &SessionInfo, now: Instant) {
         (self.up, self.again, self.replaced) = (true, None, None);
         self.set_session(Some(info.clone()));
         self.announce(Event::PathUp { path: info.portal.to_string() });
@@ -213,11 +213,11 @@ impl Unit {
         self.core.handle_cache_id(found.cache_id);
         self.reshape(&found.shape);
         self.core.handle_up(found.shape, now);
-        self.is_as_found();
+        self.mark_probed();
     }
 
     /// Cancels any new probe triggered by sense data that the finished probe has already covered.
-    fn is_as_found(&mut self) {
+    fn mark_probed(&mut self) {
         let shape = self.core.shape().clone();
         self.core.handle_shape(shape);
         self.core.poll_probe();
@@ -236,14 +236,14 @@ impl Unit {
     /// until the unit returns.
     pub(super) fn absent(&mut self) {
         let sense = Sense::illegal_request(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
-        for (_, what) in std::mem::take(&mut self.waiting) {
-            match what {
-                What::Raw(.., reply) => {
+        for (_, message) in std::mem::take(&mut self.waiting) {
+            match message {
+                Message::Raw(.., reply) => {
                     let sense = sense.encode(SenseFormat::Fixed).into();
                     let (status, data, residual) = (Status::CheckCondition, Bytes::new(), Residual::None);
                     send(reply, Ok(Completion { status, sense, data, residual }));
                 }
-                What::Manage(_, reply) => send(reply, Ok(TaskManagementResult::LunDoesNotExist)),
+                Message::Manage(_, reply) => send(reply, Ok(TaskManagementResult::LunDoesNotExist)),
                 // No other message is ever held here.
                 _ => {}
             }
@@ -253,7 +253,7 @@ impl Unit {
 
     /// Handles a login that found the LUN missing. All requests fail, including those in flight on the
     /// previous session, which the login has terminated.
-    pub(super) fn give_back(&mut self) {
+    pub(super) fn fail_as_absent(&mut self) {
         self.announce(Event::Absent);
         self.core.handle_login();
         self.absent();
@@ -269,7 +269,7 @@ impl Unit {
     }
 
     /// Handles the loss of the session.
-    pub(super) fn fall(&mut self, error: &Error, path: &str, now: Instant) {
+    pub(super) fn handle_down(&mut self, error: &Error, path: &str, now: Instant) {
         self.refreshed();
         self.again = None;
         self.core.handle_down(Arc::new(error.clone()), now);
@@ -292,7 +292,7 @@ impl Unit {
     }
 
     /// Delivers pending events and results. Returns whether any request completed.
-    pub(super) fn tell(&mut self) -> bool {
+    pub(super) fn deliver(&mut self) -> bool {
         // Send events first, so that a caller with a result can see every earlier event, especially a
         // restart.
         while let Some(event) = self.core.poll_event() {

@@ -68,7 +68,7 @@ pub(super) struct Opened {
     /// Further units whose probes succeeded.
     pub(super) more: Vec<Found>,
     /// Probes still in progress.
-    pub(super) questions: Vec<Question>,
+    pub(super) probes: Vec<UnitProbe>,
     /// Units whose probes failed.
     pub(super) failed: Vec<(UnitId, OpenError)>,
 }
@@ -94,7 +94,7 @@ pub(super) struct Wanted {
 }
 
 /// A unit attention or deferred error, with the unit that reported it.
-pub(super) type Told = (UnitId, Sense);
+pub(super) type UnitSense = (UnitId, Sense);
 
 /// What a reconnect must find.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ pub(super) struct Expected {
     pub(super) units: Vec<Wanted>,
     /// Receives the units' sense data immediately. A device reports it only once, so it must survive a login
     /// that fails later.
-    pub(super) told: UnboundedSender<Told>,
+    pub(super) login_sense: UnboundedSender<UnitSense>,
 }
 
 impl Expected {
@@ -117,14 +117,14 @@ impl Expected {
 }
 
 /// A unit's probe in progress.
-pub(super) struct Question {
+pub(super) struct UnitProbe {
     wanted: Wanted,
     probe: Probe,
     /// The command in flight.
     command: Option<Ticket>,
 }
 
-impl Question {
+impl UnitProbe {
     pub(super) fn new(mut wanted: Wanted) -> Self {
         Self { probe: Probe::assuming(wanted.assumed.take()), wanted, command: None }
     }
@@ -278,54 +278,54 @@ pub(super) async fn log_in(
         identity: config.identity.clone(),
         assumed: config.policy.is_some().then(Probe::unknown_shape),
     };
-    let (units, told) = match expected {
-        Some(expected) => (expected.units, Some(expected.told)),
+    let (units, login_sense) = match expected {
+        Some(expected) => (expected.units, Some(expected.login_sense)),
         None => (vec![first()], None),
     };
     let owners = FxHashMap::default();
     let wire = Wire { direct, info, portal, owners, last_flushes: 0, target_port, successor: None };
-    Ok((look(wire, units, told).await.map_err(short)?, port))
+    Ok((probe_units(wire, units, login_sense).await.map_err(short)?, port))
 }
 
 /// Probes all units concurrently, and returns as soon as one succeeds. The other probes continue in the task.
-async fn look(
+async fn probe_units(
     mut wire: Wire,
     units: Vec<Wanted>,
-    told: Option<UnboundedSender<Told>>,
+    login_sense: Option<UnboundedSender<UnitSense>>,
 ) -> Result<Opened, OpenError> {
-    let mut questions: Vec<_> = units.into_iter().map(Question::new).collect();
+    let mut probes: Vec<_> = units.into_iter().map(UnitProbe::new).collect();
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     loop {
-        questions.retain_mut(|question| match question.go_on(&mut wire, None) {
+        probes.retain_mut(|probe| match probe.go_on(&mut wire, None) {
             None => true,
             Some(answer) => {
                 match answer {
                     Ok(unit) => found.push(unit),
-                    Err(error) => failed.push((question.unit(), error)),
+                    Err(error) => failed.push((probe.unit(), error)),
                 }
                 false
             }
         });
         if let Some(first) = found.pop() {
-            return Ok(Opened { wire, first, more: found, questions, failed });
+            return Ok(Opened { wire, first, more: found, probes, failed });
         }
-        if questions.is_empty()
+        if probes.is_empty()
             && let Some((_, error)) = failed.pop()
         {
             return Err(error);
         }
-        wire.direct.turn_until(questions.iter().filter_map(Question::wait).min()).await?;
+        wire.direct.turn_until(probes.iter().filter_map(UnitProbe::wait).min()).await?;
         while let Some(event) = wire.direct.poll_event() {
             match event {
                 Event::Command { ticket, result } => {
                     wire.owners.remove(&ticket);
-                    if let Some(question) = questions.iter_mut().find(|question| question.waits_for(ticket)) {
-                        question.handle(result);
-                        if let Some(told) = &told {
-                            for sense in question.take_news() {
+                    if let Some(probe) = probes.iter_mut().find(|probe| probe.waits_for(ticket)) {
+                        probe.handle(result);
+                        if let Some(login_sense) = &login_sense {
+                            for sense in probe.take_news() {
                                 // This fails only if the task has exited, and then no unit needs the sense
                                 // data.
-                                let _ = told.send((question.unit(), sense));
+                                let _ = login_sense.send((probe.unit(), sense));
                             }
                         }
                     }

@@ -45,7 +45,7 @@ struct State {
     /// That device's events, until they are forwarded.
     device_events: Option<broadcast::Receiver<Event>>,
     /// Cancelled when the route is abandoned, to drop its outstanding requests.
-    given_up: CancellationToken,
+    route_cancelled: CancellationToken,
     replies: HashMap<RequestId, oneshot::Sender<Result<Bytes>>>,
     actions: mpsc::UnboundedSender<Action>,
 }
@@ -67,7 +67,7 @@ impl Redirected {
             geometry,
             device_events: Some(device.events()),
             device: Some(device),
-            given_up: CancellationToken::new(),
+            route_cancelled: CancellationToken::new(),
             replies: HashMap::new(),
             actions,
         };
@@ -139,7 +139,7 @@ impl State {
     /// Abandons the current route.
     fn leave(&mut self) {
         (self.device, self.device_events) = (None, None);
-        std::mem::take(&mut self.given_up).cancel();
+        std::mem::take(&mut self.route_cancelled).cancel();
     }
 }
 
@@ -158,7 +158,7 @@ impl Shared {
     fn change(
         self: &Arc<Self>,
         result: std::result::Result<(Continued, Arc<dyn BlockDevice>), Refusal>,
-        tell: impl FnOnce(&mut Owner, std::result::Result<Continued, Refusal>, Duration),
+        report: impl FnOnce(&mut Owner, std::result::Result<Continued, Refusal>, Duration),
     ) {
         let mut state = self.lock();
         if let Ok((_, device)) = &result {
@@ -166,7 +166,7 @@ impl Shared {
             (state.device, state.device_events) = (Some(Arc::clone(device)), Some(device.events()));
             self.announce_path();
         }
-        tell(&mut state.owner, result.map(|(next, _)| next), self.began.elapsed());
+        report(&mut state.owner, result.map(|(next, _)| next), self.began.elapsed());
         if state.owner.way() == Way::Lost {
             state.leave();
         }
@@ -190,12 +190,12 @@ impl Shared {
         }
         while let Some(dispatch) = state.owner.poll_dispatch() {
             let Some(device) = &state.device else { continue };
-            let (answer, given_up) = (device.submit(dispatch.io), state.given_up.clone());
+            let (answer, route_cancelled) = (device.submit(dispatch.io), state.route_cancelled.clone());
             let shared: Weak<Self> = Arc::downgrade(self);
             tokio::spawn(async move {
                 let result = tokio::select! {
                     result = answer => result,
-                    () = given_up.cancelled() => return,
+                    () = route_cancelled.cancelled() => return,
                 };
                 if let Some(shared) = shared.upgrade() {
                     shared.with(|owner, now| owner.answered(dispatch.way, dispatch.id, result, now));

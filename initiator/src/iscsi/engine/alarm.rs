@@ -29,7 +29,7 @@ impl Alarm {
     }
 
     /// Waits until it fires, once per `set`. Cancel-safe.
-    pub(crate) async fn rings(&mut self) {
+    pub(crate) async fn fired(&mut self) {
         match &mut self.sleep {
             Some(sleep) if self.armed => sleep.await,
             _ => std::future::pending().await,
@@ -50,15 +50,15 @@ mod tests {
     async fn fires_once_at_earliest_deadline() {
         let (mut alarm, start) = (Alarm::default(), Instant::now());
         let soon = Duration::from_millis(5);
-        assert!(timeout(soon, alarm.rings()).await.is_err(), "it was not set");
+        assert!(timeout(soon, alarm.fired()).await.is_err(), "it was not set");
         alarm.set(Some(start + Duration::from_secs(3600)));
         alarm.set(Some(start + soon));
         alarm.set(Some(start + Duration::from_secs(3600)));
         alarm.set(None);
-        alarm.rings().await;
+        alarm.fired().await;
         assert!(start.elapsed() >= soon);
-        assert!(timeout(soon, alarm.rings()).await.is_err(), "it rang already");
+        assert!(timeout(soon, alarm.fired()).await.is_err(), "it rang already");
         alarm.set(Some(start));
-        alarm.rings().await;
+        alarm.fired().await;
     }
 }

@@ -44,7 +44,7 @@ struct Link {
 }
 
 /// The event that ended a wait.
-enum Happened {
+enum Wakeup {
     /// A connection sent or received data, or failed.
     Moved(usize, Result<(), LostCause>),
     /// The login of a further connection finished.
@@ -166,7 +166,7 @@ impl Direct {
     }
 
     pub(super) async fn step(&mut self, until: Option<std::time::Instant>) -> Result<(), LostCause> {
-        self.joiner.tend(&self.machine, self.links.len(), now)?;
+        self.joiner.start_due_login(&self.machine, self.links.len(), now)?;
         self.fill()?;
         // Choose receive buffers only now: the caller may have dropped its last read, whose memory is still
         // in the CPU cache.
@@ -176,14 +176,14 @@ impl Direct {
         let joins = self.joiner.poll_time(&self.machine, self.links.len());
         let times = [self.machine.poll_time(), joins, until];
         self.alarm.set(times.into_iter().flatten().min());
-        let happened = tokio::select! {
+        let wakeup = tokio::select! {
             biased;
-            (at, moved) = moved(&mut self.links) => Happened::Moved(at, moved),
-            (cid, joined) = self.joiner.joined() => Happened::Joined(cid, joined),
-            () = self.alarm.rings() => Happened::Time,
+            (at, moved) = moved(&mut self.links) => Wakeup::Moved(at, moved),
+            (cid, joined) = self.joiner.joined() => Wakeup::Joined(cid, joined),
+            () = self.alarm.fired() => Wakeup::Time,
         };
-        match happened {
-            Happened::Moved(at, moved) => {
+        match wakeup {
+            Wakeup::Moved(at, moved) => {
                 let taken = match moved {
                     Ok(()) => self.take(at),
                     Err(cause) => Err(cause),
@@ -192,11 +192,11 @@ impl Direct {
                     self.lose(at, cause)?;
                 }
             }
-            Happened::Joined(cid, joined) => match *joined {
+            Wakeup::Joined(cid, joined) => match *joined {
                 Ok(logged_in) => self.add(cid, logged_in),
                 Err(error) => self.joiner.failed(error, &self.machine, now())?,
             },
-            Happened::Time => self.machine.handle_time(now())?,
+            Wakeup::Time => self.machine.handle_time(now())?,
         }
         self.close_what_is_lost();
         Ok(())

@@ -9,14 +9,14 @@ use tracing::{debug, info};
 
 use super::direct::{Direct, now};
 use super::error::{Error, LostCause};
-use super::pending::{let_go, pass};
+use super::pending::{close_and_drain, yield_to_ready};
 use crate::iscsi::commands::{Completion, Request};
 use crate::iscsi::session::{
     Event, FullFeature, SessionError, SubmitError, TaskFailure, TextFailure, Ticket,
 };
 
 /// A message from a handle to the task.
-pub(super) enum Ask {
+pub(super) enum Message {
     Command { id: u64, lun: Lun, request: Request, reply: Reply<Result<Completion, TaskFailure>> },
     Manage { function: TaskManagementFunction, lun: Lun, reply: Reply<TaskManagementResult> },
     Text { pairs: Pairs, reply: Reply<Result<Pairs, TextFailure>> },
@@ -35,7 +35,7 @@ enum Waiting {
 
 pub(super) struct Driver {
     pub(super) direct: Direct,
-    pub(super) asks: mpsc::Receiver<Ask>,
+    pub(super) messages: mpsc::Receiver<Message>,
     /// IDs of commands whose callers have dropped them.
     pub(super) abandoned: mpsc::UnboundedReceiver<u64>,
     /// Set when the session ends, before the outstanding reply channels are dropped.
@@ -54,7 +54,7 @@ impl Driver {
         debug!(%portal, %cause, "session ended");
         self.end.send_replace(Some(Error::Lost { portal, cause }));
         drop(waiting);
-        let_go(&mut self.asks).await;
+        close_and_drain(&mut self.messages).await;
     }
 
     async fn drive(&mut self, waiting: &mut FxHashMap<Ticket, Waiting>) -> Result<(), LostCause> {
@@ -69,22 +69,22 @@ impl Driver {
                 answered = true;
             }
             if answered {
-                pass().await;
+                yield_to_ready().await;
             }
             // Drain the channel first, so that its commands are sent in one batch.
-            for _ in 0..self.asks.len() {
+            for _ in 0..self.messages.len() {
                 if self.direct.machine().has_room()
-                    && let Ok(ask) = self.asks.try_recv()
+                    && let Ok(message) = self.messages.try_recv()
                 {
-                    take(self.direct.machine_mut(), waiting, ask);
+                    take(self.direct.machine_mut(), waiting, message);
                 }
             }
             let listens = handles && self.direct.machine().has_room();
             tokio::select! {
                 step = self.direct.step(None) => step?,
                 Some(id) = self.abandoned.recv() => abort(&mut self.direct, waiting, id),
-                ask = self.asks.recv(), if listens => match ask {
-                    Some(ask) => take(self.direct.machine_mut(), waiting, ask),
+                message = self.messages.recv(), if listens => match message {
+                    Some(message) => take(self.direct.machine_mut(), waiting, message),
                     None => {
                         handles = false;
                         self.direct.logout();
@@ -95,23 +95,23 @@ impl Driver {
     }
 }
 
-fn take(machine: &mut FullFeature, waiting: &mut FxHashMap<Ticket, Waiting>, ask: Ask) {
-    let (ticket, waiter) = match ask {
+fn take(machine: &mut FullFeature, waiting: &mut FxHashMap<Ticket, Waiting>, message: Message) {
+    let (ticket, waiter) = match message {
         // The caller has already dropped the command.
-        Ask::Command { reply, .. } if reply.is_closed() => return,
-        Ask::Command { id, lun, request, reply } => match machine.submit(lun, request, now()) {
+        Message::Command { reply, .. } if reply.is_closed() => return,
+        Message::Command { id, lun, request, reply } => match machine.submit(lun, request, now()) {
             Ok(ticket) => (ticket, Waiting::Command(id, reply)),
             Err(error) => return send(reply, Err(error)),
         },
-        Ask::Manage { function, lun, reply } => match machine.manage(function, lun, now()) {
+        Message::Manage { function, lun, reply } => match machine.manage(function, lun, now()) {
             Ok(ticket) => (ticket, Waiting::Management(reply)),
             Err(error) => return send(reply, Err(error)),
         },
-        Ask::Text { pairs, reply } => match machine.text(&pairs, now()) {
+        Message::Text { pairs, reply } => match machine.text(&pairs, now()) {
             Ok(ticket) => (ticket, Waiting::Text(reply)),
             Err(error) => return send(reply, Err(error)),
         },
-        Ask::Logout => return machine.logout(now()),
+        Message::Logout => return machine.logout(now()),
     };
     waiting.insert(ticket, waiter);
 }

@@ -13,7 +13,7 @@ use lunkeep_common::scsi::{Asc, Lun, SenseKey};
 use lunkeep_common::text::{Pairs, TargetAddress};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::driver::{Ask, Reply};
+use super::driver::{Message, Reply};
 use super::error::{Error, LostCause};
 use super::pending::Pending;
 use crate::iscsi::commands::{
@@ -46,7 +46,7 @@ pub struct SessionInfo {
 /// waits for that.
 #[derive(Clone, Debug)]
 pub struct Session {
-    asks: mpsc::Sender<Ask>,
+    messages: mpsc::Sender<Message>,
     abandoned: mpsc::UnboundedSender<u64>,
     next_id: Arc<AtomicU64>,
     end: watch::Receiver<Option<Error>>,
@@ -55,12 +55,12 @@ pub struct Session {
 
 impl Session {
     pub(super) fn new(
-        asks: mpsc::Sender<Ask>,
+        messages: mpsc::Sender<Message>,
         abandoned: mpsc::UnboundedSender<u64>,
         end: watch::Receiver<Option<Error>>,
         info: SessionInfo,
     ) -> Self {
-        Self { asks, abandoned, next_id: Arc::default(), end, info: Arc::new(info) }
+        Self { messages, abandoned, next_id: Arc::default(), end, info: Arc::new(info) }
     }
 
     /// The session's peer and negotiated parameters.
@@ -93,7 +93,7 @@ impl Session {
             // This fails only if the session has ended.
             let _ = abandoned.send(id);
         };
-        let result = self.ask(|reply| Ask::Command { id, lun, request, reply }, abandon).await?;
+        let result = self.call(|reply| Message::Command { id, lun, request, reply }, abandon).await?;
         result.map_err(|failure| Error::Task { portal: self.info.portal.clone(), operation, failure })
     }
 
@@ -107,7 +107,7 @@ impl Session {
         function: TaskManagementFunction,
         lun: Lun,
     ) -> Result<TaskManagementResult, Error> {
-        self.ask(|reply| Ask::Manage { function, lun, reply }, || ()).await
+        self.call(|reply| Message::Manage { function, lun, reply }, || ()).await
     }
 
     /// Sends a text request, and returns the target's keys.
@@ -116,7 +116,7 @@ impl Session {
     /// [`Error::Lost`] if the session ends, [`Error::Submit`] if it is logging out or the text is too long,
     /// and [`Error::Text`] if the request is rejected or the response is malformed.
     pub async fn text(&self, pairs: Pairs) -> Result<Pairs, Error> {
-        let result = self.ask(|reply| Ask::Text { pairs, reply }, || ()).await?;
+        let result = self.call(|reply| Message::Text { pairs, reply }, || ()).await?;
         result.map_err(|error| Error::Text { portal: self.info.portal.clone(), error })
     }
 
@@ -126,7 +126,7 @@ impl Session {
     /// [`Error::Lost`] if the session ends without a clean logout.
     pub async fn logout(self) -> Result<(), Error> {
         // If this fails, the session has already ended, and `ended` reports how.
-        drop(self.asks.send(Ask::Logout).await);
+        drop(self.messages.send(Message::Logout).await);
         match self.ended().await {
             Error::Lost {
                 cause: LostCause::Session(crate::iscsi::session::SessionError::LoggedOut), ..
@@ -144,14 +144,14 @@ impl Session {
 
     /// Sends a message to the session's task and waits for the reply. Calls `abandon` if the future is
     /// dropped first.
-    async fn ask<T>(
+    async fn call<T>(
         &self,
-        ask: impl FnOnce(Reply<T>) -> Ask,
+        build: impl FnOnce(Reply<T>) -> Message,
         abandon: impl FnOnce() + Unpin,
     ) -> Result<T, Error> {
         let (reply, answer) = oneshot::channel::<Result<T, SubmitError>>();
         let answer = Pending::new(answer, abandon);
-        if self.asks.send(ask(reply)).await.is_err() {
+        if self.messages.send(build(reply)).await.is_err() {
             return Err(self.ended().await);
         }
         match answer.await {

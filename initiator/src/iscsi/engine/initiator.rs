@@ -17,7 +17,7 @@ use super::driver::Driver;
 use super::error::Error;
 use super::handle::{Session, SessionInfo};
 use super::joiner::Joiner;
-use super::login::{LoggedIn, Place, log_in, log_in_over};
+use super::login::{LoggedIn, LoginIds, log_in, log_in_over};
 use crate::iscsi::session::FullFeature;
 use crate::limits::{CONNECTIONS_MAX, TASKS_MAX};
 
@@ -101,7 +101,7 @@ impl Initiator {
     ) -> Result<(Direct, SessionInfo), Error> {
         let kind = InitiatorSession::Normal { target: target.clone() };
         let Dialed { portal, stream } = dialed;
-        let first = log_in_over(&self.config, stream, &portal, &kind, Place::FIRST).await?;
+        let first = log_in_over(&self.config, stream, &portal, &kind, LoginIds::FIRST).await?;
         let (direct, login) = self.complete(first, kind.clone()).await?;
         let info = info(&direct, kind, login);
         Ok((direct, info))
@@ -113,7 +113,7 @@ impl Initiator {
         portal: &TargetAddress,
         kind: InitiatorSession,
     ) -> Result<(Direct, EstablishedLogin), Error> {
-        let first = log_in(&self.config, portal, &kind, Place::FIRST).await?;
+        let first = log_in(&self.config, portal, &kind, LoginIds::FIRST).await?;
         self.complete(first, kind).await
     }
 
@@ -137,12 +137,12 @@ impl Initiator {
     async fn open(&self, portal: &TargetAddress, kind: InitiatorSession) -> Result<Session, Error> {
         let (direct, login) = self.direct(portal, kind.clone()).await?;
         let info = info(&direct, kind, login);
-        let (ask, asks) = mpsc::channel(TASKS_MAX);
+        let (sender, messages) = mpsc::channel(TASKS_MAX);
         let (end, ended) = watch::channel(None);
         let (abandon, abandoned) = mpsc::unbounded_channel();
-        let driver = Driver { direct, asks, abandoned, end };
+        let driver = Driver { direct, messages, abandoned, end };
         tokio::spawn(driver.run());
-        Ok(Session::new(ask, abandon, ended, info))
+        Ok(Session::new(sender, abandon, ended, info))
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 use super::config::Config;
 use super::error::{Error, LostCause};
-use super::login::{LoggedIn, Place, log_in};
+use super::login::{LoggedIn, LoginIds, log_in};
 use crate::iscsi::session::{FullFeature, SessionError};
 use crate::limits::{REJOIN_PAUSE_MAX, REJOIN_PAUSE_MIN};
 
@@ -79,7 +79,7 @@ impl Joiner {
 
     /// Chooses an unused CID. If no connection is left, it reuses the lost one's, which the login then logs
     /// out implicitly (RFC 7143 §6.3.4).
-    fn place(&mut self, machine: &FullFeature, links: usize) -> Place {
+    fn place(&mut self, machine: &FullFeature, links: usize) -> LoginIds {
         let again = self.lost_cid.take().filter(|&cid| links == 0 && machine.is_free(cid));
         let cid = again.unwrap_or_else(|| {
             loop {
@@ -90,7 +90,7 @@ impl Joiner {
                 }
             }
         });
-        Place { tsih: machine.tsih(), cid, cmd_sn: machine.cmd_sn() }
+        LoginIds { tsih: machine.tsih(), cid, cmd_sn: machine.cmd_sn() }
     }
 
     /// Records why a connection was lost, to report it if no replacement succeeds.
@@ -148,15 +148,15 @@ impl Joiner {
     }
 
     /// Whether a connection must be replaced, and no login is in progress.
-    fn is_short(&self, machine: &FullFeature, links: usize) -> bool {
+    fn needs_connection(&self, machine: &FullFeature, links: usize) -> bool {
         // A logout needs only one connection, for its response.
         let wanted = if machine.is_logging_out() { 1 } else { self.wanted };
         machine.keeps_tasks() && links < wanted && self.login.is_empty()
     }
 
-    /// When [`Joiner::tend`] next has work.
+    /// When [`Joiner::start_due_login`] next has work.
     pub(super) fn poll_time(&self, machine: &FullFeature, links: usize) -> Option<Instant> {
-        let at = self.at.filter(|_| self.is_short(machine, links));
+        let at = self.at.filter(|_| self.needs_connection(machine, links));
         at.into_iter().chain(self.until).min()
     }
 
@@ -164,7 +164,7 @@ impl Joiner {
     ///
     /// # Errors
     /// Returns the cause of the loss once no connection is left and Time2Retain has expired.
-    pub(super) fn tend(
+    pub(super) fn start_due_login(
         &mut self,
         machine: &FullFeature,
         links: usize,
@@ -174,7 +174,7 @@ impl Joiner {
         if links == 0 && self.until.is_some_and(|until| until <= now()) {
             return Err(self.cause.take().unwrap_or_else(closed));
         }
-        if self.is_short(machine, links) && self.at.is_none_or(|at| at <= now()) {
+        if self.needs_connection(machine, links) && self.at.is_none_or(|at| at <= now()) {
             let place = self.place(machine, links);
             let (config, portal, session) = (self.config.clone(), self.portal.clone(), self.session.clone());
             let _: AbortHandle = self.login.spawn(async move {

@@ -22,7 +22,7 @@ use crate::limits::REDIRECTS_MAX;
 
 /// The session and connection that a login is for.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct LoginIds {
     /// 0 for a new session.
     pub(super) tsih: Tsih,
     pub(super) cid: Cid,
@@ -30,7 +30,7 @@ pub(super) struct Place {
     pub(super) cmd_sn: CmdSn,
 }
 
-impl Place {
+impl LoginIds {
     /// The first connection of a new session.
     pub(super) const FIRST: Self = Self { tsih: Tsih(0), cid: Cid(1), cmd_sn: CmdSn(1) };
 }
@@ -56,7 +56,7 @@ pub(super) async fn log_in(
     config: &Config,
     portal: &TargetAddress,
     session: &InitiatorSession,
-    place: Place,
+    place: LoginIds,
 ) -> Result<LoggedIn, Error> {
     let stream = dial(config, portal).await?;
     log_in_over(config, stream, portal, session, place).await
@@ -68,7 +68,7 @@ pub(super) async fn log_in_over(
     stream: TcpStream,
     portal: &TargetAddress,
     session: &InitiatorSession,
-    place: Place,
+    place: LoginIds,
 ) -> Result<LoggedIn, Error> {
     let limit = config.login_limit;
     let (mut portal, mut stream) = (portal.clone(), Some(stream));
@@ -97,7 +97,7 @@ async fn exchange(
     config: &Config,
     portal: &TargetAddress,
     session: &InitiatorSession,
-    place: Place,
+    place: LoginIds,
     mut receiver: Receiver,
     mut sender: Sender,
 ) -> Result<End, Error> {

@@ -44,4 +44,4 @@ pub use direct::Direct;
 pub use error::{Error, LostCause};
 pub use handle::{LunHandle, Session, SessionInfo};
 pub use initiator::{Dialed, Initiator};
-pub(crate) use pending::{Pending, let_go, pass};
+pub(crate) use pending::{Pending, close_and_drain, yield_to_ready};

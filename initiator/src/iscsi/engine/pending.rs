@@ -8,14 +8,14 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Closes and drains the channel of a task that is exiting. Dropping the receiver is not enough: a message
 /// sent at that moment would stay in the channel while any sender exists, and its caller would hang.
-pub(crate) async fn let_go<T>(asked: &mut mpsc::Receiver<T>) {
+pub(crate) async fn close_and_drain<T>(asked: &mut mpsc::Receiver<T>) {
     asked.close();
     while asked.recv().await.is_some() {}
 }
 
 /// Yields to the ready tasks. A caller that has just received a result usually submits again immediately, and
 /// going to sleep before that would cost the task a second pass.
-pub(crate) async fn pass() {
+pub(crate) async fn yield_to_ready() {
     let mut passed = false;
     poll_fn(|context| {
         if std::mem::replace(&mut passed, true) {
@@ -75,7 +75,7 @@ mod tests {
         tokio::task::yield_now().await;
         reply.send(()).unwrap();
         assert!(asked.try_recv().is_err(), "the control");
-        pass().await;
+        yield_to_ready().await;
         asked.try_recv().unwrap();
     }
 
@@ -87,7 +87,7 @@ mod tests {
             let (reply, mut answer) = oneshot::channel::<()>();
             let ended = tokio::spawn(async move {
                 if lets_go {
-                    let_go(&mut asked).await;
+                    close_and_drain(&mut asked).await;
                 }
             });
             tokio::task::yield_now().await;

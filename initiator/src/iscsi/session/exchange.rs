@@ -240,8 +240,8 @@ impl FullFeature {
                 match (result, cause) {
                     // With PDU recovery, the task's status may still arrive or be retransmitted, so wait for
                     // it.
-                    (R::TaskDoesNotExist, _) if recovers && !task.doubted => {
-                        task.doubted = true;
+                    (R::TaskDoesNotExist, _) if recovers && !task.reported_missing => {
+                        task.reported_missing = true;
                         task.deadline = task.deadline.max(now + answer);
                     }
                     (R::TaskDoesNotExist, AbortCause::Time) if recovers => {

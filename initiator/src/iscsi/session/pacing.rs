@@ -147,7 +147,7 @@ impl FullFeature {
     pub(super) fn probe_time(&self) -> Option<Instant> {
         let at = self.pacer.as_ref()?.probe_time()?;
         let cid = self.main_cid();
-        (self.phase == Phase::Open && self.link(cid).is_some() && !self.is_asked_already(cid)).then_some(at)
+        (self.phase == Phase::Open && self.link(cid).is_some() && !self.has_liveness_probe(cid)).then_some(at)
     }
 
     pub(super) fn probe_if_due(&mut self, now: Instant) {

@@ -32,7 +32,7 @@ impl FullFeature {
     /// # Errors
     /// Fails if the PDU violates the protocol or otherwise ends the session.
     pub fn handle_pdu(&mut self, cid: Cid, pdu: TargetPdu, now: Instant) -> Result<(), SessionError> {
-        if !self.hears(cid, now) {
+        if !self.note_activity(cid, now) {
             return Ok(());
         }
         let TargetPdu { header, data, .. } = pdu;
@@ -42,7 +42,7 @@ impl FullFeature {
             TargetHeader::R2t(header) => self.r2t(cid, &header)?,
             TargetHeader::NopIn(header) => self.nop_in(cid, &header)?,
             TargetHeader::TaskManagementResponse(header) => {
-                self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
+                self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
                 if self.consume(cid, header.stat_sn)? {
                     self.management_answered(header.itt, header.response, now)?;
                 }
@@ -78,7 +78,7 @@ impl FullFeature {
         data: BytesMut,
         now: Instant,
     ) -> Result<(), SessionError> {
-        if self.hears(cid, now) {
+        if self.note_activity(cid, now) {
             self.data_in(cid, header, Segment::InPlace(data))?;
             self.log_out_if_idle(now);
             self.leave_connections_if_idle(now);
@@ -88,7 +88,7 @@ impl FullFeature {
 
     /// Records activity on a connection. Returns false if the PDU must be ignored, because the connection is
     /// gone or the Logout Response has arrived (RFC 7143 §11.15).
-    fn hears(&mut self, cid: Cid, now: Instant) -> bool {
+    fn note_activity(&mut self, cid: Cid, now: Instant) -> bool {
         self.now = now;
         if self.phase == Phase::Ended {
             return false;
@@ -98,7 +98,7 @@ impl FullFeature {
     }
 
     fn logged_out(&mut self, cid: Cid, header: &LogoutResponse, now: Instant) -> Result<(), SessionError> {
-        self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
+        self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
         if !self.consume(cid, header.stat_sn)? {
             return Ok(());
         }
@@ -127,7 +127,7 @@ impl FullFeature {
 
     /// Updates the command window. MaxCmdSN never decreases, and is ignored if inconsistent with ExpCmdSN
     /// (RFC 7143 §4.2.2.1).
-    fn numbers(&mut self, exp: CmdSn, max: CmdSn) {
+    fn update_window(&mut self, exp: CmdSn, max: CmdSn) {
         if max.next() < exp {
             return;
         }
@@ -156,7 +156,7 @@ impl FullFeature {
     }
 
     fn data_in(&mut self, cid: Cid, header: &DataIn, data: Segment) -> Result<(), SessionError> {
-        self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
+        self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
         let (itt, recovers) = (header.itt, self.recovers());
         if let Some(task) = self.tasks.get_mut(&itt) {
             let (buffer, memory) = (&mut task.data_in, &mut self.memory);
@@ -175,7 +175,7 @@ impl FullFeature {
         match header.response() {
             // Treat it like a separate response, since earlier data may be missing.
             Some(response) => self.response(cid, &response, &Bytes::new()),
-            None if recovers => self.data_came(cid, itt),
+            None if recovers => self.after_data_in(cid, itt),
             None => Ok(()),
         }
     }
@@ -186,7 +186,7 @@ impl FullFeature {
         header: &ScsiResponse,
         segment: &Bytes,
     ) -> Result<(), SessionError> {
-        self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
+        self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
         let itt = header.itt;
         if self.recovers() && self.waits_for_data(cid, header, segment) {
             return Ok(());
@@ -213,7 +213,7 @@ impl FullFeature {
     }
 
     fn r2t(&mut self, cid: Cid, header: &R2t) -> Result<(), SessionError> {
-        self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
+        self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
         let (itt, recovers) = (header.itt, self.recovers());
         if recovers {
             self.reveal_status(cid, header.stat_sn);
@@ -239,7 +239,7 @@ impl FullFeature {
     }
 
     fn nop_in(&mut self, cid: Cid, header: &NopIn) -> Result<(), SessionError> {
-        self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
+        self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
         if header.itt != InitiatorTaskTag::RESERVED {
             if !self.consume(cid, header.stat_sn)? {
                 return Ok(());
@@ -270,7 +270,7 @@ impl FullFeature {
         data: &[u8],
         now: Instant,
     ) -> Result<(), SessionError> {
-        self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
+        self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
         if !self.consume(cid, header.stat_sn)? {
             return Ok(());
         }
@@ -317,7 +317,7 @@ impl FullFeature {
         data: Bytes,
         now: Instant,
     ) -> Result<(), SessionError> {
-        self.numbers(message.exp_cmd_sn, message.max_cmd_sn);
+        self.update_window(message.exp_cmd_sn, message.max_cmd_sn);
         if !self.consume(cid, message.stat_sn)? {
             return Ok(());
         }
@@ -376,7 +376,7 @@ impl FullFeature {
     /// Handles a Reject. The session survives only if the rejection cannot leave a gap in the command
     /// sequence.
     fn reject(&mut self, cid: Cid, header: &Reject, data: &[u8]) -> Result<(), SessionError> {
-        self.numbers(header.exp_cmd_sn, header.max_cmd_sn);
+        self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
         if !self.consume(cid, header.stat_sn)? {
             return Ok(());
         }
@@ -386,7 +386,7 @@ impl FullFeature {
         let Some(Ok(rejected)) = data.first_chunk::<BHS_LEN>().map(InitiatorHeader::decode) else {
             return fatal;
         };
-        if self.recovers() && self.rejected_for_now(&rejected, reason) {
+        if self.recovers() && self.is_recoverable_reject(&rejected, reason) {
             return Ok(());
         }
         match rejected {

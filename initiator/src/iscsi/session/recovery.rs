@@ -301,7 +301,7 @@ impl FullFeature {
 
     /// After a Data-In, requests missing data, sends a pending acknowledgement, and ends the task if it is
     /// complete.
-    pub(super) fn data_came(&mut self, cid: Cid, itt: InitiatorTaskTag) -> Result<(), SessionError> {
+    pub(super) fn after_data_in(&mut self, cid: Cid, itt: InitiatorTaskTag) -> Result<(), SessionError> {
         let Some(task) = self.tasks.get_mut(&itt) else { return Ok(()) };
         let end = task.response.as_ref().map(|(response, _)| response.exp_data_sn);
         if let Some((from, count)) = task.data_in.missing(end) {
@@ -344,7 +344,7 @@ impl FullFeature {
     }
 
     /// Whether a Reject only means that a PDU must be resent, or was a duplicate.
-    pub(super) fn rejected_for_now(&mut self, rejected: &InitiatorHeader, reason: RejectReason) -> bool {
+    pub(super) fn is_recoverable_reject(&mut self, rejected: &InitiatorHeader, reason: RejectReason) -> bool {
         match (rejected, reason) {
             // The loss is detected later: by our timer for commands and requests, and by the target for data.
             (_, RejectReason::DataDigestError | RejectReason::TaskInProgress) => {}
@@ -391,7 +391,7 @@ impl FullFeature {
             return;
         }
         self.recover_at = None;
-        let patience = self.timing.recovery;
+        let timeout = self.timing.recovery;
         let cids: Vec<_> = self.links.iter().map(|link| link.cid).collect();
         for &cid in &cids {
             self.request_missing_status(cid);
@@ -410,7 +410,7 @@ impl FullFeature {
             if let Some((from, count)) = task.data_in.missing(end) {
                 let cid = task.cid;
                 self.push_urgent(cid, snack(SnackKind::DataOrR2t, itt, from.0, count));
-            } else if cmd_sn >= exp_cmd_sn && task.sent_at + patience <= now && !self.retries.contains(&itt) {
+            } else if cmd_sn >= exp_cmd_sn && task.sent_at + timeout <= now && !self.retries.contains(&itt) {
                 task.sent_at = now;
                 self.retries.push_back(itt);
             }
@@ -418,7 +418,7 @@ impl FullFeature {
         let mut again = Vec::new();
         for exchange in self.exchanges.values_mut() {
             if let Some((pdu, sent)) = &mut exchange.request
-                && *sent + patience <= now
+                && *sent + timeout <= now
             {
                 *sent = now;
                 again.push((exchange.cid, pdu.clone()));

@@ -34,7 +34,7 @@ pub(super) struct Task {
     pub(super) abort: Option<AbortCause>,
     /// The target answered an abort with "task does not exist". The task is kept for one more period, in case
     /// its status is still to arrive.
-    pub(super) doubted: bool,
+    pub(super) reported_missing: bool,
     /// When the command was last sent.
     pub(super) sent_at: Instant,
     /// The connection that it is allegiant to, once it was sent.
@@ -66,7 +66,7 @@ impl Task {
             sent: None,
             deadline,
             abort: None,
-            doubted: false,
+            reported_missing: false,
             sent_at: deadline,
             cid: Cid(0),
             lost: false,

@@ -21,9 +21,9 @@ impl FullFeature {
         let mut first = self.recover_at;
         let mut note = |at: Instant| first = Some(first.map_or(at, |first| first.min(at)));
         self.tasks.values().filter(|task| !self.waits_for_abort(task)).for_each(|task| note(task.deadline));
-        let asked = self.exchanges.values().filter(|exchange| self.is_asked(exchange));
+        let asked = self.exchanges.values().filter(|exchange| self.has_connection(exchange));
         asked.for_each(|exchange| note(self.due(exchange)));
-        let silent = self.links.iter().filter(|link| !self.is_asked_already(link.cid));
+        let silent = self.links.iter().filter(|link| !self.has_liveness_probe(link.cid));
         silent.for_each(|link| note(link.last_heard + self.timing.silence));
         self.next_removal().into_iter().chain(self.probe_time()).for_each(note);
         first
@@ -54,7 +54,7 @@ impl FullFeature {
             self.memory.clear();
         }
         let silence = self.timing.silence;
-        let silent = |link: &&Link| link.last_heard + silence <= now && !self.is_asked_already(link.cid);
+        let silent = |link: &&Link| link.last_heard + silence <= now && !self.has_liveness_probe(link.cid);
         let silent: Vec<_> = self.links.iter().filter(silent).map(|link| link.cid).collect();
         for cid in silent {
             self.ping(cid, now);
@@ -65,7 +65,7 @@ impl FullFeature {
     }
 
     /// Whether the exchange's connection is open. Without one, it cannot time out.
-    fn is_asked(&self, exchange: &Exchange) -> bool {
+    fn has_connection(&self, exchange: &Exchange) -> bool {
         self.link(exchange.cid).is_some()
     }
 
@@ -100,7 +100,7 @@ impl FullFeature {
     }
 
     /// Whether an outstanding ping or logout already tests this connection.
-    pub(super) fn is_asked_already(&self, cid: Cid) -> bool {
+    pub(super) fn has_liveness_probe(&self, cid: Cid) -> bool {
         self.is_pinging(cid) || self.is_leaving(cid)
     }
 

@@ -51,7 +51,7 @@ async fn handshake_reports_current_size() {
 async fn unsupported_features_not_advertised() {
     let flags = |device: MemoryDevice, read_only| {
         let export = Export { read_only, ..export(&device) };
-        (export.flags(false), export.tells_allocation())
+        (export.flags(false), export.supports_allocation())
     };
     let plain = || MemoryDevice::new(512, 8);
     assert_eq!(flags(plain().with(|geometry| geometry.unmap = false), false), (0x014d, true));
@@ -121,10 +121,10 @@ async fn export_selected_by_name() {
     let (first, second) = (MemoryDevice::new(512, 64), MemoryDevice::new(4096, 8));
     let second = Export { name: "3".into(), description: "another".into(), ..export(&second) };
     let exports = vec![export(&first), second];
-    let patience = Duration::from_secs(60);
-    let patience = Patience { handshake: patience, replies: patience };
+    let limit = Duration::from_secs(60);
+    let timeouts = Timeouts { handshake: limit, replies: limit };
     for (chosen, errno) in [("3", 0), ("disk", 22)] {
-        let mut client = Client::among(exports.clone(), patience).greet(3).await;
+        let mut client = Client::among(exports.clone(), timeouts).greet(3).await;
         let listed = client.option(3, &[]).await;
         let names = [[text("disk"), b"a disk".to_vec()], [text("3"), b"another".to_vec()]];
         assert_eq!(listed, [(2, names[0].concat()), (2, names[1].concat()), (1, vec![])]);

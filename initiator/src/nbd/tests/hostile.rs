@@ -11,7 +11,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Sends `bytes`, discards the replies, and waits for the connection to end.
-async fn shower(mut client: Client, bytes: &[u8]) -> Result<(), ConnectionError> {
+async fn send_raw(mut client: Client, bytes: &[u8]) -> Result<(), ConnectionError> {
     let (mut reader, mut writer) = tokio::io::split(client.stream);
     let reading = tokio::spawn(async move { tokio::io::copy(&mut reader, &mut tokio::io::sink()).await });
     // The server may have closed already.
@@ -52,7 +52,7 @@ proptest! {
             } else {
                 Client::greeted(export(&device), 3).await
             };
-            drop(shower(client, &bytes).await);
+            drop(send_raw(client, &bytes).await);
         });
     }
 }
@@ -68,8 +68,8 @@ async fn endless_negotiation_is_disconnected() {
 
 #[tokio::test]
 async fn silent_client_times_out() {
-    let patience = Patience { handshake: Duration::from_millis(10), replies: Duration::from_secs(60) };
-    let mut client = Client::with_patience(export(&MemoryDevice::new(512, 64)), patience);
+    let timeouts = Timeouts { handshake: Duration::from_millis(10), replies: Duration::from_secs(60) };
+    let mut client = Client::with_timeouts(export(&MemoryDevice::new(512, 64)), timeouts);
     assert!(matches!((&mut client.served).await.unwrap(), Err(ConnectionError::Slow)));
 }
 
@@ -99,8 +99,8 @@ async fn request_limit_applies_backpressure() {
 #[tokio::test]
 async fn stalled_reader_is_bounded_and_stoppable() {
     let device = MemoryDevice::new(512, 1 << 16);
-    let patience = Patience { handshake: Duration::from_secs(60), replies: Duration::from_millis(10) };
-    let mut client = Client::with_patience(export(&device), patience).greet(3).await;
+    let timeouts = Timeouts { handshake: Duration::from_secs(60), replies: Duration::from_millis(10) };
+    let mut client = Client::with_timeouts(export(&device), timeouts).greet(3).await;
     client.option(7, &info("", &[])).await;
     // The pipe holds 64 KiB, and two replies of 32 MiB exhaust the client's byte limit.
     for cookie in 0..3 {

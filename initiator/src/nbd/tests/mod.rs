@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{Patience, serve_patiently};
+use super::connection::{Timeouts, serve_with_timeouts};
 use super::{ConnectionError, Export};
 use crate::block::BlockDevice;
 use crate::block::testing::MemoryDevice;
@@ -36,21 +36,22 @@ type OptionAnswer = (u32, Vec<u8>);
 impl Client {
     /// Connects without sending anything.
     fn connect(export: Export) -> Self {
-        let patience = Duration::from_secs(60);
-        Self::with_patience(export, Patience { handshake: patience, replies: patience })
+        let limit = Duration::from_secs(60);
+        Self::with_timeouts(export, Timeouts { handshake: limit, replies: limit })
     }
 
     /// Connects to a server with custom timeouts.
-    fn with_patience(export: Export, patience: Patience) -> Self {
-        Self::among(vec![export], patience)
+    fn with_timeouts(export: Export, timeouts: Timeouts) -> Self {
+        Self::among(vec![export], timeouts)
     }
 
     /// Connects to a server with several exports.
-    fn among(exports: Vec<Export>, patience: Patience) -> Self {
+    fn among(exports: Vec<Export>, timeouts: Timeouts) -> Self {
         let (stream, server) = tokio::io::duplex(1 << 16);
         let end = CancellationToken::new();
         let until = end.clone();
-        let served = tokio::spawn(async move { serve_patiently(server, &exports, &until, patience).await });
+        let served =
+            tokio::spawn(async move { serve_with_timeouts(server, &exports, &until, timeouts).await });
         Self { stream, served, end }
     }
 

@@ -27,14 +27,14 @@ impl Task {
                 Err(refusal) => {
                     // Park the LUNs that were already claimed, so that other nodes can take them.
                     self.leave().await;
-                    return self.tell(StorageEvent::Refused(refusal));
+                    return self.report(StorageEvent::Refused(refusal));
                 }
             }
         }
         match self.serve() {
             Ok(environment) => {
                 self.holds = true;
-                self.tell(StorageEvent::Claimed {
+                self.report(StorageEvent::Claimed {
                     epoch: first.unwrap_or(0),
                     environment,
                     took: self.took(),
@@ -42,7 +42,7 @@ impl Task {
             }
             Err(reason) => {
                 self.leave().await;
-                self.tell(StorageEvent::Refused(Refusal::Unfit(reason)));
+                self.report(StorageEvent::Refused(Refusal::Unfit(reason)));
             }
         }
     }
@@ -60,7 +60,7 @@ impl Task {
         };
         unit.suspended = false;
         let disk = unit.disk();
-        let ours = |key| ClaimKey::of(key).is_some_and(|key| key.cluster == self.place.cluster.tag);
+        let ours = |key| ClaimKey::of(key).is_some_and(|key| key.cluster == self.context.cluster.tag);
         let attempt = async {
             let result = match over {
                 Some(departure) => claimed.take_over(departure).await,
@@ -106,11 +106,11 @@ impl Task {
         for unit in &self.units {
             let (Some(claimed), Some(locks)) = (&unit.claimed, &unit.locks) else { continue };
             let Ok(Ok(keys)) = timeout(PARK_LIMIT, claimed.keys()).await else {
-                return self.tell(StorageEvent::NotFenced(node));
+                return self.report(StorageEvent::NotFenced(node));
             };
             let of_node = |key: &Key| {
                 ClaimKey::of(*key)
-                    .is_some_and(|known| known.node == node && known.cluster == self.place.cluster.tag)
+                    .is_some_and(|known| known.node == node && known.cluster == self.context.cluster.tag)
             };
             for key in keys.into_iter().filter(of_node) {
                 locks.departed(Departure::new(key, evidence.clone()));
@@ -120,7 +120,7 @@ impl Task {
 }
 
 /// Claims a LUN directly from the holder of `over`. Fails with `Taken` if another node has held it since.
-pub(super) async fn go_on_with(claimed: &Claimed, over: Key, reason: &str) -> Result<u32, Interrupted> {
+pub(super) async fn continue_claim(claimed: &Claimed, over: Key, reason: &str) -> Result<u32, Interrupted> {
     let mut last = Interrupted::Unreachable(String::new());
     for _ in 0..CONTINUE_TRIES {
         let departure = Departure::new(over, Evidence::Cluster { reason: reason.to_owned() }).directly();

@@ -61,9 +61,9 @@ pub(crate) enum StorageEvent {
 }
 
 /// A command to the storage task.
-pub(super) enum Order {
+pub(super) enum Command {
     Claim(Option<Departure>),
-    LetGo,
+    Killing,
     /// Release the LUNs once this future completes.
     Release(Pin<Box<dyn Future<Output = ()> + Send>>),
     Redirect(NodeId),
@@ -73,35 +73,35 @@ pub(super) enum Order {
 
 /// A handle to the task that manages a group's LUNs.
 pub struct Storage {
-    orders: UnboundedSender<Order>,
+    commands: UnboundedSender<Command>,
     pleas: UnboundedSender<Asked>,
     task: AbortHandle,
 }
 
 impl Storage {
-    /// Starts the task, which logs in to each LUN using the path slots from `slot` on. Events go to `teller`,
+    /// Starts the task, which logs in to each LUN using the path slots from `slot` on. Events go to `reports`,
     /// tagged with `group`.
     pub(crate) fn spawn(
-        place: StorageContext,
+        context: StorageContext,
         group: usize,
         spec: &GroupSettings,
         slot: u16,
-        teller: UnboundedSender<(usize, StorageEvent)>,
+        reports: UnboundedSender<(usize, StorageEvent)>,
     ) -> Self {
-        let (orders, ordered) = mpsc::unbounded_channel();
-        let (heard, hears) = mpsc::unbounded_channel();
-        let (pleas, pleaded) = mpsc::unbounded_channel();
+        let (commands, command_inbox) = mpsc::unbounded_channel();
+        let (unit_events, inbox) = mpsc::unbounded_channel();
+        let (pleas, proxy_requests) = mpsc::unbounded_channel();
         let units = (slot..)
             .zip(&spec.luns)
-            .map(|(slot, lun)| Unit::new(slot, lun.clone(), &place.cluster.portals))
+            .map(|(slot, lun)| Unit::new(slot, lun.clone(), &context.cluster.portals))
             .collect();
         let redirects = spec.path_lost == PathLost::Redirect;
         let task = Task {
-            place,
+            context,
             group,
             units,
-            teller,
-            heard,
+            reports,
+            unit_events,
             shown: None,
             holds: false,
             redirects,
@@ -110,8 +110,8 @@ impl Storage {
             dying: false,
             end: CancellationToken::new(),
         };
-        let task = tokio::spawn(task.run(ordered, pleaded, hears)).abort_handle();
-        Self { orders, pleas, task }
+        let task = tokio::spawn(task.run(command_inbox, proxy_requests, inbox)).abort_handle();
+        Self { commands, pleas, task }
     }
 
     /// The channel for other nodes' redirection requests.
@@ -123,34 +123,34 @@ impl Storage {
     /// Redirects the unreachable LUNs through `helper`. `StorageEvent::Redirected` or
     /// `StorageEvent::NotRedirected` follows.
     pub fn redirect(&self, helper: NodeId) {
-        drop(self.orders.send(Order::Redirect(helper)));
+        drop(self.commands.send(Command::Redirect(helper)));
     }
 
     /// Fences a node from the shared LUNs, and frees its locks.
     pub fn fence(&self, node: NodeId, evidence: Evidence) {
-        drop(self.orders.send(Order::Fence(node, evidence)));
+        drop(self.commands.send(Command::Fence(node, evidence)));
     }
 
     /// Stops holding LUNs on behalf of another node. `StorageEvent::Lent` follows.
     pub fn recall(&self) {
-        drop(self.orders.send(Order::Recall));
+        drop(self.commands.send(Command::Recall));
     }
 
     /// Claims the LUNs. `StorageEvent::Claimed` or `StorageEvent::Refused` follows.
     pub fn claim(&self, over: Option<Departure>) {
-        drop(self.orders.send(Order::Claim(over)));
+        drop(self.commands.send(Command::Claim(over)));
     }
 
     /// Reports that the group's programs are being killed. Requests then fail if a LUN is unreachable,
     /// because a process blocked on I/O in the kernel cannot die.
     pub fn let_go(&self) {
-        drop(self.orders.send(Order::LetGo));
+        drop(self.commands.send(Command::Killing));
     }
 
     /// Parks the LUNs once `free` completes, which must mean that nothing uses them. `StorageEvent::Released`
     /// follows.
     pub fn release(&self, free: impl Future<Output = ()> + Send + 'static) {
-        drop(self.orders.send(Order::Release(Box::pin(free))));
+        drop(self.commands.send(Command::Release(Box::pin(free))));
     }
 }
 

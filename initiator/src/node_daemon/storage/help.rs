@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::claims::go_on_with;
-use super::{Heard, StorageEvent, Task};
+use super::claims::continue_claim;
+use super::{StorageEvent, Task, UnitEvent};
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{Claimed, Status};
@@ -22,7 +22,7 @@ use crate::nbd::{Export, serve_connection};
 use crate::node_daemon::relay::{Asked, Plea, Reply, say};
 
 /// A LUN that this node holds on behalf of another.
-pub(super) struct Loan {
+pub(super) struct ProxyClaim {
     /// The owner.
     to: NodeId,
     /// The key of the owner's previous claim, and that of this node's claim which succeeds it.
@@ -36,7 +36,7 @@ pub(super) struct Loan {
 
 impl Task {
     pub(super) async fn help(&mut self, Asked { plea, mut stream }: Asked) {
-        let (number, result) = (plea.lun, self.stand_in(&plea).await);
+        let (number, result) = (plea.lun, self.claim_for_owner(&plea).await);
         let reply = match &result {
             Ok((claimed, key)) => {
                 let quiet = self.units.get_mut(number).map(|unit| unit.quiet()).unwrap_or_default();
@@ -52,13 +52,13 @@ impl Task {
         let said = say(&mut stream, &reply).await;
         let (Ok((claimed, key)), Some(to)) = (result, NodeId::new(plea.node)) else { return };
         self.loans += 1;
-        let (loan, heard, end) = (self.loans, self.heard.clone(), CancellationToken::new());
+        let (loan, unit_events, end) = (self.loans, self.unit_events.clone(), CancellationToken::new());
         let geometry = claimed.geometry();
         let export = Export {
             name: String::new(),
             description: geometry.identity,
             read_only: geometry.read_only,
-            device: Arc::new(Stead(claimed)),
+            device: Arc::new(ForwardedLun(claimed)),
         };
         let ends = end.clone();
         let server = tokio::spawn(async move {
@@ -68,32 +68,33 @@ impl Task {
             };
             // Without a clean disconnect the owner may reconnect, so keep the LUN until that is ruled out.
             if over {
-                drop(heard.send((number, Heard::Returned(loan))));
+                drop(unit_events.send((number, UnitEvent::Returned(loan))));
             }
         });
         if let Some(unit) = self.units.get_mut(number) {
-            unit.loan = Some(Loan { to, over: Key(plea.over), key, number: loan, end, server });
+            unit.loan = Some(ProxyClaim { to, over: Key(plea.over), key, number: loan, end, server });
         }
-        self.tell_loans();
+        self.report_proxy_claims();
     }
 
     /// Claims a LUN on behalf of its owner. On success, the owner's outstanding commands have been aborted.
-    async fn stand_in(&mut self, plea: &Plea) -> Result<(Claimed, Key), Refusal> {
+    async fn claim_for_owner(&mut self, plea: &Plea) -> Result<(Claimed, Key), Refusal> {
         let refused = |reason: &str| Refusal::Unreachable(reason.to_owned());
         if self.holds {
             return Err(refused("it runs the group itself"));
         }
         let over = Key(plea.over);
-        let last = ClaimKey::of(over).filter(|last| last.cluster == self.place.cluster.tag);
+        let last = ClaimKey::of(over).filter(|last| last.cluster == self.context.cluster.tag);
         let last = last.ok_or_else(|| refused("the claim does not belong to this cluster"))?;
-        if let Some(again) = self.say_again(plea) {
+        if let Some(again) = self.existing_proxy_claim(plea) {
             return Ok(again);
         }
         // An earlier connection of the owner may have requests in flight.
         self.leave_unit(plea.lun).await;
         let unit = self.units.get(plea.lun).ok_or_else(|| refused("there is no such LUN"))?;
         let claimed = unit.claimed.clone().filter(|_| unit.up).ok_or_else(|| refused(&unit.trouble))?;
-        let attempt = go_on_with(&claimed, over, "its node cannot reach the LUN and requests redirection");
+        let attempt =
+            continue_claim(&claimed, over, "its node cannot reach the LUN and requests redirection");
         let epoch = match timeout(CLAIM_LIMIT, attempt).await {
             Ok(epoch) => epoch?,
             Err(_) => {
@@ -119,11 +120,11 @@ impl Task {
 
     /// Returns the claim that this node already holds for the same request. The owner never received that
     /// response, or it would name the new key, so no I/O was sent under it.
-    fn say_again(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
+    fn existing_proxy_claim(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
         let unit = self.units.get_mut(plea.lun)?;
         let claimed = unit.claimed.clone()?;
         let Status { phase, key } = *claimed.status().borrow();
-        let still = |loan: &mut Loan| loan.over == Key(plea.over) && key == Some(loan.key);
+        let still = |loan: &mut ProxyClaim| loan.over == Key(plea.over) && key == Some(loan.key);
         let loan = unit.loan.take_if(|loan| phase == Phase::Owned && still(loan))?;
         loan.end.cancel();
         Some((claimed, loan.key))
@@ -139,7 +140,7 @@ impl Task {
 
     pub(super) async fn end_loan(&mut self, number: usize) {
         self.leave_unit(number).await;
-        self.tell_loans();
+        self.report_proxy_claims();
     }
 
     /// Ends all redirections through this node.
@@ -149,20 +150,20 @@ impl Task {
                 self.leave_unit(number).await;
             }
         }
-        self.tell_loans();
+        self.report_proxy_claims();
     }
 
-    fn tell_loans(&self) {
-        self.tell(StorageEvent::Lent(
+    fn report_proxy_claims(&self) {
+        self.report(StorageEvent::Lent(
             self.units.iter().find_map(|unit| unit.loan.as_ref().map(|loan| loan.to)),
         ));
     }
 }
 
 /// The LUN as exported to its owner. A reservation conflict is reported as a lost claim.
-struct Stead(Claimed);
+struct ForwardedLun(Claimed);
 
-impl BlockDevice for Stead {
+impl BlockDevice for ForwardedLun {
     fn geometry(&self) -> Geometry {
         self.0.geometry()
     }

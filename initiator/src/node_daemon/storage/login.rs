@@ -7,7 +7,7 @@ use lunkeep_common::text::TargetAddress;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::{Heard, StorageContext};
+use super::{StorageContext, UnitEvent};
 use crate::block::{BlockDevice, Event, Limits, LunConfig, OpenError};
 use crate::cluster::claim::Mode;
 use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig};
@@ -22,15 +22,15 @@ use crate::node_daemon::settings::LunSettings;
 /// Fails if the slot cannot be taken or the CHAP secret cannot be read. The message names the target or the
 /// file.
 pub(crate) fn login_config(
-    place: &StorageContext,
+    context: &StorageContext,
     slot: u16,
     spec: &LunSettings,
 ) -> Result<(Slot, Config), String> {
     let url = &spec.url;
     let at = |error: &dyn std::fmt::Display| format!("{}: {error}", url.target);
-    let slot = place.state.take_slot(Some(slot)).map_err(|error| at(&error))?;
+    let slot = context.state.take_slot(Some(slot)).map_err(|error| at(&error))?;
     let mut identity = slot.identity().clone();
-    if let Some(name) = &place.initiator {
+    if let Some(name) = &context.initiator {
         identity.name = name.clone();
     }
     let mut engine = Config::new(identity).map_err(|error| at(&error))?;
@@ -43,13 +43,13 @@ pub(crate) fn login_config(
 }
 
 pub(super) async fn open(
-    place: &StorageContext,
+    context: &StorageContext,
     slot: u16,
     (spec, portals): (&LunSettings, Vec<TargetAddress>),
     (shared, identity): (bool, Option<String>),
 ) -> Result<Claimed, String> {
     let url = &spec.url;
-    let (slot, engine) = login_config(place, slot, spec)?;
+    let (slot, engine) = login_config(context, slot, spec)?;
     let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
     // The group's policy decides how long to wait for the target, so requests must not time out first.
     let forever = Duration::from_secs(24 * 3600);
@@ -61,11 +61,11 @@ pub(super) async fn open(
     } else {
         Mode::Exclusive { fence_reads: true }
     };
-    let watch = (place.cluster.self_fence / 4).min(Duration::from_secs(1));
-    let peers = Some(place.peers.clone());
+    let watch = (context.cluster.self_fence / 4).min(Duration::from_secs(1));
+    let peers = Some(context.peers.clone());
     let config =
-        ClaimedConfig { watch, peers, ..ClaimedConfig::new(lun, place.cluster.tag, place.node, mode) };
-    let options = ClaimOptions { replay_buffer: place.cluster.replay_buffer, ..ClaimOptions::default() };
+        ClaimedConfig { watch, peers, ..ClaimedConfig::new(lun, context.cluster.tag, context.node, mode) };
+    let options = ClaimOptions { replay_buffer: context.cluster.replay_buffer, ..ClaimOptions::default() };
     Claimed::open_with(config, options).await.map_err(|error| {
         let replaced = matches!(&error, ClaimError::Open(OpenError::Identity { .. }));
         let help =
@@ -75,19 +75,23 @@ pub(super) async fn open(
 }
 
 /// Forwards a LUN's claim and device events until it is closed.
-pub(super) async fn listen(number: usize, claimed: &Claimed, heard: &UnboundedSender<(usize, Heard)>) {
+pub(super) async fn listen(
+    number: usize,
+    claimed: &Claimed,
+    unit_events: &UnboundedSender<(usize, UnitEvent)>,
+) {
     let (mut claim, mut device) = (claimed.claim_events(), claimed.events());
     loop {
         let event = tokio::select! {
-            event = claim.recv() => event.map(Heard::Claim),
-            event = device.recv() => event.map(Heard::Device),
+            event = claim.recv() => event.map(UnitEvent::Claim),
+            event = device.recv() => event.map(UnitEvent::Device),
         };
         match event {
-            Ok(event) => drop(heard.send((number, event))),
+            Ok(event) => drop(unit_events.send((number, event))),
             Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => {
                 let reason = "its session has failed permanently".to_owned();
-                drop(heard.send((number, Heard::Device(Event::Dead { reason }))));
+                drop(unit_events.send((number, UnitEvent::Device(Event::Dead { reason }))));
                 return;
             }
         }

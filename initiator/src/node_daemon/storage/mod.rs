@@ -51,7 +51,7 @@ use crate::cluster::lock::driver::Locks;
 use crate::cluster::redirect::driver::Redirected;
 use crate::cluster::redirect::{Action, Continued, Refusal, Way};
 use crate::limits::{OPEN_PAUSE, PARK_LIMIT};
-use handle::Order;
+use handle::Command;
 use login::{listen, open};
 
 /// The state of one LUN.
@@ -75,16 +75,16 @@ struct Unit {
     server: Option<(CancellationToken, JoinHandle<std::io::Result<()>>)>,
     /// The exported device, if it supports redirection.
     device: Option<Redirected>,
-    /// See [`Task::attend`].
-    attendant: Option<AbortHandle>,
+    /// See [`Task::monitor`].
+    monitor_task: Option<AbortHandle>,
     /// Number of consecutive checks that found the direct path restored.
     looks: u32,
-    loan: Option<help::Loan>,
+    loan: Option<help::ProxyClaim>,
     /// The lock manager of a shared LUN.
     locks: Option<Locks>,
     /// The device's last known restart, and the events that reveal the next one.
     restarted: Instant,
-    news: Option<broadcast::Receiver<DeviceEvent>>,
+    device_events: Option<broadcast::Receiver<DeviceEvent>>,
 }
 
 impl Unit {
@@ -105,12 +105,12 @@ impl Unit {
             listener: None,
             server: None,
             device: None,
-            attendant: None,
+            monitor_task: None,
             looks: 0,
             loan: None,
             locks: None,
             restarted: Instant::now(),
-            news: None,
+            device_events: None,
         }
     }
 
@@ -123,8 +123,8 @@ impl Unit {
 
     /// Time since the device last restarted.
     fn quiet(&mut self) -> Duration {
-        while let Some(news) = &mut self.news {
-            match news.try_recv() {
+        while let Some(device_events) = &mut self.device_events {
+            match device_events.try_recv() {
                 Ok(DeviceEvent::UnitAttention { asc }) if !is_restart(asc) => {}
                 // A missed event may have been a restart.
                 Ok(DeviceEvent::UnitAttention { .. }) | Err(TryRecvError::Lagged(_)) => {
@@ -137,8 +137,8 @@ impl Unit {
         self.restarted.elapsed()
     }
 
-    fn look_after(&mut self, attendant: Option<AbortHandle>) {
-        if let Some(before) = std::mem::replace(&mut self.attendant, attendant) {
+    fn set_monitor(&mut self, monitor_task: Option<AbortHandle>) {
+        if let Some(before) = std::mem::replace(&mut self.monitor_task, monitor_task) {
             before.abort();
         }
     }
@@ -146,12 +146,12 @@ impl Unit {
 
 impl Drop for Unit {
     fn drop(&mut self) {
-        self.look_after(None);
+        self.set_monitor(None);
     }
 }
 
 /// An event of one LUN.
-enum Heard {
+enum UnitEvent {
     Opened(Result<Claimed, String>),
     Claim(Event),
     Device(DeviceEvent),
@@ -172,11 +172,11 @@ enum Heard {
 
 /// The task that manages a group's LUNs, one command or event at a time.
 struct Task {
-    place: StorageContext,
+    context: StorageContext,
     group: usize,
     units: Vec<Unit>,
-    teller: UnboundedSender<(usize, StorageEvent)>,
-    heard: UnboundedSender<(usize, Heard)>,
+    reports: UnboundedSender<(usize, StorageEvent)>,
+    unit_events: UnboundedSender<(usize, UnitEvent)>,
     shown: Option<Result<(), String>>,
     holds: bool,
     redirects: bool,
@@ -192,9 +192,9 @@ struct Task {
 impl Task {
     async fn run(
         mut self,
-        mut ordered: UnboundedReceiver<Order>,
-        mut pleaded: UnboundedReceiver<Asked>,
-        mut hears: UnboundedReceiver<(usize, Heard)>,
+        mut command_inbox: UnboundedReceiver<Command>,
+        mut proxy_requests: UnboundedReceiver<Asked>,
+        mut inbox: UnboundedReceiver<(usize, UnitEvent)>,
     ) {
         for unit in 0..self.units.len() {
             self.open(unit, Duration::ZERO);
@@ -204,36 +204,36 @@ impl Task {
         let mut free: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(pending());
         loop {
             tokio::select! {
-                order = ordered.recv() => match order {
-                    Some(Order::Claim(over)) => self.claim(over).await,
-                    Some(Order::LetGo) => self.dying = true,
-                    Some(Order::Release(when)) => (self.dying, free) = (true, when),
-                    Some(Order::Redirect(helper)) => self.redirect(helper),
-                    Some(Order::Recall) => self.recall().await,
-                    Some(Order::Fence(node, evidence)) => self.fence(node, &evidence).await,
+                command = command_inbox.recv() => match command {
+                    Some(Command::Claim(over)) => self.claim(over).await,
+                    Some(Command::Killing) => self.dying = true,
+                    Some(Command::Release(when)) => (self.dying, free) = (true, when),
+                    Some(Command::Redirect(helper)) => self.redirect(helper),
+                    Some(Command::Recall) => self.recall().await,
+                    Some(Command::Fence(node, evidence)) => self.fence(node, &evidence).await,
                     None => return,
                 },
                 () = &mut free => {
                     free = Box::pin(pending());
                     self.release().await;
                 }
-                Some(asked) = pleaded.recv() => self.help(asked).await,
-                Some((unit, heard)) = hears.recv() => self.hear(unit, heard).await,
+                Some(asked) = proxy_requests.recv() => self.help(asked).await,
+                Some((unit, event)) = inbox.recv() => self.handle_event(unit, event).await,
             }
             self.show_path();
-            self.let_go();
+            self.fail_io_if_dying();
         }
     }
 
-    fn tell(&self, news: StorageEvent) {
-        drop(self.teller.send((self.group, news)));
+    fn report(&self, event: StorageEvent) {
+        drop(self.reports.send((self.group, event)));
     }
 
     fn show_path(&mut self) {
         let down = self.units.iter().find(|unit| !unit.up);
         let path = down.map_or(Ok(()), |unit| Err(unit.trouble.clone()));
         if self.shown.as_ref() != Some(&path) {
-            self.tell(StorageEvent::Path(path.clone()));
+            self.report(StorageEvent::Path(path.clone()));
             self.shown = Some(path);
         }
     }
@@ -246,8 +246,8 @@ impl Task {
         }
         unit.up = false;
         let (old, shared) = (unit.claimed.take(), self.shared);
-        let (place, slot, spec, heard) =
-            (self.place.clone(), unit.slot, unit.spec.clone(), self.heard.clone());
+        let (context, slot, spec, unit_events) =
+            (self.context.clone(), unit.slot, unit.spec.clone(), self.unit_events.clone());
         let (identity, portals) = (unit.identity.clone(), unit.portals.clone());
         let listener = tokio::spawn(async move {
             if let Some(old) = old {
@@ -255,102 +255,102 @@ impl Task {
                 drop(timeout(PARK_LIMIT, old.close()).await);
             }
             sleep(after).await;
-            let result = open(&place, slot, (&spec, portals), (shared, identity)).await;
+            let result = open(&context, slot, (&spec, portals), (shared, identity)).await;
             let claimed = result.as_ref().ok().cloned();
-            drop(heard.send((number, Heard::Opened(result))));
+            drop(unit_events.send((number, UnitEvent::Opened(result))));
             if let Some(claimed) = claimed {
-                listen(number, &claimed, &heard).await;
+                listen(number, &claimed, &unit_events).await;
             }
         });
         unit.listener = Some(listener.abort_handle());
     }
 
-    async fn hear(&mut self, number: usize, heard: Heard) {
+    async fn handle_event(&mut self, number: usize, event: UnitEvent) {
         let Some(unit) = self.units.get_mut(number) else { return };
         let name = unit.spec.url.target.clone();
         // This node's own claim matters to the LUN's users only while they use the direct route.
         let way = unit.device.as_ref().map_or(Way::Direct, Redirected::way);
         let direct = matches!(way, Way::Direct | Way::Asking(_));
         unit.device.iter().for_each(Redirected::forward_events);
-        match heard {
-            Heard::Opened(Ok(claimed)) => {
+        match event {
+            UnitEvent::Opened(Ok(claimed)) => {
                 unit.identity.get_or_insert_with(|| claimed.geometry().identity);
-                (unit.restarted, unit.news) = (Instant::now(), Some(claimed.events()));
+                (unit.restarted, unit.device_events) = (Instant::now(), Some(claimed.events()));
                 (unit.claimed, unit.up) = (Some(claimed), true);
                 let disk = unit.disk();
-                self.tell(StorageEvent::Disk(disk));
+                self.report(StorageEvent::Disk(disk));
             }
-            Heard::Opened(Err(reason)) => {
+            UnitEvent::Opened(Err(reason)) => {
                 unit.trouble = reason;
                 self.open(number, OPEN_PAUSE);
             }
-            Heard::Device(DeviceEvent::PathUp { .. }) => unit.up = true,
-            Heard::Device(DeviceEvent::PathLost { reason, .. }) => {
+            UnitEvent::Device(DeviceEvent::PathUp { .. }) => unit.up = true,
+            UnitEvent::Device(DeviceEvent::PathLost { reason, .. }) => {
                 (unit.up, unit.trouble) = (false, format!("{name}: {reason}"));
                 // No helper can take over until the outcome of this node's attempt to reclaim is known.
                 if way == Way::Returning {
                     unit.suspended = true;
-                    self.tell(StorageEvent::Suspended);
+                    self.report(StorageEvent::Suspended);
                 }
             }
             // The group's disk is gone, so its programs must not wait for it.
-            Heard::Device(DeviceEvent::Dead { reason } | DeviceEvent::Replaced { reason }) => {
+            UnitEvent::Device(DeviceEvent::Dead { reason } | DeviceEvent::Replaced { reason }) => {
                 unit.trouble = format!("{name}: {reason}");
                 if self.holds && direct {
-                    self.tell(StorageEvent::Lost(reason));
+                    self.report(StorageEvent::Lost(reason));
                 }
                 self.open(number, OPEN_PAUSE);
             }
-            Heard::Device(_) => {
+            UnitEvent::Device(_) => {
                 let _ = unit.quiet();
             }
-            Heard::Claim(Event::Suspended) if direct => {
+            UnitEvent::Claim(Event::Suspended) if direct => {
                 unit.suspended = true;
-                self.tell(StorageEvent::Suspended);
+                self.report(StorageEvent::Suspended);
             }
-            Heard::Claim(Event::Resumed | Event::StillOurs) if direct || way == Way::Returning => {
+            UnitEvent::Claim(Event::Resumed | Event::StillOurs) if direct || way == Way::Returning => {
                 unit.suspended = false;
                 self.confirm();
             }
-            Heard::Claim(Event::Lost(loss)) if self.holds => {
+            UnitEvent::Claim(Event::Lost(loss)) if self.holds => {
                 let reason = loss.to_string();
                 let way = unit.device.as_ref().map_or(Way::Lost, |device| {
                     device.preempted(&reason);
                     device.way()
                 });
                 match way {
-                    Way::Lost => self.tell(StorageEvent::Lost(reason)),
+                    Way::Lost => self.report(StorageEvent::Lost(reason)),
                     // A helper may hold the LUN, and is being queried.
                     Way::Asking(_) => {
                         unit.suspended = true;
-                        self.tell(StorageEvent::Suspended);
+                        self.report(StorageEvent::Suspended);
                     }
                     _ => {}
                 }
             }
             // The owner has reclaimed the LUN, or another node has taken it.
-            Heard::Claim(Event::Lost(_)) if unit.loan.is_some() => self.end_loan(number).await,
-            Heard::Claim(_) => {}
-            Heard::Wanted(action) => self.carry_out(number, action),
-            Heard::Answered(over, answer) => self.helped(number, over, answer),
-            Heard::Reclaimed(over, result) => self.reclaimed(number, over, result),
-            Heard::WritesLost if self.holds && unit.server.is_some() => {
+            UnitEvent::Claim(Event::Lost(_)) if unit.loan.is_some() => self.end_loan(number).await,
+            UnitEvent::Claim(_) => {}
+            UnitEvent::Wanted(action) => self.perform(number, action),
+            UnitEvent::Answered(over, answer) => self.helped(number, over, answer),
+            UnitEvent::Reclaimed(over, result) => self.reclaimed(number, over, result),
+            UnitEvent::WritesLost if self.holds && unit.server.is_some() => {
                 let reason = format!("{name} LUN {} has lost unflushed writes", unit.spec.url.lun);
                 // The group's other LUNs stop too, as they would in a power failure.
                 self.end.cancel();
-                self.tell(StorageEvent::WritesLost(reason));
+                self.report(StorageEvent::WritesLost(reason));
             }
-            Heard::WritesLost => {}
-            Heard::Look => self.look(number),
-            Heard::Abandoned => self.abandoned(number),
-            Heard::Returned(loan) => self.returned(number, loan).await,
+            UnitEvent::WritesLost => {}
+            UnitEvent::Look => self.look(number),
+            UnitEvent::Abandoned => self.abandoned(number),
+            UnitEvent::Returned(loan) => self.returned(number, loan).await,
         }
     }
 
     /// Reports the claims as confirmed, once none is suspended.
     fn confirm(&self) {
         if self.holds && self.units.iter().all(|unit| !unit.suspended) {
-            self.tell(StorageEvent::Confirmed);
+            self.report(StorageEvent::Confirmed);
         }
     }
 }

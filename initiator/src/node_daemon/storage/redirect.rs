@@ -5,8 +5,8 @@ use std::sync::Arc;
 use lunkeep_common::scsi::persistent::Key;
 use tokio::time::{sleep, timeout};
 
-use super::claims::go_on_with;
-use super::{Heard, StorageEvent, Task};
+use super::claims::continue_claim;
+use super::{StorageEvent, Task, UnitEvent};
 use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::Claimed;
@@ -26,28 +26,28 @@ impl Task {
     }
 
     /// Performs an action of a LUN's redirection state machine.
-    pub(super) fn carry_out(&mut self, number: usize, action: Action) {
-        let heard = self.heard.clone();
+    pub(super) fn perform(&mut self, number: usize, action: Action) {
+        let unit_events = self.unit_events.clone();
         let Some(unit) = self.units.get_mut(number) else { return };
         let Some(device) = unit.device.clone() else { return };
         let content_id = unit.content_id;
         match action {
             Action::Ask { helper, over } => {
-                let cluster = &self.place.cluster;
+                let cluster = &self.context.cluster;
                 let addresses =
                     cluster.nodes.get(&helper).map(|node| node.addresses.clone()).unwrap_or_default();
                 let group =
                     cluster.groups.get(self.group).map(|group| group.name.clone()).unwrap_or_default();
-                let plea = Plea { node: self.place.node.number(), group, lun: number, over: over.0 };
-                let secret = self.place.secret.clone();
+                let plea = Plea { node: self.context.node.number(), group, lun: number, over: over.0 };
+                let secret = self.context.secret.clone();
                 tokio::spawn(async move {
                     let answer = relay::ask(&addresses, &secret, &plea, device.geometry(), content_id).await;
-                    drop(heard.send((number, Heard::Answered(over, answer))));
+                    drop(unit_events.send((number, UnitEvent::Answered(over, answer))));
                 });
             }
             Action::Claim { over } => {
                 // This drops the monitor's connection to the helper.
-                unit.look_after(None);
+                unit.set_monitor(None);
                 // Without a path the attempt would block, so fail it and let a helper continue instead.
                 let claimed = unit.claimed.clone().filter(is_back);
                 tokio::spawn(async move {
@@ -55,7 +55,7 @@ impl Task {
                         Some(claimed) => reclaim(claimed, over, content_id).await,
                         None => Err(Refusal::Unreachable("there is no session".into())),
                     };
-                    drop(heard.send((number, Heard::Reclaimed(over, result))));
+                    drop(unit_events.send((number, UnitEvent::Reclaimed(over, result))));
                 });
             }
             // The device has already dropped the helper.
@@ -84,25 +84,25 @@ impl Task {
         match device.way() {
             Way::Through(helper) => {
                 unit.suspended = false;
-                self.attend(number, way);
-                self.tell_way(Some(helper));
+                self.monitor(number, way);
+                self.report_route(Some(helper));
                 self.confirm();
             }
-            Way::Lost => self.tell(StorageEvent::Lost(reason)),
+            Way::Lost => self.report(StorageEvent::Lost(reason)),
             // Another helper is being queried, which may already hold the LUN.
             Way::Asking(_) => {}
             way => {
                 if way == Way::None {
-                    self.attend(number, None);
+                    self.monitor(number, None);
                 }
-                self.tell(StorageEvent::NotRedirected(reason));
+                self.report(StorageEvent::NotRedirected(reason));
             }
         }
     }
 
     /// Handles the result of this node's attempt to reclaim the LUN.
     pub(super) fn reclaimed(&mut self, number: usize, over: Key, result: Result<u32, Refusal>) {
-        let node = self.place.node;
+        let node = self.context.node;
         let Some(unit) = self.units.get_mut(number) else { return };
         let quiet = unit.quiet();
         let Some(device) = unit.device.clone() else { return };
@@ -127,18 +127,18 @@ impl Task {
                 let phase = unit.claimed.as_ref().map(|claimed| claimed.status().borrow().phase);
                 unit.suspended = phase != Some(Phase::Owned);
                 if unit.suspended {
-                    self.tell(StorageEvent::Suspended);
+                    self.report(StorageEvent::Suspended);
                 }
                 if self
                     .units
                     .iter()
                     .all(|unit| unit.device.as_ref().is_none_or(|device| device.way() == Way::Direct))
                 {
-                    self.tell_way(None);
+                    self.report_route(None);
                 }
                 self.confirm();
             }
-            Way::Lost => self.tell(StorageEvent::Lost(reason)),
+            Way::Lost => self.report(StorageEvent::Lost(reason)),
             _ => self.stranded(number),
         }
     }
@@ -153,18 +153,18 @@ impl Task {
         }
     }
 
-    fn tell_way(&self, through: Option<NodeId>) {
+    fn report_route(&self, through: Option<NodeId>) {
         let first = self.units.first().and_then(|unit| unit.device.as_ref());
         let epoch = first.and_then(|device| ClaimKey::of(device.claim())).map(|claim| claim.epoch);
-        self.tell(StorageEvent::Redirected { through, epoch });
+        self.report(StorageEvent::Redirected { through, epoch });
     }
 
     fn stranded(&mut self, number: usize) {
         if let Some(unit) = self.units.get_mut(number) {
             unit.suspended = true;
         }
-        self.attend(number, None);
-        self.tell(StorageEvent::Suspended);
+        self.monitor(number, None);
+        self.report(StorageEvent::Suspended);
     }
 
     /// Switches back to the direct path once several consecutive checks have found it up, to avoid flapping.
@@ -178,8 +178,8 @@ impl Task {
     }
 
     /// Monitors a LUN without a direct path: probes its helper, and triggers the periodic path checks.
-    fn attend(&mut self, number: usize, way: Option<Arc<dyn BlockDevice>>) {
-        let heard = self.heard.clone();
+    fn monitor(&mut self, number: usize, way: Option<Arc<dyn BlockDevice>>) {
+        let unit_events = self.unit_events.clone();
         let Some(unit) = self.units.get_mut(number) else { return };
         let task = tokio::spawn(async move {
             loop {
@@ -188,14 +188,14 @@ impl Task {
                     Some(way) => answers(&**way).await,
                     None => true,
                 };
-                drop(heard.send((number, if alive { Heard::Look } else { Heard::Abandoned })));
+                drop(unit_events.send((number, if alive { UnitEvent::Look } else { UnitEvent::Abandoned })));
                 if !alive {
                     return;
                 }
             }
         });
         unit.looks = 0;
-        unit.look_after(Some(task.abort_handle()));
+        unit.set_monitor(Some(task.abort_handle()));
     }
 }
 
@@ -217,7 +217,7 @@ fn is_back(claimed: &Claimed) -> bool {
 /// There is no timeout: an attempt cannot be cancelled, and once it has won, no helper can succeed the
 /// previous claim.
 async fn reclaim(claimed: Claimed, over: Key, content_id: Option<u64>) -> Result<u32, Refusal> {
-    let epoch = go_on_with(&claimed, over, "it was held on behalf of this node").await?;
+    let epoch = continue_claim(&claimed, over, "it was held on behalf of this node").await?;
     relay::check_content(content_id, claimed.content_id())?;
     match claimed.submit(Io::Flush).await {
         // The redirection queue tracks which of its writes a restart may have lost.

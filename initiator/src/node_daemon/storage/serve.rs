@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::served::Served;
-use super::{Heard, StorageEvent, Task, Unit};
+use super::{StorageEvent, Task, Unit, UnitEvent};
 use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
@@ -26,14 +26,14 @@ impl Task {
     pub(super) fn serve(&mut self) -> Result<Vec<(String, String)>, String> {
         let mut environment = Vec::new();
         (self.dying, self.end) = (false, CancellationToken::new());
-        if !self.place.sockets.exists() {
+        if !self.context.sockets.exists() {
             // Something has removed the directory since the daemon started.
-            let made = DirBuilder::new().mode(0o700).create(&self.place.sockets);
-            made.map_err(|error| format!("{}: {error}", self.place.sockets.display()))?;
+            let made = DirBuilder::new().mode(0o700).create(&self.context.sockets);
+            made.map_err(|error| format!("{}: {error}", self.context.sockets.display()))?;
         }
         for (number, unit) in self.units.iter_mut().enumerate() {
             let Some(claimed) = unit.claimed.clone() else { return Err("there is no session".into()) };
-            let path = self.place.sockets.join(format!("{}-{number}.sock", self.group));
+            let path = self.context.sockets.join(format!("{}-{number}.sock", self.group));
             let socket = Socket::bind(&path).map_err(|error| error.to_string())?;
             let (geometry, key) = (claimed.geometry(), claimed.status().borrow().key);
             unit.content_id = claimed.content_id();
@@ -43,11 +43,11 @@ impl Task {
             }
             let mut device: Arc<dyn BlockDevice> = Arc::new(claimed);
             if let (true, Some(key)) = (self.redirects, key) {
-                let (redirected, mut wanted) = Redirected::new(self.place.node, key, device);
-                let heard = self.heard.clone();
+                let (redirected, mut wanted) = Redirected::new(self.context.node, key, device);
+                let unit_events = self.unit_events.clone();
                 tokio::spawn(async move {
                     while let Some(action) = wanted.recv().await {
-                        drop(heard.send((number, Heard::Wanted(action))));
+                        drop(unit_events.send((number, UnitEvent::Wanted(action))));
                     }
                 });
                 unit.device = Some(redirected.clone());
@@ -61,10 +61,10 @@ impl Task {
                 device,
             };
             let server = Server::new(socket, export).map_err(|error| error.to_string())?;
-            let (lost, end, heard) = (server.writes_lost(), server.end(), self.heard.clone());
+            let (lost, end, unit_events) = (server.writes_lost(), server.end(), self.unit_events.clone());
             tokio::spawn(async move {
                 if end.run_until_cancelled(lost.cancelled()).await.is_some() {
-                    drop(heard.send((number, Heard::WritesLost)));
+                    drop(unit_events.send((number, UnitEvent::WritesLost)));
                 }
             });
             unit.server = Some((server.end(), tokio::spawn(server.run())));
@@ -75,12 +75,12 @@ impl Task {
 
     pub(super) async fn release(&mut self) {
         let trouble = self.leave().await;
-        self.tell(StorageEvent::Released(trouble));
+        self.report(StorageEvent::Released(trouble));
     }
 
     /// Fails all requests if programs are being killed and a LUN is unreachable. A process blocked on it in
     /// the kernel dies only once its I/O ends.
-    pub(super) fn let_go(&self) {
+    pub(super) fn fail_io_if_dying(&self) {
         if self.dying && self.units.iter().any(|unit| unit.suspended && !unit.up) {
             self.end.cancel();
         }
@@ -123,7 +123,7 @@ impl Task {
 impl Unit {
     /// Stops serving the LUN and parks it. See [`park`] for the result.
     fn leave(&mut self) -> impl Future<Output = Result<Option<String>, String>> + Send + 'static {
-        self.look_after(None);
+        self.set_monitor(None);
         let (device, server, locks, loan) =
             (self.device.take(), self.server.take(), self.locks.take(), self.loan.take());
         let (claimed, suspended, target) =

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
 use super::super::{CommandId, Delivery, Ended, Probe, ProbeStep, RequestId};
-use super::{Safeguard, assert_tells_once, medium, world};
+use super::{Safeguard, assert_reports_loss_once, medium, world};
 use crate::block::io::{Cause, Io};
 use crate::iscsi::commands::Completion;
 
@@ -60,7 +60,7 @@ fn deferred_error_fails_next_flush() {
     assert!(matches!(core.poll_answer(), Some((RequestId(2), Ok(_)))));
 
     core.submit(RequestId(3), Io::Flush, now);
-    assert_tells_once(&mut core, RequestId(3), now);
+    assert_reports_loss_once(&mut core, RequestId(3), now);
 }
 
 /// One write, then three rounds of a loss and a flush, with a successful flush before the last. Returns which
@@ -112,7 +112,7 @@ fn probe_retries_and_forwards_deferred_error() {
     assert!(core.poll_answer().is_some());
     probe.take_news().into_iter().for_each(|sense| core.handle_news(sense, None, now));
     core.submit(RequestId(2), Io::Flush, now);
-    assert_tells_once(&mut core, RequestId(2), now);
+    assert_reports_loss_once(&mut core, RequestId(2), now);
 }
 
 #[test]

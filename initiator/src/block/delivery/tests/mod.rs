@@ -96,7 +96,7 @@ fn seeds() -> std::ops::Range<u64> {
     first..first + if full { 6000 } else { 300 }
 }
 
-fn holds(faults: Faults) -> (u64, u64, u64) {
+fn assert_invariants(faults: Faults) -> (u64, u64, u64) {
     let (mut cuts, mut restarts, mut done) = (0, 0, 0);
     for seed in seeds() {
         let world = run(seed, faults, Without::Nothing);
@@ -110,31 +110,31 @@ fn holds(faults: Faults) -> (u64, u64, u64) {
 
 #[test]
 fn requests_survive_faults_exactly_once() {
-    let (cuts, _, done) = holds(FAULTS);
+    let (cuts, _, done) = assert_invariants(FAULTS);
     assert!(cuts > 100 && done > 10_000, "{cuts} cuts, {done} done: the worlds are too quiet");
 }
 
 #[test]
 fn flush_is_truthful_after_restarts() {
-    let (_, restarts, done) = holds(Faults { restart: 25, ..FAULTS });
+    let (_, restarts, done) = assert_invariants(Faults { restart: 25, ..FAULTS });
     assert!(restarts > 100 && done > 10_000, "{restarts} restarts, {done} done: the worlds are too quiet");
 }
 
 #[test]
 fn flush_is_truthful_after_deferred_errors() {
-    let (_, _, done) = holds(LOSSES);
+    let (_, _, done) = assert_invariants(LOSSES);
     assert!(done > 10_000, "{done} done: the worlds are too quiet");
 }
 
 #[test]
 fn frequent_outages_never_hang() {
-    let (cuts, ..) = holds(Faults { cut: 6, stall: 12, lost: 20, ..FAULTS });
+    let (cuts, ..) = assert_invariants(Faults { cut: 6, stall: 12, lost: 20, ..FAULTS });
     assert!(cuts > 1000, "{cuts} cuts");
 }
 
 /// Asserts that some seed produces the violation `what` when a safeguard is disabled.
 #[track_caller]
-fn shows(faults: Faults, without: Without, what: &str) {
+fn assert_violation(faults: Faults, without: Without, what: &str) {
     let shown = (1..400).find(|&seed| {
         let world = run(seed, faults, without);
         world.oracle.wrong.iter().any(|wrong| wrong.contains(what))
@@ -144,18 +144,18 @@ fn shows(faults: Faults, without: Without, what: &str) {
 
 #[test]
 fn control_unordered_writes_restore_old_data() {
-    shows(FAULTS, Without::Safeguard(Safeguard::Order), "came back");
+    assert_violation(FAULTS, Without::Safeguard(Safeguard::Order), "came back");
 }
 
 #[test]
 fn control_surviving_tasks_overwrite_new_data() {
     let faults = Faults { cut: 15, stall: 8, ..FAULTS };
-    shows(faults, Without::Termination, "overtook");
+    assert_violation(faults, Without::Termination, "overtook");
 }
 
 #[test]
 fn control_no_read_back_misreports_outcome() {
-    shows(
+    assert_violation(
         Faults { cut: 20, ..FAULTS },
         Without::Safeguard(Safeguard::ReadBack),
         "was not done, and is there",
@@ -164,13 +164,17 @@ fn control_no_read_back_misreports_outcome() {
 
 #[test]
 fn control_untracked_cache_hides_loss() {
-    shows(Faults { restart: 10, ..FAULTS }, Without::Safeguard(Safeguard::Cache), "not durable");
-    shows(LOSSES, Without::Safeguard(Safeguard::Cache), "not durable");
+    assert_violation(Faults { restart: 10, ..FAULTS }, Without::Safeguard(Safeguard::Cache), "not durable");
+    assert_violation(LOSSES, Without::Safeguard(Safeguard::Cache), "not durable");
 }
 
 #[test]
 fn control_without_deadlines_requests_hang() {
-    shows(Faults { lost: 20, ..FAULTS }, Without::Safeguard(Safeguard::Deadline), "never answered");
+    assert_violation(
+        Faults { lost: 20, ..FAULTS },
+        Without::Safeguard(Safeguard::Deadline),
+        "never answered",
+    );
 }
 
 #[test]
@@ -206,7 +210,7 @@ fn restarted() -> (Delivery, Instant, RequestId) {
 
 /// Asserts that `flush` reports a loss, and that the next flush does not.
 #[track_caller]
-fn assert_tells_once(core: &mut Delivery, flush: RequestId, now: Instant) {
+fn assert_reports_loss_once(core: &mut Delivery, flush: RequestId, now: Instant) {
     assert!(core.poll_command(now).is_none());
     let told = core.poll_answer();
     assert!(
@@ -220,7 +224,7 @@ fn assert_tells_once(core: &mut Delivery, flush: RequestId, now: Instant) {
 #[test]
 fn in_flight_flush_reports_loss() {
     let (mut core, now, flush) = restarted();
-    assert_tells_once(&mut core, flush, now);
+    assert_reports_loss_once(&mut core, flush, now);
 }
 
 #[test]
@@ -229,7 +233,7 @@ fn loss_report_survives_abandoned_flush() {
     core.abandon(flush, now);
     let next = RequestId(3);
     core.submit(next, Io::Flush, now);
-    assert_tells_once(&mut core, next, now);
+    assert_reports_loss_once(&mut core, next, now);
 }
 
 #[test]
@@ -240,7 +244,7 @@ fn loss_report_survives_dropped_result() {
     core.abandon(flush, now);
     let next = RequestId(3);
     core.submit(next, Io::Flush, now);
-    assert_tells_once(&mut core, next, now);
+    assert_reports_loss_once(&mut core, next, now);
 }
 
 #[test]
@@ -257,12 +261,12 @@ fn loss_report_survives_flush_timeout() {
     core.go_on(None);
     let next = RequestId(3);
     core.submit(next, Io::Flush, late);
-    assert_tells_once(&mut core, next, late);
+    assert_reports_loss_once(&mut core, next, late);
 }
 
 /// Two writes and a read were in flight. The first got REPORTED LUNS DATA HAS CHANGED, then the others got
 /// GOOD.
-fn answered_by_whom() -> (Delivery, Instant) {
+fn completed_after_lun_change() -> (Delivery, Instant) {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let write = |offset| Io::Write { offset, data: Bytes::from(vec![1; 8]), force_unit_access: false };
     for (id, io) in (1..).zip([write(0), write(8), Io::Read { offset: 16, len: 8 }]) {
@@ -289,7 +293,7 @@ fn answer_all(core: &mut Delivery, mut first: Option<Completion>, now: Instant) 
 
 #[test]
 fn commands_retried_after_identity_confirmed() {
-    let (mut core, now) = answered_by_whom();
+    let (mut core, now) = completed_after_lun_change();
     core.handle_shape(world::shape());
     answer_all(&mut core, None, now);
     let answers: Vec<_> = std::iter::from_fn(|| core.poll_answer()).collect();
@@ -298,7 +302,7 @@ fn commands_retried_after_identity_confirmed() {
 
 #[test]
 fn replaced_device_fails_requests() {
-    let (mut core, now) = answered_by_whom();
+    let (mut core, now) = completed_after_lun_change();
     core.end(Arc::new(std::io::Error::other("another device")), now);
     let outcomes: Vec<_> =
         std::iter::from_fn(|| core.poll_answer()).map(|(_, result)| result.unwrap_err().outcome).collect();

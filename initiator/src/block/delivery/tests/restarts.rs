@@ -7,7 +7,7 @@ use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, Status};
 
 use super::super::{Delivery, Ended, RequestId};
-use super::{assert_tells_once, broken, medium, world};
+use super::{assert_reports_loss_once, broken, medium, world};
 use crate::block::io::{Event, Io};
 
 const FLUSH: RequestId = RequestId(2);
@@ -57,7 +57,7 @@ fn any_unproven_restart_fails_the_flush() {
         let (mut core, now) = flushing();
         ids.iter().for_each(|id| reconnect(&mut core, Some(Asc::POWER_ON), *id, now));
         assert_ne!(core.unproven_restarts(), 0, "{ids:?}");
-        assert_tells_once(&mut core, FLUSH, now);
+        assert_reports_loss_once(&mut core, FLUSH, now);
     }
 }
 
@@ -66,7 +66,7 @@ fn medium_or_cache_change_fails_flush() {
     for (attention, id) in [(Some(Asc::MEDIUM_MAY_HAVE_CHANGED), 7), (None, 8)] {
         let (mut core, now) = flushing();
         reconnect(&mut core, attention, id, now);
-        assert_tells_once(&mut core, FLUSH, now);
+        assert_reports_loss_once(&mut core, FLUSH, now);
     }
 }
 
@@ -78,5 +78,5 @@ fn flush_waits_for_probe() {
     assert!(core.poll_answer().is_none() && core.poll_command(now).is_none() && core.poll_probe());
     core.handle_cache_id(None);
     core.handle_same();
-    assert_tells_once(&mut core, FLUSH, now);
+    assert_reports_loss_once(&mut core, FLUSH, now);
 }

@@ -54,7 +54,7 @@ pub(super) enum Without {
     Termination,
 }
 
-enum Happening {
+enum SimEvent {
     Submit(u64),
     Arrive(u64, CommandId, Request),
     Step(u64, CommandId),
@@ -69,7 +69,7 @@ enum Happening {
     Abandon(RequestId),
 }
 
-struct Scheduled(Instant, u64, Happening);
+struct Scheduled(Instant, u64, SimEvent);
 
 impl PartialEq for Scheduled {
     fn eq(&self, other: &Self) -> bool {
@@ -190,7 +190,7 @@ impl World {
             interrupted_replays: 0,
         };
         for user in 0..6 {
-            world.plan(MS * 5, Happening::Submit(user));
+            world.plan(MS * 5, SimEvent::Submit(user));
         }
         world
     }
@@ -205,13 +205,13 @@ impl World {
         one_in > 0 && self.random.below(one_in) == 0
     }
 
-    fn plan(&mut self, within: Duration, what: Happening) {
+    fn plan(&mut self, within: Duration, what: SimEvent) {
         let most = u64::try_from(within.as_millis()).unwrap().max(1);
         let wait = MS * u32::try_from(self.random.below(most)).unwrap();
         self.plan_at(self.now + wait, what);
     }
 
-    fn plan_at(&mut self, at: Instant, what: Happening) {
+    fn plan_at(&mut self, at: Instant, what: SimEvent) {
         self.scheduled += 1;
         self.queue.push(Reverse(Scheduled(at, self.scheduled, what)));
     }
@@ -253,7 +253,7 @@ impl World {
             if self.network {
                 self.sessions += 1;
                 let number = self.sessions;
-                self.plan(MS * 20, Happening::LoggedIn(number));
+                self.plan(MS * 20, SimEvent::LoggedIn(number));
             }
         }
         if self.core.poll_give_up() {
@@ -268,16 +268,16 @@ impl World {
             let delay = MS * u32::try_from(self.random.below(4)).unwrap();
             self.up_until = self.up_until.max(self.now + delay);
             // A command sent before a disconnect may arrive long after it.
-            self.plan_at(self.up_until, Happening::Arrive(session, command, request));
+            self.plan_at(self.up_until, SimEvent::Arrive(session, command, request));
         }
         while let Some(command) = self.core.poll_abort() {
             if let Some(session) = self.session {
                 self.up_until = self.up_until.max(self.now);
-                self.plan_at(self.up_until + MS, Happening::Abort(session, command));
+                self.plan_at(self.up_until + MS, SimEvent::Abort(session, command));
             }
         }
         if self.core.poll_probe() && self.session.is_some() {
-            self.plan(MS * 10, Happening::Probed(self.sessions));
+            self.plan(MS * 10, SimEvent::Probed(self.sessions));
         }
         while self.core.poll_event().is_some() {}
         while let Some((id, result)) = self.core.poll_answer() {
@@ -285,48 +285,48 @@ impl World {
             self.oracle.answered(id, &result, &self.device, self.now, limit);
             self.promises.iter_mut().for_each(|promises| promises.completed(id, &result));
             if let Some(user) = self.users.remove(&id) {
-                self.plan(MS * 10, Happening::Submit(user));
+                self.plan(MS * 10, SimEvent::Submit(user));
             }
         }
     }
 
-    fn happen(&mut self, what: Happening) {
+    fn happen(&mut self, what: SimEvent) {
         match what {
-            Happening::Submit(user) => self.submit(user),
-            Happening::Arrive(session, command, request) => {
+            SimEvent::Submit(user) => self.submit(user),
+            SimEvent::Arrive(session, command, request) => {
                 if session == self.at_target {
                     self.arrive(session, command, &request);
                 }
             }
-            Happening::Step(session, command) => self.step(session, command),
-            Happening::Answer(session, command, ended) => {
+            SimEvent::Step(session, command) => self.step(session, command),
+            SimEvent::Answer(session, command, ended) => {
                 if self.session == Some(session) && self.network {
                     self.core.handle_end(command, ended, self.now);
                 }
             }
-            Happening::Abort(session, command) => {
+            SimEvent::Abort(session, command) => {
                 if session == self.at_target && self.network {
                     self.device.tasks.remove(&(session, command));
                     self.answer(session, command, Ended::Gone);
                 }
             }
-            Happening::Notice(session) => {
+            SimEvent::Notice(session) => {
                 if self.session == Some(session) {
                     self.lose();
                 }
             }
-            Happening::Probed(session) => {
+            SimEvent::Probed(session) => {
                 if self.session == Some(session) {
                     self.core.handle_shape(self.shape.clone());
                 }
             }
-            Happening::LoggedIn(number) => self.logged_in(number),
-            Happening::NetworkBack => self.network = true,
-            Happening::Abandon(id) => {
+            SimEvent::LoggedIn(number) => self.logged_in(number),
+            SimEvent::NetworkBack => self.network = true,
+            SimEvent::Abandon(id) => {
                 if let Some(user) = self.users.remove(&id) {
                     self.oracle.abandoned(id, self.now);
                     self.core.abandon(id, self.now);
-                    self.plan(MS * 10, Happening::Submit(user));
+                    self.plan(MS * 10, SimEvent::Submit(user));
                 }
             }
         }
@@ -351,7 +351,7 @@ impl World {
         self.users.insert(id, user);
         self.core.submit(id, io, self.now);
         if self.hits(self.faults.abandon) {
-            self.plan(MS * 20, Happening::Abandon(id));
+            self.plan(MS * 20, SimEvent::Abandon(id));
         }
     }
 
@@ -413,7 +413,7 @@ impl World {
         }
         self.device.take((session, command), request);
         let within = if self.hits(self.faults.stall) { MS * 6000 } else { MS * 8 };
-        self.plan(within, Happening::Step(session, command));
+        self.plan(within, SimEvent::Step(session, command));
     }
 
     fn step(&mut self, session: u64, command: CommandId) {
@@ -427,7 +427,7 @@ impl World {
         }
         match self.device.step((session, command), self.now) {
             Some(completion) => self.answer(session, command, Ended::Completed(completion)),
-            None => self.plan(MS * 5, Happening::Step(session, command)),
+            None => self.plan(MS * 5, SimEvent::Step(session, command)),
         }
     }
 
@@ -438,7 +438,7 @@ impl World {
         let delay = MS * u32::try_from(self.random.below(4)).unwrap();
         self.down_until = self.down_until.max(self.now + delay);
         if self.network {
-            self.plan_at(self.down_until, Happening::Answer(session, command, ended));
+            self.plan_at(self.down_until, SimEvent::Answer(session, command, ended));
         }
     }
 
@@ -450,9 +450,9 @@ impl World {
         self.cuts += 1;
         self.network = false;
         let back = [5, 300, 2000, 12_000][self.random.index(4)];
-        self.plan(MS * back, Happening::NetworkBack);
+        self.plan(MS * back, SimEvent::NetworkBack);
         if let Some(session) = self.session {
-            self.plan(MS * 800, Happening::Notice(session));
+            self.plan(MS * 800, SimEvent::Notice(session));
         }
     }
 
@@ -462,7 +462,7 @@ impl World {
         self.device.restart(self.now, || random.below(2) == 0);
         self.at_target = u64::MAX;
         if let Some(session) = self.session {
-            self.plan(MS * 50, Happening::Notice(session));
+            self.plan(MS * 50, SimEvent::Notice(session));
         }
     }
 
@@ -480,7 +480,7 @@ impl World {
             // The old session's tasks keep running.
             let old: Vec<_> = self.device.tasks.keys().copied().collect();
             old.into_iter()
-                .for_each(|(session, command)| self.plan(MS * 900, Happening::Step(session, command)));
+                .for_each(|(session, command)| self.plan(MS * 900, SimEvent::Step(session, command)));
         } else {
             self.device.tasks.clear();
         }

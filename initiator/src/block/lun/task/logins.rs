@@ -45,7 +45,12 @@ impl Task {
                     (self.initiator.clone(), self.config.clone(), self.login_limit);
                 let units = self.units.values().map(Unit::wanted).collect();
                 let roams_from = self.roaming.as_ref().and_then(ActivePort::get);
-                let expected = Expected { group: self.group, roams_from, units, told: self.told.0.clone() };
+                let expected = Expected {
+                    group: self.group,
+                    roams_from,
+                    units,
+                    login_sense: self.login_sense.0.clone(),
+                };
                 self.login = Some(Box::pin(async move {
                     let opens =
                         log_in(&initiator, &config, portal, dialed, Some(expected), roams_from.is_some());
@@ -79,19 +84,19 @@ impl Task {
     }
 
     pub(super) fn logged_in(&mut self, portal: usize, result: Result<Opened, OpenError>) {
-        self.hear();
+        self.forward_login_sense();
         self.login = None;
         match result {
-            Ok(Opened { wire, first, more, questions, failed }) => {
+            Ok(Opened { wire, first, more, probes, failed }) => {
                 info!(portal = %wire.info.portal, target = %self.config.target, "session re-established");
                 self.login_limit = RELOGIN_LIMIT_MIN;
                 self.reconnect.handle_up(portal, now());
                 self.enter_group(&wire);
                 self.wire = Some(wire);
-                self.questions = questions.into_iter().map(|question| (question.unit(), question)).collect();
+                self.probes = probes.into_iter().map(|probe| (probe.unit(), probe)).collect();
                 let found = std::iter::once(first).chain(more).map(|found| (found.unit, Ok(found)));
                 let failed = failed.into_iter().map(|(id, error)| (id, Err(error)));
-                found.chain(failed).for_each(|(id, answer)| self.answered(id, answer));
+                found.chain(failed).for_each(|(id, answer)| self.handle_probe_result(id, answer));
             }
             Err(error) => {
                 debug!(%error, "no session yet");
@@ -109,14 +114,14 @@ impl Task {
                     if matches!(error, OpenError::Identity { .. }) {
                         unit.replaced(&error);
                     }
-                    if self.gives_back {
-                        unit.give_back();
+                    if self.fails_if_absent {
+                        unit.fail_as_absent();
                         unit.touch(&mut self.touched);
                     }
                 }
                 self.no_session(Arc::new(error));
                 self.reconnect.handle_failure(thrown_out, now());
-                self.give_up_if_thrown_out();
+                self.give_up_if_evicted();
             }
         }
     }
@@ -153,23 +158,23 @@ impl Task {
                 Owner::Request(_) | Owner::Probe { .. } | Owner::LastFlush { .. } => {}
             }
         }
-        self.hear();
-        self.questions.clear();
-        for (_, newcomer) in self.newcomers.drain() {
-            send(newcomer.reply, Err(error.clone().into()));
+        self.forward_login_sense();
+        self.probes.clear();
+        for (_, pending_open) in self.pending_opens.drain() {
+            send(pending_open.reply, Err(error.clone().into()));
         }
-        self.units.values_mut().for_each(|unit| unit.fall(&error, &path, now));
+        self.units.values_mut().for_each(|unit| unit.handle_down(&error, &path, now));
         self.touch_all();
         self.last = error;
         let ids: Vec<_> = self.units.keys().copied().collect();
         ids.into_iter().for_each(|id| self.take_waiting(id, now));
         self.reconnect.handle_loss(loss, now);
         next.into_iter().for_each(|portal| self.reconnect.prefer(portal));
-        self.give_up_if_thrown_out();
+        self.give_up_if_evicted();
     }
 
     /// Fails all units after repeated evictions, which suggest that another machine uses our identity.
-    fn give_up_if_thrown_out(&mut self) {
+    fn give_up_if_evicted(&mut self) {
         if self.reconnect.is_stopped() {
             let count = self.config.reconnect.short_sessions_max;
             let reason = Arc::new(OpenError::ThrownOut { target: self.config.target.clone(), count });

@@ -15,8 +15,8 @@ use crate::cluster::claim::{Permit, Trigger};
 
 /// The cause of a suspension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum What {
-    Cut,
+pub(super) enum SuspendCause {
+    Disconnect,
     Session,
     Attention(Asc),
     Conflict,
@@ -24,46 +24,46 @@ pub(super) enum What {
 
 /// A suspension and its sequence number.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Told {
+pub(super) struct Suspension {
     pub(super) number: u64,
-    pub(super) what: What,
+    pub(super) what: SuspendCause,
 }
 
 #[derive(Debug)]
-pub(super) struct Doubts {
+pub(super) struct Suspensions {
     latest: Arc<AtomicU64>,
-    told: UnboundedSender<Told>,
+    notice: UnboundedSender<Suspension>,
 }
 
-impl Doubts {
-    pub(super) fn new() -> (Self, UnboundedReceiver<Told>) {
-        let (told, heard) = unbounded_channel();
-        (Self { latest: Arc::default(), told }, heard)
+impl Suspensions {
+    pub(super) fn new() -> (Self, UnboundedReceiver<Suspension>) {
+        let (notice, received) = unbounded_channel();
+        (Self { latest: Arc::default(), notice }, received)
     }
 
     /// A policy that suspends I/O and notifies the machine, which alone decides whether the claim is lost.
     pub(super) fn policy(&self) -> Policy {
-        let (latest, told) = (self.latest.clone(), self.told.clone());
+        let (latest, notice) = (self.latest.clone(), self.notice.clone());
         Box::new(move |occasion| {
             let what = match occasion {
-                Occasion::Cut => What::Cut,
-                Occasion::Session => What::Session,
-                Occasion::Conflict => What::Conflict,
+                Occasion::Cut => SuspendCause::Disconnect,
+                Occasion::Session => SuspendCause::Session,
+                Occasion::Conflict => SuspendCause::Conflict,
                 Occasion::Attention(asc) if Trigger::of(asc) == Trigger::None => return Reaction::GoOn,
-                Occasion::Attention(asc) => What::Attention(asc),
+                Occasion::Attention(asc) => SuspendCause::Attention(asc),
             };
             let number = latest.fetch_add(1, Ordering::AcqRel) + 1;
             // If the claim's task has exited, I/O must stay suspended anyway.
-            let _ = told.send(Told { number, what });
+            let _ = notice.send(Suspension { number, what });
             Reaction::Hold
         })
     }
 
-    /// An I/O gate that is open while `permit` is live and there is no suspension after number `heard`.
-    pub(super) fn leave(&self, permit: Option<Permit>, heard: u64) -> Leave {
+    /// An I/O gate that is open while `permit` is live and there is no suspension after number `last_seen`.
+    pub(super) fn io_gate(&self, permit: Option<Permit>, last_seen: u64) -> Leave {
         let latest = self.latest.clone();
         Box::new(move || {
-            latest.load(Ordering::Acquire) == heard && permit.as_ref().is_some_and(Permit::is_live)
+            latest.load(Ordering::Acquire) == last_seen && permit.as_ref().is_some_and(Permit::is_live)
         })
     }
 }
@@ -75,19 +75,19 @@ mod tests {
 
     #[test]
     fn gate_needs_permit_and_no_suspension() {
-        let (doubts, mut heard) = Doubts::new();
-        let mut policy = doubts.policy();
+        let (suspensions, mut received) = Suspensions::new();
+        let mut policy = suspensions.policy();
         let gate = PermitGate::default();
         gate.open(1);
         let permit = gate.permit();
-        let first = doubts.leave(permit.clone(), 0);
+        let first = suspensions.io_gate(permit.clone(), 0);
         assert!(first());
         assert!(matches!(policy(Occasion::Attention(Asc::CAPACITY_DATA_CHANGED)), Reaction::GoOn));
-        assert!(first() && heard.try_recv().is_err(), "what is no business of a claim is none here");
+        assert!(first() && received.try_recv().is_err(), "what is no business of a claim is none here");
         assert!(matches!(policy(Occasion::Session), Reaction::Hold));
-        let told = heard.try_recv().unwrap();
-        assert_eq!((told.number, told.what), (1, What::Session));
-        assert!(!first() && doubts.leave(permit, told.number)());
-        assert!(!doubts.leave(None, told.number)());
+        let notice = received.try_recv().unwrap();
+        assert_eq!((notice.number, notice.what), (1, SuspendCause::Session));
+        assert!(!first() && suspensions.io_gate(permit, notice.number)());
+        assert!(!suspensions.io_gate(None, notice.number)());
     }
 }

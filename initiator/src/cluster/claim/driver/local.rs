@@ -8,7 +8,7 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
 
 use super::metadata::Metadata;
-use super::task::{Ask, Attempt};
+use super::task::{Attempt, Message};
 use super::{ClaimError, Claimed, registrations};
 use crate::block::Lun;
 use crate::cluster::claim::{
@@ -44,13 +44,13 @@ impl Claimed {
 
     /// Claims the LUN, and fences this node's abandoned claims on it.
     pub(super) async fn attempt(&self, attempt: Attempt) -> Result<u32, ClaimError> {
-        let mut result = self.ask(|reply| Ask::Claim(attempt.clone(), reply)).await;
+        let mut result = self.call(|reply| Message::Claim(attempt.clone(), reply)).await;
         if let Err(ClaimError::Failed(Failure::Busy { holder: Some(holder) })) = result
             && self.is_own(holder)
             && self.abandoned_keys().await.contains(&holder)
         {
             let attempt = Attempt { departure: Some(departure(holder)), ..attempt };
-            result = self.ask(|reply| Ask::Claim(attempt, reply)).await;
+            result = self.call(|reply| Message::Claim(attempt, reply)).await;
         }
         if self.shared && result.is_ok() {
             for key in self.abandoned_keys().await {

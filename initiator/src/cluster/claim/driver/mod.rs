@@ -64,10 +64,10 @@ use crate::block::{
 use crate::cluster::claim::{self, Departure, Layout, Machine, Successor, View};
 use crate::iscsi::engine::Identity;
 use crate::limits::CLAIM_EVENTS_KEPT;
-use doubt::Doubts;
+use doubt::Suspensions;
 use local::LocalNode;
 use space::Space;
-use task::{Ask, Attempt, Task};
+use task::{Attempt, Message, Task};
 
 /// A claimed LUN. Cheap to clone. Dropping the last handle logs out but keeps the reservation, so call
 /// [`Claimed::park`] first.
@@ -79,7 +79,7 @@ pub struct Claimed {
     /// `None` without a state directory.
     local: Option<Arc<LocalNode>>,
     space: watch::Receiver<Space>,
-    asks: mpsc::Sender<Ask>,
+    messages: mpsc::Sender<Message>,
     events: broadcast::Sender<claim::Event>,
     status: watch::Receiver<Status>,
     steps: Arc<Mutex<Vec<Step>>>,
@@ -102,8 +102,8 @@ impl Claimed {
     /// requested last-MiB layout.
     pub async fn open_with(config: ClaimedConfig, options: ClaimOptions) -> Result<Self, ClaimError> {
         let ClaimedConfig { mut lun, cluster, node, mode, peers, watch, early } = config;
-        let (doubts, told) = Doubts::new();
-        lun.policy = Some(doubts.policy());
+        let (suspensions, notice) = Suspensions::new();
+        lun.policy = Some(suspensions.policy());
         let Identity { name, isid } = lun.engine.identity.clone();
         let port = InitiatorPort { name, isid };
         let local = lun.slot.as_ref().map(|slot| Arc::new(LocalNode::new(slot, port.name.clone(), node)));
@@ -123,19 +123,25 @@ impl Claimed {
         let (space_in, space) = watch::channel(Space::expected(&lun, options.layout, cluster).await);
         let machine = Machine::new(claim::Config { cluster, node, mode, block_len }).at(port).among(peers);
         let machine = machine.with_heartbeat(options.heartbeat);
-        let (asks, asked) = mpsc::channel(16);
+        let (messages, inbox) = mpsc::channel(16);
         let (events, _) = broadcast::channel(CLAIM_EVENTS_KEPT);
         let (status_in, status) = watch::channel(Status::of(&machine));
         let shared = matches!(mode, claim::Mode::Shared { .. });
-        let task =
-            Task::new(machine, paths, options.clone(), doubts, (events.clone(), status_in, space_in), early);
+        let task = Task::new(
+            machine,
+            paths,
+            options.clone(),
+            suspensions,
+            (events.clone(), status_in, space_in),
+            early,
+        );
         let steps = task.steps();
-        tokio::spawn(task.run(asked, told, watch));
+        tokio::spawn(task.run(inbox, notice, watch));
         let (confirmed, heartbeat) = watch::channel(None);
         if options.heartbeat {
             tokio::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed));
         }
-        Ok(Self { lun, cluster, shared, local, space, asks, events, status, steps, heartbeat })
+        Ok(Self { lun, cluster, shared, local, space, messages, events, status, steps, heartbeat })
     }
 
     /// Claims the LUN and returns the epoch. Requests wait during the attempt.
@@ -156,7 +162,7 @@ impl Claimed {
     /// As for [`Claimed::acquire`].
     pub async fn take_over(&self, departure: Departure) -> Result<u32, ClaimError> {
         let attempt = Attempt { departure: Some(departure), ..Attempt::default() };
-        self.ask(|reply| Ask::Claim(attempt, reply)).await
+        self.call(|reply| Message::Claim(attempt, reply)).await
     }
 
     /// Parks the claim: waits for outstanding requests, flushes, and leaves the LUN reserved for the next
@@ -166,7 +172,7 @@ impl Claimed {
     /// [`ClaimError::NotParked`] if the flush or the key change fails, and [`ClaimError::Lost`] if the claim
     /// is lost first.
     pub async fn park(&self) -> Result<(), ClaimError> {
-        self.ask(|reply| Ask::Leave(None, reply)).await
+        self.call(|reply| Message::Leave(None, reply)).await
     }
 
     /// Like [`Claimed::park`], but moves the reservation to `successor` if the target supports REGISTER AND
@@ -175,7 +181,7 @@ impl Claimed {
     /// # Errors
     /// As for [`Claimed::park`].
     pub async fn hand_over(&self, successor: Successor) -> Result<(), ClaimError> {
-        self.ask(|reply| Ask::Leave(Some(successor), reply)).await
+        self.call(|reply| Message::Leave(Some(successor), reply)).await
     }
 
     /// Fences a node of a shared claim. Once this succeeds, none of its writes can reach the LUN.
@@ -184,7 +190,7 @@ impl Claimed {
     /// [`ClaimError::Lost`] if this node's claim is lost first, and [`ClaimError::Phase`] if it holds no
     /// shared claim.
     pub async fn fence(&self, departure: Departure) -> Result<(), ClaimError> {
-        self.ask(|reply| Ask::Fence(departure, reply)).await
+        self.call(|reply| Message::Fence(departure, reply)).await
     }
 
     /// Subscribes to the claim's events. For device events, see [`BlockDevice::events`].
@@ -259,12 +265,12 @@ impl Claimed {
         self.lun.close().await;
     }
 
-    async fn ask<T>(
+    async fn call<T>(
         &self,
-        ask: impl FnOnce(oneshot::Sender<Result<T, ClaimError>>) -> Ask,
+        build: impl FnOnce(oneshot::Sender<Result<T, ClaimError>>) -> Message,
     ) -> Result<T, ClaimError> {
         let (reply, answer) = oneshot::channel();
-        self.asks.send(ask(reply)).await.map_err(|_| ClaimError::Gone)?;
+        self.messages.send(build(reply)).await.map_err(|_| ClaimError::Gone)?;
         answer.await.map_err(|_| ClaimError::Gone)?
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::config::{ClaimError, ClaimOptions, Status, Step};
-use super::doubt::{Doubts, Told, What};
+use super::doubt::{SuspendCause, Suspension, Suspensions};
 use super::execute::Run;
 use super::metadata::Metadata;
 use super::space::Space;
@@ -21,7 +21,7 @@ use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Lun, Roaming};
 use crate::cluster::claim::{
     Answer, CommandId, Departure, DiskLayout, Event, Failure, Layout, Machine, Phase, Successor,
 };
-use crate::iscsi::engine::let_go;
+use crate::iscsi::engine::close_and_drain;
 
 type Reply<T> = oneshot::Sender<Result<T, ClaimError>>;
 
@@ -36,7 +36,7 @@ pub(super) struct Attempt {
 }
 
 /// A message from a handle to the task.
-pub(super) enum Ask {
+pub(super) enum Message {
     Claim(Attempt, Reply<u32>),
     Leave(Option<Successor>, Reply<()>),
     Fence(Departure, Reply<()>),
@@ -52,9 +52,9 @@ pub(super) struct Task {
     options: ClaimOptions,
     metadata: Arc<Metadata>,
     space: watch::Sender<Space>,
-    doubts: Doubts,
+    suspensions: Suspensions,
     /// The number of the latest suspension that the machine has seen.
-    heard: u64,
+    last_seen: u64,
     events: broadcast::Sender<Event>,
     status: watch::Sender<Status>,
     /// The command in flight.
@@ -65,7 +65,7 @@ pub(super) struct Task {
     /// A new session is up, but the machine is notified only after the running command has ended.
     renewed: bool,
     /// The drain of earlier requests, which must finish before claiming or parking.
-    settling: Slot<()>,
+    draining: Slot<()>,
     claiming: Option<(Attempt, Reply<u32>)>,
     /// There was an earlier attempt, so a shared claim needs a new incarnation.
     claimed_before: bool,
@@ -80,7 +80,7 @@ impl Task {
         mut machine: Machine,
         paths: Roaming,
         options: ClaimOptions,
-        doubts: Doubts,
+        suspensions: Suspensions,
         (events, status, space): (broadcast::Sender<Event>, watch::Sender<Status>, watch::Sender<Space>),
         early: bool,
     ) -> Self {
@@ -93,15 +93,15 @@ impl Task {
             lun,
             options,
             space,
-            doubts,
-            heard: 0,
+            suspensions,
+            last_seen: 0,
             events,
             status,
             running: None,
             began: ("", Instant::now()),
             steps: Arc::default(),
             renewed: false,
-            settling: None,
+            draining: None,
             claiming: None,
             claimed_before: false,
             early,
@@ -117,8 +117,8 @@ impl Task {
 
     pub(super) async fn run(
         mut self,
-        mut asked: mpsc::Receiver<Ask>,
-        told: UnboundedReceiver<Told>,
+        mut inbox: mpsc::Receiver<Message>,
+        notice: UnboundedReceiver<Suspension>,
         watch: Duration,
     ) {
         let paths = self.paths.clone();
@@ -127,24 +127,24 @@ impl Task {
             std::future::pending().await
         };
         tokio::select! {
-            () = self.live(&mut asked, told, watch) => {}
+            () = self.live(&mut inbox, notice, watch) => {}
             () = prefers => {}
         }
         drop(self);
-        let_go(&mut asked).await;
+        close_and_drain(&mut inbox).await;
     }
 
     async fn live(
         &mut self,
-        asked: &mut mpsc::Receiver<Ask>,
-        mut told: UnboundedReceiver<Told>,
+        inbox: &mut mpsc::Receiver<Message>,
+        mut notice: UnboundedReceiver<Suspension>,
         watch: Duration,
     ) {
         let mut device = self.lun.events();
         let mut watch = interval(watch.max(Duration::from_millis(1)));
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            self.tell().await;
+            self.publish_events().await;
             if self.running.is_none()
                 && let Some((id, command)) = self.machine.poll_command()
             {
@@ -164,18 +164,18 @@ impl Task {
                 (id, answer) = next(&mut self.running) => {
                     // Handle unit attentions before the response that carried them. Otherwise one from before
                     // the claim could end the claim.
-                    while let Ok(told) = told.try_recv() {
-                        self.hear(told);
+                    while let Ok(notice) = notice.try_recv() {
+                        self.handle_suspension(notice);
                     }
-                    self.answered(id, answer);
+                    self.handle_result(id, answer);
                 }
-                Some(told) = told.recv() => self.hear(told),
-                () = next(&mut self.settling) => {
-                    self.settling = None;
-                    self.settled().await;
+                Some(notice) = notice.recv() => self.handle_suspension(notice),
+                () = next(&mut self.draining) => {
+                    self.draining = None;
+                    self.after_drain().await;
                 }
-                ask = asked.recv() => match ask {
-                    Some(ask) => self.take(ask),
+                message = inbox.recv() => match message {
+                    Some(message) => self.take(message),
                     None => return,
                 },
                 event = device.recv() => if matches!(event, Ok(DeviceEvent::Dead { .. }) | Err(RecvError::Closed)) {
@@ -187,7 +187,7 @@ impl Task {
         }
     }
 
-    fn answered(&mut self, id: CommandId, answer: Option<Answer>) {
+    fn handle_result(&mut self, id: CommandId, answer: Option<Answer>) {
         self.running = None;
         if self.machine.phase() == Phase::Claiming {
             let (what, began) = self.began;
@@ -203,20 +203,20 @@ impl Task {
         }
     }
 
-    fn hear(&mut self, Told { number, what }: Told) {
-        self.heard = number;
+    fn handle_suspension(&mut self, Suspension { number, what }: Suspension) {
+        self.last_seen = number;
         match what {
-            What::Cut => self.machine.disconnected(),
+            SuspendCause::Disconnect => self.machine.disconnected(),
             // Wait for the running command, whose result shows whether it used the old session.
-            What::Session if self.running.is_some() => self.renewed = true,
-            What::Session => self.reconnected(),
-            What::Attention(asc) => self.machine.attention(asc),
+            SuspendCause::Session if self.running.is_some() => self.renewed = true,
+            SuspendCause::Session => self.reconnected(),
+            SuspendCause::Attention(asc) => self.machine.attention(asc),
             // The target also rejects writes after the content was replaced, and then the key must still be
             // parked. I/O is already suspended, so revalidation can distinguish the two cases.
-            What::Conflict if self.machine.phase() == Phase::Verifying => {
+            SuspendCause::Conflict if self.machine.phase() == Phase::Verifying => {
                 self.machine.attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
             }
-            What::Conflict => self.machine.conflict(),
+            SuspendCause::Conflict => self.machine.conflict(),
         }
     }
 
@@ -226,27 +226,27 @@ impl Task {
         self.machine.connected();
     }
 
-    fn take(&mut self, ask: Ask) {
+    fn take(&mut self, message: Message) {
         let phase = self.machine.phase();
-        match ask {
-            Ask::Claim(attempt, reply) => {
+        match message {
+            Message::Claim(attempt, reply) => {
                 if matches!(phase, Phase::Idle | Phase::Lost) && self.claiming.is_none() {
                     self.machine.set_layout(attempt.layout.unwrap_or(self.options.layout));
                     self.claiming = Some((attempt, reply));
-                    self.settle();
+                    self.start_drain();
                 } else {
                     drop(reply.send(Err(ClaimError::Phase(phase))));
                 }
             }
-            Ask::Leave(successor, reply) => {
+            Message::Leave(successor, reply) => {
                 if matches!(phase, Phase::Owned | Phase::Verifying) && self.leaving.is_none() {
                     self.leaving = Some((successor, reply));
-                    self.settle();
+                    self.start_drain();
                 } else {
                     drop(reply.send(Err(ClaimError::Phase(phase))));
                 }
             }
-            Ask::Fence(departure, reply) => {
+            Message::Fence(departure, reply) => {
                 self.fences.push_back((departure, reply));
                 if self.fences.len() == 1 {
                     self.fence();
@@ -256,9 +256,9 @@ impl Task {
     }
 
     /// Starts draining the outstanding requests. Later ones wait.
-    fn settle(&mut self) {
+    fn start_drain(&mut self) {
         let (lun, early) = (self.lun.clone(), self.early);
-        self.settling = Some(Box::pin(async move {
+        self.draining = Some(Box::pin(async move {
             if !early {
                 lun.drain().await;
             }
@@ -266,7 +266,7 @@ impl Task {
     }
 
     /// Continues the claim or park operation that waited for the drain.
-    async fn settled(&mut self) {
+    async fn after_drain(&mut self) {
         match (self.machine.phase(), &self.claiming, &self.leaving) {
             (Phase::Idle | Phase::Lost, Some((attempt, _)), _) => {
                 if std::mem::replace(&mut self.claimed_before, true) {
@@ -291,7 +291,7 @@ impl Task {
                     }
                     self.steps.lock().unwrap_or_else(PoisonError::into_inner).clear();
                     // Without a permit, requests stay queued.
-                    self.lun.go_on_while(self.doubts.leave(None, self.heard)).await;
+                    self.lun.go_on_while(self.suspensions.io_gate(None, self.last_seen)).await;
                     self.lun.admit().await;
                 }
             }
@@ -317,7 +317,7 @@ impl Task {
     }
 
     /// Applies the machine's events to the request queue, and publishes them.
-    async fn tell(&mut self) {
+    async fn publish_events(&mut self) {
         while let Some(event) = self.machine.poll_event() {
             match &event {
                 Event::Owned { .. } => {
@@ -340,9 +340,9 @@ impl Task {
                 Event::Owned { .. } | Event::Resumed => {
                     self.early = false;
                     let permit = self.machine.permits().permit();
-                    self.lun.go_on_while(self.doubts.leave(permit, self.heard)).await;
-                    if self.settling.is_none() {
-                        self.settled().await;
+                    self.lun.go_on_while(self.suspensions.io_gate(permit, self.last_seen)).await;
+                    if self.draining.is_none() {
+                        self.after_drain().await;
                     }
                 }
                 Event::Suspended => self.lun.hold().await,

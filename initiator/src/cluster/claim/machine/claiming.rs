@@ -91,7 +91,7 @@ impl Machine {
             (Step::Survey, Answer::Status(status)) => self.survey(&self.view(&status)),
             // A conflict means that the victim's key or ours is gone. The final check finds out which.
             (Step::Purge, Answer::Good | Answer::Conflict) => self.purge(),
-            (Step::ReadRecord, Answer::Block(block)) => self.number(block),
+            (Step::ReadRecord, Answer::Block(block)) => self.choose_epoch(block),
             // Nodes may have joined with the other layout in the meantime.
             (Step::ChangeEpoch, Answer::Good) if self.is_shared() => {
                 self.send(Step::Inherit, Command::ReadFullStatus)
@@ -107,7 +107,7 @@ impl Machine {
             (Step::WriteRecord, Answer::Miscompare) => self.another_record(),
             (Step::Confirm, Answer::Status(status)) => self.confirm(&self.view(&status)),
 
-            (Step::WithdrawLook, Answer::Status(status)) => self.take_back(&self.view(&status)),
+            (Step::WithdrawLook, Answer::Status(status)) => self.unregister_or_park(&self.view(&status)),
             (Step::Withdraw | Step::WithdrawLook, _) => self.failed(),
 
             (_, Answer::Conflict) => self.withdraw(Failure::LostRace { now: None }),
@@ -126,7 +126,7 @@ impl Machine {
         if times > CLAIM_SESSIONS_MAX {
             self.fail(Failure::Sessions { times });
         } else {
-            self.go_on_connected();
+            self.resume_on_session();
         }
     }
 
@@ -184,7 +184,7 @@ impl Machine {
         let joined = self.attempt.inherited.is_some() && matches!(self.config.mode, Mode::Shared { .. });
         if self.holds(view) {
             // A response was lost, but the command succeeded.
-            return if joined { self.tidy(view) } else { self.won() };
+            return if joined { self.clean_shared_keys(view) } else { self.won() };
         }
         if view.namesake().is_some_and(|namesake| self.attempt.proof != Some(namesake.key)) {
             return self.withdraw(busy(view));
@@ -199,7 +199,7 @@ impl Machine {
         let kind = self.config.mode.kind();
         (self.attempt.taken, self.attempt.inherited) = (None, None);
         self.attempt.registered = self.key.is_some_and(|key| view.has(key));
-        let stranger = self.kept_out_by(view);
+        let stranger = self.blocking_foreign_key(view);
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
             // Another node has used the LUN since. Shared claims have no epoch that would show it.
@@ -241,7 +241,7 @@ impl Machine {
 
     /// A foreign registrant that blocks this attempt. One that the previous holder had already excluded has
     /// no access, and blocks nothing.
-    fn kept_out_by(&self, view: &View) -> Option<Key> {
+    fn blocking_foreign_key(&self, view: &View) -> Option<Key> {
         self.strangers(view).next().filter(|_| !self.is_forced() && self.attempt.taken.is_none())
     }
 
@@ -358,7 +358,7 @@ impl Machine {
     fn inherit(&mut self, view: &View) {
         let exclusive = matches!(self.config.mode, Mode::Exclusive { .. });
         if self.holds(view) {
-            if exclusive { self.won() } else { self.tidy(view) }
+            if exclusive { self.won() } else { self.clean_shared_keys(view) }
         } else if let Some(key) =
             view.holder_key().filter(|&key| self.may_take(view, key) || self.has_other_type(view))
         {
@@ -400,14 +400,14 @@ impl Machine {
                 self.attempt.strangers = others.chain(own).collect();
                 self.purge();
             }
-            Mode::Shared { .. } => self.tidy(view),
+            Mode::Shared { .. } => self.clean_shared_keys(view),
         }
     }
 
     /// Removes foreign and parked registrations from a shared LUN. Nodes park instead of unregistering,
     /// because the reservation would end if all left at once. Our registration now keeps it.
-    fn tidy(&mut self, view: &View) {
-        if let Some(stranger) = self.kept_out_by(view) {
+    fn clean_shared_keys(&mut self, view: &View) {
+        if let Some(stranger) = self.blocking_foreign_key(view) {
             return self.withdraw(Failure::Busy { holder: Some(stranger) });
         }
         let other_layout = |key: &Key| {
@@ -450,7 +450,7 @@ impl Machine {
     }
 
     /// Chooses the epoch from the claim record, which no other node can write now.
-    fn number(&mut self, block: Vec<u8>) {
+    fn choose_epoch(&mut self, block: Vec<u8>) {
         let last = match ClaimRecord::decode(&block) {
             Ok(record) => record,
             Err(error) => return self.withdraw(error.into()),
@@ -508,7 +508,7 @@ impl Machine {
     fn own(&mut self) {
         self.phase = Phase::Owned;
         self.open();
-        self.tell(Event::Owned { epoch: self.epoch });
+        self.emit(Event::Owned { epoch: self.epoch });
     }
 
     fn unfit(&mut self, reason: &str) {
@@ -524,7 +524,7 @@ impl Machine {
         self.send(Step::WithdrawLook, Command::ReadFullStatus);
     }
 
-    fn take_back(&mut self, view: &View) {
+    fn unregister_or_park(&mut self, view: &View) {
         let Some(own) = self.key.filter(|&key| view.has(key)) else { return self.failed() };
         let exclusive = matches!(self.config.mode, Mode::Exclusive { .. });
         let new = match view.holder {
@@ -549,7 +549,7 @@ impl Machine {
         self.phase = Phase::Idle;
         self.step = Step::Rest;
         self.key = None;
-        self.tell(Event::Failed(failure));
+        self.emit(Event::Failed(failure));
     }
 }
 

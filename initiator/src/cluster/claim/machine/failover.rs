@@ -95,7 +95,7 @@ impl Machine {
                 }
                 None => {
                     self.path.moving = false;
-                    self.go_on_connected();
+                    self.resume_on_session();
                 }
             },
             // After a conflict the next read shows what has changed.

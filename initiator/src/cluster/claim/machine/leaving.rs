@@ -12,30 +12,30 @@ impl Machine {
         match (step, answer) {
             (_, Answer::InformationLost) => self.lose(Loss::ReservationGone),
             (_, Answer::Conflict) => self.lose(Loss::Preempted { by: None }),
-            (Step::Flush, Answer::Good) => self.give(),
+            (Step::Flush, Answer::Good) => self.park_or_move(),
             (Step::Park | Step::Move, Answer::Good) => self.left(),
             (Step::Move, Answer::NotSupported | Answer::Failed(_)) => {
                 self.successor = None;
-                self.give();
+                self.park_or_move();
             }
             (Step::ParkLook, Answer::Status(status)) => {
                 let view = self.view(&status);
                 // Check this first: a command delayed on another path may have parked only that nexus.
                 if self.holds(&view) {
                     self.send(Step::Flush, Command::Flush);
-                } else if self.given_key().is_some_and(|key| view.has(key)) {
+                } else if self.parked_key().is_some_and(|key| view.has(key)) {
                     self.left();
                 } else {
                     self.lose_to(&view);
                 }
             }
-            (_, Answer::Failed(reason)) => self.stay(reason),
-            (step, answer) => self.stay(format!("{step:?} was answered with {answer:?}")),
+            (_, Answer::Failed(reason)) => self.park_failed(reason),
+            (step, answer) => self.park_failed(format!("{step:?} was answered with {answer:?}")),
         }
     }
 
     /// The parked key to leave on the LUN.
-    fn given_key(&self) -> Option<Key> {
+    fn parked_key(&self) -> Option<Key> {
         let node = self.successor.as_ref().map_or(self.config.node, |successor| successor.node);
         let cluster = self.config.cluster;
         self.key.map(|_| {
@@ -43,8 +43,8 @@ impl Machine {
         })
     }
 
-    fn give(&mut self) {
-        let (Some(own), Some(new)) = (self.key, self.given_key()) else { return };
+    fn park_or_move(&mut self) {
+        let (Some(own), Some(new)) = (self.key, self.parked_key()) else { return };
         match self.successor.clone() {
             Some(to) => {
                 let (to, relative_target_port) = (to.port, to.relative_target_port);
@@ -55,10 +55,10 @@ impl Machine {
     }
 
     fn left(&mut self) {
-        let Some(key) = self.given_key() else { return };
+        let Some(key) = self.parked_key() else { return };
         self.phase = Phase::Idle;
         self.step = Step::Rest;
         self.key = None;
-        self.tell(Event::Parked { key });
+        self.emit(Event::Parked { key });
     }
 }

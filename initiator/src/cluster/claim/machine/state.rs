@@ -353,7 +353,7 @@ impl Machine {
     pub fn watch(&mut self) {
         match (self.phase, self.step) {
             (Phase::Owned, Step::Rest) => self.send(Step::Watch, Command::ReadFullStatus),
-            (Phase::Verifying, Step::Rest) => self.go_on_connected(),
+            (Phase::Verifying, Step::Rest) => self.resume_on_session(),
             _ => {}
         }
     }
@@ -420,12 +420,12 @@ impl Machine {
         if self.phase == Phase::Claiming {
             self.try_again();
         } else {
-            self.go_on_connected();
+            self.resume_on_session();
         }
     }
 
     /// Moves the claim to this session's nexus if necessary, then checks its state.
-    pub(super) fn go_on_connected(&mut self) {
+    pub(super) fn resume_on_session(&mut self) {
         match self.phase {
             Phase::Idle | Phase::Owned | Phase::Lost => {}
             _ if self.path.moving && self.key.is_some() => self.fail_over(),
@@ -490,7 +490,7 @@ impl Machine {
         let Some((_, command)) = self.outstanding.take_if(|(waited, _)| *waited == id) else { return };
         match answer {
             Answer::Unknown => self.disconnected(),
-            Answer::Attention(asc) => self.command_met(asc, command),
+            Answer::Attention(asc) => self.handle_command_attention(asc, command),
             answer => {
                 self.attentions = 0;
                 self.next(answer);
@@ -499,7 +499,7 @@ impl Machine {
     }
 
     /// Handles a unit attention on the machine's own command, which was therefore not executed.
-    fn command_met(&mut self, asc: Asc, command: Command) {
+    fn handle_command_attention(&mut self, asc: Asc, command: Command) {
         let held = matches!(self.phase, Phase::Owned | Phase::Verifying | Phase::Draining);
         self.attentions += 1;
         match self.trigger(asc) {
@@ -532,7 +532,7 @@ impl Machine {
                 let view = self.view(&status);
                 if self.holds(&view) {
                     self.events.push_back(Event::StillOurs);
-                    self.go_on();
+                    self.send_pending_fence();
                 } else {
                     self.lose_to(&view);
                 }
@@ -544,7 +544,7 @@ impl Machine {
                     self.phase = Phase::Owned;
                     self.open();
                     self.events.push_back(Event::Resumed);
-                    self.go_on();
+                    self.send_pending_fence();
                 } else {
                     self.lose_to(&view);
                 }
@@ -575,7 +575,7 @@ impl Machine {
     }
 
     /// Starts a fence that was requested while a command was outstanding.
-    fn go_on(&mut self) {
+    fn send_pending_fence(&mut self) {
         if self.victim.is_some() {
             self.send_fence();
         }
@@ -616,7 +616,7 @@ impl Machine {
         self.attentions = 0;
     }
 
-    pub(super) fn tell(&mut self, event: Event) {
+    pub(super) fn emit(&mut self, event: Event) {
         self.events.push_back(event);
     }
 
@@ -638,10 +638,10 @@ impl Machine {
     }
 
     /// Handles a failure to park. The claim may still be valid, so it is revalidated.
-    pub(super) fn stay(&mut self, reason: String) {
+    pub(super) fn park_failed(&mut self, reason: String) {
         self.events.push_back(Event::NotParked { reason });
         self.phase = Phase::Verifying;
-        self.go_on_connected();
+        self.resume_on_session();
     }
 
     pub(super) fn lose(&mut self, loss: Loss) {

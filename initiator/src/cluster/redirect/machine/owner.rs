@@ -12,7 +12,7 @@ use crate::cluster::keys::{ClaimKey, NodeId};
 
 /// How often to retry an unreachable helper whose response was lost, when another node appears to hold the
 /// LUN. Retries are at least a second apart, so that they outlast a short outage.
-const ASKED_AGAIN: u32 = 3;
+const HELPER_RETRIES: u32 = 3;
 
 /// An action that the caller must perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,7 +185,7 @@ impl Owner {
             }
             Err(refusal) => {
                 if let Refusal::Unheard(_) = refusal {
-                    self.unheard.insert(helper, ASKED_AGAIN);
+                    self.unheard.insert(helper, HELPER_RETRIES);
                 }
                 // This node's own claim may still be valid.
                 if self.is_own() && !self.preempted {

@@ -128,7 +128,7 @@ impl Queue {
         result: Result<Bytes, IoError>,
         now: Moment,
     ) {
-        if way != self.way || result.as_ref().is_err_and(is_end_of_way) {
+        if way != self.way || result.as_ref().is_err_and(is_route_error) {
             return;
         }
         let Some(request) = self.requests.remove(&id) else { return };
@@ -204,6 +204,6 @@ impl Queue {
 }
 
 /// Whether an error reports the end of the route, not a failure of the request itself.
-const fn is_end_of_way(error: &IoError) -> bool {
+const fn is_route_error(error: &IoError) -> bool {
     matches!(error.cause, Cause::ClaimLost(_) | Cause::ReservationConflict | Cause::Closed | Cause::Lost(_))
 }

@@ -12,7 +12,7 @@ fn timeout_aborts_command() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::Out(pattern(10)));
     peer.command();
-    hear(&mut peer, 29);
+    nop_in_at(&mut peer, 29);
     peer.tick(29).unwrap();
     assert_eq!(peer.pdu(), None);
     peer.tick(30).unwrap();
@@ -31,7 +31,7 @@ fn queued_command_times_out_unsent() {
         peer.command();
     }
     let ticket = peer.submit(Transfer::Out(pattern(10)));
-    hear(&mut peer, 29);
+    nop_in_at(&mut peer, 29);
     peer.tick(30).unwrap();
     assert_eq!(peer.result(ticket), Err(TaskFailure::TimedOut { sent: false }));
     assert_eq!(peer.event(), None, "those that were sent wait for their aborts");
@@ -42,7 +42,7 @@ fn failed_abort_ends_session() {
     let mut peer = Peer::new();
     peer.submit(Transfer::None);
     peer.command();
-    hear(&mut peer, 30);
+    nop_in_at(&mut peer, 30);
     peer.tick(30).unwrap();
     let abort = peer.management();
     let result = TaskManagementResult::NotSupported;
@@ -55,17 +55,17 @@ fn unanswered_abort_ends_session() {
     let mut peer = Peer::new();
     peer.submit(Transfer::None);
     peer.command();
-    hear(&mut peer, 30);
+    nop_in_at(&mut peer, 30);
     peer.tick(30).unwrap();
     peer.management();
     assert_eq!(peer.session.poll_time(), Some(peer.start + Duration::from_secs(35)), "the next ping");
-    hear(&mut peer, 39);
+    nop_in_at(&mut peer, 39);
     peer.tick(39).unwrap();
     assert!(matches!(peer.tick(40), Err(SessionError::Unanswered { what: "ABORT TASK", .. })));
 }
 
 /// Advances the clock to `seconds`, and delivers a NOP-In.
-fn hear(peer: &mut Peer, seconds: u64) {
+fn nop_in_at(peer: &mut Peer, seconds: u64) {
     peer.now = peer.start + Duration::from_secs(seconds);
     peer.send(nop_in(InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED), Bytes::new()).unwrap();
 }

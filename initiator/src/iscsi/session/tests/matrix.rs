@@ -20,7 +20,7 @@ const OTHER: Cid = Cid(1);
 /// Tags of the outstanding tasks: a read, and a write that waits for R2T.
 const READ: InitiatorTaskTag = InitiatorTaskTag(1);
 const WRITE: InitiatorTaskTag = InitiatorTaskTag(2);
-const NOBODY: InitiatorTaskTag = InitiatorTaskTag(0x7777);
+const UNKNOWN_TAG: InitiatorTaskTag = InitiatorTaskTag(0x7777);
 
 const STATES: [&str; 8] = [
     "S5 LOGGED_IN, level 0",
@@ -113,7 +113,7 @@ fn state(name: &str) -> Case {
     case
 }
 
-enum What {
+enum Input {
     Pdu(Box<TargetHeader>, Bytes),
     /// A PDU whose StatSN is off by this amount.
     Numbered(Box<TargetHeader>, i32),
@@ -205,7 +205,7 @@ fn login_response() -> LoginResponse {
         version_active: 0,
         isid: lunkeep_common::name::Isid::default(),
         tsih: Tsih(1),
-        itt: NOBODY,
+        itt: UNKNOWN_TAG,
         stat_sn: StatSn(0),
         exp_cmd_sn: N,
         max_cmd_sn: N,
@@ -214,28 +214,28 @@ fn login_response() -> LoginResponse {
 }
 
 /// A Reject of a SCSI command, or of Data-Out.
-fn reject(reason: RejectReason, opcode: u8) -> What {
+fn reject(reason: RejectReason, opcode: u8) -> Input {
     let mut bhs = vec![0; 48];
     bhs[0] = opcode;
     bhs[1] = if opcode == 1 { 0xc0 } else { 0x80 };
     bhs[16..20].copy_from_slice(&READ.0.to_be_bytes());
     bhs[24..28].copy_from_slice(&100_u32.to_be_bytes());
     let header = Reject { reason, stat_sn: StatSn(0), exp_cmd_sn: N, max_cmd_sn: N, data_sn: DataSn(0) };
-    What::Pdu(Box::new(header.into()), bhs.into())
+    Input::Pdu(Box::new(header.into()), bhs.into())
 }
 
-fn events(case: &Case) -> Vec<(String, What)> {
+fn events(case: &Case) -> Vec<(String, Input)> {
     let logout = case.logout;
-    let mut events: Vec<(String, What)> = Vec::new();
+    let mut events: Vec<(String, Input)> = Vec::new();
     let mut pdu = |name: &str, header: TargetHeader, data: Bytes| {
-        events.push((name.to_owned(), What::Pdu(Box::new(header), data)));
+        events.push((name.to_owned(), Input::Pdu(Box::new(header), data)));
     };
     let none = Bytes::new;
     pdu("NOP-In that asks", nop_in(InitiatorTaskTag::RESERVED, TargetTransferTag(5)).into(), none());
     pdu("NOP-In that tells", nop_in(InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED).into(), none());
-    pdu("NOP-In that answers nothing", nop_in(NOBODY, TargetTransferTag::RESERVED).into(), none());
+    pdu("NOP-In that answers nothing", nop_in(UNKNOWN_TAG, TargetTransferTag::RESERVED).into(), none());
     pdu("SCSI Response of the write", response(WRITE, Status::Good).into(), none());
-    pdu("SCSI Response to nothing", response(NOBODY, Status::Good).into(), none());
+    pdu("SCSI Response to nothing", response(UNKNOWN_TAG, Status::Good).into(), none());
     pdu(
         "SCSI Response whose sense does not fit",
         response(WRITE, Status::CheckCondition).into(),
@@ -245,21 +245,21 @@ fn events(case: &Case) -> Vec<(String, What)> {
     pdu("Data-In with a number too high", data_in(READ, 1, 512, None).into(), pattern(512));
     pdu("Data-In at a wrong place", data_in(READ, 0, 8, None).into(), pattern(512));
     pdu("Data-In beyond what was asked", data_in(READ, 0, 0, None).into(), pattern(1500));
-    pdu("Data-In for nothing", data_in(NOBODY, 0, 0, None).into(), pattern(512));
+    pdu("Data-In for nothing", data_in(UNKNOWN_TAG, 0, 0, None).into(), pattern(512));
     pdu("Data-In for a write", data_in(WRITE, 0, 0, None).into(), pattern(512));
     pdu("R2T", r2t(WRITE, 0, 0, 1024).into(), none());
     pdu("R2T with a number too high", r2t(WRITE, 1, 0, 1024).into(), none());
     pdu("R2T beyond the data", r2t(WRITE, 0, 4000, 1024).into(), none());
     pdu("R2T longer than MaxBurstLength", r2t(WRITE, 0, 0, 4096).into(), none());
     pdu("R2T for a read", r2t(READ, 0, 0, 1024).into(), none());
-    pdu("R2T for nothing", r2t(NOBODY, 0, 0, 1024).into(), none());
+    pdu("R2T for nothing", r2t(UNKNOWN_TAG, 0, 0, 1024).into(), none());
     pdu(
         "Task Management Response to nothing",
-        managed(NOBODY, TaskManagementResult::FunctionComplete).into(),
+        managed(UNKNOWN_TAG, TaskManagementResult::FunctionComplete).into(),
         none(),
     );
     pdu("Login Response", login_response().into(), none());
-    pdu("Text Response to nothing", text_response(NOBODY).into(), none());
+    pdu("Text Response to nothing", text_response(UNKNOWN_TAG).into(), none());
     for result in [
         LogoutResult::Closed,
         LogoutResult::CidNotFound,
@@ -268,7 +268,7 @@ fn events(case: &Case) -> Vec<(String, What)> {
     ] {
         pdu(&format!("Logout Response {result:?}"), logout_response(logout, result).into(), none());
     }
-    pdu("Logout Response to nothing", logout_response(NOBODY, LogoutResult::Closed).into(), none());
+    pdu("Logout Response to nothing", logout_response(UNKNOWN_TAG, LogoutResult::Closed).into(), none());
     for event in [
         AsyncEvent::ScsiEvent,
         AsyncEvent::LogoutRequested,
@@ -287,7 +287,7 @@ fn events(case: &Case) -> Vec<(String, What)> {
     );
     for (what, by) in [("missing", 1), ("before", -1)] {
         let header = Box::new(response(WRITE, Status::Good).into());
-        events.push((format!("SCSI Response with a status {what}"), What::Numbered(header, by)));
+        events.push((format!("SCSI Response with a status {what}"), Input::Numbered(header, by)));
     }
     for reason in RejectReason::ALL {
         events.push((format!("Reject {reason:?} of the read"), reject(reason, 1)));
@@ -295,7 +295,7 @@ fn events(case: &Case) -> Vec<(String, What)> {
     events.push(("Reject InvalidPduField of Data-Out".into(), reject(RejectReason::InvalidPduField, 5)));
     events
         .push(("Reject ProtocolError of what nobody sent".into(), reject(RejectReason::ProtocolError, 0x3c)));
-    events.push(("a damaged PDU".into(), What::Damaged));
+    events.push(("a damaged PDU".into(), Input::Damaged));
     let acts: [(&str, Act); 6] = [
         ("the connection is lost", |case| case.peer.session.lose_connection(case.from, case.peer.now)),
         ("another connection logs in", |case| {
@@ -320,7 +320,7 @@ fn events(case: &Case) -> Vec<(String, What)> {
             Ok(())
         }),
     ];
-    events.extend(acts.map(|(name, act)| (name.to_owned(), What::Act(act))));
+    events.extend(acts.map(|(name, act)| (name.to_owned(), Input::Act(act))));
     events
 }
 
@@ -328,13 +328,13 @@ fn states(case: &Case) -> String {
     format!("{}, {}", case.peer.session.connection_state(CID), case.peer.session.state())
 }
 
-fn play(case: &mut Case, what: What) -> String {
+fn play(case: &mut Case, what: Input) -> String {
     let before = states(case);
     let taken = match what {
-        What::Pdu(header, data) => send_from(case, *header, data, 0),
-        What::Numbered(header, by) => send_from(case, *header, Bytes::new(), by),
-        What::Damaged => case.peer.session.handle_damaged(case.from, &[0x25; 48], case.peer.now),
-        What::Act(act) => act(case),
+        Input::Pdu(header, data) => send_from(case, *header, data, 0),
+        Input::Numbered(header, by) => send_from(case, *header, Bytes::new(), by),
+        Input::Damaged => case.peer.session.handle_damaged(case.from, &[0x25; 48], case.peer.now),
+        Input::Act(act) => act(case),
     };
     let mut out = Vec::new();
     while let Some(event) = case.peer.event() {
@@ -398,7 +398,7 @@ fn matrix_is_exhaustive() {
     let have: BTreeSet<_> = events(&state(STATES[0]))
         .iter()
         .filter_map(|(_, what)| match what {
-            What::Pdu(header, _) => Some(ordinal(header)),
+            Input::Pdu(header, _) => Some(ordinal(header)),
             _ => None,
         })
         .collect();
