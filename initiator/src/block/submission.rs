@@ -7,7 +7,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::{Answer, Cause, IoError, Outcome};
 use crate::iscsi::engine::Pending;
 
-/// Sends the message `message` for the request named `request`. It is sent immediately if the queue has space, to
+/// Sends `message` for the request named `request`. It is sent immediately if the queue has space, to
 /// keep the order of the calls, and otherwise when the future is polled.
 pub(crate) fn submit<A, F>(
     queue: &mpsc::Sender<A>,

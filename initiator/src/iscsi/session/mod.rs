@@ -1,6 +1,5 @@
 //! The initiator's state machine for an iSCSI session after login (RFC 7143 §4.2, §7). It has no I/O and no
 //! clock.
-//! clock.
 //!
 //! [`FullFeature`] has methods of three kinds:
 //!

@@ -79,8 +79,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Starts the task, which logs in to each LUN using the path slots from `slot` on. Events go to `reports`,
-    /// tagged with `group`.
+    /// Starts the task, which logs in to each LUN using the path slots from `slot` on. Events go to
+    /// `reports`, tagged with `group`.
     pub(crate) fn spawn(
         context: StorageContext,
         group: usize,
