@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use crate::foreign;
 use crate::mount::Mount;
 use crate::process::{PATIENCE, run};
+use crate::report;
 use crate::target::{Folder, Programs, Target};
 
 /// A file system of its own, with a target that serves one image from it.
@@ -24,7 +25,7 @@ impl TargetHost {
     /// Starts no target yet. `flags` are added to `serve`. `None`: the test is skipped.
     #[must_use]
     pub fn new(programs: Programs, listen: &str, flags: &[&str]) -> Option<Self> {
-        if !foreign::available(&["mkfs.ext4", "xfs_io"]) {
+        if !foreign::available(&["mkfs.ext4", "losetup", "xfs_io"]) {
             return None;
         }
         let (folder, flags) = (Folder::new(), flags.iter().map(ToString::to_string).collect());
@@ -36,7 +37,17 @@ impl TargetHost {
     }
 
     fn mount(&self) -> Option<Mount> {
-        Mount::new(self.folder.file("host"), &["-o", "loop", &self.folder.name("host.ext4")])
+        // `mount -o loop` queries every loop device, and would hang on one that waits for this target.
+        let losetup = |words: &[&str]| run(foreign::command("losetup").args(words), PATIENCE);
+        let attached = losetup(&["--find", "--show", &self.folder.name("host.ext4")]);
+        if !attached.success() {
+            report::skip("", &format!("no loop device: {}", attached.stderr.trim()));
+            return None;
+        }
+        let mount = Mount::new(self.folder.file("host"), &["-t", "ext4", attached.stdout.trim()]);
+        // A mounted device is released when it is unmounted.
+        losetup(&["--detach", attached.stdout.trim()]).expect_success();
+        mount
     }
 
     /// The path of a file on the host.

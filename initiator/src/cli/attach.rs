@@ -230,8 +230,8 @@ async fn serve(
         () = signals.second() => return Err(hurried()),
     };
     if writes_lost.is_cancelled() {
-        let message = "the target has lost unflushed writes, so the LUN was detached. The disk is as after a power \
-                       failure; `claim` would have written them again";
+        let message =
+            "the target has lost unflushed writes or replaced the LUN's content, so the LUN was detached";
         return Err(Failure { exit: Exit::Lost, message: message.into() });
     }
     match drained {

@@ -69,6 +69,10 @@ impl State {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             match events.try_recv() {
+                // The content was replaced. No flush reports that.
+                Ok(Event::WriteLost { sense }) if sense.asc == Asc::MEDIUM_MAY_HAVE_CHANGED => {
+                    self.lost.cancel()
+                }
                 Ok(event) if !is_warning(&event) => {}
                 Ok(_) | Err(TryRecvError::Lagged(_)) => drop(self.warnings.fetch_add(1, SeqCst)),
                 Err(TryRecvError::Empty | TryRecvError::Closed) => return self.warnings.load(SeqCst),

@@ -69,6 +69,13 @@ fn punch(image: &str) {
     fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 1 << 20).unwrap();
 }
 
+/// Renames an empty image over `image`.
+fn restore(image: &str) {
+    let backup = format!("{image}.backup");
+    File::create(&backup).unwrap().set_len(SIZE).unwrap();
+    fs::rename(backup, image).unwrap();
+}
+
 async fn write(disk: &Disk, offset: u64, value: u8) {
     disk.write(offset, vec![value; 4096]).await.unwrap();
 }
@@ -104,11 +111,7 @@ async fn replaced_image_gets_no_replay() {
     let mut host = Host::new();
     let claim = host.node(1).acquire().await.unwrap();
     write(&claim, 0, 1).await;
-    host.restart(|image| {
-        let backup = format!("{image}.backup");
-        File::create(&backup).unwrap().set_len(SIZE).unwrap();
-        fs::rename(backup, image).unwrap();
-    });
+    host.restart(restore);
     assert_eq!(claim.flush().await.unwrap_err().kind(), ErrorKind::ClaimLost);
     assert_eq!(host.stored(0), 0);
 }
@@ -229,5 +232,19 @@ fn claim_ends_with_its_lun() {
             ctl(&["lun", "add", &other("other.raw"), "--number", "0"]);
         }
         assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{claim}");
+    }
+}
+
+#[test]
+fn attach_ends_when_the_content_is_replaced() {
+    for paths in [1, 2] {
+        let mut host = Host::new();
+        let (url, mut command) = (host.url(), Command::new(PROGRAMS.initiator));
+        command.args(["attach", &url, "--json", "--state", &host.folder.name("1")]);
+        command.args(["--path", &url].repeat(paths - 1)).args(["--", "sleep", "600"]);
+        let mut attach = Daemon::start(&mut command);
+        attach.wait_for_output(|lines| lines.first().map(drop));
+        host.restart(restore);
+        assert_eq!(attach.wait(PATIENCE).and_then(|status| status.code()), Some(6), "{attach}");
     }
 }

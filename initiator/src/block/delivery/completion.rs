@@ -6,6 +6,7 @@ use bytes::Bytes;
 use lunkeep_common::scsi::Asc;
 
 use super::job::{Flight, PieceState};
+use super::policy::Mode;
 use super::shape::Piece;
 use super::verdict::{Backoff, Verdict, classify};
 use super::{CommandId, Delivery, Ended, Occasion, RequestId, keeps};
@@ -28,6 +29,7 @@ impl Delivery {
         let Some((_, id, cost)) = self.commands.remove(at) else { return };
         self.replay.in_flight -= cost;
         let is_suspect = self.is_suspect(command) && keeps!(self, Resend);
+        let is_held = self.policy.is_some() && !matches!(self.mode, Mode::Open(_));
         let can_replay = self.has_unflushed_entries();
         let block_len = self.shape.geometry.block_len;
         let Some(job) = self.jobs.get_mut(&id) else { return };
@@ -46,6 +48,11 @@ impl Delivery {
             Verdict::Done(_) if self.unsure || is_suspect => self.resend(id, index, true),
             Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
                 self.resend(id, index, false);
+            }
+            // A fenced node can still read under reservation types 1 and 7. The unit attention that held the
+            // queue came first, so this data may be a successor's.
+            Verdict::Done(_) if is_held && matches!(flight.piece, Piece::Read { .. }) => {
+                self.resend(id, index, false)
             }
             Verdict::Done(data) => self.done(id, index, data, now),
             // A device may drop the writes that it could not flush, and complete the next flush.

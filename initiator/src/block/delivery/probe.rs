@@ -14,7 +14,6 @@
 //! write cache is assumed to have a volatile one.
 
 use std::collections::VecDeque;
-use std::num::NonZeroU128;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -139,7 +138,7 @@ struct Found {
     read_only: bool,
     force_unit_access: bool,
     write_through: bool,
-    cache_id: Option<NonZeroU128>,
+    support: Option<ClaimSupport>,
 }
 
 impl Default for Probe {
@@ -206,9 +205,9 @@ impl Probe {
         &self.found.identity
     }
 
-    /// [`ClaimSupport::cache_id`], once the probe has succeeded.
-    pub(crate) const fn cache_id(&self) -> Option<NonZeroU128> {
-        self.found.cache_id
+    /// The cache and content identifiers of a Lunkeep target, once the probe has succeeded.
+    pub(crate) const fn support(&self) -> Option<ClaimSupport> {
+        self.found.support
     }
 
     /// When [`Probe::poll`] will have a command to send, or `None` if there is no delay.
@@ -380,7 +379,7 @@ impl Found {
         let Some(body) = body else { return };
         match page {
             vpd::DEVICE_IDENTIFICATION => self.identity = identity(&body).unwrap_or_default(),
-            ClaimSupport::PAGE => self.cache_id = ClaimSupport::decode(&body).and_then(|page| page.cache_id),
+            ClaimSupport::PAGE => self.support = ClaimSupport::decode(&body),
             vpd::BLOCK_LIMITS => self.limits = BlockLimits::decode(&body).unwrap_or_default(),
             _ => {
                 if let Some(page) = LogicalBlockProvisioning::decode(&body) {

@@ -191,6 +191,8 @@ pub enum Event {
     Absent,
     /// The device failed to store an acknowledged write (a deferred error). The next flush fails if any
     /// writes were unflushed.
+    ///
+    /// With the sense MEDIUM MAY HAVE CHANGED it reports that a Lunkeep target has replaced the LUN's content.
     WriteLost {
         /// The device's sense data.
         sense: Sense,

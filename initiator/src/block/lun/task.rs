@@ -418,6 +418,7 @@ impl Task {
         let Some(unit) = self.units.get_mut(&id) else { return };
         unit.touch(&mut self.touched);
         unit.core.handle_cache_id(answer.as_ref().ok().and_then(|found| found.cache_id));
+        unit.note_content(answer.as_ref().ok().and_then(|found| found.content_id));
         match answer {
             Ok(found) if unit.up => {
                 unit.reshape(&found.shape);

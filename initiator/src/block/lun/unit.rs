@@ -27,6 +27,8 @@ pub(super) struct Unit {
     pub(super) core: Delivery,
     /// The identity that it must have after each login.
     identity: String,
+    /// The content identifier that a Lunkeep target reported last.
+    content_id: Option<u64>,
     /// It was opened with a policy, as a claim is.
     has_policy: bool,
     /// A probe has found it on the current session.
@@ -64,7 +66,7 @@ impl Unit {
         mailbox: mpsc::UnboundedSender<Envelope>,
         now: Instant,
     ) -> (Self, Lun) {
-        let Found { unit: id, lun: number, shape, cache_id, news } = found;
+        let Found { unit: id, lun: number, shape, cache_id, content_id, news } = found;
         let (events, _) = broadcast::channel(EVENTS_MAX);
         let shared = Arc::new(Shared {
             portal: info.portal.clone(),
@@ -80,6 +82,7 @@ impl Unit {
             id,
             number,
             identity: shape.geometry.identity.clone(),
+            content_id,
             has_policy: policy.is_some(),
             core: Delivery::new(limits, shape),
             up: true,
@@ -314,6 +317,15 @@ impl Unit {
         self.room.add_permits(self.taken.saturating_sub(kept));
         self.taken = kept;
         answered
+    }
+
+    /// Reports a revert, a reset or a replaced image, which loses even flushed writes. A claim compares the
+    /// identifier itself.
+    pub(super) fn note_content(&mut self, content_id: Option<u64>) {
+        let before = content_id.and_then(|id| self.content_id.replace(id));
+        if before.is_some() && before != content_id && !self.has_policy {
+            self.announce(Event::WriteLost { sense: Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED) });
+        }
     }
 
     pub(super) fn reshape(&self, shape: &Shape) {

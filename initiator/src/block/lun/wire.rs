@@ -79,6 +79,7 @@ pub(super) struct Found {
     pub(super) lun: LunNumber,
     pub(super) shape: Shape,
     pub(super) cache_id: Option<NonZeroU128>,
+    pub(super) content_id: Option<u64>,
     /// Unit attentions and deferred errors seen during the probe.
     pub(super) news: Vec<Sense>,
 }
@@ -158,8 +159,10 @@ impl UnitProbe {
                 let (found, wanted) = (&shape.geometry.identity, identity.as_ref());
                 Some(match wanted.filter(|&wanted| wanted != found) {
                     None => {
-                        let (cache_id, news) = (self.probe.cache_id(), self.probe.take_news());
-                        Ok(Found { unit, lun, shape: *shape, cache_id, news })
+                        let (support, news) = (self.probe.support(), self.probe.take_news());
+                        let cache_id = support.and_then(|support| support.cache_id);
+                        let content_id = support.map(|support| support.content_id);
+                        Ok(Found { unit, lun, shape: *shape, cache_id, content_id, news })
                     }
                     Some(wanted) => {
                         let (found, wanted) = (found.clone(), wanted.clone());

@@ -119,7 +119,8 @@ pub(super) async fn run(
 
 /// The failure for a claim that could not be parked.
 fn stays(why: &str) -> Failure {
-    let message = format!("{why}; the LUN stays reserved for this node, whose next claim resumes from there");
+    let message =
+        format!("{why}; unflushed writes may be lost, and the LUN stays reserved for this node's next claim");
     Failure { exit: Exit::Lost, message }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Both sides first send a greeting: [`MAGIC`], [`NOISE_MARK`] and 8 random bytes. If both greetings have the
 //! mark, a Noise handshake follows. Otherwise the peer is of release 0.1.0 or 0.1.1, which send 16 random
-//! bytes instead, and the connection uses the [`legacy`] frames.
+//! bytes instead. Such an owner is served with the [`legacy`] frames, and such a helper is not used.
 //!
 //! Both protocols derive their keys from both greetings, so an attacker who removes a mark makes the first
 //! frame fail authentication (compare RFC 8446 §4.1.3). That frame is a request without LUN data.
@@ -95,6 +95,9 @@ pub(super) async fn secure(mut stream: TcpStream, secret: &Secret, side: Side) -
     };
     let cipher = if theirs.starts_with(NOISE_MARK) {
         Cipher::Noise(handshake(&mut stream, secret, side, &[owner, helper].concat()).await?)
+    } else if side == Side::Owner {
+        // It would neither replay lost writes nor report a revert, and reads would return stale data.
+        return Err(io::Error::other("it runs release 0.1.1 or older, which cannot forward safely"));
     } else {
         Cipher::Legacy(Box::new(legacy::Keys::new(secret, side, &owner, &helper)))
     };

@@ -6,13 +6,13 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
-use super::super::{ClaimKind, Delivery, Ended, RequestId};
+use super::super::{ClaimKind, Delivery, Ended, Reaction, RequestId};
 use super::medium::{self, BLOCK, BLOCKS, Device};
 use super::oracle::puts;
 use super::world::{self, Faults, Without, World};
 use super::{FAULTS, LOSSES, Safeguard, broken, seeds};
 use crate::block::io::{Cause, Event, Io, IoError};
-use crate::iscsi::commands::Transfer;
+use crate::iscsi::commands::{Completion, Transfer};
 use crate::limits::REPLAY_ENTRY_LEN;
 
 const CRASHES: Faults = Faults { restart: 12, ..FAULTS };
@@ -204,6 +204,20 @@ fn first_read_waits_for_a_flush() {
         assert_eq!(claim.serve(|name| (fails && name == "flush").then(medium_error)), ["flush", "read"]);
         assert_eq!(claim.run(Io::Read { offset: 0, len: 8 }), ["read"]);
     }
+}
+
+#[test]
+fn read_after_a_fence_is_discarded() {
+    let mut claim = Claim::dirty();
+    claim.run(Io::Flush);
+    claim.core.set_policy(Some(Box::new(|_| Reaction::Hold)));
+    claim.submit(Io::Read { offset: 0, len: 8 });
+    let (read, ..) = claim.core.poll_command(claim.now).unwrap();
+    claim.core.handle_news(Sense::unit_attention(Asc::REGISTRATIONS_PREEMPTED), None, claim.now);
+    let data = Completion { data: vec![9; 8].into(), ..medium::status(Status::Good) };
+    claim.core.handle_end(read, Ended::Completed(data), claim.now);
+    claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
+    assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
 }
 
 #[test]

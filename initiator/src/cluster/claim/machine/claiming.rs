@@ -144,10 +144,6 @@ impl Machine {
         self.send(Step::Register, Command::ReplaceLost { key, kind: self.config.mode.kind() });
     }
 
-    fn is_shared(&self) -> bool {
-        matches!(self.config.mode, Mode::Shared { .. })
-    }
-
     fn wanted_layout(&self) -> DiskLayout {
         self.layout.unwrap_or(DiskLayout::LastMib)
     }

@@ -78,6 +78,10 @@ async fn traffic_is_encrypted_unless_a_peer_is_old() {
             exchange(start(owner, Side::Owner), &data),
             exchange(start(helper, Side::Helper), &data)
         );
+        if old == Some(Side::Helper) {
+            assert_eq!(received, (Vec::new(), Vec::new()));
+            continue;
+        }
         assert!(received.0 == data && received.1 == data, "{old:?}");
         assert_eq!(contains_text(&wire), old.is_some(), "{old:?}");
     }
