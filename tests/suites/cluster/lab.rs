@@ -165,8 +165,11 @@ impl Lab {
     pub(crate) fn restore(&self) {
         let (image, backup) = (self.folder.name("disk0.raw"), self.folder.name("backup.raw"));
         std::fs::File::create(&backup).unwrap().set_len(64 << 20).unwrap();
-        std::fs::rename(backup, image).unwrap();
-        PROGRAMS.ctl(&self.target, &["lun", "reopen", "0", "--force"]);
+        // A target keeps at least one LUN.
+        PROGRAMS.ctl(&self.target, &["lun", "add", &self.folder.name("spare.raw,size=1M")]);
+        PROGRAMS.ctl(&self.target, &["lun", "remove", "0"]);
+        std::fs::rename(backup, &image).unwrap();
+        PROGRAMS.ctl(&self.target, &["lun", "add", &image, "--number", "0"]);
     }
 
     pub(crate) fn grow(&self, size: u64) {

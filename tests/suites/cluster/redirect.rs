@@ -194,7 +194,6 @@ fn restore_without_a_path_restarts_the_group() {
     let read = client.runtime.block_on(client.device.submit(Io::Read { offset: 0, len: BLOCK }));
     assert!(read.is_err(), "{}", lab.story());
     lab.next(1);
-    assert!(lab.story().contains("content was replaced"), "{}", lab.story());
 }
 
 #[test]

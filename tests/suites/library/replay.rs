@@ -216,6 +216,17 @@ async fn sharer_learns_that_data_it_read_is_lost() {
 }
 
 #[test]
+fn waiting_claim_outlasts_an_unready_lun() {
+    let lab = crate::Lab::with(Folder::new(), &["--allow-faults"]);
+    // PERSISTENT RESERVE OUT: LOGICAL UNIT IS IN PROCESS OF BECOMING READY.
+    let unready = ["fault", "error", "2/04/01", "--operation", "0x5f", "--times", "1"];
+    PROGRAMS.ctl(&lab.target, &unready);
+    assert_eq!(lab.claim(1, &["--", "true"]).code(), Some(5));
+    PROGRAMS.ctl(&lab.target, &unready);
+    lab.claim(1, &["--wait", "--", "true"]).expect_success();
+}
+
+#[test]
 fn claim_ends_with_its_lun() {
     for replaced in [false, true] {
         let host = Host::new();

@@ -21,7 +21,7 @@ use tracing::{debug, warn};
 
 use super::job::Job;
 use super::replay_buffer::{Content, ReplayBuffer};
-use super::shape::Piece;
+use super::shape::{Piece, check};
 use super::{CommandId, Delivery, RequestId, keeps};
 use crate::block::io::{Cause, Event, Io};
 use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
@@ -223,6 +223,10 @@ impl Delivery {
             self.start_replay();
             return;
         }
+        self.fail_replay(cause);
+    }
+
+    fn fail_replay(&mut self, cause: &Cause) {
         warn!(%cause, "cannot replay unflushed writes");
         let sense = match cause {
             Cause::Device { sense: Some(sense), .. } => sense.clone(),
@@ -285,6 +289,10 @@ impl Delivery {
         } else {
             vec![Io::Flush]
         };
+        // The LUN may have come back smaller, read-only or with another block size.
+        if let Some(cause) = requests.iter().find_map(|io| check(io, &self.shape.geometry).err()) {
+            return self.fail_replay(&cause);
+        }
         for io in requests {
             // Internal IDs count down from the maximum, because submitters count up.
             self.next_number += 1;

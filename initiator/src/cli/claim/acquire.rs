@@ -21,6 +21,8 @@ const SHORT_PAUSE: Duration = Duration::from_millis(10);
 const ATTEMPT: Duration = Duration::from_secs(1);
 /// How many successive owners `--force` fences.
 const FORCED_MAX: u32 = 8;
+/// Attempts in a row that may end with a failed command under `--wait`.
+const FAILURES_MAX: u32 = 8;
 /// The most nodes that a message names.
 const NAMED_MAX: usize = 8;
 
@@ -34,7 +36,7 @@ pub(super) async fn acquire(
         return Ok(lun.stand_by_with(arguments.standby_timeout(), |event| reporter.standby(event)).await?);
     }
     let until = arguments.wait.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
-    let (mut victim, mut forced, mut waits) = (None, 0, false);
+    let (mut victim, mut forced, mut failures, mut waits) = (None, 0, 0, false);
     loop {
         let attempt = async {
             match victim.take() {
@@ -62,8 +64,17 @@ pub(super) async fn acquire(
             Err(ClaimError::Failed(claim::Failure::InformationLost)) if arguments.force && forced == 0 => {
                 (None, Some(Key(0)))
             }
+            // A revert, for example, makes the LUN unready for a moment.
+            Err(ClaimError::Failed(claim::Failure::Command { .. }))
+                if until.is_some() && failures < FAILURES_MAX =>
+            {
+                failures += 1;
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
             result => return Ok(result?),
         };
+        failures = 0;
         if arguments.force && forced < FORCED_MAX && from.is_some() {
             (victim, forced) = (from, forced + 1);
             continue;

@@ -207,6 +207,17 @@ fn first_read_waits_for_a_flush() {
 }
 
 #[test]
+fn changed_block_size_is_a_loss() {
+    let mut claim = Claim::dirty();
+    claim.reconnect();
+    let mut shape = claim.core.shape().clone();
+    shape.geometry.block_len *= 2;
+    claim.core.handle_shape(shape);
+    assert!(claim.run(Io::Flush).is_empty());
+    assert!(matches!(claim.last_error(), Some(Cause::CacheLost)));
+}
+
+#[test]
 fn read_after_a_fence_is_discarded() {
     let mut claim = Claim::dirty();
     claim.run(Io::Flush);

@@ -191,7 +191,9 @@ impl Metadata {
             return Ok(Answer::Failed(format!("cannot encode COMPARE AND WRITE for block {lba}")));
         };
         let answer = wire::answer(&command, self.lun.execute("COMPARE AND WRITE", request).await?);
-        if answer == Answer::Good && !force_unit_access {
+        // The metadata area has no cache, and a flush of the image may fail for an earlier owner's writes.
+        let is_cached = lba.saturating_mul(self.lun.geometry().block_len.into()) < Layout::METADATA_OFFSET;
+        if answer == Answer::Good && !force_unit_access && is_cached {
             self.lun.run(&SynchronizeCache).await?;
         }
         Ok(answer)
