@@ -62,6 +62,8 @@ pub(super) struct Cleanup {
     /// The records of the configured resources, to look for those that have none on disk. Those that name a
     /// boot count as started if the group has no record at all.
     pub(super) configured: Vec<Record>,
+    /// Use `configured` only if the directory has disappeared under a running group.
+    pub(super) only_if_lost: bool,
     /// Resources whose `stop` is not retried if it fails once more.
     pub(super) abandon: BTreeSet<String>,
 }
@@ -88,7 +90,11 @@ impl Cleanup {
 
     async fn try_run(self, mut stops: Stops) -> io::Result<Vec<Cleaned>> {
         let (directory, configured) = (self.directory.clone(), self.configured);
-        let left = spawn_blocking(move || prepare(&directory, configured)).await??;
+        let only_if_lost = self.only_if_lost;
+        let list = move || {
+            prepare(&directory, if only_if_lost && directory.exists() { Vec::new() } else { configured })
+        };
+        let left = spawn_blocking(list).await??;
         let untried = left.into_iter().filter(|(_, record)| !stops.contains_key(&record.resource));
         let untried: Vec<PathBuf> = untried.map(|(path, _)| path).collect();
         if !untried.is_empty() {
@@ -187,6 +193,7 @@ pub(super) async fn former_groups(
                 directory: entry.path(),
                 guards: guards.clone(),
                 configured: Vec::new(),
+                only_if_lost: false,
                 abandon: plain.map(|record| record.resource).collect(),
             };
             results.push((group, cleanup.run(Stops::new()).await));

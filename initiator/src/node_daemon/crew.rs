@@ -8,7 +8,7 @@
 //!
 //! When the group is killed, its guard runs the `stop` commands; see `cleanup`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -116,12 +116,7 @@ impl Crew {
     /// Stops what has a record or is found by a probe; [`News::Killed`] follows in the next life.
     /// `environment` is for the probes.
     pub(super) fn clean(&mut self, environment: &[(String, String)], request: CleanupRequest) {
-        let records = self.spec.resources.iter().enumerate().filter_map(|(index, resource)| {
-            let boot = (request.assume_started && can_block(resource)).then(Record::this_boot);
-            Some(Record { boot, ..cleanup::record(&self.spec, index, environment)? })
-        });
-        let records = records.collect();
-        let ended = self.end_with(self.cleanup(records, request.abandon));
+        let ended = self.end_with(self.cleanup(environment, request));
         self.report_killed(ended);
     }
 
@@ -135,14 +130,19 @@ impl Crew {
         self.has_records
     }
 
-    fn cleanup(&self, configured: Vec<Record>, abandon: BTreeSet<String>) -> Option<Cleanup> {
+    fn cleanup(&self, environment: &[(String, String)], request: CleanupRequest) -> Option<Cleanup> {
+        let configured = self.spec.resources.iter().enumerate().filter_map(|(index, resource)| {
+            let boot = (request.assume_started && can_block(resource)).then(Record::this_boot);
+            Some(Record { boot, ..cleanup::record(&self.spec, index, environment)? })
+        });
         Some(Cleanup {
             group: self.spec.name.clone(),
             directory: self.records.clone()?,
             guards: self.guards.clone(),
             listener: Arc::clone(&self.listener),
-            configured,
-            abandon,
+            configured: configured.collect(),
+            only_if_lost: false,
+            abandon: request.abandon,
         })
     }
 
@@ -264,7 +264,9 @@ impl Crew {
 
     /// Kills and stops everything. The future completes when this and all earlier kills have finished.
     pub fn end(&mut self) -> impl Future<Output = ()> + Send + 'static {
-        self.end_with(self.cleanup(Vec::new(), BTreeSet::new()).filter(|_| self.has_records))
+        let request = CleanupRequest { assume_started: true, ..CleanupRequest::default() };
+        let cleanup = self.cleanup(&self.environment, request).filter(|_| self.has_records);
+        self.end_with(cleanup.map(|cleanup| Cleanup { only_if_lost: true, ..cleanup }))
     }
 
     fn end_with(&mut self, cleanup: Option<Cleanup>) -> WaitForCancellationFutureOwned {

@@ -81,11 +81,15 @@ fn block_persists_until_unblock() {
     site.cluster("b", &["unblock", "data", "a"]).expect_success();
     site.wait_online("b");
     site.boot("a");
-    site.wait_for("a has given up on the stop", |site| {
-        let records = std::fs::read_dir(site.folder.file("state/site/a/started/data")).unwrap();
-        records.count() == 0
+    // The leftover keeps the group off that node alone.
+    site.wait_failed("a");
+    assert!(site.cluster("a", &["move", "data", "a", "--wait", "0"]).code() == Some(1));
+    std::fs::remove_file(site.folder.file("busy")).unwrap();
+    site.wait_for("the retry is accepted", |site| {
+        site.cluster("a", &["start", "data", "--wait", "0"]).success()
     });
-    site.wait_share("a", |share| share.state == "away" && share.fitness == "able");
+    site.wait_share("a", |share| share.fitness == "able");
+    assert!(site.read("trace").starts_with("start\nstart\nstop\n"));
 }
 
 #[test]
@@ -117,6 +121,15 @@ fn block_outlasts_the_state_directory_of_its_node() {
     std::fs::remove_file(site.folder.file("busy")).unwrap();
     site.cluster("b", &["start", "data"]).expect_success();
     assert_eq!(site.read("trace"), "start\nstop\nstart\n");
+}
+
+#[test]
+fn lost_stop_records_do_not_prove_a_stop() {
+    let site = busy(PROGRAMS.initiator);
+    std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
+    expect_refusal(&site, "b", &["move", "data", "b"]);
+    std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
+    expect_refusal(&site, "b", &["start", "data", "--wait", "2"]);
 }
 
 /// One node, whose resource has all its commands in the script `bin/control`.

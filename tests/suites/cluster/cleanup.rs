@@ -223,12 +223,10 @@ fn failed_stop_ends_watchdog_keepalives() {
     site.wait_for("a retry", |site| tries(site) > before);
     assert_eq!(site.read("device"), sent);
 
-    // The operator lifts the block, which abandons the failed `stop`.
     site.cluster("a", &["unblock", "data", "a"]).expect_success();
-    site.cluster("a", &["start", "data", "--wait", "0"]).expect_success();
-    site.wait_online("a");
     site.wait_for("more keepalives", |site| site.read("device").len() > sent.len());
     std::fs::remove_file(site.folder.file("busy")).unwrap();
+    site.cluster("a", &["start", "data"]).expect_success();
     site.node("a").signal(Signal::TERM);
     assert!(site.node("a").wait(PATIENCE).unwrap().success());
     assert_eq!(site.read("device").trim_start_matches('.'), "V");

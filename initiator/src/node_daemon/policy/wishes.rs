@@ -30,7 +30,7 @@ pub enum Place {
 pub(crate) enum Block {
     #[serde(rename = "c")]
     Cleared,
-    /// An operator has lifted it. The node gives up on the stop, and then clears the entry.
+    /// An operator has lifted it. The node clears the entry once its resources have stopped.
     #[serde(rename = "w")]
     Waived,
     #[serde(rename = "a")]

@@ -76,10 +76,10 @@ pub(super) struct Leftovers {
     failed: Option<FailedStop>,
     /// The operator has cleared the group's failures since that stop.
     pardoned: bool,
-    /// The operator has lifted this node's block.
+    /// The operator has lifted this node's block. The group still stays off this node.
     waived: bool,
-    /// The running clean-up is the last attempt after that.
-    last_attempt: bool,
+    /// The stop has not been retried since then.
+    newly_waived: bool,
     /// The nodes that blocked the group at the last look, for events.
     blockers: BTreeSet<NodeId>,
     killing_since: Option<Moment>,
@@ -130,17 +130,17 @@ impl Group {
     pub(crate) fn clean(&mut self) {
         let pardoned = std::mem::take(&mut self.leftovers.pardoned);
         let waived = self.leftovers.waived;
-        let gives_up = |name: &&String| {
-            let plain =
-                |resource: &ResourceSettings| resource.agent == Agent::Commands && !can_block(resource);
-            waived || (pardoned && self.resource_named(name).is_some_and(plain))
+        // Without a `monitor`, nothing shows that a resource whose plain `stop` keeps failing is gone.
+        let gives_up = |name: &&String| match self.resource_named(name) {
+            Some(resource) if resource.agent != Agent::Commands => false,
+            Some(resource) => !can_block(resource) || (waived && resource.monitor.is_none()),
+            None => waived,
         };
-        let failed = self.leftovers.failed.iter().flat_map(|failed| &failed.resources);
-        self.leftovers.request = Some(CleanupRequest {
-            abandon: failed.filter(gives_up).cloned().collect(),
-            assume_started: false,
-        });
-        self.leftovers.last_attempt = waived;
+        let failed = self.leftovers.failed.iter().filter(|_| pardoned).flat_map(|failed| &failed.resources);
+        let abandon = failed.filter(gives_up).cloned().collect();
+        self.leftovers.request =
+            Some(CleanupRequest { abandon, assume_started: self.leftovers.is_blocking() });
+        self.leftovers.newly_waived = false;
         self.leftovers.cleaning = true;
     }
 
@@ -151,7 +151,6 @@ impl Group {
 
     /// Takes the outcome of a clean-up, which covers all resources of the group.
     pub(crate) fn cleaned(&mut self, now: Moment, outcome: &[Cleaned]) {
-        let last_attempt = std::mem::take(&mut self.leftovers.last_attempt);
         let blocks = |cleaned: &Cleaned| {
             let resource = cleaned.resource.as_ref().and_then(|name| self.resource_named(name));
             cleaned.consequence >= Consequence::Block
@@ -166,7 +165,7 @@ impl Group {
                     Some(name) => format!("{name} could not be stopped: {reason}"),
                     None => reason,
                 },
-                blocks: blocks(worst) && !last_attempt,
+                blocks: blocks(worst),
                 needs_reset: failures().any(|cleaned| cleaned.consequence == Consequence::Reset),
                 retry_at: now + self.spec.retry_after,
             }
@@ -222,7 +221,9 @@ impl Group {
 
     /// Notices an operator's `unblock`, and logs the blocks of all nodes as they come and go.
     pub(super) fn observe_blocks(&mut self, wishes: &Wishes) {
-        self.leftovers.waived = wishes.block(&self.spec.name, self.me) == Block::Waived;
+        let waived = wishes.block(&self.spec.name, self.me) == Block::Waived;
+        self.leftovers.newly_waived = waived && (self.leftovers.newly_waived || !self.leftovers.waived);
+        self.leftovers.waived = waived;
         self.plan_inherited_block(wishes);
         let blockers: BTreeSet<_> = wishes.blockers(&self.spec.name).collect();
         let before = std::mem::replace(&mut self.leftovers.blockers, blockers.clone());
@@ -266,9 +267,9 @@ impl Group {
 
     /// Retries a failed stop when it is due. Returns whether the group must not be claimed.
     pub(super) fn plan_cleanup(&mut self, now: Moment) -> bool {
-        let Leftovers { cleaning, failed, pardoned, waived, killing_since, .. } = &mut self.leftovers;
+        let Leftovers { cleaning, failed, pardoned, newly_waived, killing_since, .. } = &mut self.leftovers;
         *killing_since = matches!(self.stage, Stage::Killing { .. }).then(|| killing_since.unwrap_or(now));
-        let is_due = |failed: &FailedStop| *pardoned || (*waived && failed.blocks) || now >= failed.retry_at;
+        let is_due = |failed: &FailedStop| *pardoned || *newly_waived || now >= failed.retry_at;
         if failed.as_ref().is_some_and(is_due) && !*cleaning && self.stage == Stage::Away {
             self.clean();
         }

@@ -244,9 +244,13 @@ impl Group {
             () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Fitness::Failed,
             // For a holder without a path, `stuck` decides.
             () if !self.path && !phase.holds() => Fitness::NoPath,
+            // A clean-up may yet end in a block, so no healthy node must hand the group over meanwhile.
+            () if self.leftovers.cleaning => Fitness::NoPath,
             () => Fitness::Able,
         };
         let paused = (self.suspended && self.epoch.is_some()).then(|| PAUSED.to_owned());
+        let cleaning =
+            self.leftovers.cleaning.then(|| "looking for resources that are still active".to_owned());
         let no_path = self.no_path.as_ref().filter(|_| self.is_away());
         Share {
             phase,
@@ -260,6 +264,7 @@ impl Group {
                 .leftovers
                 .trouble()
                 .or(paused.as_ref())
+                .or(cleaning.as_ref())
                 .or(no_path)
                 .or(self.trouble.as_ref())
                 .cloned(),

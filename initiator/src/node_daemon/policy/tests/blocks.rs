@@ -119,19 +119,37 @@ fn inherited_block_needs_a_stop_unless_the_node_has_rebooted() {
 }
 
 #[test]
-fn start_retries_and_only_unblock_gives_up() {
+fn only_start_after_unblock_gives_up() {
     let (mut group, mut wishes) = failed(RESOURCE);
     wishes.pardon("g");
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
-    assert_eq!(group.poll_cleanup(), Some(CleanupRequest::default()));
+    assert_eq!(group.poll_cleanup(), Some(CleanupRequest { abandon: [].into(), assume_started: true }));
     finish_cleanup(&mut group, &failure());
 
     wishes.set_block("g", node(1), Block::Waived, node(3));
     assert_eq!(step(&mut group, &mut wishes), Block::Waived);
-    assert!(b_claims(&with_report(&group, wishes.clone())), "the last attempt is not waited for");
+    assert!(b_claims(&with_report(&group, wishes.clone())), "the retry is not waited for");
+    assert_eq!(group.poll_cleanup(), Some(CleanupRequest::default()));
+    finish_cleanup(&mut group, &failure());
+    assert_eq!(step(&mut group, &mut wishes), Block::Waived);
+    assert_eq!((group.poll_cleanup(), group.share(NOW).fitness), (None, Fitness::Failed));
+
+    wishes.pardon("g");
+    step(&mut group, &mut wishes);
     assert_eq!(group.poll_cleanup().unwrap().abandon, ["r".to_owned()].into());
     finish_cleanup(&mut group, &[]);
     assert_eq!(step(&mut group, &mut wishes), Block::Cleared);
+}
+
+#[test]
+fn node_is_not_eligible_during_its_clean_up() {
+    let cluster = cluster(RESOURCE);
+    let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
+    group.path(Ok(()));
+    group.clean();
+    assert_ne!(group.share(NOW).fitness, Fitness::Able);
+    finish_cleanup(&mut group, &[]);
+    assert_eq!(group.share(NOW).fitness, Fitness::Able);
 }
 
 #[test]
