@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::can_block;
 use super::report::{Fitness, Report, Share, Standing};
 use super::wishes::{Place, Wishes};
 use crate::cluster::keys::NodeId;
@@ -70,16 +71,19 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
     };
     let blockers: Vec<NodeId> = wishes.blockers(&group.name).collect();
     if group.is_shared() {
-        // Holders keep it, to avoid needless moves. No node waits for another to release it.
+        // Holders keep it, to avoid needless moves.
         let mut chosen: Vec<NodeId> = group.nodes.iter().copied().filter(|node| able(*node)).collect();
         chosen.retain(|node| holds(*node) || !blockers.contains(node));
         chosen.sort_by_key(|node| !holds(*node));
         let wanted = usize::try_from(group.nodes_at_once).unwrap_or(usize::MAX);
         let running = chosen.iter().filter(|node| holds(**node)).count();
-        let blocked = blockers.iter().filter(|node| !chosen.contains(node)).count();
-        chosen.truncate(wanted.saturating_sub(blocked).max(running).min(wanted));
         let last = chosen.is_empty() && holds(me) && fit(me);
         let best = chosen.first().copied();
+        // A node that is still stopping may yet block the group, so its replacement must wait.
+        let may_block = group.resources.iter().any(can_block);
+        let is_occupying = |node: &&NodeId| blockers.contains(node) || (may_block && holds(**node));
+        let occupied = group.nodes.iter().filter(|node| !chosen.contains(node)).filter(is_occupying).count();
+        chosen.truncate(wanted.saturating_sub(occupied).max(running).min(wanted));
         return Placement { owner: Some(me).filter(|me| last || chosen.contains(me)), best, holder: None };
     }
     let best = wanted.or_else(|| group.nodes.iter().copied().find(|node| able(*node)));

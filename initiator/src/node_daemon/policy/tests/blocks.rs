@@ -187,6 +187,21 @@ fn blocked_group_stays_where_it_runs_and_gets_no_replacement() {
 }
 
 #[test]
+fn shared_replacement_waits_for_a_stop_that_can_block() {
+    let process = r#"resource = [{ name = "r", run = "x" }]"#;
+    for (resource, nodes, expected) in
+        [(RESOURCE, "Do.", "b"), (RESOURCE, "do.", "bc"), (RESOURCE, "DD.", ""), (process, "Do.", "bc")]
+    {
+        let (cluster, situation) = (cluster(&format!("nodes_at_once = 2\n{resource}")), situation(nodes));
+        let owns = |(me, report): (&NodeId, &Report)| {
+            let placement = choose(&cluster.groups[0], &situation, *me, &report.groups["g"]);
+            (placement.owner == Some(*me)).then(|| cluster.name_of(*me))
+        };
+        assert_eq!(situation.members.iter().filter_map(owns).collect::<String>(), expected, "{nodes}");
+    }
+}
+
+#[test]
 fn removing_the_node_from_the_group_lifts_its_block() {
     let (mut cluster, mut wishes) = (cluster(RESOURCE), failed(RESOURCE).1);
     wishes.prune(&cluster);
