@@ -16,13 +16,13 @@ use sha2::{Digest as _, Sha256};
 
 use crate::limits::SOCKETS_PATH_MAX;
 
-/// Why there is none.
+/// Error in preparing the directory for LUN sockets.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SocketsError {
-    /// It cannot be made, or not be cleared.
+    /// The directory cannot be created or emptied.
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    /// The name is there, and is no folder of this user.
+    /// The path exists but is not a directory of this user.
     #[error("{}: the directory for LUN sockets belongs to another user; remove it, or set TMPDIR", .0.display())]
     Foreign(PathBuf),
     /// No name will do.

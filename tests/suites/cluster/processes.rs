@@ -81,7 +81,7 @@ fn frozen_node_fails_over() {
 }
 
 #[test]
-fn hanging_event_log_keeps_group_running() {
+fn group_survives_hanging_event_log() {
     let mut lab = Lab::start("");
     lab.node("b").kill();
     let log = lab.file("b", "events.jsonl");

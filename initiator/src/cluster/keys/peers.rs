@@ -71,7 +71,7 @@ impl Peers {
         self.lock().former = former.into_iter().collect();
     }
 
-    /// Whether `port` belongs to `node` of this cluster, rather than to a copy's node with the same ID.
+    /// Whether `port` belongs to `node` of this cluster, and not to that node ID in a cloned cluster.
     pub(crate) fn have(&self, node: NodeId, port: &AnyTransportId) -> bool {
         let AnyTransportId::Iscsi(port) = port else { return false };
         let Origins { current, former } = &*self.lock();

@@ -216,7 +216,7 @@ impl FullFeature {
         now: Instant,
     ) -> Result<(), SessionError> {
         match result {
-            // If the CID is not found, its tasks have expired, which reassigning them will report.
+            // An unknown CID means that its tasks have expired. TASK REASSIGN reports that.
             LogoutResult::Closed | LogoutResult::CidNotFound => {
                 let to = self.main_cid();
                 self.move_tasks(lost, to, now);

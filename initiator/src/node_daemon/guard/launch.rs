@@ -23,7 +23,7 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    /// Starts the program in a process group of its own, after `prepare` has seen the command. Blocks until it is loaded.
+    /// Starts the program in a new process group and waits for `exec`. `prepare` can adjust the command first.
     pub(crate) fn spawn(&self, prepare: impl FnOnce(&mut Command)) -> io::Result<Child> {
         let (program, arguments) = self.words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let user = self.account()?;

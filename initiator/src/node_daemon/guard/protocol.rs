@@ -10,10 +10,10 @@ use super::record::Record;
 use crate::node_daemon::agent::{Agent, Operation};
 use crate::node_daemon::policy::Moment;
 
-/// To the guard.
+/// A request from the daemon to the guard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Ask {
-    /// Everything may run until then.
+    /// Allows resources to run until this time.
     Lease(Moment),
     /// Start a program.
     Run {

@@ -171,7 +171,7 @@ impl Vhdx {
 
     /// Whether a process kill would lose a change to the tables.
     pub(super) fn is_unprotected(&self) -> bool {
-        // Check the dirty state twice, because pages move to a flush and back again if it fails.
+        // Check twice: a running flush takes the dirty pages, and marks them dirty again if it fails.
         let changed = || self.is_volatile() || self.committing.load(Ordering::SeqCst) || self.is_volatile();
         self.remnant.as_ref().is_some_and(|remnant| remnant.has_failed()) && changed()
     }

@@ -6,7 +6,7 @@ use lunkeep_initiator::cluster::lock::{Bucket, Mode, Resource, Span};
 
 use super::super::target::BLOCK_LEN;
 
-/// Number of data blocks. The first `NAMED` have one lock each, and the rest are ranges of one lock.
+/// Number of data blocks. The first `NAMED` have a named lock each; the others use range locks.
 pub(super) const BLOCKS: u64 = 5;
 const NAMED: u64 = 3;
 

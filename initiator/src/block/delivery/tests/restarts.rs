@@ -52,7 +52,7 @@ fn unchanged_cache_id_retries_flush() {
 }
 
 #[test]
-fn any_unproven_restart_fails_the_flush() {
+fn restart_that_may_lose_cache_fails_flush() {
     for ids in [&[8][..], &[0], &[7, 8], &[8, 8], &[8, 7], &[0, 7], &[0, 0]] {
         let (mut core, now) = flushing();
         ids.iter().for_each(|id| reconnect(&mut core, Some(Asc::POWER_ON), *id, now));

@@ -104,7 +104,7 @@ impl Machine {
             Some(known) => self.reincarnate(known),
             None => {
                 self.checks.insert(from, Check::Passed);
-                // Not at once: in a large cluster many checks pass together.
+                // Delay the heartbeat so that one covers the many checks that pass together in a large cluster.
                 self.next_heartbeat = self.next_heartbeat.min(now + timing.interval / 4);
                 return true;
             }
