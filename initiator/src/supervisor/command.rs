@@ -20,9 +20,12 @@ use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
 
 use super::protocol::{Lease, Reply, Request, Start, Status, forward, send};
 use super::{children, own_program, serve, tree};
+
+const RESUME_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Program {
@@ -110,7 +113,14 @@ impl Supervised {
         tokio::spawn(forward(writer, queue));
         let replies = BufReader::new(reader).lines();
         let mut this = Self { supervisor, requests, replies, cleanup: None, backstop: None };
-        match this.receive().await {
+        let reply = loop {
+            match timeout(RESUME_INTERVAL, this.receive()).await {
+                Ok(reply) => break reply,
+                // The program already runs, and may have stopped the supervisor before it could reply.
+                Err(_) => this.resume(),
+            }
+        };
+        match reply {
             Some(Reply::Started { pid }) => {
                 this.backstop = Backstop::start(if foreground { pid } else { -pid });
                 Ok(this)
@@ -121,9 +131,14 @@ impl Supervised {
     }
 
     pub(crate) fn request(&self, request: Request) {
+        let _ = self.requests.send(request);
+        self.resume();
+    }
+
+    /// Continues the supervisor in case it was stopped.
+    fn resume(&self) {
+        // It is not reaped before the cleanup, so the ID is still its own.
         if self.cleanup.is_none() {
-            let _ = self.requests.send(request);
-            // In case it was stopped. It is not reaped before the cleanup, so the ID is still its own.
             let _ = kill_process(self.supervisor, Signal::CONT);
         }
     }
