@@ -102,6 +102,10 @@ impl Liar {
             if let (Some([0x1a, ..]), Some(specific)) = (pdu.cdb, pdu.data.get_mut(2)) {
                 *specific &= !0x10;
             }
+            // VPD page d4h: hide the metadata area, whose writes are durable without FUA or a flush.
+            if let (Some([0x12, 1, 0xd4, ..]), Some(flags)) = (pdu.cdb, pdu.data.get_mut(36)) {
+                *flags &= !1;
+            }
         };
         (Self::to(target, Box::new(requests), Box::new(responses)), sent)
     }

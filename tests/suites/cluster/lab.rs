@@ -6,6 +6,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lunkeep_initiator::iscsi::engine::state::StateFolder;
@@ -297,8 +298,12 @@ impl HangingLog {
 
 /// Binds the same free port for UDP (heartbeats) and TCP (redirected I/O).
 pub(crate) fn sockets() -> (UdpSocket, TcpListener) {
+    // The ports are released until the nodes bind them. Stay below the ephemeral range, where any connection
+    // could take them, and give each test process its own stretch.
+    static TAKEN: AtomicU32 = AtomicU32::new(0);
     let pair = || {
-        let listener = TcpListener::bind("127.0.0.1:0").ok()?;
+        let port = 10_000 + (std::process::id() * 41 + TAKEN.fetch_add(1, Ordering::Relaxed)) % 20_000;
+        let listener = TcpListener::bind(format!("127.0.0.1:{port}")).ok()?;
         Some((UdpSocket::bind(listener.local_addr().ok()?).ok()?, listener))
     };
     (0..100).find_map(|_| pair()).expect("a port that is free for both")

@@ -135,7 +135,8 @@ fn orphans_die_before_resource_restart() {
 #[test]
 fn killed_idle_subreaper_is_replaced() {
     let program = "guard=$(cut -d' ' -f4 /proc/$PPID/stat); echo $guard $$ >> trace; if mkdir once; then sleep 0.5; \
-                   for warden in $(pgrep -P $guard); do test $warden = $PPID || kill -9 $warden; done; exit 1; fi; exec sleep 1000";
+                   for warden in $(pgrep -P $guard); do test $warden = $PPID && continue; kill -9 $warden; \
+                   while grep -qsv ') Z ' /proc/$warden/task/*/stat; do sleep 0.02; done; done; exit 1; fi; exec sleep 1000";
     let lone = Lone::with(&format!("run = \"{program}\""));
     let (_node, [guard, _]) = lone.boot(&[], 2);
     let trace = std::fs::read_to_string(lone.folder.file("trace")).unwrap();

@@ -90,12 +90,22 @@ fn load_survives_corrupted_pdus() {
             let seed = seed(&test_name()) + u64::from(level);
             let faults = Faults { damage: 600, loss: 0, header: 800, cut: 500 };
             let relay = FaultyRelay::to(bench.portal, faults, Without::Nothing, seed);
-            let mut config = through(&bench, relay.portal());
-            let digests = DigestPolicy::Require;
-            let offer = Offer { header_digest: digests, data_digest: digests, ..Offer::initiator() };
-            config.engine.offer = offer.validate().unwrap();
-            config.engine = config.engine.with_recovery(1, level).unwrap();
-            let lun = Lun::open(config).await.unwrap();
+            let open = || {
+                let mut config = through(&bench, relay.portal());
+                let digests = DigestPolicy::Require;
+                let offer = Offer { header_digest: digests, data_digest: digests, ..Offer::initiator() };
+                config.engine.offer = offer.validate().unwrap();
+                config.engine = config.engine.with_recovery(1, level).unwrap();
+                Lun::open(config)
+            };
+            // The relay may also cut the first login, which `open` does not repeat.
+            let mut opened = open().await;
+            for _ in 0..3 {
+                if opened.is_err() {
+                    opened = open().await;
+                }
+            }
+            let lun = opened.unwrap();
             let load = load(&lun, seed, false);
             if full() {
                 load.lasts(Duration::from_secs(120)).await;
