@@ -236,7 +236,9 @@ fn writes_wait_at_the_limit() {
     let mut claim = Claim::new(4 * REPLAY_ENTRY_LEN);
     (0..9).for_each(|block| claim.submit(write(block, 1)));
     let sent: Vec<_> = std::iter::from_fn(|| claim.core.poll_command(claim.now)).collect();
-    assert_eq!(sent.len(), 4);
+    // The flush is the claim's first, which covers the previous owner's writes.
+    let count = |wanted| sent.iter().filter(|(_, name, _)| *name == wanted).count();
+    assert_eq!((count("write"), count("flush"), sent.len()), (4, 1, 5));
     for (command, ..) in sent {
         claim.core.handle_end(command, Ended::Completed(medium::status(Status::Good)), claim.now);
     }
