@@ -247,7 +247,7 @@ pub mod storage {
 
     /// An event of a group's LUNs.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    #[allow(missing_docs)]
+    #[allow(missing_docs, reason = "frozen copy of a released type")]
     pub enum News {
         Path(Result<(), String>),
         Disk(u32),

@@ -19,7 +19,7 @@ macro_rules! kinds {
         /// The kind of an event; docs/cluster.md lists them. Later kinds are read as the closest of these.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "snake_case", from = "EventKind")]
-        #[allow(missing_docs)]
+        #[allow(missing_docs, reason = "frozen copy of a released type")]
         pub enum Kind {
             $($released),*
         }
@@ -114,7 +114,7 @@ pub struct Group {
 macro_rules! forward {
     ($receiver:ty; $(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {
         $(
-            #[allow(missing_docs, clippy::needless_arbitrary_self_type)]
+            #[allow(missing_docs, clippy::needless_arbitrary_self_type, reason = "generated forwarders")]
             pub fn $name(self: $receiver, $($argument: $type),*) $(-> $result)? {
                 self.machine.$name($($argument),*)
             }

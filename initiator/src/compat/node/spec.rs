@@ -33,7 +33,7 @@ pub struct ClusterSpec {
     pub self_fence: Duration,
     /// How long after its start a node leaves groups to nodes that are preferred and not there yet.
     pub join_wait: Duration,
-    /// File with what the nodes share, and nobody else knows.
+    /// File that holds the shared secret of the nodes.
     pub secret_file: Option<PathBuf>,
     /// The nodes.
     pub nodes: BTreeMap<NodeId, NodeSpec>,
