@@ -20,6 +20,9 @@ const MONITOR_CALLS_MAX: usize = 8;
 const WATCH_TIMEOUT_SECONDS: u32 = 10;
 const NOTIFY_TIMEOUT_MS: u64 = 2000;
 
+/// Unanswered notifications per client beyond which further ones are dropped. Each has a thread.
+const NOTIFICATIONS_MAX: usize = 32;
+
 /// The attribute that [`Client::replace`] compares.
 const VERSION: &str = "version";
 
@@ -61,6 +64,8 @@ struct Facts {
     address: String,
     /// Cloned by each call to the monitors, to count them.
     monitor_calls: Arc<()>,
+    /// Cloned by each notification, to count them.
+    notifications: Arc<()>,
 }
 
 impl std::fmt::Debug for Client {
@@ -126,6 +131,7 @@ impl Client {
                 &io.addresses().map_err(|errno| errno.during("get the client's address"))?,
             ),
             monitor_calls: Arc::default(),
+            notifications: Arc::default(),
         };
         Ok(Self { io: Arc::new(io), facts: Arc::new(facts) })
     }
@@ -216,7 +222,14 @@ impl Client {
 
     /// Wakes the watchers of an object. Does not block, and delivery is not guaranteed.
     pub(crate) fn notify(&self, object: &str) {
-        _ = self.io.notify(object, NOTIFY_TIMEOUT_MS);
+        if Arc::strong_count(&self.facts.notifications) > NOTIFICATIONS_MAX {
+            return;
+        }
+        let (io, counted, object) = (self.io.clone(), self.facts.notifications.clone(), object.to_owned());
+        drop(std::thread::Builder::new().name("ceph-notify".into()).spawn(move || {
+            let _counted = counted;
+            _ = io.notify(&object, NOTIFY_TIMEOUT_MS);
+        }));
     }
 
     fn failed(&self, errno: Errno, verb: &str, object: &str) -> CephError {

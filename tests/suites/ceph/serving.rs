@@ -201,6 +201,21 @@ fn reload_applies_only_differences() {
     target.stop();
 }
 
+/// Each reload shuts a RADOS instance down just after its last notification.
+#[test]
+fn repeated_removal_does_not_crash() {
+    let Some(pool) = Pool::shared() else { return };
+    let site = Site::new(&pool, "");
+    let luns =
+        |read_only: bool| format!("{FILE_LUN}{}", rbd_lun(&pool, "a", &format!("read_only = {read_only}")));
+    let target = site.serve(&luns(false));
+    for round in 0..30 {
+        site.configure(&luns(round % 2 == 0));
+        site.json(&["reload"]);
+    }
+    target.stop();
+}
+
 #[test]
 fn added_lun_joins_gateway_group() {
     let Some(pool) = Pool::shared() else { return };

@@ -109,10 +109,7 @@ api! {
         fn rados_unwatch2(Ptr, u64) -> c_int;
         fn rados_watch_flush(Ptr) -> c_int;
         fn rados_notify_ack(Ptr, Str, u64, u64, Str, c_int) -> c_int;
-        fn rados_aio_create_completion2(Ptr, Callback, *mut Ptr) -> c_int;
-        fn rados_aio_notify(Ptr, Str, Ptr, Str, c_int, u64, *mut *mut c_char, *mut usize) -> c_int;
-        fn rados_aio_is_complete(Ptr) -> c_int;
-        fn rados_aio_release(Ptr);
+        fn rados_notify2(Ptr, Str, Str, c_int, u64, *mut *mut c_char, *mut usize) -> c_int;
     }
     "librbd.so.1" {
         fn rbd_create(Ptr, Str, u64, *mut c_int) -> c_int;

@@ -6,13 +6,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::ptr::{null, null_mut};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use super::api::{Api, LIBRADOS_CMPXATTR_OP_EQ, LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_OPERATION_FULL_FORCE};
-use super::{Errno, Raw, Result, c_string, check, copied, filled};
-
-/// Unanswered notifications beyond which further ones are dropped.
-const NOTIFICATIONS_MAX: usize = 256;
+use super::{Raw, Result, c_string, check, copied, filled};
 
 /// A RADOS instance that is being configured.
 pub(in super::super) struct Cluster {
@@ -83,7 +80,7 @@ impl Connected {
             (api.rados_ioctx_set_namespace)(raw, namespace.as_ptr());
             (api.rados_set_pool_full_try)(raw);
         }
-        Ok(IoCtx { api, raw: Raw(raw), notifications: Mutex::default(), cluster })
+        Ok(IoCtx { api, raw: Raw(raw), cluster })
     }
 }
 
@@ -102,8 +99,6 @@ pub(in super::super) enum Change<'a> {
 pub(in super::super) struct IoCtx {
     pub(super) api: &'static Api,
     pub(super) raw: Raw,
-    /// Completions of `notify`.
-    notifications: Mutex<Vec<Raw>>,
     cluster: Cluster,
 }
 
@@ -206,57 +201,24 @@ impl IoCtx {
         }
     }
 
-    /// Starts a notification. The OSD waits up to `timeout_ms` for the watchers; the caller does not.
+    /// Notifies the watchers of an object, and waits up to `timeout_ms` for them.
+    ///
+    /// `rados_aio_notify` is no alternative: it still uses the instance after its completion has finished, and
+    /// then crashes in a concurrent `rados_shutdown`.
     pub(in super::super) fn notify(&self, object: &str, timeout_ms: u64) -> Result<()> {
-        let (object, mut completion) = (c_string(object)?, null_mut());
-        let mut pending = self.notifications.lock().unwrap_or_else(PoisonError::into_inner);
-        release_completed(self.api, &mut pending);
-        if pending.len() >= NOTIFICATIONS_MAX {
-            return Err(Errno(libc::EAGAIN));
-        }
-        // SAFETY: callback, payload and reply are optional. `drop` keeps the context while the notification
-        // is pending.
-        unsafe {
-            check((self.api.rados_aio_create_completion2)(null_mut(), None, &raw mut completion))?;
-            let (reply, reply_len) = (null_mut(), null_mut());
-            let started = (self.api.rados_aio_notify)(
-                self.raw.0,
-                object.as_ptr(),
-                completion,
-                null(),
-                0,
-                timeout_ms,
-                reply,
-                reply_len,
-            );
-            check(started).inspect_err(|_| (self.api.rados_aio_release)(completion))?;
-        }
-        pending.push(Raw(completion));
-        Ok(())
+        let (object, reply, reply_len) = (c_string(object)?, null_mut(), null_mut());
+        // SAFETY: the handle is live; payload and reply are optional.
+        check(unsafe {
+            (self.api.rados_notify2)(self.raw.0, object.as_ptr(), null(), 0, timeout_ms, reply, reply_len)
+        })
+        .map(drop)
     }
-}
-
-fn release_completed(api: &Api, completions: &mut Vec<Raw>) {
-    // SAFETY: a completion is live until it is released, and then leaves the list.
-    completions.retain(|completion| unsafe {
-        let complete = (api.rados_aio_is_complete)(completion.0) != 0;
-        if complete {
-            (api.rados_aio_release)(completion.0);
-        }
-        !complete
-    });
 }
 
 impl Drop for IoCtx {
     fn drop(&mut self) {
-        let pending = self.notifications.get_mut().unwrap_or_else(PoisonError::into_inner);
-        release_completed(self.api, pending);
-        // A pending notification points to the context without counting a reference. Leaking that small
-        // structure is better than waiting for an unreachable cluster.
-        if pending.is_empty() {
-            // SAFETY: images and watches own the context, so nothing uses it any more.
-            unsafe { (self.api.rados_ioctx_destroy)(self.raw.0) }
-        }
+        // SAFETY: images and watches own the context, so nothing uses it any more.
+        unsafe { (self.api.rados_ioctx_destroy)(self.raw.0) }
     }
 }
 
