@@ -23,6 +23,7 @@ pub(crate) struct Entry {
     /// Unix time in milliseconds.
     pub(crate) time: u64,
     pub(crate) node: String,
+    #[serde(flatten, with = "kind_fields")]
     pub(crate) event: EventKind,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) group: Option<String>,
@@ -30,6 +31,30 @@ pub(crate) struct Entry {
     pub(crate) resource: Option<String>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) detail: String,
+}
+
+/// Readers written for 0.1.1 reject an unknown `event`, so a later kind goes into `subtype`.
+mod kind_fields {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::EventKind;
+
+    #[derive(Serialize, Deserialize)]
+    struct Fields {
+        event: EventKind,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        subtype: Option<EventKind>,
+    }
+
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    pub(super) fn serialize<S: Serializer>(kind: &EventKind, serializer: S) -> Result<S::Ok, S::Error> {
+        let event = kind.general();
+        Fields { event, subtype: Some(*kind).filter(|kind| *kind != event) }.serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<EventKind, D::Error> {
+        Fields::deserialize(deserializer).map(|fields| fields.subtype.unwrap_or(fields.event))
+    }
 }
 
 /// Receives each new event, and returns whether it wants more.
@@ -284,6 +309,28 @@ fn append(path: &Path) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn later_kinds_are_subtypes() {
+        for (event, fields) in [
+            (EventKind::Lost, r#""event":"lost""#),
+            (EventKind::WritesLost, r#""event":"lost","subtype":"writes_lost""#),
+            (EventKind::Blocked, r#""event":"given_up","subtype":"blocked""#),
+            (EventKind::Unblocked, r#""event":"released","subtype":"unblocked""#),
+        ] {
+            let entry = Entry {
+                time: 1,
+                node: "a".into(),
+                event,
+                group: None,
+                resource: None,
+                detail: String::new(),
+            };
+            let line = format!(r#"{{"time":1,"node":"a",{fields}}}"#);
+            assert_eq!(serde_json::to_string(&entry).unwrap(), line);
+            assert_eq!(serde_json::from_str::<Entry>(&line).unwrap(), entry);
+        }
+    }
 
     fn read(path: &Path) -> Vec<Entry> {
         fs::read_to_string(path).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()

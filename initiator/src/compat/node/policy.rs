@@ -13,12 +13,12 @@ pub use crate::node_daemon::policy::{
 };
 use crate::node_daemon::policy::{Block, Cleaned, Consequence, EventKind, GroupEvent, choose, group};
 
-/// Defines [`Kind`] with the released events, and maps each later event to the closest of them.
+/// Defines [`Kind`] with the released events.
 macro_rules! kinds {
-    (released: $($released:ident),*; later: $($later:ident => $closest:ident),* $(,)?) => {
-        /// The kind of an event; docs/cluster.md lists them. Later kinds are read as the closest of these.
+    ($($released:ident),* $(,)?) => {
+        /// The kind of an event; docs/cluster.md lists them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-        #[serde(rename_all = "snake_case", from = "EventKind")]
+        #[serde(rename_all = "snake_case")]
         #[allow(missing_docs, reason = "frozen copy of a released type")]
         pub enum Kind {
             $($released),*
@@ -28,7 +28,7 @@ macro_rules! kinds {
             fn from(kind: EventKind) -> Self {
                 match kind {
                     $(EventKind::$released => Self::$released,)*
-                    $(EventKind::$later => Self::$closest,)*
+                    later => later.general().into(),
                 }
             }
         }
@@ -44,10 +44,9 @@ macro_rules! kinds {
 }
 
 kinds! {
-    released: Claiming, Claimed, ClaimTook, Refused, Lost, Suspended, Resumed, Redirected, Starting, Started,
+    Claiming, Claimed, ClaimTook, Refused, Lost, Suspended, Resumed, Redirected, Starting, Started,
         Failed, Online, Leaving, Killed, Released, GivenUp, Output, NodeStarted, NodeLeaves, Silent,
-        View, NoView, Wish, Differs;
-    later: Blocked => GivenUp, Unblocked => Released, WritesLost => Lost,
+        View, NoView, Wish, Differs,
 }
 
 /// An event of a group.

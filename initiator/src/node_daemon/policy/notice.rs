@@ -56,6 +56,18 @@ pub(crate) enum EventKind {
     Differs,
 }
 
+impl EventKind {
+    /// The kind of release 0.1.1 that includes this one.
+    pub(crate) const fn general(self) -> Self {
+        match self {
+            Self::WritesLost => Self::Lost,
+            Self::Blocked => Self::GivenUp,
+            Self::Unblocked => Self::Released,
+            released => released,
+        }
+    }
+}
+
 /// An event of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupEvent {
