@@ -85,6 +85,12 @@ pub(crate) const REPLAY_ENTRY_LEN: u64 = 128;
 /// Bytes that a replay writes between two flushes. A further loss repeats only the current batch.
 pub(crate) const REPLAY_BATCH_MAX: u64 = 8 << 20;
 
+/// Flushed blocks that an exclusive claim reads back after an outage.
+pub(crate) const WITNESSES_MAX: usize = 32;
+
+/// How many of them one flush adds. The others are from earlier flushes, in case these are overwritten.
+pub(crate) const WITNESSES_PER_FLUSH: usize = 4;
+
 /// Retries of an aborted or rejected command. Busy statuses are not counted, since they may persist.
 pub const TRIES_MAX: u32 = 16;
 

@@ -569,8 +569,13 @@ struct OpenedLun<'a> {
 
 impl OpenedLun<'_> {
     fn begin(self) -> Result<PreparedLun, PrepareError> {
-        let Self { spec, path, format, file, created, disk, serial, state } = self;
+        let Self { spec, path, format, file, created, disk, serial, mut state } = self;
+        state.image_changed = file.was_changed_elsewhere();
+        if state.image_changed {
+            tracing::info!(image = %path.display(), "the image has changed since it was last served; claims that are held will end");
+        }
         let folder = state.begin()?;
+        file.acknowledge_changes();
         if format == Format::Raw && file.is_device() {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }

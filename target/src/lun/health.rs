@@ -114,6 +114,8 @@ impl Block {
 pub(crate) struct Finding {
     pub(crate) state: State,
     pub(crate) block: Block,
+    /// Another process has changed the content.
+    pub(crate) overwritten: bool,
     pub(crate) reason: String,
 }
 
@@ -403,7 +405,7 @@ mod tests {
     }
 
     fn failed(block: Block) -> Finding {
-        Finding { state: State::Failed, block, reason: "gone".into() }
+        Finding { state: State::Failed, block, overwritten: false, reason: "gone".into() }
     }
 
     #[test]

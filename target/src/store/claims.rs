@@ -93,10 +93,11 @@ impl FileClaims {
         record::save(&HostFiles, &self.folder.join(CONTENT), content)
     }
 
-    /// Renews the content identifier unless it belongs to `image`, which is about to be served.
-    pub(super) fn start(&self, image: ImageId) {
+    /// Renews the content identifier unless it belongs to `image`, which is about to be served, and that has
+    /// not been `changed` by another process.
+    pub(super) fn start(&self, image: ImageId, changed: bool) {
         match self.content() {
-            Ok(Some(content)) if content.image == Some(image) => return,
+            Ok(Some(content)) if content.image == Some(image) && !changed => return,
             Ok(_) | Err(StoreError::Damaged { .. }) => {}
             // Other errors are reported when the LUN is loaded.
             Err(_) => return,

@@ -158,7 +158,7 @@ impl LunFolder {
         let mut place = StatePaths::find(location, image)?;
         let (lock, identity, is_begun) = place.settle(files, access, random)?;
         let folder = Self { path: place.folder.clone(), identity, access, lock };
-        Ok(Settled { place, folder, random: (!is_begun).then_some(random) })
+        Ok(Settled { place, folder, random: (!is_begun).then_some(random), image_changed: false })
     }
 
     /// Opens `path` for a LUN whose image and identity are not on this host.
@@ -363,6 +363,8 @@ pub struct Settled<'a> {
     folder: LunFolder,
     /// Seed for the start number; `None` if the start is already committed.
     random: Option<[u8; 8]>,
+    /// Another process has changed the image in place, so the start ends the claims on it.
+    pub(crate) image_changed: bool,
 }
 
 impl Settled<'_> {
@@ -380,9 +382,10 @@ impl Settled<'_> {
     pub fn begin(self) -> Result<LunFolder, StoreError> {
         let StatePaths { inode, born, is_file, .. } = self.place;
         let image = if is_file { ImageId { inode, born } } else { ImageId::default() };
+        let changed = self.image_changed;
         let folder = self.begin_in(&HostFiles)?;
         folder.reservations().allocate();
-        FileClaims::new(&folder.path, folder.identity.naa).start(image);
+        FileClaims::new(&folder.path, folder.identity.naa).start(image, changed);
         Ok(folder)
     }
 
@@ -392,7 +395,7 @@ impl Settled<'_> {
     }
 
     fn begin_in(self, files: &impl Files) -> Result<LunFolder, StoreError> {
-        let Self { place, folder, random } = self;
+        let Self { place, folder, random, .. } = self;
         if let Some(random) = random {
             place.begin(files, &folder.identity, folder.access, random)?;
         }

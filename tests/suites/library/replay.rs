@@ -3,17 +3,21 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use lunkeep_initiator::block::{BlockDevice as _, ExtentKind};
-use lunkeep_initiator::{Disk, ErrorKind, Mode, Options};
+use lunkeep_initiator::cluster::claim::Phase;
+use lunkeep_initiator::{Claim, Disk, ErrorKind, Mode, Options};
 use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::report;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::valve_relay::ValveRelay;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, XattrFlags, fallocate, getxattr, removexattr, setxattr};
 
 use crate::{PROGRAMS, SIZE};
 
 const IQN: &str = "iqn.2026-11.org.example:replay";
+const CACHE_RECORD: &str = "user.lunkeep.cache";
 
 struct Host {
     target: Option<Target>,
@@ -43,6 +47,10 @@ impl Host {
     fn restart(&mut self, meanwhile: impl FnOnce(&str)) {
         self.target.take().unwrap().kill();
         meanwhile(&self.folder.name("disk.raw"));
+        self.start();
+    }
+
+    fn start(&mut self) {
         let target = serve(&self.folder);
         self.relay.lead_to(target.portal());
         self.target = Some(target);
@@ -50,10 +58,9 @@ impl Host {
 
     /// Restarts the target without the first MiB of its image.
     fn lose_writes(&mut self) {
-        // Wait until the cache record has expired. The cache identifier does not detect earlier changes.
         self.restart(|image| {
-            std::thread::sleep(std::time::Duration::from_millis(450));
             punch(image);
+            remove_record(image);
         });
     }
 
@@ -67,6 +74,28 @@ impl Host {
 fn punch(image: &str) {
     let file = File::options().write(true).open(image).unwrap();
     fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 1 << 20).unwrap();
+}
+
+/// Leaves the target no evidence of what happened to the image.
+fn remove_record(image: &str) {
+    // The file system may have no attributes.
+    _ = removexattr(image, CACHE_RECORD);
+}
+
+/// Loses the first MiB so that neither the cache identifier nor the content identifier changes.
+fn lose_unnoticed(image: &str) {
+    punch(image);
+    let mut record = [0; 42];
+    if getxattr(image, CACHE_RECORD, &mut record[..]).is_ok() {
+        // The expiry time.
+        record[34..].copy_from_slice(&(1_u64 << 50).to_be_bytes());
+        setxattr(image, CACHE_RECORD, &record, XattrFlags::REPLACE).unwrap();
+    }
+}
+
+/// Copies an empty image over `image`, as `cp` does.
+fn overwrite(image: &str) {
+    File::create(image).unwrap().set_len(SIZE).unwrap();
 }
 
 /// Renames an empty image over `image`.
@@ -86,14 +115,13 @@ async fn exclusive_claim_restores_lost_writes() {
     let claim = host.node(1).acquire().await.unwrap();
     for value in 1..3 {
         write(&claim, 0, value).await;
-        // Discard the data immediately, so that the cache identifier does not change.
-        host.restart(punch);
+        host.restart(lose_unnoticed);
         let extents = claim.extents(0..4096).unwrap().await.unwrap();
         assert_eq!(extents[0].kind, ExtentKind::Data);
         assert_eq!(claim.read(0, 4096).await.unwrap(), vec![value; 4096]);
     }
     write(&claim, 0, 3).await;
-    host.restart(punch);
+    host.restart(lose_unnoticed);
     claim.claimed().park().await.unwrap();
     assert_eq!(host.stored(0), 3);
 }
@@ -114,6 +142,95 @@ async fn replaced_image_gets_no_replay() {
     host.restart(restore);
     assert_eq!(claim.flush().await.unwrap_err().kind(), ErrorKind::ClaimLost);
     assert_eq!(host.stored(0), 0);
+}
+
+async fn assert_ends(claim: &Claim) {
+    assert_eq!(claim.read(0, 4096).await.unwrap_err().kind(), ErrorKind::ClaimLost);
+    let mut status = claim.claimed().status();
+    let lost = status.wait_for(|status| status.phase == Phase::Lost);
+    tokio::time::timeout(PATIENCE, lost).await.unwrap().unwrap();
+}
+
+/// The target has no record of the overwrite, so only the node can detect it.
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_flushed_data_ends_exclusive_claim() {
+    for replay_buffer in [0, 1 << 20] {
+        let mut host = Host::new();
+        let claim = host.node(1).replay_buffer(replay_buffer).acquire().await.unwrap();
+        write(&claim, 0, 1).await;
+        claim.flush().await.unwrap();
+        write(&claim, 4096, 2).await;
+        host.restart(|image| {
+            overwrite(image);
+            remove_record(image);
+        });
+        assert_ends(&claim).await;
+        assert_eq!(host.stored(4096), 0, "nothing is replayed");
+        host.node(2).acquire().await.unwrap();
+    }
+}
+
+/// A shared claim cannot check its data, so only the target can detect the overwrite.
+#[tokio::test(flavor = "multi_thread")]
+async fn overwritten_image_ends_shared_claim() {
+    for (is_killed, is_overwritten) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut host = Host::new();
+        let image = host.folder.name("disk.raw");
+        if setxattr(&image, "user.probe", b"1", XattrFlags::empty()).is_err() {
+            return report::skip("", "the temporary directory has no extended attributes");
+        }
+        let claim = host.node(1).mode(Mode::Shared).acquire().await.unwrap();
+        write(&claim, 0, 1).await;
+        claim.flush().await.unwrap();
+        if is_killed {
+            host.target.take().unwrap().kill();
+            // Until then a change may be the target's own.
+            tokio::time::sleep(Duration::from_millis(2050)).await;
+        } else {
+            host.target.take().unwrap().stop();
+        }
+        if is_overwritten {
+            overwrite(&image);
+        }
+        PROGRAMS.target(["serve", "--check", "--disk", &image]).expect_success();
+        // A start that fails after it has opened the image must keep the evidence.
+        let failed = PROGRAMS.target([
+            "serve",
+            "--listen",
+            "127.0.0.1:0",
+            "--disk",
+            &image,
+            "--disk",
+            &host.folder.name("missing"),
+        ]);
+        assert!(failed.stderr.contains("missing"), "{}", failed.stderr);
+        host.start();
+        if is_overwritten {
+            assert_ends(&claim).await;
+        } else {
+            assert_eq!(claim.read(0, 4096).await.unwrap(), vec![1; 4096]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn truncation_while_served_ends_claim() {
+    let mut host = Host::new();
+    let claim = host.node(1).mode(Mode::Shared).acquire().await.unwrap();
+    write(&claim, 0, 1).await;
+    claim.flush().await.unwrap();
+    let content = || fs::read(host.folder.file("disk.raw.lunkeep/content.json")).unwrap();
+    let (before, end) = (content(), Instant::now() + PATIENCE);
+    File::create(host.folder.file("disk.raw")).unwrap();
+    while content() == before {
+        assert!(Instant::now() < end, "the content identifier has not changed");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    host.restart(|image| {
+        overwrite(image);
+        remove_record(image);
+    });
+    assert_ends(&claim).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,11 +311,12 @@ async fn lost_writes_end_idle_export() {
 async fn reopen_keeps_the_buffer() {
     let host = Host::new();
     let claim = host.node(1).acquire().await.unwrap();
-    write(&claim, 0, 1).await;
+    // The target's monitor would notice a change of the first block.
+    write(&claim, 4096, 1).await;
     punch(&host.folder.name("disk.raw"));
     PROGRAMS.ctl(host.target.as_ref().unwrap(), &["lun", "reopen", "0", "--force"]);
     claim.flush().await.unwrap();
-    assert_eq!(host.stored(0), 1);
+    assert_eq!(host.stored(4096), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,6 +21,7 @@ impl Delivery {
         if let Some(sense) = deferred {
             self.handle_deferred_error(sense);
         }
+        self.fail_if_replaced(now);
         self.unblock();
     }
 

@@ -51,6 +51,7 @@ mod shape;
 #[cfg(test)]
 mod tests;
 mod verdict;
+mod witnesses;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -461,6 +462,7 @@ impl Delivery {
             && self.commands.len() < most
             && leave.as_ref().is_none_or(|leave| leave())
         {
+            self.fail_if_replaced(now);
             if self.wants_internal_jobs() {
                 self.start_internal_jobs(now);
             }
@@ -479,6 +481,7 @@ impl Delivery {
                 self.complete_if_failed(id);
                 continue;
             }
+            job.changes.iter().for_each(|range| self.replay.witnesses.forget(range));
             let name = job.io.name();
             let block_len = self.shape.geometry.block_len;
             let Some(flight) = job.next(&self.shape, now) else { continue };
@@ -609,7 +612,7 @@ impl Delivery {
             }
         }
         if job.internal {
-            self.internal_job_ended(id, result.as_ref().err().map(|error| &error.cause));
+            self.internal_job_ended(id, &job.io, result.map_err(|error| error.cause));
             return self.unblock();
         }
         if job.abandoned {

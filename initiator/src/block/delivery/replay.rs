@@ -11,17 +11,22 @@
 //!   unflushed data, which no replay can restore.
 //! * COMPARE AND WRITE waits until its blocks are flushed. A replay therefore never writes older data
 //!   over its result, even if its response was lost.
+//! * Before a replay, and even with an empty buffer, the [`Witnesses`] must be intact.
 //!
-//! Replay and the flushes that bound the buffer run as internal jobs, with the retries of ordinary ones.
+//! Those reads, the replay and the flushes that bound the buffer run as internal jobs, with the retries of
+//! ordinary ones.
 
 use std::time::Instant;
 
+use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 use tracing::{debug, warn};
 
 use super::job::Job;
+use super::policy::Mode;
 use super::replay_buffer::{Content, ReplayBuffer};
 use super::shape::{Piece, check};
+use super::witnesses::Witnesses;
 use super::{CommandId, Delivery, RequestId, keeps};
 use crate::block::io::{Cause, Event, Io};
 use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
@@ -44,6 +49,11 @@ pub(super) struct Replay {
     /// Bytes that may be unflushed. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
+    /// Only an exclusive claim has witnesses, whether or not it replays.
+    is_exclusive: bool,
+    pub(super) witnesses: Witnesses,
+    /// A witness has changed. Lasts until the next claim.
+    is_replaced: bool,
     /// See [`ClaimKind::Exclusive`].
     pub(super) checks_content: bool,
     /// The cache may hold writes of the previous owner.
@@ -94,6 +104,9 @@ impl Delivery {
         self.stop_replay();
         self.cache.forget();
         let replay = &mut self.replay;
+        (replay.is_exclusive, replay.witnesses) =
+            (matches!(kind, ClaimKind::Exclusive { .. }), Witnesses::default());
+        replay.is_replaced = false;
         replay.checks_content = matches!(kind, ClaimKind::Exclusive { checks_content: true, .. });
         (replay.limit, replay.inherited, replay.shared_end) = match kind {
             _ if !self.shape.geometry.volatile_cache => (0, false, 0),
@@ -118,10 +131,22 @@ impl Delivery {
 
     /// Records a command that the device has completed.
     pub(super) fn record(&mut self, piece: &Piece) {
+        let block_len = u64::from(self.shape.geometry.block_len);
+        if let Piece::Write { lba, data, force_unit_access } = piece
+            && self.replay.is_exclusive
+        {
+            let block = data.slice(..data.len().min(self.shape.geometry.block_len as usize));
+            // Every change moves the position, at the latest when its request completes.
+            let is_cached = self.shape.geometry.volatile_cache && !force_unit_access;
+            self.replay.witnesses.written(
+                lba * block_len,
+                block,
+                is_cached.then(|| self.cache.acknowledged() + 1),
+            );
+        }
         if !self.replays() {
             return;
         }
-        let block_len = u64::from(self.shape.geometry.block_len);
         let bytes = |lba: u64, len: u64| lba * block_len..lba * block_len + len;
         let blocks = |lba: u64, count: u32| bytes(lba, u64::from(count) * block_len);
         let position = self.cache.handle_change(cost(piece));
@@ -149,6 +174,7 @@ impl Delivery {
         let until = if keeps!(self, Covers) { covers } else { u64::MAX };
         let replay = &mut self.replay;
         replay.buffer.retire(replay.lost_at, until);
+        replay.witnesses.flushed(covers);
         (replay.interruptions, replay.inherited) = (0, false);
         replay.set_active(replay.active && !replay.buffer.is_empty());
         if !replay.active {
@@ -174,6 +200,9 @@ impl Delivery {
 
     /// The device may have lost its cache. Returns whether the buffer can repair that.
     pub(super) fn start_replay(&mut self) -> bool {
+        if keeps!(self, Witnesses) {
+            self.replay.witnesses.suspect();
+        }
         if !self.replays() {
             return false;
         }
@@ -209,13 +238,23 @@ impl Delivery {
         }
     }
 
-    /// An internal job has ended, with `failure` unless it succeeded.
-    pub(super) fn internal_job_ended(&mut self, id: RequestId, failure: Option<&Cause>) {
+    pub(super) fn internal_job_ended(&mut self, id: RequestId, io: &Io, result: Result<Bytes, Cause>) {
         self.replay.jobs.retain(|&other| other != id);
-        let Some(cause) = failure else { return };
+        let cause = match (io, result) {
+            (Io::Read { offset, .. }, Ok(data)) => {
+                self.replay.is_replaced |= !self.replay.witnesses.verify(*offset, &data);
+                return;
+            }
+            (_, Ok(_)) => return,
+            (_, Err(cause)) => cause,
+        };
         // These are tried again, unless the claim ends.
         if self.unsure || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict) {
             return;
+        }
+        if let Io::Read { offset, len } = *io {
+            // A bad block proves nothing.
+            return self.replay.witnesses.forget(&(offset..offset + len));
         }
         // A device that cannot flush must remain readable.
         self.replay.inherited = false;
@@ -223,7 +262,17 @@ impl Delivery {
             self.start_replay();
             return;
         }
-        self.fail_replay(cause);
+        self.fail_replay(&cause);
+    }
+
+    /// Fails all requests and asks the claim to end, if a witness has changed.
+    pub(super) fn fail_if_replaced(&mut self, now: Instant) {
+        if self.replay.is_replaced && !matches!(self.mode, Mode::Failing(_)) {
+            warn!("flushed data is missing from the LUN; it may have been restored from a backup");
+            self.fail(Cause::ClaimLost("the LUN's content was replaced".into()), now);
+            self.events
+                .push_back(Event::WriteLost { sense: Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED) });
+        }
     }
 
     fn fail_replay(&mut self, cause: &Cause) {
@@ -242,6 +291,7 @@ impl Delivery {
         let is_write = |id| self.jobs.get(id).is_some_and(|job| job.io.changes_data());
         match &job.io {
             _ if job.internal => false,
+            _ if self.replay.witnesses.is_verifying() => true,
             // After a failed replay its last writes may still be in flight.
             _ if (*active || jobs.first().is_some_and(is_write)) && keeps!(self, Hold) => true,
             Io::Read { .. } | Io::CompareAndWrite { .. } if *inherited => true,
@@ -259,8 +309,11 @@ impl Delivery {
     /// Whether [`Delivery::start_internal_jobs`] has work.
     pub(super) fn wants_internal_jobs(&self) -> bool {
         let Replay { limit, buffer, inherited, active, jobs, blocked, .. } = &self.replay;
-        if !jobs.is_empty() {
+        if !jobs.is_empty() || self.replay.is_replaced {
             return false;
+        }
+        if self.replay.witnesses.is_verifying() {
+            return true;
         }
         if buffer.is_empty() {
             return *inherited && !blocked.is_empty();
@@ -272,10 +325,12 @@ impl Delivery {
         self.buffered() >= limit / 2 || !blocked.is_empty() || self.is_draining() && self.commands.is_empty()
     }
 
-    /// Starts the next batch of a replay, or a flush.
+    /// Starts the reads of the witnesses, the next batch of a replay, or a flush.
     pub(super) fn start_internal_jobs(&mut self, now: Instant) {
-        let Replay { buffer, active, lost_at, interruptions, .. } = &self.replay;
-        let requests = if *active && !buffer.has_after(*lost_at) {
+        let Replay { buffer, witnesses, active, lost_at, interruptions, .. } = &self.replay;
+        let requests = if witnesses.is_verifying() {
+            witnesses.requests().collect()
+        } else if *active && !buffer.has_after(*lost_at) {
             let batch = REPLAY_BATCH_MAX.checked_shr(*interruptions).unwrap_or(0);
             let mut len = 0;
             let fits = |io: &Io| {
@@ -291,6 +346,10 @@ impl Delivery {
         };
         // The LUN may have come back smaller, read-only or with another block size.
         if let Some(cause) = requests.iter().find_map(|io| check(io, &self.shape.geometry).err()) {
+            if witnesses.is_verifying() {
+                self.replay.is_replaced = true;
+                return self.fail_if_replaced(now);
+            }
             return self.fail_replay(&cause);
         }
         for io in requests {
@@ -308,7 +367,7 @@ impl Delivery {
 
     /// Queues the blocked requests that can continue, oldest first.
     pub(super) fn unblock(&mut self) {
-        if self.replay.active || self.replay.blocked.is_empty() {
+        if self.replay.active || self.replay.witnesses.is_verifying() || self.replay.blocked.is_empty() {
             return;
         }
         let mut blocked = std::mem::take(&mut self.replay.blocked);

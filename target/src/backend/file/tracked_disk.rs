@@ -105,6 +105,7 @@ impl Disk for TrackedDisk {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
+        self.file.extend_cache_record();
         self.disk.flush()
     }
 

@@ -95,6 +95,7 @@ impl Claims {
 /// Records which file now holds the LUN's content, so that the next start can detect a replacement. Blocks.
 pub(super) fn bind_content(lun: &PreparedLun) {
     let image = lun.image().clone();
+    image.file.iter().for_each(|file| file.acknowledge_changes());
     // The next start does not serve a medium that was inserted.
     let file =
         image.file.filter(|_| image.spec.path == lun.path).and_then(|file| file.descriptor().upgrade());

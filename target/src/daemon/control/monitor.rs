@@ -102,7 +102,7 @@ impl Manager {
                 .take_events()
                 .into_iter()
                 .for_each(|text| self.server.events().gateway_changed(address, text));
-            let failed = |reason| Finding { state: State::Failed, block: Block::Nothing, reason };
+            let failed = |reason| Finding { state: State::Failed, reason, ..Finding::default() };
             return watched
                 .health
                 .set_finding(generation, gateway.status().trouble.map(failed).unwrap_or_default());
@@ -127,10 +127,14 @@ impl Manager {
         let finding = worst.unwrap_or_else(|| match wanted {
             None => Finding::default(),
             Some(_) => {
-                Finding { state: State::Failed, block: Block::Nothing, reason: "the image is closed".into() }
+                Finding { state: State::Failed, reason: "the image is closed".into(), ..Finding::default() }
             }
         });
         watched.health.set_finding(generation, finding);
+        let overwritten = watched.health.finding().overwritten;
+        if !std::mem::replace(&mut watched.overwritten, overwritten) && overwritten {
+            self.end_claims(address.clone());
+        }
         if !closed && watched.health.finding().block == Block::Everything {
             let own = watched.files.first().and_then(|image| image.finding());
             let is_intact = own.is_some_and(|finding| finding.block != Block::Everything);
@@ -139,6 +143,19 @@ impl Manager {
         let Some(is_low) = watched.files.first().and_then(|image| image.is_low_on_space()) else { return };
         if !std::mem::replace(&mut watched.is_low, is_low) && is_low && lun.disk.geometry().thin {
             self.server.warn_low_space(&address.target, address.number);
+        }
+    }
+
+    /// Ends the claims on a LUN that another process has overwritten. Saving that may block.
+    fn end_claims(&self, lun: LunAddress) {
+        let server = self.server.clone();
+        let work = move || {
+            if let Err(error) = server.end_claims(&lun.target, lun.number) {
+                tracing::error!(%lun, %error, "cannot end the claims on an overwritten image");
+            }
+        };
+        if let Err(error) = thread::Builder::new().name("health-claims".into()).spawn(work) {
+            tracing::error!(%error, "cannot start a thread to end the claims on an overwritten image");
         }
     }
 
@@ -183,11 +200,19 @@ struct Watched {
     generation: Option<u64>,
     files: Vec<Arc<Watch>>,
     is_low: bool,
+    overwritten: bool,
 }
 
 impl Watched {
     fn new(health: Arc<Health>) -> Self {
-        Self { health, path: PathBuf::new(), generation: None, files: Vec::new(), is_low: false }
+        Self {
+            health,
+            path: PathBuf::new(),
+            generation: None,
+            files: Vec::new(),
+            is_low: false,
+            overwritten: false,
+        }
     }
 }
 

@@ -30,7 +30,7 @@ impl ServerHandle {
         allowed.map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })
     }
 
-    /// Changes the content identifier of a LUN, during a change of its medium. Blocks.
+    /// Changes the content identifier of a LUN. Blocks.
     pub(crate) fn end_claims(&self, target: &IscsiName, number: u16) -> Result<(), String> {
         let found = find(self.shared.topology().targets.get(target), target, number);
         renew_content(&found.map_err(|error| error.to_string())?.1).map_err(|error| error.to_string())

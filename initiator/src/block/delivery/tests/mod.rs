@@ -44,6 +44,8 @@ pub(super) enum Safeguard {
     Resend,
     /// Requests wait for the replay.
     Hold,
+    /// Flushed blocks are read back after an outage.
+    Witnesses,
 }
 
 const FAULTS: Faults = Faults {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use bytes::Bytes;
-use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
+use lunkeep_common::scsi::{Asc, Cdb, Sense, SenseKey, Status};
 
 use super::super::{ClaimKind, Delivery, Ended, Reaction, RequestId};
 use super::medium::{self, BLOCK, BLOCKS, Device};
@@ -36,6 +36,7 @@ impl Promises {
         let Some((io, before)) = self.pending.remove(&id) else { return };
         match (&io, result) {
             (_, Err(IoError { cause: Cause::CacheLost, .. })) => self.violations.push("a loss was reported"),
+            (_, Err(IoError { cause: Cause::ClaimLost(_), .. })) => self.violations.push("a false witness"),
             (Io::Read { offset, .. }, Ok(data)) => {
                 let floors = &before[usize::try_from(*offset).unwrap() / BLOCK..];
                 let values = data.chunks(BLOCK).map(|block| u64::from_be_bytes(block.try_into().unwrap()));
@@ -114,6 +115,8 @@ struct Claim {
     core: Delivery,
     now: Instant,
     last: u64,
+    /// The device's blocks, for reads.
+    blocks: HashMap<u64, Bytes>,
 }
 
 impl Claim {
@@ -122,7 +125,7 @@ impl Claim {
         (shape.geometry.unmap, shape.unmap_blocks_max) = (true, 16);
         let mut core = Delivery::new(world::LIMITS, shape);
         core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit, checks_content: false });
-        Self { core, now: Instant::now(), last: 0 }
+        Self { core, now: Instant::now(), last: 0, blocks: HashMap::new() }
     }
 
     /// With an unflushed write to block 0.
@@ -141,7 +144,16 @@ impl Claim {
     fn serve(&mut self, status: impl Fn(&str) -> Option<Sense>) -> Vec<String> {
         let mut log = Vec::new();
         while let Some((command, name, request)) = self.core.poll_command(self.now) {
-            let good = || medium::status(Status::Good);
+            let good = || {
+                let data = match (Cdb::parse(&request.cdb).unwrap().1, &request.transfer) {
+                    (Cdb::Read(read), _) => self.blocks.get(&read.lba).cloned().or(Some(vec![0; 8].into())),
+                    (Cdb::Write(write), Transfer::Out(data)) => {
+                        self.blocks.insert(write.lba, data.clone()).and(None)
+                    }
+                    _ => None,
+                };
+                Completion { data: data.unwrap_or_default(), ..medium::status(Status::Good) }
+            };
             let completion = status(name).map_or_else(good, |sense| medium::check(&sense));
             self.core.handle_end(command, Ended::Completed(completion), self.now);
             log.push(match request.transfer {
@@ -184,7 +196,7 @@ fn replays_only_the_latest_change() {
     claim.run(Io::WriteZeroes { offset: 16, len: 8, may_unmap: false, force_unit_access: false });
     claim.run(Io::Write { offset: 24, data: vec![3; 8].into(), force_unit_access: true });
     claim.reconnect();
-    assert_eq!(claim.run(write(9, 4)), ["write 2", "unmap", "write zeroes", "flush", "write 4"]);
+    assert_eq!(claim.run(write(9, 4)), ["read", "write 2", "unmap", "write zeroes", "flush", "write 4"]);
 }
 
 #[test]
@@ -194,6 +206,52 @@ fn compare_waits_for_flush_and_is_not_replayed() {
     assert_eq!(claim.run(compare), ["flush", "compare and write"]);
     claim.reconnect();
     assert!(claim.serve(|_| None).is_empty());
+}
+
+/// Flushes blocks 0 and 1, overwrites block 1, and restores the device to its blank state during an outage.
+fn restored(limit: u64, without: Option<Safeguard>) -> Claim {
+    let mut claim = Claim::new(limit);
+    claim.core.without = without;
+    for io in [write(0, 1), write(1, 1), Io::Flush, write(1, 2)] {
+        claim.run(io);
+    }
+    claim.blocks.clear();
+    claim.reconnect();
+    claim
+}
+
+#[test]
+fn restored_backup_fails_every_request() {
+    for limit in [0, 1 << 20] {
+        let mut claim = restored(limit, None);
+        assert_eq!(claim.run(Io::Read { offset: 0, len: 8 }), ["read"]);
+        assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
+        let sense = Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
+        assert_eq!(claim.core.poll_event(), Some(Event::WriteLost { sense }));
+        // A revalidation that was under way does not undo it.
+        claim.core.go_on(None);
+        assert!(claim.run(write(2, 3)).is_empty());
+        assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
+        claim.core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit, checks_content: false });
+        claim.core.go_on(None);
+        assert_eq!(claim.run(write(2, 3)), ["write 3"]);
+    }
+    let mut control = restored(1 << 20, Some(Safeguard::Witnesses));
+    assert_eq!(control.run(Io::Read { offset: 0, len: 8 }), ["write 2", "flush", "read"]);
+    assert!(control.last_error().is_none());
+}
+
+#[test]
+fn failed_write_and_bad_block_are_no_witnesses() {
+    let mut claim = Claim::dirty();
+    claim.run(write(1, 1));
+    claim.run(Io::Flush);
+    claim.submit(write(0, 2));
+    claim.serve(|_| Some(medium_error()));
+    claim.blocks.clear();
+    claim.reconnect();
+    claim.submit(write(2, 3));
+    assert_eq!(claim.serve(|name| (name == "read").then(medium_error)), ["read", "write 3"]);
 }
 
 #[test]

@@ -178,9 +178,13 @@ impl Task {
                     Some(message) => self.take(message),
                     None => return,
                 },
-                event = device.recv() => if matches!(event, Ok(DeviceEvent::Dead { .. }) | Err(RecvError::Closed)) {
+                event = device.recv() => match event {
                     // The LUN has failed permanently.
-                    return self.machine.disconnected();
+                    Ok(DeviceEvent::Dead { .. }) | Err(RecvError::Closed) => return self.machine.disconnected(),
+                    Ok(DeviceEvent::WriteLost { sense }) if sense.asc == Asc::MEDIUM_MAY_HAVE_CHANGED => {
+                        self.machine.content_replaced();
+                    }
+                    _ => {}
                 },
                 _ = watch.tick() => self.machine.watch(),
             }

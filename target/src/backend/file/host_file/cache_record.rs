@@ -15,6 +15,9 @@
 //! The last two are skipped after a clean close. A writer renews the record before it changes the file, so a
 //! late or failed renewal can only invalidate the identifier.
 //!
+//! A change well after the expiry also shows that another process [changed](HostFile::was_changed_elsewhere)
+//! the image. Until that is acknowledged the record is written as expired, so a failed start keeps the evidence.
+//!
 //! ```text
 //! big-endian: 0 u8 version, 1 u8 closed cleanly, 2 identifier, 18 hash of the file's identity,
 //!             34 u64 expiry in ms since 1970
@@ -29,6 +32,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr};
 use rustix::io::Errno;
+use rustix::time::{ClockId, clock_gettime};
 use sha2::{Digest, Sha256};
 
 use super::HostFile;
@@ -46,6 +50,8 @@ const RENEWAL_MS: u64 = 100;
 /// Milliseconds for which a record is valid. The excess over [`RENEWAL_MS`] is for writes that are queued
 /// when the process is killed.
 const VALIDITY_MS: u64 = 400;
+/// Milliseconds after the expiry in which a change may be the killed process's own write to a slow disk.
+const LATE_WRITE_MS: u64 = 1600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Record {
@@ -80,19 +86,29 @@ impl Record {
         [&head[..], &self.id.get().to_be_bytes(), &self.identity, &self.expiry.to_be_bytes()].concat()
     }
 
-    /// Whether `file` last changed before the record expired. Uses the change time, which programs cannot
-    /// set.
+    /// Whether `file` last changed before the record expired.
     fn covers(&self, file: &Metadata) -> bool {
-        let seconds = u64::try_from(file.ctime()).unwrap_or(u64::MAX);
-        seconds.saturating_mul(1000).saturating_add(file.ctime_nsec().unsigned_abs() / 1_000_000)
-            < self.expiry
+        change_time(file) < self.expiry
     }
+
+    /// Whether the process that wrote the record cannot have made the last change of `file`.
+    fn excludes(&self, file: &Metadata) -> bool {
+        change_time(file) >= self.expiry.saturating_add(if self.is_closed { 0 } else { LATE_WRITE_MS })
+    }
+}
+
+/// The change time, which programs cannot set, in ms since 1970.
+fn change_time(file: &Metadata) -> u64 {
+    let seconds = u64::try_from(file.ctime()).unwrap_or(u64::MAX);
+    seconds.saturating_mul(1000).saturating_add(file.ctime_nsec().unsigned_abs() / 1_000_000)
 }
 
 /// The cache identifier state of an open file.
 #[derive(Debug, Default)]
 pub(super) struct CacheState {
     is_tracked: AtomicBool,
+    /// See [`HostFile::was_changed_elsewhere`].
+    changed_elsewhere: AtomicBool,
     /// Set if the file can have a record.
     identity: OnceLock<[u8; 16]>,
     /// Never held during I/O.
@@ -109,6 +125,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis().try_into().unwrap_or(0))
+}
+
+/// Waits until changes get a time of at least `time`, which is at most `ahead` ms from now. File times come
+/// from a clock that advances every 1 to 10 ms (`current_time` in Linux).
+fn wait_for_file_clock(time: u64, ahead: u64) {
+    let file_clock = || Duration::try_from(clock_gettime(ClockId::RealtimeCoarse)).unwrap_or_default();
+    for _ in (0..ahead + 20).take_while(|_| file_clock() < Duration::from_millis(time)) {
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 fn new_id() -> Option<NonZeroU128> {
@@ -146,9 +171,11 @@ impl HostFile {
         let record = Record::read(&self.file);
         let is_untouched = |record: &Record| record.identity == identity && record.covers(&found);
         let closed = record.filter(|record| record.is_closed && is_untouched(record));
-        // Remove the record first. The checks clear the errors that they detect, so after a kill during them
-        // the next process would find nothing wrong.
-        if record != closed {
+        if record.is_some_and(|record| record.excludes(&found)) {
+            self.cache.changed_elsewhere.store(true, Ordering::Relaxed);
+        } else if record != closed {
+            // Remove the record first. The checks clear the errors that they detect, so after a kill during
+            // them the next process would find nothing wrong.
             fremovexattr(&self.file, ATTRIBUTE).ok()?;
         }
         let stayed_in_memory = super::sys::mark_inode(&self.file);
@@ -179,6 +206,26 @@ impl HostFile {
         *lock(&self.cache.id)
     }
 
+    /// Whether another process has changed the file, or its attributes, since a target last served it. False
+    /// if the file has no record.
+    pub(crate) fn was_changed_elsewhere(&self) -> bool {
+        self.cache.changed_elsewhere.load(Ordering::Relaxed)
+    }
+
+    /// Accepts the file's present content, after the claims on any earlier content have been ended.
+    pub(crate) fn acknowledge_changes(&self) {
+        let _writing = lock(&self.cache.writing);
+        self.cache.changed_elsewhere.store(false, Ordering::Relaxed);
+        if self.cache.identity.get().is_some() && !self.is_record_closed() {
+            self.write_cache_record(false, VALIDITY_MS);
+        }
+    }
+
+    fn is_record_closed(&self) -> bool {
+        let record = Record::read(&self.file).filter(|record| record.is_closed);
+        record.is_some_and(|record| self.file.metadata().is_ok_and(|file| record.covers(&file)))
+    }
+
     /// Whether the record must be renewed before the file is changed. Does not block.
     pub(crate) fn is_cache_record_due(&self) -> bool {
         self.cache.identity.get().is_some()
@@ -191,16 +238,31 @@ impl HostFile {
             let _writing = lock(&self.cache.writing);
             // A renewal can wait for the file system's journal for longer than it is valid.
             for _ in (0..2).take_while(|_| self.is_cache_record_due()) {
-                self.write_cache_record(false);
+                self.write_cache_record(false, VALIDITY_MS);
             }
         }
     }
 
-    /// Records that all writes are durable.
+    /// Renews the record of a file that has been written, to cover writes that the disk delayed.
+    pub(crate) fn extend_cache_record(&self) {
+        if self.cache.renewed.load(Ordering::Acquire) != 0 {
+            self.renew_cache_record();
+        }
+    }
+
+    /// Records that all writes are durable. The record expires before this returns, so that it covers no later
+    /// change.
     pub(crate) fn close_cache_record(&self) {
         let _writing = lock(&self.cache.writing);
-        if self.cache.renewed.load(Ordering::Acquire) != 0 {
-            self.write_cache_record(true);
+        if self.cache.renewed.load(Ordering::Acquire) == 0 {
+            return;
+        }
+        // Writing the record is a change too, and may have to wait for the journal.
+        for validity in [1, 10, 100, VALIDITY_MS] {
+            let expiry = self.write_cache_record(true, validity);
+            if self.is_record_closed() {
+                return wait_for_file_clock(expiry, validity);
+            }
         }
     }
 
@@ -214,7 +276,7 @@ impl HostFile {
             if self.cache.identity.get().is_some() {
                 // If this fails, the file system has failed, which the next process detects.
                 let _ = fremovexattr(&self.file, ATTRIBUTE);
-                self.write_cache_record(false);
+                self.write_cache_record(false, VALIDITY_MS);
             }
         }
     }
@@ -236,17 +298,19 @@ impl HostFile {
         }
     }
 
-    fn write_cache_record(&self, is_closed: bool) {
+    /// Returns the expiry.
+    fn write_cache_record(&self, is_closed: bool, validity_ms: u64) -> u64 {
         let now = now();
+        let expiry = if self.was_changed_elsewhere() { 0 } else { now + validity_ms };
         if let (Some(id), Some(&identity)) = (self.cache_id(), self.cache.identity.get())
-            && let Err(error) =
-                (Record { is_closed, id, identity, expiry: now + VALIDITY_MS }).write(&self.file)
+            && let Err(error) = (Record { is_closed, id, identity, expiry }).write(&self.file)
         {
             tracing::debug!(image = %self.path.display(), %error, "cannot write the cache record");
             // An older record could say that the file is closed.
             let _ = fremovexattr(&self.file, ATTRIBUTE);
         }
         self.cache.renewed.store(if is_closed { 0 } else { now }, Ordering::Release);
+        expiry
     }
 }
 

@@ -73,6 +73,8 @@ impl HostFile {
             return device.deallocation;
         }
         if let Ok(len) = self.len() {
+            // The probe updates the file's times.
+            self.renew_cache_record();
             let start = len.next_multiple_of(PAGE as u64);
             // Any other error says nothing about the support for holes.
             drop(self.allocate(&self.cannot_punch, PUNCH, &(start..start + PAGE as u64)));

@@ -218,7 +218,11 @@ impl Watch {
     }
 
     fn failed(&self, block: Block, what: impl std::fmt::Display) -> Finding {
-        Finding { state: State::Failed, block, reason: format!("{} {what}", self.name()) }
+        Finding { state: State::Failed, block, overwritten: false, reason: format!("{} {what}", self.name()) }
+    }
+
+    fn overwritten(&self, block: Block, how: &str) -> Finding {
+        Finding { overwritten: true, ..self.failed(block, format_args!("was {how} by another process")) }
     }
 
     fn check_failed(&self, error: &io::Error) -> Finding {
@@ -253,7 +257,7 @@ impl Watch {
         let len = if is_device { rustix::fs::seek(file, SeekFrom::End(0))? } else { own.stx_size };
         let is_settled = version.is_some() && self.write_version() == version;
         if self.is_truncated(len, is_settled, file_system, history) {
-            return Ok(self.failed(Block::Everything, "was truncated by another process"));
+            return Ok(self.overwritten(Block::Everything, "truncated"));
         }
         if is_device {
             return Ok(Finding::default());
@@ -315,7 +319,7 @@ impl Watch {
             if same_sample == Some(false) || (is_local && len != before.len && !is_raw) {
                 // A raw image has no cached metadata that could be stale.
                 let block = if is_raw { Block::Nothing } else { Block::Everything };
-                history.modified = Some(self.failed(block, "was modified by another process"));
+                history.modified = Some(self.overwritten(block, "modified"));
             } else if is_local && len == before.len {
                 history.modified = Some(self.warning("was touched or modified by another process"));
             }
@@ -477,7 +481,7 @@ mod tests {
         assert_eq!(check(&watch), Finding::default());
         let _write = health.admit(Io::Write).unwrap();
         file.set_len(4096).unwrap();
-        assert_eq!(check(&watch), watch.failed(Block::Everything, "was truncated by another process"));
+        assert_eq!(check(&watch), watch.overwritten(Block::Everything, "truncated"));
     }
 
     #[test]

@@ -68,6 +68,7 @@ impl Volumes {
         (since.elapsed() + SLACK >= STALL_AFTER).then(|| Finding {
             state: State::Stalled,
             block: Block::Nothing,
+            overwritten: false,
             reason: format!("the file system of {} does not respond", file.name()),
         })
     }

@@ -1,0 +1,106 @@
+//! Checksums of a few blocks that an exclusive claim has made durable most recently.
+//!
+//! A crash cannot change these blocks, and no other initiator can write them. If one differs after an outage,
+//! the LUN was restored from a backup or has lost flushed data, and the claim must not continue.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::block::io::Io;
+use crate::limits::{WITNESSES_MAX, WITNESSES_PER_FLUSH};
+
+#[derive(Debug)]
+struct Witness {
+    range: Range<u64>,
+    checksum: u32,
+    /// It must be read before callers' requests continue.
+    unverified: bool,
+}
+
+/// A block that becomes a witness once it is flushed.
+#[derive(Debug)]
+struct Candidate {
+    offset: u64,
+    block: Bytes,
+    /// Position of its acknowledgement in the count that `Cache` keeps.
+    position: u64,
+}
+
+/// Both lists are ordered oldest first, and no two entries overlap.
+#[derive(Debug, Default)]
+pub(super) struct Witnesses {
+    durable: VecDeque<Witness>,
+    unflushed: VecDeque<Candidate>,
+    verifying: bool,
+}
+
+impl Witnesses {
+    /// Notes the first `block` of an acknowledged write. `position` is `None` if the write is durable.
+    pub(super) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
+        // Zeroes are likely to be in a backup too.
+        if block.iter().all(|&byte| byte == 0) {
+            return;
+        }
+        self.forget(&(offset..offset + block.len() as u64));
+        let Some(position) = position else { return self.add(offset, &block) };
+        if self.unflushed.len() == WITNESSES_PER_FLUSH {
+            self.unflushed.pop_front();
+        }
+        self.unflushed.push_back(Candidate { offset, block, position });
+    }
+
+    fn add(&mut self, offset: u64, block: &[u8]) {
+        if self.durable.len() == WITNESSES_MAX {
+            self.durable.pop_front();
+        }
+        let range = offset..offset + block.len() as u64;
+        self.durable.push_back(Witness { range, checksum: crc32c::crc32c(block), unverified: false });
+    }
+
+    /// A flush has succeeded that was sent at position `covers`.
+    pub(super) fn flushed(&mut self, covers: u64) {
+        while let Some(candidate) = self.unflushed.pop_front_if(|candidate| candidate.position <= covers) {
+            self.add(candidate.offset, &candidate.block);
+        }
+    }
+
+    /// Drops the entries in `range`. Call it before a change is sent, since even a failed one may land.
+    pub(super) fn forget(&mut self, range: &Range<u64>) {
+        let is_outside = |start: u64, end: u64| end <= range.start || range.end <= start;
+        self.durable.retain(|witness| is_outside(witness.range.start, witness.range.end));
+        self.unflushed.retain(|entry| is_outside(entry.offset, entry.offset + entry.block.len() as u64));
+        self.verifying = self.verifying && self.durable.iter().any(|witness| witness.unverified);
+    }
+
+    /// The device may have restarted, so every witness must be read.
+    pub(super) fn suspect(&mut self) {
+        self.unflushed.clear();
+        self.durable.iter_mut().for_each(|witness| witness.unverified = true);
+        self.verifying = !self.durable.is_empty();
+    }
+
+    pub(super) const fn is_verifying(&self) -> bool {
+        self.verifying
+    }
+
+    /// The reads that are still needed.
+    pub(super) fn requests(&self) -> impl Iterator<Item = Io> {
+        let unverified = self.durable.iter().filter(|witness| witness.unverified);
+        unverified.map(|Witness { range, .. }| Io::Read { offset: range.start, len: range.end - range.start })
+    }
+
+    /// Takes the data of one of the [requests](Self::requests). Returns false if the block has changed.
+    pub(super) fn verify(&mut self, offset: u64, data: &[u8]) -> bool {
+        let Some(witness) = self.durable.iter_mut().find(|witness| witness.range.start == offset) else {
+            return true;
+        };
+        if witness.unverified && witness.checksum != crc32c::crc32c(data) {
+            return false;
+        }
+        witness.unverified = false;
+        self.verifying = self.durable.iter().any(|witness| witness.unverified);
+        true
+    }
+}
