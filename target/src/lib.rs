@@ -18,28 +18,38 @@
 //! | [`backend`] | storage behind a LUN: the asynchronous [`Backend`](backend::Backend) interface, host files |
 //! | [`image`] | VHDX, VHD and raw formats over the blocking [`Disk`](image::Disk) interface |
 //! | [`store`] | durable state: identities and reservations |
-//! | [`session`], [`device`] | the iSCSI and SCSI state machines, without I/O |
-//! | [`cli`], [`daemon`] | the program: command line, configuration, control socket |
-//! | [`limits`] | bounds |
 //!
 //! ARCHITECTURE.md at the root of the repository tells how a command travels through these.
 
 pub mod backend;
 mod budget;
 mod ceph;
+#[doc(hidden)]
 pub mod cli;
-pub mod daemon;
+mod compat;
+#[doc(hidden)]
+pub mod daemon {
+    pub use crate::compat::*;
+}
+#[doc(hidden)]
 pub mod device;
+mod embedded;
 #[doc(hidden)]
 pub mod engine;
 mod gateway;
+mod http;
 pub mod image;
 mod iscsi;
+#[doc(hidden)]
 pub mod limits;
 mod lun;
+mod manager;
 pub mod server;
+#[doc(hidden)]
 pub mod session;
+mod settings;
 pub mod store;
 mod telemetry;
+mod volume;
 
-pub use daemon::embedded::EmbeddedTarget;
+pub use embedded::EmbeddedTarget;

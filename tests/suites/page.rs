@@ -167,7 +167,7 @@ fn page_follows_takeover() {
 #[test]
 fn page_is_self_contained_and_needs_token() {
     let lab = Lab::new();
-    let page = include_str!("../../target/src/daemon/control/status.html");
+    let page = include_str!("../../target/src/http/status.html");
     for outside in ["src=", "<link rel=\"stylesheet", "@import", "innerHTML", "url(http", "cdn"] {
         assert!(!page.contains(outside), "{outside}");
     }

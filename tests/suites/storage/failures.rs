@@ -29,6 +29,9 @@ const OTHER: &Pieces = &[(MIB, 0), (0, 5), (2 * MIB + PIECE, 6)];
 /// Written to the LUN after an online command.
 const LATER: (usize, u8) = (2 * PIECE, 7);
 
+/// In the error of a transaction whose outcome could not be recorded.
+const IN_DOUBT: &str = "a restart completes or undoes";
+
 const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];
 const CHAINS: &[Format] = &[Format::Vhd, Format::Vhdx];
 
@@ -160,6 +163,9 @@ impl Bench {
         let flushed = written && peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status == 0;
         target.assert_healthy();
         target.kill();
+        if said.contains(IN_DOUBT) {
+            self.serve().stop();
+        }
         Ran { success, said, written, flushed }
     }
 
@@ -175,7 +181,7 @@ impl Bench {
                 }
             };
             let path = self.path(name);
-            if ran.success {
+            if ran.success || ran.said.contains(IN_DOUBT) && holds(&path, after).is_ok() {
                 let found = holds(&path, after)?;
                 if found != size << 20 {
                     return Err(format!("{name} has {found} bytes after a success"));

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use super::source::{File, code_only};
 
 /// Floors from the ground up, as ARCHITECTURE.md shows them.
-const FLOORS: [&[&str]; 9] = [
+const FLOORS: [&[&str]; 13] = [
     &["serial", "name", "limits"],
     &["pdu", "text", "scsi"],
     &["login", "window"],
@@ -19,6 +19,10 @@ const FLOORS: [&[&str]; 9] = [
     &["lun", "gateway"],
     &["iscsi"],
     &["server", "engine"],
+    &["settings"],
+    &["volume"],
+    &["manager"],
+    &["http"],
     &["cli", "daemon", "node"],
 ];
 
@@ -36,15 +40,17 @@ const UNLISTED: &[(&str, usize)] = &[
     ("claim_format", 1),
     ("claim_driver", 7),
     ("commands", 3),
+    ("compat", 13),
     ("config", 0),
     ("conformance", 7),
     ("delivery", 3),
+    ("embedded", 12),
     ("io", 3),
     ("keys", 3),
     ("lock_driver", 7),
     ("membership_driver", 7),
     ("nbd", 7),
-    ("node_daemon", 8),
+    ("node_daemon", 12),
     ("random", 0),
     ("redirect", 3),
     ("redirect_driver", 7),

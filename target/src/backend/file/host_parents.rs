@@ -23,6 +23,7 @@ use super::host_file::key_of;
 use super::host_file::{HostFile, HostFileError};
 use crate::image::chain::own_ancestor;
 use crate::image::{Access, Disk, FileKey, Lineage, ParentFile, ParentFiles, ParentRecord, ParentSource};
+use crate::limits::MAX_CHAIN_DEPTH;
 
 /// Maximum number of directory entries that a search examines.
 pub(super) const NAMES_MAX: usize = 100_000;
@@ -60,6 +61,15 @@ impl ParentFolders {
     pub(crate) fn allow_golden(&self, golden: &Path) {
         let golden = golden.canonicalize();
         self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
+    }
+
+    /// The nearest open ancestor of `child` that is allowed as a golden image.
+    pub(crate) fn golden_of(&self, child: Option<Arc<HostFile>>) -> Option<PathBuf> {
+        let chain = std::iter::successors(child, |file| self.files.of(file.key().ok()?));
+        let ancestors: Vec<PathBuf> =
+            chain.take(MAX_CHAIN_DEPTH).skip(1).map(|file| file.path().into()).collect();
+        let goldens = self.goldens.lock().unwrap_or_else(PoisonError::into_inner);
+        ancestors.into_iter().find(|path| goldens.contains(path))
     }
 
     /// The lineage of the open file `child`.

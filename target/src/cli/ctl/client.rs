@@ -12,9 +12,9 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 
 use crate::cli::Exit;
-use crate::daemon::control::address::Reachable;
-use crate::daemon::control::refusal::Body;
 use crate::limits::CONTROL_ANSWER_LEN_MAX;
+use crate::manager::refusal::Body;
+use crate::settings::address::Reachable;
 
 /// Why a `ctl` command failed.
 #[derive(Debug, thiserror::Error)]

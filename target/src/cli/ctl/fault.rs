@@ -5,8 +5,8 @@ use lunkeep_common::name::IscsiName;
 
 use super::client::Failure;
 use super::{Asking, show};
-use crate::daemon::control::model;
 use crate::limits::FAULT_SECONDS_MAX;
+use crate::manager::model;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::client::Failure;
 use super::{Asking, table};
-use crate::daemon::control::gateways::{DrainGateway, Gateway, Gateways, MoveLun};
+use crate::manager::gateways::{DrainGateway, Gateway, Gateways, MoveLun};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

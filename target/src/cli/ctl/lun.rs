@@ -9,14 +9,15 @@ use lunkeep_common::name::IscsiName;
 
 use super::client::Failure;
 use super::{Asking, absolute, save, show};
-use crate::daemon::control::health::Status;
-use crate::daemon::control::io::{AddLun, IoOptions, LunLimits, NewLun};
-use crate::daemon::control::model;
-use crate::daemon::disk_flag::DiskOptions;
-use crate::daemon::prepare::clone::Golden;
-use crate::daemon::spec::LunAddress;
-use crate::daemon::{io, rbd};
-use crate::image::{Allocation, Format};
+use crate::image::Format;
+use crate::manager::health::Status;
+use crate::manager::io::LunLimits;
+use crate::manager::model;
+use crate::manager::model::{AddLun, NewLun};
+use crate::settings::io;
+use crate::settings::lun::{Kind, LunSettings};
+use crate::settings::paths::is_rbd;
+use crate::settings::spec::LunAddress;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -39,7 +40,7 @@ pub(super) struct AddArgs {
     /// The image or rbd:POOL/IMAGE, with the options of `serve --disk`: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT,
     /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN
     #[arg(value_name = "PATH[,OPTIONS]")]
-    disk: Option<DiskOptions>,
+    disk: Option<LunSettings>,
     /// Export the LUN of another target
     #[arg(long, value_name = "TARGET/NUMBER")]
     same_as: Option<LunAddress>,
@@ -58,7 +59,7 @@ pub(super) struct CloneArgs {
     golden: PathBuf,
     /// The image to create, with the options of `serve --disk`
     #[arg(value_name = "PATH[,OPTIONS]")]
-    disk: DiskOptions,
+    disk: LunSettings,
     /// Format of the golden image [default: detected from name and content]
     #[arg(long, value_name = "FORMAT")]
     from_format: Option<Format>,
@@ -71,13 +72,17 @@ pub(super) struct CloneArgs {
 }
 
 impl CloneArgs {
-    fn disk(&self) -> Result<DiskOptions, Failure> {
-        let path = &self.disk.spec.path;
-        if self.disk.golden.is_some() {
+    fn disk(&self) -> Result<LunSettings, Failure> {
+        let path = &self.disk.path;
+        if self.disk.from.is_some() {
             return Err(Failure::Usage("the golden image is the first argument; omit from=".into()));
         }
-        let golden = Golden::new(path, Some(self.golden.clone()), self.from_format);
-        let golden = golden.map_err(|reason| Failure::Usage(reason.into()))?;
+        let disk = LunSettings {
+            from: Some(self.golden.clone()),
+            from_format: self.from_format,
+            ..self.disk.clone()
+        };
+        disk.validate().map_err(|(_, reason)| Failure::Usage(reason.into()))?;
         // The server would serve the existing file instead of cloning.
         if path.exists() {
             return Err(Failure::Refused(format!(
@@ -85,7 +90,7 @@ impl CloneArgs {
                 path.display()
             )));
         }
-        Ok(DiskOptions { golden, ..self.disk.clone() })
+        Ok(disk)
     }
 }
 
@@ -185,21 +190,20 @@ pub(super) struct InsertArgs {
 pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Add(args) => {
-            let NewLun { mut lun, io } = match (&args.disk, &args.same_as) {
+            let mut lun = match (&args.disk, &args.same_as) {
                 (Some(disk), _) => new_lun(disk)?,
                 (None, same_as) => {
-                    let same_as = same_as.as_ref().map(ToString::to_string);
-                    NewLun { lun: model::NewLun { same_as, ..model::NewLun::default() }, ..NewLun::default() }
+                    NewLun { same_as: same_as.as_ref().map(ToString::to_string), ..NewLun::default() }
                 }
             };
             lun.number = args.number;
-            let request = AddLun { target: args.target.as_ref().map(ToString::to_string), lun, io };
+            let request = AddLun { target: args.target.as_ref().map(ToString::to_string), lun };
             asking.change("/v1/luns", &request, show::lun_changed("served"))
         }
         Command::Clone(args) => {
-            let NewLun { mut lun, io } = new_lun(&args.disk()?)?;
+            let mut lun = new_lun(&args.disk()?)?;
             lun.number = args.number;
-            let request = AddLun { target: args.target.as_ref().map(ToString::to_string), lun, io };
+            let request = AddLun { target: args.target.as_ref().map(ToString::to_string), lun };
             asking.change("/v1/luns", &request, show::lun_changed("cloned"))
         }
         Command::Remove(NameArgs { lun }) => {
@@ -264,26 +268,14 @@ fn current_size(asking: &Asking, lun: &str) -> Result<u64, Failure> {
 
 /// Makes a file's path absolute, since the server has another working directory.
 fn image_path(path: &Path) -> Result<PathBuf, Failure> {
-    if rbd::is_rbd(path) { Ok(path.into()) } else { absolute(path) }
+    if is_rbd(path) { Ok(path.into()) } else { absolute(path) }
 }
 
 /// Converts a `--disk` flag to a request.
-pub(super) fn new_lun(DiskOptions { spec, io, golden }: &DiskOptions) -> Result<NewLun, Failure> {
-    let lun = model::NewLun {
-        number: None,
-        path: Some(image_path(&spec.path)?),
-        same_as: None,
-        format: spec.format.map(|format| format.name().to_owned()),
-        size: spec.create.map(|create| create.size),
-        fixed: spec.create.is_some_and(|create| create.allocation == Allocation::Fixed),
-        block_size: spec.logical_block,
-        read_only: spec.read_only,
-        removable: spec.removable,
-        serial: spec.serial.as_ref().map(|serial| serial.as_str().to_owned()),
-    };
-    let mut golden = golden.clone();
-    if let Some(golden) = &mut golden {
-        golden.path = absolute(&golden.path)?;
+pub(super) fn new_lun(disk: &LunSettings) -> Result<NewLun, Failure> {
+    let mut lun = disk.clone();
+    for (option, path) in disk.options().filter(|(option, _)| option.kind == Kind::Path) {
+        (option.set)(&mut lun, &absolute(path.as_ref())?.to_string_lossy()).map_err(Failure::Usage)?;
     }
-    Ok(NewLun { lun, io: IoOptions::new(*io, golden) })
+    Ok(NewLun { path: Some(image_path(&lun.path)?), options: (&lun).into(), ..NewLun::default() })
 }

@@ -22,7 +22,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Exit, output};
-use crate::daemon::control::{address, model, registry};
+use crate::http::registry;
+use crate::manager::model;
+use crate::settings::address;
 use crate::store::StateLocation;
 use client::{Client, Failure};
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::Asking;
 use super::client::Failure;
 use crate::cli::output;
-use crate::daemon::control::save::{Save, Saved};
+use crate::manager::save::{Save, Saved};
 
 const ROUTE: &str = "/v1/save";
 

@@ -12,8 +12,8 @@ use lunkeep_common::name::IscsiName;
 use super::client::Failure;
 use super::{Asking, EVENTS_WAIT, show};
 use crate::cli::output;
-use crate::daemon::control::model;
-use crate::daemon::trace::pcap::{self, Capture};
+use crate::manager::model;
+use crate::manager::trace::pcap::{self, Capture};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -1,9 +1,10 @@
 //! Formats the server's responses as text.
 
-use crate::daemon::child::parent_has_moved;
-use crate::daemon::control::io::LunLimits;
-use crate::daemon::control::model;
-use crate::daemon::{rbd, size};
+use crate::manager::io::LunLimits;
+use crate::manager::model;
+use crate::settings::paths::is_rbd;
+use crate::volume::child::parent_has_moved;
+use lunkeep_common::config::size;
 
 pub(super) fn redirect(redirect: &model::Redirect) -> String {
     let how = if redirect.permanent { "permanently" } else { "temporarily" };
@@ -64,7 +65,7 @@ pub(super) fn lun_removed(removed: &model::LunRemoved) -> String {
 }
 
 pub(super) fn snapshot(snapshot: &model::Snapshot) -> String {
-    if rbd::is_rbd(&snapshot.path) {
+    if is_rbd(&snapshot.path) {
         return format!("{}: created the snapshot {}", snapshot.lun, snapshot.parent.display());
     }
     format!(

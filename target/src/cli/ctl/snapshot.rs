@@ -9,10 +9,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::client::Failure;
 use super::{Asking, escaped, table};
-use crate::daemon::control::snapshots::model::{
+use crate::manager::snapshots::model::{
     CreateSnapshot, DeleteSnapshot, RevertSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots,
 };
-use crate::daemon::size;
+use lunkeep_common::config::size;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -1,9 +1,9 @@
 //! `ctl status`: a table of LUNs for each target.
 
 use super::show;
-use crate::daemon::control::health::{Lun, LunHealth, Status, Target};
-use crate::daemon::size;
 use crate::lun::health::State;
+use crate::manager::health::{Lun, LunHealth, Status, Target};
+use lunkeep_common::config::size;
 
 const HEADINGS: [&str; 10] =
     ["LUN", "HEALTH", "SIZE", "FORMAT", "OPTIONS", "I/O", "RESERVATION", "SERIAL", "NAA", "IMAGE"];

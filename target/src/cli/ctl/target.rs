@@ -8,10 +8,10 @@ use lunkeep_common::text::address::TargetAddress;
 
 use super::client::Failure;
 use super::{Asking, absolute, lun, show};
-use crate::daemon::control::{io, model};
-use crate::daemon::disk_flag::DiskOptions;
-use crate::daemon::spec::redirect_to;
 use crate::iscsi::sources::Network;
+use crate::manager::model;
+use crate::settings::lun::LunSettings;
+use crate::settings::spec::redirect_to;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -44,7 +44,7 @@ pub(super) struct AddArgs {
     name: IscsiName,
     /// An image to serve, with the options of `serve --disk`; repeat for LUN 0, 1, ...
     #[arg(long, value_name = "PATH[,OPTIONS]")]
-    disk: Vec<DiskOptions>,
+    disk: Vec<LunSettings>,
     /// Human-readable alias
     #[arg(long, value_name = "TEXT")]
     alias: Option<String>,
@@ -79,7 +79,7 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Add(args) => {
             let luns = args.disk.iter().map(lun::new_lun);
-            let request = io::AddTarget {
+            let request = model::AddTarget {
                 name: args.name.to_string(),
                 alias: args.alias.clone(),
                 luns: luns.collect::<Result<_, _>>()?,

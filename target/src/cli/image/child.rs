@@ -7,8 +7,8 @@ use super::open::ParentArgs;
 use super::work;
 use crate::backend::file::ParentFolders;
 use crate::backend::file::new_file::Existing;
-use crate::daemon::child;
 use crate::image::Format;
+use crate::volume::child;
 
 /// As [`child::create`]; `stop` cancels it until the file gets its final name.
 ///

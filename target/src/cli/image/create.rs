@@ -10,8 +10,8 @@ use super::open::ParentArgs;
 use super::{NewImageArgs, OutputArgs, bytes, child, must_not_exist, work};
 use crate::backend::file::HostEnvironment;
 use crate::backend::file::new_file::{Existing, NewFile};
-use crate::daemon::size;
 use crate::image::Format;
+use lunkeep_common::config::size;
 
 /// Create an empty image. An existing file is never overwritten
 #[derive(Clone, Debug, Args)]
@@ -35,7 +35,7 @@ pub(super) struct CreateArgs {
 /// Creates the image; `stop` cancels it before the file gets its final name.
 pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result<(), String> {
     let path = &args.path;
-    if crate::daemon::rbd::is_rbd(path) {
+    if crate::settings::paths::is_rbd(path) {
         return Err(format!(
             "{}: create an RBD image with `rbd create`, or serve it with size=SIZE",
             path.display()

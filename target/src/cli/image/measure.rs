@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use super::open::{ParentArgs, read};
 use super::{NewImageArgs, OutputArgs, bytes, work};
-use crate::daemon::size;
 use crate::image::{Format, measure};
+use lunkeep_common::config::size;
 
 /// Calculate the space needed for a conversion, or for a new image of a given size
 #[derive(Clone, Debug, Args)]

@@ -21,8 +21,8 @@ use clap::{Args, Subcommand};
 use lunkeep_common::text::escape;
 
 use super::output;
-use crate::daemon::size;
 use crate::image::{Allocation, CreateOptions, Format, Geometry};
+use lunkeep_common::config::size;
 
 /// Works on disk images: raw, VHD, VHDX.
 #[derive(Debug, Args)]

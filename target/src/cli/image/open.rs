@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use clap::Args;
 
-use super::super::output;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
-use crate::daemon::{images, vmdk};
+use crate::cli::output;
 use crate::image::{
     Access, BlockFile, Disk, Environment, FileKey, Format, Lineage, OpenError, OpenErrorKind, decide,
     padded_file,
 };
+use crate::volume::{images, vmdk};
 
 /// Where parents of differencing disks may be.
 #[derive(Clone, Debug, Default, Args)]

@@ -10,8 +10,8 @@ use super::open::open;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
 use crate::backend::file::{host_children, host_parents};
-use crate::daemon::child::{make_whole, may_have_child};
 use crate::image::{Access, OpenErrorKind, chain, rebase};
+use crate::volume::child::{make_whole, may_have_child};
 
 /// Change the parent of a differencing disk. Blocks that differ between the parents are copied into the disk first, so its
 /// content is preserved even if the command is interrupted

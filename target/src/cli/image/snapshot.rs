@@ -12,8 +12,8 @@ use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
 use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace};
 use crate::backend::file::{host_children, host_parents};
-use crate::daemon::child::{Current, may_have_child, parent_has_moved, snapshot_path};
 use crate::image::{Access, BlockFile, Lineage, chain, merge};
+use crate::volume::child::{Current, may_have_child, parent_has_moved, snapshot_path};
 
 /// Snapshot an image: its file is renamed to the snapshot's name, and a new differencing disk takes its place. If the command
 /// fails, the image keeps its name. Existing children must be rebased; those in the same directory are listed with the command

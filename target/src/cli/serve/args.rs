@@ -8,15 +8,15 @@ use clap::{ArgGroup, Args};
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::scsi::Lun;
 
-use crate::daemon::config::{self, secret};
-use crate::daemon::control::token::Token;
-use crate::daemon::disk_flag::DiskFlag;
-use crate::daemon::io::IoSpec;
-use crate::daemon::spec::{
-    Access, Announce, Authentication, Control, Credential, LunSource, LunView, PortalSpec, ServeSpec,
-    TargetSpec, WebSpec, default_portals, parse_listen, parse_web,
+use crate::server::config::Settings;
+use crate::settings::disk_flag::DiskFlag;
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};
+use crate::settings::spec::{
+    Access, Announce, Authentication, Control, Credential, LunView, PortalSpec, default_portals,
+    parse_listen, parse_web,
 };
-use crate::server::config::{PortalGroups, Settings};
+use crate::settings::token::Token;
+use crate::settings::{config, secret};
 use crate::store::StateLocation;
 
 /// What `serve` is told on the command line.
@@ -116,22 +116,12 @@ pub struct ServeArgs {
 
 impl ServeArgs {
     /// Builds the settings from the flags and the configuration file.
-    ///
-    /// # Errors
-    /// Fails, with a message of one or more lines, if they are invalid or have restrictions that a
-    /// [`ServeSpec`] cannot hold.
-    pub fn spec(&self) -> Result<ServeSpec, String> {
-        let (spec, io) = self.spec_with_io()?;
-        io.must_be_unrestricted()?;
-        Ok(spec)
-    }
-
-    /// As [`Self::spec`], also returning the I/O settings of the configuration file.
-    pub(super) fn spec_with_io(&self) -> Result<(ServeSpec, IoSpec), String> {
-        let (mut spec, io) = match &self.config {
-            Some(path) => config::load_with_io(path, &|name| std::env::var(name).ok())
-                .map_err(|error| error.to_string())?,
-            None => (self.spec_of_flags()?, IoSpec::default()),
+    pub(crate) fn settings(&self) -> Result<ServeSpec, String> {
+        let mut spec = match &self.config {
+            Some(path) => {
+                config::load(path, &|name| std::env::var(name).ok()).map_err(|error| error.to_string())?
+            }
+            None => self.spec_of_flags()?,
         };
         if !self.listen.is_empty() {
             spec.default_portals = false;
@@ -153,7 +143,7 @@ impl ServeArgs {
         }
         spec.faults |= self.allow_faults;
         spec.parent_dirs.extend(self.parent_dir.iter().cloned());
-        Ok((spec, io))
+        Ok(spec)
     }
 
     fn portal(&self, listen: SocketAddr) -> PortalSpec {
@@ -164,7 +154,7 @@ impl ServeArgs {
         if self.disk.len() > usize::from(Lun::NUMBER_MAX) + 1 {
             return Err(format!("a target has at most {} LUNs", u32::from(Lun::NUMBER_MAX) + 1));
         }
-        let images = self.disk.iter().map(|flag| LunSource::Image(flag.0.clone()));
+        let images = self.disk.iter().map(|flag| LunSource::Image(flag.0.clone().into()));
         let luns: BTreeMap<u16, _> = (0..).zip(images).collect();
         let mut notes = Vec::new();
         let mut users = Vec::new();
@@ -185,25 +175,17 @@ impl ServeArgs {
         notes.extend(access.notes());
         let target = TargetSpec {
             name: self.iqn.clone(),
-            alias: None,
             luns,
             authentication: Authentication::chap(users, None)?,
             access,
-            portal_groups: PortalGroups::All,
-            redirect: None,
+            ..TargetSpec::default()
         };
         Ok(ServeSpec {
             portals: default_portals().into_iter().map(|portal| self.portal(portal.listen)).collect(),
-            default_portals: true,
-            state: StateLocation::BesideImage,
-            parent_dirs: Vec::new(),
             targets: vec![target],
-            discovery: Authentication::None,
             settings: Settings { force_aptpl: !self.no_force_aptpl, ..Settings::default() },
-            control: Control::default(),
-            web: None,
-            faults: false,
             notes,
+            ..ServeSpec::default()
         })
     }
 }
@@ -213,7 +195,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::daemon::spec::LunSpec;
+    use crate::settings::lun::LunSettings;
 
     #[derive(Parser)]
     struct Serve {
@@ -225,14 +207,14 @@ mod tests {
         Serve::try_parse_from(["serve"].into_iter().chain(line.split_whitespace())).map(|serve| serve.args)
     }
 
-    fn image(lun: &LunSource) -> &LunSpec {
+    fn image(lun: &LunSource) -> &LunSettings {
         let LunSource::Image(image) = lun else { panic!("a flag names an image") };
         image
     }
 
     #[test]
     fn disks_are_numbered_in_order() {
-        let spec = args("--disk a.vhdx,size=1G --disk b.img,ro").unwrap().spec().unwrap();
+        let spec = args("--disk a.vhdx,size=1G --disk b.img,ro").unwrap().settings().unwrap();
         let [target] = &spec.targets[..] else { panic!("one target") };
         let luns: Vec<_> = target
             .luns
@@ -255,8 +237,10 @@ mod tests {
             "state = \"s\"\n[[portal]]\nlisten = \"0.0.0.0\"\n[[target]]\nname = \"iqn.2026-11.org.example:a\"\nlun = [{ path = \"a.raw\" }]\n",
         )
         .unwrap();
-        let spec =
-            args(&format!("{} --listen 127.0.0.1:0 --state other", file.display())).unwrap().spec().unwrap();
+        let spec = args(&format!("{} --listen 127.0.0.1:0 --state other", file.display()))
+            .unwrap()
+            .settings()
+            .unwrap();
         assert_eq!(spec.portals.len(), 1);
         assert_eq!(spec.portals[0].listen.to_string(), "127.0.0.1:0");
         assert_eq!(spec.state, StateLocation::Folder("other".into()));
@@ -272,7 +256,7 @@ mod tests {
              --announce storage.example",
             file.display()
         );
-        let spec = args(&line).unwrap().spec().unwrap();
+        let spec = args(&line).unwrap().settings().unwrap();
         let target = &spec.targets[0];
         assert_eq!(target.name.as_ref().unwrap().as_str(), "iqn.2026-11.org.example:a");
         assert!(

@@ -5,9 +5,8 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::{Exit, output};
-use crate::daemon::io::IoSpec;
-use crate::daemon::spec::{LunSource, ServeSpec, TargetSpec};
-use crate::daemon::{prepare, rbd};
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::volume::{check, rbd};
 
 /// What `--json` prints.
 #[derive(Serialize)]
@@ -46,15 +45,10 @@ impl<'a> Target<'a> {
 
 /// Checks the settings, which come from flags or the file `config`. Errors go to standard error, even with
 /// `json`.
-pub(super) fn run(spec: &ServeSpec, io: &IoSpec, config: Option<&Path>, json: bool) -> Exit {
-    let mut errors = prepare::check_with(spec, &io.goldens).err().unwrap_or_default();
-    let images =
-        spec.targets.iter().flat_map(|target| target.luns.values()).filter_map(|source| match source {
-            LunSource::Image(image) => Some(image),
-            LunSource::SameAs(_) => None,
-        });
-    errors.extend(rbd::probe(images, &io.ceph));
-    let errors: Vec<String> = errors.iter().map(ToString::to_string).chain(io.config().err()).collect();
+pub(super) fn run(spec: &ServeSpec, config: Option<&Path>, json: bool) -> Exit {
+    let mut errors = check::check(spec).err().unwrap_or_default();
+    errors.extend(rbd::probe(spec.images(), &spec.ceph));
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).chain(spec.io_config().err()).collect();
     errors.iter().for_each(output::error);
     let exit = if errors.is_empty() { Exit::Success } else { Exit::Failure };
     if json {

@@ -7,14 +7,16 @@ use clap::{ArgMatches, Args, FromArgMatches};
 use lunkeep_common::login::chap::ChapAlgorithm;
 
 use crate::cli::ceph_flags::CephFlags;
-use crate::daemon::disk_flag::{DiskFlag, DiskOptions};
-use crate::daemon::io::{self, Cache, Engine, IoSpec};
-use crate::daemon::prepare::Prepared;
-use crate::daemon::server_config::server_config;
-use crate::daemon::spec::ServeSpec;
 use crate::iscsi::sources::{Network, Sources};
 use crate::server::Server;
 use crate::server::config::IoEngine;
+use crate::settings::disk_flag::DiskFlag;
+use crate::settings::io::{self, Engine};
+use crate::settings::lun::LunSettings;
+use crate::settings::model::LunSource;
+use crate::settings::model::ServeSpec;
+use crate::volume::lun::Prepared;
+use crate::volume::server_config::server_config;
 
 // No doc comment: clap would take it for the description of `serve`.
 #[derive(Clone, Debug, Default, Args)]
@@ -44,74 +46,63 @@ pub(crate) struct IoArgs {
 
     /// Each `--disk` with all its options.
     #[arg(skip)]
-    disks: Vec<DiskOptions>,
+    disks: Vec<LunSettings>,
 }
 
 impl IoArgs {
     /// Adds the flags to `serve`, and the I/O options to its `--disk`.
     pub(crate) fn add_to(serve: clap::Command) -> clap::Command {
-        let disk = |text: &str| text.parse().map(|disk: DiskOptions| DiskFlag(disk.spec));
+        let disk = |text: &str| text.parse().map(|disk: LunSettings| DiskFlag(disk.image()));
         Self::augment_args(serve).mut_arg("disk", |arg| arg.value_parser(disk))
     }
 
     pub(crate) fn of(serve: &ArgMatches) -> Result<Self, clap::Error> {
         // `add_to` has checked them.
         let disks = serve.get_raw("disk").into_iter().flatten().filter_map(OsStr::to_str);
-        let disks = disks.flat_map(str::parse::<DiskOptions>).collect();
+        let disks = disks.flat_map(str::parse::<LunSettings>).collect();
         Ok(Self { disks, ..Self::from_arg_matches(serve)? })
     }
 
     /// Overrides the settings of the configuration file with the flags.
-    pub(super) fn over(&self, mut io: IoSpec, spec: &ServeSpec) -> IoSpec {
+    pub(super) fn apply(&self, spec: &mut ServeSpec) {
         if !self.chap_algorithms.is_empty() {
-            io.chap_algorithms = self.chap_algorithms.iter().copied().collect();
+            spec.chap_algorithms = self.chap_algorithms.iter().copied().collect();
         }
-        io.engine = self.io_engine.unwrap_or(io.engine);
-        io.memory_budget = self.memory_budget.unwrap_or(io.memory_budget);
-        let (flags, client) = (self.ceph.config(), &mut io.ceph.client);
+        spec.engine = self.io_engine.unwrap_or(spec.engine);
+        spec.memory_budget = self.memory_budget.unwrap_or(spec.memory_budget);
+        let (flags, client) = (self.ceph.config(), &mut spec.ceph.client);
         client.conf = flags.conf.or(client.conf.take());
         client.id = flags.id.or(client.id.take());
         client.keyring = flags.keyring.or(client.keyring.take());
-        io.ceph.gateway = self.gateway.clone().or(io.ceph.gateway);
-        let target = spec.targets.first().and_then(|target| target.name.as_ref());
+        spec.ceph.gateway = self.gateway.clone().or(spec.ceph.gateway.take());
+        let Some(target) = spec.targets.first_mut() else { return };
         if !self.allow_from.is_empty() {
-            io.sources.discovery = Sources(self.allow_from.clone());
-            io.sources.targets.insert(target.cloned(), io.sources.discovery.clone());
+            target.sources = Sources(self.allow_from.clone());
+            spec.discovery_sources = target.sources.clone();
         }
-        for (number, disk) in (0..=u16::MAX).zip(&self.disks) {
-            io.luns.insert((target.cloned(), number), disk.io);
-            io.goldens.extend(disk.golden.clone().map(|golden| (disk.spec.path.clone(), golden)));
-        }
-        io
+        target.luns.extend((0..=u16::MAX).zip(self.disks.iter().cloned().map(LunSource::Image)));
     }
 }
 
-/// Starts the server, with the cache mode and limits of each LUN.
-pub(super) async fn start(spec: &ServeSpec, io: &IoSpec, prepared: &Prepared) -> Result<Server, String> {
-    let (mut luns, mut sources) = (Vec::new(), Vec::new());
-    for (wanted, target) in spec.targets.iter().zip(&prepared.targets) {
-        sources.push((target.name.clone(), io.sources.of(wanted.name.as_ref())));
-        for (&number, lun) in &target.luns {
-            luns.extend(
-                io.luns.get(&(wanted.name.clone(), number)).map(|io| (&target.name, number, lun, io)),
-            );
-        }
-    }
-    let direct = luns.iter().filter(|(.., io)| io.cache == Cache::None);
-    let direct: Vec<_> = direct.map(|&(_, _, lun, _)| lun.clone()).collect();
-    let switching =
-        tokio::task::spawn_blocking(move || direct.iter().try_for_each(|lun| Cache::None.apply(lun)));
-    switching.await.map_err(|error| error.to_string())??;
-
-    if let Some(error) = (io.engine == Engine::Auto).then(IoEngine::io_uring_error).flatten() {
+/// Starts the server, with the limits of each LUN.
+pub(super) async fn start(spec: &ServeSpec, prepared: &Prepared) -> Result<Server, String> {
+    if let Some(error) = (spec.engine == Engine::Auto).then(IoEngine::io_uring_error).flatten() {
         tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
     }
-    let (config, discovery) = (server_config(spec, prepared), io.sources.discovery.clone());
+    let targets = || spec.targets.iter().zip(&prepared.targets);
+    let sources = targets().map(|(wanted, target)| (target.name.clone(), wanted.sources.clone())).collect();
+    let (config, discovery) = (server_config(spec, prepared), spec.discovery_sources.clone());
     let server =
-        Server::start_restricted(config, io.config()?, sources, discovery, io.chap_algorithms.clone()).await;
+        Server::start_restricted(config, spec.io_config()?, sources, discovery, spec.chap_algorithms.clone())
+            .await;
     let server = server.map_err(|error| super::explain(&error))?;
-    for (target, number, _, io) in luns {
-        server.handle().set_io_limits(target, number, io.limits).map_err(|error| error.to_string())?;
+    for (wanted, target) in targets() {
+        for (number, lun) in wanted.images() {
+            server
+                .handle()
+                .set_io_limits(&target.name, number, lun.io().limits)
+                .map_err(|error| error.to_string())?;
+        }
     }
     Ok(server)
 }

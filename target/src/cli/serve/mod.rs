@@ -2,8 +2,11 @@
 
 mod args;
 mod check;
+pub(crate) mod connect;
+pub(crate) mod facts;
 mod io;
 mod log;
+pub(crate) mod notify;
 mod signals;
 
 use std::io::ErrorKind;
@@ -18,18 +21,22 @@ pub use args::ServeArgs;
 pub(super) use io::IoArgs;
 use signals::{Hangups, Signals};
 
+use self::facts::{Doors, Facts};
+use self::notify::ServiceManager;
 use super::{Exit, output};
-use crate::daemon::control::listen::{ControlError, ControlSocket};
-use crate::daemon::control::web::WebListener;
-use crate::daemon::control::{Manager, registry};
-use crate::daemon::facts::{Doors, Facts};
-use crate::daemon::io::IoSpec;
-use crate::daemon::notify::ServiceManager;
-use crate::daemon::prepare::{CloseError, Prepared};
-use crate::daemon::spec::{PortalSpec, ServeSpec};
-use crate::daemon::{addresses, connect, rbd};
+use crate::http::listen::ControlSocket;
+use crate::http::registry;
+use crate::http::web::WebListener;
 use crate::limits::LOGOUT_SECONDS;
+use crate::manager::state::Manager;
 use crate::server::{ShutdownReport, StartError};
+use crate::settings::address::ControlError;
+use crate::settings::addresses;
+use crate::settings::model::ServeSpec;
+use crate::settings::spec::PortalSpec;
+use crate::volume::error::CloseError;
+use crate::volume::lun::Prepared;
+use crate::volume::lun::gateway_of;
 
 /// How long the sessions that did not log out get to end.
 const GRACE: Duration = Duration::from_secs(5);
@@ -51,7 +58,7 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
         output::error(error);
         return Exit::Usage;
     }
-    let (spec, io) = match read(args, io_args) {
+    let spec = match read(args, io_args) {
         Ok(read) => read,
         Err(error) => {
             output::error_lines(error);
@@ -60,10 +67,10 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
     };
     spec.notes.iter().for_each(output::note);
     if args.check {
-        return check::run(&spec, &io, args.config.as_deref(), args.json);
+        return check::run(&spec, args.config.as_deref(), args.json);
     }
     // Check the I/O engine before any image is created.
-    if let Err(error) = io.config() {
+    if let Err(error) = spec.io_config() {
         output::error(error);
         return Exit::Failure;
     }
@@ -75,23 +82,23 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
             return Exit::Failure;
         }
     };
-    let exit = runtime.block_on(serve(&Arc::new(spec), io, args, io_args));
+    let exit = runtime.block_on(serve(&Arc::new(spec), args, io_args));
     // Hung I/O must not keep the process from exiting.
     runtime.shutdown_background();
     exit
 }
 
 /// Reads the settings from the flags and the configuration file.
-fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<(ServeSpec, IoSpec), String> {
-    let (mut spec, io) = args.spec_with_io()?;
-    let io = io_args.over(io, &spec);
-    io.ceph.apply(&mut spec)?;
+fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
+    let mut spec = args.settings()?;
+    io_args.apply(&mut spec);
+    spec.apply_ceph()?;
     if spec.default_portals && !addresses::has_ipv6() {
         spec.portals.retain(|portal| portal.listen.is_ipv4());
     }
     spec.check_addresses()?;
     spec.notes.extend(connect::windows_secret_note(&spec));
-    Ok((spec, io))
+    Ok(spec)
 }
 
 /// Each session and each image needs a file descriptor; the usual soft limit of 1024 is soon used up.
@@ -106,7 +113,7 @@ fn raise_open_files() {
     }
 }
 
-async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &IoArgs) -> Exit {
+async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exit {
     let mut signals = match Signals::new(args.config.is_none()) {
         Ok(signals) => signals,
         Err(error) => {
@@ -123,8 +130,8 @@ async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &Io
         }
     };
     let opening = {
-        let (spec, io) = (Arc::clone(spec), io.clone());
-        tokio::task::spawn_blocking(move || Prepared::open_with(&spec, &io.ceph, &io.goldens))
+        let spec = Arc::clone(spec);
+        tokio::task::spawn_blocking(move || Prepared::open_all(&spec))
     };
     let prepared = tokio::select! {
         opened = opening => opened,
@@ -161,7 +168,7 @@ async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &Io
             }
         },
     };
-    let server = match io::start(spec, &io, &prepared).await {
+    let server = match io::start(spec, &prepared).await {
         Ok(server) => server,
         Err(error) => {
             output::error(error);
@@ -178,7 +185,7 @@ async fn serve(spec: &Arc<ServeSpec>, io: IoSpec, args: &ServeArgs, io_args: &Io
     let reader = (args.clone(), io_args.clone());
     let reader = Box::new(move || read(&reader.0, &reader.1));
     let manager =
-        Manager::with_io(server.handle(), server.portals(), prepared, (ServeSpec::clone(spec), io), reader);
+        Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), reader);
     let manager = Arc::new(manager.saving_to(args.config.clone()));
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
@@ -301,7 +308,7 @@ fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: 
     let facts = Facts::new(prepared, &spec.discovery, &portals, &addresses::of_host(), doors);
     let reachable: Vec<String> = facts.portals.iter().flat_map(|portal| portal.addresses.clone()).collect();
     let luns = prepared.targets.iter().flat_map(|target| target.luns.values());
-    luns.filter_map(|lun| rbd::gateway_of(lun)).for_each(|gateway| gateway.set_portals(reachable.clone()));
+    luns.filter_map(|lun| gateway_of(lun)).for_each(|gateway| gateway.set_portals(reachable.clone()));
     if json {
         match serde_json::to_string(&facts) {
             Ok(document) => output::line(document),

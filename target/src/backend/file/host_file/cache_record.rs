@@ -93,7 +93,10 @@ impl Record {
 
     /// Whether the process that wrote the record cannot have made the last change of `file`.
     fn excludes(&self, file: &Metadata) -> bool {
-        change_time(file) >= self.expiry.saturating_add(if self.is_closed { 0 } else { LATE_WRITE_MS })
+        // A write sets both times. `cp -a` restores an old modification time, and an old record with it.
+        let may_be_late_write =
+            !self.is_closed && (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
+        change_time(file) >= self.expiry.saturating_add(if may_be_late_write { LATE_WRITE_MS } else { 0 })
     }
 }
 

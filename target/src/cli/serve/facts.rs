@@ -1,0 +1,334 @@
+//! The startup report of `serve`, as JSON and as equivalent text.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use lunkeep_common::name::PortalGroupTag;
+use lunkeep_common::text::escape;
+use serde::Serialize;
+
+use super::connect::{self, Connect, Connection};
+use crate::image::advice::shell;
+use crate::image::{Disk as _, Format};
+use crate::server::config::PortalGroups;
+use crate::settings::addresses::reachable;
+use crate::settings::spec::{Access, Authentication, PortalSpec};
+use crate::volume::lun::{Prepared, PreparedLun, PreparedTarget};
+use lunkeep_common::config::size;
+
+/// The document that `serve --json` prints; docs/serve.md describes it.
+#[derive(Clone, Debug, Serialize)]
+pub struct Facts {
+    /// Always `serving`.
+    pub event: &'static str,
+    /// Version of the program.
+    pub version: &'static str,
+    /// Process id.
+    pub pid: u32,
+    /// The portals.
+    pub portals: Vec<PortalFacts>,
+    /// How initiators log in to discovery: `none`, `chap` or `mutual chap`.
+    pub discovery_authentication: &'static str,
+    /// The control socket.
+    pub control: Option<PathBuf>,
+    /// The control interface over TCP, with the status page.
+    pub web: Option<String>,
+    /// The targets.
+    pub targets: Vec<TargetFacts>,
+}
+
+/// A portal.
+#[derive(Clone, Debug, Serialize)]
+pub struct PortalFacts {
+    /// Address and port that it is bound to.
+    pub listen: SocketAddr,
+    /// Portal group tag.
+    pub group: u16,
+    /// `HOST:PORT`s under which initiators reach it, the most useful first.
+    pub addresses: Vec<String>,
+}
+
+/// A target.
+#[derive(Clone, Debug, Serialize)]
+pub struct TargetFacts {
+    /// iSCSI name.
+    pub name: String,
+    /// Human-readable alias.
+    pub alias: Option<String>,
+    /// `none`, `chap` or `mutual chap`.
+    pub authentication: &'static str,
+    /// Initiators that may log in; `null`: every one.
+    pub initiators: Option<Vec<String>>,
+    /// Portal groups that expose the target; `null`: all.
+    pub portal_groups: Option<Vec<u16>>,
+    /// The address to which logins are redirected.
+    pub redirect: Option<String>,
+    /// Logical units.
+    pub luns: Vec<LunFacts>,
+    /// Commands to connect.
+    pub connect: Connect,
+}
+
+/// A logical unit.
+#[derive(Clone, Debug, Serialize)]
+pub struct LunFacts {
+    /// Its number.
+    pub number: u16,
+    /// `iscsi://HOST:PORT/NAME/NUMBER` for each address, the most useful first.
+    pub urls: Vec<String>,
+    /// The image.
+    pub path: PathBuf,
+    /// Its format.
+    pub format: Format,
+    /// Size in bytes.
+    pub size: u64,
+    /// Logical block size in bytes.
+    pub block_size: u32,
+    /// Whether blocks can be deallocated.
+    pub thin: bool,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// Whether this start created the image.
+    pub created: bool,
+    /// Serial number.
+    pub serial: String,
+    /// NAA designator, in hexadecimal digits.
+    pub naa: String,
+    /// State directory.
+    pub state: PathBuf,
+}
+
+/// The endpoints of the control interface.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Doors<'a> {
+    /// The socket.
+    pub socket: Option<&'a Path>,
+    /// The TCP listener.
+    pub web: Option<SocketAddr>,
+}
+
+impl Facts {
+    /// Describes `prepared`, served on `portals` (each with its bound address). `interfaces` are the host's
+    /// addresses.
+    #[must_use]
+    pub fn new(
+        prepared: &Prepared,
+        discovery: &Authentication,
+        portals: &[(PortalSpec, SocketAddr)],
+        interfaces: &[IpAddr],
+        doors: Doors<'_>,
+    ) -> Self {
+        let portals: Vec<_> = portals
+            .iter()
+            .map(|(spec, bound)| PortalFacts {
+                listen: *bound,
+                group: spec.group.0,
+                addresses: reachable(*bound, spec.announce.as_ref(), interfaces),
+            })
+            .collect();
+        let addresses_of = |target: &PreparedTarget| {
+            let own = |portal: &&PortalFacts| target.portal_groups.contains(PortalGroupTag(portal.group));
+            let mut addresses: Vec<String> = Vec::new();
+            for address in portals.iter().filter(own).flat_map(|portal| &portal.addresses) {
+                if !addresses.contains(address) {
+                    addresses.push(address.clone());
+                }
+            }
+            addresses
+        };
+        let facts_of =
+            |target| target_facts(target, discovery, &addresses_of(target), &paths(target, &portals));
+        let targets = prepared.targets.iter().map(facts_of).collect();
+        Self {
+            event: "serving",
+            version: env!("CARGO_PKG_VERSION"),
+            pid: std::process::id(),
+            portals,
+            discovery_authentication: authentication(discovery),
+            control: doors.socket.map(Path::to_owned),
+            web: doors.web.map(|address| format!("http://{address}/")),
+            targets,
+        }
+    }
+}
+
+const fn authentication(authentication: &Authentication) -> &'static str {
+    match authentication {
+        Authentication::None => "none",
+        Authentication::Chap { mutual: None, .. } => "chap",
+        Authentication::Chap { mutual: Some(_), .. } => "mutual chap",
+    }
+}
+
+/// One address for each portal of `target`. The wildcards of IPv4 and IPv6 with one port are one path, and so
+/// are the default portals.
+fn paths<'a>(target: &PreparedTarget, portals: &'a [PortalFacts]) -> Vec<&'a str> {
+    let (mut paths, mut wildcard_ports) = (Vec::new(), BTreeSet::new());
+    for portal in portals.iter().filter(|portal| target.portal_groups.contains(PortalGroupTag(portal.group)))
+    {
+        let Some(address) = portal.addresses.first().map(String::as_str) else { continue };
+        let is_new = !portal.listen.ip().is_unspecified() || wildcard_ports.insert(portal.listen.port());
+        if is_new && !paths.contains(&address) {
+            paths.push(address);
+        }
+    }
+    paths
+}
+
+fn target_facts(
+    target: &PreparedTarget,
+    discovery: &Authentication,
+    addresses: &[String],
+    paths: &[&str],
+) -> TargetFacts {
+    let name = target.name.as_str();
+    let connection = Connection {
+        portal: addresses.first().map_or("", String::as_str),
+        target: name,
+        lun: target.luns.keys().next().copied().unwrap_or(0),
+        authentication: &target.authentication,
+        discovery,
+        access: &target.access,
+    };
+    TargetFacts {
+        name: name.to_owned(),
+        alias: target.alias.clone(),
+        authentication: authentication(&target.authentication),
+        initiators: match &target.access {
+            Access::Everyone => None,
+            Access::Only(allowed) => Some(allowed.keys().map(ToString::to_string).collect()),
+        },
+        portal_groups: match &target.portal_groups {
+            PortalGroups::All => None,
+            PortalGroups::Only(groups) => Some(groups.iter().map(|group| group.0).collect()),
+        },
+        redirect: target.redirect.as_ref().map(|redirect| redirect.to.to_string()),
+        luns: target.luns.iter().map(|(number, lun)| lun_facts(name, *number, lun, addresses)).collect(),
+        connect: connect::commands_with_paths(&connection, paths),
+    }
+}
+
+fn lun_facts(target: &str, number: u16, lun: &PreparedLun, addresses: &[String]) -> LunFacts {
+    let geometry = lun.disk.geometry();
+    LunFacts {
+        number,
+        urls: addresses.iter().map(|address| connect::url(address, target, number)).collect(),
+        path: lun.path.clone(),
+        format: lun.format,
+        size: geometry.size,
+        block_size: geometry.logical_block,
+        thin: geometry.thin,
+        read_only: geometry.read_only,
+        created: lun.created,
+        serial: lun.serial.clone(),
+        naa: lun.naa.to_string(),
+        state: lun.folder.path().into(),
+    }
+}
+
+impl fmt::Display for Facts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for target in &self.targets {
+            writeln!(f, "{target}")?;
+        }
+        let addresses: Vec<_> =
+            self.portals.iter().flat_map(|portal| &portal.addresses).map(String::as_str).collect();
+        writeln!(f, "Portals: {}", addresses.join("  "))?;
+        if self.discovery_authentication != "none" {
+            writeln!(f, "Discovery asks for {}.", self.discovery_authentication)?;
+        }
+        let open = |target: &&TargetFacts| target.authentication == "none" && target.initiators.is_none();
+        let exposed = self.portals.iter().any(|portal| !portal.listen.ip().is_loopback());
+        if exposed && self.targets.iter().any(|target| open(&target)) {
+            writeln!(
+                f,
+                "Without authentication, anyone who reaches a portal can read and write: see --chap-user and --listen."
+            )?;
+        }
+        if let Some(web) = &self.web {
+            writeln!(f, "Status page: {web}")?;
+        }
+        if let Some(control) = &self.control {
+            let socket = escape(shell(&control.to_string_lossy()));
+            writeln!(f, "To manage this server: lunkeep-target ctl --socket {socket}")?;
+        }
+        write!(f, "Ctrl-C stops.")
+    }
+}
+
+impl fmt::Display for TargetFacts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "Target {}", self.name)?;
+        if let Some(alias) = &self.alias {
+            writeln!(f, "  {}", escape(alias))?;
+        }
+        if let Some(redirect) = &self.redirect {
+            writeln!(f, "  initiators are redirected to {redirect}")?;
+        }
+        self.luns.iter().try_for_each(|lun| write!(f, "{lun}"))?;
+        match self.authentication {
+            "none" => {}
+            kind => writeln!(
+                f,
+                "  Authentication: {kind}; replace SECRET and TARGET_SECRET below with the secrets."
+            )?,
+        }
+        if let Some(initiators) = &self.initiators {
+            writeln!(f, "  Allowed initiators: {}", initiators.join(", "))?;
+        }
+        let groups = [
+            ("Linux, open-iscsi:", &self.connect.open_iscsi),
+            ("Windows, PowerShell as administrator:", &self.connect.windows),
+            ("libiscsi:", &self.connect.libiscsi),
+        ];
+        for (title, lines) in groups {
+            writeln!(f, "\n  {title}")?;
+            lines.iter().try_for_each(|line| writeln!(f, "    {}", escape(line)))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for LunFacts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let url = self.urls.first().map_or("", String::as_str);
+        let flags = [
+            (self.thin, "thin"),
+            (self.block_size != 512, "4096-byte blocks"),
+            (self.read_only, "read-only"),
+            (self.created, "created now"),
+        ];
+        let flags: String = flags.iter().filter(|(on, _)| *on).map(|(_, text)| format!(", {text}")).collect();
+        writeln!(f, "  LUN {}  {url}", self.number)?;
+        writeln!(
+            f,
+            "         {}: {}, {}{flags}; serial {}",
+            escape(self.path.display()),
+            self.format,
+            size::display(self.size),
+            self.serial
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_socket_path_is_quoted() {
+        let facts = Facts {
+            event: "serving",
+            version: "",
+            pid: 1,
+            portals: Vec::new(),
+            discovery_authentication: "none",
+            control: Some("/srv/my disks/control.sock".into()),
+            web: None,
+            targets: Vec::new(),
+        };
+        assert!(facts.to_string().contains("ctl --socket '/srv/my disks/control.sock'\n"), "{facts}");
+    }
+}

@@ -1,0 +1,229 @@
+//! The paths of releases 0.1.0 and 0.1.1, which the crate root exports as `daemon`.
+//!
+//! Unchanged items are re-exported. A type that had to grow has a frozen copy here, with a conversion. No other
+//! module may use this one.
+
+#![allow(missing_docs, clippy::missing_errors_doc, reason = "forwarders to documented items")]
+
+mod model;
+pub mod spec;
+mod tables;
+
+pub mod addresses {
+    pub use crate::settings::addresses::{has_ipv6, of_host, reachable};
+}
+
+pub mod child {
+    pub use crate::volume::child::{create, make_whole, may_have_child, parent_has_moved, snapshot_path};
+}
+
+pub mod connect {
+    pub use crate::cli::serve::connect::{Connect, Connection, commands};
+}
+
+pub mod disk_flag {
+    pub use crate::settings::disk_flag::DiskFlag;
+}
+
+pub mod facts {
+    pub use crate::cli::serve::facts::{Doors, Facts, LunFacts, PortalFacts, TargetFacts};
+}
+
+pub mod images {
+    pub use crate::volume::images::{
+        ImageError, OpenImage, access_of, as_before, check, create_if_missing, open, open_file, served,
+        take_up,
+    };
+}
+
+pub mod name {
+    pub use crate::settings::name::{of_host, proposal};
+}
+
+pub mod notify {
+    pub use crate::cli::serve::notify::ServiceManager;
+}
+
+pub mod size {
+    pub use lunkeep_common::config::size::{display, parse};
+}
+
+pub mod trace {
+    pub use crate::manager::trace::{pcap, pdu_text};
+}
+
+pub mod config {
+    use std::path::Path;
+
+    pub use lunkeep_common::config::ConfigError;
+    use lunkeep_common::config::Problem;
+
+    use super::spec::ServeSpec;
+    use crate::settings::{config, model};
+
+    pub mod secret {
+        pub use crate::settings::secret::{exposed_note, from_file, from_variable, is_exposed, read};
+    }
+
+    pub mod tables {
+        pub use crate::compat::tables::*;
+    }
+
+    pub mod resolve {
+        use super::{Path, Problem, ServeSpec, config, tables};
+
+        pub fn resolve(
+            file: tables::File,
+            folder: &Path,
+            variable: &dyn Fn(&str) -> Option<String>,
+        ) -> Result<ServeSpec, Vec<Problem>> {
+            config::resolve::resolve(file.current(), folder, variable).and_then(super::frozen)
+        }
+    }
+
+    pub fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<ServeSpec, ConfigError> {
+        frozen(config::load(path, variable)?)
+            .map_err(|problems| ConfigError::new(&path.display().to_string(), "", problems))
+    }
+
+    pub fn parse(
+        name: &str,
+        text: &str,
+        folder: &Path,
+        variable: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<ServeSpec, ConfigError> {
+        frozen(config::parse(name, text, folder, variable)?)
+            .map_err(|problems| ConfigError::new(name, "", problems))
+    }
+
+    fn frozen(spec: model::ServeSpec) -> Result<ServeSpec, Vec<Problem>> {
+        ServeSpec::frozen(spec).map_err(|reason| vec![Problem::new(None, reason, "")])
+    }
+}
+
+pub mod control {
+    pub use crate::manager::refusal::Refusal;
+    pub use crate::manager::state::Manager;
+
+    pub mod media {}
+
+    pub mod listen {
+        pub use crate::http::listen::ControlSocket;
+        pub use crate::settings::address::ControlError;
+    }
+
+    pub mod address {
+        pub use crate::settings::address::{NAME, Reachable};
+    }
+
+    pub mod model {
+        pub use crate::compat::model::*;
+    }
+
+    pub mod refusal {
+        pub use crate::manager::refusal::{Body, Refusal};
+    }
+
+    pub mod routes {
+        pub use crate::http::routes::{Answer, ROUTES, Route};
+    }
+
+    pub mod schema {
+        pub use crate::http::schema::{Field, Schema, Shape};
+    }
+
+    pub mod token {
+        pub use crate::settings::token::{TOKEN_LEN_MIN, Token};
+    }
+
+    pub mod web {
+        pub use crate::http::web::WebListener;
+    }
+
+    pub mod manager {
+        use std::net::SocketAddr;
+
+        use crate::compat::spec::ServeSpec;
+        pub use crate::manager::configuration::Configuration;
+        pub use crate::manager::state::Manager;
+        use crate::server::ServerHandle;
+        use crate::volume::lun::Prepared;
+
+        pub type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
+
+        impl Manager {
+            #[must_use]
+            pub fn new(
+                server: ServerHandle,
+                portals: Vec<SocketAddr>,
+                prepared: Prepared,
+                spec: ServeSpec,
+                read: Reader,
+            ) -> Self {
+                Self::serving(
+                    server,
+                    portals,
+                    prepared,
+                    spec.current(),
+                    Box::new(move || read().map(ServeSpec::current)),
+                )
+            }
+        }
+    }
+}
+
+pub mod prepare {
+    use std::sync::Arc;
+
+    use super::spec::{LunSpec, ServeSpec};
+    use crate::backend::file::ParentFolders;
+    use crate::store::StateLocation;
+    pub use crate::volume::error::{CloseError, PrepareError};
+    pub use crate::volume::lun::{LunImage, Prepared, PreparedLun, PreparedTarget};
+    pub use crate::volume::prepare::OpenLun;
+
+    pub fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
+        crate::volume::check::check(&spec.clone().current())
+    }
+
+    impl Prepared {
+        pub fn open(spec: &ServeSpec) -> Result<Self, PrepareError> {
+            Self::open_all(&spec.clone().current())
+        }
+    }
+
+    impl OpenLun {
+        pub fn open(
+            spec: &LunSpec,
+            state: &StateLocation,
+            parents: &Arc<ParentFolders>,
+            place: &str,
+            served: &[(String, Arc<PreparedLun>)],
+        ) -> Result<Self, PrepareError> {
+            Self::open_image(&spec.clone().into(), state, parents, place, served)
+        }
+    }
+}
+
+pub mod server_config {
+    use super::prepare::Prepared;
+    use super::spec::ServeSpec;
+    use crate::server::config::ServerConfig;
+
+    #[must_use]
+    pub fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
+        crate::volume::server_config::server_config(&spec.clone().current(), prepared)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    #[test]
+    fn public_parser_rejects_chap_algorithms() {
+        let text = "chap_algorithms = ['sha256']\n[[target]]\nname = 'iqn.2026-11.org.example:t'\nlun = [{ path = 'a.vhdx' }]";
+        let error = super::config::parse("x", text, Path::new(""), &|_| None).unwrap_err().to_string();
+        assert!(error.contains("`chap_algorithms` is supported only by"), "{error}");
+    }
+}

@@ -1,0 +1,66 @@
+//! The released requests and responses of the control API.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::manager::model::*;
+
+/// `POST /v1/luns`: add a LUN.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct AddLun {
+    /// The target; may be absent where there is only one.
+    pub target: Option<String>,
+    /// The LUN to add.
+    #[serde(flatten)]
+    pub lun: NewLun,
+}
+
+/// A LUN to be served: exactly one of `path` and `same_as`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct NewLun {
+    /// LUN number, 0 to 16383; absent: the lowest free number.
+    pub number: Option<u16>,
+    /// Absolute path of the image.
+    pub path: Option<PathBuf>,
+    /// `TARGET/NUMBER`: the LUN of another target.
+    pub same_as: Option<String>,
+    /// `vhdx`, `vhd`, `raw` or `qcow2`; absent: the format it was last served with, else detected from name and content.
+    pub format: Option<String>,
+    /// Create the image with this size when it is missing.
+    pub size: Option<u64>,
+    /// Preallocate all blocks.
+    pub fixed: bool,
+    /// Logical block size, 512 or 4096.
+    pub block_size: Option<u32>,
+    /// Reject writes.
+    pub read_only: bool,
+    /// The medium is removable.
+    pub removable: bool,
+    /// Serial number to use instead of the stored one.
+    pub serial: Option<String>,
+}
+
+/// `POST /v1/targets`: add a target.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct AddTarget {
+    /// iSCSI name.
+    pub name: String,
+    /// Human-readable alias.
+    pub alias: Option<String>,
+    /// Its LUNs.
+    pub luns: Vec<NewLun>,
+    /// Initiators log in with this user, by CHAP.
+    pub chap_user: Option<String>,
+    /// File with the secret of that user, absolute.
+    pub chap_secret_file: Option<PathBuf>,
+    /// Initiators that may log in; empty: every one.
+    pub initiators: Vec<String>,
+    /// Portal groups that expose the target; empty: all.
+    pub portal_groups: Vec<u16>,
+    /// Where logins are redirected.
+    pub redirect: Option<Redirect>,
+}

@@ -1,0 +1,77 @@
+//! The accept loop shared by the control socket and the TCP listener.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_util::sync::CancellationToken;
+
+use super::connection::{Gate, converse};
+use super::visitor::{Hall, Visitor};
+use crate::manager::state::Manager;
+
+/// Delay after a failed accept, as when the host is out of descriptors or memory.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A Unix or TCP listener.
+pub(super) trait Door {
+    /// Its name in the log.
+    const NAME: &'static str;
+    type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
+
+    /// Accepts a connection, with the peer's address if it has one.
+    fn next(&self) -> impl Future<Output = io::Result<(Self::Stream, Option<SocketAddr>)>> + Send;
+}
+
+impl Door for UnixListener {
+    const NAME: &'static str = "control socket";
+    type Stream = UnixStream;
+
+    async fn next(&self) -> io::Result<(UnixStream, Option<SocketAddr>)> {
+        self.accept().await.map(|(stream, _)| (stream, None))
+    }
+}
+
+impl Door for TcpListener {
+    const NAME: &'static str = "web";
+    type Stream = TcpStream;
+
+    async fn next(&self) -> io::Result<(TcpStream, Option<SocketAddr>)> {
+        self.accept().await.map(|(stream, peer)| (stream, Some(peer)))
+    }
+}
+
+/// Accepts connections until `stop`; those already accepted keep running. When a pool is full, its least
+/// recently used connection is evicted. Unauthenticated connections never evict authenticated ones.
+pub(super) async fn accept<D: Door>(door: &D, gate: Gate, manager: Arc<Manager>, stop: CancellationToken) {
+    let hall = Arc::<Hall>::default();
+    let mut failing = false;
+    loop {
+        let accepted = tokio::select! {
+            () = stop.cancelled() => return,
+            accepted = door.next() => accepted,
+        };
+        match accepted {
+            Ok((stream, peer)) => {
+                failing = false;
+                let manager = manager.clone();
+                let visitor = Arc::new(Visitor::enter(&hall, peer));
+                tokio::spawn(async move {
+                    tokio::select! {
+                        () = converse(stream, manager, gate, visitor.clone()) => {}
+                        () = visitor.displaced.cancelled() => {}
+                    }
+                });
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut failing, true) {
+                    tracing::warn!(%error, door = D::NAME, "cannot accept connections");
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+}

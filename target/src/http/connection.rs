@@ -1,0 +1,228 @@
+//! Serves one HTTP/1.1 connection to the control interface, over either transport.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper::header::{
+    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
+    WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+};
+use hyper::http::request::Parts;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::pages::{PAGES, Page};
+use super::routes::{ROUTES, Route};
+use super::visitor::Visitor;
+use crate::limits::CONTROL_BODY_LEN_MAX;
+use crate::manager::changes;
+use crate::manager::refusal::{Body, Refusal};
+use crate::manager::state::Manager;
+
+/// Time allowed for the request header.
+const HEADER_TIME: Duration = Duration::from_secs(10);
+/// Time allowed for the request body.
+const BODY_TIME: Duration = Duration::from_secs(10);
+
+/// How clients are authorized.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Gate {
+    /// Any client that can open the socket.
+    Open,
+    /// Clients that present the bearer token.
+    Token,
+}
+
+impl Gate {
+    fn admits(self, head: &Parts, manager: &Manager) -> bool {
+        if let Self::Open = self {
+            return true;
+        }
+        let given = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
+        let given = given.and_then(|value| {
+            let (scheme, rest) = value.split_at_checked(7)?;
+            scheme.eq_ignore_ascii_case(b"bearer ").then_some(rest)
+        });
+        given.is_some_and(|given| manager.is_token(given))
+    }
+}
+
+/// Serves requests until the connection ends.
+pub(super) async fn converse<S>(stream: S, manager: Arc<Manager>, gate: Gate, visitor: Arc<Visitor>)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let service = service_fn(|request| {
+        let (manager, visitor) = (manager.clone(), visitor.clone());
+        async move { Ok::<_, Infallible>(answer(request, manager, gate, &visitor).await) }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIME)
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = connection.await {
+        tracing::debug!(%error, "control connection failed");
+    }
+}
+
+async fn answer(
+    request: Request<Incoming>,
+    manager: Arc<Manager>,
+    gate: Gate,
+    visitor: &Visitor,
+) -> Response<Full<Bytes>> {
+    let (head, body) = request.into_parts();
+    let admitted = gate.admits(&head, &manager);
+    if admitted {
+        visitor.admit();
+    } else {
+        // A client may pipeline many requests, and the same threads serve initiators.
+        tokio::task::yield_now().await;
+    }
+    let answer = answer_to(&head, body, manager, admitted.then_some(visitor)).await;
+    answer.unwrap_or_else(|refusal| {
+        visitor.log(&refusal, admitted);
+        refused(&refusal, head.uri.path())
+    })
+}
+
+/// Routes a request. `user` is `None` for an unauthenticated client, which gets only public paths.
+async fn answer_to(
+    head: &Parts,
+    body: Incoming,
+    manager: Arc<Manager>,
+    user: Option<&Visitor>,
+) -> Result<Response<Full<Bytes>>, Refusal> {
+    let path = head.uri.path();
+    let page = PAGES.iter().find(|page| page.path == path);
+    let of_path: Vec<&Route> = ROUTES.iter().filter(|route| route.path == path).collect();
+    let public = page.is_some_and(Page::is_public) || of_path.iter().any(|route| route.public);
+    if !public && user.is_none() {
+        let reason =
+            "authentication required: send the header `Authorization: Bearer TOKEN` with the server's token";
+        return Err(Refusal { status: StatusCode::UNAUTHORIZED, reason: reason.into() });
+    }
+    if let Some(page) = page.filter(|_| head.method == Method::GET) {
+        return Ok(show(page, &manager));
+    }
+    let Some(route) = of_path.iter().find(|route| route.method == head.method) else {
+        return Err(match methods_of(path).as_str() {
+            "" => Refusal::absent(format!("there is no {path}")),
+            methods => {
+                Refusal { status: StatusCode::METHOD_NOT_ALLOWED, reason: format!("{path} takes {methods}") }
+            }
+        });
+    };
+    let question = question(route, head, body).await?;
+    let is_change = route.method != Method::GET;
+    if let Some(user) = user.filter(|_| is_change) {
+        // Do not evict a connection that is waiting for the result of a change.
+        user.stay();
+    }
+    let work = (route.run)(manager, question);
+    // Spawned so that a change completes even if the client disconnects.
+    let done = if is_change { tokio::spawn(changes::make(work)).await } else { tokio::spawn(work).await };
+    if let Some(user) = user {
+        user.admit();
+    }
+    if is_change {
+        tracing::info!(path, "change requested over the control interface");
+    }
+    let value = done.map_err(|error| Refusal::failed(error.to_string()))??;
+    Ok(respond(StatusCode::OK, &value))
+}
+
+/// The methods allowed for a path, such as `GET, POST`; empty for an unknown path.
+fn methods_of(path: &str) -> String {
+    let pages = PAGES.iter().filter(|page| page.path == path).map(|_| "GET");
+    let routes = ROUTES.iter().filter(|route| route.path == path).map(|route| route.method.as_str());
+    pages.chain(routes).collect::<Vec<_>>().join(", ")
+}
+
+/// Reads the query or body and validates it against the route's schema.
+async fn question(route: &Route, head: &Parts, body: Incoming) -> Result<Value, Refusal> {
+    let received = tokio::time::timeout(BODY_TIME, Limited::new(body, CONTROL_BODY_LEN_MAX).collect());
+    let body = match received.await {
+        Ok(Ok(body)) => body.to_bytes(),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => {
+            return Err(Refusal {
+                status: StatusCode::PAYLOAD_TOO_LARGE,
+                reason: format!("the body is longer than {CONTROL_BODY_LEN_MAX} bytes"),
+            });
+        }
+        Ok(Err(error)) => return Err(Refusal::malformed(format!("the body: {error}"))),
+        Err(_) => return Err(Refusal::malformed("timed out waiting for the request body")),
+    };
+    let query = head.uri.query().unwrap_or_default();
+    if route.method == Method::GET {
+        if !body.is_empty() {
+            return Err(Refusal::malformed(
+                "a GET request takes no body: pass parameters in the query string",
+            ));
+        }
+        let asked = route.question.parameters(query);
+        return asked.map_err(|error| Refusal::malformed(format!("the parameters: {error}")));
+    }
+    if !query.is_empty() {
+        return Err(Refusal::malformed("a POST request takes no query string: pass parameters in the body"));
+    }
+    let body = match body.is_empty() {
+        true => json!({}),
+        false => serde_json::from_slice(&body)
+            .map_err(|error| Refusal::malformed(format!("the body is not JSON: {error}")))?,
+    };
+    match route.question.check(&body) {
+        Ok(()) => Ok(body),
+        Err(error) => Err(Refusal::malformed(format!("the body: {error}"))),
+    }
+}
+
+fn refused(refusal: &Refusal, path: &str) -> Response<Full<Bytes>> {
+    let mut response = respond(refusal.status, &Body { error: refusal.reason.clone() });
+    let header = match refusal.status {
+        StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
+        StatusCode::METHOD_NOT_ALLOWED => {
+            HeaderValue::try_from(methods_of(path)).ok().map(|methods| (ALLOW, methods))
+        }
+        _ => None,
+    };
+    response.headers_mut().extend(header);
+    response
+}
+
+fn respond(status: StatusCode, value: &impl serde::Serialize) -> Response<Full<Bytes>> {
+    // All map keys are strings, so this cannot fail.
+    let body = serde_json::to_vec(value).unwrap_or_default();
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+fn show(page: &Page, manager: &Manager) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(page.bytes(manager)));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(page.content_type));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    // The status page is self-contained and contacts only this server.
+    headers.insert(
+        CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static(
+            "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; img-src data:; connect-src 'self'; \
+             base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        ),
+    );
+    response
+}

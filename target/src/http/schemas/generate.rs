@@ -1,0 +1,112 @@
+//! Generates `schemas.rs` from the JSON Schemas that `schemars` derives for the request and response types.
+//!
+//! The public [`ROUTES`](crate::http::routes::ROUTES) refer to their schemas in a `static`, so
+//! these cannot be derived at run time. After changing a type, run this test and then that of `openapi` with
+//! `LUNKEEP_WRITE=1`. Add the types of a new route here first.
+
+use schemars::SchemaGenerator;
+use serde_json::{Map, Value};
+
+use crate::manager::snapshots::model as snapshots;
+use crate::manager::{gateways, health, io, model, refusal, save};
+
+const HEADER: &str = "\
+//! The schema of each request and response. Generated from their types by `schemas/generate.rs`; do not edit.
+
+use super::schema::Shape::{Flag, Fraction, List, Number, Object, Text};
+use super::schema::{Schema, may, must};
+
+#[cfg(test)]
+mod generate;
+";
+
+/// The schemas by name, including those of nested types.
+fn definitions() -> Map<String, Value> {
+    let mut generator = SchemaGenerator::default();
+    macro_rules! add {
+        ($($module:ident::{$($name:ident),*})*) => { $($(generator.subschema_for::<$module::$name>();)*)* };
+    }
+    add! {
+        gateways::{DrainGateway, Gateways, MoveLun}
+        health::{HealthAsked, ServerHealth, Status}
+        io::{LunLimits}
+        model::{
+            AddFault, AddLun, AddTarget, Drain, Drained, Events, EventsAsked, Faults, FaultsRemoved, ForceAttention, ForceLun, FreezeSessions,
+            GrowLun, History, HistoryAsked, InsertMedium, Logout, LunChanged, LunName, LunRemoved, Nothing, PowerCycle,
+            RedirectTarget, Reload, Reloaded, RemoveFaults, RemoveTarget, Reservations, ReservationsAsked, Sessions,
+            SessionsHit, Snapshot, SnapshotLun, TargetChanged, TargetRedirected, Trace, TraceAsked, WhichSessions
+        }
+        refusal::{Body}
+        save::{Save, Saved}
+        snapshots::{CreateSnapshot, DeleteSnapshot, RevertSnapshot, SnapshotChanged, SnapshotsAsked, TargetSnapshots}
+    }
+    let mut definitions = generator.take_definitions(true);
+    // These types are published under two names.
+    for (alias, name) in [("LimitLun", "LunLimits"), ("ReopenLun", "ForceLun")] {
+        definitions.insert(alias.into(), definitions[name].clone());
+    }
+    definitions.sort_keys();
+    definitions
+}
+
+/// `LunHealth` as `LUN_HEALTH`.
+fn identifier(name: &str) -> String {
+    let words = name.chars().flat_map(|c| c.is_ascii_uppercase().then_some('_').into_iter().chain([c]));
+    words.skip(1).collect::<String>().to_uppercase()
+}
+
+/// The first paragraph of a doc comment, on one line.
+fn about(schema: &Value) -> String {
+    let text = schema["description"].as_str().unwrap_or_else(|| panic!("no doc comment: {schema}"));
+    text.split("\n\n").next().unwrap().replace('\n', " ")
+}
+
+fn shape(schema: &Value) -> String {
+    // An `Option` has its inner type first, then `null`.
+    let schema = schema["anyOf"].get(0).unwrap_or(schema);
+    if let Some(reference) = schema["$ref"].as_str() {
+        return format!("Object(&{})", identifier(reference.rsplit('/').next().unwrap()));
+    }
+    match schema["type"].get(0).unwrap_or(&schema["type"]).as_str() {
+        Some("string") => "Text".into(),
+        Some("boolean") => "Flag".into(),
+        Some("number") => "Fraction".into(),
+        Some("array") => format!("List(&{})", shape(&schema["items"])),
+        Some("integer") if schema["minimum"] == 0 => match schema["maximum"].as_u64() {
+            Some(maximum) => format!("Number({maximum})"),
+            None if schema["format"] == "uint32" => "Number(u32::MAX as u64)".into(),
+            None => "Number(u64::MAX)".into(),
+        },
+        _ => panic!("no `Shape` for {schema}"),
+    }
+}
+
+fn source() -> String {
+    let mut text = String::from(HEADER);
+    for (name, schema) in definitions() {
+        text += &format!(
+            "\n#[rustfmt::skip]\npub(super) static {}: Schema = Schema {{ name: {name:?}, about: {:?}, fields: &[\n",
+            identifier(&name),
+            about(&schema),
+        );
+        for (field, property) in schema["properties"].as_object().into_iter().flatten() {
+            let required =
+                schema["required"].as_array().is_some_and(|all| all.iter().any(|own| own == field));
+            let (kind, about) = (if required { "must" } else { "may" }, about(property));
+            text +=
+                &format!("    {kind}({field:?}, {}, {:?}),\n", shape(property), about.trim_end_matches('.'));
+        }
+        text += "]};\n";
+    }
+    text
+}
+
+#[test]
+fn generated_schemas_are_current() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/http/schemas.rs");
+    if std::env::var_os("LUNKEEP_WRITE").is_some() {
+        std::fs::write(path, source()).unwrap();
+    }
+    let current = std::fs::read_to_string(path).unwrap();
+    assert!(current == source(), "schemas.rs is out of date: run this test with LUNKEEP_WRITE=1");
+}

@@ -1,0 +1,48 @@
+//! The optional control interface over TCP, with a token: for browsers, Prometheus and other hosts.
+//!
+//! It is not encrypted. On a shared network, put it behind a tunnel or a TLS proxy.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::accept::accept;
+use super::connection::Gate;
+use crate::manager::state::Manager;
+
+/// A bound listener. Clients need the token of the active configuration.
+#[derive(Debug)]
+pub struct WebListener {
+    listener: TcpListener,
+    address: SocketAddr,
+}
+
+impl WebListener {
+    /// Binds the listener.
+    ///
+    /// # Errors
+    /// Fails if the address cannot be bound.
+    pub async fn bind(listen: SocketAddr) -> Result<Self, String> {
+        let failed = |error| {
+            format!(
+                "cannot listen on {listen} for the control interface: {error}; choose another with `listen` in [web]"
+            )
+        };
+        let listener = TcpListener::bind(listen).await.map_err(failed)?;
+        let address = listener.local_addr().map_err(failed)?;
+        Ok(Self { listener, address })
+    }
+
+    /// The bound address.
+    #[must_use]
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Accepts connections until `stop`; those already accepted keep running.
+    pub async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
+        accept(&self.listener, Gate::Token, manager, stop).await;
+    }
+}

@@ -1,0 +1,317 @@
+//! Mutual exclusion for administrative changes.
+//!
+//! Changes with disjoint scopes run concurrently, so a hung disk blocks only changes to its own LUN. A
+//! conflicting change is rejected rather than queued, because its requester did not know of the first.
+
+use std::future::poll_fn;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use lunkeep_common::name::IscsiName;
+
+use super::refusal::Refusal;
+use crate::settings::paths::real_name;
+use crate::settings::spec::LunAddress;
+use crate::store::Naa;
+use crate::volume::snapshots::Progress;
+
+/// Polling interval when waiting for a change to finish.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// What a change touches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The active configuration as a whole.
+    Configuration,
+    /// A target with its LUNs.
+    Target(IscsiName),
+    /// Users, initiators, alias and redirection of a target.
+    Settings(IscsiName),
+    /// A LUN number of a target.
+    Lun(LunAddress),
+    /// The unit behind a LUN, which other targets may export too.
+    Unit(Naa, LunAddress),
+    /// An image that is opened to be served, by its [`real_name`].
+    Image(PathBuf),
+}
+
+impl Scope {
+    /// The image at `path`. Resolving the path blocks if its file system hangs.
+    pub(crate) fn image(path: &Path) -> Self {
+        Self::Image(real_name(path))
+    }
+
+    /// Whether the outcome of one depends on the other.
+    fn conflicts(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Configuration, Self::Configuration) => true,
+            (Self::Target(one) | Self::Settings(one), Self::Target(other))
+            | (Self::Target(one) | Self::Settings(one), Self::Settings(other)) => one == other,
+            (Self::Target(target), Self::Lun(lun)) | (Self::Lun(lun), Self::Target(target)) => {
+                lun.target == *target
+            }
+            (Self::Lun(one), Self::Lun(other)) => one == other,
+            (Self::Unit(one, _), Self::Unit(other, _)) => one == other,
+            (Self::Image(one), Self::Image(other)) => one == other,
+            _ => false,
+        }
+    }
+}
+
+impl std::fmt::Display for Scope {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Configuration => f.write_str("the whole configuration"),
+            Self::Target(name) | Self::Settings(name) => write!(f, "target {name}"),
+            Self::Lun(lun) | Self::Unit(_, lun) => write!(f, "LUN {lun}"),
+            Self::Image(path) => write!(f, "{}", path.display()),
+        }
+    }
+}
+
+/// Why a change cannot start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotNow {
+    #[error("another change to {0} is in progress; nothing was changed. Check its result, then retry")]
+    UnderWay(Scope),
+    #[error("the server is shutting down")]
+    Ending,
+}
+
+impl From<NotNow> for Refusal {
+    fn from(error: NotNow) -> Self {
+        Self::conflict(error.to_string())
+    }
+}
+
+/// Runs a change. Any step may block on a hung file system, so each poll uses `block_in_place` to move the
+/// worker's other tasks, such as sessions, to another thread.
+pub(crate) async fn make<C: Future>(change: C) -> C::Output {
+    let mut change = pin!(change);
+    poll_fn(|context| tokio::task::block_in_place(|| change.as_mut().poll(context))).await
+}
+
+/// The changes in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Changes(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    under_way: Vec<UnderWay>,
+    next: u64,
+    closed: bool,
+}
+
+#[derive(Debug)]
+struct UnderWay {
+    id: u64,
+    touches: Vec<Scope>,
+    since: Instant,
+    /// The scope that a removal has taken from this change.
+    taken: Option<Scope>,
+    /// For a long-running change, the name of its subject and its progress.
+    progress: Option<(String, Arc<Progress>)>,
+}
+
+impl UnderWay {
+    fn cancel(&self) {
+        self.progress.iter().for_each(|(_, progress)| progress.cancel());
+    }
+}
+
+/// A change in progress. Dropping it releases its scopes.
+#[derive(Debug)]
+pub(crate) struct Change<'a> {
+    changes: &'a Changes,
+    id: u64,
+}
+
+impl Change<'_> {
+    /// Marks the change as long-running. It is then cancelled by a shutdown or the removal of one of its
+    /// scopes.
+    pub(crate) fn report_progress(&self, name: &str) -> Arc<Progress> {
+        let mut state = self.changes.state();
+        let progress = Arc::<Progress>::default();
+        if state.closed {
+            progress.cancel();
+        }
+        if let Some(own) = state.under_way.iter_mut().find(|own| own.id == self.id) {
+            own.progress = Some((name.into(), progress.clone()));
+        }
+        progress
+    }
+
+    /// Checks that the change is still valid.
+    ///
+    /// # Errors
+    /// Returns a conflict if one of its scopes has been removed.
+    pub(crate) fn stands(&self) -> Result<(), Refusal> {
+        let state = self.changes.state();
+        let own = state.under_way.iter().find(|own| own.id == self.id);
+        match own.and_then(|own| own.taken.as_ref()) {
+            None => Ok(()),
+            Some(taken) => Err(Refusal::conflict(format!("{taken} was removed in the meantime"))),
+        }
+    }
+}
+
+impl Drop for Change<'_> {
+    fn drop(&mut self) {
+        self.changes.state().under_way.retain(|own| own.id != self.id);
+    }
+}
+
+impl Changes {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins a change with the given scopes.
+    ///
+    /// # Errors
+    /// Fails if a conflicting change is in progress or the server is shutting down.
+    pub(crate) fn begin(&self, touches: Vec<Scope>) -> Result<Change<'_>, NotNow> {
+        self.begin_removal(touches, Duration::MAX)
+    }
+
+    /// As [`Changes::begin`], for a removal. It overrides conflicting changes older than `patience`, which
+    /// may be stuck on a hung disk.
+    ///
+    /// # Errors
+    /// As [`Changes::begin`].
+    pub(crate) fn begin_removal(
+        &self,
+        touches: Vec<Scope>,
+        patience: Duration,
+    ) -> Result<Change<'_>, NotNow> {
+        let mut state = self.state();
+        if state.closed {
+            return Err(NotNow::Ending);
+        }
+        if let Some(other) = state.in_the_way(&touches, patience) {
+            return Err(NotNow::UnderWay(other.clone()));
+        }
+        for late in &mut state.under_way {
+            let taken = touches.iter().find(|own| late.touches.iter().any(|scope| own.conflicts(scope)));
+            late.taken = late.taken.take().or_else(|| taken.cloned());
+            if late.taken.is_some() {
+                late.cancel();
+            }
+            late.touches.retain(|scope| !touches.iter().any(|own| own.conflicts(scope)));
+        }
+        let id = state.next;
+        state.next += 1;
+        state.under_way.push(UnderWay { id, touches, since: Instant::now(), taken: None, progress: None });
+        Ok(Change { changes: self, id })
+    }
+
+    /// Waits until no change in progress conflicts with `scope`.
+    pub(crate) async fn over(&self, scope: &Scope) {
+        while self.state().in_the_way(std::slice::from_ref(scope), Duration::MAX).is_some() {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// The progress, from 0 to 1, of the long-running change of `name` in `scope`.
+    pub(crate) fn progress(&self, scope: &Scope, name: &str) -> Option<f64> {
+        let state = self.state();
+        let change = state.under_way.iter().find(|change| change.touches.contains(scope))?;
+        let (_, progress) = change.progress.as_ref().filter(|(own, _)| own == name)?;
+        Some(progress.fraction())
+    }
+
+    /// Cancels long-running changes and rejects new ones.
+    pub(crate) fn cancel(&self) {
+        let mut state = self.state();
+        state.closed = true;
+        state.under_way.iter().for_each(UnderWay::cancel);
+    }
+
+    /// Calls [`Self::cancel`], then blocks for up to `patience` until the changes in progress finish.
+    pub(crate) fn close(&self, patience: Duration) {
+        self.cancel();
+        let begun = Instant::now();
+        while !self.state().under_way.is_empty() && begun.elapsed() < patience {
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+impl State {
+    /// Finds a scope that conflicts with `touches`, among the changes younger than `patience`.
+    fn in_the_way(&self, touches: &[Scope], patience: Duration) -> Option<&Scope> {
+        let counting = self.under_way.iter().filter(|other| other.since.elapsed() < patience);
+        let mut others = counting.flat_map(|other| &other.touches);
+        others.find(|other| touches.iter().any(|own| own.conflicts(other)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(text: &str) -> IscsiName {
+        format!("iqn.2026-11.org.example:{text}").parse().unwrap()
+    }
+
+    fn lun(target: &str, number: u16) -> LunAddress {
+        LunAddress { target: name(target), number }
+    }
+
+    fn unit(random: u8, target: &str) -> Scope {
+        Scope::Unit(Naa::from_random([random; 8]), lun(target, 0))
+    }
+
+    #[test]
+    fn only_conflicting_changes_are_rejected() {
+        let same = [
+            (Scope::Configuration, Scope::Configuration),
+            (Scope::Target(name("a")), Scope::Target(name("a"))),
+            (Scope::Target(name("a")), Scope::Settings(name("a"))),
+            (Scope::Target(name("a")), Scope::Lun(lun("a", 1))),
+            (Scope::Settings(name("a")), Scope::Settings(name("a"))),
+            (Scope::Lun(lun("a", 1)), Scope::Lun(lun("a", 1))),
+            (unit(1, "a"), unit(1, "b")),
+        ];
+        let different = [
+            (Scope::Configuration, Scope::Target(name("a"))),
+            (Scope::Target(name("a")), Scope::Target(name("b"))),
+            (Scope::Target(name("a")), Scope::Lun(lun("b", 1))),
+            (Scope::Settings(name("a")), Scope::Lun(lun("a", 1))),
+            (Scope::Lun(lun("a", 1)), Scope::Lun(lun("a", 2))),
+            (unit(1, "a"), unit(2, "a")),
+        ];
+        let changes = Changes::default();
+        for (pairs, expected) in [(&same[..], false), (&different, true)] {
+            for (one, other) in pairs.iter().flat_map(|(one, other)| [(one, other), (other, one)]) {
+                let _first = changes.begin(vec![one.clone()]).unwrap();
+                assert_eq!(changes.begin(vec![other.clone()]).is_ok(), expected, "{one:?}, {other:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn removal_overrides_stuck_change() {
+        let changes = Changes::default();
+        let (touched, other) = (Scope::Lun(lun("a", 1)), Scope::Lun(lun("b", 1)));
+        let hangs = changes.begin(vec![touched.clone()]).unwrap();
+        let goes_on = changes.begin(vec![other]).unwrap();
+        assert!(changes.begin_removal(vec![touched.clone()], Duration::MAX).is_err());
+        drop(changes.begin_removal(vec![touched.clone()], Duration::ZERO).unwrap());
+        assert!(hangs.stands().is_err() && goes_on.stands().is_ok());
+        changes.begin(vec![touched]).unwrap();
+        // A new `same_as` LUN whose origin is removed.
+        let shares = changes.begin(vec![Scope::Lun(lun("c", 1)), unit(1, "a")]).unwrap();
+        drop(changes.begin_removal(vec![unit(1, "a")], Duration::ZERO).unwrap());
+        assert!(shares.stands().is_err());
+    }
+
+    #[test]
+    fn shutdown_rejects_new_changes() {
+        let changes = Changes::default();
+        changes.close(Duration::from_secs(60));
+        assert!(matches!(changes.begin(vec![Scope::Configuration]), Err(NotNow::Ending)));
+    }
+}

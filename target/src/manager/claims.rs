@@ -1,0 +1,113 @@
+//! Reports the holder of a LUN's claim from its claim record (`lunkeep_common::claim_format`).
+//!
+//! The server stores the record of a whole-disk claim. The last MiB is read only while a key of that layout
+//! is registered: otherwise it is user data. A disk may stall, so each LUN has at most one read in flight,
+//! and after [`PATIENCE`] the cached record is reported.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use lunkeep_common::claim_format::{ClaimKey, ClaimRecord, KeyFlags, KeyKind, Layout};
+
+use super::model;
+use crate::device::reservation::Record;
+use crate::image::Disk as _;
+use crate::server::ServerHandle;
+use crate::store::Naa;
+use crate::store::claims::ImageId;
+use crate::volume::lun::PreparedLun;
+
+/// How long a request waits for the records to be read.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// Cache of claim records.
+#[derive(Debug)]
+pub(crate) struct Claims {
+    server: ServerHandle,
+    seen: Mutex<HashMap<Naa, Seen>>,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    record: Option<ClaimRecord>,
+    reading: bool,
+}
+
+impl Claims {
+    pub(crate) fn new(server: ServerHandle) -> Self {
+        Self { server, seen: Mutex::default() }
+    }
+
+    fn seen(&self) -> MutexGuard<'_, HashMap<Naa, Seen>> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads the records of those LUNs that have claims.
+    pub(crate) async fn look(
+        self: &Arc<Self>,
+        luns: impl IntoIterator<Item = (Arc<PreparedLun>, Arc<Record>)>,
+    ) {
+        let mut looks = Vec::new();
+        for (lun, record) in luns {
+            if !record
+                .registrations
+                .values()
+                .any(|own| ClaimKey::of(own.key).is_some() && !KeyFlags::of(own.key).whole_disk)
+            {
+                self.seen().remove(&lun.naa);
+                continue;
+            }
+            if !std::mem::replace(&mut self.seen().entry(lun.naa).or_default().reading, true) {
+                let claims = self.clone();
+                looks.push(tokio::task::spawn_blocking(move || {
+                    let record = read(&lun);
+                    claims.seen().insert(lun.naa, Seen { record, reading: false });
+                }));
+            }
+        }
+        let all = async {
+            for look in looks {
+                // After a panic the cached record stays.
+                let _ = look.await;
+            }
+        };
+        // A late result is reported by the next request.
+        let _ = tokio::time::timeout(PATIENCE, all).await;
+    }
+
+    /// The claim on a LUN, as it was read last.
+    pub(crate) fn of(&self, naa: Naa, reservations: &Record) -> Option<model::Claim> {
+        let keys: Vec<_> =
+            reservations.registrations.values().filter_map(|own| ClaimKey::of(own.key)).collect();
+        if keys.is_empty() {
+            return None;
+        }
+        let record =
+            self.server.whole_disk_record(&naa.to_bytes()).or_else(|| self.seen().get(&naa)?.record)?;
+        // The record of a shared claim only marks the LUN as whole-disk.
+        let key = ClaimKey::of(record.key).filter(|key| key.kind != KeyKind::Shared)?;
+        let in_force = keys.contains(&key);
+        Some(model::Claim { node: key.node.number(), epoch: record.epoch, in_force })
+    }
+}
+
+/// Records which file now holds the LUN's content, so that the next start can detect a replacement. Blocks.
+pub(crate) fn bind_content(lun: &PreparedLun) {
+    let image = lun.image().clone();
+    image.file.iter().for_each(|file| file.acknowledge_changes());
+    // The next start does not serve a medium that was inserted.
+    let file =
+        image.file.filter(|_| image.spec.path == lun.path).and_then(|file| file.descriptor().upgrade());
+    lun.folder.bind_content(file.and_then(|file| file.metadata().ok()).map(|found| ImageId::of(&found)));
+}
+
+/// Reads the claim record at the end of a LUN; `None` if it is absent or unreadable.
+fn read(lun: &PreparedLun) -> Option<ClaimRecord> {
+    let geometry = lun.disk.geometry();
+    let block_len = u64::from(geometry.logical_block);
+    let layout = Layout::new(geometry.size / block_len, geometry.logical_block).ok()?;
+    let mut block = vec![0; usize::try_from(block_len).ok()?];
+    lun.disk.read_at(&mut block, layout.record() * block_len).ok()?;
+    ClaimRecord::decode(&block).ok()?
+}

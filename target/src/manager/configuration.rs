@@ -1,0 +1,119 @@
+//! The active configuration, and how to reread it.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Weak;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use lunkeep_common::name::IscsiName;
+
+use crate::settings::lun::LunSettings;
+use crate::settings::model::ServeSpec;
+use crate::settings::plan::Plan;
+use crate::settings::spec::LunAddress;
+use crate::volume::lun::PreparedLun;
+
+/// Rereads the flags and the configuration file.
+pub(crate) type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
+
+/// The active configuration.
+pub struct Configuration {
+    /// The configuration that was last applied.
+    in_force: Mutex<Arc<ServeSpec>>,
+    /// Targets that still have sessions which the configuration no longer allows.
+    unsettled: Mutex<BTreeSet<IscsiName>>,
+    additions: Mutex<Additions>,
+    /// Where changes are saved.
+    pub(crate) file: Option<PathBuf>,
+    /// Reads it again.
+    pub(crate) read: Reader,
+    /// The name for an unnamed target: flags serve one target, whose name may come from the stored state.
+    kept: Option<IscsiName>,
+}
+
+impl Configuration {
+    pub(crate) fn new(spec: ServeSpec, read: Reader, kept: Option<IscsiName>) -> Self {
+        Self {
+            in_force: Mutex::new(Arc::new(spec)),
+            unsettled: Mutex::default(),
+            additions: Mutex::default(),
+            file: None,
+            read,
+            kept,
+        }
+    }
+
+    pub(crate) fn unsettled(&self) -> MutexGuard<'_, BTreeSet<IscsiName>> {
+        self.unsettled.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn additions(&self) -> MutexGuard<'_, Additions> {
+        self.additions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn active(&self) -> Arc<ServeSpec> {
+        self.in_force.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn activate(&self, spec: ServeSpec) {
+        *self.in_force.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(spec);
+    }
+
+    /// A copy of the active configuration, in which every target has a name.
+    pub(crate) fn current(&self) -> ServeSpec {
+        self.named(ServeSpec::clone(&self.active()))
+    }
+
+    /// Fills in the name of an unnamed target.
+    pub(crate) fn named(&self, mut spec: ServeSpec) -> ServeSpec {
+        for target in &mut spec.targets {
+            target.name = target.name.take().or_else(|| self.kept.clone());
+        }
+        spec
+    }
+}
+
+impl std::fmt::Debug for Configuration {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Configuration").field("in_force", &self.in_force).finish_non_exhaustive()
+    }
+}
+
+/// Unsaved additions by `ctl`, with their requested options.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Additions {
+    /// Each with the file of its CHAP secret.
+    pub(crate) targets: BTreeMap<IscsiName, Option<PathBuf>>,
+    /// Each with its settings, unless it is `same_as` another.
+    pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
+}
+
+impl Additions {
+    pub(crate) fn add_lun(
+        &mut self,
+        address: &LunAddress,
+        lun: &Arc<PreparedLun>,
+        image: Option<LunSettings>,
+    ) {
+        self.luns.retain(|_, (lun, _)| lun.strong_count() > 0);
+        self.luns.insert(address.clone(), (Arc::downgrade(lun), image));
+    }
+
+    /// `Some` if `ctl` has added `lun` at this address.
+    pub(crate) fn lun(&self, address: &LunAddress, lun: &Arc<PreparedLun>) -> Option<Option<&LunSettings>> {
+        let (added, image) = self.luns.get(address)?;
+        added.ptr_eq(&Arc::downgrade(lun)).then_some(image.as_ref())
+    }
+
+    pub(crate) fn forget_target(&mut self, name: &IscsiName) {
+        self.targets.remove(name);
+        self.luns.retain(|lun, _| lun.target != *name);
+    }
+
+    /// Drops the additions that a reloaded configuration now defines.
+    pub(crate) fn adopt(&mut self, plan: &Plan) {
+        plan.added_targets.iter().for_each(|(name, _)| self.forget_target(name));
+        plan.added_luns.iter().for_each(|(lun, _)| drop(self.luns.remove(lun)));
+    }
+}

@@ -1,0 +1,159 @@
+//! Gateway groups in the control interface: who serves which RBD LUN, planned moves and drains.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::model;
+use super::refusal::Refusal;
+use super::state::Manager;
+use crate::device::AccessState;
+use crate::gateway::LunStatus;
+use crate::settings::spec::LunAddress;
+use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::parallel::parallel_map;
+
+/// The gateways that share a LUN with this server, including itself.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Gateways {
+    /// In the order of their names.
+    pub(crate) gateways: Vec<Gateway>,
+}
+
+/// A gateway.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Gateway {
+    /// The name given with `--gateway`.
+    pub(crate) name: String,
+    /// Its portal group tag and ALUA target port group.
+    pub(crate) portal_group: u16,
+    /// Its addresses.
+    pub(crate) portals: Vec<String>,
+    /// Whether it is a member of the group of every LUN that knows it.
+    pub(crate) up: bool,
+    /// Whether LUNs are kept off it.
+    pub(crate) drained: bool,
+    /// The LUNs that it owns.
+    pub(crate) luns: Vec<String>,
+}
+
+/// The place of a LUN in its gateway group.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct LunGateway {
+    /// The gateway that serves it; null during a move, or without contact to Ceph.
+    pub(crate) owner: Option<String>,
+    /// The state of the path through this server: `active`, `standby` or `unavailable`.
+    pub(crate) access: String,
+    /// How often this server has fenced another gateway to serve the LUN.
+    pub(crate) takeovers: u64,
+}
+
+/// Which LUN to move where.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct MoveLun {
+    /// TARGET/NUMBER, or NUMBER if only one target is served.
+    pub(crate) lun: String,
+    /// The new owner.
+    pub(crate) gateway: String,
+}
+
+/// Which gateway to move all LUNs off.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct DrainGateway {
+    /// Its name.
+    pub(crate) gateway: String,
+    /// Allow LUNs on it again.
+    #[serde(default)]
+    pub(crate) off: bool,
+}
+
+/// `None` for a file, and for an RBD image that is served without `--gateway`.
+fn group_status(lun: &PreparedLun) -> Option<LunStatus> {
+    Some(gateway_of(lun)?.status()).filter(|status| !status.gateways.is_empty())
+}
+
+impl LunGateway {
+    pub(crate) fn of(lun: &PreparedLun) -> Option<Self> {
+        let LunStatus { owner, access, takeovers, .. } = group_status(lun)?;
+        let access = match access {
+            AccessState::Active => "active",
+            AccessState::Standby => "standby",
+            AccessState::Unavailable => "unavailable",
+        };
+        Some(Self { owner, access: access.into(), takeovers })
+    }
+}
+
+impl Manager {
+    pub(crate) async fn gateways(self: Arc<Self>, _: model::Nothing) -> Result<Gateways, Refusal> {
+        Ok(self.known_gateways())
+    }
+
+    pub(crate) fn known_gateways(&self) -> Gateways {
+        let mut all = BTreeMap::new();
+        for (address, lun) in self.inventoried() {
+            let Some(status) = group_status(&lun) else { continue };
+            for member in status.gateways {
+                let gateway = all.entry(member.name.clone()).or_insert_with(|| Gateway {
+                    name: member.name,
+                    portal_group: member.portal_group,
+                    portals: member.portals,
+                    up: true,
+                    drained: false,
+                    luns: Vec::new(),
+                });
+                gateway.up &= member.up;
+                gateway.drained |= member.drained;
+                if status.owner.as_ref() == Some(&gateway.name) {
+                    gateway.luns.push(address.to_string());
+                }
+            }
+        }
+        Gateways { gateways: all.into_values().collect() }
+    }
+
+    pub(crate) async fn move_lun(self: Arc<Self>, request: MoveLun) -> Result<Gateways, Refusal> {
+        let named = self.named(&request.lun)?;
+        if group_status(&named.lun).is_none() {
+            return Err(Refusal::conflict(format!("LUN {} is not in a gateway group", named.name())));
+        }
+        let address = LunAddress { target: named.target, number: named.number };
+        self.change_groups(vec![(address, named.lun)], move |lun| lun.move_to(&request.gateway)).await
+    }
+
+    pub(crate) async fn drain_gateway(self: Arc<Self>, request: DrainGateway) -> Result<Gateways, Refusal> {
+        let knows = |status: LunStatus| status.gateways.iter().any(|it| it.name == request.gateway);
+        let mut luns = self.inventoried();
+        luns.retain(|(_, lun)| group_status(lun).is_some_and(knows));
+        if luns.is_empty() {
+            return Err(Refusal::absent(format!("there is no gateway {}", request.gateway)));
+        }
+        self.change_groups(luns, move |lun| lun.drain(&request.gateway, !request.off)).await
+    }
+
+    /// Applies `change` to every LUN, also if it fails for some.
+    async fn change_groups(
+        &self,
+        luns: Vec<(LunAddress, Arc<PreparedLun>)>,
+        change: impl Fn(&crate::gateway::GatewayLun) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Result<Gateways, Refusal> {
+        let change = move |(address, lun): (LunAddress, Arc<PreparedLun>)| {
+            change(gateway_of(&lun)?).err().map(|error| format!("LUN {address}: {error}"))
+        };
+        let results = tokio::task::spawn_blocking(move || parallel_map(luns, change)).await;
+        let results = results.map_err(|error| Refusal::failed(error.to_string()))?;
+        match results.into_iter().flatten().collect::<Vec<_>>().as_slice() {
+            [] => Ok(self.known_gateways()),
+            [only] => Err(Refusal::conflict(only)),
+            [first, others @ ..] => Err(Refusal::conflict(format!("{first} (and {} more)", others.len()))),
+        }
+    }
+}

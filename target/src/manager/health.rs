@@ -1,0 +1,178 @@
+//! The health of LUNs in the control interface: `/health`, and the types that add health to the public
+//! [`model`].
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+
+use super::gateways::LunGateway;
+use super::io::{LunIoStatus, Memory};
+use super::model;
+use super::refusal::Refusal;
+use super::state::{Manager, Named};
+use crate::image::Disk as _;
+use crate::lun::health::{Health, Io, Report, State};
+use crate::settings::spec::LunAddress;
+use crate::store::audit::timestamp;
+use crate::volume::lun::PreparedLun;
+
+/// How to report a problem.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct HealthAsked {
+    /// Answer 503 if a LUN is stalled or failed.
+    strict: bool,
+}
+
+/// Whether the server is up and its LUNs are healthy.
+///
+/// The answer of `/health`. It needs no token, so it names no LUN.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Health"))]
+pub(crate) struct ServerHealth {
+    #[serde(flatten)]
+    server: model::Health,
+    /// The worst state of any LUN: `ok`, `low_space`, `stalled` or `failed`.
+    storage: String,
+    /// The commit that the program was built from, if it is known.
+    commit: Option<String>,
+}
+
+/// The state of the server.
+///
+/// [`model::Status`] with health and memory.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Status {
+    /// Program version.
+    pub(crate) version: String,
+    /// Process id.
+    pub(crate) pid: u32,
+    /// Whether logins are refused.
+    pub(crate) draining: bool,
+    /// Listen addresses.
+    pub(crate) portals: Vec<String>,
+    /// In the order of their names.
+    pub(crate) targets: Vec<Target>,
+    /// The memory budget.
+    pub(crate) memory: Option<Memory>,
+    /// Changes that are not in the configuration file, and end with the server.
+    #[serde(default)]
+    pub(crate) temporary: Vec<String>,
+}
+
+/// A target.
+///
+/// [`model::Target`] with health.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Target {
+    /// iSCSI name.
+    pub(crate) name: String,
+    /// Human-readable alias.
+    pub(crate) alias: Option<String>,
+    /// Portal groups that expose the target; null: all.
+    pub(crate) portal_groups: Option<Vec<u16>>,
+    /// The networks from which initiators may log in; null: any.
+    pub(crate) allow_from: Option<Vec<String>>,
+    /// The redirection; null: none.
+    pub(crate) redirect: Option<model::Redirect>,
+    /// Number of sessions.
+    pub(crate) sessions: usize,
+    /// In the order of their numbers.
+    pub(crate) luns: Vec<Lun>,
+}
+
+/// A LUN.
+///
+/// [`model::Lun`] with health and I/O settings.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Lun {
+    #[serde(flatten)]
+    pub(crate) lun: model::Lun,
+    // `ctl` may be talking to a server that is too old to report these.
+    /// Its health.
+    pub(crate) health: Option<LunHealth>,
+    /// How it performs I/O.
+    pub(crate) io: Option<LunIoStatus>,
+    /// Its owner; null unless it is in a gateway group.
+    pub(crate) gateway: Option<LunGateway>,
+}
+
+/// The health of a LUN.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct LunHealth {
+    /// `ok`, `low_space`, `stalled` or `failed`.
+    pub(crate) state: String,
+    /// Why; with `ok`, a warning or null.
+    pub(crate) reason: Option<String>,
+    /// When the LUN entered this state, in UTC; null with `ok`.
+    pub(crate) since: Option<String>,
+    /// Whether reads are refused because the image or a parent was overwritten.
+    pub(crate) reads_refused: bool,
+    /// Whether writes are refused because the image or a parent was deleted, replaced or overwritten.
+    pub(crate) writes_refused: bool,
+}
+
+impl LunHealth {
+    pub(crate) fn of(health: &Health) -> Self {
+        let Report { state, reason, since } = health.report();
+        Self {
+            state: state.name().into(),
+            reason: (!reason.is_empty()).then_some(reason),
+            since: (state != State::Ok).then(|| timestamp(since)),
+            reads_refused: !health.allows(Io::Read),
+            writes_refused: !health.allows(Io::Write),
+        }
+    }
+}
+
+impl Manager {
+    /// The status code is 200 unless the client asks for `strict`: a liveness probe that restarted the server
+    /// for one failed LUN would interrupt the others, and lose the data of a deleted image.
+    pub(crate) async fn health(self: Arc<Self>, asked: HealthAsked) -> Result<ServerHealth, Refusal> {
+        let states = self.with_health().into_iter().map(|(.., health)| health.report().state);
+        let worst = states.max().unwrap_or_default();
+        let is_degraded = worst >= State::Stalled;
+        if asked.strict && is_degraded {
+            let reason = format!("a LUN is {}", worst.label());
+            return Err(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, reason });
+        }
+        let status = match (self.server.is_draining(), is_degraded) {
+            (true, _) => "draining",
+            (false, true) => "degraded",
+            (false, false) => "ok",
+        };
+        let server = model::Health { status: status.into(), version: env!("CARGO_PKG_VERSION").into() };
+        Ok(ServerHealth {
+            server,
+            storage: worst.name().into(),
+            commit: lunkeep_console::COMMIT.map(Into::into),
+        })
+    }
+
+    /// Every LUN that the engine serves.
+    pub(crate) fn with_health(&self) -> Vec<(LunAddress, Arc<PreparedLun>, Arc<Health>)> {
+        let luns = self.inventoried().into_iter();
+        luns.filter_map(|(at, lun)| self.server.health(&at.target, at.number).map(|health| (at, lun, health)))
+            .collect()
+    }
+
+    pub(crate) fn health_of(&self, named: &Named) -> Result<Arc<Health>, Refusal> {
+        let health = self.server.health(&named.target, named.number);
+        health.ok_or_else(|| Refusal::absent(format!("there is no LUN {}", named.name())))
+    }
+}
+
+/// Finds out in the background whether a failed change has left the disk poisoned or closed.
+pub(crate) fn probe(lun: Arc<PreparedLun>, health: Arc<Health>) {
+    tokio::task::spawn_blocking(move || {
+        if let Ok(_in_flight) = health.admit(Io::Flush) {
+            health.observe(Io::Flush, lun.disk.flush().as_ref().copied());
+        }
+    });
+}

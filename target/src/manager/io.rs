@@ -1,0 +1,115 @@
+//! Cache modes and I/O limits in the control interface.
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use lunkeep_common::name::IscsiName;
+use serde::{Deserialize, Serialize};
+
+use super::refusal::Refusal;
+use super::state::Manager;
+use crate::server::config::IoLimits;
+use crate::settings::io::{Cache, LunIo};
+use crate::settings::plan::IoChange;
+use crate::volume::lun::PreparedLun;
+
+/// The I/O limits of a LUN.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct LunLimits {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub(crate) lun: String,
+    /// Requests per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit.
+    pub(crate) iops: Option<u64>,
+    /// Bytes per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit.
+    pub(crate) bandwidth: Option<u64>,
+}
+
+/// How a LUN performs I/O.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "LunIo"))]
+pub(crate) struct LunIoStatus {
+    /// `io_uring` or `threads`.
+    pub(crate) engine: String,
+    /// `writeback` or `none`.
+    pub(crate) cache: String,
+    /// Limit in requests per second; null: none.
+    pub(crate) iops: Option<u64>,
+    /// Limit in bytes per second; null: none.
+    pub(crate) bandwidth: Option<u64>,
+}
+
+/// Memory for data in flight.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Memory {
+    /// The budget.
+    pub(crate) budget: u64,
+    /// The part in use.
+    pub(crate) used: u64,
+}
+
+impl Manager {
+    pub(crate) async fn limit_lun(self: Arc<Self>, request: LunLimits) -> Result<LunLimits, Refusal> {
+        let (named, _under_way) = self.begin(&request.lun)?;
+        let now = self.server.io_status(&named.target, named.number)?.limits;
+        let iops = request.iops.map_or(now.iops, NonZeroU64::new);
+        let bandwidth = request.bandwidth.map_or(now.bandwidth, NonZeroU64::new);
+        self.server.set_io_limits(&named.target, named.number, IoLimits { iops, bandwidth })?;
+        Ok(LunLimits { lun: named.name(), iops: iops.map(u64::from), bandwidth: bandwidth.map(u64::from) })
+    }
+
+    /// Limits a LUN that was just added. One that is `same_as` another has no settings, and keeps the limits
+    /// of that LUN.
+    pub(crate) fn limit_new(&self, target: &IscsiName, number: u16, io: LunIo) -> Result<(), Refusal> {
+        if io.limits != IoLimits::default() {
+            self.server.set_io_limits(target, number, io.limits)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn io_status(
+        &self,
+        target: &IscsiName,
+        number: u16,
+        lun: &PreparedLun,
+    ) -> Option<LunIoStatus> {
+        let status = self.server.io_status(target, number).ok()?;
+        Some(LunIoStatus {
+            engine: status.engine.into(),
+            cache: lun.cache().name().into(),
+            iops: status.limits.iops.map(u64::from),
+            bandwidth: status.limits.bandwidth.map(u64::from),
+        })
+    }
+
+    pub(crate) fn memory(&self) -> Memory {
+        let memory = self.server.memory();
+        Memory { budget: memory.budget, used: memory.used }
+    }
+
+    /// Applies the values that differ, so that a limit set by `ctl` stays until the file changes that limit.
+    pub(crate) async fn change_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), Refusal> {
+        let named = self.named(&lun.to_string())?;
+        let mut limits = self.server.io_status(&lun.target, lun.number)?.limits;
+        if old.is_none_or(|old| old.limits.iops != new.limits.iops) {
+            limits.iops = new.limits.iops;
+        }
+        if old.is_none_or(|old| old.limits.bandwidth != new.limits.bandwidth) {
+            limits.bandwidth = new.limits.bandwidth;
+        }
+        self.server.set_io_limits(&lun.target, lun.number, limits)?;
+        let is_switched = old.is_none_or(|old| old.cache != new.cache);
+        if is_switched { set_cache(&named.lun, new.cache).await } else { Ok(()) }
+    }
+}
+
+async fn set_cache(lun: &Arc<PreparedLun>, cache: Cache) -> Result<(), Refusal> {
+    let lun = lun.clone();
+    let switching = tokio::task::spawn_blocking(move || lun.set_cache(cache));
+    switching
+        .await
+        .map_err(|error| Refusal::failed(error.to_string()))?
+        .map_err(|error| Refusal::conflict(error.to_string()))
+}

@@ -1,0 +1,143 @@
+//! Removed LUNs whose images are still open. Each is closed once its last I/O completes, however long that
+//! takes.
+
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use super::refusal::Refusal;
+use crate::backend::ExchangeError;
+use crate::server::Remaining;
+use crate::settings::paths::real_name;
+use crate::volume::error::CloseError;
+use crate::volume::lun::PreparedLun;
+
+/// Timeout of one attempt to drain I/O.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The removed LUNs that are not closed yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Leaving(Arc<Open>);
+
+#[derive(Debug, Default)]
+struct Open {
+    luns: Mutex<Vec<Arc<PreparedLun>>>,
+    closed: Condvar,
+}
+
+impl Leaving {
+    fn lock(&self) -> MutexGuard<'_, Vec<Arc<PreparedLun>>> {
+        self.0.luns.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Blocks until all images are closed or `until` passes. Returns the LUNs that are still open.
+    pub(crate) fn wait(&self, until: Instant) -> Vec<Arc<PreparedLun>> {
+        let left = until.saturating_duration_since(Instant::now());
+        let waited = self.0.closed.wait_timeout_while(self.lock(), left, |luns| !luns.is_empty());
+        waited.unwrap_or_else(PoisonError::into_inner).0.clone()
+    }
+
+    /// Prevents a second open of an image that is not closed yet.
+    ///
+    /// # Errors
+    /// Returns a conflict if `path` is such an image.
+    pub(crate) fn refuse(&self, path: &Path) -> Result<(), Refusal> {
+        let path = real_name(path);
+        let luns = self.lock().clone();
+        if luns.iter().all(|lun| lun.path != path && lun.image().spec.path != path) {
+            return Ok(());
+        }
+        Err(Refusal::conflict(format!(
+            "{} is not closed yet: its I/O has not completed, or its storage does not respond. The log reports when it is closed",
+            path.display()
+        )))
+    }
+
+    /// Closes the LUN's image and releases its state directory in the background, once `remaining` has
+    /// drained. The result goes to the returned receiver, or to the log if that was dropped.
+    pub(crate) fn close(
+        &self,
+        lun: Arc<PreparedLun>,
+        remaining: Remaining,
+    ) -> oneshot::Receiver<Result<(), CloseError>> {
+        self.lock().push(lun.clone());
+        let (told, closing) = oneshot::channel();
+        let (leaving, runtime) = (self.clone(), Handle::current());
+        tokio::task::spawn_blocking(move || {
+            // A fence may still be writing its record. Releasing the state earlier would let the next owner
+            // miss the fence.
+            runtime.block_on(remaining.ended());
+            // Retry until I/O has drained: closing with I/O in flight could lose acknowledged writes.
+            let disk = loop {
+                match lun.disk.exchange(PATIENCE, |disk| (None, disk.close())) {
+                    Err(ExchangeError::Busy(_)) => {}
+                    closed => break closed,
+                }
+            };
+            // The LUN still holds the file open.
+            let file = lun.close();
+            // Release explicitly: a change stuck on another disk may hold a reference to the LUN
+            // indefinitely.
+            lun.folder.let_go();
+            let closed = if let Err(ExchangeError::Work(error)) = disk { Err(error.into()) } else { file };
+            let path = lun.image().spec.path.clone();
+            leaving.lock().retain(|other| !Arc::ptr_eq(other, &lun));
+            // Drop before reporting, so that the image can be reopened as soon as it is reported closed.
+            drop(lun);
+            match told.send(closed) {
+                Ok(()) => {}
+                Err(Ok(())) => tracing::info!("pending I/O has finished: {} is closed", path.display()),
+                Err(Err(error)) => tracing::error!("{}: {error}", path.display()),
+            }
+            leaving.0.closed.notify_all();
+        });
+        closing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::backend::file::ParentFolders;
+    use crate::settings::disk_flag::DiskFlag;
+    use crate::store::StateLocation;
+    use crate::volume::prepare::OpenLun;
+
+    #[test]
+    fn image_closes_after_pending_io() {
+        let folder = tempfile::tempdir().unwrap();
+        let DiskFlag(spec) = format!("{}/a.raw,size=1M", folder.path().display()).parse().unwrap();
+        let parents = ParentFolders::new(&[]).unwrap();
+        let open = OpenLun::open(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
+        let lun = open.lun().clone();
+        let (begun, has_begun) = mpsc::channel();
+        let (may_end, ends) = mpsc::channel::<()>();
+        let held = lun.clone();
+        let operation = std::thread::spawn(move || {
+            held.disk.exchange(PATIENCE, |disk| {
+                begun.send(()).unwrap();
+                (Some(disk), ends.recv())
+            })
+        });
+        has_begun.recv().unwrap();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let _context = runtime.enter();
+        let leaving = Leaving::default();
+        drop(leaving.close(lun.clone(), Remaining::default()));
+        assert_eq!(leaving.wait(Instant::now()).len(), 1);
+        assert!(lun.image().file.is_some());
+        assert!(leaving.refuse(&spec.path).is_err());
+        may_end.send(()).unwrap();
+        assert!(leaving.wait(Instant::now() + PATIENCE).is_empty());
+        assert!(lun.image().file.is_none());
+        leaving.refuse(&spec.path).unwrap();
+        // A reference to the old LUN still exists.
+        OpenLun::open(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
+        operation.join().unwrap().unwrap();
+    }
+}

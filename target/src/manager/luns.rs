@@ -1,0 +1,297 @@
+//! Adds, removes and changes LUNs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunkeep_common::name::IscsiName;
+
+use super::changes::{Change, NotNow, Scope};
+use super::claims::{self};
+use super::refusal::Refusal;
+use super::requests::{free_number, lun_settings, medium_spec};
+use super::state::{Manager, Named};
+use super::{health, model};
+use crate::backend::file::ParentFolders;
+use crate::device::MediumChange;
+use crate::image::Disk;
+use crate::server::config::LunConfig;
+use crate::server::{ChangeError, Remaining};
+use crate::settings::spec::LunAddress;
+use crate::volume::error::CloseError;
+use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::media;
+use crate::volume::prepare::OpenLun;
+use crate::volume::rbd::hand_over;
+use crate::volume::seen::refuse_twin;
+
+/// How long a removal waits for the image to close. The disk may have much to flush, or may hang.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(120);
+
+impl Manager {
+    /// Adds a LUN.
+    pub(crate) async fn add_lun(
+        self: Arc<Self>,
+        request: model::AddLun,
+    ) -> Result<model::LunChanged, Refusal> {
+        let target = self.target(request.target.as_deref())?;
+        let io = lun_settings(&request.lun)?.map(|lun| lun.io()).unwrap_or_default();
+        let (number, change) = self.begin_addition(&target, &request.lun)?;
+        let logins = self.logins(&target)?;
+        let opened = self.open((&target, &logins), number, &request.lun, &BTreeMap::new()).await?;
+        let lun = self.serve_lun(&target, number, opened, Some(&change)).await?;
+        self.limit_new(&target, number, io)?;
+        Ok(Named { target, number, lun }.changed())
+    }
+
+    /// Stops serving a LUN.
+    pub(crate) async fn remove_lun(
+        self: Arc<Self>,
+        request: model::LunName,
+    ) -> Result<model::LunRemoved, Refusal> {
+        let named = self.named(&request.lun)?;
+        let _under_way = self.changes.begin_removal(named.touched(), self.server.drain_timeout())?;
+        let named = self.still(named)?;
+        let lun = named.name();
+        Ok(model::LunRemoved { lun, closed: self.end_lun(named).await? })
+    }
+
+    /// Makes a LUN larger.
+    pub(crate) async fn grow_lun(
+        self: Arc<Self>,
+        request: model::GrowLun,
+    ) -> Result<model::LunChanged, Refusal> {
+        let (named, _under_way) = self.begin(&request.lun)?;
+        let size = request.size;
+        if gateway_of(&named.lun).is_some() {
+            self.server.grow(&named.target, named.number, size).await?;
+            return Ok(named.changed());
+        }
+        may_grow(&named.lun, size)?;
+        let resizable = self.server.check_resize(&named.target, named.number, size);
+        resizable.map_err(|reason| Refusal::conflict(format!("{}: {reason}", named.name())))?;
+        let geometry = named.lun.disk.geometry();
+        // Resizing would cut off a partial last block, which is not served.
+        if named.lun.format == crate::image::Format::Raw && size == geometry.size && !geometry.read_only {
+            return Ok(named.changed());
+        }
+        let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::grow(lun, parents, size);
+        self.change(&named, MediumChange::Same, work).await?;
+        Ok(named.changed())
+    }
+
+    /// Ejects the medium of a LUN.
+    pub(crate) async fn eject_medium(
+        self: Arc<Self>,
+        request: model::ForceLun,
+    ) -> Result<model::LunChanged, Refusal> {
+        let (named, _under_way) = self.begin(&request.lun)?;
+        self.server.eject(&named.target, named.number, request.force).await?;
+        Ok(named.changed())
+    }
+
+    /// Puts a medium into a LUN.
+    pub(crate) async fn insert_medium(
+        self: Arc<Self>,
+        request: model::InsertMedium,
+    ) -> Result<model::LunChanged, Refusal> {
+        let (named, _under_way) = self.begin(&request.lun)?;
+        self.server.may_load(&named.target, named.number)?;
+        let wanted = request.path.as_deref().map(|path| medium_spec(path, &request)).transpose()?;
+        let written = wanted.iter().filter(|wanted| !wanted.read_only);
+        let _opening = self.changes.begin(written.map(|wanted| Scope::image(&wanted.path)).collect())?;
+        let fences = media::Fences { state: self.state.clone(), server: self.server.clone() };
+        let (lun, parents, leaving) = (named.lun.clone(), self.parents.clone(), self.leaving.clone());
+        let finding = tokio::task::spawn_blocking(move || {
+            wanted.iter().try_for_each(|wanted| leaving.refuse(&wanted.path))?;
+            media::find(&lun, &parents, wanted, &fences).map_err(Refusal::conflict)
+        });
+        let found = finding.await.map_err(|error| Refusal::failed(error.to_string()))??;
+        let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::load(lun, parents, found);
+        self.change(&named, MediumChange::Loaded, work).await?;
+        Ok(named.changed())
+    }
+
+    /// Closes the images of removed LUNs, continuing after errors.
+    pub(super) async fn close_all(&self, luns: Vec<Arc<PreparedLun>>) -> Result<(), Refusal> {
+        let until = tokio::time::Instant::now() + CLOSE_PATIENCE;
+        let close = |lun: Arc<PreparedLun>| {
+            let path = lun.image().spec.path.clone();
+            (path, self.leaving.close(lun, Remaining::default()))
+        };
+        let mut failed = Vec::new();
+        for (path, closing) in luns.into_iter().map(close).collect::<Vec<_>>() {
+            let reason = match tokio::time::timeout_at(until, closing).await {
+                Ok(Ok(Ok(()))) => continue,
+                // The removal succeeds even if the image was deleted.
+                Ok(Ok(Err(gone @ CloseError::Gone))) => {
+                    tracing::error!("{}: {gone}", path.display());
+                    continue;
+                }
+                Ok(Ok(Err(error))) => format!("could not be closed: {error}"),
+                Ok(Err(error)) => format!("could not be closed: {error}"),
+                Err(_) => "its storage does not respond: the image stays open until it does".into(),
+            };
+            failed.push(format!("{}: it is no longer served, but {reason}", path.display()));
+        }
+        if failed.is_empty() { Ok(()) } else { Err(Refusal::failed(failed.join("; "))) }
+    }
+
+    /// Removes a LUN, and closes its image unless another target exports it. Returns whether it was closed.
+    pub(crate) async fn end_lun(&self, named: Named) -> Result<bool, Refusal> {
+        hand_over(vec![named.lun.clone()]).await;
+        let removed = self.server.remove_lun(&named.target, named.number).await;
+        if matches!(removed, Ok(_) | Err(ChangeError::StillBusy { .. }))
+            && let Some(target) = self.inventory().get_mut(&named.target)
+        {
+            target.luns.remove(&named.number);
+        }
+        match removed {
+            Ok(removed) => {
+                if removed.last {
+                    self.close_all(vec![named.lun]).await?;
+                }
+                Ok(removed.last)
+            }
+            Err(error) => {
+                if let ChangeError::StillBusy { last: true, remaining, .. } = &error {
+                    drop(self.leaving.close(named.lun, remaining.clone()));
+                }
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Begins the addition of a LUN, under the requested number or the lowest one not used or being added.
+    fn begin_addition(&self, target: &IscsiName, new: &model::NewLun) -> Result<(u16, Change<'_>), Refusal> {
+        let is_there =
+            |number: u16| self.inventory().get(target).is_some_and(|own| own.luns.contains_key(&number));
+        let mut passed = BTreeSet::new();
+        loop {
+            let number = free_number(new.number, |number| passed.contains(&number) || is_there(number))?;
+            let lun = Scope::Lun(LunAddress { target: target.clone(), number });
+            match self.changes.begin([lun].into_iter().chain(self.source(new)).collect()) {
+                Ok(change) if !is_there(number) => return Ok((number, change)),
+                Ok(_) | Err(NotNow::UnderWay(Scope::Lun(_))) if new.number.is_none() => {}
+                Err(not_now) => return Err(not_now.into()),
+                Ok(_) => {
+                    return Err(Refusal::conflict(format!("target {target} has a LUN {number} already")));
+                }
+            }
+            passed.insert(number);
+        }
+    }
+
+    /// The scope of a new LUN's source: an image, which another change may be opening, or a served LUN.
+    pub(super) fn source(&self, new: &model::NewLun) -> Option<Scope> {
+        match (&new.path, &new.same_as) {
+            (Some(path), _) => Some(Scope::image(path)),
+            (None, origin) => Some(self.named(origin.as_deref()?).ok()?.unit()),
+        }
+    }
+
+    /// Serves an opened LUN, if `change` is still valid. On failure the LUN is closed.
+    pub(crate) async fn serve_lun(
+        &self,
+        target: &IscsiName,
+        number: u16,
+        opened: OpenLun,
+        change: Option<&Change<'_>>,
+    ) -> Result<Arc<PreparedLun>, Refusal> {
+        let lun = opened.lun().clone();
+        let config = LunConfig { number, unit: lun.unit.clone() };
+        let groups = self.inventory().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
+        let adding = async {
+            self.keep_ports(target, &groups, [&lun])?;
+            let _one_at_a_time = self.additions.lock().await;
+            change.map_or(Ok(()), Change::stands)?;
+            self.refuse_twin(target, number, &opened)?;
+            self.server.add_lun(target, config).await?;
+            if let Some(own) = self.inventory().get_mut(target) {
+                own.luns.insert(number, lun.clone());
+            }
+            self.monitor.wake();
+            Ok(())
+        };
+        match adding.await {
+            Ok(()) => Ok(lun),
+            Err(refusal) => {
+                opened.give_up();
+                Err(refusal)
+            }
+        }
+    }
+
+    /// Checks that `opened` shares no identifier with a LUN that is now served.
+    pub(super) fn refuse_twin(
+        &self,
+        target: &IscsiName,
+        number: u16,
+        opened: &OpenLun,
+    ) -> Result<(), Refusal> {
+        let place = LunAddress { target: target.clone(), number }.to_string();
+        let OpenLun::New(lun, _) = opened else { return Ok(()) };
+        Ok(refuse_twin(lun, &place, &self.served())?)
+    }
+
+    pub(crate) async fn change<T: Send + 'static>(
+        &self,
+        named: &Named,
+        change: MediumChange,
+        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        self.change_as(named, change, change != MediumChange::Same, work).await
+    }
+
+    /// As [`Self::change`]; `replaces_content` ends the claims on the LUN.
+    pub(crate) async fn change_as<T: Send + 'static>(
+        &self,
+        named: &Named,
+        change: MediumChange,
+        replaces_content: bool,
+        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
+        let health = self.health_of(named)?;
+        let (server, LunAddress { target, number }) = (self.server.clone(), named.address());
+        let work = move |_: &dyn Disk| {
+            let file = || lun.image().file.as_ref().map(Arc::downgrade).unwrap_or_default();
+            let before = file();
+            let done = busy.during(&lun, || work(&lun, &parents))?;
+            if !before.ptr_eq(&file()) {
+                server.reopened(&target, number, false);
+                claims::bind_content(&lun);
+            }
+            Ok(done)
+        };
+        let changed =
+            self.server.change_medium_as(&named.target, named.number, change, replaces_content, work).await;
+        if let Err(ChangeError::Work { .. }) = changed {
+            health::probe(named.lun.clone(), health);
+        }
+        self.monitor.wake();
+        Ok(changed?)
+    }
+}
+
+/// Checks that a LUN can grow to `size` bytes.
+///
+/// # Errors
+/// Fails if `size` is smaller than the LUN or not a multiple of the block size.
+fn may_grow(lun: &PreparedLun, size: u64) -> Result<(), Refusal> {
+    let geometry = lun.disk.geometry();
+    if size < geometry.size {
+        return Err(Refusal::conflict(format!(
+            "it has {} bytes, and can only grow while it is served: initiators may have data beyond the new end. To \
+             shrink it, remove the LUN, use `image resize`, and add it again",
+            geometry.size
+        )));
+    }
+    if !size.is_multiple_of(geometry.logical_block.into()) {
+        return Err(Refusal::malformed(format!(
+            "{size} bytes are not a multiple of its blocks of {} bytes",
+            geometry.logical_block
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,32 @@
+//! The running server's targets and LUNs, and the requests that inspect and change them.
+//!
+//! [`state::Manager`] has the inventory, and each other module adds a group of requests to it. [`model`] has
+//! their types. `changes` excludes conflicting changes. A change is `temporary`, except in the images
+//! themselves, until [`save`] writes it to the configuration file.
+
+pub(crate) mod changes;
+mod claims;
+pub(crate) mod configuration;
+mod faults;
+pub(crate) mod gateways;
+pub(crate) mod health;
+pub(crate) mod io;
+mod leaving;
+mod luns;
+pub(crate) mod model;
+mod monitor;
+mod open;
+mod rbd;
+pub(crate) mod refusal;
+mod reload;
+mod reopen;
+mod requests;
+pub(crate) mod save;
+mod shutdown;
+pub(crate) mod snapshots;
+pub(crate) mod state;
+mod targets;
+mod temporary;
+pub(crate) mod trace;
+mod traces;
+mod views;

@@ -1,0 +1,13 @@
+//! The JSON requests and responses of the control API. Sizes are in bytes, times in seconds.
+//!
+//! A LUN is named `TARGET/NUMBER`, or `NUMBER` alone if only one target is served.
+
+// The schemas and the OpenAPI document are derived from these types and their doc comments: see
+// `schemas/generate.rs`.
+mod additions;
+mod requests;
+mod responses;
+
+pub(crate) use additions::{AddLun, AddTarget, NewLun};
+pub use requests::*;
+pub use responses::*;

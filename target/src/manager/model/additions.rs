@@ -1,0 +1,124 @@
+//! The requests that add LUNs and targets.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+
+use super::requests::Redirect;
+use crate::settings::lun::{Kind, LunOption, LunSettings};
+
+/// A LUN to be served: exactly one of `path` and `same_as`.
+#[derive(Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct NewLun {
+    /// LUN number, 0 to 16383; absent: the lowest free number.
+    pub(crate) number: Option<u16>,
+    /// Absolute path of the image.
+    pub(crate) path: Option<PathBuf>,
+    /// `TARGET/NUMBER`: the LUN of another target.
+    pub(crate) same_as: Option<String>,
+    #[serde(flatten)]
+    pub(crate) options: Options,
+}
+
+/// A LUN to add: exactly one of `path` and `same_as`.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct AddLun {
+    /// The target; optional if there is only one.
+    pub(crate) target: Option<String>,
+    #[serde(flatten)]
+    pub(crate) lun: NewLun,
+}
+
+/// A target to add.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["name"])))]
+pub(crate) struct AddTarget {
+    /// iSCSI name.
+    pub(crate) name: String,
+    /// Human-readable alias.
+    pub(crate) alias: Option<String>,
+    /// Its LUNs.
+    pub(crate) luns: Vec<NewLun>,
+    /// CHAP user name that initiators log in with.
+    pub(crate) chap_user: Option<String>,
+    /// Absolute path of the file containing the CHAP secret.
+    pub(crate) chap_secret_file: Option<PathBuf>,
+    /// Initiators that may log in; empty: any.
+    pub(crate) initiators: Vec<String>,
+    /// Addresses or networks (CIDR) from which initiators may log in; empty: any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) allow_from: Vec<String>,
+    /// Portal groups that expose the target; empty: all.
+    pub(crate) portal_groups: Vec<u16>,
+    /// Redirect logins to this portal.
+    pub(crate) redirect: Option<Redirect>,
+}
+
+/// The options of an image, by key. Only those that are set are sent, since an older server refuses the keys
+/// that it does not know.
+#[derive(Default, Serialize)]
+pub(crate) struct Options(BTreeMap<String, Value>);
+
+impl Options {
+    /// The options that are set, with their values as [`LunOption::set`] takes them.
+    pub(crate) fn values(&self) -> impl Iterator<Item = (&'static LunOption, String)> {
+        self.0.iter().filter_map(|(key, value)| {
+            let option = LunOption::with_key(key)?;
+            match value {
+                Value::Null | Value::Bool(false) => None,
+                _ if value == 0 && matches!(option.kind, Kind::Limit | Kind::SizeLimit) => None,
+                Value::String(text) => Some((option, text.clone())),
+                other => Some((option, other.to_string())),
+            }
+        })
+    }
+}
+
+impl From<&LunSettings> for Options {
+    fn from(lun: &LunSettings) -> Self {
+        let value = |kind, text: String| match kind {
+            Kind::Text | Kind::Path => text.into(),
+            Kind::Flag => true.into(),
+            Kind::Number | Kind::Size | Kind::Limit | Kind::SizeLimit => text.parse::<u64>().ok().into(),
+        };
+        Self(lun.options().map(|(option, text)| (option.key.into(), value(option.kind, text))).collect())
+    }
+}
+
+impl<'de> Deserialize<'de> for Options {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let options = BTreeMap::<String, Value>::deserialize(deserializer)?;
+        match options.keys().find(|key| LunOption::with_key(key).is_none()) {
+            Some(key) => Err(D::Error::custom(format!("unknown field `{key}`"))),
+            None => Ok(Self(options)),
+        }
+    }
+}
+
+#[cfg(test)]
+impl schemars::JsonSchema for Options {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Options".into()
+    }
+
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        let property = |option: &LunOption| {
+            let mut schema = match option.kind {
+                Kind::Flag => generator.subschema_for::<bool>(),
+                Kind::Text | Kind::Path => generator.subschema_for::<String>(),
+                Kind::Number => generator.subschema_for::<u32>(),
+                Kind::Size | Kind::Limit | Kind::SizeLimit => generator.subschema_for::<u64>(),
+            };
+            schema.insert("description".into(), option.about.into());
+            (option.key.to_owned(), schema.to_value())
+        };
+        let properties: serde_json::Map<_, _> = crate::settings::lun::OPTIONS.iter().map(property).collect();
+        schemars::json_schema!({ "type": "object", "properties": properties })
+    }
+}

@@ -1,0 +1,327 @@
+//! Request bodies and query parameters.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// No parameters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Nothing {}
+
+/// Names a LUN.
+///
+/// Request of `POST /v1/luns/remove`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct LunName {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub lun: String,
+}
+
+/// Names a LUN.
+///
+/// Request of `POST /v1/luns/reset` and `POST /v1/luns/eject`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ForceLun {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub lun: String,
+    /// Reset or eject despite a reservation or prevented medium removal; reopen even if the LUN has not failed, or its image was
+    /// replaced or overwritten.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// A LUN and its new size.
+///
+/// Request of `POST /v1/luns/grow`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct GrowLun {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub lun: String,
+    /// Its new size.
+    pub size: u64,
+}
+
+/// A LUN to snapshot.
+///
+/// Request of `POST /v1/luns/snapshot`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct SnapshotLun {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub lun: String,
+    /// Name of the snapshot; absent: the first free number.
+    #[serde(default)]
+    pub name: Option<String>,
+}
+
+/// A medium for a LUN.
+///
+/// Request of `POST /v1/luns/insert`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["lun"])))]
+pub struct InsertMedium {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub lun: String,
+    /// Absolute path of the image; absent: the ejected one.
+    pub path: Option<PathBuf>,
+    /// Image format, as for a new LUN.
+    pub format: Option<String>,
+    /// Logical block size, 512 or 4096.
+    pub block_size: Option<u32>,
+    /// Reject writes.
+    pub read_only: bool,
+}
+
+/// Where logins to a target are redirected.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Redirect {
+    /// `HOST:PORT`.
+    pub to: String,
+    /// Permanent (0102h) instead of temporary (0101h).
+    #[serde(default)]
+    pub permanent: bool,
+}
+
+/// Redirects logins to a target.
+///
+/// Request of `POST /v1/targets/redirect`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RedirectTarget {
+    /// iSCSI name.
+    pub name: String,
+    /// The redirection; absent: remove it.
+    #[serde(default)]
+    pub redirect: Option<Redirect>,
+}
+
+/// A target to remove.
+///
+/// Request of `POST /v1/targets/remove`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RemoveTarget {
+    /// iSCSI name.
+    pub name: String,
+    /// Seconds to wait for initiators to log out; absent: 2.
+    #[serde(default)]
+    pub within: Option<u16>,
+}
+
+/// A fault to inject.
+///
+/// Request of `POST /v1/faults`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["effect"])))]
+pub struct AddFault {
+    /// `delay`, `error` or `drop`.
+    pub effect: String,
+    /// With `delay`: the delay of I/O operations.
+    #[cfg_attr(test, schemars(range(max = crate::limits::FAULT_SECONDS_MAX * 1000)))]
+    pub milliseconds: Option<u64>,
+    /// With `error`: `KEY/ASC/ASCQ`, `busy`, `task-set-full` or `reservation-conflict`.
+    pub answer: Option<String>,
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served; absent: any.
+    pub lun: Option<String>,
+    /// Name of the initiator; absent: any.
+    pub initiator: Option<String>,
+    /// `read`, `write`, `flush`, `reservation`, `other`, or an operation code such as `0x2a`; absent: any.
+    pub operation: Option<String>,
+    /// Matching commands to skip first.
+    pub after: Option<u32>,
+    /// Maximum number of commands to affect; absent: no limit.
+    pub times: Option<u32>,
+    /// How long it lasts; absent: until it is removed.
+    #[cfg_attr(test, schemars(range(max = crate::limits::FAULT_SECONDS_MAX)))]
+    pub seconds: Option<u64>,
+}
+
+/// Faults to remove.
+///
+/// Request of `POST /v1/faults/remove`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RemoveFaults {
+    /// Its number; absent: all.
+    pub fault: Option<u64>,
+}
+
+/// A unit attention condition.
+///
+/// Request of `POST /v1/faults/attention`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ForceAttention {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub lun: String,
+    /// `ASC/ASCQ` in hexadecimal digits.
+    pub code: String,
+    /// Name of the initiator; absent: any.
+    #[serde(default)]
+    pub initiator: Option<String>,
+}
+
+/// Exactly one of `session` and `target`.
+///
+/// Request of `POST /v1/faults/disconnect`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct WhichSessions {
+    /// The session's handle (TSIH).
+    pub session: Option<u16>,
+    /// Every session of this target.
+    pub target: Option<String>,
+}
+
+/// Exactly one of `session` and `target`.
+///
+/// Request of `POST /v1/faults/freeze`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct FreezeSessions {
+    /// The session's handle (TSIH).
+    #[serde(default)]
+    pub session: Option<u16>,
+    /// Every session of this target.
+    #[serde(default)]
+    pub target: Option<String>,
+    /// Duration in seconds.
+    #[cfg_attr(test, schemars(range(max = crate::limits::FAULT_SECONDS_MAX)))]
+    pub seconds: u64,
+}
+
+/// A simulated power loss.
+///
+/// Request of `POST /v1/faults/power-cycle`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct PowerCycle {
+    /// Seconds until power returns; absent: 0.
+    #[cfg_attr(test, schemars(range(max = 3600)))]
+    pub seconds: Option<u64>,
+    /// Keep only registrations made with APTPL.
+    pub only_aptpl: bool,
+}
+
+/// Exactly one of `session` and `target`.
+///
+/// Request of `POST /v1/sessions/logout`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Logout {
+    /// The session's handle (TSIH).
+    pub session: Option<u16>,
+    /// Every session of this target.
+    pub target: Option<String>,
+    /// Seconds to wait for initiators to log out; absent: 2.
+    pub within: Option<u16>,
+}
+
+/// Reloads the configuration.
+///
+/// Request of `POST /v1/reload`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Reload {
+    /// Show changes without applying them.
+    pub check: bool,
+}
+
+/// Selects the PDUs of a trace.
+///
+/// Request of `GET /v1/sessions/trace`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct TraceAsked {
+    /// The session's handle (TSIH).
+    pub session: u16,
+    /// Only PDUs with a higher number.
+    #[serde(default)]
+    pub after: Option<u64>,
+    /// Seconds to wait until there is one.
+    #[serde(default)]
+    #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_WAIT_MAX)))]
+    pub wait: Option<u64>,
+    /// Include the bytes of each PDU.
+    #[serde(default)]
+    pub data: bool,
+}
+
+/// Refuses logins and ends sessions.
+///
+/// Request of `POST /v1/drain`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Drain {
+    /// Accept logins again.
+    pub off: bool,
+    /// Seconds to wait for initiators to log out; absent: 2.
+    pub within: Option<u16>,
+}
+
+/// Selects LUNs.
+///
+/// Request of `GET /v1/reservations`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ReservationsAsked {
+    /// One LUN; absent: every one that has registrations.
+    pub lun: Option<String>,
+}
+
+/// Selects reservation history entries.
+///
+/// Request of `GET /v1/reservations/history`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct HistoryAsked {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub lun: String,
+    /// Number of most recent entries; absent: 100.
+    #[serde(default)]
+    #[cfg_attr(test, schemars(range(max = 10_000)))]
+    pub limit: Option<usize>,
+}
+
+/// Selects events.
+///
+/// Request of `GET /v1/events`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct EventsAsked {
+    /// Only those with a higher number.
+    pub after: Option<u64>,
+    /// Seconds to wait until there is one.
+    #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_WAIT_MAX)))]
+    pub wait: Option<u64>,
+    /// Number of most recent events; absent: all retained.
+    #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_KEPT_MAX)))]
+    pub limit: Option<usize>,
+}

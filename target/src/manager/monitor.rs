@@ -1,0 +1,219 @@
+//! The health monitor: once a second it collects what is known about each LUN, and reports changes to the
+//! log, the events and initiators.
+//!
+//! Its own thread never touches a file. `file` checks one image or parent, on the thread that `volume` has
+//! for its file system, so a file system that hangs delays only its own checks.
+
+mod file;
+mod volume;
+
+use std::collections::HashMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::{self};
+use std::time::{Duration, Instant};
+
+use self::file::{Role, Watch};
+use self::volume::Volumes;
+use super::state::Manager;
+use crate::image::{Disk as _, Format};
+use crate::lun::health::{Block, Finding, Health, Report, State};
+use crate::settings::spec::LunAddress;
+use crate::volume::lun::PreparedLun;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long to wait for I/O to drain from a disk that has to be dropped.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(3600);
+
+impl Manager {
+    /// Starts the health monitor.
+    pub(crate) fn start_monitor(self: &Arc<Self>) -> io::Result<()> {
+        let manager = self.clone();
+        let started = thread::Builder::new().name("health".into()).spawn(move || {
+            let (mut luns, mut volumes) = (HashMap::new(), Volumes::default());
+            while !manager.monitor.stopped.load(Ordering::Acquire) {
+                luns = manager.check_luns(luns, &mut volumes);
+                thread::park_timeout(INTERVAL);
+            }
+        })?;
+        drop(self.monitor.thread.set(started.thread().clone()));
+        Ok(())
+    }
+
+    /// Stops it, before the images are flushed and closed.
+    pub(crate) fn stop_monitor(&self) {
+        self.monitor.stopped.store(true, Ordering::Release);
+        self.monitor.wake();
+    }
+
+    /// Runs one round. Units are keyed by the address of their `Health`, so one that two targets export is
+    /// checked once.
+    fn check_luns(
+        &self,
+        mut before: HashMap<*const Health, Watched>,
+        volumes: &mut Volumes,
+    ) -> HashMap<*const Health, Watched> {
+        let mut now = HashMap::with_capacity(before.len());
+        for (address, lun, health) in self.with_health() {
+            let key = Arc::as_ptr(&health);
+            if now.contains_key(&key) {
+                continue;
+            }
+            let mut watched = before.remove(&key).unwrap_or_else(|| Watched::new(health));
+            self.check_files(&address, &lun, &mut watched, volumes);
+            if let Some(report) = watched.health.sample(Instant::now()) {
+                self.announce(&address, &watched.path, &report);
+            }
+            now.insert(key, watched);
+        }
+        volumes.check(now.values().flat_map(|watched| &watched.files));
+        now
+    }
+
+    /// Applies the results of the last file checks.
+    fn check_files(
+        &self,
+        address: &LunAddress,
+        lun: &Arc<PreparedLun>,
+        watched: &mut Watched,
+        volumes: &Volumes,
+    ) {
+        let Some(generation) = watched.health.generation() else { return };
+        if let Some(gateway) = crate::volume::lun::gateway_of(lun) {
+            watched.path.clone_from(&lun.path);
+            gateway
+                .take_events()
+                .into_iter()
+                .for_each(|text| self.server.events().gateway_changed(address, text));
+            let failed = |reason| Finding { state: State::Failed, reason, ..Finding::default() };
+            return watched
+                .health
+                .set_finding(generation, gateway.status().trouble.map(failed).unwrap_or_default());
+        }
+        // An ejected image may be deleted or replaced at will.
+        let wanted = self.server.has_medium(&address.target, address.number).then_some(generation);
+        let closed = watched.health.finding().block == Block::Everything;
+        if !closed && (watched.generation != wanted || !watched.files.iter().all(|file| file.is_open())) {
+            watched.path.clone_from(&lun.image().spec.path);
+            watched.files = wanted.map(|_| self.watch(lun, &watched.health)).unwrap_or_default();
+            watched.generation = wanted;
+            watched.health.set_label(format!("{address} ({})", watched.path.display()));
+        }
+        let stalls: Vec<_> = watched.files.iter().filter_map(|file| volumes.stall(file)).collect();
+        let findings: Vec<_> = watched.files.iter().filter_map(|file| file.finding()).collect();
+        // The last finding stands until every file has been checked.
+        if findings.len() < watched.files.len() && stalls.is_empty() {
+            return;
+        }
+        let findings = stalls.into_iter().chain(findings);
+        let worst = findings.max_by_key(|finding| (finding.block, finding.state, !finding.reason.is_empty()));
+        let finding = worst.unwrap_or_else(|| match wanted {
+            None => Finding::default(),
+            Some(_) => {
+                Finding { state: State::Failed, reason: "the image is closed".into(), ..Finding::default() }
+            }
+        });
+        watched.health.set_finding(generation, finding);
+        let overwritten = watched.health.finding().overwritten;
+        if !std::mem::replace(&mut watched.overwritten, overwritten) && overwritten {
+            self.end_claims(address.clone());
+        }
+        if !closed && watched.health.finding().block == Block::Everything {
+            let own = watched.files.first().and_then(|image| image.finding());
+            let is_intact = own.is_some_and(|finding| finding.block != Block::Everything);
+            detach(lun.clone(), watched.health.clone(), is_intact);
+        }
+        let Some(is_low) = watched.files.first().and_then(|image| image.is_low_on_space()) else { return };
+        if !std::mem::replace(&mut watched.is_low, is_low) && is_low && lun.disk.geometry().thin {
+            self.server.warn_low_space(&address.target, address.number);
+        }
+    }
+
+    /// Ends the claims on a LUN that another process has overwritten. Saving that may block.
+    fn end_claims(&self, lun: LunAddress) {
+        let server = self.server.clone();
+        let work = move || {
+            if let Err(error) = server.end_claims(&lun.target, lun.number) {
+                tracing::error!(%lun, %error, "cannot end the claims on an overwritten image");
+            }
+        };
+        if let Err(error) = thread::Builder::new().name("health-claims".into()).spawn(work) {
+            tracing::error!(%error, "cannot start a thread to end the claims on an overwritten image");
+        }
+    }
+
+    /// The image of a LUN and then its parents; nothing if it is closed.
+    fn watch(&self, lun: &PreparedLun, health: &Arc<Health>) -> Vec<Arc<Watch>> {
+        let (geometry, depth) = (lun.disk.geometry(), lun.disk.chain_depth());
+        let image = lun.image();
+        let role = Role::Image {
+            size: geometry.size,
+            is_raw: image.format == Format::Raw,
+            writer: (!geometry.read_only).then(|| health.clone()),
+        };
+        let own = image.file.as_ref().and_then(|file| Watch::new(file, &image.spec.path, role));
+        drop(image);
+        let parent_of = |child: &Watch| {
+            let parent = self.parents.files.of(child.key)?;
+            Watch::new(&parent, parent.path(), Role::Parent)
+        };
+        std::iter::successors(own, parent_of).take(depth).map(Arc::new).collect()
+    }
+
+    fn announce(&self, lun: &LunAddress, image: &std::path::Path, Report { state, reason, .. }: &Report) {
+        let (image, state_name) = (image.display(), state.label());
+        let text = match reason.as_str() {
+            "" => format!("LUN is {state_name}"),
+            reason => format!("LUN is {state_name}: {reason}"),
+        };
+        match state {
+            State::Failed => tracing::error!(%lun, %image, "{text}"),
+            State::Ok if reason.is_empty() => tracing::info!(%lun, %image, "{text}"),
+            _ => tracing::warn!(%lun, %image, "{text}"),
+        }
+        self.server.events().health_changed(lun, text);
+    }
+}
+
+/// The monitor's state for one unit. It holds no file open.
+struct Watched {
+    health: Arc<Health>,
+    path: PathBuf,
+    /// The generation of the health for which `files` were looked up; `None` while no medium is loaded.
+    generation: Option<u64>,
+    files: Vec<Arc<Watch>>,
+    is_low: bool,
+    overwritten: bool,
+}
+
+impl Watched {
+    fn new(health: Arc<Health>) -> Self {
+        Self {
+            health,
+            path: PathBuf::new(),
+            generation: None,
+            files: Vec::new(),
+            is_low: false,
+            overwritten: false,
+        }
+    }
+}
+
+/// Takes the disk out of a LUN whose files were overwritten. Unless the image itself `is_intact`, the disk is
+/// dropped without a flush or close, which would write stale metadata over the new content.
+fn detach(lun: Arc<PreparedLun>, health: Arc<Health>, is_intact: bool) {
+    let work = move || {
+        lun.disk.exchange(DETACH_TIMEOUT, |disk| match health.finding().block {
+            Block::Everything if is_intact => (None, disk.close()),
+            Block::Everything => (None, Ok(())),
+            // It was reopened meanwhile.
+            _ => (Some(disk), Ok(())),
+        })
+    };
+    if let Err(error) = thread::Builder::new().name("health-detach".into()).spawn(work) {
+        tracing::error!(%error, "cannot start a thread to close a failed image");
+    }
+}

@@ -1,0 +1,510 @@
+//! Checks whether an open image file has been deleted, replaced, truncated or written by another process.
+//!
+//! The checks are more lenient on network file systems, where inode numbers, sizes and times can change
+//! although the file has not.
+
+use std::fs::{self, File, OpenOptions};
+use std::hash::{DefaultHasher, Hasher};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use rustix::fs::{AtFlags, CWD, FileType, OFlags, SeekFrom, Statx, StatxFlags, StatxTimestamp};
+use rustix::io::Errno;
+
+use super::volume::LOW_PERCENT;
+use crate::backend::Buffer;
+use crate::backend::file::HostFile;
+use crate::image::FileKey;
+use crate::lun::health::{Block, Finding, Health, State};
+
+/// Asking for the modification time makes NFS write back all dirty pages (`nfs_getattr`), so the routine
+/// check leaves it out.
+const BASIC: StatxFlags = StatxFlags::TYPE
+    .union(StatxFlags::INO)
+    .union(StatxFlags::NLINK)
+    .union(StatxFlags::SIZE)
+    .union(StatxFlags::BTIME);
+
+/// Where the sampled blocks are: a VHD header or a partition table, and the two VHDX headers, which every
+/// writer updates.
+const SAMPLES: [u64; 3] = [0, 64 << 10, 128 << 10];
+
+/// What NFS, FUSE and SMB rename a deleted file to while it is open.
+const SILLY_NAMES: [&str; 3] = [".nfs", ".fuse_hidden", ".__smb"];
+
+/// A file's role in its LUN.
+pub(super) enum Role {
+    Image {
+        /// Size of the virtual disk.
+        size: u64,
+        is_raw: bool,
+        /// Tracks this process's writes to the file; `None` if it never writes.
+        writer: Option<Arc<Health>>,
+    },
+    Parent,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileSystem {
+    Local,
+    Smb,
+    /// NFS, FUSE, and whatever is not known to be local.
+    Remote,
+}
+
+impl FileSystem {
+    fn of(file: &File) -> io::Result<Self> {
+        // The magic numbers are those of statfs(2), and ZFS's.
+        Ok(match i128::from(rustix::fs::fstatfs(file)?.f_type) & 0xffff_ffff {
+            // ext4, XFS, Btrfs, tmpfs, F2FS, overlayfs, ZFS.
+            0xef53 | 0x5846_5342 | 0x9123_683e | 0x0102_1994 | 0xf2f5_2010 | 0x794c_7630 | 0x2fc1_2fc1 => {
+                Self::Local
+            }
+            0xff53_4d42 | 0xfe53_4d42 => Self::Smb,
+            _ => Self::Remote,
+        })
+    }
+}
+
+/// A watched file.
+pub(super) struct Watch {
+    /// Weak, so that the monitor never keeps a closed image open.
+    file: Weak<File>,
+    pub(super) key: FileKey,
+    path: PathBuf,
+    role: Role,
+    /// Locked for a whole check, which may hang.
+    history: Mutex<History>,
+    /// The last finding, and whether the file is short of space. `None` before the first check.
+    result: Mutex<Option<(Finding, bool)>>,
+}
+
+#[derive(Default)]
+struct History {
+    file_system: Option<FileSystem>,
+    /// The last two lengths seen while this process was not writing. The smaller one counts.
+    lengths: Option<[u64; 2]>,
+    was_short: bool,
+    /// [`Health::write_version`] at the last check.
+    version: Option<u64>,
+    content: Option<Content>,
+    /// A change of the content, which lasts until the image is reopened.
+    modified: Option<Finding>,
+    /// The inode that has taken the file's name, and whether it looks like a copy.
+    successor: Option<(u64, bool)>,
+}
+
+/// The file at a time when this process was not writing it.
+struct Content {
+    version: u64,
+    len: u64,
+    mtime: (i64, u32),
+    sample: u64,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn stat(file: &File, mask: StatxFlags) -> io::Result<Statx> {
+    Ok(rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, mask)?)
+}
+
+const fn time(stamp: StatxTimestamp) -> (i64, u32) {
+    (stamp.tv_sec, stamp.tv_nsec)
+}
+
+fn is_gone(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::STALE | Errno::NOTDIR))
+}
+
+fn open_to_look(path: &Path) -> io::Result<File> {
+    // A FIFO may have taken the name. O_SYNC keeps an SMB client from reusing a handle instead of asking the
+    // server.
+    let flags = OFlags::NONBLOCK | OFlags::SYNC;
+    OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path)
+}
+
+/// A hash of the sampled blocks within the first `len` bytes.
+fn sample(file: &File, len: u64) -> io::Result<u64> {
+    // With `cache=none` the descriptor has O_DIRECT, which needs aligned memory and whole blocks.
+    let (mut hasher, mut block) = (DefaultHasher::new(), Buffer::aligned(4096, 4096));
+    for offset in SAMPLES.into_iter().filter(|offset| *offset < len) {
+        let wanted = usize::try_from(len - offset).unwrap_or(usize::MAX);
+        let read = file.read_at(&mut block, offset)?;
+        hasher.write(&block[..read.min(wanted)]);
+    }
+    Ok(hasher.finish())
+}
+
+fn is_same_file(own: &Statx, named: &Statx, file_system: FileSystem) -> bool {
+    let id = |stat: &Statx| (stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino);
+    let born = |stat: &Statx| (stat.stx_mask & StatxFlags::BTIME.bits() != 0).then(|| time(stat.stx_btime));
+    // With `noserverino` an SMB client makes inode numbers up, and may give one file a second number.
+    id(own) == id(named)
+        || (file_system == FileSystem::Smb
+            && born(own).is_some()
+            && (born(own), own.stx_size) == (born(named), named.stx_size))
+}
+
+impl Watch {
+    /// Makes no system call: an open [`HostFile`] knows its key.
+    pub(super) fn new(file: &HostFile, path: &Path, role: Role) -> Option<Self> {
+        let (history, result) = Default::default();
+        Some(Self {
+            file: file.descriptor(),
+            key: file.key().ok()?,
+            path: path.into(),
+            role,
+            history,
+            result,
+        })
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.file.strong_count() > 0
+    }
+
+    /// The file's name in messages.
+    pub(super) fn name(&self) -> String {
+        match self.role {
+            Role::Image { .. } => "the image".into(),
+            Role::Parent => format!("the parent image {}", self.path.display()),
+        }
+    }
+
+    /// `None` before the first check.
+    pub(super) fn finding(&self) -> Option<Finding> {
+        lock(&self.result).as_ref().map(|(finding, _)| finding.clone())
+    }
+
+    /// `None` before the first check.
+    pub(super) fn is_low_on_space(&self) -> Option<bool> {
+        lock(&self.result).as_ref().map(|(_, is_low)| *is_low)
+    }
+
+    /// Free and total bytes of the file system, if this process may allocate in it.
+    pub(super) fn free_space(&self) -> Option<(u64, u64)> {
+        let Role::Image { writer: Some(_), .. } = self.role else { return None };
+        let space = rustix::fs::fstatvfs(&*self.file.upgrade()?).ok()?;
+        Some((space.f_bavail.saturating_mul(space.f_frsize), space.f_blocks.saturating_mul(space.f_frsize)))
+    }
+
+    /// By how many bytes writes can still make the file grow.
+    pub(super) fn unallocated(&self) -> u64 {
+        let Role::Image { writer: Some(_), size, .. } = self.role else { return 0 };
+        let found =
+            self.file.upgrade().and_then(|file| stat(&file, StatxFlags::TYPE | StatxFlags::BLOCKS).ok());
+        let regular = found.filter(|found| FileType::from_raw_mode(found.stx_mode.into()).is_file());
+        regular.map_or(0, |found| size.saturating_sub(found.stx_blocks.saturating_mul(512)))
+    }
+
+    /// Checks the file; may block for ever. Returns whether the result has changed.
+    pub(super) fn check(&self, volume_is_low: bool) -> bool {
+        let Some(file) = self.file.upgrade() else { return false };
+        let is_low = volume_is_low && self.unallocated() > 0;
+        let mut finding =
+            self.inspect(&file, &mut lock(&self.history)).unwrap_or_else(|error| self.check_failed(&error));
+        if is_low && finding.state == State::Ok {
+            finding.state = State::LowSpace;
+            finding.reason =
+                format!("the file system has less than {LOW_PERCENT}% free, and its images can outgrow that");
+        }
+        let result = (finding, is_low);
+        lock(&self.result).replace(result.clone()) != Some(result)
+    }
+
+    fn failed(&self, block: Block, what: impl std::fmt::Display) -> Finding {
+        Finding { state: State::Failed, block, overwritten: false, reason: format!("{} {what}", self.name()) }
+    }
+
+    fn overwritten(&self, block: Block, how: &str) -> Finding {
+        Finding { overwritten: true, ..self.failed(block, format_args!("was {how} by another process")) }
+    }
+
+    fn check_failed(&self, error: &io::Error) -> Finding {
+        if is_gone(error) {
+            self.failed(Block::Writes, "was deleted")
+        } else {
+            self.failed(Block::Nothing, format_args!("cannot be checked: {error}"))
+        }
+    }
+
+    /// See [`Health::write_version`].
+    fn write_version(&self) -> Option<u64> {
+        match &self.role {
+            Role::Image { writer: Some(writer), .. } => writer.write_version(),
+            _ => Some(0),
+        }
+    }
+
+    fn warning(&self, what: impl std::fmt::Display) -> Finding {
+        Finding { state: State::Ok, ..self.failed(Block::Nothing, what) }
+    }
+
+    fn inspect(&self, file: &File, history: &mut History) -> io::Result<Finding> {
+        let file_system = match history.file_system {
+            Some(known) => known,
+            None => *history.file_system.insert(FileSystem::of(file)?),
+        };
+        let version = self.write_version();
+        let own = stat(file, BASIC)?;
+        let is_device = !FileType::from_raw_mode(own.stx_mode.into()).is_file();
+        // All I/O is positional, so the file offset is free to use.
+        let len = if is_device { rustix::fs::seek(file, SeekFrom::End(0))? } else { own.stx_size };
+        let is_settled = version.is_some() && self.write_version() == version;
+        if self.is_truncated(len, is_settled, file_system, history) {
+            return Ok(self.overwritten(Block::Everything, "truncated"));
+        }
+        if is_device {
+            return Ok(Finding::default());
+        }
+        // A file that cannot be read may also have been deleted.
+        let unreadable =
+            self.check_content(file, file_system, history).err().map(|error| self.check_failed(&error));
+        let name = self
+            .check_name(file, &own, file_system, history)
+            .unwrap_or_else(|error| Some(self.check_failed(&error)));
+        let findings = [unreadable, name, history.modified.clone()];
+        Ok(findings.into_iter().flatten().max_by_key(|found| (found.block, found.state)).unwrap_or_default())
+    }
+
+    /// No format shortens its file while it is served, except to roll back a failed extension. So a length is
+    /// remembered only if it `is_settled`: no write was in flight when it was read.
+    fn is_truncated(
+        &self,
+        len: u64,
+        is_settled: bool,
+        file_system: FileSystem,
+        history: &mut History,
+    ) -> bool {
+        let [older, newer] = history.lengths.unwrap_or([len; 2]);
+        let least = match self.role {
+            // Its last block may be partial, and what lies beyond the disk does not matter.
+            Role::Image { is_raw: true, size, .. } => older.min(newer).clamp(size.saturating_sub(4095), size),
+            _ => older.min(newer),
+        };
+        let was_short = std::mem::replace(&mut history.was_short, len < least);
+        if is_settled && len >= least {
+            history.lengths = Some([newer, len]);
+        }
+        len < least && (was_short || file_system == FileSystem::Local)
+    }
+
+    /// Looks for a modification during a period in which this process wrote nothing.
+    fn check_content(&self, file: &File, file_system: FileSystem, history: &mut History) -> io::Result<()> {
+        let is_raw = matches!(self.role, Role::Image { is_raw: true, .. });
+        let (now, is_local) = (self.write_version(), file_system == FileSystem::Local);
+        let is_idle = std::mem::replace(&mut history.version, now) == now;
+        let is_known = history.modified.as_ref().is_some_and(|found| found.state == State::Failed);
+        let Some(version) = now.filter(|_| (is_idle || is_local) && !is_known) else { return Ok(()) };
+        let found = stat(file, StatxFlags::SIZE | StatxFlags::MTIME)?;
+        let (len, mtime) = (found.stx_size, time(found.stx_mtime));
+        let before = history.content.as_ref().filter(|before| before.version == version);
+        if before.is_some_and(|before| (before.len, before.mtime) == (len, mtime)) {
+            return Ok(());
+        }
+        let same_sample =
+            before.map(|before| sample(file, before.len).map(|now| now == before.sample)).transpose()?;
+        let content = Content { version, len, mtime, sample: sample(file, len)? };
+        if self.write_version() != now {
+            return Ok(());
+        }
+        if let Some(before) = before {
+            // The time alone proves nothing (`touch -m`, `fallocate --dig-holes`), and a failure discards
+            // unflushed writes.
+            if same_sample == Some(false) || (is_local && len != before.len && !is_raw) {
+                // A raw image has no cached metadata that could be stale.
+                let block = if is_raw { Block::Nothing } else { Block::Everything };
+                history.modified = Some(self.overwritten(block, "modified"));
+            } else if is_local && len == before.len {
+                history.modified = Some(self.warning("was touched or modified by another process"));
+            }
+        }
+        history.content = Some(content);
+        Ok(())
+    }
+
+    /// Checks that the next start would open this file.
+    fn check_name(
+        &self,
+        file: &File,
+        own: &Statx,
+        file_system: FileSystem,
+        history: &mut History,
+    ) -> io::Result<Option<Finding>> {
+        let look_up = |path: &Path| match file_system {
+            // The client answers stat(2) for a deleted file from its cache while the file is open.
+            FileSystem::Smb => stat(&open_to_look(path)?, BASIC),
+            _ => Ok(rustix::fs::statx(CWD, path, AtFlags::empty(), BASIC)?),
+        };
+        match look_up(&self.path) {
+            Ok(named) if is_same_file(own, &named, file_system) => Ok(None),
+            Ok(named) if self.is_copy(file, own, &named, history) => {
+                Ok(Some(self.warning("was replaced by a copy; the original is still in use")))
+            }
+            Ok(_) => Ok(Some(self.failed(Block::Writes, "was replaced by another file"))),
+            Err(error) if is_gone(&error) => {
+                let current =
+                    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+                let name = current.file_name().unwrap_or_default().to_string_lossy();
+                let is_silly = SILLY_NAMES.iter().any(|prefix| name.starts_with(prefix));
+                let is_moved = look_up(&current).is_ok_and(|named| is_same_file(own, &named, file_system));
+                // Reread the link count, since the file may have been deleted meanwhile. On SMB it is
+                // meaningless.
+                let is_linked =
+                    file_system != FileSystem::Smb && stat(file, StatxFlags::NLINK)?.stx_nlink > 0;
+                Ok(Some(match (is_silly, is_moved, is_linked) {
+                    (false, true, _) => self.warning(format_args!(
+                        "was moved to {}; the next start will not find it",
+                        current.display()
+                    )),
+                    (false, false, true) => {
+                        self.warning("has another name now; the next start will not find it")
+                    }
+                    _ => self.failed(Block::Writes, "was deleted"),
+                }))
+            }
+            // The open file works, and nothing is known about its name.
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Whether a parent was replaced by a file with the same length and headers, as by a restore. Its
+    /// children will open with that.
+    fn is_copy(&self, file: &File, own: &Statx, named: &Statx, history: &mut History) -> bool {
+        if !matches!(self.role, Role::Parent) || own.stx_size != named.stx_size {
+            return false;
+        }
+        if history.successor != Some((named.stx_ino, true)) {
+            let theirs = open_to_look(&self.path).and_then(|other| sample(&other, own.stx_size));
+            let is_copy =
+                theirs.is_ok_and(|theirs| sample(file, own.stx_size).is_ok_and(|ours| ours == theirs));
+            history.successor = Some((named.stx_ino, is_copy));
+        }
+        history.successor.is_some_and(|(_, is_copy)| is_copy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::*;
+    use crate::image::Access;
+    use crate::lun::health::Io;
+    use crate::manager::monitor::volume::Volumes;
+
+    /// A watched parent, on what counts as the given kind of file system.
+    fn watch(path: &Path, file_system: FileSystem) -> (HostFile, Watch) {
+        fs::write(path, [1; 8192]).unwrap();
+        let file = HostFile::open(path, Access::ReadOnly).unwrap();
+        let watch = Watch::new(&file, path, Role::Parent).unwrap();
+        lock(&watch.history).file_system = Some(file_system);
+        (0..2).for_each(|_| assert_eq!(check(&watch), Finding::default()));
+        (file, watch)
+    }
+
+    fn check(watch: &Watch) -> Finding {
+        watch.check(false);
+        watch.finding().unwrap()
+    }
+
+    #[test]
+    fn only_silly_rename_is_deletion() {
+        let folder = tempfile::tempdir().unwrap();
+        for (name, block) in [(".nfs00000012", Block::Writes), ("b", Block::Nothing)] {
+            let (_file, watch) = watch(&folder.path().join("a"), FileSystem::Remote);
+            fs::rename(folder.path().join("a"), folder.path().join(name)).unwrap();
+            assert_eq!(check(&watch).block, block, "{name}");
+        }
+    }
+
+    #[test]
+    fn stale_remote_attributes_are_tolerated() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        let (_file, watch) = watch(&path, FileSystem::Remote);
+        let other = OpenOptions::new().write(true).open(&path).unwrap();
+        other.set_modified(std::time::SystemTime::now() + Duration::from_secs(60)).unwrap();
+        assert_eq!(check(&watch), Finding::default());
+        let history = &mut lock(&watch.history);
+        let seen =
+            [100, 8192, 100, 100].map(|len| watch.is_truncated(len, true, FileSystem::Remote, history));
+        assert_eq!(seen, [false, false, false, true]);
+    }
+
+    #[test]
+    fn mtime_change_alone_warns() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        let (_file, watch) = watch(&path, FileSystem::Local);
+        let other = OpenOptions::new().write(true).open(&path).unwrap();
+        other.set_modified(std::time::SystemTime::now() + Duration::from_secs(60)).unwrap();
+        assert_eq!(check(&watch), watch.warning("was touched or modified by another process"));
+        other.write_all_at(&[2], 0).unwrap();
+        assert_eq!(check(&watch).block, Block::Everything);
+    }
+
+    #[test]
+    fn unreadable_file_deletion_is_detected() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        let (_file, mut watch) = watch(&path, FileSystem::Local);
+        let write_only = Arc::new(OpenOptions::new().write(true).open(&path).unwrap());
+        watch.file = Arc::downgrade(&write_only);
+        lock(&watch.history).content = None;
+        assert!(check(&watch).reason.contains("cannot be checked"));
+        fs::remove_file(&path).unwrap();
+        assert_eq!(check(&watch), watch.failed(Block::Writes, "was deleted"));
+    }
+
+    #[test]
+    fn extension_rollback_is_not_truncation() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        let (_file, mut watch) = watch(&path, FileSystem::Local);
+        let health = Arc::<Health>::default();
+        watch.role = Role::Image { size: 1 << 20, is_raw: false, writer: Some(health.clone()) };
+        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        // On a full disk each write extends the file and rolls that back, and every check may fall in
+        // between.
+        for _ in 0..3 {
+            let _write = health.admit(Io::Write).unwrap();
+            file.set_len(16384).unwrap();
+            assert_eq!(check(&watch), Finding::default());
+            file.set_len(8192).unwrap();
+        }
+        assert_eq!(check(&watch), Finding::default());
+        let _write = health.admit(Io::Write).unwrap();
+        file.set_len(4096).unwrap();
+        assert_eq!(check(&watch), watch.overwritten(Block::Everything, "truncated"));
+    }
+
+    #[test]
+    fn hung_check_stalls_one_volume() {
+        let folder = tempfile::tempdir().unwrap();
+        let (_hung_file, mut hung) = watch(&folder.path().join("a"), FileSystem::Local);
+        hung.key.device += 1;
+        let (_other_file, other) = watch(&folder.path().join("b"), FileSystem::Local);
+        let files = [Arc::new(hung), Arc::new(other)];
+        let hang = lock(&files[0].history);
+        let (mut volumes, deadline) = (Volumes::default(), Instant::now() + Duration::from_secs(60));
+        let mut until = |done: &dyn Fn(&Volumes) -> bool| {
+            while !done(&volumes) {
+                assert!(Instant::now() < deadline);
+                volumes.check(files.iter());
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        };
+        until(&|volumes| volumes.stall(&files[0]).is_some());
+        fs::remove_file(folder.path().join("b")).unwrap();
+        until(&|_| files[1].finding().unwrap().state == State::Failed);
+        assert_eq!(Arc::strong_count(&files[0]), 2, "one check holds it");
+        drop(hang);
+        until(&|volumes| volumes.stall(&files[0]).is_none());
+    }
+}

@@ -1,0 +1,109 @@
+//! Opens the LUNs that are added to a running server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use lunkeep_common::name::IscsiName;
+use lunkeep_common::scsi::Lun as WireLun;
+
+use super::model;
+use super::refusal::Refusal;
+use super::requests::lun_settings;
+use super::state::Manager;
+use crate::settings::ceph;
+use crate::settings::lun::LunSettings;
+use crate::settings::paths::is_rbd;
+use crate::settings::spec::LunAddress;
+use crate::volume::lun::PreparedLun;
+use crate::volume::lun::gateway_of;
+use crate::volume::prepare::OpenLun;
+use crate::volume::rbd::{Export, Logins};
+
+impl Manager {
+    /// Who may log in to a target that is served.
+    pub(crate) fn logins(&self, target: &IscsiName) -> Result<Logins, Refusal> {
+        let found = self.inventory().get(target).map(|own| Logins::new(&own.authentication, &own.access));
+        found.ok_or_else(|| Refusal::absent(format!("there is no target {target}")))
+    }
+
+    /// Opens LUN `number` of `target`. `others` are opened but not yet served, and are checked for duplicates
+    /// too.
+    pub(crate) async fn open(
+        &self,
+        (target, logins): (&IscsiName, &Logins),
+        number: u16,
+        new: &model::NewLun,
+        others: &BTreeMap<u16, OpenLun>,
+    ) -> Result<OpenLun, Refusal> {
+        if number > WireLun::NUMBER_MAX {
+            return Err(Refusal::malformed(format!("LUN numbers go from 0 to {}", WireLun::NUMBER_MAX)));
+        }
+        let image = lun_settings(new)?;
+        let opened = match &image {
+            Some(image) => self.open_image((target, logins), number, image.clone(), others).await?,
+            None => self.open_same(target, new.same_as.as_deref().unwrap_or_default(), others)?,
+        };
+        let address = LunAddress { target: target.clone(), number };
+        self.configuration.additions().add_lun(&address, opened.lun(), image);
+        Ok(opened)
+    }
+
+    /// The LUN of another target, to be exported by `target` too.
+    pub(crate) fn open_same(
+        &self,
+        target: &IscsiName,
+        same_as: &str,
+        others: &BTreeMap<u16, OpenLun>,
+    ) -> Result<OpenLun, Refusal> {
+        let named = self.named(same_as)?;
+        if gateway_of(&named.lun).is_some() {
+            return Err(Refusal::conflict(ceph::no_same_as(named.name())));
+        }
+        let taken = self
+            .inventory()
+            .get(target)
+            .is_some_and(|own| own.luns.values().any(|lun| Arc::ptr_eq(lun, &named.lun)));
+        if taken || others.values().any(|other| Arc::ptr_eq(other.lun(), &named.lun)) {
+            return Err(Refusal::conflict(format!(
+                "target {target} exports {same_as} already: an initiator would see it as two disks"
+            )));
+        }
+        Ok(OpenLun::Shared(named.lun))
+    }
+
+    /// Opens the image for LUN `number` of `target`.
+    pub(crate) async fn open_image(
+        &self,
+        (target, logins): (&IscsiName, &Logins),
+        number: u16,
+        spec: LunSettings,
+        others: &BTreeMap<u16, OpenLun>,
+    ) -> Result<OpenLun, Refusal> {
+        let mut served = self.served();
+        let soon = others.iter().map(|(number, lun)| (format!("{target}/{number}"), lun.lun().clone()));
+        served.extend(soon);
+        self.open_beside((target, logins), number, spec, served).await
+    }
+
+    /// As [`Self::open_image`], checking for duplicates against `served`.
+    pub(crate) async fn open_beside(
+        &self,
+        (target, logins): (&IscsiName, &Logins),
+        number: u16,
+        spec: LunSettings,
+        served: Vec<(String, Arc<PreparedLun>)>,
+    ) -> Result<OpenLun, Refusal> {
+        let place = LunAddress { target: target.clone(), number }.to_string();
+        if is_rbd(&spec.path) {
+            let export = Export { target: Some(target.clone()), number, logins: logins.clone() };
+            return self.open_rbd(spec.image(), export, place, &served).await;
+        }
+        let (state, parents) = (self.state.clone(), self.parents.clone());
+        let leaving = self.leaving.clone();
+        let opening = tokio::task::spawn_blocking(move || {
+            leaving.refuse(&spec.path)?;
+            Ok(OpenLun::open_image(&spec, &state, &parents, &place, &served)?)
+        });
+        opening.await.map_err(|error| Refusal::failed(error.to_string()))?
+    }
+}

@@ -1,0 +1,81 @@
+//! Errors of the control API.
+
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+
+use crate::server::ChangeError;
+use crate::store::{StoreError, TooManyPorts};
+use crate::volume::error::PrepareError;
+
+/// An error with its HTTP status.
+#[derive(Clone, Debug)]
+pub struct Refusal {
+    /// The HTTP status.
+    pub status: StatusCode,
+    /// The error message.
+    pub reason: String,
+}
+
+/// An error response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Error"))]
+pub struct Body {
+    /// Error message.
+    pub error: String,
+}
+
+impl Refusal {
+    /// 400: the request is invalid.
+    pub fn malformed(reason: impl Into<String>) -> Self {
+        Self { status: StatusCode::BAD_REQUEST, reason: reason.into() }
+    }
+
+    /// 404: the object does not exist.
+    pub fn absent(reason: impl Into<String>) -> Self {
+        Self { status: StatusCode::NOT_FOUND, reason: reason.into() }
+    }
+
+    /// 409: the request conflicts with the current state.
+    pub fn conflict(reason: impl Into<String>) -> Self {
+        Self { status: StatusCode::CONFLICT, reason: reason.into() }
+    }
+
+    /// 500: the operation failed after it started.
+    pub fn failed(reason: impl Into<String>) -> Self {
+        Self { status: StatusCode::INTERNAL_SERVER_ERROR, reason: reason.into() }
+    }
+}
+
+impl From<ChangeError> for Refusal {
+    fn from(error: ChangeError) -> Self {
+        let reason = error.to_string();
+        match error {
+            ChangeError::NoTarget(_) | ChangeError::NoLun(..) => Self::absent(reason),
+            ChangeError::Refused(_) | ChangeError::Unit { .. } | ChangeError::Busy { .. } => {
+                Self::conflict(reason)
+            }
+            ChangeError::StillBusy { .. }
+            | ChangeError::SessionsRemain { .. }
+            | ChangeError::Shape { .. }
+            | ChangeError::Work { .. } => Self::failed(reason),
+        }
+    }
+}
+
+impl From<PrepareError> for Refusal {
+    fn from(error: PrepareError) -> Self {
+        Self::conflict(error.to_string())
+    }
+}
+
+impl From<StoreError> for Refusal {
+    fn from(error: StoreError) -> Self {
+        Self::failed(error.to_string())
+    }
+}
+
+impl From<TooManyPorts> for Refusal {
+    fn from(error: TooManyPorts) -> Self {
+        Self::conflict(error.to_string())
+    }
+}

@@ -1,0 +1,592 @@
+//! Rereads the configuration and applies the differences from the active one.
+//!
+//! New images are opened first, so that nothing is changed if one cannot be served. An image that moves
+//! between LUNs is opened once the old LUN has released it. Changes made by `ctl` stay, unless the
+//! configuration of the same LUN or target has changed too. A LUN or target added by `ctl` is never replaced:
+//! the operator must remove it first.
+//!
+//! The reload reserves the scopes that differ before it inspects them. Meanwhile `ctl` can change the rest.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunkeep_common::name::IscsiName;
+use lunkeep_common::text::escape;
+
+use super::changes::{self, NotNow, Scope};
+use super::model;
+use super::refusal::Refusal;
+use super::state::{Manager, Named};
+use super::targets::all_ended;
+use crate::image::{Disk as _, Format, raw};
+use crate::settings::lun::LunSettings;
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::settings::paths::real_name;
+use crate::settings::plan::IoChange;
+use crate::settings::plan::{Plan, guards_changed};
+use crate::settings::spec::{LunAddress, Serial};
+use crate::volume::check::check_images;
+use crate::volume::error::PrepareError;
+use crate::volume::lun::{PreparedLun, PreparedTarget, gateway_of};
+use crate::volume::media;
+use crate::volume::prepare::OpenLun;
+use crate::volume::rbd::{self, Logins};
+use crate::volume::seen::Seen;
+use crate::volume::server_config::{authentication, target_settings};
+use crate::volume::writable::may_write;
+
+/// Time allowed for checking the images of a new configuration: there may be many, and a disk may hang.
+const LOOK_PATIENCE: Duration = Duration::from_secs(120);
+
+/// The error when that time runs out.
+const NO_ANSWER: &str = "the storage of a new or changed image does not respond";
+
+/// How an existing LUN uses an image that is to be served.
+enum Use {
+    /// The image is its medium.
+    Medium(Arc<PreparedLun>),
+    /// It holds only the image's state directory; another medium is loaded.
+    State,
+}
+
+/// LUNs that are open for the new configuration and not yet served.
+type Opened = BTreeMap<IscsiName, BTreeMap<u16, OpenLun>>;
+
+/// One reason per line, whatever characters the file names in them have.
+fn lines(reasons: &[String]) -> String {
+    reasons.iter().map(escape).collect::<Vec<_>>().join("\n")
+}
+
+impl Manager {
+    /// Rereads and applies the configuration.
+    pub(crate) async fn reload(self: Arc<Self>, request: model::Reload) -> Result<model::Reloaded, Refusal> {
+        self.try_reload(request).await?
+    }
+
+    /// As [`Self::reload`], but waits for conflicting changes: the sender of a signal cannot be asked to
+    /// retry.
+    pub(crate) async fn reload_when_possible(self: Arc<Self>) -> Result<model::Reloaded, Refusal> {
+        let reload = async {
+            loop {
+                match self.clone().try_reload(model::Reload::default()).await {
+                    Err(NotNow::UnderWay(other)) => self.changes.over(&other).await,
+                    done => return done?,
+                }
+            }
+        };
+        changes::make(reload).await
+    }
+
+    async fn try_reload(
+        self: Arc<Self>,
+        request: model::Reload,
+    ) -> Result<Result<model::Reloaded, Refusal>, NotNow> {
+        let _alone = self.changes.begin(vec![Scope::Configuration])?;
+        let reading = async {
+            let read = self.read_again().await?;
+            let images = self.images_touched_by(&read.2).await?;
+            Ok((read, images))
+        };
+        let ((old, new, plan), mut touched) = match reading.await {
+            Ok(read) => read,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        touched.extend(self.touched_by(&plan));
+        let _under_way = self.changes.begin(touched)?;
+        Ok(self.put_in_force(request, &old, new, plan).await)
+    }
+
+    /// The scopes of the images that the plan opens.
+    async fn images_touched_by(&self, plan: &Plan) -> Result<Vec<Scope>, Refusal> {
+        let paths: Vec<_> = images_of(plan).map(|(.., image)| image.path.clone()).collect();
+        let finding =
+            tokio::task::spawn_blocking(move || paths.iter().map(|path| Scope::image(path)).collect());
+        match tokio::time::timeout(LOOK_PATIENCE, finding).await {
+            Ok(found) => found.map_err(|error| Refusal::failed(error.to_string())),
+            Err(_) => Err(unchanged(NO_ANSWER.into())),
+        }
+    }
+
+    /// The plan's other scopes.
+    fn touched_by(&self, plan: &Plan) -> Vec<Scope> {
+        let targets = plan.removed_targets.iter().flat_map(|name| self.touched(name));
+        let added = plan.added_targets.iter().map(|(name, _)| Scope::Target(name.clone()));
+        let changed = plan.changed_targets.iter().map(|(name, _)| Scope::Settings(name.clone()));
+        let origins = plan.added_luns.iter().filter_map(|(_, source)| match source {
+            LunSource::SameAs(origin) => Some(self.named(&origin.to_string()).ok()?.unit()),
+            LunSource::Image(_) => None,
+        });
+        let luns = plan.removed_luns.iter().chain(plan.added_luns.iter().map(|(lun, _)| lun));
+        let luns = luns.chain(plan.io.iter().filter(|change| change.old.is_some()).map(|change| &change.lun));
+        let luns = luns.flat_map(|lun| match self.named(&lun.to_string()) {
+            Ok(named) => named.touched(),
+            Err(_) => vec![Scope::Lun(lun.clone())],
+        });
+        targets.chain(added).chain(changed).chain(origins).chain(luns).collect()
+    }
+
+    /// Rereads the configuration. Returns the active one, the new one and the plan.
+    async fn read_again(self: &Arc<Self>) -> Result<(ServeSpec, ServeSpec, Plan), Refusal> {
+        let reader = self.clone();
+        let reading = tokio::task::spawn_blocking(move || (reader.configuration.read)());
+        let read = reading.await.map_err(|error| Refusal::failed(error.to_string()))?;
+        let new = self.configuration.named(read.map_err(unchanged)?);
+        let old = self.configuration.current();
+        let mut plan = Plan::between(&old, &new).map_err(|restart| {
+            unchanged(format!("changing {} requires a restart of the server", restart.join(", ")))
+        })?;
+        for name in self.configuration.unsettled().iter() {
+            let is_changed = plan.changed_targets.iter().any(|(changed, _)| changed == name);
+            if let (false, Some(_), Some(spec)) = (is_changed, old.target(name), new.target(name)) {
+                plan.changed_targets.push((name.clone(), spec.clone()));
+            }
+        }
+        Ok((old, new, plan))
+    }
+
+    async fn put_in_force(
+        self: &Arc<Self>,
+        request: model::Reload,
+        old: &ServeSpec,
+        mut new: ServeSpec,
+        plan: Plan,
+    ) -> Result<model::Reloaded, Refusal> {
+        let looking = {
+            let (manager, plan, new) = (self.clone(), plan.clone(), new.clone());
+            changes::make(async move { manager.look_at_images(&plan, &new).await })
+        };
+        // Spawned so that the timeout fires even if the check blocks on a file.
+        let looked = match tokio::time::timeout(LOOK_PATIENCE, tokio::spawn(looking)).await {
+            Ok(looked) => looked.map_err(|error| Refusal::failed(error.to_string()))?,
+            Err(_) => Err(Refusal::conflict(NO_ANSWER)),
+        };
+        looked.map_err(|refusal| unchanged(refusal.reason))?;
+        let users = plan.changed_targets.iter().chain(&plan.added_targets);
+        // Targets that `ctl` added stay, and the file does not know their users.
+        let users: Vec<_> = users.map(|(name, spec)| (name, &spec.authentication)).collect();
+        // The lock is held across disk I/O below, so take it only if users change.
+        let are_same = users.is_empty() && old.discovery == new.discovery;
+        let _users = if are_same { None } else { Some(self.users.lock().await) };
+        self.check_own_secrets(users, &plan.removed_targets, &new.discovery)
+            .map_err(|refusal| unchanged(refusal.reason))?;
+        let mut report = report(&plan, &new);
+        report.changed.extend(guards_changed(old, &new).map(String::from));
+        if request.check {
+            return Ok(report);
+        }
+        report.done = true;
+        let opened = self.open_all(&plan).await.map_err(|mut refusal| {
+            refusal.reason.push_str("\nnothing was changed");
+            refusal
+        })?;
+        self.admit_by(&new);
+        self.configuration.additions().adopt(&plan);
+        let applied = self.apply(plan, opened, old, &mut new).await;
+        self.configuration.activate(new);
+        applied?;
+        tracing::info!(
+            added = report.added.len(),
+            removed = report.removed.len(),
+            changed = report.changed.len(),
+            "configuration reloaded"
+        );
+        Ok(report)
+    }
+
+    /// Applies the new discovery authentication, address lists and web token.
+    fn admit_by(&self, new: &ServeSpec) {
+        self.server.set_discovery_sources(new.discovery_sources.clone());
+        self.server.set_discovery_authentication(authentication(&new.discovery));
+        let ServeSpec { discovery, discovery_sources, web, .. } = new.clone();
+        self.configuration.activate(ServeSpec {
+            discovery,
+            discovery_sources,
+            web,
+            ..self.configuration.current()
+        });
+    }
+
+    /// Whether `given` is the current web token.
+    pub(crate) fn is_token(&self, given: &[u8]) -> bool {
+        let in_force = self.configuration.active();
+        in_force.web.as_ref().is_some_and(|web| web.token.is(given))
+    }
+
+    /// Checks the images without creating or changing any.
+    ///
+    /// # Errors
+    /// Lists every image that could not be served.
+    async fn look_at_images(&self, plan: &Plan, config: &ServeSpec) -> Result<(), Refusal> {
+        let (mut new, mut open, mut wrong) = (Vec::new(), Vec::new(), Vec::new());
+        let mut served = self.served_where(|own| plan.keeps(own));
+        let mut serials: BTreeMap<_, _> =
+            served.iter().map(|(place, lun)| (lun.serial.clone(), place.clone())).collect();
+        for (name, number, image) in images_of(plan) {
+            let own = LunAddress { target: name.clone(), number };
+            let place = own.to_string();
+            match self.in_use(image, plan, (name, number)) {
+                // `ctl` has added it, and it stays open.
+                Ok(Some(_)) if plan.keeps(&own) && self.named(&place).is_ok() => {}
+                Ok(None | Some(Use::State)) => new.push((place, image.clone())),
+                Ok(Some(Use::Medium(lun))) => {
+                    let serial = image.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
+                    if let Some(first) = serials.insert(serial.to_owned(), place.clone()) {
+                        let (second, what) = (place.clone(), format!("serial number {serial:?}"));
+                        wrong.push(PrepareError::SameIdentity { first, second, what }.to_string());
+                    }
+                    served.push((place, lun.clone()));
+                    open.push((lun, image.image()));
+                }
+                Err(refusal) => wrong.push(refusal.reason),
+            }
+        }
+        let names = plan.added_targets.iter().map(|(name, _)| name);
+        let names = names.filter(|name| self.inventory().contains_key(*name));
+        wrong.extend(names.map(|name| format!("target {name} was added by `ctl` already: remove it first")));
+        let regrouped = plan.changed_targets.iter().map(|(name, spec)| self.check_group_logins(name, spec));
+        wrong.extend(regrouped.filter_map(Result::err).map(|refusal| refusal.reason));
+        let ceph = self.configuration.active().ceph.clone();
+        let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
+        let (state, parents) = (self.state.clone(), self.parents.clone());
+        let looking = tokio::task::spawn_blocking(move || {
+            let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, image));
+            let mut wrong: Vec<String> = reopened.filter_map(Result::err).collect();
+            let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
+            wrong.extend(written.filter_map(Result::err));
+            let others = taken.iter().filter(|(named, wanted)| !is_as(&named.lun, wanted));
+            wrong.extend(others.map(|(named, _)| {
+                format!(
+                    "{} was added by `ctl` with a different image or options than in the configuration: remove it first",
+                    named.name()
+                )
+            }));
+            new.retain(|(_, image)| {
+                let refusal = leaving.refuse(&image.path).err();
+                wrong.extend(refusal.iter().map(|refusal| refusal.reason.clone()));
+                refusal.is_none()
+            });
+            wrong.extend(
+                rbd::probe(new.iter().map(|(_, image)| image), &ceph).iter().map(ToString::to_string),
+            );
+            let new = new.iter().map(|(place, image)| (place.clone(), image));
+            let seen = Seen::with_serials(&served, serials);
+            wrong.extend(check_images(new, &state, &parents, seen).iter().map(ToString::to_string));
+            wrong
+        });
+        wrong.extend(looking.await.map_err(|error| Refusal::failed(error.to_string()))?);
+        if wrong.is_empty() { Ok(()) } else { Err(Refusal::conflict(lines(&wrong))) }
+    }
+
+    /// LUNs that `ctl` has added where the plan adds one, and the image that the configuration has there.
+    fn taken(&self, plan: &Plan, config: &ServeSpec) -> Vec<(Named, LunSettings)> {
+        let added = plan.added_luns.iter().map(|(lun, _)| lun).filter(|lun| plan.keeps(lun));
+        let named = |lun: &LunAddress| Some((self.named(&lun.to_string()).ok()?, config.image(lun)?.clone()));
+        added.filter_map(named).collect()
+    }
+
+    /// Opens the images that are not in use yet.
+    async fn open_all(&self, plan: &Plan) -> Result<Opened, Refusal> {
+        let mut opened = Opened::new();
+        match self.open_into(plan, &mut opened).await {
+            Ok(()) => Ok(opened),
+            Err(refusal) => {
+                give_up(opened);
+                Err(refusal)
+            }
+        }
+    }
+
+    async fn open_into(&self, plan: &Plan, opened: &mut Opened) -> Result<(), Refusal> {
+        for (name, number, image) in images_of(plan) {
+            if self.in_use(image, plan, (name, number))?.is_some() {
+                continue;
+            }
+            let mut served = self.served_where(|own| plan.keeps(own));
+            served.extend(opened.iter().flat_map(|(target, luns)| {
+                luns.iter().map(move |(number, lun)| (format!("{target}/{number}"), lun.lun().clone()))
+            }));
+            let mut targets = plan.added_targets.iter().chain(&plan.changed_targets);
+            let logins = match targets.find(|(target, _)| target == name) {
+                Some((_, spec)) => Logins::new(&spec.authentication, &spec.access),
+                None => self.logins(name)?,
+            };
+            let lun = self.open_beside((name, &logins), number, image.clone(), served).await?;
+            opened.entry(name.clone()).or_default().insert(number, lun);
+        }
+        Ok(())
+    }
+
+    /// Finds a LUN that uses the image: `to` itself, or one that the plan removes first.
+    ///
+    /// # Errors
+    /// Fails if another LUN uses the image and stays.
+    fn in_use(
+        &self,
+        wanted: &LunSettings,
+        plan: &Plan,
+        to: (&IscsiName, u16),
+    ) -> Result<Option<Use>, Refusal> {
+        let path = real_name(&wanted.path);
+        let inventory = self.inventory();
+        let luns_of = |(name, target): (&IscsiName, &PreparedTarget)| {
+            let own = |number: &u16| LunAddress { target: name.clone(), number: *number };
+            target.luns.iter().map(|(number, lun)| (own(number), lun.clone())).collect::<Vec<_>>()
+        };
+        let to = LunAddress { target: to.0.clone(), number: to.1 };
+        let mut luns: Vec<_> = inventory.iter().flat_map(luns_of).collect();
+        // Check `to` first: it may already serve the image, shared with other targets.
+        luns.sort_by_key(|(own, _)| *own != to);
+        let mut user = None;
+        for (own, lun) in luns {
+            let image = lun.image();
+            let is_in = image.spec.path == path;
+            if !is_in && lun.path != path {
+                continue;
+            }
+            let found = if is_in { Use::Medium(lun.clone()) } else { Use::State };
+            let (is_it, stays) = (own == to, plan.keeps(&own));
+            if is_it && stays {
+                return Ok(Some(found));
+            }
+            if is_in && image.file.is_none() && gateway_of(&lun).is_none() && !is_it {
+                continue;
+            }
+            user = Some(found);
+            if stays {
+                let (first, second) = (own.to_string(), to.to_string());
+                return Err(PrepareError::SameImage { path, first, second }.into());
+            }
+        }
+        Ok(user)
+    }
+
+    /// Whether the LUN was opened with the image that `config` names, or has that image loaded.
+    fn has(&self, lun: &LunAddress, config: &ServeSpec) -> bool {
+        let (Ok(named), Some(wanted)) = (self.named(&lun.to_string()), config.image(lun)) else {
+            return false;
+        };
+        let path = real_name(&wanted.path);
+        named.lun.path == path || named.lun.image().spec.path == path
+    }
+
+    /// Applies the plan, continuing after errors. Updates `new` to what was actually applied.
+    async fn apply(
+        &self,
+        mut plan: Plan,
+        mut opened: Opened,
+        old: &ServeSpec,
+        new: &mut ServeSpec,
+    ) -> Result<(), Refusal> {
+        let (wanted, mut gone) = (new.clone(), Vec::new());
+        let mut failed = Vec::new();
+        let mut fails = |what: &(dyn Display + Sync), done: Result<(), Refusal>| {
+            let refusal = done.err();
+            failed.extend(refusal.as_ref().map(|refusal| format!("{what}: {}", refusal.reason)));
+            refusal.is_some()
+        };
+        for lun in &plan.removed_luns {
+            // `ctl` may already have removed it.
+            let Ok(named) = self.named(&lun.to_string()) else { continue };
+            let (was, comes_again) = (self.has(lun, old), self.has(lun, &wanted));
+            if fails(lun, self.end_lun(named).await.map(drop)) {
+                let stays = self.named(&lun.to_string()).is_ok();
+                // After a failed removal another image can take its place, but not the same one, which is
+                // still open or may lack the last writes.
+                if stays || comes_again {
+                    plan.added_luns.retain(|(added, _)| added != lun);
+                    new.put_lun(lun, old.lun(lun).filter(|_| stays).cloned());
+                }
+            } else if was {
+                gone.push(lun);
+            }
+        }
+        for name in &plan.removed_targets {
+            let is_there = || self.inventory().contains_key(name);
+            if is_there() && fails(name, self.end_target(name, None).await.map(drop)) && is_there() {
+                new.targets.extend(old.target(name).cloned());
+            }
+        }
+        for (name, spec) in &plan.changed_targets {
+            if fails(name, self.set(name, old.target(name), spec).await) {
+                self.configuration.unsettled().insert(name.clone());
+            } else {
+                self.configuration.unsettled().remove(name);
+            }
+        }
+        for (name, spec) in &plan.added_targets {
+            let luns = opened.remove(name).unwrap_or_default();
+            if fails(name, self.add(name, spec, luns).await) {
+                new.targets.retain(|target| target.name.as_ref() != Some(name));
+            }
+        }
+        for (lun, _) in &plan.added_luns {
+            let early = opened.get_mut(&lun.target).and_then(|luns| luns.remove(&lun.number));
+            let Err(mut refusal) = self.put(lun, &wanted, early).await else { continue };
+            let is_back = gone.contains(&lun) && self.put(lun, old, None).await.is_ok();
+            if is_back {
+                refusal.reason.push_str("; it is served as before");
+                plan.io.retain(|change| change.lun != *lun);
+                if let Some(LunSource::Image(before)) = old.lun(lun) {
+                    fails(
+                        lun,
+                        self.change_io(&IoChange { lun: lun.clone(), old: None, new: before.io() }).await,
+                    );
+                }
+            }
+            new.put_lun(lun, old.lun(lun).filter(|_| is_back).cloned());
+            fails(lun, Err(refusal));
+        }
+        give_up(opened);
+        for change in &plan.io {
+            // Not if the LUN could not be added, or `ctl` has removed or replaced it.
+            if self.has(&change.lun, &wanted)
+                && fails(&change.lun, self.change_io(change).await)
+                && let (Ok(named), Some(image)) =
+                    (self.named(&change.lun.to_string()), new.image(&change.lun))
+            {
+                // The next reload then sees the difference again.
+                let actual = LunSettings { cache: named.lun.cache(), ..image.clone() };
+                new.put_lun(&change.lun, Some(LunSource::Image(actual)));
+            }
+        }
+        if failed.is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::failed(format!(
+            "the configuration was applied except for the following; fix it and reload again:\n{}",
+            lines(&failed)
+        )))
+    }
+
+    /// Updates a target's settings. A redirection set by `ctl` stays, unless the configured one has changed.
+    async fn set(
+        &self,
+        name: &IscsiName,
+        before: Option<&TargetSpec>,
+        spec: &TargetSpec,
+    ) -> Result<(), Refusal> {
+        let mut settings = target_settings(spec);
+        if before.is_some_and(|before| before.redirect == spec.redirect) {
+            settings.redirect = self.inventory().get(name).and_then(|own| own.redirect.clone());
+        }
+        let redirect = settings.redirect.clone();
+        let is_unsettled = self.configuration.unsettled().contains(name);
+        let ended = self
+            .server
+            .update_restricted_target(name, settings, Some(spec.sources.clone()), is_unsettled)
+            .await?;
+        if let Some(own) = self.inventory().get_mut(name) {
+            own.alias.clone_from(&spec.alias);
+            own.authentication = spec.authentication.clone();
+            own.access = spec.access.clone();
+            own.redirect = redirect;
+        }
+        all_ended(ended).map(drop)
+    }
+
+    async fn add(
+        &self,
+        name: &IscsiName,
+        spec: &TargetSpec,
+        mut luns: BTreeMap<u16, OpenLun>,
+    ) -> Result<(), Refusal> {
+        let logins = Logins::new(&spec.authentication, &spec.access);
+        for (number, source) in &spec.luns {
+            if let (LunSource::Image(image), false) = (source, luns.contains_key(number)) {
+                match self.open_image((name, &logins), *number, image.clone(), &luns).await {
+                    Ok(lun) => drop(luns.insert(*number, lun)),
+                    Err(refusal) => {
+                        luns.into_values().for_each(OpenLun::give_up);
+                        return Err(refusal);
+                    }
+                }
+            }
+        }
+        let target = PreparedTarget {
+            name: name.clone(),
+            alias: spec.alias.clone(),
+            luns: BTreeMap::new(),
+            authentication: spec.authentication.clone(),
+            access: spec.access.clone(),
+            portal_groups: spec.portal_groups.clone(),
+            redirect: spec.redirect.clone(),
+        };
+        if let Err(refusal) = self.keep_ports(name, &target.portal_groups, luns.values().map(OpenLun::lun)) {
+            luns.into_values().for_each(OpenLun::give_up);
+            return Err(refusal);
+        }
+        self.serve_target(target, spec.sources.clone(), luns, None).await
+    }
+
+    /// Adds a LUN to an existing target as `config` describes it, using `early` if it is already open.
+    async fn put(&self, lun: &LunAddress, config: &ServeSpec, early: Option<OpenLun>) -> Result<(), Refusal> {
+        let (target, number) = (&lun.target, lun.number);
+        let open = match (early, config.lun(lun)) {
+            (Some(open), _) => open,
+            // `ctl` has already added an identical LUN.
+            (None, _) if self.named(&lun.to_string()).is_ok() => return Ok(()),
+            (None, Some(LunSource::Image(image))) => {
+                self.open_image((target, &self.logins(target)?), number, image.clone(), &BTreeMap::new())
+                    .await?
+            }
+            (None, Some(LunSource::SameAs(origin))) if self.has(origin, config) => {
+                self.open_same(target, &origin.to_string(), &BTreeMap::new())?
+            }
+            (None, _) => {
+                let reason = "the LUN named in `same_as` is missing or has a different image";
+                return Err(Refusal::conflict(reason));
+            }
+        };
+        self.serve_lun(target, number, open, None).await.map(drop)
+    }
+}
+
+fn unchanged(reason: String) -> Refusal {
+    Refusal::conflict(format!("{reason}\nnothing was changed"))
+}
+
+/// Whether a LUN matches what a restart with `wanted` would serve.
+fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
+    let now = lun.image().spec.clone();
+    let path = real_name(&wanted.path);
+    let serial = wanted.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
+    let block = lun.disk.geometry().logical_block;
+    // The block size of a raw file comes from the configuration alone; that of a block device or RBD image is
+    // recorded.
+    let is_device = lun.image().file.as_ref().is_some_and(|file| file.sector_size().is_some());
+    let is_remembered = is_device || gateway_of(lun).is_some();
+    let usual = if lun.format == Format::Raw && !is_remembered { raw::USUAL_BLOCK } else { block };
+    (&now.path, &lun.path) == (&path, &path)
+        && wanted.format.is_none_or(|format| format == lun.format)
+        && wanted.block_size.unwrap_or(usual) == block
+        && (wanted.read_only, wanted.removable, serial) == (now.read_only, lun.removable, &*lun.serial)
+}
+
+fn images_of(plan: &Plan) -> impl Iterator<Item = (&IscsiName, u16, &LunSettings)> {
+    let of_targets = plan
+        .added_targets
+        .iter()
+        .flat_map(|(name, spec)| spec.luns.iter().map(move |(number, source)| (name, *number, source)));
+    let of_luns = plan.added_luns.iter().map(|(lun, source)| (&lun.target, lun.number, source));
+    of_targets.chain(of_luns).filter_map(|(name, number, source)| match source {
+        LunSource::Image(image) => Some((name, number, image)),
+        LunSource::SameAs(_) => None,
+    })
+}
+
+fn give_up(opened: Opened) {
+    opened.into_values().flat_map(BTreeMap::into_values).for_each(OpenLun::give_up);
+}
+
+fn report(plan: &Plan, new: &ServeSpec) -> model::Reloaded {
+    let mut report = model::Reloaded { notes: new.notes.clone(), ..model::Reloaded::default() };
+    report.removed.extend(plan.removed_targets.iter().map(ToString::to_string));
+    report.removed.extend(plan.removed_luns.iter().map(ToString::to_string));
+    report.changed.extend(plan.changed_targets.iter().map(|(name, _)| name.to_string()));
+    report.changed.extend(plan.io.iter().filter(|io| io.old.is_some()).map(|io| io.lun.to_string()));
+    report.added.extend(plan.added_targets.iter().map(|(name, _)| name.to_string()));
+    report.added.extend(plan.added_luns.iter().map(|(lun, _)| lun.to_string()));
+    report
+}

@@ -1,0 +1,169 @@
+//! `ctl lun reopen`: closes the image of a failed LUN and opens its path again. Sessions and reservations
+//! stay.
+
+use std::fs::File;
+use std::io::{Seek as _, SeekFrom};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::fs::{Advice, fadvise};
+
+use super::model;
+use super::refusal::Refusal;
+use super::state::Manager;
+use crate::backend::file::{HostFile, ParentFolders};
+use crate::device::MediumChange;
+use crate::image::{Access, BlockFile, Disk, Format, chain};
+use crate::lun::health::{Block, Health, State};
+use crate::settings::spec::LunSpec;
+use crate::volume::images::{self, OpenImage};
+use crate::volume::lun::{LunImage, PreparedLun};
+
+/// How long I/O in flight is given to complete.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Manager {
+    pub(crate) async fn reopen_lun(
+        self: Arc<Self>,
+        request: model::ForceLun,
+    ) -> Result<model::LunChanged, Refusal> {
+        let (named, _under_way) = self.begin(&request.lun)?;
+        named.refuse_rbd("it reconnects by itself when Ceph is available again")?;
+        let health = self.health_of(&named)?;
+        let (lun, parents, checked) = (named.lun.clone(), self.parents.clone(), health.clone());
+        let planning = tokio::task::spawn_blocking(move || plan(&lun, &parents, &checked, request.force));
+        let plan = planning.await.map_err(|error| Refusal::failed(error.to_string()))?;
+        let refused = |reason| Refusal::conflict(format!("{}: {reason}", named.name()));
+        let plan = plan.map_err(refused)?;
+        if let Some(size) = plan.size {
+            self.server.check_resize(&named.target, named.number, size).map_err(refused)?;
+        }
+        let replaces_content = plan.replaces_content;
+        let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
+        let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
+            plan.run(lun, parents, &health, |writes_lost| server.reopened(&target, number, writes_lost))
+        };
+        // The content may differ from what initiators have cached, and a cluster's LUN is always reserved.
+        self.change_as(&named, MediumChange::Replaced { force: true }, replaces_content, work).await?;
+        Ok(named.changed())
+    }
+}
+
+struct Plan {
+    spec: LunSpec,
+    /// The file that has taken the image's name. It is opened first, so that a failure leaves the old one
+    /// readable.
+    other: Option<OpenImage>,
+    /// The size that the LUN will have, where that is known.
+    size: Option<u64>,
+    /// False only if it is known to be the image that initiators wrote to.
+    replaces_content: bool,
+}
+
+/// Checks what can be checked before anything is closed.
+fn plan(
+    lun: &PreparedLun,
+    parents: &Arc<ParentFolders>,
+    health: &Health,
+    force: bool,
+) -> Result<Plan, String> {
+    let LunImage { spec, format, file } = lun.image().clone();
+    // Initiators cannot follow a change of the block size.
+    let spec = LunSpec { logical_block: Some(lun.disk.geometry().logical_block), ..spec };
+    let path = spec.path.display();
+    if !spec.path.try_exists().map_err(|error| format!("{path}: {error}"))? {
+        return Err(format!(
+            "{path} does not exist. Put an image there first; `lunkeep-initiator copy` can still read a deleted one from the LUN"
+        ));
+    }
+    // Finish an interrupted snapshot operation first: a restart could otherwise set this file aside, and lose
+    // later writes.
+    crate::volume::snapshots::recovery::settle(&spec.path).map_err(|error| error.to_string())?;
+    let is_other = file.as_ref().is_some_and(|file| !file.is_at(&spec.path));
+    let objection = if is_other {
+        Some(format!("{path} is another file now, and reopening drops the one that initiators wrote to"))
+    } else if health.finding().block == Block::Everything {
+        Some(format!("{}, so it no longer holds what initiators wrote", health.finding().reason))
+    } else {
+        (health.report().state != State::Failed).then(|| "the LUN has not failed".to_owned())
+    };
+    if let Some(objection) = objection.filter(|_| !force) {
+        return Err(format!(
+            "{objection}. To reopen it anyway, unmount it on all initiators and use --force"
+        ));
+    }
+    if is_other {
+        let other = images::open(&spec, None, images::access_of(&spec), parents);
+        let other = other.map_err(|error| error.to_string())?;
+        return Ok(Plan {
+            size: Some(other.disk.geometry().size),
+            other: Some(other),
+            spec,
+            replaces_content: true,
+        });
+    }
+    let replaces_content = file.is_none() || health.finding().block == Block::Everything;
+    // A raw LUN covers its whole file or device, which may have been enlarged.
+    let len = File::open(&spec.path).and_then(|mut file| file.seek(SeekFrom::End(0))).ok();
+    let block = u64::from(lun.disk.geometry().logical_block);
+    let size = len.filter(|_| format == Format::Raw).map(|len| len - len % block);
+    // A deleted parent can be read only as long as the disk stays open.
+    if let Some(file) = file.filter(|_| lun.disk.chain_depth() > 1) {
+        let lineage = parents.lineage(&file).map_err(|error| format!("{path}: {error}"))?;
+        let content: Arc<dyn BlockFile> = file;
+        if let (_, Some(error)) = chain::ancestors(format, &content, &lineage) {
+            return Err(format!("{path}: {error}"));
+        }
+    }
+    Ok(Plan { spec, other: None, size, replaces_content })
+}
+
+impl Plan {
+    /// Calls `reopened` before any request reaches the new disk, with whether unflushed writes were lost.
+    fn run(
+        self,
+        lun: &PreparedLun,
+        parents: &Arc<ParentFolders>,
+        health: &Health,
+        reopened: impl FnOnce(bool),
+    ) -> Result<(), String> {
+        let Self { spec, other, .. } = self;
+        let work = |old: Option<Arc<dyn Disk>>| {
+            let is_overwritten = health.finding().block == Block::Everything;
+            let old = old.filter(|_| !is_overwritten);
+            let is_clean = old.is_some_and(|old| old.flush().and_then(|()| old.close()).is_ok());
+            let file = lun.image().file.take();
+            if let Some(file) = file.as_ref().filter(|_| !is_clean) {
+                // The sidecar's metadata may point at data that never reached the disk.
+                file.drop_companion();
+            }
+            drop(file);
+            let writes_lost = !spec.read_only && (!is_clean || other.is_some());
+            match other.map_or_else(|| open_uncached(&spec, parents), Ok) {
+                Ok(OpenImage { format, disk, file }) => {
+                    let spec = lun.image().spec.clone();
+                    lun.set_image(LunImage { spec, format, file: Some(file) });
+                    reopened(writes_lost);
+                    (Some(disk), Ok(()))
+                }
+                Err(error) => (None, Err(format!("{error}; the LUN stays failed"))),
+            }
+        };
+        lun.disk.replace(DRAIN_TIMEOUT, work).map_err(|error| error.to_string())?;
+        lun.keep_image();
+        Ok(())
+    }
+}
+
+/// Opens the image as it is on the disk. After a failed writeback Linux keeps the pages cached and marks them
+/// clean, so they would be read back as if they were durable.
+fn open_uncached(spec: &LunSpec, parents: &Arc<ParentFolders>) -> Result<OpenImage, String> {
+    let access = images::access_of(spec);
+    let file = Arc::new(HostFile::open(&spec.path, access).map_err(|error| error.to_string())?);
+    if let Some(descriptor) = file.descriptor().upgrade().filter(|_| access == Access::ReadWrite) {
+        // Only clean pages are dropped. The sync also proves that the storage works again.
+        let dropped = file.sync_data().and_then(|()| Ok(fadvise(&*descriptor, 0, None, Advice::DontNeed)?));
+        dropped.map_err(|error| format!("{}: {error}", spec.path.display()))?;
+    }
+    images::open_file(spec, file, access, parents).map_err(|error| error.to_string())
+}

@@ -1,0 +1,107 @@
+//! Validates request fields and converts them to the daemon's types.
+
+use std::path::Path;
+
+use lunkeep_common::name::IscsiName;
+use lunkeep_common::scsi::Lun as WireLun;
+
+use super::model;
+use super::refusal::Refusal;
+use crate::image::Format;
+use crate::server::config::Redirect;
+use crate::settings::lun::{Kind, LunSettings};
+use crate::settings::paths::is_rbd;
+use crate::settings::secret;
+use crate::settings::spec::{Authentication, Credential, LunSpec, redirect_to};
+
+pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Refusal> {
+    text.parse().map_err(|error: T::Err| Refusal::malformed(error.to_string()))
+}
+
+pub(crate) fn initiator_name(text: &str) -> Result<IscsiName, Refusal> {
+    IscsiName::foreign(text).map_err(|error| Refusal::malformed(error.to_string()))
+}
+
+pub(crate) fn format(text: Option<&str>) -> Result<Option<Format>, Refusal> {
+    text.map(parsed).transpose()
+}
+
+pub(crate) fn block_size(bytes: Option<u32>) -> Result<Option<u32>, Refusal> {
+    match bytes {
+        None | Some(512 | 4096) => Ok(bytes),
+        Some(other) => Err(Refusal::malformed(format!("the block size must be 512 or 4096, not {other}"))),
+    }
+}
+
+pub(crate) fn absolute(path: &Path) -> Result<(), Refusal> {
+    if path.is_absolute() {
+        Ok(())
+    } else {
+        Err(Refusal::malformed(format!("{} is not an absolute path", path.display())))
+    }
+}
+
+/// The spec of a medium to insert into an existing LUN.
+pub(crate) fn medium_spec(path: &Path, asked: &model::InsertMedium) -> Result<LunSpec, Refusal> {
+    if is_rbd(path) {
+        return Err(Refusal::malformed("an RBD image cannot be a removable medium; serve it with `lun add`"));
+    }
+    absolute(path)?;
+    Ok(LunSpec {
+        path: path.to_owned(),
+        format: format(asked.format.as_deref())?,
+        create: None,
+        logical_block: block_size(asked.block_size)?,
+        read_only: asked.read_only,
+        removable: true,
+        serial: None,
+    })
+}
+
+pub(crate) fn redirect(asked: &model::Redirect) -> Result<Redirect, Refusal> {
+    let to = redirect_to(&asked.to).map_err(Refusal::malformed)?;
+    Ok(Redirect { to, permanent: asked.permanent })
+}
+
+/// The number that was asked for, or the lowest that is free.
+pub(crate) fn free_number(wanted: Option<u16>, taken: impl Fn(u16) -> bool) -> Result<u16, Refusal> {
+    let free = || (0..=WireLun::NUMBER_MAX).find(|number| !taken(*number));
+    wanted.or_else(free).ok_or_else(|| Refusal::conflict("the target has reached its LUN limit"))
+}
+
+pub(crate) fn authentication(request: &model::AddTarget) -> Result<Authentication, Refusal> {
+    let users = match (&request.chap_user, &request.chap_secret_file) {
+        (None, None) => Vec::new(),
+        (Some(name), Some(path)) => {
+            absolute(path)?;
+            // Reading a pipe would block until it has a writer, and delay other changes.
+            if path.metadata().is_ok_and(|found| !found.is_file()) {
+                return Err(Refusal::conflict(format!("{} is not a regular file", path.display())));
+            }
+            let secret = secret::from_file(path).map_err(Refusal::conflict)?;
+            vec![Credential { name: name.clone(), secret }]
+        }
+        _ => return Err(Refusal::malformed("`chap_user` and `chap_secret_file` must be given together")),
+    };
+    Authentication::chap(users, None).map_err(Refusal::malformed)
+}
+
+/// The settings of a new LUN; `None` if it is `same_as` another.
+pub(crate) fn lun_settings(new: &model::NewLun) -> Result<Option<LunSettings>, Refusal> {
+    let path = match (&new.path, &new.same_as, new.options.values().next()) {
+        (Some(path), None, _) => path,
+        (None, Some(_), None) => return Ok(None),
+        (None, Some(_), Some((option, _))) => {
+            return Err(Refusal::malformed(format!("`{}` cannot be combined with `same_as`", option.key)));
+        }
+        _ => return Err(Refusal::malformed("specify exactly one of `path` and `same_as`")),
+    };
+    let mut lun = LunSettings::of(path);
+    for (option, text) in new.options.values() {
+        (option.set)(&mut lun, &text).map_err(Refusal::malformed)?;
+    }
+    lun.validate().map_err(|(_, reason)| Refusal::malformed(reason))?;
+    let paths = lun.options().filter(|(option, _)| option.kind == Kind::Path).map(|(_, text)| text.into());
+    paths.chain((!is_rbd(path)).then(|| path.clone())).try_for_each(|path| absolute(&path))?;
+    Ok(Some(lun))
+}

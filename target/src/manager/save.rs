@@ -1,0 +1,359 @@
+//! Writes [temporary](super::temporary) changes to the configuration file.
+//!
+//! Only the saved parts of the file come into force. Other edits in it still wait for a reload.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunkeep_common::name::IscsiName;
+use serde::{Deserialize, Serialize};
+use toml_edit::{Array, InlineTable, Value};
+
+use super::changes::{NotNow, Scope};
+use super::refusal::Refusal;
+use super::requests::parsed;
+use super::state::Manager;
+use super::temporary::Temporary;
+use crate::image::Disk as _;
+use crate::server::config::{PortalGroups, Redirect};
+use crate::settings::config::edit::Editor;
+use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
+use crate::settings::model::{LunSource, ServeSpec};
+use crate::settings::paths::{absolute, real_name};
+use crate::settings::spec::{Access, Authentication, LunAddress};
+use crate::volume::lun::PreparedLun;
+
+/// How long a save waits for other saves, a reload, or a change to what it saves.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Which temporary changes to write to the configuration file: all, or those of one LUN or target.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Save {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub(crate) lun: Option<String>,
+    /// The addition, removal or redirection of this target.
+    pub(crate) target: Option<String>,
+    /// Only check that the file is valid and writable.
+    pub(crate) check: bool,
+}
+
+/// What was written to the configuration file.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Saved {
+    /// The file.
+    pub(crate) file: PathBuf,
+    /// The changes.
+    pub(crate) saved: Vec<String>,
+}
+
+impl Manager {
+    /// Lets `ctl` save to the file from which the configuration was read.
+    pub(crate) fn saving_to(mut self, file: Option<PathBuf>) -> Self {
+        self.configuration.file = file;
+        self
+    }
+
+    pub(crate) async fn save(self: Arc<Self>, request: Save) -> Result<Saved, Refusal> {
+        let file = self.configuration.file.as_deref().ok_or_else(|| {
+            Refusal::conflict(
+                "the server was started without a configuration file, so changes cannot be saved",
+            )
+        })?;
+        if request.check {
+            Editor::open(file).map_err(Refusal::conflict)?;
+            return Ok(Saved { file: absolute(file), saved: Vec::new() });
+        }
+        let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+        loop {
+            let changes = self.selected(&request)?;
+            let scopes = changes.iter().map(Temporary::scope).chain([Scope::Configuration]);
+            match self.changes.begin(scopes.collect()) {
+                Ok(_under_way) if self.selected(&request)? == changes => {
+                    self.write(file, &changes).map_err(Refusal::conflict)?;
+                    let saved = changes.iter().map(ToString::to_string).collect();
+                    return Ok(Saved { file: absolute(file), saved });
+                }
+                Ok(_) => {}
+                Err(NotNow::UnderWay(other)) => {
+                    let over = tokio::time::timeout_at(deadline, self.changes.over(&other)).await;
+                    over.map_err(|_| NotNow::UnderWay(other))?;
+                }
+                Err(ending) => return Err(ending.into()),
+            }
+        }
+    }
+
+    fn selected(&self, request: &Save) -> Result<Vec<Temporary>, Refusal> {
+        let mut changes = self.temporary();
+        changes.retain(|change| !matches!(change, Temporary::Medium(_)));
+        match (&request.lun, &request.target) {
+            (None, None) => {}
+            (None, Some(name)) => {
+                let name: IscsiName = parsed(name)?;
+                changes.retain(|change| matches!(change.scope(), Scope::Target(own) | Scope::Settings(own) if own == name));
+            }
+            (Some(lun), None) => {
+                let lun = match lun.parse() {
+                    Ok(number) => LunAddress { target: self.target(None)?, number },
+                    Err(_) => parsed(lun)?,
+                };
+                // Limits belong to the unit, which several targets may export.
+                let unit = |lun: &LunAddress| self.named(&lun.to_string()).ok().map(|named| named.lun.naa);
+                changes.retain(|change| match change {
+                    Temporary::TargetAdded(name) => *name == lun.target,
+                    Temporary::Limits(own) => unit(own) == unit(&lun),
+                    _ => change.scope() == Scope::Lun(lun.clone()),
+                });
+            }
+            (Some(_), Some(_)) => {
+                return Err(Refusal::malformed("specify at most one of `lun` and `target`"));
+            }
+        }
+        Ok(changes)
+    }
+
+    fn write(&self, file: &Path, changes: &[Temporary]) -> Result<(), String> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let (mut editor, before) = Editor::open(file)?;
+        let in_force = self.configuration.current();
+        for change in changes {
+            if !is_unedited(change, &before, &in_force) {
+                let (what, file) = (change.scope(), file.display());
+                return Err(format!("{what} was edited in {file} since it was loaded; reload first"));
+            }
+            self.edit(&mut editor, change)?;
+        }
+        let invalid = |reason| format!("{} would become invalid: {reason}", file.display());
+        let after = editor.parse().map_err(invalid)?;
+        self.check_images(changes, &after).map_err(|reason| {
+            invalid(format!("{reason}. `ctl save` saves all temporary changes together"))
+        })?;
+        editor.write()?;
+        changes.iter().for_each(|change| self.adopt(change, &after));
+        tracing::info!(file = %file.display(), changes = changes.len(), "configuration saved");
+        Ok(())
+    }
+
+    fn edit(&self, editor: &mut Editor, change: &Temporary) -> Result<(), String> {
+        match change {
+            Temporary::TargetAdded(name) => {
+                editor.remove_target(name);
+                editor.add_target(self.target_keys(editor, name));
+                for (address, _) in self.inventoried().iter().filter(|(own, _)| own.target == *name) {
+                    editor.add_lun(name, self.lun_keys(editor, address)?);
+                }
+            }
+            Temporary::TargetRemoved(name) => editor.remove_target(name),
+            Temporary::Redirect(name) => {
+                let redirect = self.inventory().get(name).and_then(|target| target.redirect.clone());
+                editor.set_target_key(name, "redirect", redirect.as_ref().map(redirect_value));
+            }
+            Temporary::LunAdded(lun) => {
+                editor.remove_lun(lun);
+                editor.add_lun(&lun.target, self.lun_keys(editor, lun)?);
+            }
+            Temporary::LunRemoved(lun) => editor.remove_lun(lun),
+            Temporary::Limits(lun) => {
+                let limits = self.with_limits(lun, LunSettings::default())?;
+                for option in
+                    OPTIONS.iter().filter(|option| matches!(option.kind, Kind::Limit | Kind::SizeLimit))
+                {
+                    let value = (option.get)(&limits).map(|text| option_value(editor, option, &text));
+                    editor.set_lun_key(lun, option.key, value);
+                }
+            }
+            Temporary::Medium(_) => {}
+        }
+        Ok(())
+    }
+
+    fn target_keys(&self, editor: &Editor, name: &IscsiName) -> InlineTable {
+        let secret = self.configuration.additions().targets.get(name).cloned().flatten();
+        let (secret, sources) = (secret.map(|file| editor.path_value(&file)), self.server.sources(name));
+        let inventory = self.inventory();
+        let Some(target) = inventory.get(name) else { return InlineTable::new() };
+        let chap = match &target.authentication {
+            Authentication::None => None,
+            Authentication::Chap { users, .. } => list(users.iter().map(|user| {
+                table([("user", Some(user.name.as_str().into())), ("secret_file", secret.clone())])
+            })),
+        };
+        let initiators = match &target.access {
+            Access::Everyone => None,
+            Access::Only(all) => list(all.keys().map(|name| table([("name", Some(name.as_str().into()))]))),
+        };
+        let groups = match &target.portal_groups {
+            PortalGroups::All => None,
+            PortalGroups::Only(groups) => list(groups.iter().map(|group| i64::from(group.0))),
+        };
+        table([
+            ("name", Some(name.as_str().into())),
+            ("alias", target.alias.as_deref().map(Value::from)),
+            ("chap", chap),
+            ("initiator", initiators),
+            ("allow_from", list(sources.to_strings())),
+            ("portal_groups", groups),
+            ("redirect", target.redirect.as_ref().map(redirect_value)),
+        ])
+    }
+
+    /// Without `size`: an image that goes missing is then an error, not a new empty disk.
+    fn lun_keys(&self, editor: &Editor, address: &LunAddress) -> Result<InlineTable, String> {
+        let lun = self.named(&address.to_string()).map_err(|refusal| refusal.reason)?.lun;
+        let number = ("number", Some(i64::from(address.number).into()));
+        let added = self.configuration.additions().lun(address, &lun).flatten().cloned();
+        let Some(mut settings) = added else {
+            let origin =
+                self.origin(&lun).ok_or_else(|| format!("the LUN that {address} exports was removed"))?;
+            return Ok(table([number, ("same_as", Some(origin.to_string().into()))]));
+        };
+        // A clone that was removed and added again still needs `from` to reach its parent.
+        settings.from = settings.from.or_else(|| self.parents.golden_of(lun.image().file.clone()));
+        let settings = self.with_limits(address, settings)?;
+        let saved = settings.options().filter(|(option, _)| option.effect != Effect::Create);
+        let options = saved.map(|(option, text)| (option.key, Some(option_value(editor, option, &text))));
+        Ok(table([number, ("path", Some(editor.path_value(&settings.path)))].into_iter().chain(options)))
+    }
+
+    /// `settings` with the limits that are in force.
+    fn with_limits(&self, lun: &LunAddress, settings: LunSettings) -> Result<LunSettings, String> {
+        let limits = self.server.io_status(&lun.target, lun.number).map_err(|e| e.to_string())?.limits;
+        Ok(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..settings })
+    }
+
+    /// The address at which `unit` is served with its own `path`.
+    fn origin(&self, unit: &Arc<PreparedLun>) -> Option<LunAddress> {
+        let (config, added) = (self.configuration.current(), self.configuration.additions().clone());
+        let exports = self.inventoried().into_iter().filter(|(_, lun)| Arc::ptr_eq(lun, unit));
+        exports.map(|(address, _)| address).find(|address| match added.lun(address, unit) {
+            Some(image) => image.is_some(),
+            None => matches!(config.lun(address), Some(LunSource::Image(_))),
+        })
+    }
+
+    /// Refuses what would fail or serve another disk at the next start, because it depends on a change that
+    /// is not saved.
+    fn check_images(&self, changes: &[Temporary], spec: &ServeSpec) -> Result<(), String> {
+        let is_saved = |lun: &LunAddress| {
+            changes.iter().any(|change| match change {
+                Temporary::TargetAdded(name) => *name == lun.target,
+                other => *other == Temporary::LunAdded(lun.clone()),
+            })
+        };
+        let (mut files, mut written, mut serials) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut parents = Vec::new();
+        for (name, target) in spec.targets.iter().filter_map(|target| Some((target.name.clone()?, target))) {
+            for (&number, source) in &target.luns {
+                let address = LunAddress { target: name.clone(), number };
+                let served = self.named(&address.to_string()).ok().map(|named| named.lun);
+                let image = match source {
+                    LunSource::Image(image) => image,
+                    LunSource::SameAs(origin) => {
+                        let path = spec.image(&address).map(|image| real_name(&image.path));
+                        let differs = served.is_some_and(|lun| Some(&lun.path) != path.as_ref());
+                        if differs && (is_saved(&address) || is_saved(origin)) {
+                            return Err(format!("{address} would export another image than it does now"));
+                        }
+                        continue;
+                    }
+                };
+                let path = real_name(&image.path);
+                if !files.insert(path.clone()) {
+                    return Err(format!("it would name {} twice", path.display()));
+                }
+                if let Some(serial) = image.serial.as_ref().filter(|serial| !serials.insert(serial.as_str()))
+                {
+                    return Err(format!("it would have the serial number {:?} twice", serial.as_str()));
+                }
+                written.extend((!image.read_only).then_some(path));
+                if served.is_some_and(|lun| lun.disk.chain_depth() > 1) {
+                    parents.extend(image.from.as_deref().map(real_name));
+                }
+            }
+        }
+        match parents.iter().find(|golden| written.contains(*golden)) {
+            Some(golden) => Err(format!("it would serve the golden image {} writable", golden.display())),
+            None => Ok(()),
+        }
+    }
+
+    /// Copies the saved part of the file into the active configuration, so that a reload finds no difference
+    /// there.
+    fn adopt(&self, change: &Temporary, saved: &ServeSpec) {
+        let mut spec = self.configuration.current();
+        match change {
+            Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {
+                spec.targets.retain(|target| target.name.as_ref() != Some(name));
+                spec.targets.extend(saved.target(name).cloned());
+                self.configuration.additions().forget_target(name);
+            }
+            Temporary::Redirect(name) => {
+                if let Some(target) = spec.targets.iter_mut().find(|own| own.name.as_ref() == Some(name)) {
+                    target.redirect = saved.target(name).and_then(|target| target.redirect.clone());
+                }
+            }
+            Temporary::LunAdded(lun) | Temporary::LunRemoved(lun) | Temporary::Limits(lun) => {
+                spec.put_lun(lun, saved.lun(lun).cloned());
+                self.configuration.additions().luns.remove(lun);
+            }
+            Temporary::Medium(_) => {}
+        }
+        self.configuration.activate(spec);
+    }
+}
+
+/// Whether the file still matches the active configuration where `change` is to be written.
+fn is_unedited(change: &Temporary, file: &ServeSpec, in_force: &ServeSpec) -> bool {
+    match change {
+        Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {
+            file.target(name).map(|own| &own.luns) == in_force.target(name).map(|own| &own.luns)
+        }
+        Temporary::Redirect(name) => {
+            file.target(name).map(|own| &own.redirect) == in_force.target(name).map(|own| &own.redirect)
+        }
+        Temporary::LunAdded(lun)
+        | Temporary::LunRemoved(lun)
+        | Temporary::Limits(lun)
+        | Temporary::Medium(lun) => file.target(&lun.target).is_some() && file.lun(lun) == in_force.lun(lun),
+    }
+}
+
+/// A table of the keys that have a value.
+fn table(keys: impl IntoIterator<Item = (&'static str, Option<Value>)>) -> InlineTable {
+    keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+}
+
+/// `None` if there are no items.
+fn list(items: impl IntoIterator<Item: Into<Value>>) -> Option<Value> {
+    Some(items.into_iter().collect::<Array>()).filter(|array| !array.is_empty()).map(Value::Array)
+}
+
+fn redirect_value(redirect: &Redirect) -> Value {
+    let permanent = redirect.permanent.then(|| true.into());
+    table([("to", Some(redirect.to.to_string().into())), ("permanent", permanent)]).into()
+}
+
+fn option_value(editor: &Editor, option: &LunOption, text: &str) -> Value {
+    match (option.kind, text.parse::<u64>()) {
+        (Kind::Flag, _) => true.into(),
+        (Kind::Path, _) => editor.path_value(&absolute(text.as_ref())),
+        (Kind::Number | Kind::Limit, Ok(number)) => i64::try_from(number).unwrap_or(i64::MAX).into(),
+        (Kind::Size | Kind::SizeLimit, Ok(bytes)) => size_value(bytes),
+        _ => text.into(),
+    }
+}
+
+/// Formats a size exactly, in the largest unit that divides it.
+fn size_value(bytes: u64) -> Value {
+    let units = [(30, "G"), (20, "M"), (10, "K")];
+    let (shift, unit) =
+        units.into_iter().find(|(shift, _)| bytes.trailing_zeros() >= *shift).unwrap_or((0, ""));
+    format!("{}{unit}", bytes >> shift).into()
+}

@@ -1,0 +1,81 @@
+//! Flushes and closes the images when the server stops, and tracks which of them delay the shutdown.
+
+use std::collections::{BTreeSet, HashSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::state::Manager;
+use crate::image::{Disk as _, DiskError};
+use crate::lun::health::{Block, Health};
+use crate::volume::error::CloseError;
+use crate::volume::lun::PreparedLun;
+use crate::volume::parallel::parallel_map;
+use crate::volume::rbd;
+
+/// How long the shutdown waits for a change in progress: one that hangs must not keep all images open.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long it waits for I/O on the images of removed LUNs.
+const LEAVING_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Manager {
+    /// Closes every image, and returns those that could not be closed. Blocks.
+    #[must_use]
+    pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
+        self.stop_monitor();
+        self.changes.close(CHANGE_TIMEOUT);
+        let until = Instant::now() + LEAVING_TIMEOUT;
+        let closed = parallel_map(self.units(), |(lun, health)| {
+            let path = lun.image().spec.path.clone();
+            let closed = self.busy.during(&lun, || {
+                // Flush first: the close has a timeout, which a disk with much dirty data could exceed.
+                drop(lun.disk.flush());
+                lun.close()
+            });
+            // The monitor has closed such a disk already.
+            let finding = health.finding();
+            let overwritten = (finding.block == Block::Everything && !lun.disk.geometry().read_only)
+                .then(|| DiskError::Write(io::Error::other(finding.reason)).into());
+            closed.err().or(overwritten).map(|error| (path, error))
+        });
+        let mut failed: Vec<_> = closed.into_iter().flatten().collect();
+        let held = self.leaving.wait(until).into_iter();
+        failed.extend(held.map(|lun| (lun.image().spec.path.clone(), CloseError::Held)));
+        failed
+    }
+
+    /// Moves RBD LUNs to other gateways while initiators are still connected and can learn the new path.
+    pub(crate) async fn hand_over(&self) {
+        rbd::hand_over(self.units().into_iter().map(|(lun, _)| lun).collect()).await;
+    }
+
+    /// Flushes every image.
+    pub(crate) async fn flush(&self) {
+        let (mut units, busy) = (self.units(), self.busy.clone());
+        units.retain(|(lun, _)| !lun.disk.geometry().read_only);
+        // A failure recurs when the image is closed, and is reported then.
+        let flush = move || parallel_map(units, |(lun, _)| drop(busy.during(&lun, || lun.disk.flush())));
+        drop(tokio::task::spawn_blocking(flush).await);
+    }
+
+    /// The images that a shutdown has to wait for at this moment.
+    pub(crate) fn busy_images(&self) -> BTreeSet<PathBuf> {
+        let leaving = self.leaving.wait(Instant::now());
+        let mut paths: BTreeSet<_> = leaving.iter().map(|lun| lun.image().spec.path.clone()).collect();
+        paths.extend(self.busy.lock().iter().cloned());
+        // Sessions end only after their writes.
+        let writing = self.units().into_iter().filter(|(_, health)| health.write_version().is_none());
+        paths.extend(writing.map(|(lun, _)| lun.image().spec.path.clone()));
+        paths
+    }
+
+    /// Each unit once, however many targets export it.
+    fn units(&self) -> Vec<(Arc<PreparedLun>, Arc<Health>)> {
+        let mut seen = HashSet::new();
+        let once = self.inventoried().into_iter().filter(|(_, lun)| seen.insert(Arc::as_ptr(lun)));
+        // A LUN that is being removed has left the engine, and must be closed all the same.
+        once.map(|(at, lun)| (lun, self.server.health(&at.target, at.number).unwrap_or_default())).collect()
+    }
+}

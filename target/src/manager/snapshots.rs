@@ -1,0 +1,420 @@
+//! `ctl snapshot`, which changes all writable LUNs of a target, and `lun snapshot` and `lun reset`, which change one.
+
+pub(crate) mod model;
+
+use std::collections::BTreeSet;
+use std::ops::Deref;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use lunkeep_common::name::IscsiName;
+
+use self::model::{SnapshotChanged, SnapshotFile, TargetSnapshot};
+use super::changes::{self, Change, Scope};
+use super::model::{ForceLun, LunChanged, Snapshot, SnapshotLun};
+use super::rbd;
+use super::refusal::Refusal;
+use super::state::{Manager, Named};
+use crate::backend::file::{HostEnvironment, ParentFolders, host_children};
+use crate::device::MediumChange;
+use crate::image::{BlockFile as _, Disk as _, Environment as _, Format};
+use crate::store::snapshots::{Action, Entry, file_of, name_of};
+use crate::volume::child;
+use crate::volume::lun::{LunImage, PreparedLun, gateway_of};
+use crate::volume::media;
+use crate::volume::parallel::parallel_map;
+use crate::volume::snapshots::recovery::settle;
+use crate::volume::snapshots::transaction::{ABORTED, Outcome, Participant, Transaction};
+use crate::volume::snapshots::{Volume, delete, replace};
+
+/// Each LUN needs one of the runtime's 512 blocking threads at the same time.
+const LUNS_MAX: usize = 256;
+
+/// A LUN that can have snapshots.
+struct Member {
+    named: Named,
+    volume: Volume,
+}
+
+impl Deref for Member {
+    type Target = Volume;
+
+    fn deref(&self) -> &Volume {
+        &self.volume
+    }
+}
+
+impl Member {
+    fn load(named: Named, parents: &ParentFolders) -> Result<Self, Refusal> {
+        Ok(Self { volume: Volume::load(&named.lun, parents)?, named })
+    }
+
+    /// Checks that a writable LUN can have snapshots.
+    fn check(named: &Named) -> Result<(), Refusal> {
+        let LunImage { spec, format, file } = named.lun.image().clone();
+        let reason = match file {
+            _ if gateway_of(&named.lun).is_some() => "is an RBD image".into(),
+            None => "is closed".into(),
+            Some(file) if file.is_device() => "is a block device".into(),
+            _ if !matches!(format, Format::Vhd | Format::Vhdx) => format!("is a {format} image"),
+            _ if spec.path != named.lun.path => "has an inserted medium".into(),
+            _ => return Ok(()),
+        };
+        Err(Refusal::conflict(format!(
+            "LUN {} {reason}; nothing was changed. A target's snapshot needs every LUN to be a VHDX or VHD file, or read-only",
+            named.name()
+        )))
+    }
+
+    fn refused(&self, reason: impl std::fmt::Display) -> Refusal {
+        Refusal::conflict(format!("LUN {}: {reason}; nothing was changed", self.named.name()))
+    }
+}
+
+/// The writable LUNs of a target.
+struct Group {
+    target: IscsiName,
+    members: Vec<Member>,
+    /// Why each remaining writable LUN cannot have snapshots.
+    excluded: Vec<Refusal>,
+}
+
+impl Group {
+    fn entries<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a Member, &'a Entry)> {
+        self.members.iter().filter_map(move |member| Some((member, member.catalog.entry(name)?)))
+    }
+
+    /// Why reverting to a snapshot would not give the target a state that it once had.
+    fn why_partial(&self, name: &str) -> Option<String> {
+        let (_, first) = self.entries(name).next()?;
+        if self.members.len() + self.excluded.len() > self.entries(name).count() {
+            Some("not every writable LUN has it".into())
+        } else if first.luns > self.members.len() {
+            Some(format!("it was taken of {} LUNs, and not all are served writable", first.luns))
+        } else {
+            let is_one = self
+                .entries(name)
+                .all(|(_, entry)| entry.set == first.set && entry.luns == self.members.len());
+            (!is_one).then(|| "it was not taken of all LUNs at one instant".into())
+        }
+    }
+
+    /// Keeps the members that have the snapshot.
+    fn select(&mut self, name: &str) -> Result<(), Refusal> {
+        self.members.retain(|member| member.catalog.entry(name).is_some());
+        if self.members.is_empty() {
+            return Err(Refusal::absent(format!("target {} has no snapshot {name}", self.target)));
+        }
+        Ok(())
+    }
+
+    /// Writes back most of the cached data, so that no LUN waits for another's while its I/O is paused.
+    fn flush(&self) {
+        let luns = self.members.iter().map(|member| &member.named.lun).collect();
+        // A failure recurs in the transaction.
+        parallel_map(luns, |lun| drop(lun.disk.flush()));
+    }
+
+    fn changed(&self, name: String) -> SnapshotChanged {
+        let luns = self.members.iter().map(|member| member.named.number).collect();
+        SnapshotChanged { target: self.target.to_string(), name, luns }
+    }
+}
+
+impl Manager {
+    /// Collects the target's writable LUNs. With `settles`, first resolves transactions that an error left
+    /// pending. Blocks.
+    fn group(&self, target: IscsiName, settles: bool) -> Result<Group, Refusal> {
+        let (mut members, mut excluded) = (Vec::new(), Vec::new());
+        let luns = self.inventoried().into_iter();
+        let luns = luns.filter(|(at, lun)| at.target == target && !lun.disk.geometry().read_only);
+        for named in luns.map(|(at, lun)| Named { target: at.target, number: at.number, lun }) {
+            match Member::check(&named) {
+                Ok(()) => members.push(named),
+                Err(refusal) => excluded.push(refusal),
+            }
+        }
+        if settles {
+            members.iter().try_for_each(|named| settle(&named.lun.path))?;
+        }
+        let members = members.into_iter().map(|named| Member::load(named, &self.parents));
+        Ok(Group { target, members: members.collect::<Result<_, _>>()?, excluded })
+    }
+
+    fn begin_group(&self, target: Option<&str>) -> Result<(Group, Change<'_>), Refusal> {
+        let target = self.target(target)?;
+        let touched = self.touched(&target);
+        let change = self.changes.begin(touched.clone())?;
+        if self.touched(&target) != touched {
+            return Err(Refusal::conflict(format!("the LUNs of target {target} have just changed; retry")));
+        }
+        let group = self.group(target, true)?;
+        if group.members.len() > LUNS_MAX {
+            return Err(Refusal::conflict(format!("a snapshot covers at most {LUNS_MAX} LUNs")));
+        }
+        Ok((group, change))
+    }
+
+    pub(crate) async fn snapshots(
+        self: Arc<Self>,
+        request: model::SnapshotsAsked,
+    ) -> Result<model::TargetSnapshots, Refusal> {
+        let targets = match request.target {
+            Some(target) => vec![self.target(Some(&target))?],
+            None => self.inventory().keys().cloned().collect(),
+        };
+        let list = move || {
+            let groups = targets.into_iter().map(|target| Ok(self.describe(&self.group(target, false)?)));
+            let groups = groups.collect::<Result<Vec<_>, Refusal>>()?;
+            Ok(model::TargetSnapshots { snapshots: groups.into_iter().flatten().collect() })
+        };
+        tokio::task::spawn_blocking(list).await.map_err(|error| Refusal::failed(error.to_string()))?
+    }
+
+    fn describe(&self, group: &Group) -> Vec<TargetSnapshot> {
+        let mut snapshots: Vec<TargetSnapshot> = Vec::new();
+        for Entry { name, created, .. } in group.members.iter().flat_map(|member| &member.catalog.snapshots) {
+            if snapshots.iter().any(|known| known.name == *name) {
+                continue;
+            }
+            let file = |(member, _): (&Member, _)| {
+                let path = file_of(&member.image, name);
+                let disk_usage = path.metadata().map_or(0, |found| found.blocks().saturating_mul(512));
+                SnapshotFile { number: member.named.number, path, disk_usage }
+            };
+            let progress = self.changes.progress(&Scope::Target(group.target.clone()), name);
+            let is_deleting = progress.is_some() || group.entries(name).any(|(_, entry)| entry.deleting);
+            let state = match group.why_partial(name) {
+                _ if is_deleting => "deleting",
+                Some(_) => "partial",
+                None => "complete",
+            };
+            snapshots.push(TargetSnapshot {
+                target: group.target.to_string(),
+                name: name.clone(),
+                created: *created,
+                state: state.into(),
+                current: !is_deleting
+                    && group.entries(name).all(|(member, _)| member.current().as_ref() == Some(name)),
+                progress,
+                files: group.entries(name).map(file).collect(),
+            });
+        }
+        snapshots.sort_by_key(|snapshot| snapshot.created);
+        snapshots
+    }
+
+    pub(crate) async fn create_snapshot(
+        self: Arc<Self>,
+        request: model::CreateSnapshot,
+    ) -> Result<SnapshotChanged, Refusal> {
+        let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
+        group.excluded.drain(..).next().map_or(Ok(()), Err)?;
+        if group.members.is_empty() {
+            return Err(Refusal::conflict(format!("target {} has no writable LUN", group.target)));
+        }
+        let is_free =
+            |name: &String| group.members.iter().all(|member| !file_of(&member.image, name).exists());
+        let name = request.name.or_else(|| (1u32..).map(|n| n.to_string()).find(is_free)).unwrap_or_default();
+        if group.entries(&name).next().is_some() {
+            return Err(Refusal::conflict(format!("target {} has a snapshot {name} already", group.target)));
+        }
+        self.create(&group, &name).await?;
+        Ok(group.changed(name))
+    }
+
+    async fn create(&self, group: &Group, name: &str) -> Result<(), Refusal> {
+        for member in &group.members {
+            child::may_have_child(&member.image, member.format, member.named.lun.disk.chain_depth())
+                .and_then(|()| child::snapshot_path(&member.image, Some(name)))
+                .map_err(|reason| member.refused(reason))?;
+        }
+        group.flush();
+        let (luns, created) = (group.members.len(), HostEnvironment.unix_time());
+        let action = Action::Create { name: name.into(), luns, created };
+        self.transact(&group.members, action, MediumChange::Same, std::iter::repeat(replace::create)).await
+    }
+
+    /// The group of one LUN, whose image must be a writable file.
+    fn alone(&self, named: Named) -> Result<Group, Refusal> {
+        let (image, _) = media::writable(&named.lun).map_err(Refusal::conflict)?;
+        settle(&image.spec.path)?;
+        let target = named.target.clone();
+        Ok(Group { target, members: vec![Member::load(named, &self.parents)?], excluded: Vec::new() })
+    }
+
+    pub(crate) async fn snapshot_lun(self: Arc<Self>, request: SnapshotLun) -> Result<Snapshot, Refusal> {
+        let (named, _under_way) = self.begin(&request.lun)?;
+        if gateway_of(&named.lun).is_some() {
+            return rbd::snapshot(&named, request.name).await;
+        }
+        let parent = media::may_snapshot(&named.lun, request.name.as_deref()).map_err(Refusal::conflict)?;
+        let (LunChanged { lun, path, .. }, image) = (named.changed(), named.lun.image().clone());
+        self.create(&self.alone(named)?, &name_of(&path, &parent).unwrap_or_default()).await?;
+        let children = image.file.map(|file| host_children::beside(&path, image.format, &(file as _)));
+        Ok(Snapshot { lun, path, parent, children: children.unwrap_or_default() })
+    }
+
+    /// Discards a LUN's changes since its parent image.
+    pub(crate) async fn reset_lun(self: Arc<Self>, request: ForceLun) -> Result<LunChanged, Refusal> {
+        let (named, _under_way) = self.begin(&request.lun)?;
+        named.refuse_rbd("stop serving it, then use `rbd snap rollback`")?;
+        let changed = named.changed();
+        if !media::is_child(&named.lun) {
+            let path = changed.path.display();
+            return Err(Refusal::conflict(format!(
+                "{path} is not a differencing disk, so it has no parent to reset to"
+            )));
+        }
+        self.revert(&self.alone(named)?, None, request.force).await?;
+        Ok(changed)
+    }
+
+    /// Reverts to the snapshot `name`, or with `None` to each image's parent.
+    async fn revert(&self, group: &Group, name: Option<&str>, force: bool) -> Result<(), Refusal> {
+        let mut work = Vec::new();
+        for member in &group.members {
+            let (server, target, number) = (self.server.clone(), group.target.clone(), member.named.number);
+            server.may_replace_content(&target, number, force)?;
+            let snapshot = name.map(|name| file_of(&member.image, name));
+            work.push(move |lun: &PreparedLun, parents: &Arc<ParentFolders>, participant| {
+                replace::revert(lun, parents, participant, snapshot, || server.end_claims(&target, number))
+            });
+        }
+        group.flush();
+        self.transact(&group.members, Action::Revert, MediumChange::Replaced { force }, work).await
+    }
+
+    /// Runs `action` on all `members`. `work` makes the change of one LUN, and calls [`Participant::commit`]
+    /// while its I/O is paused.
+    async fn transact<W>(
+        &self,
+        members: &[Member],
+        action: Action,
+        change: MediumChange,
+        work: impl IntoIterator<Item = W>,
+    ) -> Result<(), Refusal>
+    where
+        W: FnOnce(&PreparedLun, &Arc<ParentFolders>, Participant) -> Result<(), String> + Send + 'static,
+    {
+        let volumes: Vec<&Volume> = members.iter().map(Deref::deref).collect();
+        let Some(first) = volumes.first() else { return Ok(()) };
+        let transaction =
+            Transaction::new(first, volumes.len()).map_err(|error| Refusal::failed(error.to_string()))?;
+        let mut errors = match transaction.prepare(&volumes, &action) {
+            Ok(participants) => {
+                let changes =
+                    members.iter().zip(work).zip(participants).map(|((member, work), participant)| {
+                        self.change_as(&member.named, change, false, move |lun, parents| {
+                            work(lun, parents, participant)
+                        })
+                    });
+                join_all(changes.collect::<Vec<_>>()).await.into_iter().filter_map(Result::err).collect()
+            }
+            Err(error) => vec![Refusal::from(error)],
+        };
+        let (outcome, unsettled) = transaction.end(&volumes);
+        let later =
+            |error| Refusal::failed(format!("{error}; the next snapshot command or restart cleans up"));
+        errors.extend(unsettled.into_iter().map(later));
+        // Report the root cause first.
+        errors.sort_by_key(|error| error.reason.contains(ABORTED));
+        let Some(Refusal { status, .. }) = errors.first().cloned() else { return Ok(()) };
+        let reasons =
+            errors.iter().enumerate().filter(|(at, error)| *at == 0 || !error.reason.ends_with(ABORTED));
+        let mut reasons: Vec<&str> = reasons.map(|(_, error)| &*error.reason).collect();
+        reasons.extend(match (outcome, action) {
+            (Some(Outcome::InDoubt(_)), _) => None,
+            (Some(Outcome::Committed), Action::Delete { .. }) => {
+                Some("the snapshot is deleted and the LUNs keep their data; repeat the command to finish the merge")
+            }
+            (Some(Outcome::Committed), _) => Some("the operation took effect on all LUNs"),
+            _ => Some("the operation took effect on no LUN"),
+        });
+        Err(Refusal { status, reason: reasons.join("; ") })
+    }
+
+    pub(crate) async fn revert_snapshot(
+        self: Arc<Self>,
+        request: model::RevertSnapshot,
+    ) -> Result<SnapshotChanged, Refusal> {
+        let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
+        let name = request.name.or_else(|| group.members.iter().find_map(|member| member.current()));
+        let name =
+            name.ok_or_else(|| Refusal::absent(format!("target {} has no current snapshot", group.target)))?;
+        if group.entries(&name).any(|(_, entry)| entry.deleting) {
+            return Err(Refusal::conflict(format!("snapshot {name} is being deleted")));
+        }
+        if let Some(reason) = group.why_partial(&name).filter(|_| !request.partial) {
+            return Err(Refusal::conflict(format!(
+                "snapshot {name} is partial: {reason}. Use --partial to revert only the LUNs that have it"
+            )));
+        }
+        group.select(&name)?;
+        self.revert(&group, Some(&name), request.force).await?;
+        Ok(group.changed(name))
+    }
+
+    pub(crate) async fn delete_snapshot(
+        self: Arc<Self>,
+        model::DeleteSnapshot { target, name }: model::DeleteSnapshot,
+    ) -> Result<SnapshotChanged, Refusal> {
+        let (group, change) = self.begin_group(target.as_deref())?;
+        self.delete(group, &change, name).await
+    }
+
+    async fn delete(
+        &self,
+        mut group: Group,
+        change: &Change<'_>,
+        name: String,
+    ) -> Result<SnapshotChanged, Refusal> {
+        group.select(&name)?;
+        let plan = |member: &Member| delete::plan(member, &name).map_err(|reason| member.refused(reason));
+        let plans = group.members.iter().map(plan).collect::<Result<Vec<_>, _>>()?;
+        let progress = change.report_progress(&name);
+        let work = plans.into_iter().map(|plan| {
+            let progress = progress.clone();
+            move |lun: &PreparedLun, parents: &Arc<ParentFolders>, participant| {
+                delete::run(lun, parents, participant, plan, &progress)
+            }
+        });
+        let work: Vec<_> = work.collect();
+        group.flush();
+        self.transact(&group.members, Action::Delete { name: name.clone() }, MediumChange::Same, work)
+            .await?;
+        Ok(group.changed(name))
+    }
+
+    /// Finishes the merges that a shutdown or crash has interrupted.
+    pub(crate) async fn resume_merges(self: Arc<Self>) {
+        let targets: Vec<_> = self.inventory().keys().cloned().collect();
+        let resume = async {
+            for target in targets {
+                let Ok(group) = self.group(target.clone(), false) else { continue };
+                let entries = group.members.iter().flat_map(|member| &member.catalog.snapshots);
+                let names: BTreeSet<_> =
+                    entries.filter(|entry| entry.deleting).map(|entry| &entry.name).collect();
+                for name in names {
+                    if let Err(Refusal { reason, .. }) = self.resume_merge(&target, name).await {
+                        tracing::warn!(%target, "cannot finish deleting snapshot {name}: {reason}");
+                    }
+                }
+            }
+        };
+        changes::make(resume).await;
+    }
+
+    async fn resume_merge(&self, target: &IscsiName, name: &str) -> Result<SnapshotChanged, Refusal> {
+        let (mut group, change) = self.begin_group(Some(target.as_str()))?;
+        // Another LUN may have a snapshot of that name which is not being deleted.
+        group.members.retain(|member| member.catalog.entry(name).is_some_and(|entry| entry.deleting));
+        self.delete(group, &change, name.into()).await
+    }
+
+    /// Makes running merges stop, for a shutdown.
+    pub(crate) fn cancel_merges(&self) {
+        self.changes.cancel();
+    }
+}

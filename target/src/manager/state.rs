@@ -1,0 +1,261 @@
+//! The manager's state, and the lookup of targets and LUNs.
+//!
+//! Unrelated changes run concurrently, and none holds a lock while it waits for a file. The inventory lists
+//! every served image; a removed one is in `leaving` until it is closed.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::Thread;
+
+use lunkeep_common::name::IscsiName;
+
+use super::changes::{Change, Changes, Scope};
+use super::claims::Claims;
+use super::configuration::{Configuration, Reader};
+use super::leaving::Leaving;
+use super::model;
+use super::refusal::Refusal;
+use super::requests::parsed;
+use crate::backend::file::ParentFolders;
+use crate::image::Disk;
+use crate::server::ServerHandle;
+use crate::server::config::PortalGroups;
+use crate::settings::model::ServeSpec;
+use crate::settings::spec::LunAddress;
+use crate::store::StateLocation;
+use crate::volume::lun::{Prepared, PreparedLun, PreparedTarget};
+
+/// The running server, its images, and what is needed to open more.
+#[derive(Debug)]
+pub struct Manager {
+    pub(crate) server: ServerHandle,
+    pub(crate) portals: Vec<SocketAddr>,
+    pub(crate) parents: Arc<ParentFolders>,
+    pub(crate) state: StateLocation,
+    pub(crate) changes: Changes,
+    inventory: Mutex<BTreeMap<IscsiName, PreparedTarget>>,
+    /// Serializes the duplicate-identity check with the addition of a LUN.
+    pub(super) additions: tokio::sync::Mutex<()>,
+    /// Held while CHAP users change: no mutual CHAP secret may equal a user's secret.
+    pub(crate) users: tokio::sync::Mutex<()>,
+    pub(crate) leaving: Leaving,
+    pub(crate) busy: BusyImages,
+    pub(crate) monitor: Monitor,
+    pub(crate) claims: Arc<Claims>,
+    /// The configuration, and how to read it again.
+    pub(crate) configuration: Configuration,
+}
+
+/// An existing LUN, resolved from its name in a request.
+pub(crate) struct Named {
+    pub(crate) target: IscsiName,
+    pub(crate) number: u16,
+    pub(crate) lun: Arc<PreparedLun>,
+}
+
+impl Named {
+    pub(super) fn address(&self) -> LunAddress {
+        LunAddress { target: self.target.clone(), number: self.number }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.address().to_string()
+    }
+
+    /// The scopes of a change to this LUN, including the unit, which other targets may export.
+    pub(crate) fn touched(&self) -> Vec<Scope> {
+        vec![Scope::Lun(self.address()), self.unit()]
+    }
+
+    pub(crate) fn unit(&self) -> Scope {
+        Scope::Unit(self.lun.naa, self.address())
+    }
+
+    pub(crate) fn changed(&self) -> model::LunChanged {
+        let path = self.lun.image().spec.path.clone();
+        model::LunChanged { lun: self.name(), path, size: self.lun.disk.geometry().size }
+    }
+}
+
+impl Manager {
+    /// Takes ownership of the prepared targets, which `server` serves on `portals`.
+    pub(crate) fn serving(
+        server: ServerHandle,
+        portals: Vec<SocketAddr>,
+        prepared: Prepared,
+        spec: ServeSpec,
+        read: Reader,
+    ) -> Self {
+        let state = spec.state.clone();
+        let kept = prepared.targets.first().map(|target| target.name.clone());
+        let configuration = Configuration::new(spec, read, kept);
+        let targets = prepared.targets.into_iter().map(|target| (target.name.clone(), target));
+        let claims = Arc::new(Claims::new(server.clone()));
+        Self {
+            server,
+            portals,
+            parents: prepared.parents,
+            state,
+            changes: Changes::default(),
+            inventory: Mutex::new(targets.collect()),
+            additions: tokio::sync::Mutex::default(),
+            users: tokio::sync::Mutex::default(),
+            leaving: Leaving::default(),
+            busy: BusyImages::default(),
+            monitor: Monitor::default(),
+            claims,
+            configuration,
+        }
+    }
+
+    pub(crate) fn inventory(&self) -> MutexGuard<'_, BTreeMap<IscsiName, PreparedTarget>> {
+        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins a change of a LUN.
+    pub(crate) fn begin(&self, lun: &str) -> Result<(Named, Change<'_>), Refusal> {
+        let named = self.named(lun)?;
+        let change = self.changes.begin(named.touched())?;
+        Ok((self.still(named)?, change))
+    }
+
+    /// Checks that the LUN was not replaced between its lookup and the start of the change.
+    pub(super) fn still(&self, before: Named) -> Result<Named, Refusal> {
+        let now = self.named(&before.name())?;
+        if Arc::ptr_eq(&now.lun, &before.lun) {
+            return Ok(now);
+        }
+        Err(Refusal::conflict(format!("another LUN was just added as {}; nothing was changed", now.name())))
+    }
+
+    /// The scopes of a target's removal.
+    pub(crate) fn touched(&self, target: &IscsiName) -> Vec<Scope> {
+        let inventory = self.inventory();
+        let luns = inventory.get(target).into_iter().flat_map(|own| &own.luns);
+        let named =
+            luns.map(|(number, lun)| Named { target: target.clone(), number: *number, lun: lun.clone() });
+        [Scope::Target(target.clone())].into_iter().chain(named.map(|named| named.unit())).collect()
+    }
+
+    /// Looks up a target by name; without a name, the only target.
+    pub(crate) fn target(&self, name: Option<&str>) -> Result<IscsiName, Refusal> {
+        let inventory = self.inventory();
+        match name {
+            Some(name) => {
+                let name = parsed::<IscsiName>(name)?;
+                let there = inventory.contains_key(&name);
+                if there { Ok(name) } else { Err(Refusal::absent(format!("there is no target {name}"))) }
+            }
+            None => {
+                let mut names = inventory.keys();
+                match (names.next(), names.next()) {
+                    (Some(only), None) => Ok(only.clone()),
+                    _ => Err(Refusal::malformed(format!(
+                        "{} targets are served: specify one, as TARGET/NUMBER or by name",
+                        inventory.len()
+                    ))),
+                }
+            }
+        }
+    }
+
+    pub(crate) fn named(&self, text: &str) -> Result<Named, Refusal> {
+        let (target, number) = match text.parse::<u16>() {
+            Ok(number) => (self.target(None)?, number),
+            Err(_) => {
+                let address = parsed::<LunAddress>(text)?;
+                (self.target(Some(address.target.as_str()))?, address.number)
+            }
+        };
+        let lun = self.inventory().get(&target).and_then(|own| own.luns.get(&number)).cloned();
+        let lun = lun.ok_or_else(|| Refusal::absent(format!("target {target} has no LUN {number}")))?;
+        Ok(Named { target, number, lun })
+    }
+
+    /// Every LUN that is served, with its name.
+    pub(crate) fn served(&self) -> Vec<(String, Arc<PreparedLun>)> {
+        self.served_where(|_| true)
+    }
+
+    /// The served LUNs whose address matches `wanted`.
+    pub(crate) fn served_where(
+        &self,
+        wanted: impl Fn(&LunAddress) -> bool,
+    ) -> Vec<(String, Arc<PreparedLun>)> {
+        let all = self.inventoried().into_iter();
+        all.filter(|(own, _)| wanted(own)).map(|(own, lun)| (own.to_string(), lun)).collect()
+    }
+
+    /// Every LUN in the inventory.
+    pub(crate) fn inventoried(&self) -> Vec<(LunAddress, Arc<PreparedLun>)> {
+        let inventory = self.inventory();
+        let all = inventory.values().flat_map(|target| {
+            let at = |number: &u16| LunAddress { target: target.name.clone(), number: *number };
+            target.luns.iter().map(move |(number, lun)| (at(number), lun.clone()))
+        });
+        all.collect()
+    }
+
+    /// Assigns relative port identifiers to a target's ports and stores them in each LUN's state. Must
+    /// precede serving the LUNs.
+    pub(crate) fn keep_ports<'a>(
+        &self,
+        target: &IscsiName,
+        groups: &PortalGroups,
+        luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>,
+    ) -> Result<(), Refusal> {
+        for lun in luns {
+            let known = lun.folder.port_numbers()?;
+            let served = self.server.ports_in(target, groups);
+            let all = self.server.number_ports(served.clone(), &known)?;
+            let mut ports: std::collections::BTreeSet<_> =
+                known.iter().map(|(port, _)| port.clone()).collect();
+            ports.extend(served);
+            let own = all.only(&ports);
+            if own != known {
+                lun.folder.keep_port_numbers(&own)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Controls the monitor's thread.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    pub(super) thread: OnceLock<Thread>,
+    pub(super) stopped: AtomicBool,
+}
+
+impl Monitor {
+    /// Runs a round now, so that new files are watched from the start.
+    pub(crate) fn wake(&self) {
+        self.thread.get().into_iter().for_each(Thread::unpark);
+    }
+}
+
+/// The images that are being flushed, closed or changed.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BusyImages(Arc<Mutex<Vec<PathBuf>>>);
+
+impl BusyImages {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Vec<PathBuf>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lists the image of `lun` while `work` runs.
+    pub(crate) fn during<T>(&self, lun: &PreparedLun, work: impl FnOnce() -> T) -> T {
+        let path = lun.image().spec.path.clone();
+        self.lock().push(path.clone());
+        let result = work();
+        let mut paths = self.lock();
+        if let Some(at) = paths.iter().position(|other| *other == path) {
+            paths.swap_remove(at);
+        }
+        result
+    }
+}

@@ -1,0 +1,231 @@
+//! Adds, removes and redirects targets, and ends their sessions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use lunkeep_common::name::{IscsiName, PortalGroupTag};
+
+use super::changes::{Change, Scope};
+use super::model;
+use super::refusal::Refusal;
+use super::requests::{authentication, free_number, initiator_name, lun_settings, parsed, redirect};
+use super::state::Manager;
+use crate::iscsi::sources::Sources;
+use crate::server::config::PortalGroups;
+use crate::server::{ChangeError, LoggedOut, RemovedTarget};
+use crate::settings::spec::{Access, Authentication, LunView, alias};
+use crate::volume::lun::{PreparedLun, PreparedTarget};
+use crate::volume::prepare::OpenLun;
+use crate::volume::rbd::{Logins, hand_over};
+use crate::volume::server_config::target_config;
+
+impl Manager {
+    /// Asks initiators to log out.
+    pub(crate) async fn logout(
+        self: Arc<Self>,
+        request: model::Logout,
+    ) -> Result<model::SessionsEnded, Refusal> {
+        let which = self.which(request.session, request.target.as_deref())?;
+        all_ended(self.server.request_logout(&which, request.within).await)
+    }
+
+    /// Adds a target.
+    pub(crate) async fn add_target(
+        self: Arc<Self>,
+        request: model::AddTarget,
+    ) -> Result<model::TargetChanged, Refusal> {
+        let name = parsed::<IscsiName>(&request.name)?;
+        let sources = request.luns.iter().filter_map(|new| self.source(new));
+        let change =
+            self.changes.begin([Scope::Target(name.clone())].into_iter().chain(sources).collect())?;
+        if self.inventory().contains_key(&name) {
+            return Err(Refusal::conflict(format!("target {name} exists already")));
+        }
+        let access = match request.initiators.as_slice() {
+            [] => Access::Everyone,
+            names => {
+                let names = names.iter().map(|name| Ok((initiator_name(name)?, LunView::All)));
+                Access::Only(names.collect::<Result<_, Refusal>>()?)
+            }
+        };
+        let allowed = Sources(request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
+        let authentication = authentication(&request)?;
+        let check = |target: &IscsiName, own: &Authentication| {
+            let in_force = self.configuration.active();
+            self.check_own_secrets([(target, own)], &[], &in_force.discovery)
+        };
+        check(&name, &authentication)?;
+        let portal_groups = match request.portal_groups.as_slice() {
+            [] => PortalGroups::All,
+            groups => PortalGroups::Only(groups.iter().copied().map(PortalGroupTag).collect()),
+        };
+        let redirect = request.redirect.as_ref().map(redirect).transpose()?;
+        let alias = request.alias.as_deref().map(alias).transpose().map_err(Refusal::malformed)?;
+        let mut opened: BTreeMap<u16, OpenLun> = BTreeMap::new();
+        let options = request
+            .luns
+            .iter()
+            .map(|new| Ok(lun_settings(new)?.map(|lun| lun.io()).unwrap_or_default()))
+            .collect::<Result<Vec<_>, Refusal>>()?;
+        let (mut numbers, logins) = (Vec::new(), Logins::new(&authentication, &access));
+        for new in &request.luns {
+            let number = free_number(new.number, |number| opened.contains_key(&number))?;
+            if opened.contains_key(&number) {
+                opened.into_values().for_each(OpenLun::give_up);
+                return Err(Refusal::malformed(format!("LUN {number} appears twice")));
+            }
+            numbers.push(number);
+            match self.open((&name, &logins), number, new, &opened).await {
+                Ok(lun) => drop(opened.insert(number, lun)),
+                Err(refusal) => {
+                    opened.into_values().for_each(OpenLun::give_up);
+                    return Err(refusal);
+                }
+            }
+        }
+        let target = PreparedTarget {
+            name: name.clone(),
+            alias,
+            luns: BTreeMap::new(),
+            authentication,
+            access,
+            portal_groups,
+            redirect,
+        };
+        // Do file I/O before taking the `users` lock.
+        let luns = opened.values().map(OpenLun::lun);
+        let ports = self.keep_ports(&target.name, &target.portal_groups, luns);
+        let _users = self.users.lock().await;
+        // Check again: other users may have been added meanwhile.
+        if let Err(refusal) = ports.and_then(|()| check(&target.name, &target.authentication)) {
+            opened.into_values().for_each(OpenLun::give_up);
+            return Err(refusal);
+        }
+        self.serve_target(target, allowed, opened, Some(&change)).await?;
+        self.configuration.additions().targets.insert(name.clone(), request.chap_secret_file);
+        numbers.into_iter().zip(options).try_for_each(|(number, io)| self.limit_new(&name, number, io))?;
+        Ok(model::TargetChanged { name: request.name, sessions: model::SessionsEnded::default() })
+    }
+
+    /// Redirects logins to a target.
+    pub(crate) async fn redirect_target(
+        self: Arc<Self>,
+        request: model::RedirectTarget,
+    ) -> Result<model::TargetRedirected, Refusal> {
+        let name = self.target(Some(&request.name))?;
+        let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
+        let redirect = request.redirect.as_ref().map(redirect).transpose()?;
+        self.server.redirect(&name, redirect.clone()).await?;
+        if let Some(target) = self.inventory().get_mut(&name) {
+            target.redirect = redirect;
+        }
+        Ok(model::TargetRedirected { name: request.name, redirect: request.redirect })
+    }
+
+    /// Stops serving a target.
+    pub(crate) async fn remove_target(
+        self: Arc<Self>,
+        request: model::RemoveTarget,
+    ) -> Result<model::TargetChanged, Refusal> {
+        let name = self.target(Some(&request.name))?;
+        let _under_way = self.changes.begin_removal(self.touched(&name), self.server.drain_timeout())?;
+        let sessions = self.end_target(&name, request.within).await?;
+        Ok(model::TargetChanged { name: request.name, sessions })
+    }
+
+    /// Ends the sessions of a target and closes its images.
+    pub(crate) async fn end_target(
+        &self,
+        name: &IscsiName,
+        within: Option<u16>,
+    ) -> Result<model::SessionsEnded, Refusal> {
+        hand_over(self.served_where(|lun| lun.target == *name).into_iter().map(|(_, lun)| lun).collect())
+            .await;
+        match self.server.remove_target(name, within).await {
+            Ok(RemovedTarget { sessions, last }) => {
+                self.close_all(self.take_out(name, &last)).await?;
+                Ok(sessions_ended(sessions))
+            }
+            Err(error) => {
+                if let ChangeError::SessionsRemain { last, remaining, .. } = &error {
+                    let luns = self.take_out(name, last).into_iter();
+                    luns.for_each(|lun| drop(self.leaving.close(lun, remaining.clone())));
+                }
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Removes a target from the inventory, and returns its LUNs with the given numbers.
+    fn take_out(&self, name: &IscsiName, numbers: &[u16]) -> Vec<Arc<PreparedLun>> {
+        let taken = self.inventory().remove(name);
+        let luns = taken.into_iter().flat_map(|target| target.luns);
+        luns.filter(|(number, _)| numbers.contains(number)).map(|(_, lun)| lun).collect()
+    }
+
+    /// Serves a new target with its opened LUNs, if `change` is still valid. [`Self::keep_ports`] must have
+    /// been called. On failure the LUNs are closed.
+    pub(crate) async fn serve_target(
+        &self,
+        mut target: PreparedTarget,
+        sources: Sources,
+        opened: BTreeMap<u16, OpenLun>,
+        change: Option<&Change<'_>>,
+    ) -> Result<(), Refusal> {
+        target.luns = opened.iter().map(|(number, lun)| (*number, lun.lun().clone())).collect();
+        let name = target.name.clone();
+        let adding = async {
+            let _one_at_a_time = self.additions.lock().await;
+            change.map_or(Ok(()), Change::stands)?;
+            for (number, lun) in &opened {
+                self.refuse_twin(&name, *number, lun)?;
+            }
+            self.server.add_restricted_target(target_config(&target), sources).await?;
+            self.inventory().insert(name, target);
+            self.monitor.wake();
+            Ok::<_, Refusal>(())
+        };
+        let added = adding.await;
+        if added.is_err() {
+            opened.into_values().for_each(OpenLun::give_up);
+        }
+        added
+    }
+
+    /// Checks that no mutual CHAP secret would equal a user's secret once the `new` targets are added or
+    /// updated and those in `gone` are removed. `discovery` is the authentication of discovery sessions.
+    pub(crate) fn check_own_secrets<'a>(
+        &self,
+        new: impl IntoIterator<Item = (&'a IscsiName, &'a Authentication)>,
+        gone: &[IscsiName],
+        discovery: &Authentication,
+    ) -> Result<(), Refusal> {
+        let inventory = self.inventory();
+        let mut targets: BTreeMap<_, _> =
+            inventory.iter().map(|(name, target)| (name, &target.authentication)).collect();
+        targets.retain(|name, _| !gone.contains(name));
+        for (name, authentication) in new {
+            targets.insert(name, authentication);
+        }
+        let all = || targets.values().copied().chain([discovery]);
+        all().try_for_each(|one| one.check_own_secret(all())).map_err(Refusal::conflict)
+    }
+}
+
+/// Converts the result of a logout in which all sessions had to end.
+///
+/// # Errors
+/// Fails if sessions remain: their I/O in flight can still reach a medium.
+pub(crate) fn all_ended(ended: LoggedOut) -> Result<model::SessionsEnded, Refusal> {
+    match ended.remaining {
+        0 => Ok(sessions_ended(ended)),
+        remaining => {
+            Err(Refusal::failed(format!("{remaining} sessions have not ended: they are waiting for I/O")))
+        }
+    }
+}
+
+pub(crate) fn sessions_ended(ended: LoggedOut) -> model::SessionsEnded {
+    let LoggedOut { obeyed, dropped, remaining } = ended;
+    model::SessionsEnded { obeyed, dropped, remaining }
+}

@@ -1,0 +1,324 @@
+//! The read-only routes (status, sessions, reservations, history, events), and `drain`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunkeep_common::scsi::persistent::ReservationType;
+
+use super::gateways::LunGateway;
+use super::health::{self, LunHealth};
+use super::model;
+use super::refusal::Refusal;
+use super::state::{Manager, Named};
+use super::targets::sessions_ended;
+use crate::device::Nexus;
+use crate::device::reservation::{Holder, Record, Reservation};
+use crate::image::Disk as _;
+use crate::limits::EVENTS_WAIT_MAX;
+use crate::server::config::PortalGroups;
+use crate::server::counters::{Operation, Totals};
+use crate::server::{LunStatus, TargetStatus};
+use crate::settings::spec::LunAddress;
+use crate::store::audit::timestamp;
+
+/// Default number of history entries.
+const HISTORY_DEFAULT: usize = 100;
+
+impl Manager {
+    /// How many LUNs are served.
+    #[must_use]
+    pub fn luns(&self) -> usize {
+        self.inventory().values().map(|target| target.luns.len()).sum()
+    }
+
+    /// Reports the targets and LUNs.
+    pub(crate) async fn status(self: Arc<Self>, _: model::Nothing) -> Result<health::Status, Refusal> {
+        let targets = self.server.targets();
+        self.look_for_claims(&targets).await;
+        let targets = targets.into_iter().map(|target| self.target_view(target));
+        Ok(health::Status {
+            version: env!("CARGO_PKG_VERSION").into(),
+            pid: std::process::id(),
+            draining: self.server.is_draining(),
+            portals: self.portals.iter().map(ToString::to_string).collect(),
+            targets: targets.collect(),
+            memory: Some(self.memory()),
+            temporary: self.temporary().iter().map(ToString::to_string).collect(),
+        })
+    }
+
+    /// Refreshes the claim records of these targets' LUNs.
+    async fn look_for_claims(&self, targets: &[TargetStatus]) {
+        let luns: Vec<_> = {
+            let inventory = self.inventory();
+            let of = |target: &TargetStatus| {
+                let own = inventory.get(&target.name);
+                let luns = target.luns.iter();
+                let luns =
+                    luns.filter_map(|lun| Some((own?.luns.get(&lun.number)?.clone(), lun.record.clone())));
+                luns.collect::<Vec<_>>()
+            };
+            targets.iter().flat_map(of).collect()
+        };
+        self.claims.look(luns).await;
+    }
+
+    fn target_view(&self, target: TargetStatus) -> health::Target {
+        let health = |lun: &LunStatus| Some(LunHealth::of(&*self.server.health(&target.name, lun.number)?));
+        let health: Vec<_> = target.luns.iter().map(health).collect();
+        let own = self.inventory().get(&target.name).map(|own| own.luns.clone()).unwrap_or_default();
+        let luns = target.luns.iter().zip(health).filter_map(|(status, health)| {
+            let lun = own.get(&status.number)?;
+            let io = self.io_status(&target.name, status.number, lun);
+            let gateway = LunGateway::of(lun);
+            let (geometry, image) = (lun.disk.geometry(), lun.image());
+            let lun = model::Lun {
+                number: status.number,
+                path: image.spec.path.clone(),
+                format: image.format.name().to_owned(),
+                size: geometry.size,
+                block_size: geometry.logical_block,
+                chain: lun.disk.chain_depth(),
+                thin: geometry.thin,
+                read_only: geometry.read_only,
+                removable: lun.removable,
+                medium: status.medium,
+                reserved: status.reserved,
+                holder: holder_of(&status.record),
+                claim: self.claims.of(lun.naa, &status.record),
+                registrations: status.record.registrations.len(),
+                erasing: status.erasing.map(|parts| f64::from(parts) / 65536.0),
+                tasks: status.tasks,
+                serial: lun.serial.clone(),
+                naa: lun.naa.to_string(),
+                counted: counted(&status.totals),
+            };
+            Some(health::Lun { lun, health, io, gateway })
+        });
+        health::Target {
+            name: target.name.to_string(),
+            alias: target.alias.clone(),
+            portal_groups: match &target.portal_groups {
+                PortalGroups::All => None,
+                PortalGroups::Only(groups) => Some(groups.iter().map(|group| group.0).collect()),
+            },
+            allow_from: Some(self.server.sources(&target.name).to_strings()).filter(|all| !all.is_empty()),
+            redirect: target.redirect.as_ref().map(|redirect| model::Redirect {
+                to: redirect.to.to_string(),
+                permanent: redirect.permanent,
+            }),
+            sessions: target.sessions,
+            luns: luns.collect(),
+        }
+    }
+
+    /// Lists the sessions.
+    pub(crate) async fn sessions(self: Arc<Self>, _: model::Nothing) -> Result<model::Sessions, Refusal> {
+        let sessions = self.server.sessions().into_iter().map(|session| {
+            let totals = session.totals;
+            let failed =
+                totals.check_conditions + totals.reservation_conflicts + totals.busy + totals.aborted;
+            model::Session {
+                session: session.tsih.0,
+                initiator: session.initiator.name.to_string(),
+                isid: session.initiator.isid.to_string(),
+                target: session.target.as_ref().map(|port| port.name.to_string()),
+                portal_group: session.target.as_ref().map(|port| port.portal_group.0),
+                peer: session.peer.to_string(),
+                since: timestamp(session.since),
+                connections: session.connections,
+                tasks: session.tasks,
+                luns: session.luns,
+                commands: totals.commands,
+                failed,
+                conflicts: totals.reservation_conflicts,
+                bytes_read: totals.bytes_out,
+                bytes_written: totals.bytes_in,
+            }
+        });
+        Ok(model::Sessions { sessions: sessions.collect() })
+    }
+
+    /// Lists the registrations and reservation holder of each LUN.
+    pub(crate) async fn reservations(
+        self: Arc<Self>,
+        request: model::ReservationsAsked,
+    ) -> Result<model::Reservations, Refusal> {
+        let only = request.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
+        let only = only.map(|Named { target, number, .. }| (target, number));
+        let here: BTreeSet<_> = self
+            .server
+            .sessions()
+            .into_iter()
+            .filter_map(|session| Some((session.initiator, session.target?)))
+            .collect();
+        let mut luns = Vec::new();
+        let targets = self.server.targets();
+        self.look_for_claims(&targets).await;
+        for target in targets {
+            let wanted = |status: &&LunStatus| match &only {
+                Some((name, number)) => *name == target.name && *number == status.number,
+                None => !status.record.registrations.is_empty() || status.record.lost,
+            };
+            for status in target.luns.iter().filter(wanted) {
+                let address = LunAddress { target: target.name.clone(), number: status.number };
+                let Ok(named) = self.named(&address.to_string()) else { continue };
+                let path = named.lun.image().spec.path.clone();
+                let is_here = |nexus: &Nexus| here.contains(&(nexus.initiator.clone(), nexus.target.clone()));
+                let claim = self.claims.of(named.lun.naa, &status.record);
+                let lun = reserved_lun(address.to_string(), path, &status.record, is_here);
+                luns.push(model::ReservedLun { claim, ..lun });
+            }
+        }
+        Ok(model::Reservations { luns })
+    }
+
+    /// Reads a LUN's reservation audit trail.
+    pub(crate) async fn history(
+        self: Arc<Self>,
+        request: model::HistoryAsked,
+    ) -> Result<model::History, Refusal> {
+        let named = self.named(&request.lun)?;
+        let (trail, limit) = (named.lun.folder.audit_trail(), request.limit.unwrap_or(HISTORY_DEFAULT));
+        let reading = tokio::task::spawn_blocking(move || trail.last(limit)).await;
+        let lines = reading
+            .map_err(|error| Refusal::failed(error.to_string()))?
+            .map_err(|error| Refusal::failed(format!("the audit trail cannot be read: {error}")))?;
+        let entry = |line: &serde_json::Value| -> Option<model::HistoryEntry> {
+            let text = |name: &str| line.get(name)?.as_str().map(str::to_owned);
+            let number = |name: &str| line.get(name)?.as_u64();
+            Some(model::HistoryEntry {
+                time: text("time")?,
+                action: text("action")?,
+                outcome: text("outcome")?,
+                initiator: text("initiator")?,
+                isid: text("isid")?,
+                key: text("key")?,
+                service_action_key: text("service_action_key")?,
+                generation: u32::try_from(number("generation")?).ok()?,
+                registrations: usize::try_from(number("registrations")?).ok()?,
+                reservation_type: number("reservation_type").and_then(|kind| u8::try_from(kind).ok()),
+                holder: text("holder"),
+                removed: line.get("removed")?.as_array()?.len(),
+                aborted_commands: usize::try_from(number("aborted_commands")?).ok()?,
+            })
+        };
+        // Skip lines that were truncated by a full disk.
+        let lun = LunAddress { target: named.target, number: named.number }.to_string();
+        Ok(model::History { lun, entries: lines.iter().filter_map(entry).collect() })
+    }
+
+    /// Lists recent events, optionally waiting for one.
+    pub(crate) async fn events(
+        self: Arc<Self>,
+        request: model::EventsAsked,
+    ) -> Result<model::Events, Refusal> {
+        let events = self.server.events();
+        let after = request.after.unwrap_or(0);
+        if let Some(wait) = request.wait {
+            let patience = Duration::from_secs(wait.min(EVENTS_WAIT_MAX));
+            // After a timeout the list is empty.
+            let _ = tokio::time::timeout(patience, events.wait(after)).await;
+        }
+        let mut found = events.named_after(after);
+        let last = found.last().map_or(after.min(events.last()), |(event, _)| event.number);
+        let surplus = found.len().saturating_sub(request.limit.unwrap_or(usize::MAX));
+        found.drain(..surplus);
+        let events = found.into_iter().map(|(event, kind)| model::Event {
+            number: event.number,
+            time: timestamp(event.time),
+            kind: kind.into(),
+            subject: event.subject,
+            initiator: event.initiator,
+            text: event.text,
+            ownership: event.holder.is_some(),
+            holder: event.holder.flatten(),
+        });
+        Ok(model::Events { events: events.collect(), last })
+    }
+
+    /// Starts or ends draining.
+    pub(crate) async fn drain(self: Arc<Self>, request: model::Drain) -> Result<model::Drained, Refusal> {
+        if request.off && request.within.is_some() {
+            return Err(Refusal::malformed("`within` cannot be combined with `off`"));
+        }
+        let sessions = if request.off {
+            self.server.end_drain();
+            model::SessionsEnded::default()
+        } else {
+            sessions_ended(self.server.drain(request.within).await)
+        };
+        Ok(model::Drained { draining: self.server.is_draining(), sessions })
+    }
+}
+
+fn reserved_lun(
+    lun: String,
+    path: std::path::PathBuf,
+    record: &Record,
+    is_here: impl Fn(&Nexus) -> bool,
+) -> model::ReservedLun {
+    let reservation = record.reservation.as_ref();
+    let registrations = record.registrations.iter().map(|(nexus, registration)| model::Registration {
+        initiator: nexus.initiator.name.to_string(),
+        isid: nexus.initiator.isid.to_string(),
+        target_port: nexus.target.to_string(),
+        key: registration.key.to_string(),
+        holds: reservation.is_some_and(|reservation| match &reservation.holder {
+            Holder::AllRegistrants => true,
+            Holder::One(holder) => holder == nexus,
+        }),
+        logged_in: is_here(nexus),
+    });
+    model::ReservedLun {
+        lun,
+        path,
+        generation: record.generation,
+        kind: reservation.map(|reservation| reservation.kind as u8),
+        type_name: reservation.map(|reservation| type_name(reservation.kind).to_owned()),
+        holder: holder_of(record),
+        claim: None,
+        lost: record.lost,
+        registrations: registrations.collect(),
+    }
+}
+
+pub(crate) const fn type_name(kind: ReservationType) -> &'static str {
+    match kind {
+        ReservationType::WriteExclusive => "write exclusive",
+        ReservationType::ExclusiveAccess => "exclusive access",
+        ReservationType::WriteExclusiveRegistrantsOnly => "write exclusive, registrants only",
+        ReservationType::ExclusiveAccessRegistrantsOnly => "exclusive access, registrants only",
+        ReservationType::WriteExclusiveAllRegistrants => "write exclusive, all registrants",
+        ReservationType::ExclusiveAccessAllRegistrants => "exclusive access, all registrants",
+    }
+}
+
+fn holder_of(record: &Record) -> Option<String> {
+    record.reservation.as_ref().map(holder_name)
+}
+
+/// The name of a reservation's holder.
+pub(crate) fn holder_name(reservation: &Reservation) -> String {
+    match &reservation.holder {
+        Holder::AllRegistrants => "all registrants".into(),
+        Holder::One(nexus) => nexus.initiator.to_string(),
+    }
+}
+
+fn counted(totals: &Totals) -> model::Counted {
+    let seconds = |operation: Operation| Duration::from_nanos(totals.of(operation).nanos).as_secs_f64();
+    let (read, write) = (totals.of(Operation::Read), totals.of(Operation::Write));
+    model::Counted {
+        reads: read.count,
+        read_bytes: read.bytes,
+        read_seconds: seconds(Operation::Read),
+        writes: write.count,
+        write_bytes: write.bytes,
+        write_seconds: seconds(Operation::Write),
+        unmaps: totals.of(Operation::Unmap).count,
+        flushes: totals.of(Operation::Flush).count,
+        errors: totals.operations.iter().map(|part| part.errors).sum(),
+    }
+}

@@ -1,0 +1,46 @@
+//! How the server reaches Ceph, and which options suit an RBD image.
+
+use std::time::Duration;
+
+use super::spec::LunSpec;
+use crate::ceph::{ClientConfig, ImageName};
+use crate::image::{Allocation, Format};
+use crate::server::config::Settings;
+use crate::store::StoreError;
+
+/// A LUN moves when its owner has no sessions, so a gateway must notice dead connections within seconds.
+pub(super) const GATEWAY_PING: Duration = Duration::from_secs(2);
+
+/// How this server reaches Ceph, and its name in a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CephSpec {
+    pub(crate) client: ClientConfig,
+    pub(crate) gateway: Option<String>,
+}
+
+/// Another gateway may take over at any time, so there is no restart at which reservations could be dropped.
+pub(crate) fn needs_aptpl(settings: &Settings) -> Result<(), String> {
+    let reason = "RBD LUNs always keep their reservations; remove --no-force-aptpl or `force_aptpl = false`";
+    if settings.force_aptpl { Ok(()) } else { Err(reason.into()) }
+}
+
+/// The state in RADOS records one target name and LUN number.
+pub(crate) fn no_same_as(origin: impl std::fmt::Display) -> String {
+    format!("{origin} is an RBD LUN, which only one target can export; `same_as` cannot name it")
+}
+
+pub(crate) fn refused(spec: &LunSpec, reason: impl ToString) -> StoreError {
+    let source = std::io::Error::other(reason.to_string());
+    StoreError::Host { action: "serve", path: spec.path.clone(), source }
+}
+
+/// The image that `spec` names, if its options suit RBD.
+pub(crate) fn image_of(spec: &LunSpec) -> Result<ImageName, StoreError> {
+    if spec.removable || spec.format.is_some_and(|format| format != Format::Raw) {
+        return Err(refused(spec, "an RBD image is always raw and cannot be removable"));
+    }
+    if spec.create.is_some_and(|create| create.allocation == Allocation::Fixed) {
+        return Err(refused(spec, "RBD images are thin; preallocate with `rbd create --thick-provision`"));
+    }
+    spec.path.to_string_lossy().parse().map_err(|error| refused(spec, error))
+}

@@ -1,0 +1,373 @@
+//! Edits the targets and LUNs of a configuration file, keeping its comments and layout.
+
+use std::path::{Path, PathBuf};
+
+use lunkeep_common::config::encoding;
+use lunkeep_common::name::IscsiName;
+use rustix::fs::{Access, access};
+use toml_edit::{Array, DocumentMut, InlineTable, Item, RawString, Table, TableLike, Value};
+
+use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
+use crate::image::BlockFile as _;
+use crate::limits::CONFIG_LEN_MAX;
+use crate::settings::model::ServeSpec;
+use crate::settings::spec::LunAddress;
+
+/// A configuration file that is being edited.
+pub(crate) struct Editor {
+    path: PathBuf,
+    original: Vec<u8>,
+    has_crlf: bool,
+    document: DocumentMut,
+}
+
+impl Editor {
+    /// Opens and parses the file. Fails unless it is valid and can be replaced.
+    pub(crate) fn open(path: &Path) -> Result<(Self, ServeSpec), String> {
+        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+        let place = place_of(path).map_err(|error| error.to_string())?;
+        for needed in [&place, folder_of(&place)] {
+            access(needed, Access::WRITE_OK)
+                .map_err(|error| format!("the server needs write access to {}: {error}", needed.display()))?;
+        }
+        let original = std::fs::read(path).map_err(|error| failed(&error))?;
+        let text = encoding::decode(&original).map_err(|error| failed(&error))?;
+        let read = parse(path, &text)?;
+        let document = text.parse().map_err(|error| failed(&error))?;
+        Ok((Self { path: path.into(), original, has_crlf: text.contains("\r\n"), document }, read))
+    }
+
+    /// Parses the edited text.
+    pub(crate) fn parse(&self) -> Result<ServeSpec, String> {
+        parse(&self.path, &self.text())
+    }
+
+    fn text(&self) -> String {
+        let text = self.document.to_string();
+        if self.has_crlf { text.replace("\r\n", "\n").replace('\n', "\r\n") } else { text }
+    }
+
+    /// Replaces the file atomically and durably. Its mode stays, and so does a symbolic link to it.
+    pub(crate) fn write(&self) -> Result<(), String> {
+        let failed = |error: std::io::Error| format!("{}: {error}", self.path.display());
+        let new =
+            place_of(&self.path).and_then(|place| NewFile::beside(&place)).map_err(|e| e.to_string())?;
+        new.file().write_all_at(self.text().as_bytes(), 0).map_err(failed)?;
+        if std::fs::read(&self.path).map_err(failed)? != self.original {
+            return Err(format!("another program has just changed {}; try again", self.path.display()));
+        }
+        new.commit(Existing::Replace).map_err(|error| error.to_string())
+    }
+
+    /// An absolute `path` as the file should name it: relative if it is below the file's directory.
+    pub(crate) fn path_value(&self, path: &Path) -> Value {
+        let relative =
+            folder_of(&self.path).canonicalize().ok().and_then(|folder| path.strip_prefix(folder).ok());
+        // A name such as `rbd:a` would mean something else.
+        let relative = relative.filter(|relative| !relative.to_string_lossy().contains([':', '~', '=']));
+        relative.unwrap_or(path).to_string_lossy().as_ref().into()
+    }
+
+    pub(crate) fn add_target(&mut self, keys: InlineTable) {
+        // Append after all tables, or the LUNs that follow would belong to the new target.
+        let mut last = 0;
+        each_table(self.document.as_table_mut(), &mut |table| last = last.max(table.position().unwrap_or(0)));
+        push(self.document.as_table_mut(), "target", keys, Some(last + 1));
+    }
+
+    pub(crate) fn remove_target(&mut self, name: &IscsiName) {
+        let Some(index) = self.target_index(name) else { return };
+        let removed = remove(self.document.as_table_mut(), "target", index);
+        self.keep_comments(removed);
+    }
+
+    /// Sets a key of a target, or with `None` removes it.
+    pub(crate) fn set_target_key(&mut self, name: &IscsiName, key: &str, value: Option<Value>) {
+        let removed = self.target(name).and_then(|target| set(target, key, value));
+        self.keep_comments(removed);
+    }
+
+    pub(crate) fn add_lun(&mut self, target: &IscsiName, keys: InlineTable) {
+        if let Some(target) = self.target(target) {
+            push(target, "lun", keys, None);
+        }
+    }
+
+    pub(crate) fn remove_lun(&mut self, lun: &LunAddress) {
+        let Some(target) = self.target(&lun.target) else { return };
+        let Some(index) = lun_index(target, lun.number) else { return };
+        // Without `number`, a LUN is numbered by its position.
+        for (position, later) in (0i64..).zip(entries(target, "lun")).skip(index + 1) {
+            if !later.contains_key("number") {
+                set(later, "number", Some(position.into()));
+            }
+        }
+        let removed = remove(target, "lun", index);
+        self.keep_comments(removed);
+    }
+
+    /// Sets a key of a LUN, or with `None` removes it.
+    pub(crate) fn set_lun_key(&mut self, lun: &LunAddress, key: &str, value: Option<Value>) {
+        let Some(target) = self.target(&lun.target) else { return };
+        let index = lun_index(target, lun.number);
+        if let Some(table) = index.and_then(|index| entries(target, "lun").into_iter().nth(index)) {
+            set(table, key, value);
+        }
+    }
+
+    fn target_index(&mut self, name: &IscsiName) -> Option<usize> {
+        entries(self.document.as_table_mut(), "target").iter().position(|target| {
+            let own = target.get("name").and_then(Item::as_str);
+            own.is_some_and(|own| own.parse::<IscsiName>().is_ok_and(|own| own == *name))
+        })
+    }
+
+    fn target(&mut self, name: &IscsiName) -> Option<&mut dyn TableLike> {
+        let index = self.target_index(name)?;
+        entries(self.document.as_table_mut(), "target").into_iter().nth(index)
+    }
+
+    /// Keeps the comments above a removed table: they may be about the file, or about the table before it.
+    fn keep_comments(&mut self, removed: Option<Table>) {
+        let Some(removed) = removed else { return };
+        let comments = text_of(removed.decor().prefix());
+        if !comments.contains('#') {
+            return;
+        }
+        let joined =
+            |next: &str| format!("{}\n\n{}", comments.trim_end(), next.trim_start_matches(['\r', '\n']));
+        let mut later = Vec::new();
+        each_table(self.document.as_table_mut(), &mut |table| {
+            later.extend(table.position().filter(|_| table.position() > removed.position()));
+        });
+        let Some(next) = later.into_iter().min() else {
+            let trailing = joined(text_of(Some(self.document.trailing())));
+            return self.document.set_trailing(format!("{}\n", trailing.trim_end()));
+        };
+        each_table(self.document.as_table_mut(), &mut |table| {
+            if table.position() == Some(next) {
+                let prefix = joined(text_of(table.decor().prefix()));
+                table.decor_mut().set_prefix(prefix);
+            }
+        });
+    }
+}
+
+fn parse(path: &Path, text: &str) -> Result<ServeSpec, String> {
+    if text.len() as u64 > CONFIG_LEN_MAX {
+        return Err(format!("{} exceeds the limit of {CONFIG_LEN_MAX} bytes", path.display()));
+    }
+    let (name, folder) = (path.display().to_string(), path.parent().unwrap_or(Path::new("")));
+    super::parse(&name, text, folder, &|name| std::env::var(name).ok()).map_err(|e| e.to_string())
+}
+
+fn text_of(raw: Option<&RawString>) -> &str {
+    raw.and_then(RawString::as_str).unwrap_or_default()
+}
+
+/// Visits every table below `parent` that has a header.
+fn each_table(parent: &mut Table, visit: &mut dyn FnMut(&mut Table)) {
+    for (_, item) in parent.iter_mut() {
+        let tables = match item {
+            Item::Table(table) => vec![table],
+            Item::ArrayOfTables(tables) => tables.iter_mut().collect(),
+            Item::Value(_) | Item::None => Vec::new(),
+        };
+        for table in tables {
+            if !table.is_implicit() && !table.is_dotted() {
+                visit(table);
+            }
+            each_table(table, visit);
+        }
+    }
+}
+
+/// The tables in the array `key`, whether it is written as `[[key]]` or inline.
+fn entries<'a>(parent: &'a mut dyn TableLike, key: &str) -> Vec<&'a mut dyn TableLike> {
+    match parent.get_mut(key) {
+        Some(Item::ArrayOfTables(tables)) => tables.iter_mut().map(|table| table as _).collect(),
+        Some(Item::Value(Value::Array(values))) => {
+            values.iter_mut().filter_map(Value::as_inline_table_mut).map(|table| table as _).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn lun_index(target: &mut dyn TableLike, number: u16) -> Option<usize> {
+    (0..).zip(entries(target, "lun")).position(|(position, lun)| {
+        lun.get("number").and_then(Item::as_integer).unwrap_or(position) == i64::from(number)
+    })
+}
+
+/// Sets or removes `key`. Returns the old value if it was a table with a header.
+fn set(table: &mut dyn TableLike, key: &str, value: Option<Value>) -> Option<Table> {
+    if let (Some(old), Some(new)) = (table.get_mut(key).and_then(Item::as_value_mut), &value) {
+        let decor = old.decor().clone();
+        *old = new.clone();
+        *old.decor_mut() = decor;
+        return None;
+    }
+    let removed = table.remove(key);
+    if let Some(value) = value {
+        // The space before the closing brace of an inline table.
+        let last = table.iter_mut().last().and_then(|(_, item)| item.as_value_mut());
+        if let Some(last) = last.filter(|last| text_of(last.decor().suffix()) == " ") {
+            last.decor_mut().set_suffix("");
+        }
+        table.insert(key, value.into());
+    }
+    removed.filter(Item::is_table).and_then(|item| item.into_table().ok())
+}
+
+/// Appends a table to the array `key`, in the style that the array has.
+fn push(parent: &mut dyn TableLike, key: &str, keys: InlineTable, position: Option<isize>) {
+    if let Some(values) = parent.get_mut(key).and_then(Item::as_array_mut) {
+        return push_inline(values, keys.into());
+    }
+    let mut table = keys.into_table();
+    table.set_position(position);
+    match parent.get_mut(key).and_then(Item::as_array_of_tables_mut) {
+        Some(tables) => tables.push(table),
+        None => drop(parent.insert(key, Item::ArrayOfTables([table].into_iter().collect()))),
+    }
+}
+
+/// In an array of several lines the value gets a line of its own, below the comments that end the array.
+fn push_inline(values: &mut Array, value: Value) {
+    let mut end = text_of(Some(values.trailing())).to_owned();
+    let mut indent = String::new();
+    let has_comma = values.trailing_comma();
+    if let Some(last) = values.iter_mut().last() {
+        text_of(last.decor().prefix()).rsplit('\n').next().unwrap_or_default().clone_into(&mut indent);
+        if !has_comma {
+            end.insert_str(0, text_of(last.decor().suffix()));
+            last.decor_mut().set_suffix("");
+        }
+    }
+    match end.rsplit_once('\n') {
+        Some((comments, closing)) => {
+            values.push_formatted(value.decorated(format!("{comments}\n{indent}"), ""));
+            values.set_trailing(format!("\n{closing}"));
+        }
+        None => {
+            values.push(value);
+            values.set_trailing(end);
+        }
+    }
+}
+
+/// Removes a table from the array `key`, and returns it if it had a header.
+fn remove(parent: &mut dyn TableLike, key: &str, index: usize) -> Option<Table> {
+    let item = parent.get_mut(key)?;
+    if let Some(tables) = item.as_array_of_tables_mut() {
+        return Some(tables.remove(index));
+    }
+    // The comment at the end of a line is part of what follows.
+    let values = item.as_array_mut()?;
+    let removed = values.remove(index);
+    let (before, after) = (text_of(removed.decor().prefix()), text_of(removed.decor().suffix()));
+    let joined = |next: &str| match next.split_once('\n') {
+        Some((_, rest)) => format!("{}\n{rest}", before.rsplit_once('\n').map_or("", |(kept, _)| kept)),
+        None => before.to_owned(),
+    };
+    match values.get_mut(index) {
+        Some(next) => {
+            let prefix = joined(text_of(next.decor().prefix()));
+            next.decor_mut().set_prefix(prefix);
+        }
+        None => {
+            let end = format!("{after}{}", text_of(Some(values.trailing())));
+            values.set_trailing(if end.contains('\n') || before.contains('\n') { joined(&end) } else { end });
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAME: &str = "iqn.2026-11.org.example:a";
+
+    fn lun(number: u16) -> LunAddress {
+        LunAddress { target: NAME.parse().unwrap(), number }
+    }
+
+    fn keys(text: &str) -> InlineTable {
+        let mut keys = text.parse::<Value>().unwrap().as_inline_table().unwrap().clone();
+        keys.fmt();
+        keys
+    }
+
+    /// The text after `edit`, which must be a valid configuration. `A` stands for the name of the target.
+    fn edited(text: &str, edit: impl FnOnce(&mut Editor)) -> String {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("lab.toml");
+        std::fs::write(&path, text.replace("'A'", &format!("'{NAME}'"))).unwrap();
+        let (mut editor, _) = Editor::open(&path).unwrap();
+        edit(&mut editor);
+        editor.parse().unwrap();
+        editor.write().unwrap();
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+        std::fs::read_to_string(path).unwrap().replace(NAME, "A")
+    }
+
+    #[test]
+    fn lun_removal_keeps_numbers_and_comments() {
+        let text = "[[target]]\nname = 'A'\n# alias = 'x'\n\n[[target.lun]]\npath = 'a'\n\n# data\n[[target.lun]]\npath = 'b' # big\n";
+        assert_eq!(
+            edited(text, |editor| editor.remove_lun(&lun(0))),
+            "[[target]]\nname = 'A'\n# alias = 'x'\n\n# data\n[[target.lun]]\npath = 'b' # big\nnumber = 1\n"
+        );
+        assert!(edited(text, |editor| editor.remove_lun(&lun(1))).ends_with("path = 'a'\n\n# data\n"));
+    }
+
+    #[test]
+    fn inline_arrays_keep_layout() {
+        let file = |luns: &str| format!("[[target]]\nname = 'A'\nlun = {luns} # end\n");
+        let change = |luns: &str, edit: fn(&mut Editor), expected: &str| {
+            assert_eq!(edited(&file(luns), edit), file(expected));
+        };
+        let add: fn(&mut Editor) = |editor| editor.add_lun(&lun(0).target, keys("{path='c'}"));
+        let first: fn(&mut Editor) = |editor| editor.remove_lun(&lun(0));
+        let second: fn(&mut Editor) = |editor| editor.remove_lun(&lun(1));
+        let lines = "[\n  { path = 'a' }, # A\n  { path = 'b' }, # B\n]";
+        change(lines, add, "[\n  { path = 'a' }, # A\n  { path = 'b' }, # B\n  { path = 'c' },\n]");
+        change(lines, first, "[\n  { path = 'b', number = 1 }, # B\n]");
+        change(lines, second, "[\n  { path = 'a' }, # A\n]");
+        change("[\n  { path = 'a' } # A\n]", add, "[\n  { path = 'a' }, # A\n  { path = 'c' }\n]");
+        change("[{ path = 'a' }]", add, "[{ path = 'a' }, { path = 'c' }]");
+        change("[{ path = 'a' }, { path = 'b' }]", first, "[{ path = 'b', number = 1 }]");
+        change("[{ path = 'a' }, # A\n { path = 'b' }]", second, "[{ path = 'a' } # A\n ]");
+    }
+
+    #[test]
+    fn new_target_is_appended_last() {
+        let text = "[[target]]\nname = 'A'\n[[target.lun]]\npath = 'a'\n[target.redirect]\nto = 'b'\n[[target.lun]]\npath = 'b'\n";
+        let other = "iqn.2026-11.org.example:b";
+        let after = edited(text, |editor| {
+            editor.add_target(keys(&format!("{{name='{other}'}}")));
+            editor.add_lun(&other.parse().unwrap(), keys("{path='c'}"));
+        });
+        assert_eq!(after, format!("{text}\n[[target]]\nname = '{other}'\n\n[[target.lun]]\npath = 'c'\n"));
+    }
+
+    #[test]
+    fn edit_keeps_comments_and_crlf() {
+        let text =
+            "# Lab\r\n[[target]]\r\nname = 'A'\r\n[[target.lun]]\r\npath = 'a'\r\niops  = 5 # slow\r\n";
+        let after = edited(text, |editor| editor.set_lun_key(&lun(0), "iops", Some(7.into())));
+        assert_eq!(after, text.replace('5', "7"));
+    }
+
+    #[test]
+    fn concurrent_edit_is_not_overwritten() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("lab.toml");
+        std::fs::write(&path, format!("target = [{{ name = '{NAME}', lun = [{{ path = 'a' }}] }}]")).unwrap();
+        let (editor, _) = Editor::open(&path).unwrap();
+        std::fs::write(&path, "# newer").unwrap();
+        assert!(editor.write().unwrap_err().contains("just changed"));
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "# newer");
+    }
+}

@@ -1,0 +1,265 @@
+//! The settings of a LUN that has an image, and the table by which flags, the configuration file, the control
+//! API and `ctl save` read and write them.
+
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use lunkeep_common::config::size;
+
+use super::io::{self, Cache, LunIo};
+use super::paths::is_rbd;
+use super::spec::{CreateSpec, LunSpec, Serial};
+use crate::image::{Allocation, Format};
+use crate::server::config::IoLimits;
+
+/// A LUN's image and options. Each option has a line in [`OPTIONS`], which describes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LunSettings {
+    pub(crate) path: PathBuf,
+    pub(crate) format: Option<Format>,
+    pub(crate) size: Option<u64>,
+    pub(crate) fixed: bool,
+    pub(crate) from: Option<PathBuf>,
+    pub(crate) from_format: Option<Format>,
+    pub(crate) block_size: Option<u32>,
+    pub(crate) read_only: bool,
+    pub(crate) removable: bool,
+    pub(crate) serial: Option<Serial>,
+    pub(crate) cache: Cache,
+    pub(crate) iops: Option<NonZeroU64>,
+    pub(crate) bandwidth: Option<NonZeroU64>,
+}
+
+/// Defines an option by its field, whose name is also its key in TOML and JSON.
+macro_rules! option {
+    ($field:ident, $flag:literal, $kind:ident, $effect:ident, $parse:expr, $about:literal) => {
+        LunOption {
+            key: stringify!($field),
+            flag: $flag,
+            kind: Kind::$kind,
+            effect: Effect::$effect,
+            #[cfg(test)]
+            about: $about,
+            set: |lun, text| $parse(text).map(|value| lun.$field = value),
+            get: |lun| lun.$field.text(),
+        }
+    };
+}
+
+/// In the order of the manual.
+#[rustfmt::skip]
+pub(crate) const OPTIONS: &[LunOption] = &[
+    option!(format, "format=vhdx", Text, Reopen, parsed, "`vhdx`, `vhd`, `raw` or `qcow2`; absent: the format it was last served with, else detected from name and content"),
+    option!(size, "size=10G", Size, Create, |text| size::parse(text).map(Some), "Create the image with this size when it is missing"),
+    option!(fixed, "fixed", Flag, Create, flag, "Preallocate all blocks"),
+    option!(from, "from=GOLDEN", Path, Open, path, "Absolute path of the golden image from which a missing image is cloned"),
+    option!(from_format, "from_format=qcow2", Text, Open, parsed, "Format of the golden image; absent: detected from name and content"),
+    option!(block_size, "block=4096", Number, Reopen, block_size, "Logical block size, 512 or 4096"),
+    option!(read_only, "ro", Flag, Reopen, flag, "Reject writes"),
+    option!(removable, "removable", Flag, Reopen, flag, "The medium is removable"),
+    option!(serial, "serial=TEXT", Text, Reopen, parsed, "Serial number to use instead of the stored one"),
+    option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
+    option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent or 0: none"),
+    option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent or 0: none"),
+];
+
+/// One option of a LUN. Its value is handled as text in the syntax of `--disk`.
+#[derive(Debug)]
+pub(crate) struct LunOption {
+    pub(crate) key: &'static str,
+    /// How it is written in `--disk`, with an example value.
+    pub(crate) flag: &'static str,
+    pub(crate) kind: Kind,
+    pub(crate) effect: Effect,
+    /// For the generated schemas.
+    #[cfg(test)]
+    pub(crate) about: &'static str,
+    pub(crate) set: fn(&mut LunSettings, &str) -> Result<(), String>,
+    /// `None` if the option has its default value.
+    pub(crate) get: fn(&LunSettings) -> Option<String>,
+}
+
+impl LunOption {
+    pub(crate) fn with_key(key: &str) -> Option<&'static Self> {
+        OPTIONS.iter().find(|option| option.key == key)
+    }
+
+    /// Its name in `--disk`.
+    pub(crate) fn flag_name(&self) -> &'static str {
+        self.flag.split_once('=').map_or(self.flag, |(name, _)| name)
+    }
+}
+
+/// The type of an option's value in TOML and JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A boolean. In `--disk` it has no value.
+    Flag,
+    Text,
+    /// Relative to the configuration file, and absolute in JSON.
+    Path,
+    Number,
+    /// Bytes: a string such as `"10G"` in TOML, and a number in JSON.
+    Size,
+    /// As `Number`; 0 in JSON means none.
+    Limit,
+    /// As `Size`; 0 in JSON means none.
+    SizeLimit,
+}
+
+/// When an option applies, which decides what a reload does with a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// When the image is created. It is not saved, so that an image that goes missing is an error and not a
+    /// new empty disk.
+    Create,
+    /// When the image is next opened.
+    Open,
+    /// The LUN is removed and added again.
+    Reopen,
+    /// At once.
+    Online,
+}
+
+fn parsed<T: FromStr<Err = String>>(text: &str) -> Result<Option<T>, String> {
+    text.parse().map(Some)
+}
+
+fn flag(text: &str) -> Result<bool, String> {
+    text.parse().map_err(|_| format!("{text:?} must be true or false"))
+}
+
+fn path(text: &str) -> Result<Option<PathBuf>, String> {
+    if text.is_empty() { Err("the path is empty".into()) } else { Ok(Some(text.into())) }
+}
+
+pub(crate) fn block_size(text: &str) -> Result<Option<u32>, String> {
+    let valid = text.parse().ok().filter(|bytes| matches!(bytes, 512 | 4096));
+    valid.map(Some).ok_or_else(|| "the block size must be 512 or 4096".into())
+}
+
+/// Converts a field back to the text that [`LunOption::set`] takes.
+trait Field {
+    fn text(&self) -> Option<String>;
+}
+
+macro_rules! fields {
+    ($($type:ty: |$value:ident| $text:expr;)*) => {
+        $(impl Field for $type {
+            fn text(&self) -> Option<String> {
+                let $value = self;
+                $text
+            }
+        })*
+    };
+}
+
+fields! {
+    bool: |set| set.then(|| "true".into());
+    Cache: |mode| (*mode != Cache::default()).then(|| mode.name().into());
+    Option<u32>: |number| number.map(|number| number.to_string());
+    Option<u64>: |number| number.map(|number| number.to_string());
+    Option<NonZeroU64>: |number| number.map(|number| number.to_string());
+    Option<Format>: |format| format.map(|format| format.name().into());
+    Option<PathBuf>: |path| path.as_ref().map(|path| path.to_string_lossy().into());
+    Option<Serial>: |serial| serial.as_ref().map(|serial| serial.as_str().into());
+}
+
+/// The golden image that `from` names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Golden {
+    pub(crate) path: PathBuf,
+    /// `None`: detected from name and content.
+    pub(crate) format: Option<Format>,
+}
+
+impl LunSettings {
+    pub(crate) fn of(path: impl AsRef<Path>) -> Self {
+        Self { path: path.as_ref().into(), ..Self::default() }
+    }
+
+    /// Checks the combination of options. An error has the key that it is about.
+    pub(crate) fn validate(&self) -> Result<(), (&'static str, &'static str)> {
+        match &self.from {
+            _ if self.fixed && self.size.is_none() => {
+                Err(("fixed", "`fixed` applies only when an image is created: add a size"))
+            }
+            None if self.from_format.is_some() => Err(("from_format", "`from_format` requires `from`")),
+            Some(from) if is_rbd(from) || is_rbd(&self.path) => Err((
+                "from",
+                "`from` works with files only; for RBD use `rbd clone` or `lunkeep-target image convert`",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// The options that are set, with their values.
+    pub(crate) fn options(&self) -> impl Iterator<Item = (&'static LunOption, String)> {
+        OPTIONS.iter().filter_map(|option| Some((option, (option.get)(self)?)))
+    }
+
+    /// Whether a LUN with these settings must be removed and added again to get the `new` ones.
+    pub(crate) fn needs_reopen(&self, new: &Self) -> bool {
+        let differs = |option: &LunOption| (option.get)(self) != (option.get)(new);
+        self.path != new.path
+            || OPTIONS.iter().any(|option| option.effect == Effect::Reopen && differs(option))
+    }
+
+    /// How to create and open the image.
+    pub(crate) fn image(&self) -> LunSpec {
+        let allocation = if self.fixed { Allocation::Fixed } else { Allocation::Dynamic };
+        LunSpec {
+            path: self.path.clone(),
+            format: self.format,
+            create: self.size.map(|size| CreateSpec { size, allocation }),
+            logical_block: self.block_size,
+            read_only: self.read_only,
+            removable: self.removable,
+            serial: self.serial.clone(),
+        }
+    }
+
+    pub(crate) fn golden(&self) -> Option<Golden> {
+        self.from.clone().map(|path| Golden { path, format: self.from_format })
+    }
+
+    pub(crate) const fn io(&self) -> LunIo {
+        LunIo { cache: self.cache, limits: IoLimits { iops: self.iops, bandwidth: self.bandwidth } }
+    }
+}
+
+impl From<LunSpec> for LunSettings {
+    fn from(LunSpec { path, format, create, logical_block, read_only, removable, serial }: LunSpec) -> Self {
+        let size = create.map(|create| create.size);
+        let fixed = create.is_some_and(|create| create.allocation == Allocation::Fixed);
+        Self {
+            path,
+            format,
+            size,
+            fixed,
+            block_size: logical_block,
+            read_only,
+            removable,
+            serial,
+            ..Self::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_option_survives_a_round_trip() {
+        for option in OPTIONS {
+            let (mut lun, mut again) = (LunSettings::default(), LunSettings::default());
+            assert_eq!((option.get)(&lun), None, "{}", option.key);
+            (option.set)(&mut lun, option.flag.split_once('=').map_or("true", |(_, example)| example))
+                .unwrap();
+            (option.set)(&mut again, &(option.get)(&lun).unwrap()).unwrap();
+            assert_eq!((lun.options().count(), &lun), (1, &again), "{}", option.key);
+        }
+    }
+}

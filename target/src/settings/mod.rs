@@ -1,0 +1,19 @@
+//! What `serve` is asked to do, before anything is opened.
+//!
+//! Flags ([`disk_flag`]) and the configuration file ([`config`]) both become one [`model::ServeSpec`]. The
+//! options of a LUN are defined once, in [`lun`]. [`plan`] finds the differences between two configurations.
+
+pub(crate) mod address;
+pub(crate) mod addresses;
+pub(crate) mod ceph;
+pub(crate) mod config;
+pub(crate) mod disk_flag;
+pub(crate) mod io;
+pub(crate) mod lun;
+pub(crate) mod model;
+pub(crate) mod name;
+pub(crate) mod paths;
+pub(crate) mod plan;
+pub(crate) mod secret;
+pub(crate) mod spec;
+pub(crate) mod token;

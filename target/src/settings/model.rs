@@ -1,0 +1,256 @@
+//! The validated settings of `serve`, from flags or the configuration file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use lunkeep_common::login::chap::ChapAlgorithm;
+use lunkeep_common::name::IscsiName;
+
+use super::address;
+use super::ceph::{self, CephSpec};
+use super::io::Engine;
+use super::lun::LunSettings;
+use super::paths::{absolute, is_rbd};
+use super::spec::{
+    Access, Authentication, Control, LunAddress, PortalSpec, default_portals, exclude_each_other,
+};
+use super::token::Token;
+use crate::gateway;
+use crate::iscsi::sources::Sources;
+use crate::limits::MEMORY_BUDGET_DEFAULT;
+use crate::server::config::{IoConfig, PortalGroups, Redirect, Settings};
+use crate::store::StateLocation;
+
+/// The settings of `serve`.
+#[derive(Clone, Debug)]
+pub(crate) struct ServeSpec {
+    /// Where to listen; at least one.
+    pub(crate) portals: Vec<PortalSpec>,
+    /// Whether the portals are the default ones, so that a host without IPv6 is no error.
+    pub(crate) default_portals: bool,
+    /// Where LUN identities and reservations are stored.
+    pub(crate) state: StateLocation,
+    /// Directories, besides the image's own, that may contain parents of differencing disks.
+    pub(crate) parent_dirs: Vec<PathBuf>,
+    /// The targets; at least one, with different names.
+    pub(crate) targets: Vec<TargetSpec>,
+    /// Authentication for discovery sessions.
+    pub(crate) discovery: Authentication,
+    /// Bounds and timeouts of all sessions.
+    pub(crate) settings: Settings,
+    /// Where the control socket is.
+    pub(crate) control: Control,
+    /// The control interface over TCP, if enabled.
+    pub(crate) web: Option<WebSpec>,
+    /// Whether the control interface may inject faults.
+    pub(crate) faults: bool,
+    /// Warnings for the operator.
+    pub(crate) notes: Vec<String>,
+    /// The networks from which discovery sessions may come.
+    pub(crate) discovery_sources: Sources,
+    /// The algorithms that logins may use.
+    pub(crate) chap_algorithms: BTreeSet<ChapAlgorithm>,
+    pub(crate) engine: Engine,
+    pub(crate) memory_budget: u64,
+    pub(crate) ceph: CephSpec,
+}
+
+impl Default for ServeSpec {
+    fn default() -> Self {
+        Self {
+            portals: default_portals(),
+            default_portals: true,
+            state: StateLocation::BesideImage,
+            parent_dirs: Vec::new(),
+            targets: Vec::new(),
+            discovery: Authentication::None,
+            settings: Settings::default(),
+            control: Control::default(),
+            web: None,
+            faults: false,
+            notes: Vec::new(),
+            discovery_sources: Sources::default(),
+            chap_algorithms: ChapAlgorithm::ALL.into(),
+            engine: Engine::Auto,
+            memory_budget: MEMORY_BUDGET_DEFAULT,
+            ceph: CephSpec::default(),
+        }
+    }
+}
+
+const OTHER_PORT: &str = "give one of them another port (0.0.0.0 and [::] cover every address of the host)";
+
+impl ServeSpec {
+    /// The target of that name.
+    pub(crate) fn target(&self, name: &IscsiName) -> Option<&TargetSpec> {
+        self.targets.iter().find(|target| target.name.as_ref() == Some(name))
+    }
+
+    /// The LUNs of all targets that have an image.
+    pub(crate) fn images(&self) -> impl Iterator<Item = &LunSettings> {
+        self.targets.iter().flat_map(TargetSpec::images).map(|(_, lun)| lun)
+    }
+
+    /// The engine's I/O settings. Fails if io_uring is required and unavailable.
+    pub(crate) fn io_config(&self) -> Result<IoConfig, String> {
+        Ok(IoConfig { engine: self.engine.resolve()?, memory_budget: self.memory_budget })
+    }
+
+    /// Looks up a LUN.
+    pub(crate) fn lun(&self, lun: &LunAddress) -> Option<&LunSource> {
+        self.target(&lun.target)?.luns.get(&lun.number)
+    }
+
+    /// The image of a LUN, following `same_as`.
+    pub(crate) fn image(&self, lun: &LunAddress) -> Option<&LunSettings> {
+        match self.lun(lun)? {
+            LunSource::Image(image) => Some(image),
+            LunSource::SameAs(origin) => match self.lun(origin)? {
+                LunSource::Image(image) => Some(image),
+                LunSource::SameAs(_) => None,
+            },
+        }
+    }
+
+    /// Sets a LUN, or with `None` removes it. Does nothing if the target does not exist.
+    pub(crate) fn put_lun(&mut self, lun: &LunAddress, source: Option<LunSource>) {
+        let target = self.targets.iter_mut().find(|target| target.name.as_ref() == Some(&lun.target));
+        if let Some(target) = target {
+            target.luns.remove(&lun.number);
+            target.luns.extend(source.map(|source| (lun.number, source)));
+        }
+    }
+
+    /// The control socket's path, unless it is disabled. `first_state` is the state directory of the first
+    /// LUN.
+    pub(crate) fn control_path(&self, first_state: Option<&Path>) -> Option<PathBuf> {
+        let folder = match (&self.control, &self.state) {
+            (Control::Absent, _) => return None,
+            (Control::At(path), _) => return Some(absolute(path)),
+            (Control::InState, StateLocation::Folder(folder)) => folder,
+            (Control::InState, StateLocation::BesideImage) => first_state?,
+        };
+        Some(absolute(&folder.join(address::NAME)))
+    }
+
+    /// Checks that all listen addresses can be bound together.
+    ///
+    /// # Errors
+    /// Names two addresses that conflict.
+    pub(crate) fn check_addresses(&self) -> Result<(), String> {
+        let mut portals = self.portals.iter().map(|portal| portal.listen);
+        while let Some(portal) = portals.next() {
+            if let Some(other) = portals.clone().find(|other| exclude_each_other(portal, *other)) {
+                return Err(format!("two portals cannot listen on {portal} and on {other}: {OTHER_PORT}"));
+            }
+            // The control interface's [::] is dual-stack.
+            let excludes = |web: &SocketAddr| {
+                exclude_each_other(portal, *web)
+                    || web.ip() == Ipv6Addr::UNSPECIFIED && web.port() == portal.port()
+            };
+            if let Some(web) = self.web.as_ref().map(|web| web.listen).filter(excludes) {
+                return Err(format!(
+                    "a portal listens on {portal}, so the control interface cannot listen on {web}: {OTHER_PORT}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The control interface over TCP.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WebSpec {
+    /// Address and port to listen on; port 0 takes any free one.
+    pub(crate) listen: SocketAddr,
+    /// The token that clients must present.
+    pub(crate) token: Token,
+}
+
+/// A target node.
+#[derive(Clone, Debug)]
+pub(crate) struct TargetSpec {
+    /// Its name; by default one is generated at the first start and stored.
+    pub(crate) name: Option<IscsiName>,
+    /// Human-readable alias (TargetAlias).
+    pub(crate) alias: Option<String>,
+    /// Its logical units by number; at least one, unless it is redirected.
+    pub(crate) luns: BTreeMap<u16, LunSource>,
+    /// How initiators authenticate.
+    pub(crate) authentication: Authentication,
+    /// Which initiators may log in, and what they see.
+    pub(crate) access: Access,
+    /// Portal groups that expose it.
+    pub(crate) portal_groups: PortalGroups,
+    /// Where logins are redirected.
+    pub(crate) redirect: Option<Redirect>,
+    /// The networks from which initiators may log in.
+    pub(crate) sources: Sources,
+}
+
+impl Default for TargetSpec {
+    fn default() -> Self {
+        Self {
+            name: None,
+            alias: None,
+            luns: BTreeMap::new(),
+            authentication: Authentication::None,
+            access: Access::Everyone,
+            portal_groups: PortalGroups::All,
+            redirect: None,
+            sources: Sources::default(),
+        }
+    }
+}
+
+impl TargetSpec {
+    /// The LUNs that have an image.
+    pub(crate) fn images(&self) -> impl Iterator<Item = (u16, &LunSettings)> {
+        self.luns.iter().filter_map(|(number, source)| match source {
+            LunSource::Image(lun) => Some((*number, lun)),
+            LunSource::SameAs(_) => None,
+        })
+    }
+}
+
+/// What backs a LUN.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LunSource {
+    /// A logical unit of its own.
+    Image(LunSettings),
+    /// A logical unit of another target.
+    SameAs(LunAddress),
+}
+
+impl ServeSpec {
+    /// Checks the RBD LUNs, and gives a gateway its portal group and timers.
+    pub(crate) fn apply_ceph(&mut self) -> Result<(), String> {
+        for source in self.targets.iter().flat_map(|target| target.luns.values()) {
+            match source {
+                LunSource::Image(lun) if is_rbd(&lun.path) => {
+                    ceph::needs_aptpl(&self.settings)?;
+                    ceph::image_of(&lun.image()).map_err(|error| error.to_string())?;
+                }
+                LunSource::SameAs(origin) if self.image(origin).is_some_and(|lun| is_rbd(&lun.path)) => {
+                    return Err(ceph::no_same_as(origin));
+                }
+                _ => {}
+            }
+        }
+        let Some(name) = &self.ceph.gateway else { return Ok(()) };
+        gateway::check_name(name)?;
+        if self.targets.iter().any(|target| target.name.is_none()) {
+            return Err("--gateway needs --iqn, with the same name on every gateway".into());
+        }
+        if self.targets.iter().any(|target| !matches!(target.portal_groups, PortalGroups::All)) {
+            return Err("a gateway has a single portal group; remove `portal_groups`".into());
+        }
+        self.portals.iter_mut().for_each(|portal| portal.group = gateway::portal_group(name));
+        let (session, default) = (&mut self.settings.session, Settings::default().session);
+        if (session.ping_interval, session.ping_timeout) == (default.ping_interval, default.ping_timeout) {
+            (session.ping_interval, session.ping_timeout) = (ceph::GATEWAY_PING, ceph::GATEWAY_PING);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,208 @@
+//! Computes the difference between two configurations, without applying it.
+//!
+//! A LUN whose image or options differ is removed and added again, as is any LUN that is `same_as` it. If
+//! settings that need a restart differ, all of them are reported and there is no plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use lunkeep_common::name::IscsiName;
+
+use super::io::LunIo;
+use super::model::{LunSource, ServeSpec, TargetSpec};
+use super::spec::LunAddress;
+
+/// The difference between two configurations.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Plan {
+    /// Targets to remove.
+    pub(crate) removed_targets: Vec<IscsiName>,
+    /// New targets, with only their image LUNs; `same_as` LUNs are in `added_luns`.
+    pub(crate) added_targets: Vec<(IscsiName, TargetSpec)>,
+    /// Targets whose users, initiators, source addresses, alias or redirection are different.
+    pub(crate) changed_targets: Vec<(IscsiName, TargetSpec)>,
+    /// Removed or replaced LUNs of the remaining targets.
+    pub(crate) removed_luns: Vec<LunAddress>,
+    /// New or replaced LUNs.
+    pub(crate) added_luns: Vec<(LunAddress, LunSource)>,
+    /// Image LUNs that are new, replaced, or have other I/O settings.
+    pub(crate) io: Vec<IoChange>,
+}
+
+/// What a reload does to the I/O settings of a LUN.
+#[derive(Clone, Debug)]
+pub(crate) struct IoChange {
+    pub(crate) lun: LunAddress,
+    /// `None` if the reload adds or replaces the LUN.
+    pub(crate) old: Option<LunIo>,
+    pub(crate) new: LunIo,
+}
+
+impl Plan {
+    /// Whether a LUN that is served stays as it is.
+    pub(crate) fn keeps(&self, lun: &LunAddress) -> bool {
+        !self.removed_targets.contains(&lun.target) && !self.removed_luns.contains(lun)
+    }
+
+    /// The plan from `old` to `new`, in which every target must have a name.
+    ///
+    /// # Errors
+    /// Returns the keys that differ and need a restart.
+    pub(crate) fn between(old: &ServeSpec, new: &ServeSpec) -> Result<Self, Vec<String>> {
+        let restart = needs_restart(old, new);
+        if !restart.is_empty() {
+            return Err(restart);
+        }
+        let (old, new) = (by_name(old), by_name(new));
+        let mut plan = Self {
+            removed_targets: old
+                .keys()
+                .filter(|name| !new.contains_key(*name))
+                .map(|&name| name.clone())
+                .collect(),
+            ..Self::default()
+        };
+        let replaced = replaced(&old, &new);
+        for (&name, &target) in &new {
+            let address = |number: u16| LunAddress { target: name.clone(), number };
+            match old.get(name) {
+                None => {
+                    let (images, shared) = target
+                        .luns
+                        .iter()
+                        .partition::<Vec<_>, _>(|(_, source)| matches!(source, LunSource::Image(_)));
+                    let luns = images.into_iter().map(|(number, source)| (*number, source.clone()));
+                    let spec = TargetSpec { luns: luns.collect(), ..TargetSpec::clone(target) };
+                    plan.added_targets.push((name.clone(), spec));
+                    plan.added_luns.extend(
+                        shared.into_iter().map(|(number, source)| (address(*number), source.clone())),
+                    );
+                }
+                Some(before) => {
+                    if !same_settings(before, target) {
+                        plan.changed_targets.push((name.clone(), TargetSpec::clone(target)));
+                    }
+                    let gone = before.luns.keys().filter(|number| {
+                        !target.luns.contains_key(number) || replaced.contains(&(name, **number))
+                    });
+                    plan.removed_luns.extend(gone.map(|number| address(*number)));
+                    let come = target.luns.iter().filter(|(number, _)| {
+                        !before.luns.contains_key(number) || replaced.contains(&(name, **number))
+                    });
+                    plan.added_luns.extend(come.map(|(number, source)| (address(*number), source.clone())));
+                }
+            }
+            for (number, lun) in target.images() {
+                let before = match old.get(name).and_then(|before| before.luns.get(&number)) {
+                    Some(LunSource::Image(before)) if !replaced.contains(&(name, number)) => {
+                        Some(before.io())
+                    }
+                    _ => None,
+                };
+                if before != Some(lun.io()) {
+                    plan.io.push(IoChange { lun: address(number), old: before, new: lun.io() });
+                }
+            }
+        }
+        // A `same_as` LUN must be added after its origin.
+        plan.added_luns.sort_by_key(|(_, source)| matches!(source, LunSource::SameAs(_)));
+        Ok(plan)
+    }
+}
+
+fn by_name(spec: &ServeSpec) -> BTreeMap<&IscsiName, &TargetSpec> {
+    spec.targets.iter().filter_map(|target| Some((target.name.as_ref()?, target))).collect()
+}
+
+/// The LUNs that exist in both configurations but differ.
+fn replaced<'a>(
+    old: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
+    new: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
+) -> BTreeSet<(&'a IscsiName, u16)> {
+    let mut replaced = BTreeSet::new();
+    let stays = |target: &IscsiName, number: u16| {
+        let is_there = |all: &BTreeMap<&IscsiName, &TargetSpec>| {
+            all.get(target).is_some_and(|target| target.luns.contains_key(&number))
+        };
+        is_there(old) && is_there(new)
+    };
+    for (name, target) in new {
+        let Some(before) = old.get(name) else { continue };
+        for (number, source) in &target.luns {
+            if before.luns.get(number).is_some_and(|other| !same_lun(other, source)) {
+                replaced.insert((*name, *number));
+            }
+        }
+    }
+    let direct = replaced.clone();
+    for (name, target) in new {
+        for (number, source) in &target.luns {
+            let LunSource::SameAs(origin) = source else { continue };
+            let anew = !stays(&origin.target, origin.number)
+                || direct.iter().any(|(name, number)| **name == origin.target && *number == origin.number);
+            if anew && stays(name, *number) {
+                replaced.insert((*name, *number));
+            }
+        }
+    }
+    replaced
+}
+
+fn same_lun(one: &LunSource, other: &LunSource) -> bool {
+    match (one, other) {
+        (LunSource::Image(one), LunSource::Image(other)) => !one.needs_reopen(other),
+        _ => one == other,
+    }
+}
+
+fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
+    one.alias == other.alias
+        && one.authentication == other.authentication
+        && one.access == other.access
+        && one.redirect == other.redirect
+        && one.sources == other.sources
+}
+
+/// The tables whose credentials or address lists differ. The new ones apply to subsequent clients.
+pub(crate) fn guards_changed(old: &ServeSpec, new: &ServeSpec) -> impl Iterator<Item = &'static str> {
+    let same = [
+        ("[discovery]", old.discovery == new.discovery && old.discovery_sources == new.discovery_sources),
+        ("[web]", old.web == new.web),
+    ];
+    same.into_iter().filter(|(_, same)| !same).map(|(table, _)| table)
+}
+
+fn door(spec: &ServeSpec) -> Option<SocketAddr> {
+    spec.web.as_ref().map(|web| web.listen)
+}
+
+fn needs_restart(old: &ServeSpec, new: &ServeSpec) -> Vec<String> {
+    let fixed = [
+        ("[[portal]]", old.portals == new.portals),
+        ("[limits] or [reservations]", old.settings == new.settings),
+        ("state", old.state == new.state),
+        ("control", old.control == new.control),
+        ("`listen` of [web]", door(old) == door(new)),
+        ("faults", old.faults == new.faults),
+        ("parent_dirs", old.parent_dirs == new.parent_dirs),
+        ("chap_algorithms", old.chap_algorithms == new.chap_algorithms),
+        ("io_engine", old.engine == new.engine),
+        ("`memory_budget` of [limits]", old.memory_budget == new.memory_budget),
+        ("gateway", old.ceph.gateway == new.ceph.gateway),
+        ("ceph_conf", old.ceph.client.conf == new.ceph.client.conf),
+        ("ceph_id", old.ceph.client.id == new.ceph.client.id),
+        ("ceph_keyring", old.ceph.client.keyring == new.ceph.client.keyring),
+    ];
+    let mut restart: Vec<String> =
+        fixed.iter().filter(|(_, same)| !same).map(|(what, _)| (*what).to_owned()).collect();
+    let before = by_name(old);
+    for (name, target) in by_name(new) {
+        if before.get(name).is_some_and(|before| before.portal_groups != target.portal_groups) {
+            restart.push(format!("portal_groups of target {name}"));
+        }
+    }
+    restart
+}
+
+#[cfg(test)]
+mod tests;

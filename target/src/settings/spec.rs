@@ -1,0 +1,478 @@
+//! The values that settings are made of: addresses, credentials, access lists and image options.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use lunkeep_common::limits::{CHAP_SECRET_LEN_MIN, KEY_VALUE_LEN_MAX};
+use lunkeep_common::login::ChapSecret;
+use lunkeep_common::name::{IscsiName, PortalGroupTag};
+use lunkeep_common::text::address::{HostPort, TargetAddress};
+use zeroize::Zeroizing;
+
+use crate::image::{Allocation, Format};
+use crate::limits::{CHAP_SECRET_LEN_MAX, SERIAL_LEN_MAX};
+
+/// The port that IANA assigned to iSCSI targets; above 1024, so no privilege is needed.
+pub const DEFAULT_PORT: u16 = 3260;
+
+/// Whether binding both addresses would conflict.
+#[must_use]
+pub fn exclude_each_other(one: SocketAddr, other: SocketAddr) -> bool {
+    let all = one.ip().is_unspecified() || other.ip().is_unspecified();
+    one.port() != 0
+        && one.port() == other.port()
+        && one.is_ipv4() == other.is_ipv4()
+        && (all || one.ip() == other.ip() && scope(one) == scope(other))
+}
+
+/// The interface of a link-local address.
+const fn scope(address: SocketAddr) -> u32 {
+    match address {
+        SocketAddr::V4(_) => 0,
+        SocketAddr::V6(address) => address.scope_id(),
+    }
+}
+
+/// Where the control socket is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Control {
+    /// `control.sock` in the state directory, or if each image has its own, in that of the first LUN.
+    #[default]
+    InState,
+    /// At this path.
+    At(PathBuf),
+    /// Disabled.
+    Absent,
+}
+
+/// A network portal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortalSpec {
+    /// Address and port to listen on; port 0 takes any free one.
+    pub listen: SocketAddr,
+    /// The address that SendTargets reports instead of `listen`.
+    pub announce: Option<Announce>,
+    /// The portal group.
+    pub group: PortalGroupTag,
+}
+
+/// A LUN of a target, written `TARGET/NUMBER`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LunAddress {
+    /// The target.
+    pub target: IscsiName,
+    /// LUN, 0 to 16383.
+    pub number: u16,
+}
+
+impl fmt::Display for LunAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.target, self.number)
+    }
+}
+
+impl FromStr for LunAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong = || format!("{text:?} does not name a LUN: write TARGET/NUMBER");
+        let (target, number) = text.rsplit_once('/').ok_or_else(wrong)?;
+        let number = number.parse().map_err(|_| wrong())?;
+        let target = target.parse().map_err(|error| format!("{}: {error}", wrong()))?;
+        Ok(Self { target, number })
+    }
+}
+
+/// A logical unit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LunSpec {
+    /// The image.
+    pub path: PathBuf,
+    /// Its format; by default the one it was last served with, else detected from name and content.
+    pub format: Option<Format>,
+    /// How to create the image when it is missing; without this a missing image is an error.
+    pub create: Option<CreateSpec>,
+    /// Logical block size in bytes, 512 or 4096; by default the image's. Applies to a new image, and to a raw
+    /// disk whenever it is served, since its file does not record it. An existing image of another format
+    /// must match it.
+    pub logical_block: Option<u32>,
+    /// Refuse writes.
+    pub read_only: bool,
+    /// The medium can be ejected and loaded.
+    pub removable: bool,
+    /// A serial number to use instead of the stored one.
+    pub serial: Option<Serial>,
+}
+
+/// How to create a missing image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CreateSpec {
+    /// Size of the disk in bytes.
+    pub size: u64,
+    /// Fixed or dynamic.
+    pub allocation: Allocation,
+}
+
+/// The authentication required at login.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Authentication {
+    /// No authentication.
+    None,
+    /// CHAP (RFC 7143 §12.1.3).
+    Chap {
+        /// The users that may log in; at least one, with different names.
+        users: Vec<Credential>,
+        /// The target's credential, if the initiator requests mutual CHAP.
+        mutual: Option<Credential>,
+    },
+}
+
+impl Authentication {
+    /// CHAP with these users, or no authentication if there are none. [`Self::check_own_secret`] has the
+    /// check that spans targets.
+    ///
+    /// # Errors
+    /// Fails on a duplicate user, or mutual CHAP without a user.
+    pub fn chap(users: Vec<Credential>, mutual: Option<Credential>) -> Result<Self, String> {
+        for (n, user) in users.iter().enumerate() {
+            if users.iter().take(n).any(|other| other.name == user.name) {
+                return Err(format!("CHAP user {:?} appears twice", user.name));
+            }
+        }
+        match (users.is_empty(), mutual) {
+            (true, None) => Ok(Self::None),
+            (true, Some(_)) => Err("mutual CHAP needs at least one CHAP user".into()),
+            (false, mutual) => Ok(Self::Chap { users, mutual }),
+        }
+    }
+
+    /// Checks the mutual CHAP secret against that of every user in `all`: on this target, on the others, and
+    /// for discovery.
+    ///
+    /// # Errors
+    /// Names a user who has the same secret.
+    pub fn check_own_secret<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
+        let Self::Chap { mutual: Some(own), .. } = self else { return Ok(()) };
+        let mut users = all.into_iter().flat_map(Self::users);
+        // RFC 7143 §9.2.1: an initiator could reflect that user's challenge to this target, and replay the
+        // response.
+        users.find(|user| user.secret.for_login().overlaps(&own.secret.for_login())).map_or(Ok(()), |user| {
+            Err(format!(
+                "the secret of CHAP user {:?} is also the mutual CHAP secret of {:?}: they must differ, even across \
+                 targets",
+                user.name, own.name
+            ))
+        })
+    }
+
+    fn users(&self) -> &[Credential] {
+        match self {
+            Self::None => &[],
+            Self::Chap { users, .. } => users,
+        }
+    }
+}
+
+/// A CHAP name and its secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credential {
+    /// CHAP_N.
+    pub name: String,
+    /// The secret.
+    pub secret: Secret,
+}
+
+/// A CHAP secret. It is wiped from memory when dropped, and never shown.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret {
+    bytes: Zeroizing<Vec<u8>>,
+    /// The undecoded form, which initiators may use too.
+    verbatim: Zeroizing<Vec<u8>>,
+}
+
+impl Secret {
+    /// A secret of 12 to 255 bytes.
+    ///
+    /// # Errors
+    /// Fails for any other length.
+    pub fn new(bytes: Zeroizing<Vec<u8>>) -> Result<Self, String> {
+        match bytes.len() {
+            n if n < CHAP_SECRET_LEN_MIN => Err(format!(
+                "the secret has {n} bytes; a CHAP secret needs at least {CHAP_SECRET_LEN_MIN} (RFC 7143 9.2.1)"
+            )),
+            n if n > CHAP_SECRET_LEN_MAX => {
+                Err(format!("the secret has {n} bytes; at most {CHAP_SECRET_LEN_MAX} are supported"))
+            }
+            _ => Ok(Self { verbatim: bytes.clone(), bytes }),
+        }
+    }
+
+    /// The secret's bytes.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// See [`ChapSecret::or_verbatim`].
+    pub(crate) fn or_verbatim(self, other: Self) -> Self {
+        Self { verbatim: other.bytes, ..self }
+    }
+
+    pub(crate) fn for_login(&self) -> ChapSecret {
+        ChapSecret::new(self.bytes()).or_verbatim(&self.verbatim)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+/// Which initiators may log in to a target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Every initiator, and each sees every LUN.
+    Everyone,
+    /// Only these.
+    Only(BTreeMap<IscsiName, LunView>),
+}
+
+impl Access {
+    /// A note for each allowed name that has no standard form, since it may be a mistake that locks the
+    /// initiator out.
+    pub(crate) fn notes(&self) -> Vec<String> {
+        let Self::Only(allowed) = self else { return Vec::new() };
+        let note = |name: &IscsiName| {
+            format!(
+                "the allowed initiator {:?} is not a standard iSCSI name; it must be the whole name that the initiator sends",
+                name.as_given()
+            )
+        };
+        allowed.keys().filter(|name| !name.is_standard()).map(note).collect()
+    }
+}
+
+/// What one initiator sees of a target's LUNs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LunView {
+    /// All, under their own numbers.
+    All,
+    /// Only some: maps the number that the initiator sees to the target's LUN.
+    Map(BTreeMap<u16, u16>),
+}
+
+/// A unit serial number: 1 to [`SERIAL_LEN_MAX`] printable ASCII characters, no space at an end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Serial(String);
+
+impl Serial {
+    /// The text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for Serial {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let printable = text.bytes().all(|b| (0x20..0x7f).contains(&b));
+        if text.is_empty() || text.len() > SERIAL_LEN_MAX || !printable || text.trim() != text {
+            return Err(format!(
+                "serial number {text:?} must be 1 to {SERIAL_LEN_MAX} printable ASCII characters without leading or trailing spaces"
+            ));
+        }
+        Ok(Self(text.into()))
+    }
+}
+
+/// The address of a portal as announced to initiators: a host and an optional port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Announce {
+    /// A name or an address; an IPv6 address in brackets.
+    pub host: String,
+    /// The port; by default the one on which the portal listens.
+    pub port: Option<u16>,
+}
+
+impl fmt::Display for Announce {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.host)?;
+        self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
+    }
+}
+
+impl FromStr for Announce {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong =
+            || format!("announced address {text:?} is not HOST or HOST:PORT (an IPv6 address in brackets)");
+        let HostPort { host, port, .. } =
+            HostPort::parse(text).filter(|address| address.port != Some(0)).ok_or_else(wrong)?;
+        match host.parse() {
+            Ok(ip) => Ok(Self { host: host_of(ip), port }),
+            // The zone of an IPv6 address means nothing on another host.
+            Err(_) if text.contains(['[', '%']) => Err(wrong()),
+            Err(_) => Ok(Self { host: host.into(), port }),
+        }
+    }
+}
+
+/// The default portals: the IPv4 and IPv6 wildcard addresses.
+#[must_use]
+pub fn default_portals() -> Vec<PortalSpec> {
+    let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    any.map(|ip| PortalSpec {
+        listen: SocketAddr::new(ip, DEFAULT_PORT),
+        announce: None,
+        group: PortalGroupTag(1),
+    })
+    .into()
+}
+
+/// Formats the host part of a portal, with brackets around an IPv6 address.
+#[must_use]
+pub fn host_of(ip: IpAddr) -> String {
+    match ip {
+        IpAddr::V4(ip) => ip.to_string(),
+        IpAddr::V6(ip) => format!("[{ip}]"),
+    }
+}
+
+/// Parses a listen address: `ADDR:PORT`, or `ADDR` for port 3260.
+///
+/// # Errors
+/// Fails unless the address is numeric and the port valid.
+pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
+    HostPort::parse(text).and_then(|address| address.into_socket(DEFAULT_PORT)).ok_or_else(|| {
+        format!("{text:?} is not a valid listen address: expected ADDR:PORT with a numeric address, such as 0.0.0.0:3260 or [::]:3260")
+    })
+}
+
+/// The port of the control interface over TCP when none is given.
+pub const WEB_PORT: u16 = 9260;
+
+/// Parses an address for the control interface: `ADDR:PORT`, or `ADDR` for port 9260.
+///
+/// # Errors
+/// Fails unless the address is numeric and the port valid.
+pub fn parse_web(text: &str) -> Result<SocketAddr, String> {
+    // Also accept the URL that `serve` prints.
+    let bare = text.strip_prefix("http://").map_or(text, |rest| rest.trim_end_matches('/'));
+    HostPort::parse(bare).and_then(|address| address.into_socket(WEB_PORT)).ok_or_else(|| {
+        format!(
+            "{text:?} is not a valid listen address: expected ADDR:PORT with a numeric address, such as 127.0.0.1:{WEB_PORT}"
+        )
+    })
+}
+
+/// Validates a TargetAlias.
+///
+/// # Errors
+/// Fails if it is empty, too long for a login key, or has control characters.
+pub fn alias(text: &str) -> Result<String, String> {
+    if text.is_empty() || text.len() > KEY_VALUE_LEN_MAX || text.chars().any(char::is_control) {
+        return Err(format!("an alias has 1 to {KEY_VALUE_LEN_MAX} bytes and no control characters"));
+    }
+    Ok(text.to_owned())
+}
+
+/// Parses a redirection address: `HOST:PORT`, or `HOST` for port 3260; an IPv6 address in brackets.
+///
+/// # Errors
+/// Fails if the text has neither form.
+pub fn redirect_to(text: &str) -> Result<TargetAddress, String> {
+    lunkeep_common::text::url::portal(text)
+        .map_err(|_| format!("{text:?} is not HOST or HOST:PORT (an IPv6 address in brackets)"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn credential(name: &str, secret: &str) -> Credential {
+        Credential { name: name.into(), secret: Secret::new(Zeroizing::new(secret.into())).unwrap() }
+    }
+
+    #[test]
+    fn listen_port_defaults_to_3260() {
+        for (text, address) in [
+            ("127.0.0.1", "127.0.0.1:3260"),
+            ("127.0.0.1:0", "127.0.0.1:0"),
+            ("::1", "[::1]:3260"),
+            ("[::1]", "[::1]:3260"),
+            ("[::]:1234", "[::]:1234"),
+        ] {
+            assert_eq!(parse_listen(text).unwrap().to_string(), address);
+        }
+        for text in ["", "localhost:3260", ":3260", "127.0.0.1:", "127.0.0.1:65536", "[127.0.0.1"] {
+            assert!(parse_listen(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn wildcard_conflicts_with_specific_address() {
+        let excluded =
+            |one: &str, other: &str| exclude_each_other(one.parse().unwrap(), other.parse().unwrap());
+        for other in ["0.0.0.0:1", "127.0.0.1:1"] {
+            assert!(excluded("127.0.0.1:1", other) && excluded(other, "127.0.0.1:1"), "{other}");
+        }
+        for other in ["127.0.0.2:1", "0.0.0.0:2", "[::]:1"] {
+            assert!(!excluded("127.0.0.1:1", other), "{other}");
+        }
+        assert!(!excluded("0.0.0.0:0", "0.0.0.0:0"), "each gets a port of its own");
+        let link = "[fe80::1%1]:1";
+        assert!(excluded(link, link) && !excluded(link, "[fe80::1%2]:1"), "of another interface");
+    }
+
+    #[test]
+    fn announced_addresses_may_be_names() {
+        for (text, shown) in [
+            ("storage.example", "storage.example"),
+            ("storage.example:860", "storage.example:860"),
+            ("10.0.2.2:3260", "10.0.2.2:3260"),
+            ("10.0.2.2:3260,1", "10.0.2.2:3260"),
+            ("fd00::1", "[fd00::1]"),
+            ("[fd00::1]", "[fd00::1]"),
+            ("[fd00::1]:3261", "[fd00::1]:3261"),
+        ] {
+            assert_eq!(text.parse::<Announce>().unwrap().to_string(), shown);
+        }
+        for text in ["", ":3260", "host:", "host:0", "host:x", "a b", "[host]:1", "a,b", "host:70000"] {
+            assert!(text.parse::<Announce>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn secrets_are_bounded_and_redacted() {
+        assert!(Secret::new(Zeroizing::new(vec![b'x'; 11])).is_err());
+        assert!(Secret::new(Zeroizing::new(vec![b'x'; 12])).is_ok());
+        assert!(Secret::new(Zeroizing::new(vec![b'x'; 255])).is_ok());
+        assert!(Secret::new(Zeroizing::new(vec![b'x'; 256])).is_err());
+        assert!(!format!("{:?}", credential("a", "not to be seen")).contains("seen"));
+    }
+
+    #[test]
+    fn invalid_chap_users_are_rejected() {
+        let user = credential("a", "secret-of-user-a");
+        assert_eq!(Authentication::chap(vec![], None), Ok(Authentication::None));
+        assert!(Authentication::chap(vec![user.clone()], None).is_ok());
+        assert!(Authentication::chap(vec![user.clone(), user.clone()], None).is_err());
+        assert!(Authentication::chap(vec![], Some(user.clone())).is_err());
+        assert!(Authentication::chap(vec![user], Some(credential("t", "secret-of-target"))).is_ok());
+    }
+
+    #[test]
+    fn serial_numbers_have_bounds() {
+        assert!("x".repeat(SERIAL_LEN_MAX).parse::<Serial>().is_ok());
+        for text in [String::new(), "x".repeat(SERIAL_LEN_MAX + 1), " x".into(), "é".into(), "a\nb".into()] {
+            assert!(text.parse::<Serial>().is_err(), "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! A dry run of opening LUNs, which creates and changes nothing. Images are locked for its duration.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::error::PrepareError;
+use super::images::{self, OpenImage};
+use super::seen::Seen;
+use super::{clone, sector_size};
+use crate::backend::file::ParentFolders;
+use crate::settings::address::{self, ControlError};
+use crate::settings::ceph;
+use crate::settings::lun::LunSettings;
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::settings::paths::{absolute, folder_of, is_rbd};
+use crate::store::lun_folder::aside_of;
+use crate::store::{LunFolder, StateLocation};
+
+/// Returns all problems of `spec`.
+pub(crate) fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
+    let parents = match ParentFolders::new(&spec.parent_dirs) {
+        Ok(parents) => parents,
+        Err(error) => return Err(vec![PrepareError::ParentFolder(error)]),
+    };
+    let images = spec.targets.iter().flat_map(sources).filter_map(|(target, number, source)| match source {
+        LunSource::Image(lun) => Some((place_of(target, number), lun)),
+        LunSource::SameAs(_) => None,
+    });
+    let mut errors = check_images(images, &spec.state, &parents, Seen::default());
+    let mut used = BTreeSet::new();
+    for (target, number, source) in spec.targets.iter().flat_map(sources) {
+        let LunSource::SameAs(address) = source else { continue };
+        let origin = spec.targets.iter().find(|other| other.name.as_ref() == Some(&address.target));
+        let image = origin.and_then(|origin| origin.luns.get(&address.number));
+        let found =
+            matches!(image, Some(LunSource::Image(_))) && target.name.as_ref() != Some(&address.target);
+        if !found || !used.insert((&target.name, &address.target, address.number)) {
+            errors.push(PrepareError::SameAs { place: place_of(target, number), named: address.clone() });
+        }
+    }
+    errors.extend(check_control(spec).err());
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+/// A dry run of opening `images`, each with its LUN's name. `seen` has the identifiers already in use.
+pub(crate) fn check_images<'a>(
+    images: impl IntoIterator<Item = (String, &'a LunSettings)>,
+    state: &StateLocation,
+    parents: &Arc<ParentFolders>,
+    mut seen: Seen,
+) -> Vec<PrepareError> {
+    let (mut open, mut errors) = (Vec::new(), Vec::new());
+    for (place, lun) in images {
+        match check_lun(lun, (state, parents), &place, &mut seen) {
+            Ok(image) => open.push(image),
+            Err(error) => errors.push(error),
+        }
+    }
+    errors
+}
+
+/// Checks one LUN. The result keeps its files locked as serving would.
+pub(super) fn check_lun(
+    settings: &LunSettings,
+    (state, parents): (&StateLocation, &Arc<ParentFolders>),
+    place: &str,
+    seen: &mut Seen,
+) -> Result<(Option<OpenImage>, Option<clone::Source>), PrepareError> {
+    let (lun, golden) = (&settings.image(), settings.golden());
+    let serial = lun.serial.as_ref().map(|serial| serial.as_str().to_owned());
+    if is_rbd(&lun.path) {
+        ceph::image_of(lun)?;
+        seen.new_image(place, &lun.path)?;
+        return seen.serial(place, serial).map(|()| (None, None));
+    }
+    state.check(&lun.path)?;
+    refuse_to_replace(settings, state)?;
+    golden.iter().for_each(|golden| parents.allow_golden(&golden.path));
+    if !lun.path.exists() {
+        let locked = match golden {
+            Some(golden) => (None, Some(golden.check(lun, parents)?)),
+            None => (images::check(lun, None, parents)?, None),
+        };
+        seen.new_image(place, &lun.path)?;
+        seen.serial(place, serial)?;
+        return Ok(locked);
+    }
+    let access = images::access_of(lun);
+    seen.image(place, &lun.path)?;
+    let before = LunFolder::peek_image(state, &lun.path, access)?;
+    let lun = &sector_size::resolve(lun, before.as_ref(), state, access)?;
+    let image = images::check(lun, before.as_ref(), parents)?;
+    let kept = LunFolder::peek(state, &lun.path, access)?;
+    if let Some(kept) = &kept {
+        seen.naa(place, kept.naa)?;
+    }
+    seen.serial(place, serial.or(kept.map(|kept| kept.serial)))?;
+    Ok((image, None))
+}
+
+/// Refuses to recreate a previously served image. Initiators would mistake the empty disk for the old one,
+/// and their writes would be lost when the real image returns.
+pub(super) fn refuse_to_replace(lun: &LunSettings, state: &StateLocation) -> Result<(), PrepareError> {
+    if lun.size.is_none() && lun.from.is_none() || lun.path.exists() {
+        return Ok(());
+    }
+    match LunFolder::of_missing(state, &lun.path)? {
+        Some(folder) => {
+            let (image, aside) = (lun.path.clone(), aside_of(&folder));
+            Err(PrepareError::Vanished { image, folder, aside })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks the control socket's path. Its directory may be missing if the start creates it as a state
+/// directory, or if it is below /run, where the service manager does.
+fn check_control(spec: &ServeSpec) -> Result<(), PrepareError> {
+    let states = spec.targets.iter().flat_map(sources).filter_map(|(.., source)| match source {
+        LunSource::Image(lun) => Some(absolute(&spec.state.folder_of(&absolute(&lun.path)))),
+        LunSource::SameAs(_) => None,
+    });
+    let states: Vec<PathBuf> = states.collect();
+    let Some(path) = spec.control_path(states.first().map(PathBuf::as_path)) else { return Ok(()) };
+    let folder = folder_of(&path);
+    let comes = folder.starts_with("/run") || states.iter().any(|state| state.starts_with(folder));
+    match address::check(&path) {
+        Err(ControlError::NoFolder(_)) if comes => Ok(()),
+        checked => Ok(checked.map(drop)?),
+    }
+}
+
+pub(super) fn sources(target: &TargetSpec) -> impl Iterator<Item = (&TargetSpec, u16, &LunSource)> {
+    target.luns.iter().map(move |(number, source)| (target, *number, source))
+}
+
+pub(super) fn place_of(target: &TargetSpec, number: u16) -> String {
+    match &target.name {
+        Some(name) => format!("LUN {number} of {name}"),
+        None => format!("LUN {number}"),
+    }
+}

@@ -1,0 +1,444 @@
+//! Opens the image of a LUN, and creates it first when it is missing and a size was given.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::backend::file::new_file::{Existing, NewFile};
+use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
+use crate::image::{
+    Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, Environment, FileKey, Format, OpenError,
+    advice, decide, qcow2, raw,
+};
+use crate::settings::paths::folder_of;
+use crate::settings::spec::LunSpec;
+use crate::store::ServedImage;
+use crate::store::files::can_make_files_in;
+
+mod mistakes;
+
+/// An open image.
+#[derive(Debug)]
+pub struct OpenImage {
+    /// Its format.
+    pub format: Format,
+    /// The disk.
+    pub disk: Arc<dyn Disk>,
+    /// Its file, which stays locked while this lives.
+    pub file: Arc<HostFile>,
+}
+
+/// Why an image cannot be served. Each error names the file.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageError {
+    /// There is no such file, and no size to create it with.
+    #[error(
+        "image {} does not exist. To create it, give its size: --disk {},size=10G on the command line, or size = \
+         \"10G\" in its [[target.lun]]",
+        path.display(), path.display()
+    )]
+    Missing {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The format of a new image cannot be inferred from its extension.
+    #[error("cannot create {}: cannot infer the format from the extension; specify format=vhdx, vhd or raw", path.display())]
+    NoFormat {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The directory for a new image does not exist.
+    #[error("cannot create {}: there is no directory {}", path.display(), folder_of(path).display())]
+    NoFolder {
+        /// The file.
+        path: PathBuf,
+    },
+    /// It could not be created.
+    #[error("cannot create {}: {source}", path.display())]
+    Create {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: CreateError,
+    },
+    /// The file could not be opened.
+    #[error(transparent)]
+    File(#[from] HostFileError),
+    /// Its content cannot be served.
+    #[error("{}: {source}", path.display())]
+    Open {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: OpenError,
+    },
+    /// A block size was given that an existing image does not have.
+    #[error(
+        "{} has blocks of {found} bytes, not {wanted}: the image records its block size, so omit the option",
+        path.display()
+    )]
+    OtherBlockSize {
+        /// The file.
+        path: PathBuf,
+        /// The image's block size.
+        found: u32,
+        /// The requested block size.
+        wanted: u32,
+    },
+}
+
+/// Creates the image of `lun` if it is missing, and returns the new file's key.
+///
+/// # Errors
+/// Fails if no size was given, the options are invalid, or the file cannot be written. No file is left
+/// behind.
+pub fn create_if_missing(lun: &LunSpec) -> Result<Option<FileKey>, ImageError> {
+    if exists(&lun.path)? {
+        return Ok(None);
+    }
+    let (format, options) = how_to_create(lun)?;
+    match create_image(&lun.path, format, &options) {
+        // Another process created it first; treat it as an existing image.
+        Err(ImageError::File(HostFileError::Io { source, .. }))
+            if source.kind() == io::ErrorKind::AlreadyExists =>
+        {
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
+}
+
+/// Opens the existing image of `lun`. Read-only `access` leaves the file unchanged. The format defaults to
+/// the one recorded in `before`.
+///
+/// # Errors
+/// Fails if the file cannot be opened and locked, and as [`open_file`].
+pub fn open(
+    lun: &LunSpec,
+    before: Option<&ServedImage>,
+    access: Access,
+    parents: &Arc<ParentFolders>,
+) -> Result<OpenImage, ImageError> {
+    let file = Arc::new(HostFile::open(&lun.path, access)?);
+    open_file(&as_before(lun, before, &file)?, file, access, parents)
+}
+
+/// Returns `lun` with the format recorded in `before`, if it has none and `file` is still that image.
+///
+/// # Errors
+/// [`ImageError::File`] if the file cannot be examined.
+pub fn as_before(
+    lun: &LunSpec,
+    before: Option<&ServedImage>,
+    file: &HostFile,
+) -> Result<LunSpec, ImageError> {
+    let format = match (lun.format, before) {
+        (None, Some(before)) if is_still(before, file)? => Some(before.format),
+        (format, _) => format,
+    };
+    Ok(LunSpec { format, ..lun.clone() })
+}
+
+/// The record by which a later start recognizes `file` as an image of `format`.
+///
+/// # Errors
+/// [`ImageError::File`] if the file's length or inode cannot be read.
+pub fn served(format: Format, file: &HostFile) -> Result<ServedImage, ImageError> {
+    let facts = || {
+        let raw_length = if format == Format::Raw { Some(file.len()?) } else { None };
+        Ok(ServedImage { format, inode: file.key()?.inode, raw_length })
+    };
+    facts().map_err(|source| HostFileError::Io { path: file.path().into(), source }.into())
+}
+
+/// Whether `file` is still the image that was served `before`, and was not overwritten by another one.
+fn is_still(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
+    let marked = before.format.may_be_in(file);
+    let marked = marked.map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
+    let now = served(before.format, file)?;
+    let same_length = match (before.raw_length, now.raw_length) {
+        // A device can be enlarged.
+        (Some(was), Some(is)) if file.is_device() => is >= was,
+        (was, is) => was == is,
+    };
+    Ok(marked && same_length && now.inode == before.inode)
+}
+
+/// As [`open`], for a file that is already open and locked.
+///
+/// # Errors
+/// Fails if the image or a parent is invalid, a qcow2 image is opened for writing, or the block size differs
+/// from the requested one.
+pub fn open_file(
+    lun: &LunSpec,
+    file: Arc<HostFile>,
+    access: Access,
+    parents: &Arc<ParentFolders>,
+) -> Result<OpenImage, ImageError> {
+    let failed = |source| ImageError::Open { path: lun.path.clone(), source };
+    let lineage =
+        parents.lineage(&file).map_err(|source| HostFileError::Io { path: lun.path.clone(), source })?;
+    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    let format = decide(&*file, &lun.path, lun.format).map_err(failed)?;
+    if access == Access::ReadWrite {
+        if format == Format::Qcow2 {
+            return Err(failed(qcow2::not_writable().advise(advice::serve_qcow2(&lun.path))));
+        }
+        if format == Format::Raw && is_iso(&file) {
+            tracing::warn!(
+                image = %lun.path.display(),
+                "this ISO image is served writable, so initiators can modify it; add the option ro (read_only = true) to protect it"
+            );
+        }
+        file.allow_companion(true);
+    }
+    let content: Arc<dyn BlockFile> = file.clone();
+    // Before the format's recovery, which changes the file and removes the sidecar.
+    let is_tracked = access == Access::ReadWrite;
+    if is_tracked {
+        file.track_cache(|| format.is_recoverable(&content, &*environment));
+    }
+    let disk = match (format, lun.logical_block) {
+        (Format::Raw, Some(block)) => raw::open_with_blocks(content, access, block),
+        _ => format.open_in(content, access, &environment, &lineage),
+    };
+    let disk = disk.inspect_err(|_| file.revoke_cache_id()).map_err(failed)?;
+    let disk = if is_tracked { Arc::new(TrackedDisk::new(disk, file.clone())) } else { disk };
+    let found = disk.geometry().logical_block;
+    if let Some(sector) = file.sector_size().filter(|sector| format == Format::Raw && *sector > found) {
+        tracing::warn!(
+            image = %lun.path.display(),
+            "the device has sectors of {sector} bytes but is served with blocks of {found}, which makes small writes slow; block=4096 changes \
+             that, and invalidates a partition table on the LUN"
+        );
+    }
+    match lun.logical_block {
+        Some(wanted) if wanted != found => {
+            Err(ImageError::OtherBlockSize { path: lun.path.clone(), found, wanted })
+        }
+        _ => Ok(OpenImage { format, disk, file }),
+    }
+}
+
+/// Whether `file` is named `.iso` or has an ISO 9660 volume descriptor, which follows 32 KiB of system area.
+fn is_iso(file: &HostFile) -> bool {
+    let mut identifier = [0; 5];
+    file.path().extension().is_some_and(|extension| extension.eq_ignore_ascii_case("iso"))
+        || file.read_exact_at(&mut identifier, (32 << 10) + 1).is_ok() && identifier == *b"CD001"
+}
+
+/// Whether a killed `serve` left unflushed changes for the image in `file`. With write access they are
+/// applied.
+///
+/// # Errors
+/// As [`Format::take_up`].
+pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<bool, OpenError> {
+    if !file.was_left() {
+        return Ok(false);
+    }
+    let content: Arc<dyn BlockFile> = file.clone();
+    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    file.allow_companion(true);
+    let left = format.take_up(&content, access, &environment);
+    file.allow_companion(false);
+    left
+}
+
+/// The access mode for a LUN's image.
+#[must_use]
+pub const fn access_of(lun: &LunSpec) -> Access {
+    if lun.read_only { Access::ReadOnly } else { Access::ReadWrite }
+}
+
+/// Checks, without changing anything, that the image can be opened or created. An existing image is returned
+/// with the lock that serving would take, so that conflicts between images are detected.
+///
+/// # Errors
+/// As [`create_if_missing`] and [`open`].
+pub fn check(
+    lun: &LunSpec,
+    before: Option<&ServedImage>,
+    parents: &Arc<ParentFolders>,
+) -> Result<Option<OpenImage>, ImageError> {
+    if !exists(&lun.path)? {
+        return how_to_create(lun).map(|_| None);
+    }
+    let file = Arc::new(HostFile::open(&lun.path, access_of(lun))?);
+    let lun = as_before(lun, before, &file)?;
+    let access = match decide(&*file, &lun.path, lun.format) {
+        // Use the real mode, so that a writable qcow2 LUN is rejected.
+        Ok(Format::Qcow2) => access_of(&lun),
+        // Opening for writing would run crash recovery.
+        _ => Access::ReadOnly,
+    };
+    open_file(&lun, file, access, parents).map(Some)
+}
+
+/// The format and validated options with which to create the missing image of `lun`.
+fn how_to_create(lun: &LunSpec) -> Result<(Format, CreateOptions), ImageError> {
+    self::mistakes::refuse(&lun.path)?;
+    let create = lun.create.ok_or_else(|| ImageError::Missing { path: lun.path.clone() })?;
+    let format = format_of_new(lun)?;
+    if !folder_of(&lun.path).is_dir() {
+        return Err(ImageError::NoFolder { path: lun.path.clone() });
+    }
+    let failed = |source| ImageError::Create { path: lun.path.clone(), source };
+    can_make_files_in(folder_of(&lun.path)).map_err(|error| failed(error.into()))?;
+    // A raw disk does not record its block size; it only has to be made of whole blocks.
+    let (recorded, whole) =
+        if format == Format::Raw { (None, lun.logical_block) } else { (lun.logical_block, None) };
+    if whole.is_some_and(|block| !create.size.is_multiple_of(block.into())) {
+        return Err(failed(CreateError::option(
+            format,
+            "size",
+            create.size,
+            "it has to be a multiple of the block size",
+        )));
+    }
+    let options = CreateOptions {
+        logical_sector: recorded,
+        ..match create.allocation {
+            Allocation::Fixed => CreateOptions::fixed(create.size),
+            Allocation::Dynamic => CreateOptions::dynamic(create.size),
+        }
+    };
+    format.measure(&options).map_err(failed)?;
+    self::mistakes::warn(lun, create.size);
+    Ok((format, options))
+}
+
+fn exists(path: &Path) -> Result<bool, ImageError> {
+    path.try_exists().map_err(|source| HostFileError::Io { path: path.into(), source }.into())
+}
+
+/// The requested format, else that of the extension, or VHDX for a name without one.
+pub(crate) fn format_of_new(lun: &LunSpec) -> Result<Format, ImageError> {
+    match (lun.format.or_else(|| Format::of_extension(&lun.path)), lun.path.extension()) {
+        (Some(format), _) => Ok(format),
+        (None, None) => Ok(Format::Vhdx),
+        (None, Some(_)) => Err(ImageError::NoFormat { path: lun.path.clone() }),
+    }
+}
+
+/// Creates the image under a temporary name and renames it once it is durable, so that a crash leaves no
+/// partial image. Never overwrites.
+fn create_image(path: &Path, format: Format, options: &CreateOptions) -> Result<FileKey, ImageError> {
+    let new = NewFile::beside(path)?;
+    let key = new.file().key().map_err(|source| HostFileError::Io { path: path.into(), source })?;
+    let created = format.create(&*new.file(), options, &HostEnvironment);
+    created.map_err(|source| ImageError::Create { path: path.into(), source })?;
+    new.commit(Existing::Keep)?;
+    Ok(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::spec::CreateSpec;
+
+    fn parents() -> Arc<ParentFolders> {
+        ParentFolders::new(&[]).unwrap()
+    }
+
+    fn lun(path: &Path, size: Option<u64>) -> LunSpec {
+        let create = size.map(|size| CreateSpec { size, allocation: Allocation::Dynamic });
+        LunSpec {
+            path: path.into(),
+            format: None,
+            create,
+            logical_block: None,
+            read_only: false,
+            removable: false,
+            serial: None,
+        }
+    }
+
+    #[test]
+    fn missing_image_is_created_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        assert!(create_if_missing(&lun(&path, Some(1 << 20))).unwrap().is_some());
+        assert!(create_if_missing(&lun(&path, Some(1 << 20))).unwrap().is_none());
+        let image = open(&lun(&path, None), None, Access::ReadWrite, &parents()).unwrap();
+        assert_eq!((image.format, image.disk.geometry().size), (Format::Raw, 1 << 20));
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn missing_size_error_suggests_fix() {
+        let error = create_if_missing(&lun(Path::new("no/such.vhdx"), None)).unwrap_err().to_string();
+        assert!(error.contains("--disk no/such.vhdx,size=10G"), "{error}");
+        assert!(matches!(
+            check(&lun(Path::new("no/such.vhdx"), None), None, &parents()),
+            Err(ImageError::Missing { .. })
+        ));
+    }
+
+    #[test]
+    fn failed_creation_leaves_no_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        let error = create_if_missing(&lun(&path, Some(1000))).unwrap_err();
+        assert!(matches!(error, ImageError::Create { .. }), "{error}");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        let missing = folder.path().join("no-folder/a.raw");
+        for result in [
+            check(&lun(&missing, Some(512)), None, &parents()).map(|_| ()),
+            create_if_missing(&lun(&missing, Some(512))).map(|_| ()),
+        ] {
+            assert!(matches!(result, Err(ImageError::NoFolder { .. })));
+        }
+    }
+
+    #[test]
+    fn extension_selects_new_format() {
+        let format = |name: &str| format_of_new(&lun(Path::new(name), None));
+        assert_eq!(format("a.vhd").unwrap(), Format::Vhd);
+        assert_eq!(format("a.img").unwrap(), Format::Raw);
+        assert_eq!(format("a").unwrap(), Format::Vhdx);
+        assert!(matches!(format("a.vmdk"), Err(ImageError::NoFormat { .. })));
+    }
+
+    #[test]
+    fn check_creates_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        assert!(check(&lun(&path, Some(1 << 20)), None, &parents()).unwrap().is_none());
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn mismatched_block_size_is_rejected() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.vhdx");
+        create_if_missing(&lun(&path, Some(4 << 20))).unwrap();
+        let with_blocks = |block| LunSpec { logical_block: Some(block), ..lun(&path, None) };
+        assert!(matches!(
+            open(&with_blocks(4096), None, Access::ReadOnly, &parents()),
+            Err(ImageError::OtherBlockSize { .. })
+        ));
+        assert!(open(&with_blocks(512), None, Access::ReadOnly, &parents()).is_ok());
+    }
+
+    #[test]
+    fn raw_disk_uses_given_block_size() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        let with_blocks = |block, size| LunSpec { logical_block: Some(block), ..lun(&path, size) };
+        let uneven = create_if_missing(&with_blocks(4096, Some(4096 + 512))).unwrap_err().to_string();
+        assert!(uneven.contains("multiple of the block size"), "{uneven}");
+        assert!(create_if_missing(&with_blocks(4096, Some(1 << 20))).unwrap().is_some());
+        for block in [4096, 512] {
+            let image = open(&with_blocks(block, None), None, Access::ReadWrite, &parents()).unwrap();
+            assert_eq!(image.disk.geometry().logical_block, block);
+        }
+        assert_eq!(
+            open(&lun(&path, None), None, Access::ReadWrite, &parents())
+                .unwrap()
+                .disk
+                .geometry()
+                .logical_block,
+            512
+        );
+    }
+}

@@ -1,0 +1,177 @@
+//! LUNs and targets with open disks.
+
+use std::any::Any;
+use std::collections::{BTreeMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use lunkeep_common::name::IscsiName;
+
+use super::error::{CloseError, PrepareError};
+use super::images::{self, ImageError};
+use crate::backend::SwappableDisk;
+use crate::backend::file::{HostFile, HostFileError, ParentFolders};
+use crate::gateway::GatewayLun;
+use crate::image::{Disk as _, Format};
+use crate::server::config::{PortalGroups, Redirect, UnitConfig};
+use crate::settings::io::Cache;
+use crate::settings::spec::{Access, Authentication, LunSpec};
+use crate::store::{LunFolder, Naa, PortNumbers};
+
+/// Targets with open disks.
+#[derive(Debug)]
+pub struct Prepared {
+    /// The targets.
+    pub targets: Vec<PreparedTarget>,
+    /// Relative target port identifiers of all target ports. They are stored with the LUNs that the ports
+    /// export.
+    pub port_numbers: PortNumbers,
+    /// Warnings for the operator.
+    pub notes: Vec<String>,
+    /// The directories that may contain parents of differencing disks.
+    pub parents: Arc<ParentFolders>,
+}
+
+impl Prepared {
+    /// The state directory of the first LUN.
+    #[must_use]
+    pub fn first_state(&self) -> Option<&Path> {
+        let mut luns = self.targets.iter().flat_map(|target| target.luns.values());
+        luns.next().map(|lun| lun.folder.path())
+    }
+
+    /// Flushes and cleanly closes every disk. Returns those that could not be closed.
+    #[must_use]
+    pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
+        let mut seen = HashSet::new();
+        let luns = self.targets.iter().flat_map(|target| target.luns.values());
+        let once = luns.filter(|lun| seen.insert(Arc::as_ptr(lun)));
+        once.filter_map(|lun| lun.close().err().map(|error| (lun.path.clone(), error))).collect()
+    }
+}
+
+/// A target with open disks.
+#[derive(Debug)]
+pub struct PreparedTarget {
+    /// Its name, configured or stored.
+    pub name: IscsiName,
+    /// Human-readable alias.
+    pub alias: Option<String>,
+    /// Its logical units, by number. Targets that export the same unit hold the same `Arc`.
+    pub luns: BTreeMap<u16, Arc<PreparedLun>>,
+    /// How initiators log in.
+    pub authentication: Authentication,
+    /// The allowed initiators and their LUN maps.
+    pub access: Access,
+    /// Portal groups that expose it.
+    pub portal_groups: PortalGroups,
+    /// Where logins are redirected.
+    pub redirect: Option<Redirect>,
+}
+
+/// A logical unit with its open disk.
+#[derive(Debug)]
+pub struct PreparedLun {
+    /// The image that was opened first: absolute, without symbolic links.
+    pub path: PathBuf,
+    /// Its format.
+    pub format: Format,
+    /// The currently loaded image.
+    pub image: Mutex<LunImage>,
+    /// Whether the image was created when this LUN was opened.
+    pub created: bool,
+    /// NAA designator.
+    pub naa: Naa,
+    /// Serial number.
+    pub serial: String,
+    /// Whether the medium can be ejected and loaded.
+    pub removable: bool,
+    /// The disk, which can be exchanged while it is served.
+    pub disk: Arc<SwappableDisk>,
+    /// The engine's configuration of the logical unit.
+    pub unit: Arc<UnitConfig>,
+    /// The state directory, held open.
+    pub folder: LunFolder,
+}
+
+/// A loaded image, and how it was opened.
+#[derive(Clone, Debug)]
+pub struct LunImage {
+    /// Its options, with an absolute path.
+    pub spec: LunSpec,
+    /// Its format.
+    pub format: Format,
+    /// Its file, locked while this lives. `None`: it is closed.
+    pub file: Option<Arc<HostFile>>,
+}
+
+impl PreparedLun {
+    /// Locks the currently loaded image.
+    pub fn image(&self) -> MutexGuard<'_, LunImage> {
+        self.image.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Device and inode of the current image, unless it is closed.
+    pub(super) fn key(&self) -> Option<(u64, u64)> {
+        // Release the lock before the system call, which may hang.
+        let file = self.image().file.clone();
+        file.and_then(|file| file.key().ok()).map(|key| (key.device, key.inode))
+    }
+
+    /// Replaces the current image. The old file is closed outside the lock, since its file system may hang.
+    pub fn set_image(&self, image: LunImage) {
+        let before = std::mem::replace(&mut *self.image(), image);
+        drop(before);
+    }
+
+    /// Records the image's format, inode and length for the next start, unless it is an inserted medium. Call
+    /// after a resize or replacement. A failure is only logged: without the record, the format is detected
+    /// from the content.
+    pub fn keep_image(&self) {
+        let image = self.image().clone();
+        let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
+        let kept = images::served(image.format, &file)
+            .map_err(PrepareError::from)
+            .and_then(|served| Ok(self.folder.keep_image(&served)?));
+        if let Err(error) = kept {
+            tracing::warn!(image = %self.path.display(), %error, "the next start may require an explicit format");
+        }
+    }
+
+    pub(crate) fn cache(&self) -> Cache {
+        if self.disk.is_direct_io() || gateway_of(self).is_some() { Cache::None } else { Cache::Writeback }
+    }
+
+    /// Switches the cache mode. Blocks until the running requests have completed. An RBD LUN is never cached.
+    pub(crate) fn set_cache(&self, cache: Cache) -> Result<(), ImageError> {
+        if gateway_of(self).is_some() {
+            return Ok(());
+        }
+        self.disk.set_direct_io(cache == Cache::None).map_err(|error| {
+            let source = std::io::Error::other(format!("cannot use cache={}: {error}", cache.name()));
+            HostFileError::Io { path: self.image().spec.path.clone(), source }.into()
+        })
+    }
+
+    /// Closes the disk and unlocks the image.
+    ///
+    /// # Errors
+    /// Fails if the disk cannot be closed, or a writable image was replaced or deleted while it was served.
+    pub fn close(&self) -> Result<(), CloseError> {
+        let closed = self.disk.close();
+        gateway_of(self).iter().for_each(|gateway| gateway.leave());
+        let (file, path) = {
+            let mut image = self.image();
+            (image.file.take(), image.spec.path.clone())
+        };
+        if file.is_some_and(|file| !file.is_at(&path)) && !self.disk.geometry().read_only {
+            return Err(CloseError::Gone);
+        }
+        Ok(closed?)
+    }
+}
+
+/// The group membership of an RBD LUN; `None` for a file.
+pub(crate) fn gateway_of(lun: &PreparedLun) -> Option<&GatewayLun> {
+    lun.unit.reservations.ownership.as_any().and_then(<dyn Any>::downcast_ref)
+}

@@ -1,0 +1,66 @@
+//! Tracks newly created images, so that they can be removed if their LUN is not served.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::images::{self, ImageError};
+use crate::backend::file::{HostFile, ParentFolders};
+use crate::image::{Access, FileKey};
+use crate::settings::lun::Golden;
+use crate::settings::paths::real_name;
+use crate::settings::spec::LunSpec;
+use crate::store::StateLocation;
+
+/// An image that was created for a LUN.
+#[derive(Debug)]
+pub struct Made {
+    path: PathBuf,
+    key: FileKey,
+    /// The location of its state.
+    state: StateLocation,
+    /// State directories that already existed.
+    older: Vec<PathBuf>,
+}
+
+impl Made {
+    /// Creates the image of a LUN when it is missing.
+    pub(crate) fn make(
+        lun: &LunSpec,
+        golden: Option<&Golden>,
+        state: &StateLocation,
+        parents: &Arc<ParentFolders>,
+    ) -> Result<Option<Self>, ImageError> {
+        let path = real_name(&lun.path);
+        let mut older = states_of(&path, state);
+        // A directory that cannot be examined may exist, and must not be removed as ours.
+        older.retain(|folder| folder.try_exists().unwrap_or(true));
+        let made = match golden {
+            Some(golden) => golden.clone_if_missing(lun, parents)?,
+            None => images::create_if_missing(lun)?,
+        };
+        Ok(made.map(|key| Self { path, key, state: state.clone(), older }))
+    }
+
+    /// Removes the image and its new state, so that no unconfigured file wastes space. Does nothing if
+    /// another process has opened it.
+    pub(crate) fn remove(&self) {
+        let Ok(held) = HostFile::open(&self.path, Access::ReadWrite) else { return };
+        if held.key().ok() != Some(self.key) {
+            return;
+        }
+        let mut removed = std::fs::remove_file(&self.path);
+        for folder in states_of(&self.path, &self.state) {
+            if folder.exists() && !self.older.contains(&folder) {
+                removed = removed.and(std::fs::remove_dir_all(folder));
+            }
+        }
+        if let Err(error) = removed {
+            tracing::warn!(%error, "{} was created but is unused, and cannot be completely removed", self.path.display());
+        }
+    }
+}
+
+/// The directories that may hold the image's state or point to it.
+fn states_of(image: &Path, state: &StateLocation) -> Vec<PathBuf> {
+    vec![state.folder_of(image), StateLocation::BesideImage.folder_of(image)]
+}

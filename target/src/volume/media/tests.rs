@@ -1,0 +1,174 @@
+//! Tests of what an image change blocks, and for how long.
+
+use std::fs::File;
+use std::io::{self, IoSlice, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::sync::{Mutex, PoisonError};
+use std::thread;
+use std::time::Instant;
+
+use super::*;
+use crate::backend::SwappableDisk;
+use crate::image::{BlockStatus, DiskError, Geometry};
+use crate::settings::disk_flag::DiskFlag;
+use crate::store::StateLocation;
+use crate::volume::prepare::OpenLun;
+
+fn spec(folder: &Path, name: &str) -> LunSpec {
+    let DiskFlag(spec) = format!("{}/{name},size=1M,removable", folder.display()).parse().unwrap();
+    spec
+}
+
+fn lun(folder: &Path, name: &str, parents: &Arc<ParentFolders>) -> Arc<PreparedLun> {
+    let opened = OpenLun::open(&spec(folder, name), &StateLocation::BesideImage, parents, "LUN 0", &[]);
+    opened.unwrap().lun().clone()
+}
+
+/// A file whose close(2) blocks until the returned peer has read all its data.
+fn closes_late() -> (HostFile, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let (far, _) = listener.accept().unwrap();
+    socket2::SockRef::from(&near).set_linger(Some(Duration::from_secs(600))).unwrap();
+    near.set_nonblocking(true).unwrap();
+    while near.write(&[0; 1 << 16]).is_ok() {}
+    (HostFile::unlocked(File::from(OwnedFd::from(near)), Path::new("late")), far)
+}
+
+#[test]
+fn hung_close_does_not_block_lun() {
+    let folder = tempfile::tempdir().unwrap();
+    let parents = ParentFolders::new(&[]).unwrap();
+    let lun = lun(folder.path(), "a.raw", &parents);
+    let path = folder.path().join("b.raw");
+    let other = LunImage { spec: spec(folder.path(), "b.raw"), format: Format::Raw, file: None };
+    let (file, mut far) = closes_late();
+    lun.image().file = Some(Arc::new(file));
+    let changed = lun.clone();
+    let inserting = thread::spawn(move || changed.set_image(other));
+    let until = Instant::now() + PATIENCE;
+    while lun.image.try_lock().map_or(true, |image| image.spec.path != path) {
+        assert!(Instant::now() < until, "who looks at the LUN waits for the old file system");
+        thread::sleep(Duration::from_millis(1));
+    }
+    assert!(!inserting.is_finished());
+    io::copy(&mut far, &mut io::sink()).unwrap();
+    inserting.join().unwrap();
+}
+
+/// A disk that records at each flush whether commands are still admitted.
+#[derive(Debug)]
+struct Watched {
+    disk: Arc<dyn Disk>,
+    medium: Arc<SwappableDisk>,
+    flushes: Arc<Mutex<Vec<bool>>>,
+    _writer: Writer,
+}
+
+/// On drop, tries to open `images` for writing and records which ones it could.
+#[derive(Debug, Default)]
+struct Writer {
+    images: Vec<PathBuf>,
+    opened: Arc<Mutex<Vec<PathBuf>>>,
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        let open = |path: &PathBuf| HostFile::open(path, Access::ReadWrite).is_ok();
+        self.opened.lock().unwrap().extend(self.images.drain(..).filter(open));
+    }
+}
+
+impl Disk for Watched {
+    fn geometry(&self) -> Geometry {
+        self.disk.geometry()
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
+        self.disk.read_at(buf, offset)
+    }
+
+    fn read_cached_at(&self, _: &mut [u8], _: u64) -> Result<bool, DiskError> {
+        Ok(true)
+    }
+
+    fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
+        self.disk.write_at(bufs, offset)
+    }
+
+    fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
+        self.disk.write_zeroes(offset, len, may_deallocate)
+    }
+
+    fn flush(&self) -> Result<(), DiskError> {
+        // A non-blocking read succeeds only while the medium is not paused.
+        let go_on = self.medium.read_cached_at(&mut [], 0)?;
+        self.flushes.lock().unwrap_or_else(PoisonError::into_inner).push(go_on);
+        self.disk.flush()
+    }
+
+    fn block_status(&self, offset: u64, len: u64) -> Result<(BlockStatus, u64), DiskError> {
+        self.disk.block_status(offset, len)
+    }
+
+    fn close(&self) -> Result<(), DiskError> {
+        self.disk.close()
+    }
+}
+
+/// Wraps the LUN's disk in a [`Watched`], and returns its flush record.
+fn watch(lun: &PreparedLun, writer: Writer) -> Arc<Mutex<Vec<bool>>> {
+    let (medium, flushes) = (lun.disk.clone(), Arc::<Mutex<Vec<bool>>>::default());
+    let noted = flushes.clone();
+    let watched =
+        |disk| (Some(Arc::new(Watched { disk, medium, flushes, _writer: writer }) as _), Ok::<_, String>(()));
+    lun.disk.exchange(PATIENCE, watched).unwrap();
+    noted
+}
+
+fn snapshot(lun: &PreparedLun, parents: &Arc<ParentFolders>, base: &Path) -> Result<(), String> {
+    replace(lun, parents, |current, open| current.snapshot(base, || Ok(()), open))
+}
+
+fn reset(lun: &PreparedLun, parents: &Arc<ParentFolders>) -> Result<(), String> {
+    replace(lun, parents, |current, open| current.reset(|| Ok(()), open))
+}
+
+#[test]
+fn change_flushes_before_pausing_io() {
+    type Change = fn(&PreparedLun, &Arc<ParentFolders>, &Path) -> Result<(), String>;
+    let changes: [Change; 3] = [
+        |lun, parents, _| grow(lun, parents, 2 << 20),
+        |lun, parents, folder| snapshot(lun, parents, &folder.join("base.vhdx")),
+        |lun, parents, _| reset(lun, parents),
+    ];
+    let folder = tempfile::tempdir().unwrap();
+    let parents = ParentFolders::new(&[]).unwrap();
+    let lun = lun(folder.path(), "a.vhdx", &parents);
+    for change in changes {
+        let flushes = watch(&lun, Writer::default());
+        change(&lun, &parents, folder.path()).unwrap();
+        assert_eq!(*flushes.lock().unwrap(), [true, false]);
+    }
+}
+
+#[test]
+fn parents_stay_locked_during_change() {
+    let folder = tempfile::tempdir().unwrap();
+    let parents = ParentFolders::new(&[]).unwrap();
+    let lun = lun(folder.path(), "a.vhdx", &parents);
+    let names = ["1.vhdx", "2.vhdx", "3.vhdx"].map(|name| folder.path().join(name));
+    names[..2].iter().for_each(|base| snapshot(&lun, &parents, base).unwrap());
+    let keep = || snapshot(&lun, &parents, &names[2]);
+    let changes: [&dyn Fn() -> Result<(), String>; 3] =
+        [&|| grow(&lun, &parents, 2 << 20), &|| reset(&lun, &parents), &keep];
+    for change in changes {
+        let opened = Arc::<Mutex<Vec<PathBuf>>>::default();
+        let writer = Writer { images: names[..2].to_vec(), opened: opened.clone() };
+        watch(&lun, writer);
+        change().unwrap();
+        let opened = opened.lock().unwrap();
+        assert!(opened.is_empty(), "{opened:?}");
+    }
+}

@@ -1,0 +1,22 @@
+//! Images and their state. Every change to an image goes through here, whether it is served or not.
+//!
+//! [`prepare`] creates and opens the LUNs of a configuration, and [`check`] is its dry run. [`child`] and
+//! [`clone`] create images from others. [`media`] and [`snapshots`] change the image of a served LUN.
+
+pub(crate) mod check;
+pub(crate) mod child;
+pub(crate) mod clone;
+pub(crate) mod error;
+pub(crate) mod images;
+pub(crate) mod lun;
+mod made;
+pub(crate) mod media;
+pub(crate) mod parallel;
+pub(crate) mod prepare;
+pub(crate) mod rbd;
+mod sector_size;
+pub(crate) mod seen;
+pub(crate) mod server_config;
+pub(crate) mod snapshots;
+pub(crate) mod vmdk;
+pub(crate) mod writable;

@@ -1,0 +1,47 @@
+//! A parallel map for blocking work on many images.
+
+use std::sync::{Mutex, PoisonError};
+
+use crate::limits::SIDE_BY_SIDE_MAX;
+
+/// Runs `work` on `items` in a bounded number of threads, and returns the results in order. Waits for I/O
+/// overlap, and one hung item does not keep the others from running.
+pub(crate) fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+    let threads = items.len().min(SIDE_BY_SIDE_MAX);
+    let left = Mutex::new(items.into_iter().enumerate());
+    let next = || left.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let done = Mutex::new(Vec::new());
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                while let Some((at, item)) = next() {
+                    let result = work(item);
+                    done.lock().unwrap_or_else(PoisonError::into_inner).push((at, result));
+                }
+            });
+        }
+    });
+    let mut done = done.into_inner().unwrap_or_else(PoisonError::into_inner);
+    done.sort_by_key(|(at, _)| *at);
+    done.into_iter().map(|(_, result)| result).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn runs_concurrently_and_keeps_order() {
+        let numbers: Vec<usize> = (0..SIDE_BY_SIDE_MAX).collect();
+        let together = Barrier::new(numbers.len());
+        let done = parallel_map(numbers.clone(), |number| {
+            together.wait();
+            number
+        });
+        assert_eq!(done, numbers);
+        assert_eq!(parallel_map(vec![1; 1000], |one| one + 1), [2; 1000]);
+        assert!(parallel_map(Vec::<u8>::new(), |none| none).is_empty());
+    }
+}

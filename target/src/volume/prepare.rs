@@ -1,0 +1,374 @@
+//! Opens the disks and identities of a `ServeSpec`: the last step before the engine starts.
+//!
+//! Creates missing images, and opens every image and its state directory. Rejects one image as two LUNs
+//! (except by `same_as`), two LUNs with one identity, and two targets with one name. On failure, everything
+//! opened so far is closed.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use lunkeep_common::name::{IscsiName, TargetPort};
+
+use super::check::{check_lun, place_of, refuse_to_replace, sources};
+use super::error::PrepareError;
+use super::images::{self};
+use super::lun::{LunImage, Prepared, PreparedLun, PreparedTarget};
+use super::made::Made;
+use super::parallel::parallel_map;
+use super::seen::Seen;
+use super::server_config::unit_config;
+use super::snapshots::recovery::recover;
+use super::{rbd, sector_size};
+use crate::backend::SwappableDisk;
+use crate::backend::file::{HostFile, ParentFolders};
+use crate::image::{BlockFile, Disk, Format};
+use crate::settings::io::Cache;
+use crate::settings::lun::LunSettings;
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::settings::name;
+use crate::settings::paths::is_rbd;
+use crate::settings::spec::{LunSpec, PortalSpec};
+use crate::store::{LunFolder, PortNumbers, Settled, StateLocation, StoreError};
+
+impl Prepared {
+    /// Opens all images and state directories of `spec`.
+    ///
+    /// # Errors
+    /// Returns the first error, with everything closed again. Images that were created stay.
+    pub(crate) fn open_all(spec: &ServeSpec) -> Result<Self, PrepareError> {
+        let parents = ParentFolders::new(&spec.parent_dirs).map_err(PrepareError::ParentFolder)?;
+        let (notes, disks, made) = (Vec::new(), Vec::new(), None);
+        let mut opening = Opening { parents, seen: Seen::default(), notes, disks, made };
+        let opened = opening.targets(spec).and_then(refuse_same_names).and_then(|targets| {
+            let port_numbers = number_ports(&targets, &spec.portals)?;
+            Ok((targets, port_numbers))
+        });
+        match opened {
+            Ok((targets, port_numbers)) => {
+                Ok(Self { targets, port_numbers, notes: opening.notes, parents: opening.parents })
+            }
+            Err(error) => {
+                opening.disks.iter().for_each(|(path, disk)| log_close(path, disk.close()));
+                Err(error)
+            }
+        }
+    }
+}
+
+/// The state of an open in progress.
+struct Opening {
+    parents: Arc<ParentFolders>,
+    seen: Seen,
+    notes: Vec<String>,
+    disks: Vec<(PathBuf, Arc<SwappableDisk>)>,
+    /// The last image that was created.
+    made: Option<Made>,
+}
+
+impl Opening {
+    /// Opens every image, and then resolves the `same_as` LUNs.
+    fn targets(&mut self, spec: &ServeSpec) -> Result<Vec<PreparedTarget>, PrepareError> {
+        let (mut opened, mut remote) = (Vec::new(), Vec::new());
+        for (at, target) in spec.targets.iter().enumerate() {
+            for (_, number, source) in sources(target) {
+                let LunSource::Image(lun) = source else { continue };
+                if is_rbd(&lun.path) {
+                    check_lun(lun, (&spec.state, &self.parents), &place_of(target, number), &mut self.seen)?;
+                    let logins = rbd::Logins::new(&target.authentication, &target.access);
+                    remote.push((
+                        at,
+                        lun.image(),
+                        rbd::Export { target: target.name.clone(), number, logins },
+                    ));
+                } else {
+                    opened.push((at, number, self.lun(lun, &spec.state, &place_of(target, number))?));
+                }
+            }
+        }
+        let joined = parallel_map(remote, |(at, lun, export)| {
+            (at, export.number, rbd::open(&lun, export, &spec.ceph, &spec.state))
+        });
+        let begun =
+            parallel_map(opened, |(at, number, lun)| (at, number, lun.begin())).into_iter().chain(joined);
+        let mut luns = vec![BTreeMap::new(); spec.targets.len()];
+        for (at, number, lun) in begun {
+            let lun = Arc::new(lun?);
+            if let Some(luns) = luns.get_mut(at) {
+                luns.insert(number, lun);
+            }
+        }
+        let targets = spec.targets.iter().zip(luns).map(|(target, luns)| prepared(target, luns));
+        let mut targets = targets.collect::<Result<Vec<_>, _>>()?;
+        let mut shared: Vec<(usize, u16, Arc<PreparedLun>)> = Vec::new();
+        for (at, target) in spec.targets.iter().enumerate() {
+            for (_, number, source) in sources(target) {
+                let LunSource::SameAs(address) = source else { continue };
+                let origin = targets.iter().position(|other| other.name == address.target);
+                let origin = origin.filter(|origin| *origin != at).and_then(|origin| targets.get(origin));
+                let lun = origin.and_then(|origin| origin.luns.get(&address.number));
+                let twice =
+                    |lun: &Arc<PreparedLun>| shared.iter().any(|(t, _, l)| *t == at && Arc::ptr_eq(l, lun));
+                match lun.filter(|lun| !twice(lun)) {
+                    Some(lun) => shared.push((at, number, lun.clone())),
+                    None => {
+                        let (place, named) = (place_of(target, number), address.clone());
+                        return Err(PrepareError::SameAs { place, named });
+                    }
+                }
+            }
+        }
+        for (at, number, lun) in shared {
+            if let Some(target) = targets.get_mut(at) {
+                target.luns.insert(number, lun);
+            }
+        }
+        Ok(targets)
+    }
+
+    fn lun<'a>(
+        &mut self,
+        settings: &LunSettings,
+        state: &'a StateLocation,
+        place: &str,
+    ) -> Result<OpenedLun<'a>, PrepareError> {
+        let (spec, golden) = (&settings.image(), settings.golden());
+        recover(&spec.path, &self.parents)?;
+        state.check(&spec.path)?;
+        refuse_to_replace(settings, state)?;
+        golden.iter().for_each(|golden| self.parents.allow_golden(&golden.path));
+        self.made = Made::make(spec, golden.as_ref(), state, &self.parents)?;
+        let created = self.made.is_some();
+        self.seen.image(place, &spec.path)?;
+        // In this order, damaged state is found before the image is touched, and an image that cannot be
+        // opened gets no state.
+        let access = images::access_of(spec);
+        let before = LunFolder::peek_image(state, &spec.path, access)?;
+        let given = &spec.path;
+        let spec = sector_size::resolve(spec, before.as_ref(), state, access)?;
+        let image = images::open(&spec, before.as_ref(), access, &self.parents)?;
+        let disk = Arc::new(SwappableDisk::new(image.disk));
+        self.disks.push((spec.path.clone(), Arc::clone(&disk)));
+        let mut random = [0; 8];
+        getrandom::fill(&mut random).map_err(PrepareError::Random)?;
+        let state = LunFolder::settle(state, given, access, random)?;
+        // Record it now: with an identity the LUN is no longer new, even if this start fails.
+        if before.is_none() && image.format == Format::Raw && image.file.is_device() {
+            state.keep_sector_size(disk.geometry().logical_block)?;
+        }
+        let identity = state.identity();
+        let serial = spec.serial.as_ref().map_or(&*identity.serial, |serial| serial.as_str()).to_owned();
+        self.seen.naa(place, identity.naa)?;
+        self.seen.serial(place, Some(serial.clone()))?;
+        // For a device this is the real node, which differs from the name in its state.
+        let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&identity.image));
+
+        let found = disk.geometry().size;
+        if let Some(create) = spec.create.filter(|create| !created && create.size != found) {
+            self.notes.push(format!(
+                "{} exists already, with {} bytes; the size of {} bytes applies only to a new image and was ignored",
+                path.display(),
+                found,
+                create.size
+            ));
+        }
+        Ok(OpenedLun {
+            spec,
+            path,
+            format: image.format,
+            file: image.file,
+            created,
+            disk,
+            serial,
+            state,
+            cache: settings.cache,
+        })
+    }
+}
+
+/// A LUN with its open disk and its state, older copies of which may still be valid.
+struct OpenedLun<'a> {
+    spec: LunSpec,
+    path: PathBuf,
+    format: Format,
+    file: Arc<HostFile>,
+    created: bool,
+    disk: Arc<SwappableDisk>,
+    serial: String,
+    state: Settled<'a>,
+    cache: Cache,
+}
+
+impl OpenedLun<'_> {
+    fn begin(self) -> Result<PreparedLun, PrepareError> {
+        let Self { spec, path, format, file, created, disk, serial, mut state, cache } = self;
+        state.image_changed = file.was_changed_elsewhere();
+        if state.image_changed {
+            tracing::info!(image = %path.display(), "the image has changed since it was last served; claims that are held will end");
+        }
+        let folder = state.begin()?;
+        file.acknowledge_changes();
+        if format == Format::Raw && file.is_device() {
+            folder.keep_sector_size(disk.geometry().logical_block)?;
+        }
+        let naa = folder.identity().naa;
+        let unit = unit_config(&disk, &folder, (naa, &serial), spec.removable);
+        let spec = LunSpec { path: path.clone(), format: Some(format), ..spec };
+        let lun = PreparedLun {
+            path,
+            format,
+            image: Mutex::new(LunImage { spec, format, file: Some(file) }),
+            created,
+            naa,
+            serial,
+            removable: unit.device.removable,
+            disk,
+            unit: Arc::new(unit),
+            folder,
+        };
+        lun.keep_image();
+        if cache != Cache::default() {
+            lun.set_cache(cache)?;
+        }
+        Ok(lun)
+    }
+}
+
+/// A LUN that is open and about to be served.
+#[derive(Debug)]
+pub enum OpenLun {
+    /// Newly opened, with the image if that was created for it.
+    New(Arc<PreparedLun>, Option<Made>),
+    /// Already served by another target.
+    Shared(Arc<PreparedLun>),
+}
+
+impl OpenLun {
+    /// Opens an image and its state in `state`, to be served as `place`.
+    ///
+    /// # Errors
+    /// Fails if either cannot be opened, or the LUN duplicates one in `served`. Everything is closed again,
+    /// and a newly created image is removed unless another process uses it.
+    pub(crate) fn open_image(
+        settings: &LunSettings,
+        state: &StateLocation,
+        parents: &Arc<ParentFolders>,
+        place: &str,
+        served: &[(String, Arc<PreparedLun>)],
+    ) -> Result<Self, PrepareError> {
+        let (notes, disks, made) = (Vec::new(), Vec::new(), None);
+        let mut opening = Opening { parents: parents.clone(), seen: Seen::of(served), notes, disks, made };
+        match opening.lun(settings, state, place).and_then(OpenedLun::begin) {
+            Ok(lun) => Ok(Self::New(Arc::new(lun), opening.made)),
+            Err(error) => {
+                opening.disks.iter().for_each(|(path, disk)| log_close(path, disk.close()));
+                // The process that holds the state serves the image. Not every file system would show its
+                // lock on it.
+                if !matches!(error, PrepareError::Store(StoreError::InUse { .. })) {
+                    opening.made.iter().for_each(Made::remove);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// The LUN.
+    #[must_use]
+    pub const fn lun(&self) -> &Arc<PreparedLun> {
+        match self {
+            Self::New(lun, _) | Self::Shared(lun) => lun,
+        }
+    }
+
+    /// Undoes the open: closes the LUN, and removes the image if it was created for it.
+    pub fn give_up(self) {
+        if let Self::New(lun, made) = self {
+            log_close(&lun.path, lun.close());
+            drop(lun);
+            made.iter().for_each(Made::remove);
+        }
+    }
+}
+
+fn prepared(
+    spec: &TargetSpec,
+    luns: BTreeMap<u16, Arc<PreparedLun>>,
+) -> Result<PreparedTarget, PrepareError> {
+    Ok(PreparedTarget {
+        name: name_of(spec, &luns)?,
+        alias: spec.alias.clone(),
+        luns,
+        authentication: spec.authentication.clone(),
+        access: spec.access.clone(),
+        portal_groups: spec.portal_groups.clone(),
+        redirect: spec.redirect.clone(),
+    })
+}
+
+/// The configured name, or the one stored with the identity of the first LUN.
+fn name_of(spec: &TargetSpec, luns: &BTreeMap<u16, Arc<PreparedLun>>) -> Result<IscsiName, PrepareError> {
+    let first = match (&spec.name, luns.values().next()) {
+        (Some(name), _) => return Ok(name.clone()),
+        (None, None) => return name_from(name::proposal(&name::of_host(), "".as_ref()), PathBuf::new()),
+        (None, Some(first)) => first,
+    };
+    let kept = first.folder.target_name(&name::proposal(&name::of_host(), &first.path))?;
+    name_from(kept, first.folder.path().into())
+}
+
+fn name_from(text: String, folder: PathBuf) -> Result<IscsiName, PrepareError> {
+    text.parse().map_err(|source| PrepareError::KeptName { folder, source })
+}
+
+fn refuse_same_names(targets: Vec<PreparedTarget>) -> Result<Vec<PreparedTarget>, PrepareError> {
+    let mut names = BTreeSet::new();
+    match targets.iter().find(|target| !names.insert(&target.name)) {
+        Some(target) => Err(PrepareError::SameName(target.name.clone())),
+        None => Ok(targets),
+    }
+}
+
+/// Assigns each target port its relative identifier, and stores it with every LUN that the port exports.
+/// Stored identifiers of former ports stay, because registrations may name them.
+fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<PortNumbers, PrepareError> {
+    let groups: BTreeSet<_> = portals.iter().map(|portal| portal.group).collect();
+    let ports_of = |target: &PreparedTarget| -> BTreeSet<TargetPort> {
+        let port = |&portal_group| TargetPort { name: target.name.clone(), portal_group };
+        groups.iter().filter(|group| target.portal_groups.contains(**group)).map(port).collect()
+    };
+    let served: BTreeSet<TargetPort> = targets.iter().flat_map(ports_of).collect();
+    let mut luns: HashMap<*const PreparedLun, (&PreparedLun, BTreeSet<TargetPort>)> = HashMap::new();
+    for target in targets {
+        for lun in target.luns.values() {
+            luns.entry(Arc::as_ptr(lun)).or_insert((lun, BTreeSet::new())).1.extend(ports_of(target));
+        }
+    }
+    let mut kept = Vec::new();
+    for (lun, ports) in luns.into_values() {
+        kept.push((lun, ports, lun.folder.port_numbers()?));
+    }
+    // Make the result independent of the hash order.
+    kept.sort_by_key(|(lun, ..)| lun.naa);
+    let known =
+        || kept.iter().flat_map(|(.., known)| known.iter()).map(|(port, number)| (port.clone(), number));
+    let mut numbers = PortNumbers::default();
+    numbers.adopt(known().filter(|(port, _)| served.contains(port)));
+    numbers.adopt(known());
+    numbers.assign(served.iter().cloned().chain(known().map(|(port, _)| port)))?;
+    let keep = |(lun, mut ports, known): (&PreparedLun, BTreeSet<TargetPort>, PortNumbers)| {
+        ports.extend(known.iter().map(|(port, _)| port.clone()));
+        let own = numbers.only(&ports);
+        if own == known { Ok(()) } else { lun.folder.keep_port_numbers(&own) }
+    };
+    parallel_map(kept, keep).into_iter().collect::<Result<(), _>>()?;
+    Ok(numbers)
+}
+
+fn log_close(path: &Path, result: Result<(), impl std::fmt::Display>) {
+    if let Err(error) = result {
+        tracing::error!(image = %path.display(), %error, "cannot close the image");
+    }
+}
+
+#[cfg(test)]
+mod tests;

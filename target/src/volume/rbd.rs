@@ -1,0 +1,173 @@
+//! RBD LUNs: recognising them in a configuration, and opening them as members of a gateway group.
+//!
+//! Their identity and reservations are in RADOS. A local state directory holds only this server's audit trail
+//! and control socket.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use lunkeep_common::name::IscsiName;
+
+use super::error::PrepareError;
+use super::lun::gateway_of;
+use super::lun::{LunImage, PreparedLun};
+use super::parallel::parallel_map;
+use super::server_config::unit_config;
+use crate::backend::SwappableDisk;
+use crate::ceph::{Client, ImageName};
+use crate::gateway::{GatewayError, GatewayLun, LunConfig};
+use crate::image::Format;
+use crate::server::config::{ReservationConfig, UnitConfig};
+use crate::settings::ceph::{CephSpec, image_of, refused};
+use crate::settings::lun::LunSettings;
+use crate::settings::name;
+use crate::settings::paths::is_rbd;
+use crate::settings::spec::{Access, Authentication, LunSpec};
+use crate::store::{LunFolder, StateLocation};
+
+const PREFIX: &str = ImageName::PREFIX;
+/// Calls to OSDs have no timeout of their own.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Where a LUN is served.
+pub(crate) struct Export {
+    pub(crate) target: Option<IscsiName>,
+    pub(crate) number: u16,
+    pub(crate) logins: Logins,
+}
+
+/// A target's login settings, which must be equal on all gateways. Secrets are left out, since this is stored
+/// in RADOS.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Logins(BTreeMap<String, String>);
+
+impl Logins {
+    pub(crate) fn new(authentication: &Authentication, access: &Access) -> Self {
+        let (users, mutual) = match authentication {
+            Authentication::None => (Vec::new(), None),
+            Authentication::Chap { users, mutual } => {
+                (users.iter().map(|user| user.name.as_str()).collect(), mutual.as_ref())
+            }
+        };
+        let list = |mut names: Vec<&str>| {
+            names.sort_unstable();
+            format!("[{}]", names.join(", "))
+        };
+        let allowed = match access {
+            Access::Everyone => "everyone".into(),
+            Access::Only(allowed) => {
+                // A foreign name may contain the separator.
+                let quoted = |name: &IscsiName| {
+                    if name.is_standard() { name.to_string() } else { format!("{name:?}") }
+                };
+                list(allowed.keys().map(quoted).collect::<Vec<_>>().iter().map(String::as_str).collect())
+            }
+        };
+        let mutual = list(mutual.iter().map(|own| own.name.as_str()).collect());
+        let settings =
+            [("CHAP users", list(users)), ("mutual CHAP user", mutual), ("allowed initiators", allowed)];
+        Self(settings.map(|(key, value)| (key.to_owned(), value)).into())
+    }
+}
+
+/// Checks that Ceph is reachable and has the RBD images among `luns`, unless they are to be created. Changes
+/// nothing. Blocks.
+pub(crate) fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &CephSpec) -> Vec<PrepareError> {
+    // `image_of` has reported the malformed ones.
+    let images = luns
+        .filter(|lun| is_rbd(&lun.path))
+        .filter_map(|lun| Some((lun.image(), image_of(&lun.image()).ok()?)));
+    let probed = parallel_map(images.collect(), |(lun, name)| {
+        let lun = &lun;
+        let (config, may_create, block_len) =
+            (ceph.client.clone(), lun.create.is_some(), lun.logical_block.unwrap_or(512));
+        let look = move || match Client::connect(&config, &name)?.open_image(&name.image, block_len, true) {
+            Err(error) if may_create && error.is_not_found() => Ok(()),
+            opened => opened.map(drop),
+        };
+        let (sender, result) = mpsc::channel();
+        std::thread::Builder::new()
+            .spawn(move || drop(sender.send(look())))
+            .map_err(|error| refused(lun, error))?;
+        let looked = result.recv_timeout(PROBE_TIMEOUT).map_err(|_| refused(lun, GatewayError::Timeout))?;
+        looked.map_err(|error| refused(lun, error))
+    });
+    probed.into_iter().filter_map(Result::err).map(PrepareError::from).collect()
+}
+
+/// Moves the RBD LUNs among `luns` to other gateways, while initiators are still connected and can learn the
+/// new path.
+pub(crate) async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
+    luns.retain(|lun| gateway_of(lun).is_some());
+    if !luns.is_empty() {
+        let hand_over = |lun: Arc<PreparedLun>| gateway_of(&lun).into_iter().for_each(GatewayLun::hand_over);
+        drop(tokio::task::spawn_blocking(move || parallel_map(luns, hand_over)).await);
+    }
+}
+
+/// Joins the LUN's group. Blocks.
+pub(crate) fn open(
+    spec: &LunSpec,
+    export: Export,
+    ceph: &CephSpec,
+    state: &StateLocation,
+) -> Result<PreparedLun, PrepareError> {
+    let image = image_of(spec)?;
+    let directory = local_directory(spec, ceph, state)?;
+    // Without a name there are no other gateways to agree with.
+    let unnamed =
+        || name::proposal(&name::of_host(), &spec.path).parse().map_err(|error| refused(spec, error));
+    let config = LunConfig {
+        image,
+        client: ceph.client.clone(),
+        create: spec.create.map(|create| create.size),
+        block_len: spec.logical_block,
+        read_only: spec.read_only,
+        serial: spec.serial.as_ref().map(|serial| serial.as_str().to_owned()),
+        gateway: ceph.gateway.clone(),
+        target: export.target.map_or_else(unnamed, Ok)?,
+        number: export.number,
+        portals: Vec::new(),
+        settings: export.logins.0,
+    };
+    let lun = GatewayLun::join(config).map_err(|error| refused(spec, error))?;
+    let (naa, serial) = (lun.naa(), lun.serial());
+    let folder = LunFolder::without_image(directory, &spec.path, naa).inspect_err(|_| lun.leave())?;
+    let disk = Arc::new(SwappableDisk::new(lun.disk()));
+    let reservations = ReservationConfig {
+        store: lun.store(),
+        ownership: lun.clone(),
+        audit: Some(Arc::new(folder.audit_trail())),
+    };
+    let device = unit_config(&disk, &folder, (naa, &serial), false).device;
+    Ok(PreparedLun {
+        path: spec.path.clone(),
+        format: Format::Raw,
+        image: Mutex::new(LunImage { spec: spec.clone(), format: Format::Raw, file: None }),
+        created: lun.created(),
+        naa,
+        serial,
+        removable: false,
+        unit: Arc::new(UnitConfig { device, disk: lun.disk(), reservations, parameters: lun.parameters() }),
+        disk,
+        folder,
+    })
+}
+
+/// `STATE/rbd/[GATEWAY@]POOL+IMAGE`, where STATE defaults to `$XDG_STATE_HOME/lunkeep-target`.
+fn local_directory(spec: &LunSpec, ceph: &CephSpec, state: &StateLocation) -> Result<PathBuf, PrepareError> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let base = match state {
+        StateLocation::Folder(folder) => folder.clone(),
+        StateLocation::BesideImage => variable("XDG_STATE_HOME")
+            .or_else(|| Some(variable("HOME")?.join(".local/state")))
+            .ok_or_else(|| refused(spec, "HOME is not set; name a state directory with --state"))?
+            .join("lunkeep-target"),
+    };
+    let image = spec.path.to_string_lossy().replacen(PREFIX, "", 1).replace('/', "+");
+    Ok(base
+        .join("rbd")
+        .join(ceph.gateway.as_ref().map_or(image.clone(), |gateway| format!("{gateway}@{image}"))))
+}

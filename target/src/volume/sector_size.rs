@@ -1,0 +1,43 @@
+//! The sector size of a raw LUN on a block device.
+//!
+//! Partition tables count in sectors, so the size must never change implicitly. A new LUN takes the device's,
+//! and the state directory records it.
+
+use std::fs::File;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+
+use crate::image::raw::USUAL_BLOCK;
+use crate::image::{Access, Format};
+use crate::settings::spec::LunSpec;
+use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
+
+/// Returns `lun` with its sector size filled in, if it is a raw disk on a block device and specifies none. A
+/// LUN that has an identity may have been served before, even without a record of its image (`before`).
+///
+/// # Errors
+/// Fails if the LUN's state cannot be read.
+pub(crate) fn resolve(
+    lun: &LunSpec,
+    before: Option<&ServedImage>,
+    state: &StateLocation,
+    access: Access,
+) -> Result<LunSpec, StoreError> {
+    let format =
+        lun.format.or(before.map(|before| before.format)).or_else(|| Format::of_extension(&lun.path));
+    let applies = format == Some(Format::Raw) && lun.logical_block.is_none();
+    let Some(device) = applies.then(|| of_device(&lun.path)).flatten() else { return Ok(lun.clone()) };
+    let size = match LunFolder::peek_sector_size(state, &lun.path, access)? {
+        Some(kept) => kept,
+        None if device == USUAL_BLOCK || LunFolder::peek(state, &lun.path, access)?.is_some() => USUAL_BLOCK,
+        // The only other size that a LUN can have.
+        None => 4096,
+    };
+    Ok(LunSpec { logical_block: Some(size), ..lun.clone() })
+}
+
+/// `None` for anything but a block device. If it cannot be opened, opening the LUN reports why.
+fn of_device(path: &Path) -> Option<u32> {
+    path.metadata().ok().filter(|metadata| metadata.file_type().is_block_device())?;
+    rustix::fs::ioctl_blksszget(File::open(path).ok()?).ok()
+}

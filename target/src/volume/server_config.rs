@@ -1,0 +1,140 @@
+//! Builds the engine's configuration from the opened disks.
+
+use std::sync::Arc;
+
+use lunkeep_common::login::ChapCredentials;
+use lunkeep_common::login::chap::ChapPolicy;
+use lunkeep_common::login::target_side::Authentication as LoginAuthentication;
+
+use super::lun::{Prepared, PreparedTarget};
+use crate::backend::SwappableDisk;
+use crate::device::{CommandLimits, Identity, LogicalUnitConfig, TaskLimits};
+use crate::image::{Disk, Geometry};
+use crate::server::config::{
+    AccessList, Announce, LunConfig, PortalConfig, ReservationConfig, ServerConfig, TargetConfig, UnitConfig,
+};
+use crate::server::{TargetSettings, shape_of};
+use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::settings::spec::{self, Access, Authentication, Credential, LunView, PortalSpec};
+use crate::store::{AlwaysOwner, LunFolder, Naa};
+
+/// T10 vendor identification. It is not registered with T10, and collides with no registered one.
+const VENDOR: &str = "LUNKEEP";
+const PRODUCT: &str = "Virtual Disk";
+
+/// The engine's configuration for serving `prepared` with the settings of `spec`.
+pub(crate) fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
+    ServerConfig {
+        port_numbers: prepared.port_numbers.clone(),
+        portals: spec.portals.iter().map(portal).collect(),
+        targets: prepared.targets.iter().map(target_config).collect(),
+        discovery_authentication: authentication(&spec.discovery),
+        settings: spec.settings.clone(),
+    }
+}
+
+fn portal(spec: &PortalSpec) -> PortalConfig {
+    let announce = spec.announce.as_ref().map(|announce: &spec::Announce| Announce {
+        host: announce.host.trim_start_matches('[').trim_end_matches(']').to_owned(),
+        port: announce.port,
+    });
+    PortalConfig { listen: spec.listen, announce, group: spec.group }
+}
+
+/// The engine's configuration of one target.
+pub(crate) fn target_config(target: &PreparedTarget) -> TargetConfig {
+    TargetConfig {
+        name: target.name.clone(),
+        alias: target.alias.clone(),
+        luns: target
+            .luns
+            .iter()
+            .map(|(number, lun)| LunConfig { number: *number, unit: lun.unit.clone() })
+            .collect(),
+        authentication: authentication(&target.authentication),
+        access: access(&target.access),
+        portal_groups: target.portal_groups.clone(),
+        redirect: target.redirect.clone(),
+    }
+}
+
+/// The settings of a target that can change while it is served.
+pub(crate) fn target_settings(spec: &TargetSpec) -> TargetSettings {
+    TargetSettings {
+        alias: spec.alias.clone(),
+        authentication: authentication(&spec.authentication),
+        access: access(&spec.access),
+        redirect: spec.redirect.clone(),
+    }
+}
+
+fn access(access: &Access) -> AccessList {
+    match access {
+        Access::Everyone => AccessList::Everyone,
+        Access::Only(allowed) => {
+            AccessList::Only(allowed.iter().map(|(name, view)| (name.clone(), map(view))).collect())
+        }
+    }
+}
+
+fn map(view: &LunView) -> Option<std::collections::BTreeMap<u16, u16>> {
+    match view {
+        LunView::All => None,
+        LunView::Map(map) => Some(map.clone()),
+    }
+}
+
+/// The engine's configuration of a logical unit. Its state stays in `folder` across media changes.
+pub(crate) fn unit_config(
+    disk: &Arc<SwappableDisk>,
+    folder: &LunFolder,
+    (naa, serial): (Naa, &str),
+    removable: bool,
+) -> UnitConfig {
+    let device = device_config(disk.geometry(), (naa, serial), removable);
+    let reservations = ReservationConfig {
+        store: Arc::new(folder.reservations()),
+        ownership: Arc::new(AlwaysOwner),
+        audit: Some(Arc::new(folder.audit_trail())),
+    };
+    UnitConfig { device, disk: disk.clone(), reservations, parameters: Arc::new(folder.parameters()) }
+}
+
+pub(crate) fn device_config(
+    geometry: Geometry,
+    (naa, serial): (Naa, &str),
+    removable: bool,
+) -> LogicalUnitConfig {
+    // The revision level has room for four characters.
+    let revision: String = env!("CARGO_PKG_VERSION").chars().take(4).collect();
+    LogicalUnitConfig {
+        identity: Identity {
+            naa: naa.to_bytes().to_vec(),
+            serial: serial.to_owned(),
+            vendor: VENDOR.into(),
+            product: PRODUCT.into(),
+            revision: revision.trim_end_matches('.').to_owned(),
+        },
+        medium: shape_of(geometry),
+        commands: CommandLimits::default(),
+        tasks: TaskLimits::default(),
+        task_aborted_status: false,
+        removable,
+        saved: None,
+    }
+}
+
+/// Converts to the engine's login policy.
+pub(crate) fn authentication(authentication: &Authentication) -> LoginAuthentication {
+    match authentication {
+        Authentication::None => LoginAuthentication::NotRequired,
+        Authentication::Chap { users, mutual } => {
+            let users: Vec<_> = users.iter().map(credentials).collect();
+            LoginAuthentication::Chap(ChapPolicy::new(users, mutual.as_ref().map(credentials)))
+        }
+    }
+}
+
+fn credentials(credential: &Credential) -> ChapCredentials {
+    ChapCredentials { name: credential.name.clone(), secret: credential.secret.for_login() }
+}

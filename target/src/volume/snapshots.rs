@@ -1,0 +1,98 @@
+//! Snapshots of served LUNs.
+//!
+//! The snapshot NAME of a LUN is the file IMAGE.NAME.EXTENSION, and a [`Catalog`] records which were taken
+//! together. [`transaction`] applies a change to all LUNs or none, [`replace`] and [`delete`] change one LUN,
+//! and [`recovery`] resolves interrupted transactions.
+
+pub(crate) mod delete;
+pub(crate) mod recovery;
+pub(crate) mod replace;
+pub(crate) mod transaction;
+
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use super::lun::{LunImage, PreparedLun};
+use crate::backend::file::{ParentFolders, host_children};
+use crate::image::{Disk as _, Format};
+use crate::store::StoreError;
+use crate::store::snapshots::{Catalog, Entry, file_of, name_of};
+
+/// A served image with its parents and snapshots.
+pub(crate) struct Volume {
+    pub(crate) image: PathBuf,
+    pub(crate) format: Format,
+    /// The image's parents, the nearest first.
+    pub(crate) chain: Vec<PathBuf>,
+    pub(crate) catalog: Catalog,
+}
+
+impl Volume {
+    /// Reads the catalog and reconciles it with the files, which the `image` commands
+    /// change without updating it.
+    pub(crate) fn load(lun: &PreparedLun, parents: &ParentFolders) -> Result<Self, StoreError> {
+        let LunImage { spec, format, file } = lun.image().clone();
+        let image = spec.path;
+        let files = std::iter::successors(file, |file| parents.files.of(file.key().ok()?));
+        let chain: Vec<_> =
+            files.take(lun.disk.chain_depth()).skip(1).map(|file| file.path().to_owned()).collect();
+        let mut catalog = Catalog::load(&image)?.unwrap_or_default();
+        catalog.snapshots.retain(|entry| {
+            match host_children::identity_at(&file_of(&image, &entry.name), format) {
+                Ok(identity) => entry.deleting || identity.to_string() == entry.identity,
+                Err(error) => error.kind() != ErrorKind::NotFound,
+            }
+        });
+        for file in chain.iter().rev() {
+            let Some(name) = name_of(&image, file).filter(|name| catalog.entry(name).is_none()) else {
+                continue;
+            };
+            let (Ok(identity), Ok(found)) = (host_children::identity_at(file, format), file.metadata())
+            else {
+                continue;
+            };
+            let (identity, created) = (identity.to_string(), found.mtime().try_into().unwrap_or(0));
+            catalog.snapshots.push(Entry { name, set: 0, luns: 1, created, identity, deleting: false });
+        }
+        Ok(Self { image, format, chain, catalog })
+    }
+
+    /// The snapshot that the image is based on.
+    pub(crate) fn current(&self) -> Option<String> {
+        name_of(&self.image, self.chain.first()?)
+    }
+}
+
+/// Progress and cancellation flag of a long-running change.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    done: AtomicU64,
+    total: AtomicU64,
+    cancelled: AtomicBool,
+}
+
+impl Progress {
+    pub(crate) fn add_work(&self, bytes: u64) {
+        self.total.fetch_add(bytes, Relaxed);
+    }
+
+    pub(crate) fn advance(&self, bytes: u64) {
+        self.done.fetch_add(bytes, Relaxed);
+    }
+
+    /// From 0 to 1.
+    pub(crate) fn fraction(&self) -> f64 {
+        self.done.load(Relaxed) as f64 / self.total.load(Relaxed).max(1) as f64
+    }
+
+    pub(crate) fn cancel(&self) {
+        self.cancelled.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.cancelled.load(Relaxed)
+    }
+}

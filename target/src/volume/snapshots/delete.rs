@@ -1,0 +1,267 @@
+//! Deletes a snapshot of one LUN.
+//!
+//! A snapshot without a child is removed. Otherwise its only child, the image or a later snapshot, is merged
+//! into it as by `image merge --replace`. I/O pauses twice: to open the snapshot for writing, and to give it
+//! the child's name.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::recovery::settle;
+use super::transaction::Participant;
+use super::{Progress, Volume};
+use crate::backend::MergingDisk;
+use crate::backend::file::new_file::{self, RollbackFailed};
+use crate::backend::file::{
+    HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk, host_children,
+};
+use crate::image::{Access, BlockFile, Disk, Environment, ParentFile, chain, merge};
+use crate::store::snapshots::{Action, Catalog, Pending, file_of};
+use crate::volume::images;
+use crate::volume::lun::PreparedLun;
+use crate::volume::media::{self, WayBack};
+
+pub(crate) struct Plan {
+    name: String,
+    snapshot: PathBuf,
+    /// The only file that reads from the snapshot.
+    child: Option<PathBuf>,
+}
+
+/// Checks that nothing but one of the LUN's own files depends on the snapshot. Images that are in use are
+/// found later, by their locks.
+pub(crate) fn plan(volume: &Volume, name: &str) -> Result<Plan, String> {
+    let Volume { image, format, catalog, .. } = volume;
+    let snapshot = file_of(image, name);
+    let failed = |error: io::Error| format!("{}: {error}", snapshot.display());
+    let is_current = volume.chain.first() == Some(&snapshot);
+    let mut children =
+        Vec::from_iter(is_current.then(|| (image.clone(), "the LUN's current state".to_owned())));
+    let mut own = vec![image.clone()];
+    for entry in &catalog.snapshots {
+        let file = file_of(image, &entry.name);
+        if entry.name != name && host_children::is_child(&file, &snapshot, *format).map_err(failed)? {
+            children.push((file.clone(), format!("snapshot {}", entry.name)));
+        }
+        own.push(file);
+    }
+    if children.len() > 1 {
+        let branches: Vec<_> = children.into_iter().map(|(_, branch)| branch).collect();
+        return Err(format!(
+            "{} are based on snapshot {name}. Delete later snapshots, or revert to one, until one branch is left",
+            branches.join(" and ")
+        ));
+    }
+    if let Some(other) = host_children::dependent(&snapshot, image, *format, &own).map_err(failed)? {
+        return Err(format!(
+            "{} is based on {}. Remove that image, or detach it with `image convert`",
+            other.display(),
+            snapshot.display()
+        ));
+    }
+    let found = snapshot.metadata().map_err(failed)?;
+    if found.permissions().readonly() || found.nlink() > 1 && !children.is_empty() {
+        return Err(format!("{} is write-protected or has other hard links", snapshot.display()));
+    }
+    Ok(Plan { name: name.into(), snapshot, child: children.pop().map(|(file, _)| file) })
+}
+
+/// A merge in progress.
+struct Merge {
+    disk: Arc<MergingDisk>,
+    child: Arc<HostFile>,
+    /// Whether the child is the LUN's image, so that `disk` is served.
+    is_served: bool,
+}
+
+/// The files that a deletion holds until it ends.
+struct Locked {
+    snapshot: ParentFile,
+    merge: Option<Merge>,
+}
+
+struct Deletion<'a> {
+    lun: &'a PreparedLun,
+    plan: Plan,
+    way_back: WayBack<'a>,
+}
+
+pub(crate) fn run(
+    lun: &PreparedLun,
+    parents: &Arc<ParentFolders>,
+    participant: Participant,
+    plan: Plan,
+    progress: &Progress,
+) -> Result<(), String> {
+    let (image, file) = media::writable(lun)?;
+    media::named(&image, &file)?;
+    let path = &image.spec.path;
+    let deletion = Deletion { lun, plan, way_back: WayBack { image: &image, file: &file, parents } };
+    let Deletion { plan, way_back, .. } = &deletion;
+    let Locked { snapshot, merge } = media::exchange(lun, |disk| {
+        let ancestors = match way_back.leave(disk) {
+            Ok(ancestors) => ancestors,
+            Err(given_up) => return given_up,
+        };
+        match deletion.begin(ancestors, &participant) {
+            Ok((disk, locked)) => (Some(disk), Ok(locked)),
+            Err(error) => way_back.after(error),
+        }
+    })?;
+    let child = plan.child.as_ref().and_then(|child| child.file_name()).map(PathBuf::from);
+    let removal =
+        Pending { action: Action::Remove { name: plan.name.clone(), child }, ..participant.pending.clone() };
+    let merged = settle(path)
+        .map_err(|error| error.to_string())
+        .and_then(|()| merge.as_ref().map_or(Ok(()), |merge| copy(&merge.disk, progress)))
+        .and_then(|()| {
+            Catalog::update(path, |catalog| catalog.pending = Some(removal.clone()))
+                .map_err(|e| e.to_string())
+        });
+    match merge {
+        Some(merge) => deletion.end(snapshot, merge, merged.map(|()| removal.backup(path))),
+        None => merged.and_then(|()| {
+            std::fs::remove_file(&plan.snapshot)
+                .map_err(|error| format!("{}: {error}", plan.snapshot.display()))
+        }),
+    }
+}
+
+fn copy(disk: &MergingDisk, progress: &Progress) -> Result<(), String> {
+    let (size, mut done) = (disk.geometry().size, 0);
+    progress.add_work(size);
+    while done < size {
+        if progress.is_cancelled() {
+            return Err("the merge was interrupted".into());
+        }
+        let before = std::mem::replace(&mut done, disk.step()?);
+        progress.advance(done - before);
+    }
+    // The second flush writes what initiators wrote during the first, and shortens the pause.
+    (0..2).try_for_each(|_| disk.flush_parent()).map_err(|error| error.to_string())
+}
+
+fn locking_failed(error: HostFileError) -> String {
+    match error {
+        HostFileError::InUse { path, .. } => {
+            format!("{} is in use by another LUN or program, such as a clone", path.display())
+        }
+        error => error.to_string(),
+    }
+}
+
+impl Deletion<'_> {
+    /// Locks the files, commits, and returns the disk to serve during the merge. The LUN's disk is closed.
+    fn begin(
+        &self,
+        mut ancestors: Vec<chain::Member>,
+        participant: &Participant,
+    ) -> Result<(Arc<dyn Disk>, Locked), String> {
+        let WayBack { image, file, parents } = self.way_back;
+        let (format, plan) = (image.format, &self.plan);
+        let depth = ancestors.iter().position(|ancestor| Path::new(&ancestor.label) == plan.snapshot);
+        // This releases our own locks on the snapshot and its child.
+        ancestors.truncate(depth.unwrap_or(usize::MAX));
+        let below =
+            depth.map(|_| ancestors.pop().map_or(image.spec.path.clone(), |child| child.label.into()));
+        if below.is_some() && below != plan.child
+            || below.is_none() && plan.child.as_ref() == Some(&image.spec.path)
+        {
+            return Err(format!("the parents of {} have changed; reopen the LUN", image.spec.path.display()));
+        }
+        let snapshot = parents.writable(&plan.snapshot).map_err(locking_failed)?;
+        let is_served = depth == Some(0);
+        let child = match &plan.child {
+            Some(_) if is_served => Some(file.clone()),
+            Some(path) => Some(Arc::new(HostFile::open(path, Access::ReadWrite).map_err(locking_failed)?)),
+            None => None,
+        };
+        participant.commit()?;
+        let Some(child) = child else { return Ok((self.way_back.open()?, Locked { snapshot, merge: None })) };
+
+        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", child.path().display());
+        let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+        let content: Arc<dyn BlockFile> = child.clone();
+        let parent =
+            merge::prepare(format, &content, &snapshot, true, &environment).map_err(|e| failed(&e))?;
+        // The snapshot is locked for writing, so each file of the chain is handed its open parent.
+        let open =
+            |file: Arc<dyn BlockFile>, access, (parent, disk): (&Arc<dyn BlockFile>, &Arc<dyn Disk>)| {
+                let lineage =
+                    merge::through(ParentFile { file: parent.clone(), ..snapshot.clone() }, disk.clone());
+                format.open_in(file, access, &environment, &lineage).map_err(|error| failed(&error))
+            };
+        let open_image = |parent: (&Arc<dyn BlockFile>, &Arc<dyn Disk>)| -> Result<Arc<dyn Disk>, String> {
+            Ok(Arc::new(TrackedDisk::new(open(file.clone(), Access::ReadWrite, parent)?, file.clone())))
+        };
+        let merged = match is_served {
+            true => open_image((&snapshot.file, &parent))?,
+            false => open(content.clone(), Access::ReadOnly, (&snapshot.file, &parent))?,
+        };
+        let disk = Arc::new(MergingDisk::new(merged.clone(), parent));
+        let served: Arc<dyn Disk> = match depth {
+            None => self.way_back.open()?,
+            Some(0) => disk.clone(),
+            Some(_) => {
+                let mut top = (content, merged);
+                for ancestor in ancestors.into_iter().rev() {
+                    top = (ancestor.file.clone(), open(ancestor.file, Access::ReadOnly, (&top.0, &top.1))?);
+                }
+                open_image((&top.0, &top.1))?
+            }
+        };
+        Ok((served, Locked { snapshot, merge: Some(Merge { disk, child, is_served }) }))
+    }
+
+    /// Serves an ordinary chain again. After a complete merge the snapshot replaces its child, which is kept
+    /// as `backup`.
+    fn end(&self, snapshot: ParentFile, merge: Merge, backup: Result<PathBuf, String>) -> Result<(), String> {
+        let way_back = &self.way_back;
+        let new = media::exchange(self.lun, |served| {
+            // Reopening would hide that writes were lost.
+            if let Err(error) = served.flush() {
+                return (Some(served), Err(error.to_string()));
+            }
+            let Merge { disk, child, is_served } = merge;
+            // A write since the last step may have failed to reach the snapshot.
+            let backup = backup.and_then(|backup| disk.step().map(|_| backup));
+            let closed = served.close().and(if is_served { Ok(()) } else { disk.close() });
+            drop((served, disk));
+            // Dropping it unlocks the snapshot.
+            let install = move |swap: &mut new_file::Swap| {
+                swap.install(&self.plan.snapshot)?;
+                drop(snapshot);
+                let WayBack { image, parents, .. } = way_back;
+                let open = || images::open(&image.spec, None, Access::ReadWrite, parents);
+                is_served.then(open).transpose().map_err(io::Error::other)
+            };
+            let replaced = closed.map_err(|error| error.to_string()).and(backup).map_err(io::Error::other);
+            let replaced = replaced.and_then(move |backup| {
+                new_file::replace(child.path(), child.key()?, Some(&backup), install)
+            });
+            match replaced {
+                Ok(Some(new)) => {
+                    new.file.inherit_cache_id(way_back.file);
+                    (Some(new.disk), Ok(Some(new.file)))
+                }
+                Ok(None) => match way_back.open() {
+                    Ok(disk) => (Some(disk), Ok(None)),
+                    Err(error) => way_back.after(error),
+                },
+                Err(error)
+                    if is_served && error.get_ref().is_some_and(|inner| inner.is::<RollbackFailed>()) =>
+                {
+                    (None, Err(format!("{error}; it is no longer served")))
+                }
+                Err(error) => way_back.after(error.to_string()),
+            }
+        })?;
+        if new.is_some() {
+            self.lun.image().file = new;
+            self.lun.keep_image();
+        }
+        Ok(())
+    }
+}

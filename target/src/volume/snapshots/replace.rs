@@ -1,0 +1,94 @@
+//! Creates or reverts a snapshot of one LUN: a new differencing disk replaces its image.
+
+use std::io::IoSlice;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use lunkeep_common::claim_format::ClaimRecord;
+
+use super::recovery::claim_record_at;
+use super::transaction::Participant;
+use crate::backend::file::ParentFolders;
+use crate::image::{Disk, DiskError};
+use crate::volume::child::NotReplaced;
+use crate::volume::images::OpenImage;
+use crate::volume::lun::PreparedLun;
+use crate::volume::media;
+
+pub(crate) fn create(
+    lun: &PreparedLun,
+    parents: &Arc<ParentFolders>,
+    participant: Participant,
+) -> Result<(), String> {
+    media::replace(lun, parents, |current, open| {
+        let base = participant.pending.backup(current.path);
+        let open = |file, size| commit(&participant, open(file, size)?);
+        let new = unless_in_doubt(&participant, current.snapshot(&base, || Ok(()), open))?;
+        new.file.inherit_cache_id(current.file);
+        Ok(new)
+    })
+}
+
+/// Without a `snapshot` the image returns to its parent. `end_claims` changes the content identifier.
+pub(crate) fn revert(
+    lun: &PreparedLun,
+    parents: &Arc<ParentFolders>,
+    participant: Participant,
+    snapshot: Option<PathBuf>,
+    end_claims: impl FnOnce() -> Result<(), String>,
+) -> Result<(), String> {
+    // Initiators' commands are rejected by now.
+    let record = claim_block(&*lun.disk).map_err(|error| error.to_string())?;
+    let record = record.and_then(|(_, block)| ClaimRecord::decode(&block).ok().flatten());
+    media::replace(lun, parents, |current, open| {
+        let backup = participant.pending.backup(current.path);
+        let snapshot = snapshot.map_or_else(|| current.parent(), Ok)?;
+        // Claims survive a revert that one of the LUNs refuses.
+        let proceed = || participant.wait_for_all().and_then(|()| end_claims());
+        let open = |file, size| {
+            let new = open(file, size)?;
+            keep_epoch(&*new.disk, record).map_err(|error| error.to_string())?;
+            commit(&participant, new)
+        };
+        unless_in_doubt(&participant, current.revert(&snapshot, Some(&backup), proceed, open))
+    })
+}
+
+/// Commits. Returning an error undoes the replacement, so a transaction in doubt must return `Ok`.
+fn commit(participant: &Participant, new: OpenImage) -> Result<OpenImage, String> {
+    match participant.commit() {
+        Err(reason) if participant.doubt().is_none() => {
+            // It is discarded; closing removes its sidecar.
+            drop(new.disk.close());
+            Err(reason)
+        }
+        _ => Ok(new),
+    }
+}
+
+fn unless_in_doubt(
+    participant: &Participant,
+    replaced: Result<OpenImage, NotReplaced>,
+) -> Result<OpenImage, NotReplaced> {
+    let new = replaced?;
+    participant.doubt().map_or(Ok(new), |message| Err(NotReplaced { message, restored: false }))
+}
+
+/// The offset and content of the block in which a last-MiB claim keeps its record.
+fn claim_block(disk: &dyn Disk) -> Result<Option<(u64, Vec<u8>)>, DiskError> {
+    let Some(at) = claim_record_at(disk.geometry()) else { return Ok(None) };
+    let mut block = vec![0; disk.geometry().logical_block as usize];
+    disk.read_at(&mut block, at).map(|()| Some((at, block)))
+}
+
+/// Carries the record of a last-MiB claim over to the reverted `disk`, so that no epoch is granted twice.
+/// User data there is left alone.
+fn keep_epoch(disk: &dyn Disk, record: Option<ClaimRecord>) -> Result<(), DiskError> {
+    let Some(record) = record else { return Ok(()) };
+    let Some((at, block)) = claim_block(disk)? else { return Ok(()) };
+    if ClaimRecord::decode(&block).is_ok_and(|old| old.is_none_or(|old| old.epoch < record.epoch)) {
+        disk.write_at(&[IoSlice::new(&record.encode(disk.geometry().logical_block))], at)?;
+        disk.flush()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! Changes several LUNs all or nothing, by two-phase commit with presumed abort.
+//!
+//! 1. Each image records the pending action in its catalog.
+//! 2. Each LUN pauses its I/O and makes its change on its own thread, keeping the old file.
+//! 3. When all have done so, the first image's catalog records the commit. Otherwise each LUN undoes its
+//!    change.
+//! 4. I/O resumes, and [`recovery`](super::recovery) cleans up, as it does after a crash.
+//!
+//! All LUNs are paused during step 3, which makes a snapshot consistent across them.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::Volume;
+use super::recovery::settle;
+use crate::settings::paths::folder_of;
+use crate::store::StoreError;
+use crate::store::snapshots::{Action, Catalog, Pending};
+
+/// How long a paused LUN waits for the others. Initiators usually time out after 30 s.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) const ABORTED: &str = "another LUN of the target failed or did not respond";
+
+#[derive(Clone, Debug)]
+pub(crate) enum Outcome {
+    Committed,
+    Aborted(String),
+    /// The coordinator's catalog may hold either outcome after a power cut.
+    InDoubt(String),
+}
+
+pub(crate) struct Transaction {
+    id: u64,
+    coordinator: PathBuf,
+    members: usize,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// Cumulative over both barriers.
+    arrivals: usize,
+    outcome: Option<Outcome>,
+}
+
+impl Transaction {
+    /// Records `action` in the catalog of each volume, and returns a participant for each. Call
+    /// [`Self::end`] afterwards, even if this fails.
+    pub(crate) fn prepare(
+        self: &Arc<Self>,
+        volumes: &[&Volume],
+        action: &Action,
+    ) -> Result<Vec<Participant>, StoreError> {
+        let prepare = |volume: &&Volume| {
+            let coordinator = relative(&self.coordinator, folder_of(&volume.image));
+            let pending = Pending { id: self.id, coordinator, format: volume.format, action: action.clone() };
+            Catalog { pending: Some(pending.clone()), ..volume.catalog.clone() }.save(&volume.image)?;
+            Ok(Participant { transaction: self.clone(), pending })
+        };
+        volumes.iter().map(prepare).collect()
+    }
+
+    /// `coordinator` is the first of the volumes: the others rely on its catalog.
+    pub(crate) fn new(coordinator: &Volume, members: usize) -> Result<Arc<Self>, getrandom::Error> {
+        let (id, (state, changed)) = (getrandom::u64()?.max(1), Default::default());
+        Ok(Arc::new(Self { id, coordinator: coordinator.image.clone(), members, state, changed }))
+    }
+
+    /// Cleans up. Returns the outcome, if there is one, and the errors of volumes that stay pending.
+    pub(crate) fn end(&self, volumes: &[&Volume]) -> (Option<Outcome>, Vec<StoreError>) {
+        let outcome = self.state().outcome.clone();
+        if matches!(outcome, Some(Outcome::InDoubt(_))) {
+            return (outcome, Vec::new());
+        }
+        let unsettled: Vec<_> = volumes.iter().filter_map(|volume| settle(&volume.image).err()).collect();
+        if matches!(outcome, Some(Outcome::Committed)) && unsettled.is_empty() {
+            // A leftover identifier is harmless.
+            drop(self.forget());
+        }
+        (outcome, unsettled)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record_commit(&self) -> Outcome {
+        let Err(error) = Catalog::update(&self.coordinator, |catalog| catalog.committed.push(self.id)) else {
+            return Outcome::Committed;
+        };
+        match self.forget() {
+            Ok(()) => Outcome::Aborted(error.to_string()),
+            Err(_) => {
+                Outcome::InDoubt(format!("{error}; a restart completes or undoes the operation on all LUNs"))
+            }
+        }
+    }
+
+    fn forget(&self) -> Result<(), StoreError> {
+        Catalog::update(&self.coordinator, |catalog| catalog.committed.retain(|id| *id != self.id))
+    }
+}
+
+/// One LUN's role in the transaction. Dropping it before the commit aborts the transaction.
+pub(crate) struct Participant {
+    transaction: Arc<Transaction>,
+    pub(crate) pending: Pending,
+}
+
+impl Participant {
+    /// Waits until all LUNs have called this. Either all call it, once, or none.
+    pub(crate) fn wait_for_all(&self) -> Result<(), String> {
+        self.arrive(false)
+    }
+
+    /// Waits until all LUNs have called this, and commits.
+    pub(crate) fn commit(&self) -> Result<(), String> {
+        self.arrive(true)
+    }
+
+    /// The reason if the transaction is in doubt. The LUN must then not be written in either state.
+    pub(crate) fn doubt(&self) -> Option<String> {
+        match &self.transaction.state().outcome {
+            Some(Outcome::InDoubt(reason)) => Some(reason.clone()),
+            _ => None,
+        }
+    }
+
+    fn arrive(&self, commits: bool) -> Result<(), String> {
+        let transaction = &*self.transaction;
+        let mut state = transaction.state();
+        state.arrivals += 1;
+        let all = state.arrivals.next_multiple_of(transaction.members);
+        if commits && state.arrivals == all {
+            // Under the lock, so that no timeout can abort it meanwhile.
+            state.outcome.get_or_insert_with(|| transaction.record_commit());
+        }
+        transaction.changed.notify_all();
+        let waits = |state: &mut State| state.outcome.is_none() && state.arrivals < all;
+        let waited = transaction.changed.wait_timeout_while(state, TIMEOUT, waits);
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if waits(&mut state) {
+            state.outcome = Some(Outcome::Aborted(ABORTED.into()));
+            transaction.changed.notify_all();
+        }
+        match &state.outcome {
+            None | Some(Outcome::Committed) => Ok(()),
+            Some(Outcome::Aborted(reason) | Outcome::InDoubt(reason)) => Err(reason.clone()),
+        }
+    }
+}
+
+impl Drop for Participant {
+    fn drop(&mut self) {
+        self.transaction.state().outcome.get_or_insert(Outcome::Aborted(ABORTED.into()));
+        self.transaction.changed.notify_all();
+    }
+}
+
+/// `path` as seen from `folder`, so that it stays valid when both are moved together. Both are canonical.
+fn relative(path: &Path, folder: &Path) -> PathBuf {
+    let common = path.components().zip(folder.components()).take_while(|(a, b)| a == b).count();
+    let up = folder.components().skip(common).map(|_| std::path::Component::ParentDir);
+    up.chain(path.components().skip(common)).collect()
+}

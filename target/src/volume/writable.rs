@@ -1,0 +1,51 @@
+//! Checks whether a read-only image can be reopened for writing, as far as possible while it is in use.
+//!
+//! A lock held by another program is detected only by the actual open.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::lun::{PreparedLun, gateway_of};
+use super::media::is_child;
+use crate::backend::file::ParentFolders;
+use crate::image::{Access, BlockFile, chain};
+use crate::settings::spec::LunSpec;
+use crate::store::files::can_write;
+use crate::store::{LunFolder, StateLocation};
+
+/// If `spec` makes a read-only LUN writable, checks that this is possible alongside the `served` LUNs.
+///
+/// # Errors
+/// Fails if the image or its state is not writable, or the image is a parent of a served LUN.
+pub(crate) fn may_write(
+    lun: &PreparedLun,
+    spec: &LunSpec,
+    (state, parents): (&StateLocation, &Arc<ParentFolders>),
+    served: &[(String, Arc<PreparedLun>)],
+) -> Result<(), String> {
+    let now = lun.image().spec.clone();
+    if spec.read_only || !now.read_only || gateway_of(lun).is_some() {
+        return Ok(());
+    }
+    let path = &now.path;
+    can_write(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    LunFolder::peek(state, path, Access::ReadWrite).map_err(|error| error.to_string())?;
+    match served.iter().find(|(_, other)| descends_from(other, parents, path)) {
+        Some((place, child)) => Err(format!(
+            "{} cannot be written: it is the parent of {}, which is {place}",
+            path.display(),
+            child.image().spec.path.display()
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Whether `path` is an ancestor of the LUN's image.
+fn descends_from(lun: &PreparedLun, parents: &Arc<ParentFolders>, path: &Path) -> bool {
+    let image = lun.image().clone();
+    let Some(file) = image.file.filter(|_| is_child(lun)) else { return false };
+    let Ok(lineage) = parents.lineage(&file) else { return false };
+    let content: Arc<dyn BlockFile> = file;
+    let (ancestors, _) = chain::ancestors(image.format, &content, &lineage);
+    ancestors.iter().any(|ancestor| Path::new(&ancestor.label) == path)
+}
