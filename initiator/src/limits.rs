@@ -339,6 +339,10 @@ pub const GUARD_PAUSE: Duration = Duration::from_secs(1);
 /// How long to wait for a member's state before groups are claimed without it.
 pub const REPORT_WAIT: Duration = Duration::from_secs(3);
 
+/// How long a node that leaves waits for others that are leaving too to stop their groups.
+#[cfg(feature = "node")]
+pub(crate) const LEAVE_WAIT: Duration = Duration::from_secs(300);
+
 /// Timeout for a node daemon to accept a control request.
 pub const CONTROL_LIMIT: Duration = Duration::from_secs(5);
 

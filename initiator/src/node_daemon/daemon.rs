@@ -27,6 +27,7 @@ use super::crew::{self, Crew};
 use super::guard::{Cgroups, Guards, Listener, Record};
 use super::journal::Journal;
 use super::metrics::Exporter;
+use super::policy::Block;
 use super::policy::group::Group;
 use super::policy::{Absent, Action, Cleaned, EventKind, Moment, Place, Report, Situation, Standing, Wishes};
 use super::settings::{ClusterSettings, PathLost, secrets};
@@ -43,7 +44,7 @@ use crate::cluster::membership::driver::{
 use crate::cluster::membership::{Config, Event, Incarnation, PeerState, Secret, Timing, View};
 use crate::iscsi::engine::Initiator;
 use crate::iscsi::engine::state::{Slot as PathSlot, StateError, StateFolder};
-use crate::limits::{FENCE_SLACK, REPORT_WAIT, TICK};
+use crate::limits::{FENCE_SLACK, LEAVE_WAIT, REPORT_WAIT, TICK};
 use crate::nbd::{Socket, SocketError};
 
 /// Why a daemon failed.
@@ -325,12 +326,38 @@ impl Daemon {
             }
             self.decide();
             if self.standing == Standing::Leaving && self.slots.iter().all(|slot| slot.group.is_away()) {
-                // Nodes of earlier releases never confirm a block.
                 let waited = now().saturating_sub(*idle_since.get_or_insert_with(now));
-                if self.are_blocks_known() || waited >= REPORT_WAIT {
-                    return Ok(());
+                // Nodes of earlier releases never confirm a block.
+                if (self.are_blocks_known() || waited >= REPORT_WAIT) && !self.may_miss_block(waited) {
+                    return self.report_blocks_at_exit();
                 }
             }
+        }
+    }
+
+    /// Whether another node is still stopping a group in order to leave too. If its stop fails, this node
+    /// must store the block, or it would start the group after a restart of the cluster.
+    fn may_miss_block(&self, waited: Moment) -> bool {
+        let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
+        let mut reports = others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)));
+        reports.any(|(node, report)| {
+            let mut held = report.groups.iter().filter(|(_, share)| share.phase.holds());
+            // A node that got its signal at the same time may not have reported that yet.
+            let limit =
+                if report.standing == Standing::Leaving { LEAVE_WAIT } else { 2 * self.cluster.heartbeat };
+            waited < limit && held.any(|(group, _)| self.wishes.block(group, node) != Block::Active)
+        })
+    }
+
+    /// Fails if this node blocks a group and has no quorum that would store that.
+    fn report_blocks_at_exit(&self) -> Result<(), EndError> {
+        let mut groups = self.cluster.groups.iter().map(|group| &group.name);
+        match groups.find(|group| self.view.is_none() && self.wishes.block(group, self.me) == Block::Active) {
+            None => Ok(()),
+            Some(group) => Err(EndError::Local(format!(
+                "a resource of group {group} could not be stopped, and the other nodes may not know that; \
+                 end the resource, or start this node before them"
+            ))),
         }
     }
 

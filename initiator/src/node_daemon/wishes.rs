@@ -5,14 +5,18 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::daemon::EndError;
 use super::policy::Wishes;
 use crate::iscsi::engine::stable_file;
+
+const RETRY: Duration = Duration::from_secs(1);
 
 type Done = oneshot::Sender<Result<(), String>>;
 type Asked = (Wishes, Option<Done>);
@@ -69,24 +73,62 @@ pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
     })
 }
 
+/// After a failure, tries again every [`RETRY`] and once more at the end.
 async fn write(path: PathBuf, mut asked: UnboundedReceiver<Asked>) {
-    while let Some((mut wishes, first)) = asked.recv().await {
-        let mut waiting = vec![first];
+    let mut unstored: Option<Wishes> = None;
+    loop {
+        let is_retry = unstored.is_some();
+        let next = match unstored.take() {
+            None => asked.recv().await,
+            Some(wishes) => timeout(RETRY, asked.recv()).await.ok().flatten().or(Some((wishes, None))),
+        };
+        let Some((mut wishes, first)) = next else { return };
+        let (mut waiting, is_last) = (vec![first], asked.is_closed());
         // The latest state includes all earlier ones.
         while let Ok((later, done)) = asked.try_recv() {
             wishes = later;
             waiting.push(done);
         }
-        let file = path.clone();
-        let writing = move || stable_file::replace(&file, &serde_json::to_vec(&wishes)?);
+        let (file, content) = (path.clone(), serde_json::to_vec(&wishes));
+        let writing = move || stable_file::replace(&file, &content?);
         let Ok(result) = tokio::task::spawn_blocking(writing).await else { return };
         let result = result.map_err(|error| format!("{}: {error}", path.display()));
-        if let Err(error) = &result {
-            tracing::warn!(%error, "cannot store operator commands; they will not survive a restart");
+        match &result {
+            Err(error) if !is_retry => {
+                tracing::warn!(%error, "cannot store operator commands and blocks; a restart loses them until a retry succeeds");
+            }
+            Ok(()) if is_retry => tracing::info!("operator commands and blocks are stored again"),
+            _ => {}
         }
+        unstored = (result.is_err() && !is_last).then_some(wishes);
         for done in waiting.into_iter().flatten() {
             // The client may have disconnected.
             drop(done.send(result.clone()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_write_is_retried() {
+        for finishes in [false, true] {
+            let root = tempfile::tempdir().unwrap();
+            let folder = root.path().join("missing");
+            let (keeper, wishes) = Keeper::open(&folder).unwrap();
+            let (done, result) = oneshot::channel();
+            keeper.keep(&wishes, Some(done));
+            result.await.unwrap().unwrap_err();
+            std::fs::create_dir(&folder).unwrap();
+            if finishes {
+                keeper.finish().await;
+            }
+            for _ in (0..600).take_while(|_| !finishes && !file(&folder).exists()) {
+                tokio::time::sleep(RETRY / 10).await;
+            }
+            assert!(file(&folder).exists());
         }
     }
 }

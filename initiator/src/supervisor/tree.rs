@@ -81,13 +81,14 @@ pub(crate) fn kill_children_within(limit: Duration) -> bool {
 /// Kills the processes that `find` returns until there are none. A process that waits for storage dies only when
 /// its request ends, so this can block for as long.
 pub(crate) fn kill_all(find: impl Fn() -> io::Result<Vec<Pid>>) {
-    let mut pause = Duration::from_millis(1);
+    let (mut pause, mut has_warned) = (Duration::from_millis(1), false);
     loop {
         let alive = find();
         reap(|_, _| {});
         match alive {
             Ok(alive) if alive.is_empty() => return,
             Ok(alive) => kill_each(&alive),
+            Err(_) if std::mem::replace(&mut has_warned, true) => {}
             Err(error) => tracing::warn!(%error, "cannot list the remaining processes; retrying"),
         }
         thread::sleep(pause);

@@ -68,6 +68,39 @@ fn blocked_group_refuses_commands() {
 }
 
 #[test]
+fn block_during_cluster_shutdown_persists() {
+    let mut site = busy(PROGRAMS.initiator);
+    for name in ["a", "b", "c"] {
+        site.node(name).signal(Signal::TERM);
+    }
+    for name in ["a", "b", "c"] {
+        site.node(name).wait(PATIENCE).unwrap();
+    }
+    ["b", "c"].iter().for_each(|name| site.boot(name));
+    wait_blocked(&site, "c", "absent");
+}
+
+#[test]
+fn unreported_block_fails_the_exit() {
+    let mut site = busy(PROGRAMS.initiator);
+    for name in ["b", "c"] {
+        site.node(name).kill();
+    }
+    site.wait_for("the loss of quorum", |site| site.events("a").contains("\"no_view\""));
+    site.node("a").signal(Signal::TERM);
+    assert_eq!(site.node("a").wait(PATIENCE).unwrap().code(), Some(1));
+}
+
+#[test]
+fn watchdog_stops_resources_without_state_directory() {
+    let mut site = busy(PROGRAMS.initiator);
+    std::fs::remove_file(site.folder.file("busy")).unwrap();
+    std::fs::rename(site.folder.file("state/site/a"), site.folder.file("moved")).unwrap();
+    site.node("a").kill();
+    site.wait_for("the stop", |site| site.read("trace").contains("stop"));
+}
+
+#[test]
 fn block_persists_until_unblock() {
     let mut site = busy(PROGRAMS.initiator);
     for name in ["a", "b", "c"] {

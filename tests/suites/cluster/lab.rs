@@ -27,7 +27,7 @@ pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 const TIMES: &str = "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"\njoin_wait = \"20s\"\n";
 
 pub(crate) struct Lab {
-    folder: Folder,
+    pub(crate) folder: Folder,
     /// Between node a and the target.
     pub(crate) relay: CutRelay,
     target: Target,

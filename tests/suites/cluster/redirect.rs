@@ -196,6 +196,22 @@ fn restore_without_a_path_restarts_the_group() {
     lab.next(1);
 }
 
+/// The target cannot detect the change, so only the flushed blocks show it.
+#[test]
+fn lost_flushed_data_without_a_path_restarts_the_group() {
+    let lab = Lab::relayed("path_wait = \"2s\"");
+    let client = Client::new(&lab.begun()[0].socket);
+    client.write(1, 7);
+    client.runtime.block_on(client.device.submit(Io::Flush)).unwrap();
+    lab.relay.cut();
+    let image = std::fs::File::options().write(true).open(lab.folder.file("disk0.raw")).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&image, &vec![0; usize::try_from(BLOCK).unwrap()], BLOCK)
+        .unwrap();
+    let read = client.runtime.block_on(client.device.submit(Io::Read { offset: BLOCK, len: BLOCK }));
+    assert!(read.is_err(), "{}", lab.story());
+    lab.next(1);
+}
+
 #[test]
 fn redirected_group_sees_lun_growth() {
     let lab = Lab::relayed("path_wait = \"200ms\"");

@@ -67,6 +67,8 @@ pub use reconnect::{Loss, Reconnect, ReconnectLimits};
 pub(crate) use replay::ClaimKind;
 pub use shape::{Shape, check};
 pub use verdict::Ended;
+#[cfg(feature = "node")]
+pub(crate) use witnesses::Witnesses;
 
 use crate::block::io::{Cause, Event, Io, IoError, Outcome};
 use crate::iscsi::commands::Request;

@@ -30,7 +30,7 @@ struct Candidate {
 
 /// Both lists are ordered oldest first, and no two entries overlap.
 #[derive(Debug, Default)]
-pub(super) struct Witnesses {
+pub(crate) struct Witnesses {
     durable: VecDeque<Witness>,
     unflushed: VecDeque<Candidate>,
     verifying: bool,
@@ -38,7 +38,7 @@ pub(super) struct Witnesses {
 
 impl Witnesses {
     /// Notes the first `block` of an acknowledged write. `position` is `None` if the write is durable.
-    pub(super) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
+    pub(crate) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
         // Zeroes are likely to be in a backup too.
         if block.iter().all(|&byte| byte == 0) {
             return;
@@ -60,14 +60,14 @@ impl Witnesses {
     }
 
     /// A flush has succeeded that was sent at position `covers`.
-    pub(super) fn flushed(&mut self, covers: u64) {
+    pub(crate) fn flushed(&mut self, covers: u64) {
         while let Some(candidate) = self.unflushed.pop_front_if(|candidate| candidate.position <= covers) {
             self.add(candidate.offset, &candidate.block);
         }
     }
 
     /// Drops the entries in `range`. Call it before a change is sent, since even a failed one may land.
-    pub(super) fn forget(&mut self, range: &Range<u64>) {
+    pub(crate) fn forget(&mut self, range: &Range<u64>) {
         let is_outside = |start: u64, end: u64| end <= range.start || range.end <= start;
         self.durable.retain(|witness| is_outside(witness.range.start, witness.range.end));
         self.unflushed.retain(|entry| is_outside(entry.offset, entry.offset + entry.block.len() as u64));
@@ -75,24 +75,24 @@ impl Witnesses {
     }
 
     /// The device may have restarted, so every witness must be read.
-    pub(super) fn suspect(&mut self) {
+    pub(crate) fn suspect(&mut self) {
         self.unflushed.clear();
         self.durable.iter_mut().for_each(|witness| witness.unverified = true);
         self.verifying = !self.durable.is_empty();
     }
 
-    pub(super) const fn is_verifying(&self) -> bool {
+    pub(crate) const fn is_verifying(&self) -> bool {
         self.verifying
     }
 
     /// The reads that are still needed.
-    pub(super) fn requests(&self) -> impl Iterator<Item = Io> {
+    pub(crate) fn requests(&self) -> impl Iterator<Item = Io> {
         let unverified = self.durable.iter().filter(|witness| witness.unverified);
         unverified.map(|Witness { range, .. }| Io::Read { offset: range.start, len: range.end - range.start })
     }
 
     /// Takes the data of one of the [requests](Self::requests). Returns false if the block has changed.
-    pub(super) fn verify(&mut self, offset: u64, data: &[u8]) -> bool {
+    pub(crate) fn verify(&mut self, offset: u64, data: &[u8]) -> bool {
         let Some(witness) = self.durable.iter_mut().find(|witness| witness.range.start == offset) else {
             return true;
         };

@@ -24,23 +24,31 @@ const TEXT_MAX: usize = 500;
 const OUTPUT_WAIT: Duration = Duration::from_millis(100);
 
 /// Stops the resources with these records, which are in one directory, and removes the records of those that are gone.
-pub(super) fn stop(paths: &BTreeSet<PathBuf>) {
+pub(super) fn stop(paths: &BTreeMap<PathBuf, Option<Record>>) {
     if let Err(error) = try_stop(paths) {
         tracing::error!(%error, "cannot stop resources");
     }
 }
 
-fn try_stop(paths: &BTreeSet<PathBuf>) -> io::Result<()> {
-    let Some(directory) = paths.iter().find(|path| path.exists()).and_then(|path| path.parent()) else {
-        return Ok(());
-    };
-    // The guard of an earlier daemon may still be at it.
-    let lock = File::open(directory)?;
-    lock.lock()?;
+fn try_stop(paths: &BTreeMap<PathBuf, Option<Record>>) -> io::Result<()> {
+    let Some(directory) = paths.keys().next().and_then(|path| path.parent()) else { return Ok(()) };
     let mut records = BTreeMap::new();
-    for path in paths {
-        records.extend(Record::read(path)?.map(|record| (path.clone(), record)));
-    }
+    let _lock = if directory.exists() {
+        if !paths.keys().any(|path| path.exists()) {
+            return Ok(());
+        }
+        // The guard of an earlier daemon may still be at it.
+        let lock = File::open(directory)?;
+        lock.lock()?;
+        for path in paths.keys() {
+            records.extend(Record::read(path)?.map(|record| (path.clone(), record)));
+        }
+        Some(lock)
+    } else {
+        // The state directory was moved or removed, so any resource that was started may still be active.
+        records.extend(paths.iter().filter_map(|(path, copy)| Some((path.clone(), copy.clone()?))));
+        None
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(stop_in_order(records));
     runtime.shutdown_background();

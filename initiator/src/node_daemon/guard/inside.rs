@@ -1,6 +1,6 @@
 //! The guard process itself.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::protocol::{Answer, Ask};
+use super::record::Record;
 use super::runs::{tell, watch};
 use super::{cleanup, warden};
 use crate::cluster::membership::driver::now;
@@ -28,7 +29,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The records of the resources that a guard stops at its exit.
 #[derive(Default)]
 struct Records {
-    all: BTreeSet<PathBuf>,
+    /// Each with a copy, if this guard has started its resource.
+    all: BTreeMap<PathBuf, Option<Record>>,
     /// Those whose `start` command has not ended, by its number.
     starting: BTreeMap<u32, PathBuf>,
 }
@@ -60,7 +62,9 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     // Also what has a cgroup of its own: it does not wait for the death of all that is in this one, which a LUN may hold up.
     if !kill_children_within(KILL_WAIT) {
         // A `start` that is blocked in the kernel may still take effect, so it is undone only once it is dead. Failed stops are retried then.
-        cleanup::stop(&(&records.all - &records.starting.into_values().collect()));
+        let mut started = records.all.clone();
+        started.retain(|path, _| !records.starting.values().any(|starting| starting == path));
+        cleanup::stop(&started);
         kill_children();
     }
     if let Some(cgroup) = cgroup {
@@ -102,12 +106,12 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                         tell(&says, Answer::Leased(until))?;
                     }
                     Ask::Adopt(paths) => {
-                        records.all.extend(paths);
+                        records.all.extend(paths.into_iter().map(|path| (path, None)));
                         return Ok(());
                     }
                     Ask::Run { run, whole, ref record, .. } => {
-                        if let Some((path, _)) = record.as_deref() {
-                            records.all.insert(path.clone());
+                        if let Some((path, copy)) = record.as_deref() {
+                            records.all.insert(path.clone(), Some(copy.clone()));
                             records.starting.extend((!whole).then(|| (run, path.clone())));
                         }
                         let (asks, asked) = mpsc::unbounded_channel();

@@ -21,6 +21,7 @@ mod login;
 mod redirect;
 mod serve;
 mod served;
+mod witnessed;
 
 use std::future::pending;
 use std::pin::Pin;
@@ -66,6 +67,7 @@ struct Unit {
     identity: Option<String>,
     /// The content identifier of the claim under which the group started.
     content_id: Option<u64>,
+    history: witnessed::WriteHistory,
     /// The LUN has a session.
     up: bool,
     suspended: bool,
@@ -99,6 +101,7 @@ impl Unit {
             claimed: None,
             identity: None,
             content_id: None,
+            history: witnessed::WriteHistory::default(),
             up: false,
             suspended: false,
             trouble,

@@ -6,6 +6,7 @@ use lunkeep_common::scsi::persistent::Key;
 use tokio::time::{sleep, timeout};
 
 use super::claims::continue_claim;
+use super::witnessed::WriteHistory;
 use super::{StorageEvent, Task, UnitEvent};
 use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
@@ -30,7 +31,7 @@ impl Task {
         let unit_events = self.unit_events.clone();
         let Some(unit) = self.units.get_mut(number) else { return };
         let Some(device) = unit.device.clone() else { return };
-        let content_id = unit.content_id;
+        let (content_id, history) = (unit.content_id, unit.history.clone());
         match action {
             Action::Ask { helper, over } => {
                 let cluster = &self.context.cluster;
@@ -42,6 +43,15 @@ impl Task {
                 let secret = self.context.secret.clone();
                 tokio::spawn(async move {
                     let answer = relay::ask(&addresses, &secret, &plea, device.geometry(), content_id).await;
+                    let answer = match answer {
+                        Ok((continued, route)) => {
+                            match timeout(HELP_SILENCE, history.verify(&*route)).await {
+                                Ok(verified) => verified.map(|()| (continued, route)),
+                                Err(_) => Err(Refusal::Taken("the forwarding node does not respond".into())),
+                            }
+                        }
+                        refused => refused,
+                    };
                     drop(unit_events.send((number, UnitEvent::Answered(over, answer))));
                 });
             }
@@ -52,7 +62,7 @@ impl Task {
                 let claimed = unit.claimed.clone().filter(is_back);
                 tokio::spawn(async move {
                     let result = match claimed {
-                        Some(claimed) => reclaim(claimed, over, content_id).await,
+                        Some(claimed) => reclaim(claimed, over, content_id, &history).await,
                         None => Err(Refusal::Unreachable("there is no session".into())),
                     };
                     drop(unit_events.send((number, UnitEvent::Reclaimed(over, result))));
@@ -216,9 +226,15 @@ fn is_back(claimed: &Claimed) -> bool {
 ///
 /// There is no timeout: an attempt cannot be cancelled, and once it has won, no helper can succeed the
 /// previous claim.
-async fn reclaim(claimed: Claimed, over: Key, content_id: Option<u64>) -> Result<u32, Refusal> {
+async fn reclaim(
+    claimed: Claimed,
+    over: Key,
+    content_id: Option<u64>,
+    history: &WriteHistory,
+) -> Result<u32, Refusal> {
     let epoch = continue_claim(&claimed, over, "it was held on behalf of this node").await?;
     relay::check_content(content_id, claimed.content_id())?;
+    history.verify(&claimed).await?;
     match claimed.submit(Io::Flush).await {
         // The redirection queue tracks which of its writes a restart may have lost.
         Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => Ok(epoch),

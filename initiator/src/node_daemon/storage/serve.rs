@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::served::Served;
+use super::witnessed::{Witnessed, WriteHistory};
 use super::{StorageEvent, Task, Unit, UnitEvent};
 use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
@@ -51,7 +52,9 @@ impl Task {
                     }
                 });
                 unit.device = Some(redirected.clone());
-                device = Arc::new(redirected);
+                unit.history = WriteHistory::default();
+                let (history, block_len) = (unit.history.clone(), geometry.block_len as usize);
+                device = Arc::new(Witnessed { device: Arc::new(redirected), history, block_len });
             }
             let device = Arc::new(Served { device, end: self.end.clone() });
             let export = Export {

@@ -1,0 +1,126 @@
+//! Detects a LUN that was restored while its I/O moved to another route.
+//!
+//! Each route has a claim of its own, whose [`Witnesses`] end with it. These span all routes.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::broadcast;
+
+use crate::block::delivery::Witnesses;
+use crate::block::io::overlap;
+use crate::block::{Answer, BlockDevice, Event, ExtentsAnswer, Geometry, Io, Refreshed};
+use crate::cluster::redirect::Refusal;
+
+/// The latest flushed writes of a group's LUN.
+#[derive(Clone, Default)]
+pub(super) struct WriteHistory(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    witnesses: Witnesses,
+    /// Counts the changes that were submitted and the writes that have completed.
+    position: u64,
+    /// Changes in flight, and whether each has overlapped another, which leaves its result unknown.
+    changes: BTreeMap<u64, (Vec<Range<u64>>, bool)>,
+}
+
+impl WriteHistory {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks that a new route leads to the data that was flushed over earlier ones.
+    pub(super) async fn verify(&self, route: &dyn BlockDevice) -> Result<(), Refusal> {
+        self.lock().witnesses.suspect();
+        let requests: Vec<Io> = self.lock().witnesses.requests().collect();
+        let reads: Vec<_> = requests.into_iter().map(|io| (route.submit(io.clone()), io)).collect();
+        for (read, io) in reads {
+            // An error proves nothing.
+            if let (Ok(data), Io::Read { offset, .. }) = (read.await, io)
+                && !self.lock().witnesses.verify(offset, &data)
+            {
+                return Err(Refusal::Taken("the LUN's content was replaced".into()));
+            }
+        }
+        Ok(())
+    }
+
+    fn begin(&self, ranges: Vec<Range<u64>>) -> Change {
+        let mut state = self.lock();
+        ranges.iter().for_each(|range| state.witnesses.forget(range));
+        let mut overlaps = false;
+        for (_, other) in state.changes.values_mut().filter(|(other, _)| overlap(other, &ranges)) {
+            (overlaps, *other) = (true, true);
+        }
+        state.position += 1;
+        let id = state.position;
+        state.changes.insert(id, (ranges, overlaps));
+        Change(self.clone(), id)
+    }
+}
+
+/// A change in flight, until it is dropped.
+struct Change(WriteHistory, u64);
+
+impl Drop for Change {
+    fn drop(&mut self) {
+        self.0.lock().changes.remove(&self.1);
+    }
+}
+
+/// A device that records its writes in `history`.
+pub(super) struct Witnessed {
+    pub(super) device: Arc<dyn BlockDevice>,
+    pub(super) history: WriteHistory,
+    pub(super) block_len: usize,
+}
+
+impl BlockDevice for Witnessed {
+    fn submit(&self, io: Io) -> Answer {
+        let history = self.history.clone();
+        let change = io.changes_data().then(|| history.begin(io.changes()));
+        let covers = matches!(io, Io::Flush).then(|| history.lock().position);
+        let written = match &io {
+            Io::Write { offset, data, force_unit_access } => {
+                Some((*offset, data.slice(..data.len().min(self.block_len)), *force_unit_access))
+            }
+            _ => None,
+        };
+        let answer = self.device.submit(io);
+        Box::pin(async move {
+            let data = answer.await?;
+            let mut state = history.lock();
+            if let Some(covers) = covers {
+                state.witnesses.flushed(covers);
+            }
+            if let (Some((offset, block, is_durable)), Some(change)) = (written, &change)
+                && state.changes.get(&change.1).is_some_and(|(_, overlapped)| !overlapped)
+            {
+                state.position += 1;
+                let position = (!is_durable).then_some(state.position);
+                state.witnesses.written(offset, block, position);
+            }
+            // Dropping `change` takes the lock.
+            drop(state);
+            Ok(data)
+        })
+    }
+
+    fn geometry(&self) -> Geometry {
+        self.device.geometry()
+    }
+
+    fn refresh(&self) -> Refreshed {
+        self.device.refresh()
+    }
+
+    fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {
+        self.device.extents(range)
+    }
+
+    fn events(&self) -> broadcast::Receiver<Event> {
+        self.device.events()
+    }
+}
