@@ -1,11 +1,15 @@
 //! `lunkeep-target serve` as a process: output, access control, shutdown and errors.
 
+#[path = "serve/administration.rs"]
+mod administration;
 #[path = "serve/api.rs"]
 mod api;
 #[path = "serve/clones.rs"]
 mod clones;
 #[path = "serve/control.rs"]
 mod control;
+#[path = "serve/dependents.rs"]
+mod dependents;
 #[path = "serve/faults.rs"]
 mod faults;
 #[path = "serve/formats.rs"]
@@ -20,6 +24,8 @@ mod io;
 mod kills;
 #[path = "serve/metadata.rs"]
 mod metadata;
+#[path = "serve/numbers.rs"]
+mod numbers;
 #[path = "serve/power_cuts.rs"]
 mod power_cuts;
 #[path = "serve/reload.rs"]
@@ -30,6 +36,8 @@ mod removals;
 mod save;
 #[path = "serve/sources.rs"]
 mod sources;
+#[path = "serve/space.rs"]
+mod space;
 #[path = "serve/stalls.rs"]
 mod stalls;
 #[path = "serve/storage.rs"]

@@ -64,3 +64,13 @@ pub struct AddTarget {
     /// Where logins are redirected.
     pub redirect: Option<Redirect>,
 }
+
+/// Reloads the configuration.
+///
+/// Request of `POST /v1/reload`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Reload {
+    /// Show changes without applying them.
+    pub check: bool,
+}

@@ -143,7 +143,7 @@ impl ServeSpec {
             notes,
         } = self;
         let targets = targets.into_iter().map(TargetSpec::current).collect();
-        let web = web.map(|WebSpec { listen, token }| model::WebSpec { listen, token });
+        let web = web.map(|WebSpec { listen, token }| model::WebSpec { listen, token, read_token: None });
         model::ServeSpec {
             portals,
             default_portals,

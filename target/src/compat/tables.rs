@@ -159,6 +159,7 @@ impl File {
                 listen,
                 token_file,
                 token_env,
+                read_token_file: None,
             }),
             portal,
             discovery: discovery.map(|Discovery { chap, mutual_chap }| current::Discovery {

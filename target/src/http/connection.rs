@@ -1,6 +1,7 @@
 //! Serves one HTTP/1.1 connection to the control interface, over either transport.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::pages::{PAGES, Page};
+use super::page::Page;
+use super::pages::PAGES;
 use super::routes::{ROUTES, Route};
 use super::visitor::Visitor;
 use crate::limits::CONTROL_BODY_LEN_MAX;
@@ -32,6 +34,8 @@ const HEADER_TIME: Duration = Duration::from_secs(10);
 /// Time allowed for the request body.
 const BODY_TIME: Duration = Duration::from_secs(10);
 
+const TRACE: &str = "/v1/sessions/trace";
+
 /// How clients are authorized.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Gate {
@@ -41,17 +45,32 @@ pub(super) enum Gate {
     Token,
 }
 
+/// What a client may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rights {
+    /// Only the public paths.
+    Public,
+    Read,
+    All,
+}
+
 impl Gate {
-    fn admits(self, head: &Parts, manager: &Manager) -> bool {
+    fn rights(self, head: &Parts, manager: &Manager) -> Rights {
         if let Self::Open = self {
-            return true;
+            return Rights::All;
         }
         let given = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
         let given = given.and_then(|value| {
             let (scheme, rest) = value.split_at_checked(7)?;
             scheme.eq_ignore_ascii_case(b"bearer ").then_some(rest)
         });
-        given.is_some_and(|given| manager.is_token(given))
+        match (given, &manager.configuration.active().web) {
+            (Some(given), Some(web)) if web.token.is(given) => Rights::All,
+            (Some(given), Some(web)) if web.read_token.as_ref().is_some_and(|token| token.is(given)) => {
+                Rights::Read
+            }
+            _ => Rights::Public,
+        }
     }
 }
 
@@ -80,27 +99,30 @@ async fn answer(
     visitor: &Visitor,
 ) -> Response<Full<Bytes>> {
     let (head, body) = request.into_parts();
-    let admitted = gate.admits(&head, &manager);
+    let rights = gate.rights(&head, &manager);
+    let admitted = rights != Rights::Public;
     if admitted {
         visitor.admit();
     } else {
         // A client may pipeline many requests, and the same threads serve initiators.
         tokio::task::yield_now().await;
     }
-    let answer = answer_to(&head, body, manager, admitted.then_some(visitor)).await;
+    let answer = answer_to(&head, body, manager, visitor, rights).await;
     answer.unwrap_or_else(|refusal| {
         visitor.log(&refusal, admitted);
         refused(&refusal, head.uri.path())
     })
 }
 
-/// Routes a request. `user` is `None` for an unauthenticated client, which gets only public paths.
+/// Routes a request.
 async fn answer_to(
     head: &Parts,
     body: Incoming,
     manager: Arc<Manager>,
-    user: Option<&Visitor>,
+    visitor: &Visitor,
+    rights: Rights,
 ) -> Result<Response<Full<Bytes>>, Refusal> {
+    let user = (rights != Rights::Public).then_some(visitor);
     let path = head.uri.path();
     let page = PAGES.iter().find(|page| page.path == path);
     let of_path: Vec<&Route> = ROUTES.iter().filter(|route| route.path == path).collect();
@@ -121,23 +143,42 @@ async fn answer_to(
             }
         });
     };
-    let question = question(route, head, body).await?;
     let is_change = route.method != Method::GET;
+    // A trace starts a capture in the session, and shows what initiators send.
+    if rights != Rights::All && (is_change || path == TRACE) {
+        let reason = "this token is read-only".into();
+        return Err(Refusal { status: StatusCode::FORBIDDEN, reason });
+    }
+    let question = question(route, head, body).await?;
     if let Some(user) = user.filter(|_| is_change) {
         // Do not evict a connection that is waiting for the result of a change.
         user.stay();
     }
-    let work = (route.run)(manager, question);
     // Spawned so that a change completes even if the client disconnects.
-    let done = if is_change { tokio::spawn(changes::make(work)).await } else { tokio::spawn(work).await };
+    let done = if is_change {
+        tokio::spawn(change(route, manager, question, visitor.peer)).await
+    } else {
+        tokio::spawn((route.run)(manager, question)).await
+    };
     if let Some(user) = user {
         user.admit();
     }
-    if is_change {
-        tracing::info!(path, "change requested over the control interface");
-    }
     let value = done.map_err(|error| Refusal::failed(error.to_string()))??;
     Ok(respond(StatusCode::OK, &value))
+}
+
+/// Makes a change and logs it. Requests name secrets only by their files.
+async fn change(
+    route: &Route,
+    manager: Arc<Manager>,
+    question: Value,
+    peer: Option<SocketAddr>,
+) -> Result<Value, Refusal> {
+    let (peer, request) = (peer.map_or("local".into(), |peer| peer.to_string()), question.to_string());
+    let done = changes::make((route.run)(manager, question)).await;
+    let outcome = done.as_ref().map_or_else(|refusal| refusal.status, |_| StatusCode::OK).as_u16();
+    tracing::info!(%peer, path = route.path, %request, outcome, "change requested over the control interface");
+    done
 }
 
 /// The methods allowed for a path, such as `GET, POST`; empty for an unknown path.

@@ -9,6 +9,7 @@ mod connection;
 pub(crate) mod listen;
 mod metrics;
 mod openapi;
+mod page;
 mod pages;
 pub(crate) mod registry;
 pub(crate) mod routes;

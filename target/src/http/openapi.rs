@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 use hyper::Method;
 use serde_json::{Map, Value, json};
 
-use super::pages::PAGES;
+use super::page::Page;
 use super::routes::{ROUTES, Route};
 use super::schema::{Field, Schema, Shape};
 use super::schemas;
 
 /// The error statuses and their descriptions.
-pub(super) const REFUSALS: [(u16, &str); 7] = [
+pub(super) const REFUSALS: [(u16, &str); 8] = [
     (400, "Invalid request: not JSON, or a field is unknown, missing or of the wrong type"),
     (401, "Over the network: the token is missing or wrong"),
+    (403, "Over the network: the token is read-only"),
     (404, "Not found"),
     (405, "Method not allowed"),
     (409, "Conflicts with the current state or with another change in progress; nothing was changed"),
@@ -23,7 +24,7 @@ pub(super) const REFUSALS: [(u16, &str); 7] = [
 
 /// The document, pretty-printed so that diffs are readable.
 #[must_use]
-pub(super) fn document() -> String {
+pub(super) fn document(pages: &[Page]) -> String {
     let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
     let mut known = BTreeMap::new();
     for route in ROUTES {
@@ -32,7 +33,7 @@ pub(super) fn document() -> String {
         paths.entry(route.path).or_default().insert(method, operation(route, &mut known));
     }
     collect(&schemas::ERROR, &mut known);
-    for page in PAGES {
+    for page in pages {
         let kind = page.content_type.split(';').next().unwrap_or_default();
         let answer =
             json!({"description": page.summary, "content": { kind: {"schema": {"type": "string"}} }});
@@ -97,7 +98,7 @@ fn operation(route: &'static Route, known: &mut BTreeMap<&'static str, &'static 
 
 fn answers(success: &Value, public: bool) -> Value {
     let mut answers = Map::from_iter([("200".to_owned(), success.clone())]);
-    for (status, about) in REFUSALS.iter().filter(|(status, _)| !(public && *status == 401)) {
+    for (status, about) in REFUSALS.iter().filter(|(status, _)| !(public && matches!(status, 401 | 403))) {
         let schema = reference(&schemas::ERROR);
         let body = json!({"description": about, "content": {"application/json": {"schema": schema}}});
         answers.insert(status.to_string(), body);
@@ -162,21 +163,22 @@ fn object(schema: &Schema) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::pages::PAGES;
 
     /// `LUNKEEP_WRITE=1` regenerates the file.
     #[test]
     fn openapi_document_is_current() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/openapi.json");
         if std::env::var_os("LUNKEEP_WRITE").is_some() {
-            std::fs::write(path, document()).unwrap();
+            std::fs::write(path, document(PAGES)).unwrap();
         }
         let kept = std::fs::read_to_string(path).unwrap();
-        assert!(kept == document(), "docs/openapi.json is old: run this test with LUNKEEP_WRITE=1");
+        assert!(kept == document(PAGES), "docs/openapi.json is old: run this test with LUNKEEP_WRITE=1");
     }
 
     #[test]
     fn references_resolve() {
-        let text = document();
+        let text = document(PAGES);
         let document: Value = serde_json::from_str(&text).unwrap();
         for part in text.split("\"$ref\": \"#").skip(1) {
             let pointer = part.split('"').next().unwrap();

@@ -23,8 +23,10 @@ pub(super) static ADD_FAULT: Schema = Schema { name: "AddFault", about: "A fault
 pub(super) static ADD_LUN: Schema = Schema { name: "AddLun", about: "A LUN to add: exactly one of `path` and `same_as`.", fields: &[
     may("bandwidth", Number(u64::MAX), "Limit in bytes per second; absent or 0: none"),
     may("block_size", Number(u32::MAX as u64), "Logical block size, 512 or 4096"),
+    may("break_children", Flag, "Serve the image writable although others are based on it, which makes them unusable"),
     may("cache", Text, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
     may("fixed", Flag, "Preallocate all blocks"),
+    may("force", Flag, "Use a number under which a logged-in initiator has seen another disk"),
     may("format", Text, "`vhdx`, `vhd`, `raw` or `qcow2`; absent: the format it was last served with, else detected from name and content"),
     may("from", Text, "Absolute path of the golden image from which a missing image is cloned"),
     may("from_format", Text, "Format of the golden image; absent: detected from name and content"),
@@ -354,6 +356,7 @@ pub(super) static MOVE_LUN: Schema = Schema { name: "MoveLun", about: "Which LUN
 pub(super) static NEW_LUN: Schema = Schema { name: "NewLun", about: "A LUN to be served: exactly one of `path` and `same_as`.", fields: &[
     may("bandwidth", Number(u64::MAX), "Limit in bytes per second; absent or 0: none"),
     may("block_size", Number(u32::MAX as u64), "Logical block size, 512 or 4096"),
+    may("break_children", Flag, "Serve the image writable although others are based on it, which makes them unusable"),
     may("cache", Text, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
     may("fixed", Flag, "Preallocate all blocks"),
     may("format", Text, "`vhdx`, `vhd`, `raw` or `qcow2`; absent: the format it was last served with, else detected from name and content"),
@@ -404,6 +407,7 @@ pub(super) static REGISTRATION: Schema = Schema { name: "Registration", about: "
 #[rustfmt::skip]
 pub(super) static RELOAD: Schema = Schema { name: "Reload", about: "Reloads the configuration.", fields: &[
     may("check", Flag, "Show changes without applying them"),
+    may("force", Flag, "Give a LUN number to another disk although a logged-in initiator has seen it"),
 ]};
 
 #[rustfmt::skip]
@@ -514,7 +518,7 @@ pub(super) static SESSIONS_HIT: Schema = Schema { name: "SessionsHit", about: "T
 
 #[rustfmt::skip]
 pub(super) static SNAPSHOT: Schema = Schema { name: "Snapshot", about: "A snapshot that was made.", fields: &[
-    must("children", List(&Text), "Other children in the same directory, which must be rebased to `parent` before they can be opened"),
+    must("children", List(&Text), "Always empty: an image that has children is not served writable"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     must("parent", Text, "Its parent, which has the state of the snapshot and must not change"),
     must("path", Text, "The image that is served: now a differencing disk"),

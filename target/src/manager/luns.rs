@@ -1,6 +1,6 @@
 //! Adds, removes and changes LUNs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +39,12 @@ impl Manager {
         let (number, change) = self.begin_addition(&target, &request.lun)?;
         let logins = self.logins(&target)?;
         let opened = self.open((&target, &logins), number, &request.lun, &BTreeMap::new()).await?;
+        if !request.force
+            && let Err(refusal) = self.refuse_number(&target, number, opened.lun())
+        {
+            opened.give_up();
+            return Err(refusal);
+        }
         let lun = self.serve_lun(&target, number, opened, Some(&change)).await?;
         self.limit_new(&target, number, io)?;
         Ok(Named { target, number, lun }.changed())
@@ -140,6 +146,7 @@ impl Manager {
     /// Removes a LUN, and closes its image unless another target exports it. Returns whether it was closed.
     pub(crate) async fn end_lun(&self, named: Named) -> Result<bool, Refusal> {
         hand_over(vec![named.lun.clone()]).await;
+        self.remember_numbers();
         let removed = self.server.remove_lun(&named.target, named.number).await;
         if matches!(removed, Ok(_) | Err(ChangeError::StillBusy { .. }))
             && let Some(target) = self.inventory().get_mut(&named.target)
@@ -162,11 +169,14 @@ impl Manager {
         }
     }
 
-    /// Begins the addition of a LUN, under the requested number or the lowest one not used or being added.
+    /// Begins the addition of a LUN, under the requested number or the lowest one that is not used, being
+    /// added or retired.
     fn begin_addition(&self, target: &IscsiName, new: &model::NewLun) -> Result<(u16, Change<'_>), Refusal> {
         let is_there =
             |number: u16| self.inventory().get(target).is_some_and(|own| own.luns.contains_key(&number));
-        let mut passed = BTreeSet::new();
+        let origin = new.same_as.as_deref().and_then(|origin| self.named(origin).ok());
+        let path = new.path.as_deref().or(origin.as_ref().map(|origin| &*origin.lun.path));
+        let mut passed = self.retired_numbers(target, path);
         loop {
             let number = free_number(new.number, |number| passed.contains(&number) || is_there(number))?;
             let lun = Scope::Lun(LunAddress { target: target.clone(), number });
@@ -203,6 +213,7 @@ impl Manager {
         let groups = self.inventory().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
         let adding = async {
             self.keep_ports(target, &groups, [&lun])?;
+            lun.keep_number(target, number);
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::stands)?;
             self.refuse_twin(target, number, &opened)?;

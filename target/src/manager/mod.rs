@@ -15,6 +15,7 @@ mod leaving;
 mod luns;
 pub(crate) mod model;
 mod monitor;
+mod numbers;
 mod open;
 mod rbd;
 pub(crate) mod refusal;

@@ -20,7 +20,7 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::{Manager, Named};
 use super::targets::all_ended;
-use crate::image::{Disk as _, Format, raw};
+use crate::image::Disk as _;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::real_name;
@@ -155,7 +155,15 @@ impl Manager {
     ) -> Result<model::Reloaded, Refusal> {
         let looking = {
             let (manager, plan, new) = (self.clone(), plan.clone(), new.clone());
-            changes::make(async move { manager.look_at_images(&plan, &new).await })
+            changes::make(async move {
+                manager.look_at_images(&plan, &new).await?;
+                if request.force {
+                    return Ok(());
+                }
+                let numbers = tokio::task::spawn_blocking(move || manager.refuse_renumbering(&plan, &new));
+                let numbers = numbers.await.map_err(|error| Refusal::failed(error.to_string()))?;
+                numbers.map_err(|reason| Refusal::conflict(escape(reason)))
+            })
         };
         // Spawned so that the timeout fires even if the check blocks on a file.
         let looked = match tokio::time::timeout(LOOK_PATIENCE, tokio::spawn(looking)).await {
@@ -208,12 +216,6 @@ impl Manager {
         });
     }
 
-    /// Whether `given` is the current web token.
-    pub(crate) fn is_token(&self, given: &[u8]) -> bool {
-        let in_force = self.configuration.active();
-        in_force.web.as_ref().is_some_and(|web| web.token.is(given))
-    }
-
     /// Checks the images without creating or changing any.
     ///
     /// # Errors
@@ -237,7 +239,7 @@ impl Manager {
                         wrong.push(PrepareError::SameIdentity { first, second, what }.to_string());
                     }
                     served.push((place, lun.clone()));
-                    open.push((lun, image.image()));
+                    open.push((lun, image.clone()));
                 }
                 Err(refusal) => wrong.push(refusal.reason),
             }
@@ -251,7 +253,7 @@ impl Manager {
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
         let (state, parents) = (self.state.clone(), self.parents.clone());
         let looking = tokio::task::spawn_blocking(move || {
-            let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, image));
+            let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).collect();
             let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
             wrong.extend(written.filter_map(Result::err));
@@ -553,14 +555,9 @@ fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
     let path = real_name(&wanted.path);
     let serial = wanted.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
     let block = lun.disk.geometry().logical_block;
-    // The block size of a raw file comes from the configuration alone; that of a block device or RBD image is
-    // recorded.
-    let is_device = lun.image().file.as_ref().is_some_and(|file| file.sector_size().is_some());
-    let is_remembered = is_device || gateway_of(lun).is_some();
-    let usual = if lun.format == Format::Raw && !is_remembered { raw::USUAL_BLOCK } else { block };
     (&now.path, &lun.path) == (&path, &path)
         && wanted.format.is_none_or(|format| format == lun.format)
-        && wanted.block_size.unwrap_or(usual) == block
+        && wanted.block_size.is_none_or(|wanted| wanted == block)
         && (wanted.read_only, wanted.removable, serial) == (now.read_only, lun.removable, &*lun.serial)
 }
 

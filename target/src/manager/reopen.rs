@@ -16,6 +16,7 @@ use crate::device::MediumChange;
 use crate::image::{Access, BlockFile, Disk, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::spec::LunSpec;
+use crate::volume::dependents::Dependents;
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 
@@ -78,7 +79,7 @@ fn plan(
     }
     // Finish an interrupted snapshot operation first: a restart could otherwise set this file aside, and lose
     // later writes.
-    crate::volume::snapshots::recovery::settle(&spec.path).map_err(|error| error.to_string())?;
+    crate::volume::recovery::settle(&spec.path).map_err(|error| error.to_string())?;
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(&spec.path));
     let objection = if is_other {
         Some(format!("{path} is another file now, and reopening drops the one that initiators wrote to"))
@@ -93,7 +94,7 @@ fn plan(
         ));
     }
     if is_other {
-        let other = images::open(&spec, None, images::access_of(&spec), parents);
+        let other = images::open_admitted(&spec, None, parents, &mut Dependents::default(), false);
         let other = other.map_err(|error| error.to_string())?;
         return Ok(Plan {
             size: Some(other.disk.geometry().size),

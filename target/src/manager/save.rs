@@ -16,7 +16,6 @@ use super::refusal::Refusal;
 use super::requests::parsed;
 use super::state::Manager;
 use super::temporary::Temporary;
-use crate::image::Disk as _;
 use crate::server::config::{PortalGroups, Redirect};
 use crate::settings::config::edit::Editor;
 use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
@@ -248,7 +247,7 @@ impl Manager {
             })
         };
         let (mut files, mut written, mut serials) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        let mut parents = Vec::new();
+        let mut goldens = Vec::new();
         for (name, target) in spec.targets.iter().filter_map(|target| Some((target.name.clone()?, target))) {
             for (&number, source) in &target.luns {
                 let address = LunAddress { target: name.clone(), number };
@@ -273,15 +272,21 @@ impl Manager {
                     return Err(format!("it would have the serial number {:?} twice", serial.as_str()));
                 }
                 written.extend((!image.read_only).then_some(path));
-                if served.is_some_and(|lun| lun.disk.chain_depth() > 1) {
-                    parents.extend(image.from.as_deref().map(real_name));
-                }
+                let golden = served.and_then(|lun| self.parents.golden_of(lun.image().file.clone()));
+                goldens.extend(golden.map(|golden| (real_name(&image.path), golden)));
             }
         }
-        match parents.iter().find(|golden| written.contains(*golden)) {
-            Some(golden) => Err(format!("it would serve the golden image {} writable", golden.display())),
-            None => Ok(()),
+        let named: BTreeSet<_> = spec.images().filter_map(|lun| lun.from.as_deref().map(real_name)).collect();
+        for (clone, golden) in goldens {
+            if written.contains(&golden) {
+                return Err(format!("it would serve the golden image {} writable", golden.display()));
+            }
+            if !named.contains(&golden) && !self.parents.allows(&clone, &golden) {
+                let (clone, golden) = (clone.display(), golden.display());
+                return Err(format!("{clone} needs `from` or `parent_dirs` to reach its parent {golden}"));
+            }
         }
+        Ok(())
     }
 
     /// Copies the saved part of the file into the active configuration, so that a reload finds no difference

@@ -16,17 +16,18 @@ use super::model::{ForceLun, LunChanged, Snapshot, SnapshotLun};
 use super::rbd;
 use super::refusal::Refusal;
 use super::state::{Manager, Named};
-use crate::backend::file::{HostEnvironment, ParentFolders, host_children};
+use crate::backend::file::{HostEnvironment, ParentFolders};
 use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, Environment as _, Format};
-use crate::store::snapshots::{Action, Entry, file_of, name_of};
+use crate::store::snapshots::{Action, Catalog, Entry, file_of, name_of};
 use crate::volume::child;
+use crate::volume::dependents::Dependents;
 use crate::volume::lun::{LunImage, PreparedLun, gateway_of};
 use crate::volume::media;
 use crate::volume::parallel::parallel_map;
-use crate::volume::snapshots::recovery::settle;
+use crate::volume::recovery::settle;
 use crate::volume::snapshots::transaction::{ABORTED, Outcome, Participant, Transaction};
-use crate::volume::snapshots::{Volume, delete, replace};
+use crate::volume::snapshots::{Volume, delete, replace, space};
 
 /// Each LUN needs one of the runtime's 512 blocking threads at the same time.
 const LUNS_MAX: usize = 256;
@@ -250,10 +251,9 @@ impl Manager {
             return rbd::snapshot(&named, request.name).await;
         }
         let parent = media::may_snapshot(&named.lun, request.name.as_deref()).map_err(Refusal::conflict)?;
-        let (LunChanged { lun, path, .. }, image) = (named.changed(), named.lun.image().clone());
+        let LunChanged { lun, path, .. } = named.changed();
         self.create(&self.alone(named)?, &name_of(&path, &parent).unwrap_or_default()).await?;
-        let children = image.file.map(|file| host_children::beside(&path, image.format, &(file as _)));
-        Ok(Snapshot { lun, path, parent, children: children.unwrap_or_default() })
+        Ok(Snapshot { lun, path, parent, children: Vec::new() })
     }
 
     /// Discards a LUN's changes since its parent image.
@@ -300,6 +300,9 @@ impl Manager {
     {
         let volumes: Vec<&Volume> = members.iter().map(Deref::deref).collect();
         let Some(first) = volumes.first() else { return Ok(()) };
+        if !matches!(action, Action::Create { .. }) {
+            space::use_reserves(&volumes.iter().map(|volume| &*volume.image).collect::<Vec<_>>());
+        }
         let transaction =
             Transaction::new(first, volumes.len()).map_err(|error| Refusal::failed(error.to_string()))?;
         let mut errors = match transaction.prepare(&volumes, &action) {
@@ -315,6 +318,10 @@ impl Manager {
             Err(error) => vec![Refusal::from(error)],
         };
         let (outcome, unsettled) = transaction.end(&volumes);
+        for Volume { image, .. } in &volumes {
+            let catalog = Catalog::load(image).ok().flatten();
+            space::keep_reserve(image, catalog.is_some_and(|catalog| !catalog.snapshots.is_empty()));
+        }
         let later =
             |error| Refusal::failed(format!("{error}; the next snapshot command or restart cleans up"));
         errors.extend(unsettled.into_iter().map(later));
@@ -371,8 +378,14 @@ impl Manager {
         name: String,
     ) -> Result<SnapshotChanged, Refusal> {
         group.select(&name)?;
-        let plan = |member: &Member| delete::plan(member, &name).map_err(|reason| member.refused(reason));
+        let mut dependents = Dependents::default();
+        let plan = |member: &Member| {
+            delete::plan(member, &name, &mut dependents).map_err(|reason| member.refused(reason))
+        };
         let plans = group.members.iter().map(plan).collect::<Result<Vec<_>, _>>()?;
+        let merges: Vec<_> = group.members.iter().map(|member| &*member.named.lun).zip(&plans).collect();
+        delete::check_space(&merges, &self.parents)
+            .map_err(|reason| Refusal::conflict(format!("{reason}; nothing was changed")))?;
         let progress = change.report_progress(&name);
         let work = plans.into_iter().map(|plan| {
             let progress = progress.clone();

@@ -26,7 +26,7 @@ use crate::server::ServerHandle;
 use crate::server::config::PortalGroups;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
-use crate::store::StateLocation;
+use crate::store::{Naa, StateLocation};
 use crate::volume::lun::{Prepared, PreparedLun, PreparedTarget};
 
 /// The running server, its images, and what is needed to open more.
@@ -42,6 +42,7 @@ pub struct Manager {
     pub(super) additions: tokio::sync::Mutex<()>,
     /// Held while CHAP users change: no mutual CHAP secret may equal a user's secret.
     pub(crate) users: tokio::sync::Mutex<()>,
+    pub(super) numbers: SeenNumbers,
     pub(crate) leaving: Leaving,
     pub(crate) busy: BusyImages,
     pub(crate) monitor: Monitor,
@@ -104,6 +105,7 @@ impl Manager {
             inventory: Mutex::new(targets.collect()),
             additions: tokio::sync::Mutex::default(),
             users: tokio::sync::Mutex::default(),
+            numbers: SeenNumbers::default(),
             leaving: Leaving::default(),
             busy: BusyImages::default(),
             monitor: Monitor::default(),
@@ -259,3 +261,17 @@ impl BusyImages {
         result
     }
 }
+
+/// The disk behind a LUN number.
+#[derive(Clone, Debug)]
+pub(super) struct DiskId {
+    pub(super) path: PathBuf,
+    /// `None` for an image that has no identity yet, or an RBD image that is not open.
+    pub(super) naa: Option<Naa>,
+}
+
+pub(super) type Luns = BTreeMap<u16, DiskId>;
+
+/// For each target and initiator, the disk that it last saw under each number.
+#[derive(Debug, Default)]
+pub(super) struct SeenNumbers(pub(super) Mutex<BTreeMap<(IscsiName, IscsiName), Luns>>);

@@ -174,6 +174,7 @@ impl Manager {
     ) -> Result<(), Refusal> {
         target.luns = opened.iter().map(|(number, lun)| (*number, lun.lun().clone())).collect();
         let name = target.name.clone();
+        target.luns.iter().for_each(|(number, lun)| drop(lun.keep_number(&name, *number)));
         let adding = async {
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::stands)?;

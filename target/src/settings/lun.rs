@@ -24,6 +24,7 @@ pub(crate) struct LunSettings {
     pub(crate) from_format: Option<Format>,
     pub(crate) block_size: Option<u32>,
     pub(crate) read_only: bool,
+    pub(crate) break_children: bool,
     pub(crate) removable: bool,
     pub(crate) serial: Option<Serial>,
     pub(crate) cache: Cache,
@@ -57,6 +58,7 @@ pub(crate) const OPTIONS: &[LunOption] = &[
     option!(from_format, "from_format=qcow2", Text, Open, parsed, "Format of the golden image; absent: detected from name and content"),
     option!(block_size, "block=4096", Number, Reopen, block_size, "Logical block size, 512 or 4096"),
     option!(read_only, "ro", Flag, Reopen, flag, "Reject writes"),
+    option!(break_children, "break_children", Flag, Create, flag, "Serve the image writable although others are based on it, which makes them unusable"),
     option!(removable, "removable", Flag, Reopen, flag, "The medium is removable"),
     option!(serial, "serial=TEXT", Text, Reopen, parsed, "Serial number to use instead of the stored one"),
     option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
@@ -111,8 +113,8 @@ pub(crate) enum Kind {
 /// When an option applies, which decides what a reload does with a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// When the image is created. It is not saved, so that an image that goes missing is an error and not a
-    /// new empty disk.
+    /// Once, when the image is created or first opened. It is not saved, so that an image that goes missing is
+    /// an error and not a new empty disk.
     Create,
     /// When the image is next opened.
     Open,

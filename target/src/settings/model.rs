@@ -166,6 +166,8 @@ pub(crate) struct WebSpec {
     pub(crate) listen: SocketAddr,
     /// The token that clients must present.
     pub(crate) token: Token,
+    /// A second token, which allows no changes.
+    pub(crate) read_token: Option<Token>,
 }
 
 /// A target node.

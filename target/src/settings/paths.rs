@@ -24,3 +24,10 @@ pub(crate) fn real_name(path: &Path) -> PathBuf {
 pub(crate) fn is_rbd(path: &Path) -> bool {
     path.to_str().is_some_and(|text| text.starts_with(crate::ceph::ImageName::PREFIX)) && !path.exists()
 }
+
+/// `path` as seen from `folder`, so that it stays valid when both are moved together. Both are canonical.
+pub(crate) fn relative(path: &Path, folder: &Path) -> PathBuf {
+    let common = path.components().zip(folder.components()).take_while(|(a, b)| a == b).count();
+    let up = folder.components().skip(common).map(|_| std::path::Component::ParentDir);
+    up.chain(path.components().skip(common)).collect()
+}

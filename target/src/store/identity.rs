@@ -1,5 +1,6 @@
 //! The identity of a LUN, and the other small records in its state directory.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -119,7 +120,7 @@ impl Record for ServedImage {
     const VERSION: u32 = 1;
 }
 
-/// The sector size of a raw LUN on a block device, stored in `sector-size.json`. Without that file, a
+/// The sector size of a raw LUN, stored in `sector-size.json`. Without that file, a
 /// previously served LUN has 512.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -129,6 +130,18 @@ pub(super) struct SectorSize {
 
 impl Record for SectorSize {
     const KIND: &'static str = "sector size";
+    const VERSION: u32 = 1;
+}
+
+/// The number that the LUN last had in each target, stored in `numbers.json`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LunNumbers {
+    pub(super) targets: BTreeMap<String, u16>,
+}
+
+impl Record for LunNumbers {
+    const KIND: &'static str = "lun numbers";
     const VERSION: u32 = 1;
 }
 

@@ -13,7 +13,7 @@ use super::audit::AuditTrail;
 use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
 use super::files::{Files, HostFiles, can_make_files_in};
-use super::identity::{LunIdentity, Naa, SectorSize, ServedImage, TargetName};
+use super::identity::{LunIdentity, LunNumbers, Naa, SectorSize, ServedImage, TargetName};
 use super::lun_state::{LunStateError, LunStateStore as _};
 use super::parameters::FileParameters;
 use super::ports::{KeptPorts, PortNumbers};
@@ -30,6 +30,7 @@ const IDENTITY: &str = "identity.json";
 const TARGET: &str = "target.json";
 const IMAGE: &str = "image.json";
 const SECTOR_SIZE: &str = "sector-size.json";
+const NUMBERS: &str = "numbers.json";
 const PARAMETERS: &str = "parameters.json";
 const PORTS: &str = "ports.json";
 const LOCK: &str = "lock";
@@ -277,6 +278,16 @@ impl LunFolder {
         record::save(&HostFiles, &path, &SectorSize { bytes })
     }
 
+    /// Records the LUN's number in `target`. Returns the previous one if it differs.
+    pub(crate) fn keep_number(&self, target: &str, number: u16) -> Result<Option<u16>, StoreError> {
+        let path = self.path.join(NUMBERS);
+        let mut numbers: LunNumbers = record::load(&HostFiles, &path)?.unwrap_or_default();
+        match numbers.targets.insert(target.into(), number) {
+            Some(before) if before == number => Ok(None),
+            before => record::save(&HostFiles, &path, &numbers).map(|()| before),
+        }
+    }
+
     /// Records the image's format.
     ///
     /// # Errors
@@ -411,7 +422,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Creates a directory and its missing ancestors, durably.
-fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
+pub(super) fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     if path.is_dir() {
         return Ok(());
     }

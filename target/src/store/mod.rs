@@ -21,6 +21,7 @@
 //! with an [audit log](audit) and the [relative target port identifiers](ports) that registrations refer to.
 
 pub mod audit;
+pub(crate) mod children;
 pub(crate) mod claims;
 pub mod error;
 pub mod files;

@@ -2,7 +2,7 @@
 //!
 //! The file names its LUN. A file that is invalid or belongs to another LUN is *damaged*, never *empty*,
 //! because an empty record would let fenced initiators write. A record without reservations is written like
-//! any other, so the file is missing only if the LUN was never served.
+//! any other, and a marker file tells a record that was deleted from one that never existed.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -19,6 +19,9 @@ use super::lun_state::{LunStateError, LunStateStore, SwapTicket};
 use super::record::{self, Replacer};
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Registration, Reservation};
+
+/// An empty file that exists once the record does.
+pub(super) const MARKER: &str = "has-reservations";
 
 /// The record of one LUN in one file.
 #[derive(Debug)]
@@ -106,8 +109,12 @@ impl<F: Files> RecordFile<F> {
     }
 
     fn read(&self) -> Result<Option<(Kept, Record)>, StoreError> {
-        let Some(kept) = record::load::<Kept>(&self.files, &self.path)? else { return Ok(None) };
         let damaged = |reason| StoreError::Damaged { path: self.path.clone(), reason };
+        // The marker is created second, so it is read first.
+        let existed = self.is_marked()?;
+        let Some(kept) = record::load::<Kept>(&self.files, &self.path)? else {
+            return if existed { Err(damaged("it existed, and is missing now".into())) } else { Ok(None) };
+        };
         if kept.naa != self.naa {
             return Err(damaged(format!(
                 "it holds the reservations of LUN {}, not of {}",
@@ -123,10 +130,20 @@ impl<F: Files> RecordFile<F> {
     fn allocate(&mut self) -> Result<(), StoreError> {
         let Ok(found) = self.read() else { return Ok(()) };
         let kept = found.map_or_else(|| Kept::new(self.naa, 0, &Record::default()), |(kept, _)| kept);
-        if Replacer::has_room(&self.files, &self.path, &kept) {
+        if !Replacer::has_room(&self.files, &self.path, &kept) {
+            self.replacer.save(&self.files, &self.path, &kept)?;
+        }
+        if self.is_marked()? {
             return Ok(());
         }
-        self.replacer.save(&self.files, &self.path, &kept)
+        // The next change of the record syncs the directory.
+        let marker = self.path.with_file_name(MARKER);
+        self.files.write(&marker, &[]).map_err(StoreError::host("write", &marker))
+    }
+
+    fn is_marked(&self) -> Result<bool, StoreError> {
+        let marker = self.path.with_file_name(MARKER);
+        Ok(self.files.read(&marker).map_err(StoreError::host("read", &marker))?.is_some())
     }
 
     pub(super) fn swap(

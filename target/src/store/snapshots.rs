@@ -147,22 +147,30 @@ pub(crate) fn name_of(image: &Path, file: &Path) -> Option<String> {
     (!name.is_empty() && file.parent() == image.parent()).then(|| name.to_owned())
 }
 
-/// Refuses a partly merged snapshot as the parent of a new image.
-pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
-    let Ok(file) = file.canonicalize() else { return Ok(()) };
+/// The images whose catalog may list `file` as a snapshot, each with that catalog and the snapshot's name.
+pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, StoreError> {
+    let Ok(file) = file.canonicalize() else { return Ok(Vec::new()) };
     let (whole, (_, extension)) = (file.file_name().unwrap_or_default().to_string_lossy(), split(&file));
     let stems = whole.match_indices('.').map(|(at, _)| whole.split_at(at).0);
+    let mut owners = Vec::new();
     for image in stems.flat_map(|stem| [format!("{stem}{extension}"), stem.into()]) {
         let image = file.with_file_name(image);
         let Some(name) = name_of(&image, &file) else { continue };
-        if Catalog::load(&image).map_err(|error| error.to_string())?.is_some_and(|c| c.is_deleting(&name)) {
-            return Err(format!(
-                "{} is a deleted snapshot whose merge has not finished; `ctl snapshot delete {name}` finishes it",
-                file.display()
-            ));
-        }
+        owners.extend(Catalog::load(&image)?.map(|catalog| (image, catalog, name)));
     }
-    Ok(())
+    Ok(owners)
+}
+
+/// Refuses a partly merged snapshot, which holds no state that the disk ever had.
+pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
+    let owners = owners(file).map_err(|error| error.to_string())?;
+    match owners.into_iter().find(|(_, catalog, name)| catalog.is_deleting(name)) {
+        Some((.., name)) => Err(format!(
+            "{} is a deleted snapshot whose merge has not finished; `ctl snapshot delete {name}` finishes it",
+            file.display()
+        )),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

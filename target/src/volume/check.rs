@@ -14,6 +14,7 @@ use crate::settings::ceph;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{absolute, folder_of, is_rbd};
+use crate::settings::spec::LunSpec;
 use crate::store::lun_folder::aside_of;
 use crate::store::{LunFolder, StateLocation};
 
@@ -91,6 +92,10 @@ pub(super) fn check_lun(
     let before = LunFolder::peek_image(state, &lun.path, access)?;
     let lun = &sector_size::resolve(lun, before.as_ref(), state, access)?;
     let image = images::check(lun, before.as_ref(), parents)?;
+    if let Some(image) = &image {
+        let lun = LunSpec { format: Some(image.format), ..lun.clone() };
+        images::admit(&lun, &image.file, &mut seen.dependents, settings.break_children)?;
+    }
     let kept = LunFolder::peek(state, &lun.path, access)?;
     if let Some(kept) = &kept {
         seen.naa(place, kept.naa)?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use lunkeep_common::text::escape;
 
-use super::images;
+use super::{dependents, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
 use crate::image::advice::shell;
@@ -72,7 +72,15 @@ pub fn create(
     let (size, new) = build(path, format, parent, (size, block_size), parents, existing)?;
     proceed()?;
     let file = new.file();
-    new.commit(existing).map_err(|e| e.to_string())?;
+    let id = host_children::identity_at(parent, format).map_err(|e| format!("{}: {e}", parent.display()))?;
+    dependents::record(parent, id, path).map_err(|e| e.to_string())?;
+    if let Err(error) = new.commit(existing) {
+        // If the name was taken, the record may belong to that image.
+        if !path.exists() {
+            dependents::unrecord(parent, format, path);
+        }
+        return Err(error.to_string());
+    }
     Ok((size, file))
 }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::dependents::{self, Dependents};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
 use crate::image::{
@@ -14,6 +15,7 @@ use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
 use crate::store::ServedImage;
 use crate::store::files::can_make_files_in;
+use crate::store::snapshots::refuse_deleted;
 
 mod mistakes;
 
@@ -121,6 +123,47 @@ pub fn open(
 ) -> Result<OpenImage, ImageError> {
     let file = Arc::new(HostFile::open(&lun.path, access)?);
     open_file(&as_before(lun, before, &file)?, file, access, parents)
+}
+
+/// Checks that the locked `file` may be served as `lun`. With `break_children` its dependents are no obstacle,
+/// and the result tells whether it has any.
+pub(crate) fn admit(
+    lun: &LunSpec,
+    file: &Arc<HostFile>,
+    dependents: &mut Dependents,
+    break_children: bool,
+) -> Result<bool, ImageError> {
+    refuse_deleted(&lun.path)
+        .map_err(|reason| HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) })?;
+    // Opening reports an unknown format.
+    let (false, Ok(format)) = (lun.read_only, decide(&**file, &lun.path, lun.format)) else {
+        return Ok(false);
+    };
+    match dependents.protect(file, format) {
+        Err(error) if !break_children => Err(error.of_lun(&lun.path).into()),
+        found => Ok(found.is_err()),
+    }
+}
+
+/// Opens an image that is not served yet, as far as [`admit`] allows.
+pub(crate) fn open_admitted(
+    lun: &LunSpec,
+    before: Option<&ServedImage>,
+    parents: &Arc<ParentFolders>,
+    dependents: &mut Dependents,
+    break_children: bool,
+) -> Result<OpenImage, ImageError> {
+    let file = Arc::new(HostFile::open(&lun.path, access_of(lun))?);
+    let lun = as_before(lun, before, &file)?;
+    if admit(&lun, &file, dependents, break_children)? {
+        let failed = |source| ImageError::Open { path: lun.path.clone(), source };
+        let format = decide(&*file, &lun.path, lun.format).map_err(failed)?;
+        take_up(&file, format, Access::ReadWrite).map_err(failed)?;
+        dependents::break_children(&file, format)
+            .map_err(|source| HostFileError::Io { path: lun.path.clone(), source })?;
+        tracing::warn!(image = %lun.path.display(), "the images that were based on this one no longer open");
+    }
+    open_file(&lun, file, access_of(&lun), parents)
 }
 
 /// Returns `lun` with the format recorded in `before`, if it has none and `file` is still that image.

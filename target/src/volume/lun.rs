@@ -138,6 +138,17 @@ impl PreparedLun {
         }
     }
 
+    /// Records the LUN's number in `target`, and returns a note if it had another. A failure is only logged.
+    pub(crate) fn keep_number(&self, target: &IscsiName, number: u16) -> Option<String> {
+        let (kept, image) = (self.folder.keep_number(target.as_str(), number), self.path.display());
+        let before = kept.inspect_err(|error| tracing::warn!(%image, %error, "cannot record the LUN number"));
+        Some(format!(
+            "{image} was LUN {} of {target} and is LUN {number} now; initiators that still know the old numbers \
+             must remove those disks before they log in",
+            before.ok()??
+        ))
+    }
+
     pub(crate) fn cache(&self) -> Cache {
         if self.disk.is_direct_io() || gateway_of(self).is_some() { Cache::None } else { Cache::Writeback }
     }

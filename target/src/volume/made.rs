@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::dependents;
 use super::images::{self, ImageError};
 use crate::backend::file::{HostFile, ParentFolders};
-use crate::image::{Access, FileKey};
+use crate::image::{Access, FileKey, decide};
 use crate::settings::lun::Golden;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
@@ -16,6 +17,7 @@ use crate::store::StateLocation;
 pub struct Made {
     path: PathBuf,
     key: FileKey,
+    golden: Option<PathBuf>,
     /// The location of its state.
     state: StateLocation,
     /// State directories that already existed.
@@ -38,7 +40,8 @@ impl Made {
             Some(golden) => golden.clone_if_missing(lun, parents)?,
             None => images::create_if_missing(lun)?,
         };
-        Ok(made.map(|key| Self { path, key, state: state.clone(), older }))
+        let golden = golden.map(|golden| golden.path.clone());
+        Ok(made.map(|key| Self { path, key, golden, state: state.clone(), older }))
     }
 
     /// Removes the image and its new state, so that no unconfigured file wastes space. Does nothing if
@@ -49,6 +52,10 @@ impl Made {
             return;
         }
         let mut removed = std::fs::remove_file(&self.path);
+        if let (Some(golden), Ok(()), Ok(format)) = (&self.golden, &removed, decide(&held, &self.path, None))
+        {
+            dependents::unrecord(golden, format, &self.path);
+        }
         for folder in states_of(&self.path, &self.state) {
             if folder.exists() && !self.older.contains(&folder) {
                 removed = removed.and(std::fs::remove_dir_all(folder));

@@ -9,8 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::child::{self, Current, NotReplaced};
+use super::dependents::Dependents;
 use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
+use super::recovery::recover;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::{ExchangeError, Exchanged};
 use crate::image::chain::{self, Member};
@@ -319,7 +321,8 @@ fn replaced(path: &Path) -> String {
 fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Result<(), String> {
     let before = lun.image().spec.clone();
     let open = |spec: &LunSpec| {
-        images::open(spec, None, images::access_of(spec), parents).map_err(|error| error.to_string())
+        images::open_admitted(spec, None, parents, &mut Dependents::default(), false)
+            .map_err(|error| error.to_string())
     };
     let work = |disk: Arc<dyn Disk>| {
         let closed = disk.close().map_err(|error| error.to_string());
@@ -352,13 +355,16 @@ fn open_other(
     fences: &Fences,
 ) -> Result<Loadable, String> {
     let (access, path) = (images::access_of(&spec), &spec.path);
+    recover(path, parents).map_err(|error| error.to_string())?;
     let file = Arc::new(HostFile::open(path, access).map_err(|error| error.to_string())?);
     fences.check(lun, &spec)?;
     // Only the recorded format is needed: the LUN has its own state.
     let before = LunFolder::peek_image(&fences.state, path, Access::ReadOnly);
     let before = before.map_err(|error| error.to_string())?;
-    let open = images::as_before(&spec, before.as_ref(), &file)
-        .and_then(|spec| images::open_file(&spec, file, access, parents));
+    let open = images::as_before(&spec, before.as_ref(), &file).and_then(|spec| {
+        images::admit(&spec, &file, &mut Dependents::default(), false)?;
+        images::open_file(&spec, file, access, parents)
+    });
     let open = open.map_err(|error| error.to_string())?;
     Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))
 }

@@ -2,10 +2,12 @@
 //!
 //! [`prepare`] creates and opens the LUNs of a configuration, and [`check`] is its dry run. [`child`] and
 //! [`clone`] create images from others. [`media`] and [`snapshots`] change the image of a served LUN.
+//! [`dependents`] refuses changes to an image that others are based on.
 
 pub(crate) mod check;
 pub(crate) mod child;
 pub(crate) mod clone;
+pub(crate) mod dependents;
 pub(crate) mod error;
 pub(crate) mod images;
 pub(crate) mod lun;
@@ -14,6 +16,7 @@ pub(crate) mod media;
 pub(crate) mod parallel;
 pub(crate) mod prepare;
 pub(crate) mod rbd;
+pub(crate) mod recovery;
 mod sector_size;
 pub(crate) mod seen;
 pub(crate) mod server_config;

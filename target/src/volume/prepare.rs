@@ -16,9 +16,9 @@ use super::images::{self};
 use super::lun::{LunImage, Prepared, PreparedLun, PreparedTarget};
 use super::made::Made;
 use super::parallel::parallel_map;
+use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::unit_config;
-use super::snapshots::recovery::recover;
 use super::{rbd, sector_size};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, ParentFolders};
@@ -46,6 +46,7 @@ impl Prepared {
         });
         match opened {
             Ok((targets, port_numbers)) => {
+                opening.notes.extend(keep_numbers(&targets));
                 Ok(Self { targets, port_numbers, notes: opening.notes, parents: opening.parents })
             }
             Err(error) => {
@@ -145,8 +146,15 @@ impl Opening {
         let access = images::access_of(spec);
         let before = LunFolder::peek_image(state, &spec.path, access)?;
         let given = &spec.path;
-        let spec = sector_size::resolve(spec, before.as_ref(), state, access)?;
-        let image = images::open(&spec, before.as_ref(), access, &self.parents)?;
+        let spec =
+            if created { spec.clone() } else { sector_size::resolve(spec, before.as_ref(), state, access)? };
+        let image = images::open_admitted(
+            &spec,
+            before.as_ref(),
+            &self.parents,
+            &mut self.seen.dependents,
+            settings.break_children,
+        )?;
         let disk = Arc::new(SwappableDisk::new(image.disk));
         self.disks.push((spec.path.clone(), Arc::clone(&disk)));
         let mut random = [0; 8];
@@ -208,7 +216,7 @@ impl OpenedLun<'_> {
         }
         let folder = state.begin()?;
         file.acknowledge_changes();
-        if format == Format::Raw && file.is_device() {
+        if format == Format::Raw {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
         let naa = folder.identity().naa;
@@ -362,6 +370,21 @@ fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<Po
     };
     parallel_map(kept, keep).into_iter().collect::<Result<(), _>>()?;
     Ok(numbers)
+}
+
+/// Records the LUN numbers, and returns a note for each that has changed.
+fn keep_numbers(targets: &[PreparedTarget]) -> Vec<String> {
+    let luns = targets.iter().flat_map(|target| target.luns.iter().map(move |lun| (target, lun)));
+    // One thread for each unit, whose record covers all its targets.
+    let mut units: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    luns.for_each(|(target, (number, lun))| units.entry(lun.naa).or_default().push((target, *number, lun)));
+    let notes = parallel_map(units.into_values().collect(), |exports| {
+        exports
+            .into_iter()
+            .filter_map(|(target, number, lun)| lun.keep_number(&target.name, number))
+            .collect::<Vec<_>>()
+    });
+    notes.into_iter().flatten().collect()
 }
 
 fn log_close(path: &Path, result: Result<(), impl std::fmt::Display>) {

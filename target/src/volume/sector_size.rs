@@ -1,7 +1,7 @@
-//! The sector size of a raw LUN on a block device.
+//! The sector size of a raw LUN.
 //!
-//! Partition tables count in sectors, so the size must never change implicitly. A new LUN takes the device's,
-//! and the state directory records it.
+//! Partition tables count in sectors, so the size must never change implicitly. A new LUN on a block device
+//! takes the device's, and the state directory records it.
 
 use std::fs::File;
 use std::os::unix::fs::FileTypeExt;
@@ -12,7 +12,7 @@ use crate::image::{Access, Format};
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 
-/// Returns `lun` with its sector size filled in, if it is a raw disk on a block device and specifies none. A
+/// Returns `lun` with its sector size filled in, if it is a raw disk and specifies none. A
 /// LUN that has an identity may have been served before, even without a record of its image (`before`).
 ///
 /// # Errors
@@ -25,11 +25,16 @@ pub(crate) fn resolve(
 ) -> Result<LunSpec, StoreError> {
     let format =
         lun.format.or(before.map(|before| before.format)).or_else(|| Format::of_extension(&lun.path));
-    let applies = format == Some(Format::Raw) && lun.logical_block.is_none();
-    let Some(device) = applies.then(|| of_device(&lun.path)).flatten() else { return Ok(lun.clone()) };
+    if format != Some(Format::Raw) || lun.logical_block.is_some() {
+        return Ok(lun.clone());
+    }
+    let device = of_device(&lun.path);
     let size = match LunFolder::peek_sector_size(state, &lun.path, access)? {
         Some(kept) => kept,
-        None if device == USUAL_BLOCK || LunFolder::peek(state, &lun.path, access)?.is_some() => USUAL_BLOCK,
+        None if device.is_none() => return Ok(lun.clone()),
+        None if device == Some(USUAL_BLOCK) || LunFolder::peek(state, &lun.path, access)?.is_some() => {
+            USUAL_BLOCK
+        }
         // The only other size that a LUN can have.
         None => 4096,
     };

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::dependents::Dependents;
 use super::error::PrepareError;
 use super::lun::PreparedLun;
 use crate::settings::paths::real_name;
@@ -35,6 +36,7 @@ pub(crate) struct Seen {
     new_images: BTreeMap<PathBuf, String>,
     naas: BTreeMap<Naa, String>,
     serials: BTreeMap<String, String>,
+    pub(super) dependents: Dependents,
 }
 
 impl Seen {

@@ -2,11 +2,11 @@
 //!
 //! The snapshot NAME of a LUN is the file IMAGE.NAME.EXTENSION, and a [`Catalog`] records which were taken
 //! together. [`transaction`] applies a change to all LUNs or none, [`replace`] and [`delete`] change one LUN,
-//! and [`recovery`] resolves interrupted transactions.
+//! and [`recovery`](super::recovery) resolves interrupted transactions.
 
 pub(crate) mod delete;
-pub(crate) mod recovery;
 pub(crate) mod replace;
+pub(crate) mod space;
 pub(crate) mod transaction;
 
 use std::io::ErrorKind;

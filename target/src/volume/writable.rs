@@ -5,26 +5,29 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::lun::{PreparedLun, gateway_of};
+use super::dependents::Dependents;
+use super::images;
+use super::lun::{LunImage, PreparedLun, gateway_of};
 use super::media::is_child;
 use crate::backend::file::ParentFolders;
 use crate::image::{Access, BlockFile, chain};
+use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::files::can_write;
 use crate::store::{LunFolder, StateLocation};
 
-/// If `spec` makes a read-only LUN writable, checks that this is possible alongside the `served` LUNs.
+/// If `settings` make a read-only LUN writable, checks that this is possible alongside the `served` LUNs.
 ///
 /// # Errors
-/// Fails if the image or its state is not writable, or the image is a parent of a served LUN.
+/// Fails if the image or its state is not writable, or the image is a parent.
 pub(crate) fn may_write(
     lun: &PreparedLun,
-    spec: &LunSpec,
+    settings: &LunSettings,
     (state, parents): (&StateLocation, &Arc<ParentFolders>),
     served: &[(String, Arc<PreparedLun>)],
 ) -> Result<(), String> {
-    let now = lun.image().spec.clone();
-    if spec.read_only || !now.read_only || gateway_of(lun).is_some() {
+    let LunImage { spec: now, file, .. } = lun.image().clone();
+    if settings.read_only || !now.read_only || gateway_of(lun).is_some() {
         return Ok(());
     }
     let path = &now.path;
@@ -36,7 +39,11 @@ pub(crate) fn may_write(
             path.display(),
             child.image().spec.path.display()
         )),
-        None => Ok(()),
+        None => file.iter().try_for_each(|file| {
+            let spec = LunSpec { read_only: false, ..now.clone() };
+            let admitted = images::admit(&spec, file, &mut Dependents::default(), settings.break_children);
+            admitted.map(drop).map_err(|error| error.to_string())
+        }),
     }
 }
 

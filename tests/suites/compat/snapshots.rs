@@ -77,3 +77,20 @@ fn children_attribute_protects_snapshot() {
         }
     }
 }
+
+#[test]
+fn child_records_and_lun_numbers_are_kept() {
+    let archives = fixture::archives("child-records", |programs, folder| {
+        record(programs, folder);
+        fs::create_dir(folder.file("other")).unwrap();
+        let create = "image create other/child.vhdx --parent disk.one.vhdx --parent-dir .";
+        run(programs.target, folder, create).expect_success();
+    });
+    for archive in archives {
+        let folder = archive.unpack();
+        let target = serve(TODAY, &folder, "--disk second.vhd --disk disk.vhdx --control sock");
+        target.wait_for_log("disk.vhdx was LUN 0");
+        let outcome = run(TODAY.target, &folder, "ctl --socket sock snapshot delete one");
+        assert!(outcome.stderr.contains("child.vhdx is based on it"), "{outcome}");
+    }
+}

@@ -358,7 +358,7 @@ fn claim_ends_with_its_lun() {
         ctl(&["lun", "add", &other("second.raw")]);
         ctl(&["lun", "remove", "0"]);
         if replaced {
-            ctl(&["lun", "add", &other("other.raw"), "--number", "0"]);
+            ctl(&["lun", "add", &other("other.raw"), "--number", "0", "--force"]);
         }
         assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{claim}");
     }

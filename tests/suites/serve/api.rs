@@ -12,6 +12,7 @@ use super::*;
 const TOKEN: &str = "a-token-for-tests-only";
 const IQN: &str = "iqn.2026-11.org.example:api";
 const GOOD: u8 = 0;
+const READ_TOKEN: &str = "a-token-that-only-reads";
 
 /// A server with a TCP listener.
 struct Lab {
@@ -25,10 +26,12 @@ impl Lab {
     fn new() -> Self {
         let folder = Folder::new();
         folder.write("token", format!("{TOKEN}\n"));
+        folder.write("read-token", READ_TOKEN);
         let config = folder.write(
             "lab.toml",
             format!(
-                "faults = true\nstate = \"state\"\n[web]\nlisten = \"127.0.0.1:0\"\ntoken_file = \"token\"\n[[portal]]\n\
+                "faults = true\nstate = \"state\"\n[web]\nlisten = \"127.0.0.1:0\"\ntoken_file = \"token\"\n\
+                 read_token_file = \"read-token\"\n[[portal]]\n\
                  listen = \"127.0.0.1:0\"\n[[target]]\nname = \"{IQN}\"\nlun = [{{ path = \"a.vhdx\", size = \"8M\" }}, \
                  {{ path = \"b.raw\", size = \"1M\", removable = true }}]\n"
             ),
@@ -53,6 +56,33 @@ impl Lab {
     fn remote(&self) -> Door<'_> {
         Door::Web(self.web, Some(TOKEN))
     }
+}
+
+#[test]
+fn read_token_changes_nothing() {
+    let lab = Lab::new();
+    let reader = Door::Web(lab.web, Some(READ_TOKEN));
+    for path in ["/metrics", "/v1/status", "/v1/sessions", "/v1/reservations", "/v1/events", "/v1/snapshots"]
+    {
+        assert_eq!(reader.ask("GET", path, None).status, 200, "{path}");
+    }
+    assert_eq!(reader.ask("GET", "/v1/sessions/trace?session=1", None).status, 403);
+    let api = reader.ask("GET", "/openapi.json", None).json();
+    let changes =
+        api["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods.get("post").is_some());
+    let statuses: Vec<_> = changes.map(|(path, _)| reader.ask("POST", path, Some("{}")).status).collect();
+    assert!(statuses.len() > 20 && statuses.iter().all(|status| *status == 403), "{statuses:?}");
+}
+
+#[test]
+fn changes_are_logged_with_peer_object_and_outcome() {
+    let lab = Lab::new();
+    for outcome in [200, 404] {
+        assert_eq!(lab.remote().ask("POST", "/v1/luns/remove", Some(r#"{"lun": "1"}"#)).status, outcome);
+        lab.target
+            .wait_for_log(&format!(r#"path="/v1/luns/remove" request={{"lun":"1"}} outcome={outcome}"#));
+    }
+    assert!(lab.target.log().contains("control interface peer=127.0.0.1:"));
 }
 
 #[test]

@@ -186,20 +186,6 @@ fn failed_snapshot_keeps_image_served() {
 }
 
 #[test]
-fn snapshot_lists_children_to_rebase() {
-    let folder = Folder::new();
-    let (disk, child) = (folder.name("a.vhdx"), folder.name("child.vhdx"));
-    assert!(image(&["create", "--size=4M", &disk]).success());
-    assert!(image(&["create", "--parent", &disk, &child]).success());
-    let target = serve(std::slice::from_ref(&disk));
-    let made = ctl(&target, &["lun", "snapshot", "0"]);
-    assert_eq!(made["children"], serde_json::json!([child]));
-    assert!(image(&["rebase", "--unsafe", "--parent", made["parent"].as_str().unwrap(), &child]).success());
-    assert!(image(&["check", &child]).success());
-    target.stop();
-}
-
-#[test]
 fn missing_parent_prevents_changes() {
     for format in ["vhdx", "vhd"] {
         let folder = Folder::new();

@@ -137,7 +137,7 @@ fn invalid_io_values_are_rejected() {
         ("io_engine = \"aio\"", "", "io.toml:2:13: I/O engine \"aio\""),
         ("[limits]\nmemory_budget = \"127M\"", "", "io.toml:3:17: memory budget \"127M\""),
         ("", "cache = \"unsafe\"", "io.toml:10:9: cache mode \"unsafe\""),
-        ("", "iops = 0", "io.toml:10:8: expected a number from 1"),
+        ("", "iops = 0", "io.toml:10:8: IOPS limit \"0\""),
         ("", "iops = \"many\"", "io.toml:10:8: key `iops`"),
         ("", "bandwidth = \"0M\"", "io.toml:10:13: bandwidth limit \"0M\""),
         ("", "cach = \"none\"", "did you mean `cache`?"),

@@ -115,7 +115,7 @@ fn reload_applies_only_differences() {
     assert_eq!(sense(&mut other, 0), None);
     // Another image under the same number: the LUN is removed and added again.
     lab.write(&TWO.replace("b.raw", "c.raw").replace("2M", "4M"), "");
-    let told = lab.reload();
+    let told = ctl(&lab.target, &["reload", "--force"]);
     assert_eq!(
         (&told["removed"], &told["added"]),
         (&told["added"], &serde_json::json!([format!("{CHANGED}/1")]))

@@ -319,7 +319,7 @@ fn reload_replaces_busy_image() {
     let mut held = login(&target, ONE, 1);
     begin_write(&target, &mut held, 7);
     std::fs::write(&file, text("b")).unwrap();
-    assert!(ctl_refused(&target, &["reload"]).contains("has not completed"));
+    assert!(ctl_refused(&target, &["reload", "--force"]).contains("has not completed"));
     let served = &ctl(&target, &["status"])["targets"][0]["luns"][0];
     assert_eq!(served["path"].as_str(), Some(&*folder.name("b.raw")));
     assert_eq!(ctl(&target, &["reload"])["removed"], serde_json::json!([]), "all of it is in force");

@@ -130,7 +130,10 @@ impl<'a> Lab<'a> {
             let entries = fs::read_dir(self.folder.file(image).parent().unwrap()).unwrap();
             let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
             let is_state = |name: &str| {
-                name.starts_with('.') || name.ends_with(".lunkeep") || name.contains("-snapshots")
+                name.starts_with('.')
+                    || name.ends_with(".lunkeep")
+                    || name.contains("-snapshots")
+                    || name.ends_with("-reserve")
             };
             let mut names: Vec<_> = names.filter(|name| !is_state(name)).collect();
             names.sort();
@@ -316,13 +319,10 @@ fn snapshot_with_dependents_is_not_merged() {
     let (before, parent) = (fs::read(&snapshot).unwrap(), snapshot.to_str().unwrap());
     for clone in ["c/clone.vhdx", "elsewhere.vhdx"].map(|name| folder.name(name)) {
         PROGRAMS.target(["image", "create", &clone, "--parent", parent]).expect_success();
-        let is_noted = rustix::fs::listxattr(&snapshot, &mut [0u8; 0][..]).is_ok_and(|len| len > 0);
-        if is_noted || clone.ends_with("clone.vhdx") {
-            lab.refused("snapshot delete s2", &format!("{clone} is based on"));
-        } else {
-            report::skip("a clone in another directory", "the file system has no extended attributes");
-        }
+        lab.refused("snapshot delete s2", &format!("{clone} is based on"));
         fs::remove_file(clone).unwrap();
+        lab.refused("snapshot delete s2", "cannot be found");
+        PROGRAMS.target(["image", "forget", parent]).expect_success();
     }
     let reader = open(&snapshot, Format::Vhdx, Access::ReadOnly).unwrap();
     lab.refused("snapshot delete s2", "is in use by another LUN or program");

@@ -289,8 +289,8 @@ pub(super) fn tokens(code: &str) -> Vec<(usize, String)> {
 pub(crate) fn table_violations(page: &str) -> Vec<String> {
     let mut shown: Vec<(usize, BTreeSet<&str>)> = Vec::new();
     for line in page.lines() {
-        let Some((number, rest)) = line.split_once("  ") else { continue };
-        let Ok(floor) = number.parse::<usize>() else { continue };
+        let Some((number, rest)) = line.split_at_checked(3) else { continue };
+        let Ok(floor) = number.trim_end().parse::<usize>() else { continue };
         let names = rest.split("  ").next().unwrap_or_default();
         shown.push((floor, names.split(',').map(str::trim).collect()));
     }

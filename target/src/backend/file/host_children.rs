@@ -15,16 +15,13 @@ use uuid::Uuid;
 
 use super::host_file::HostFile;
 use super::host_parents::NAMES_MAX;
-use super::new_file::{folder_of, is_temporary};
-use crate::image::{BlockFile, Format, OpenErrorKind};
+use super::new_file::{ATTRIBUTE_LEN_MAX, folder_of, is_temporary};
+use crate::image::{BlockFile, Format, Link, OpenErrorKind};
 use crate::store::replace::probe;
 
 /// Prefix of a parent's extended attributes, each of which names another directory in which a child was
 /// created.
 const CHILD_FOLDER: &str = "user.lunkeep.children-1.";
-
-/// `XATTR_LIST_MAX` and `XATTR_SIZE_MAX` of Linux.
-const ATTRIBUTES_LEN_MAX: usize = 65_536;
 
 /// The images in the directory of `path` that refer to `file` by that name, sorted by name. Unreadable files
 /// are skipped.
@@ -54,17 +51,21 @@ pub(crate) fn identity_at(path: &Path, format: Format) -> io::Result<Uuid> {
     format.identity(&unlocked(path)?).map_err(io::Error::other)
 }
 
-/// Whether the file at `path` refers to a parent with the identity `id` and one of these file names.
-fn names_parent(path: &Path, format: Format, names: &[&OsStr], id: Uuid) -> io::Result<bool> {
+/// The reference to a parent, if the file at `path` is a valid differencing disk of `format`.
+fn link_at(path: &Path, format: Format) -> io::Result<Option<Link>> {
     let file = unlocked(path)?;
     if !format.may_be_in(&*file)? {
-        return Ok(false);
+        return Ok(None);
     }
-    let link = match format.link(&file) {
-        Ok(Some(link)) => link,
-        Err(error) if error.kind() == OpenErrorKind::Io => return Err(io::Error::other(error)),
-        _ => return Ok(false),
-    };
+    match format.link(&file) {
+        Err(error) if error.kind() == OpenErrorKind::Io => Err(io::Error::other(error)),
+        link => Ok(link.unwrap_or(None)),
+    }
+}
+
+/// Whether the file at `path` refers to a parent with the identity `id` and one of these file names.
+fn names_parent(path: &Path, format: Format, names: &[&OsStr], id: Uuid) -> io::Result<bool> {
+    let Some(link) = link_at(path, format)? else { return Ok(false) };
     let names: Vec<_> = names.iter().map(|name| name.to_string_lossy().to_lowercase()).collect();
     let last = |name: &String| name.rsplit(['/', '\\']).next().map(str::to_lowercase);
     Ok(link.ids.contains(&id) && link.names.iter().filter_map(last).any(|name| names.contains(&name)))
@@ -83,8 +84,8 @@ pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result
     }
 }
 
-/// Records on `parent` that it has a child in `folder`, so that [`dependent`] searches there. Does nothing
-/// without extended attributes.
+/// Records on `parent` that it has a child in `folder`, for release 0.1.1 and for a parent that is moved
+/// alone. Does nothing without extended attributes.
 pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
     if folder_of(&parent) != folder {
@@ -94,8 +95,9 @@ pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     }
 }
 
-fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
-    let (mut names, mut value) = (vec![0; ATTRIBUTES_LEN_MAX], vec![0; ATTRIBUTES_LEN_MAX]);
+/// The directories recorded by [`note_folder`].
+pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
+    let (mut names, mut value) = (vec![0; ATTRIBUTE_LEN_MAX], vec![0; ATTRIBUTE_LEN_MAX]);
     let len = match listxattr(parent, &mut names[..]) {
         Err(Errno::OPNOTSUPP) => 0,
         listed => listed?,
@@ -109,40 +111,30 @@ fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
     names.map(folder).collect()
 }
 
-/// Finds a child of `parent` that is not in `known`, in the parent's directory or a recorded one. The child
-/// may still use the parent's `former` name.
-pub(crate) fn dependent(
-    parent: &Path,
-    former: &Path,
-    format: Format,
-    known: &[PathBuf],
-) -> io::Result<Option<PathBuf>> {
-    let (id, names) =
-        (identity_at(parent, format)?, [parent, former].map(|path| path.file_name().unwrap_or_default()));
-    for folder in [folder_of(parent).to_owned()].into_iter().chain(noted_folders(parent)?) {
-        let failed = |error: io::Error| {
-            io::Error::other(format!("looking for children in {}: {error}", folder.display()))
-        };
-        let entries = match fs::read_dir(&folder) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            entries => entries.map_err(failed)?,
-        };
-        for entry in entries {
-            let entry = entry.map_err(failed)?;
-            let path = entry.path();
-            if !entry.file_type().map_err(failed)?.is_file() || is_temporary(&path) || known.contains(&path) {
-                continue;
-            }
-            match names_parent(&path, format, &names, id) {
-                Ok(true) => return Ok(Some(path)),
-                Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
-                    return Err(failed(error));
-                }
-                _ => {}
-            }
+/// The differencing disks of `format` in `folder`. What is missing or not permitted is skipped.
+pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Vec<(PathBuf, Link)>> {
+    let is_hidden = |error: &io::Error| {
+        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied)
+    };
+    let entries = match fs::read_dir(folder) {
+        Err(error) if is_hidden(&error) => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        // Initiators control the content of a raw image, which could pose as a child.
+        if Format::of_extension(&path) == Some(Format::Raw) || is_temporary(&path) || !path.is_file() {
+            continue;
+        }
+        match link_at(&path, format) {
+            Ok(link) => found.extend(link.map(|link| (path, link))),
+            Err(error) if is_hidden(&error) => {}
+            Err(error) => return Err(io::Error::other(format!("{}: {error}", path.display()))),
         }
     }
-    Ok(None)
+    found.sort_by(|one, other| one.0.cmp(&other.0));
+    Ok(found)
 }
 
 #[cfg(test)]

@@ -63,6 +63,12 @@ impl ParentFolders {
         self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
     }
 
+    /// Whether `child` may open `parent` without that being a golden image. Both paths are canonical.
+    pub(crate) fn allows(&self, child: &Path, parent: &Path) -> bool {
+        let mut folders = self.folders.iter().map(PathBuf::as_path).chain(child.parent());
+        folders.any(|folder| parent.starts_with(folder))
+    }
+
     /// The nearest open ancestor of `child` that is allowed as a golden image.
     pub(crate) fn golden_of(&self, child: Option<Arc<HostFile>>) -> Option<PathBuf> {
         let chain = std::iter::successors(child, |file| self.files.of(file.key().ok()?));
@@ -182,29 +188,30 @@ fn parse_name(name: &str) -> Option<Name> {
     }
 }
 
-impl HostParents {
-    /// The canonical paths to try, most preferred first.
-    fn candidates(&self, name: &Name) -> Vec<PathBuf> {
-        let mut paths = Vec::new();
-        let (path, first) = match name {
-            Name::Relative(path) => (path, walk(&self.folder, path)),
-            Name::Absolute(path) => (path, Some(path.clone())),
-            Name::Foreign(path) => (path, None),
-        };
-        paths.extend(first);
-        if let Some(last) = path.file_name() {
-            let beside = std::iter::once(&self.folder).chain(self.allowed.iter());
-            paths.extend(beside.filter_map(|folder| walk(folder, Path::new(last))));
-        }
-        let mut files: Vec<PathBuf> = Vec::new();
-        for path in paths.iter().filter_map(|path| path.canonicalize().ok()) {
-            if !files.contains(&path) {
-                files.push(path);
-            }
-        }
-        files
+/// The canonical paths to try for the parent `name` of a child in `folder`, most preferred first.
+pub(crate) fn candidates(folder: &Path, allowed: &[PathBuf], name: &str) -> Vec<PathBuf> {
+    let Some(name) = &parse_name(name) else { return Vec::new() };
+    let mut paths = Vec::new();
+    let (path, first) = match name {
+        Name::Relative(path) => (path, walk(folder, path)),
+        Name::Absolute(path) => (path, Some(path.clone())),
+        Name::Foreign(path) => (path, None),
+    };
+    paths.extend(first);
+    if let Some(last) = path.file_name() {
+        let beside = std::iter::once(folder).chain(allowed.iter().map(PathBuf::as_path));
+        paths.extend(beside.filter_map(|folder| walk(folder, Path::new(last))));
     }
+    let mut files: Vec<PathBuf> = Vec::new();
+    for path in paths.iter().filter_map(|path| path.canonicalize().ok()) {
+        if !files.contains(&path) {
+            files.push(path);
+        }
+    }
+    files
+}
 
+impl HostParents {
     fn open(&self, path: &Path, below: &[FileKey]) -> Result<ParentFile, String> {
         let is_golden = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner).contains(path);
         if !is_golden && !self.allowed.iter().any(|folder| path.starts_with(folder)) {
@@ -238,7 +245,7 @@ impl ParentSource for HostParents {
     }
 
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a> {
-        let files = parse_name(name).map(|name| self.candidates(&name)).unwrap_or_default();
+        let files = candidates(&self.folder, &self.allowed, name);
         Box::new(files.into_iter().map(|file| self.open(&file, below)))
     }
 

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
+use rustix::io::Errno;
 use tempfile::TempPath;
 
 use super::host_file::{HostFile, HostFileError};
@@ -24,6 +26,11 @@ const BACKUP: &str = ".lunkeep-old";
 
 /// Maximum bytes of an image's name that are used in its backup name, which must fit `NAME_MAX`.
 const BACKUP_STEM_MAX: usize = 200;
+
+const ACL: &str = "system.posix_acl_access";
+
+/// `XATTR_SIZE_MAX` and `XATTR_LIST_MAX` of Linux.
+pub(super) const ATTRIBUTE_LEN_MAX: usize = 65_536;
 
 /// What to do if the destination exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -227,7 +234,7 @@ pub fn can_be_renamed(from: &Path, to: &Path) -> bool {
     !second.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
 }
 
-/// Copies the owner, group and permissions of the file at `path`, if there is one, to `file`, as far as
+/// Copies the owner, group, permissions and ACL of the file at `path`, if there is one, to `file`, as far as
 /// permitted.
 pub fn imitate(file: &File, path: &Path) {
     let (Ok(old), Ok(new)) = (path.metadata(), file.metadata()) else { return };
@@ -241,6 +248,16 @@ pub fn imitate(file: &File, path: &Path) {
     }
     if old.mode() != new.mode() {
         let _ = file.set_permissions(Permissions::from_mode(old.mode() & 0o777));
+    }
+    let mut acl = vec![0; ATTRIBUTE_LEN_MAX];
+    match getxattr(path, ACL, &mut acl[..]) {
+        // With an ACL the group bits are its mask (acl(5)), which the owning group must not inherit.
+        Ok(len) if fsetxattr(file, ACL, &acl[..len], XattrFlags::empty()).is_err() => {
+            let _ = file.set_permissions(Permissions::from_mode(old.mode() & 0o707));
+        }
+        // The directory's default ACL may have given the new file one.
+        Err(Errno::NODATA) => drop(fremovexattr(file, ACL)),
+        _ => {}
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) enum Command {
 #[command(group = ArgGroup::new("what").args(["disk", "same_as"]).required(true))]
 pub(super) struct AddArgs {
     /// The image or rbd:POOL/IMAGE, with the options of `serve --disk`: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT,
-    /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN
+    /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, break_children
     #[arg(value_name = "PATH[,OPTIONS]")]
     disk: Option<LunSettings>,
     /// Export the LUN of another target
@@ -47,9 +47,12 @@ pub(super) struct AddArgs {
     /// The target; optional if only one is served
     #[arg(long, value_name = "NAME")]
     target: Option<IscsiName>,
-    /// LUN number [default: the lowest free number]
+    /// LUN number [default: the lowest under which no logged-in initiator has seen another disk]
     #[arg(long, value_name = "N")]
     number: Option<u16>,
+    /// Use the number although a logged-in initiator has seen another disk under it
+    #[arg(long)]
+    force: bool,
 }
 
 /// Create an image from a golden image and serve it as a new LUN. A VHDX or VHD clone of the same format is a differencing disk
@@ -66,9 +69,12 @@ pub(super) struct CloneArgs {
     /// The target; optional if only one is served
     #[arg(long, value_name = "NAME")]
     target: Option<IscsiName>,
-    /// LUN number [default: the lowest free number]
+    /// LUN number [default: the lowest under which no logged-in initiator has seen another disk]
     #[arg(long, value_name = "N")]
     number: Option<u16>,
+    /// Use the number although a logged-in initiator has seen another disk under it
+    #[arg(long)]
+    force: bool,
 }
 
 impl CloneArgs {
@@ -197,13 +203,15 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
                 }
             };
             lun.number = args.number;
-            let request = AddLun { target: args.target.as_ref().map(ToString::to_string), lun };
+            let request =
+                AddLun { target: args.target.as_ref().map(ToString::to_string), force: args.force, lun };
             asking.change("/v1/luns", &request, show::lun_changed("served"))
         }
         Command::Clone(args) => {
             let mut lun = new_lun(&args.disk()?)?;
             lun.number = args.number;
-            let request = AddLun { target: args.target.as_ref().map(ToString::to_string), lun };
+            let request =
+                AddLun { target: args.target.as_ref().map(ToString::to_string), force: args.force, lun };
             asking.change("/v1/luns", &request, show::lun_changed("cloned"))
         }
         Command::Remove(NameArgs { lun }) => {

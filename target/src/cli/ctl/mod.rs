@@ -147,6 +147,9 @@ struct ReloadArgs {
     /// Show changes without applying them
     #[arg(long)]
     check: bool,
+    /// Give a LUN number to another disk although a logged-in initiator has seen it
+    #[arg(long)]
+    force: bool,
 }
 
 impl Place {
@@ -338,8 +341,8 @@ pub fn run(args: &CtlArgs) -> Exit {
             Command::Drain(DrainArgs { within, off }) => {
                 asking.post("/v1/drain", &model::Drain { off: *off, within: *within }, show::drained)
             }
-            Command::Reload(ReloadArgs { check }) => {
-                asking.post("/v1/reload", &model::Reload { check: *check }, show::reloaded)
+            Command::Reload(ReloadArgs { check, force }) => {
+                asking.post("/v1/reload", &model::Reload { check: *check, force: *force }, show::reloaded)
             }
             Command::Save => save::all(&asking),
             Command::Lun(command) => lun::run(&asking, command),

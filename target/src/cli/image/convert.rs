@@ -9,6 +9,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::super::output;
+use super::dependents::ChildrenArgs;
 use super::open::{ParentArgs, read};
 use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, rbd, work};
 use crate::backend::file::new_file::{Existing, NewFile, place_of};
@@ -16,7 +17,8 @@ use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::image::copy::{CopyError, Sink, copy_with};
-use crate::image::{Access, BlockFile, Disk, Environment, Format, Geometry};
+use crate::image::{Access, BlockFile, Disk, Environment, Format, Geometry, decide};
+use crate::store::snapshots::refuse_deleted;
 
 /// Convert an image to another format or allocation type. Zeros take no space in the copy. The output file appears only when it
 /// is complete
@@ -32,6 +34,8 @@ pub(super) struct ConvertArgs {
     /// Overwrite the output file if it exists
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    children: ChildrenArgs,
     #[command(flatten)]
     new: NewImageArgs,
     #[command(flatten)]
@@ -56,6 +60,7 @@ impl Input {
             let source = rbd::Source::open(name, &args.ceph)?;
             return Ok(Self { disk: source.disk(), rbd: Some(source) });
         }
+        refuse_deleted(from)?;
         Ok(Self { disk: read(from, args.input_format, &args.parents)?, rbd: None })
     }
 
@@ -129,7 +134,11 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
     // Lock the file to be replaced: it must not be in use, even as the source. A file that appears later is
     // never overwritten.
     let (existing, replaced) = if args.force && to.exists() {
-        (Existing::Replace, Some(HostFile::open(to, Access::ReadWrite).map_err(|e| e.to_string())?))
+        let old = Arc::new(HostFile::open(to, Access::ReadWrite).map_err(|e| e.to_string())?);
+        if let Ok(format) = decide(&*old, to, None) {
+            args.children.allow_change(&old, format)?;
+        }
+        (Existing::Replace, Some(old))
     } else {
         (Existing::Keep, None)
     };

@@ -4,6 +4,7 @@ mod check;
 mod child;
 mod convert;
 mod create;
+mod dependents;
 mod info;
 mod measure;
 mod open;
@@ -46,6 +47,7 @@ enum Command {
     Reset(snapshot::ResetArgs),
     Merge(snapshot::MergeArgs),
     Rebase(rebase::RebaseArgs),
+    Forget(dependents::ForgetArgs),
     Measure(measure::MeasureArgs),
 }
 
@@ -66,6 +68,7 @@ pub fn run(args: &ImageArgs) -> ExitCode {
         Command::Reset(args) => long(args, snapshot::reset),
         Command::Merge(args) => long(args, snapshot::merge),
         Command::Rebase(args) => long(args, rebase::rebase),
+        Command::Forget(args) => dependents::forget(args),
         Command::Measure(args) => long(args, measure::measure),
     };
     match ended {

@@ -6,12 +6,14 @@ use std::sync::atomic::AtomicBool;
 use clap::Args;
 use serde_json::json;
 
+use super::dependents::{ChildrenArgs, break_children};
 use super::open::open;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
-use crate::backend::file::{host_children, host_parents};
+use crate::backend::file::host_parents;
 use crate::image::{Access, OpenErrorKind, chain, rebase};
 use crate::volume::child::{make_whole, may_have_child};
+use crate::volume::dependents;
 
 /// Change the parent of a differencing disk. Blocks that differ between the parents are copied into the disk first, so its
 /// content is preserved even if the command is interrupted
@@ -25,6 +27,8 @@ pub(super) struct RebaseArgs {
     /// Only record the new parent. The old parent is not read and may be missing; the disk's content may change
     #[arg(long = "unsafe")]
     unchecked: bool,
+    #[command(flatten)]
+    children: ChildrenArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -77,7 +81,13 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     let id = format.identity(&parent.file).map_err(|e| of_parent(&e))?;
     let folder = image.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let record = host_parents::record(&args.parent, folder, id).map_err(|e| of_parent(&e))?;
-    host_children::note_folder(&args.parent, folder);
+    let is_same_parent =
+        format.link(&opened.file).is_ok_and(|link| link.is_some_and(|link| link.ids.contains(&id)));
+    if args.unchecked && !is_same_parent && args.children.allow_change(&opened.host, format)? {
+        break_children(&opened)?;
+    }
+    let (before, _) = chain::ancestors(format, &opened.file, &opened.lineage);
+    dependents::record(&args.parent, id, &image.path).map_err(|e| e.to_string())?;
     let mut taken = 0;
     if !args.unchecked {
         let disk = opened.disk_for_upkeep().map_err(|e| match e.kind() {
@@ -92,6 +102,9 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
         taken = done.map_err(|e| failed(&e))?;
     }
     format.set_parent(&opened.file, &record, &opened.environment).map_err(|e| failed(&e))?;
+    if let Some(old) = before.first().filter(|_| !is_same_parent) {
+        dependents::unrecord(Path::new(&old.label), format, &image.path);
+    }
     args.output.say(
         &json!({ "file": image.path, "parent": args.parent, "copied": taken, "checked": !args.unchecked }),
         format_args!(

@@ -7,17 +7,20 @@ use std::sync::atomic::AtomicBool;
 use clap::Args;
 use serde_json::json;
 
+use super::dependents::ChildrenArgs;
 use super::open::Opened;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
+use crate::backend::file::host_parents;
 use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace};
-use crate::backend::file::{host_children, host_parents};
 use crate::image::{Access, BlockFile, Lineage, chain, merge};
+use crate::settings::paths::real_name;
 use crate::volume::child::{Current, may_have_child, parent_has_moved, snapshot_path};
+use crate::volume::dependents::{self, Dependents};
 
 /// Snapshot an image: its file is renamed to the snapshot's name, and a new differencing disk takes its place. If the command
-/// fails, the image keeps its name. Existing children must be rebased; those in the same directory are listed with the command
-/// to use
+/// fails, the image keeps its name. With --break-children, existing children are listed with the command that rebases
+/// them
 #[derive(Clone, Debug, Args)]
 pub(super) struct SnapshotArgs {
     #[command(flatten)]
@@ -25,6 +28,8 @@ pub(super) struct SnapshotArgs {
     /// Snapshot name, as in IMAGE.NAME.EXTENSION [default: the first free number]
     #[arg(long)]
     name: Option<String>,
+    #[command(flatten)]
+    children: ChildrenArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -34,6 +39,7 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
     let base = snapshot_path(&path, args.name.as_deref())?;
+    args.children.allow_change(&opened.host, opened.format)?;
     // Replay any log left by a crash now: a parent is never written.
     let format = opened.format;
     let disk = opened.disk(Access::ReadWrite).map_err(|e| image.failed(e))?;
@@ -41,7 +47,10 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     may_have_child(&path, format, disk.chain_depth())?;
     let proceed = || work::unless_stopped(stop, &path);
     let size = current(&path, &opened).snapshot(&base, proceed, |_, size| Ok(size)).map_err(|e| e.message)?;
-    let children = host_children::beside(&path, format, &opened.file);
+    let children =
+        format.identity(&opened.file).ok().map(|id| Dependents::default().children(&base, format, id));
+    let mut children = children.and_then(Result::ok).unwrap_or_default();
+    children.retain(|child| *child != real_name(&path));
     args.output.say(
         &json!({
             "file": image.path, "format": format, "virtual_size": size, "snapshot": base,
@@ -67,6 +76,8 @@ pub(super) struct ResetArgs {
     #[command(flatten)]
     image: ImageArg,
     #[command(flatten)]
+    children: ChildrenArgs,
+    #[command(flatten)]
     output: OutputArgs,
 }
 
@@ -76,6 +87,7 @@ pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result<(), String> {
     let path = image.real()?;
     let current = current(&path, &opened);
     let parent = current.parent()?;
+    args.children.allow_change(&opened.host, opened.format)?;
     current.reset(|| work::unless_stopped(stop, &path), |_, _| Ok(())).map_err(|e| e.message)?;
     drop(opened);
     args.output.say(
@@ -85,7 +97,7 @@ pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result<(), String> {
 }
 
 /// Merge a differencing disk into its parent, growing the parent if necessary. An interrupted merge preserves the disk's content
-/// and can be repeated. Any other children of the parent are lost
+/// and can be repeated. It is refused if the parent has other children
 #[derive(Clone, Debug, Args)]
 pub(super) struct MergeArgs {
     #[command(flatten)]
@@ -94,6 +106,8 @@ pub(super) struct MergeArgs {
     /// kept
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    children: ChildrenArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -105,6 +119,9 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     let parent = current(&path, &opened).parent()?;
     let info = opened.format.inspect(&opened.file).map_err(|e| image.failed(e))?;
     let file = opened.folders.writable(&parent).map_err(|e| e.to_string())?;
+    let id = opened.format.identity(&file.file).map_err(|e| format!("{}: {e}", parent.display()))?;
+    args.children.allow(&parent, Dependents::default().protect_merge(&parent, opened.format, id, &path))?;
+    dependents::unrecord(&parent, opened.format, &path);
     // Held until the parent has its new name.
     let lock = Arc::clone(&file.file);
     let lineage = Lineage::new(Arc::clone(&file.parents));
@@ -130,7 +147,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
         if folder_of(&parent).canonicalize().map_err(failed)?
             != folder_of(&path).canonicalize().map_err(failed)?
         {
-            name_parent_from(folder_of(&path), &opened, &lock, &lineage)
+            name_parent_from(&path, &opened, &lock, &lineage)
                 .map_err(|e| format!("{}: {e}", parent.display()))?;
         }
         if let Some(file) = lock.host_file().map_err(failed)? {
@@ -150,9 +167,9 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     }
 }
 
-/// Rewrites the parent locator of `file`, if it has one, for its move to `folder`.
+/// Rewrites the parent locator of `file`, if it has one, for its move to `path`.
 fn name_parent_from(
-    folder: &Path,
+    path: &Path,
     opened: &Opened,
     file: &Arc<dyn BlockFile>,
     lineage: &Lineage,
@@ -160,6 +177,8 @@ fn name_parent_from(
     let (ancestors, _) = chain::ancestors(opened.format, file, lineage);
     let Some(parent) = ancestors.first() else { return Ok(()) };
     let id = opened.format.identity(&parent.file).map_err(|e| e.to_string())?;
-    let record = host_parents::record(Path::new(&parent.label), folder, id).map_err(|e| e.to_string())?;
+    let parent = Path::new(&parent.label);
+    let record = host_parents::record(parent, folder_of(path), id).map_err(|e| e.to_string())?;
+    dependents::record(parent, id, path).map_err(|e| e.to_string())?;
     opened.format.set_parent(file, &record, &opened.environment).map_err(|e| e.to_string())
 }

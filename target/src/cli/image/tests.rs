@@ -39,6 +39,7 @@ fn execute(args: &[&str], paths: &[&Path]) -> Result<(), String> {
         Command::Merge(args) => snapshot::merge(&args, &AtomicBool::new(false)),
         Command::Rebase(args) => rebase::rebase(&args, &AtomicBool::new(false)),
         Command::Measure(args) => measure::measure(&args, &AtomicBool::new(false)),
+        Command::Forget(args) => dependents::forget(&args),
     }
 }
 
@@ -433,7 +434,7 @@ fn merge_invalidates_siblings() {
         let whole = folder.path().join("whole.raw");
         execute(&["create", &parent(&path("base"))], &[&path("sibling")]).unwrap();
         execute(&["convert"], &[&path("child"), &whole]).unwrap();
-        execute(&["merge"], &[&path("child")]).unwrap();
+        execute(&["merge", "--break-children"], &[&path("child")]).unwrap();
         execute(&["check"], &[&path("child")]).unwrap();
         execute(&["compare"], &[&path("child"), &whole]).unwrap();
         let error = execute(&["digest"], &[&path("sibling")]).unwrap_err();

@@ -9,6 +9,7 @@ use lunkeep_common::config::size::NewSize;
 use serde::Serialize;
 use serde_json::json;
 
+use super::dependents::{ChildrenArgs, break_children};
 use super::open::{Opened, ParentArgs, open, read};
 use super::{OutputArgs, bytes, work};
 use crate::cli::output;
@@ -159,6 +160,8 @@ pub(super) struct ResizeArgs {
     #[arg(long)]
     shrink: bool,
     #[command(flatten)]
+    children: ChildrenArgs,
+    #[command(flatten)]
     output: OutputArgs,
 }
 
@@ -166,6 +169,7 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     let image = &args.image;
     let failed = |e: &dyn std::fmt::Display| image.failed(e);
     let opened = image.open(Access::ReadWrite)?;
+    let has_children = args.children.allow_change(&opened.host, opened.format)?;
     if let (true, NewSize::Absolute(size)) = (args.shrink, args.size) {
         opened.format.undo_shrink(&opened.file, size).map_err(|e| failed(&e))?;
     }
@@ -195,6 +199,9 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     drop(disk);
     if let Some(at) = cut.map_err(|e| failed(&e))? {
         return Err(failed(&format_args!("shrinking would discard data at byte {at}; nothing was changed")));
+    }
+    if has_children {
+        break_children(&opened)?;
     }
     opened.format.resize(&opened.file, size, &opened.environment).map_err(|e| failed(&e))?;
     args.output.say(

@@ -38,7 +38,7 @@ pub struct ServeArgs {
     pub config: Option<PathBuf>,
 
     /// An image to serve, with options after commas: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT,
-    /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, from_format=qcow2. With a size or a golden image, a missing image is created in the format of its extension (VHDX if it
+    /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, from_format=qcow2, break_children. With a size or a golden image, a missing image is created in the format of its extension (VHDX if it
     /// has none)
     #[arg(long, value_name = "PATH[,OPTIONS]")]
     pub disk: Vec<DiskFlag>,
@@ -134,7 +134,7 @@ impl ServeArgs {
             if secret::is_exposed(file) {
                 spec.notes.push(secret::exposed_note(file));
             }
-            spec.web = Some(WebSpec { listen, token: Token::from_file(file)? });
+            spec.web = Some(WebSpec { listen, token: Token::from_file(file)?, read_token: None });
         }
         if self.no_control {
             spec.control = Control::Absent;

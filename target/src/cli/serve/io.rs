@@ -2,6 +2,7 @@
 //! the server with them.
 
 use std::ffi::OsStr;
+use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, FromArgMatches};
 use lunkeep_common::login::chap::ChapAlgorithm;
@@ -15,6 +16,8 @@ use crate::settings::io::{self, Engine};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::LunSource;
 use crate::settings::model::ServeSpec;
+use crate::settings::secret;
+use crate::settings::token::Token;
 use crate::volume::lun::Prepared;
 use crate::volume::server_config::server_config;
 
@@ -28,6 +31,10 @@ pub(crate) struct IoArgs {
     /// CHAP algorithms that initiators may choose from: md5, sha1, sha256, sha3-256 [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = io::chap_algorithm)]
     chap_algorithms: Vec<ChapAlgorithm>,
+
+    /// File containing a second token for --web, which allows no changes: for Prometheus and the status page
+    #[arg(long, value_name = "FILE", requires = "web")]
+    web_read_token_file: Option<PathBuf>,
 
     /// I/O engine; auto uses io_uring if it is available [default: auto]
     #[arg(long, value_name = "ENGINE", env = "LUNKEEP_IO_ENGINE")]
@@ -64,7 +71,14 @@ impl IoArgs {
     }
 
     /// Overrides the settings of the configuration file with the flags.
-    pub(super) fn apply(&self, spec: &mut ServeSpec) {
+    pub(super) fn apply(&self, spec: &mut ServeSpec) -> Result<(), String> {
+        if let (Some(web), Some(file)) = (&mut spec.web, &self.web_read_token_file) {
+            spec.notes.extend(secret::is_exposed(file).then(|| secret::exposed_note(file)));
+            web.read_token = Some(Token::from_file(file)?);
+        }
+        if spec.web.as_ref().is_some_and(|web| web.read_token.as_ref() == Some(&web.token)) {
+            return Err("the read-only token must differ from the token that allows changes".into());
+        }
         if !self.chap_algorithms.is_empty() {
             spec.chap_algorithms = self.chap_algorithms.iter().copied().collect();
         }
@@ -75,12 +89,13 @@ impl IoArgs {
         client.id = flags.id.or(client.id.take());
         client.keyring = flags.keyring.or(client.keyring.take());
         spec.ceph.gateway = self.gateway.clone().or(spec.ceph.gateway.take());
-        let Some(target) = spec.targets.first_mut() else { return };
+        let Some(target) = spec.targets.first_mut() else { return Ok(()) };
         if !self.allow_from.is_empty() {
             target.sources = Sources(self.allow_from.clone());
             spec.discovery_sources = target.sources.clone();
         }
         target.luns.extend((0..=u16::MAX).zip(self.disks.iter().cloned().map(LunSource::Image)));
+        Ok(())
     }
 }
 

@@ -91,7 +91,7 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
 /// Reads the settings from the flags and the configuration file.
 fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
     let mut spec = args.settings()?;
-    io_args.apply(&mut spec);
+    io_args.apply(&mut spec)?;
     spec.apply_ceph()?;
     if spec.default_portals && !addresses::has_ipv6() {
         spec.portals.retain(|portal| portal.listen.is_ipv4());

@@ -15,6 +15,7 @@ use super::mib_map::MibMap;
 use super::recover::recover;
 use super::replay::Replay;
 use super::trim::ContentLayout;
+use super::trim::stored_len;
 use crate::image::{BlockFile, CheckReport, Environment, Format, OpenError, Severity};
 use crate::limits::MAX_VHDX_FILE_LEN;
 
@@ -141,7 +142,7 @@ impl Blocks<'_> {
                 (State::NotPresent, _) => {}
                 (State::FullyPresent, true) => {
                     self.without_bitmap = None;
-                    self.claim(&name, entry.offset(), MIB);
+                    self.claim(&name, entry.offset(), MIB, MIB);
                 }
                 (state, _) => self.found(Severity::Error, format!("{name} has the state {state:?}")),
             }
@@ -169,12 +170,13 @@ impl Blocks<'_> {
             }
             State::Undefined | State::Unmapped if entry.offset() == 0 => {}
             State::Undefined | State::Unmapped | State::FullyPresent | State::PartiallyPresent => {
-                self.claim(&name, entry.offset(), self.container.shape.block_size());
+                let stored = stored_len(shape, self.container.metadata.size, index, entry);
+                self.claim(&name, entry.offset(), shape.block_size(), stored);
             }
         }
     }
 
-    fn claim(&mut self, name: &str, offset: u64, length: u64) {
+    fn claim(&mut self, name: &str, offset: u64, length: u64, stored: u64) {
         let range = offset..offset.saturating_add(length);
         if offset < MIB || offset >= self.container.len {
             self.found(Severity::Error, format!("{name} is at {offset}, outside the file"));
@@ -186,7 +188,9 @@ impl Blocks<'_> {
             self.found(Severity::Error, format!("{name} is at {offset}, overlapping another block"));
         }
         if range.end > self.container.len {
-            self.found(Severity::Note, format!("{name} is at {offset} and extends past the end of the file"));
+            let is_cut = offset.saturating_add(stored) > self.container.len;
+            let severity = if is_cut { Severity::Error } else { Severity::Note };
+            self.found(severity, format!("{name} is at {offset} and extends past the end of the file"));
         }
     }
 

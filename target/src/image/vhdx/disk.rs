@@ -18,6 +18,7 @@ use super::recover::{recover, sidecar_for, table_pages, take_up};
 use super::space::Space;
 use super::trim::ContentLayout;
 use super::{MIB, transfer};
+use crate::image::OpenErrorKind;
 use crate::image::chain::Backing;
 use crate::image::{
     Access, BlockFile, BlockStatus, Disk, DiskError, Environment, FlushGate, Format, Geometry, Health,
@@ -114,6 +115,17 @@ impl Vhdx {
             Some(link) => Some(lineage.open_parent(&link, env)?),
             None => None,
         };
+        // Before recovery, which could extend the file. A new block could otherwise take the place of a lost one.
+        let missing = ContentLayout::of(&container, container.len)
+            .end_of_missing(&*container.view, container.metadata.size)
+            .map_err(|e| OpenError::io(Format::Vhdx, "BAT", e))?;
+        if let Some(end) = missing {
+            let detail = format!(
+                "the file has {} bytes, but a block ends at {end}: it was truncated, or not copied completely",
+                container.len
+            );
+            return Err(OpenError::new(OpenErrorKind::Damaged, Some(Format::Vhdx), "BAT", detail));
+        }
         let mut next = None;
         let file = match access {
             Access::ReadOnly => Arc::clone(&container.view),

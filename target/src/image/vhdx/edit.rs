@@ -96,6 +96,11 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
     let container = begin(file, env, None)?;
     let mut table = container.regions.bat.clone();
     if size > old {
+        // The last block may be stored without its part beyond the old end.
+        let (end, len) = (end_of_content(&container, &**file)?, file.len().map_err(failed("length"))?);
+        if end > len {
+            file.set_len(end).map_err(failed("length"))?;
+        }
         clear_tail(&container, &**file, old)?;
         if shape.entries() > (table.end - table.start) / 8 {
             table = relocate_bat(&container, &**file, shape)?;

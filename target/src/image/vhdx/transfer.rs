@@ -75,7 +75,7 @@ fn read_payload(disk: &Vhdx, buf: &mut [u8], at: u64) -> Result<(), DiskError> {
     if !there.is_empty() {
         disk.file.read_exact_at(there, at).map_err(DiskError::Read)?;
     }
-    // Some older programs truncate the file within its last block.
+    // Opening has checked that no allocated data is missing.
     past.fill(0);
     Ok(())
 }

@@ -8,6 +8,7 @@ use std::io;
 use std::ops::ControlFlow;
 
 use super::MIB;
+use super::bat::{Entry, Shape, State};
 use super::bat_scan::scan;
 use super::container::{Container, Reserved};
 use super::mib_map::MibMap;
@@ -18,7 +19,7 @@ use crate::limits::{MAX_VHDX_BAT_SCAN, MAX_VHDX_FILE_LEN};
 #[derive(Clone, Debug)]
 pub(super) struct ContentLayout {
     bat: std::ops::Range<u64>,
-    shape: super::bat::Shape,
+    shape: Shape,
     /// End offset of the last structure that is not a block.
     parts_end: u64,
     /// Length of the file.
@@ -46,6 +47,20 @@ impl ContentLayout {
             ControlFlow::Continue(())
         })?;
         Ok(end)
+    }
+
+    /// The end of the first block or bitmap whose data does not fit into the file.
+    ///
+    /// # Errors
+    /// Fails if the BAT cannot be read.
+    pub(super) fn end_of_missing(&self, file: &dyn BlockFile, size: u64) -> io::Result<Option<u64>> {
+        let mut missing = None;
+        scan(file, self.bat.clone(), |index, entry| {
+            let end = entry.offset().saturating_add(stored_len(self.shape, size, index, entry));
+            missing = (end > self.len && end > entry.offset()).then_some(end);
+            if missing.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(missing)
     }
 
     /// Finds up to `most` unreferenced slots in `file`, which is `len` bytes long, or none if the BAT is too
@@ -104,5 +119,17 @@ impl ContentLayout {
         }
         // A block that starts within the file can extend this far past its end.
         Ok(file_end + (self.shape.block_size() - MIB))
+    }
+}
+
+/// How many bytes of the file hold the data of a BAT entry, in a disk of `size` bytes. The last block may be
+/// stored without its part beyond the end of the disk.
+pub(super) fn stored_len(shape: Shape, size: u64, index: u64, entry: Entry) -> u64 {
+    match (entry.state(), shape.block_of(index)) {
+        (State::FullyPresent | State::PartiallyPresent, Some(block)) => {
+            size.saturating_sub(block.saturating_mul(shape.block_size())).min(shape.block_size())
+        }
+        (State::FullyPresent, None) if shape.is_differencing() => MIB,
+        _ => 0,
     }
 }

@@ -1,4 +1,4 @@
-//! The requests that add LUNs and targets.
+//! The requests that add LUNs and targets, directly or by a reload.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,6 +30,9 @@ pub(crate) struct NewLun {
 pub(crate) struct AddLun {
     /// The target; optional if there is only one.
     pub(crate) target: Option<String>,
+    /// Use a number under which a logged-in initiator has seen another disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) force: bool,
     #[serde(flatten)]
     pub(crate) lun: NewLun,
 }
@@ -58,6 +61,18 @@ pub(crate) struct AddTarget {
     pub(crate) portal_groups: Vec<u16>,
     /// Redirect logins to this portal.
     pub(crate) redirect: Option<Redirect>,
+}
+
+/// Reloads the configuration.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Reload {
+    /// Show changes without applying them.
+    pub(crate) check: bool,
+    /// Give a LUN number to another disk although a logged-in initiator has seen it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) force: bool,
 }
 
 /// The options of an image, by key. Only those that are set are sent, since an older server refuses the keys

@@ -238,17 +238,6 @@ pub struct Logout {
     pub within: Option<u16>,
 }
 
-/// Reloads the configuration.
-///
-/// Request of `POST /v1/reload`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Reload {
-    /// Show changes without applying them.
-    pub check: bool,
-}
-
 /// Selects the PDUs of a trace.
 ///
 /// Request of `GET /v1/sessions/trace`.

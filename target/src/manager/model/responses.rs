@@ -133,7 +133,7 @@ pub struct Snapshot {
     pub path: PathBuf,
     /// Its parent, which has the state of the snapshot and must not change.
     pub parent: PathBuf,
-    /// Other children in the same directory, which must be rebased to `parent` before they can be opened.
+    /// Always empty: an image that has children is not served writable.
     #[serde(default)]
     pub children: Vec<PathBuf>,
 }

@@ -21,6 +21,7 @@ use crate::limits::SESSION_MEMORY_MIN;
 use crate::server::config::{ColdResetPolicy, PortalGroups, Redirect, Settings};
 use crate::settings::ceph::CephSpec;
 use crate::settings::io;
+use crate::settings::lun::LunOption;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};
 use crate::settings::paths::is_rbd;
@@ -31,7 +32,6 @@ use crate::settings::spec::{
 };
 use crate::settings::token::Token;
 use crate::store::StateLocation;
-use crate::settings::lun::LunOption;
 use lunkeep_common::config::size;
 use lunkeep_common::login::chap::ChapAlgorithm;
 
@@ -242,13 +242,7 @@ impl Resolver<'_> {
     fn web(&mut self, table: &Web) -> Option<WebSpec> {
         let listen = self.keep(table.listen.span(), parse_web(table.listen.get_ref()));
         let token = match (&table.token_file, &table.token_env) {
-            (Some(file), None) => {
-                let path = self.folder.join(file.get_ref());
-                if secret::is_exposed(&path) {
-                    self.notes.push(secret::exposed_note(&path));
-                }
-                self.keep(file.span(), Token::from_file(&path))
-            }
+            (Some(file), None) => self.token(file),
             (None, Some(name)) => {
                 let found = (self.variable)(name.get_ref())
                     .ok_or_else(|| format!("the environment variable {} is not set", name.get_ref()))
@@ -272,7 +266,16 @@ impl Resolver<'_> {
                 None
             }
         };
-        Some(WebSpec { listen: listen?, token: token? })
+        let read_token = table.read_token_file.as_ref().and_then(|file| self.token(file));
+        Some(WebSpec { listen: listen?, token: token?, read_token })
+    }
+
+    fn token(&mut self, file: &At<String>) -> Option<Token> {
+        let path = self.folder.join(file.get_ref());
+        if secret::is_exposed(&path) {
+            self.notes.push(secret::exposed_note(&path));
+        }
+        self.keep(file.span(), Token::from_file(&path))
     }
 
     fn within(&mut self, value: Option<&At<u32>>, range: RangeInclusive<u32>) -> Option<u32> {

@@ -49,7 +49,7 @@ pub const KEYS: [(&str, &[&str]); 12] = [
             "target",
         ],
     ),
-    ("web", &["listen", "token_file", "token_env"]),
+    ("web", &["listen", "token_file", "token_env", "read_token_file"]),
     ("portal", &["listen", "announce", "group"]),
     ("discovery", &["chap", "mutual_chap", "allow_from"]),
     (
@@ -154,6 +154,8 @@ pub(crate) struct Web {
     pub(crate) token_file: Option<At<String>>,
     /// Environment variable with the token.
     pub(crate) token_env: Option<At<String>>,
+    /// File with the token that allows no changes.
+    pub(crate) read_token_file: Option<At<String>>,
 }
 
 /// `[[portal]]`

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use super::place::{Found, StatePaths, aside_of, is_reader_state, is_same};
 use super::{
-    IDENTITY, IMAGE, LOCK, MOVED, PARAMETERS, PORTS, READER, SECTOR_SIZE, StateLocation, TARGET, lock,
-    make_folder, reservations,
+    IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, PARAMETERS, PORTS, READER, SECTOR_SIZE, StateLocation, TARGET,
+    lock, make_folder, reservations,
 };
 use crate::image::Access;
 use crate::store::claims::{AREA, CONTENT};
@@ -217,8 +217,19 @@ impl StatePaths<'_> {
         random: [u8; 8],
     ) -> Result<(LunIdentity, Vec<PathBuf>), StoreError> {
         save_pointer(files, &self.folder, found)?;
-        let records = [AREA, CONTENT, IDENTITY, IMAGE, PARAMETERS, PORTS, SECTOR_SIZE, TARGET]
-            .map(|name| self.folder.join(name));
+        let records = [
+            AREA,
+            CONTENT,
+            IDENTITY,
+            IMAGE,
+            reservations::MARKER,
+            NUMBERS,
+            PARAMETERS,
+            PORTS,
+            SECTOR_SIZE,
+            TARGET,
+        ]
+        .map(|name| self.folder.join(name));
         for old in records.into_iter().chain([reservations::file_in(&self.folder)]) {
             files.remove(&old).map_err(StoreError::host("remove", &old))?;
         }

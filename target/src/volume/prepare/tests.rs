@@ -233,7 +233,8 @@ fn check_uses_serving_access_mode() {
         child::create(&path, Format::Vhdx, &parent, (None, None), &parents, Existing::Keep, || Ok(()));
     drop(child.unwrap());
     check(&own(&["parent.vhdx,ro", "child.vhdx"])).unwrap();
-    assert!(error(&own(&["parent.vhdx", "child.vhdx"])).contains("parent.vhdx is in use"));
+    assert!(error(&own(&["parent.vhdx", "child.vhdx"])).contains("child.vhdx is based on it"));
+    assert!(error(&own(&["parent.vhdx,break_children", "child.vhdx"])).contains("parent.vhdx is in use"));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::recovery::settle;
+use super::space::{self, Need};
 use super::transaction::Participant;
 use super::{Progress, Volume};
 use crate::backend::MergingDisk;
@@ -18,10 +18,13 @@ use crate::backend::file::{
     HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk, host_children,
 };
 use crate::image::{Access, BlockFile, Disk, Environment, ParentFile, chain, merge};
+use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
+use crate::volume::dependents::{Dependents, DependentsError};
 use crate::volume::images;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media::{self, WayBack};
+use crate::volume::recovery::settle;
 
 pub(crate) struct Plan {
     name: String,
@@ -32,7 +35,7 @@ pub(crate) struct Plan {
 
 /// Checks that nothing but one of the LUN's own files depends on the snapshot. Images that are in use are
 /// found later, by their locks.
-pub(crate) fn plan(volume: &Volume, name: &str) -> Result<Plan, String> {
+pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> Result<Plan, String> {
     let Volume { image, format, catalog, .. } = volume;
     let snapshot = file_of(image, name);
     let failed = |error: io::Error| format!("{}: {error}", snapshot.display());
@@ -54,18 +57,46 @@ pub(crate) fn plan(volume: &Volume, name: &str) -> Result<Plan, String> {
             branches.join(" and ")
         ));
     }
-    if let Some(other) = host_children::dependent(&snapshot, image, *format, &own).map_err(failed)? {
-        return Err(format!(
-            "{} is based on {}. Remove that image, or detach it with `image convert`",
-            other.display(),
-            snapshot.display()
-        ));
-    }
+    let id = host_children::identity_at(&snapshot, *format).map_err(failed)?;
+    dependents.protect_children(&snapshot, *format, id, &own).map_err(|error| {
+        let advice = match error {
+            DependentsError::Children(_) => ". Remove such images, or detach them with `image convert`",
+            _ => "",
+        };
+        format!("{}: {error}{advice}", snapshot.display())
+    })?;
     let found = snapshot.metadata().map_err(failed)?;
     if found.permissions().readonly() || found.nlink() > 1 && !children.is_empty() {
         return Err(format!("{} is write-protected or has other hard links", snapshot.display()));
     }
     Ok(Plan { name: name.into(), snapshot, child: children.pop().map(|(file, _)| file) })
+}
+
+/// Refuses merges that would fill a file system.
+pub(crate) fn check_space(
+    plans: &[(&PreparedLun, &Plan)],
+    parents: &Arc<ParentFolders>,
+) -> Result<(), String> {
+    let needs = |is_exact| -> Result<Vec<Need>, String> {
+        let merges = plans.iter().filter_map(|(lun, plan)| Some((lun, &plan.snapshot, plan.child.as_ref()?)));
+        let need = |(lun, parent, child): (&&PreparedLun, &PathBuf, &PathBuf)| {
+            let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", child.display());
+            let mut bytes = space::disk_usage(child).map_err(|error| failed(&error))?;
+            if is_exact {
+                let open = |path: &PathBuf| {
+                    let spec = LunSpec { path: path.clone(), ..lun.image().spec.clone() };
+                    images::open(&spec, None, Access::ReadOnly, parents)
+                        .map(|open| open.disk)
+                        .map_err(|e| e.to_string())
+                };
+                let child = if *child == lun.path { lun.disk.clone() } else { open(child)? };
+                bytes = bytes.min(space::growth(&*child, &*open(parent)?).map_err(|error| failed(&error))?);
+            }
+            Ok(Need { parent: parent.clone(), bytes })
+        };
+        merges.map(need).collect()
+    };
+    space::check(&needs(false)?).or_else(|_| space::check(&needs(true)?))
 }
 
 /// A merge in progress.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use lunkeep_common::claim_format::ClaimRecord;
 
-use super::recovery::claim_record_at;
 use super::transaction::Participant;
 use crate::backend::file::ParentFolders;
 use crate::image::{Disk, DiskError};
@@ -14,6 +13,7 @@ use crate::volume::child::NotReplaced;
 use crate::volume::images::OpenImage;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media;
+use crate::volume::recovery::claim_record_at;
 
 pub(crate) fn create(
     lun: &PreparedLun,

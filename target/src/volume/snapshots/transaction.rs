@@ -4,19 +4,19 @@
 //! 2. Each LUN pauses its I/O and makes its change on its own thread, keeping the old file.
 //! 3. When all have done so, the first image's catalog records the commit. Otherwise each LUN undoes its
 //!    change.
-//! 4. I/O resumes, and [`recovery`](super::recovery) cleans up, as it does after a crash.
+//! 4. I/O resumes, and [`recovery`](crate::volume::recovery) cleans up, as it does after a crash.
 //!
 //! All LUNs are paused during step 3, which makes a snapshot consistent across them.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::Volume;
-use super::recovery::settle;
-use crate::settings::paths::folder_of;
+use crate::settings::paths::{folder_of, relative};
 use crate::store::StoreError;
 use crate::store::snapshots::{Action, Catalog, Pending};
+use crate::volume::recovery::settle;
 
 /// How long a paused LUN waits for the others. Initiators usually time out after 30 s.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -158,11 +158,4 @@ impl Drop for Participant {
         self.transaction.state().outcome.get_or_insert(Outcome::Aborted(ABORTED.into()));
         self.transaction.changed.notify_all();
     }
-}
-
-/// `path` as seen from `folder`, so that it stays valid when both are moved together. Both are canonical.
-fn relative(path: &Path, folder: &Path) -> PathBuf {
-    let common = path.components().zip(folder.components()).take_while(|(a, b)| a == b).count();
-    let up = folder.components().skip(common).map(|_| std::path::Component::ParentDir);
-    up.chain(path.components().skip(common)).collect()
 }

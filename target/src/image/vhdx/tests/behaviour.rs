@@ -210,23 +210,33 @@ fn cached_read_needs_cached_bat_page() {
 }
 
 #[test]
-fn truncated_last_block_is_usable() {
-    let file = created(&options(16 * MIB, 4 * MIB));
+fn truncated_file_is_refused() {
+    for len in [4 * MIB, 5 * MIB + 512, 7 * MIB] {
+        let file = created(&options(16 * MIB, 4 * MIB));
+        let disk = open(&file);
+        write(&*disk, 4 * MIB, &vec![7; 4 << 20]);
+        disk.close().unwrap();
+        file.set_len(len).unwrap();
+        assert_eq!(check(&file).errors, 1, "{len}");
+        for access in [Access::ReadOnly, Access::ReadWrite] {
+            let content: Arc<dyn BlockFile> = file.clone();
+            let error = crate::image::Format::Vhdx.open(content, access, &env()).err().unwrap().to_string();
+            assert!(error.contains("truncated"), "{error}");
+        }
+    }
+}
+
+#[test]
+fn last_block_may_end_with_the_disk() {
+    let file = created(&options(5 * MIB, 4 * MIB));
     let disk = open(&file);
-    write(&*disk, 4 * MIB, &vec![7; 4 << 20]);
+    write(&*disk, 4 * MIB, &vec![7; 1 << 20]);
     disk.close().unwrap();
-    file.set_len(5 * MIB + 512).unwrap();
-    let notes: Vec<_> = check(&file).findings.into_iter().map(|f| f.message).collect();
-    assert!(notes.iter().any(|n| n.contains("past the end of the file")), "{notes:?}");
+    file.set_len(5 * MIB).unwrap();
     assert_eq!(errors_and_leaks(&file), [""; 0]);
     let disk = open(&file);
-    let content = read(&*disk, 4 * MIB, 4 << 20);
-    assert!(content.iter().enumerate().all(|(at, b)| *b == if at < (1 << 20) + 512 { 7 } else { 0 }));
-    disk.write_zeroes(5 * MIB, 1024, false).unwrap();
-    // A new block must not overlap the truncated part of the last one.
     write(&*disk, 0, &[8; 512]);
-    write(&*disk, 7 * MIB, &[9; 512]);
-    assert_eq!(read(&*disk, 0, 1024), [[8; 512], [0; 512]].concat());
+    assert!(read(&*disk, 4 * MIB, 1 << 20).iter().all(|byte| *byte == 7));
     disk.close().unwrap();
     assert_eq!(errors_and_leaks(&file), [""; 0]);
 }

@@ -168,35 +168,6 @@ fn failed_session_start_changes_nothing() {
 }
 
 #[test]
-fn dangling_entry_never_exposes_new_block() {
-    // 512 entries in a page: block 600 is in the second page, 5 in the first.
-    for (block, same_page) in [(600, false), (5, true)] {
-        let file = created(&options(1024 * MIB, MIB));
-        let past = 6 * MIB;
-        file.write_all_at(&((past | 6).to_le_bytes()), BAT + block * 8).unwrap();
-        assert!(!check(&file).is_sound());
-        let disk = open(&file);
-        assert!(matches!(disk.read_at(&mut [0; 512], block * MIB), Err(DiskError::Corrupt(_))));
-        for n in 0..5 {
-            let written = try_write(&*disk, n);
-            // Blocks in the same BAT page cannot be allocated, because the page is corrupt.
-            assert_eq!(matches!(written, Err(DiskError::Corrupt(_))), same_page, "{written:?}");
-        }
-        if !same_page {
-            assert!(file.len().unwrap() > past);
-            assert_ne!(bytes_at(&*file, past, 1), [0], "another block is there now");
-        }
-        assert!(matches!(disk.read_at(&mut [0; 512], block * MIB), Err(DiskError::Corrupt(_))));
-        assert!(matches!(try_write(&*disk, block), Err(DiskError::Corrupt(_))));
-        assert!(matches!(disk.write_zeroes(block * MIB, MIB, true), Err(DiskError::Corrupt(_))));
-        disk.close().unwrap();
-        for n in (0..5).filter(|_| !same_page) {
-            assert_eq!(read(&*open(&file), n * MIB, 1), [n.to_le_bytes()[0] | 1]);
-        }
-    }
-}
-
-#[test]
 fn block_overlapping_metadata_is_refused() {
     for place in [0, MIB, 2 * MIB, 3 * MIB] {
         let file = created(&options(4 * MIB, MIB));
@@ -284,4 +255,17 @@ fn overlapping_blocks_reject_writes() {
     try_write(&*disk, 7).unwrap_err();
     assert_eq!(read(&*disk, 2 * MIB, 1), [3]);
     disk.close().expect("nothing that was written can be lost");
+}
+
+/// A new block would take the place that the entry points at.
+#[test]
+fn dangling_entry_is_refused() {
+    // 512 entries in a page: block 600 is in the second page, 5 in the first.
+    for block in [600, 5] {
+        let file = created(&options(1024 * MIB, MIB));
+        file.write_all_at(&(((6 * MIB) | 6).to_le_bytes()), BAT + block * 8).unwrap();
+        assert!(!check(&file).is_sound());
+        let error = crate::image::Format::Vhdx.open(file, Access::ReadWrite, &env()).err().unwrap();
+        assert_eq!(error.kind(), crate::image::OpenErrorKind::Damaged);
+    }
 }

@@ -1,0 +1,67 @@
+//! `--break-children`, and `image forget`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use serde_json::json;
+
+use super::OutputArgs;
+use super::open::Opened;
+use crate::backend::file::{HostFile, host_children};
+use crate::image::{Format, decide};
+use crate::store::replace::probe;
+use crate::volume::dependents::{self, Dependents, DependentsError};
+
+/// What a command does with an image that others are based on.
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct ChildrenArgs {
+    /// Proceed although other images are based on the file that is changed. They will no longer open
+    #[arg(long)]
+    break_children: bool,
+}
+
+impl ChildrenArgs {
+    /// Refuses unless the flag is given. Returns whether it has overridden a refusal.
+    pub(super) fn allow(self, image: &Path, found: Result<(), DependentsError>) -> Result<bool, String> {
+        match found {
+            Err(error) if !self.break_children => Err(format!(
+                "{} cannot be changed: {error}. `image convert` makes an independent copy of an image. \
+                 --break-children overrides this, and makes the images that are based on it unusable",
+                image.display()
+            )),
+            found => Ok(found.is_err()),
+        }
+    }
+
+    /// As [`Self::allow`], for a change of the locked `file`.
+    pub(super) fn allow_change(self, file: &Arc<HostFile>, format: Format) -> Result<bool, String> {
+        self.allow(file.path(), Dependents::default().protect(file, format))
+    }
+}
+
+/// Makes the children of an image refuse it, before it is changed in place.
+pub(super) fn break_children(opened: &Opened) -> Result<(), String> {
+    dependents::break_children(&opened.host, opened.format)
+        .map_err(|error| format!("{}: {error}", opened.host.path().display()))
+}
+
+/// Forget the recorded children of an image that cannot be found, so that it can be changed again
+#[derive(Clone, Debug, Args)]
+pub(super) struct ForgetArgs {
+    /// The parent image. It may be in use
+    path: PathBuf,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub(super) fn forget(ForgetArgs { path, output }: &ForgetArgs) -> Result<(), String> {
+    let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+    let file = HostFile::unlocked(probe(path).map_err(|e| failed(&e))?, path);
+    let format = decide(&file, path, None).map_err(|e| failed(&e))?;
+    let id = host_children::identity_at(path, format).map_err(|e| failed(&e))?;
+    let forgotten = dependents::forget_missing(path, id).map_err(|e| e.to_string())?;
+    let lines: Vec<_> = forgotten.iter().map(|child| format!("{}: forgotten", child.display())).collect();
+    let text = if lines.is_empty() { failed(&"no recorded child is missing") } else { lines.join("\n") };
+    output.say(&json!({ "file": path, "forgotten": forgotten }), text)
+}

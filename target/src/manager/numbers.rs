@@ -1,0 +1,153 @@
+//! Keeps a LUN number from changing its disk under an initiator that has seen it.
+//!
+//! Linux and QEMU retry a command after a unit attention or a new login without comparing the LUN's identity,
+//! so writes for the old disk would land on the new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{MutexGuard, PoisonError};
+
+use lunkeep_common::name::IscsiName;
+
+use super::refusal::Refusal;
+use super::state::{DiskId, Luns, Manager};
+use crate::image::Access as Mode;
+use crate::settings::model::ServeSpec;
+use crate::settings::paths::{is_rbd, real_name};
+use crate::settings::plan::Plan;
+use crate::settings::spec::{Access, LunAddress, LunView};
+use crate::store::LunFolder;
+use crate::volume::lun::PreparedLun;
+
+impl DiskId {
+    fn of(lun: &PreparedLun) -> Self {
+        Self { path: lun.path.clone(), naa: Some(lun.naa) }
+    }
+
+    fn is(&self, other: &Self) -> bool {
+        self.naa == other.naa || is_rbd(&other.path) && self.path == other.path
+    }
+}
+
+fn view_of<'a>(access: &'a Access, initiator: &IscsiName) -> Option<&'a LunView> {
+    match access {
+        Access::Everyone => Some(&LunView::All),
+        Access::Only(views) => views.get(initiator),
+    }
+}
+
+/// `luns` under the numbers that `initiator` sees.
+fn view(access: &Access, initiator: &IscsiName, luns: &Luns) -> Luns {
+    match view_of(access, initiator) {
+        None => Luns::new(),
+        Some(LunView::All) => luns.clone(),
+        Some(LunView::Map(map)) => {
+            map.iter().filter_map(|(seen, own)| Some((*seen, luns.get(own)?.clone()))).collect()
+        }
+    }
+}
+
+impl Manager {
+    /// Adds what is served now to what each logged-in initiator has seen, and forgets the other initiators.
+    /// Must precede every change that takes a disk out of a view.
+    fn seen_numbers(&self) -> MutexGuard<'_, BTreeMap<(IscsiName, IscsiName), Luns>> {
+        let sessions = self.server.sessions().into_iter();
+        let nexuses: BTreeSet<_> =
+            sessions.filter_map(|session| Some((session.target?.name, session.initiator.name))).collect();
+        let mut seen = self.numbers.0.lock().unwrap_or_else(PoisonError::into_inner);
+        seen.retain(|nexus, _| nexuses.contains(nexus));
+        for (target, initiator) in nexuses {
+            let (access, luns) = self.served_disks(&target);
+            let now = view(&access, &initiator, &luns);
+            seen.entry((target, initiator)).or_default().extend(now);
+        }
+        seen
+    }
+
+    pub(super) fn remember_numbers(&self) {
+        drop(self.seen_numbers());
+    }
+
+    fn served_disks(&self, target: &IscsiName) -> (Access, Luns) {
+        let inventory = self.inventory();
+        let Some(target) = inventory.get(target) else { return (Access::Everyone, Luns::new()) };
+        (target.access.clone(), target.luns.iter().map(|(number, lun)| (*number, DiskId::of(lun))).collect())
+    }
+
+    /// Checks that `target` may have `luns` with `access`.
+    fn refuse_swap(&self, target: &IscsiName, access: &Access, luns: &Luns) -> Result<(), String> {
+        let seen = self.seen_numbers();
+        for ((_, initiator), before) in seen.iter().filter(|((own, _), _)| own == target) {
+            for (number, new) in view(access, initiator, luns) {
+                if let Some(old) = before.get(&number).filter(|old| !old.is(&new)) {
+                    return Err(format!(
+                        "{initiator} is logged in to {target} and knows LUN {number} as {}; its writes would go \
+                         to {}{}",
+                        old.path.display(),
+                        if old.path == new.path { "another disk at " } else { "" },
+                        new.path.display()
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that `lun` may be added under `number`.
+    pub(super) fn refuse_number(
+        &self,
+        target: &IscsiName,
+        number: u16,
+        lun: &PreparedLun,
+    ) -> Result<(), Refusal> {
+        let (access, _) = self.served_disks(target);
+        self.refuse_swap(target, &access, &Luns::from([(number, DiskId::of(lun))])).map_err(|reason| {
+            Refusal::conflict(format!(
+                "{reason}. Choose another number, or remove the old disk on the initiators and use --force"
+            ))
+        })
+    }
+
+    /// The numbers under which logged-in initiators have seen a disk other than the one at `path`.
+    pub(super) fn retired_numbers(&self, target: &IscsiName, path: Option<&Path>) -> BTreeSet<u16> {
+        let path = path.filter(|path| is_rbd(path) || path.exists()).map(real_name);
+        let ((access, _), seen) = (self.served_disks(target), self.seen_numbers());
+        let mut retired = BTreeSet::new();
+        for ((_, initiator), before) in seen.iter().filter(|((own, _), _)| own == target) {
+            let others = before.iter().filter(|(_, old)| Some(&old.path) != path.as_ref());
+            retired.extend(others.filter_map(|(number, _)| match view_of(&access, initiator) {
+                Some(LunView::Map(map)) => map.get(number),
+                _ => Some(number),
+            }));
+        }
+        retired
+    }
+
+    /// Checks the numbers and masks that the targets have after `plan`. Blocks.
+    pub(super) fn refuse_renumbering(&self, plan: &Plan, config: &ServeSpec) -> Result<(), String> {
+        let served = self.inventoried();
+        let find = |address: &LunAddress| {
+            let path = real_name(&config.image(address)?.path);
+            let naa = match served.iter().find(|(_, lun)| lun.path == path) {
+                Some((_, lun)) => Some(lun.naa),
+                None if is_rbd(&path) => None,
+                // Opening reports an error.
+                None => LunFolder::peek(&self.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
+            };
+            Some((address.number, DiskId { path, naa }))
+        };
+        for (name, spec) in config.targets.iter().filter_map(|spec| Some((spec.name.as_ref()?, spec))) {
+            let (_, mut luns) = self.served_disks(name);
+            luns.retain(|number, _| plan.keeps(&LunAddress { target: name.clone(), number: *number }));
+            let added = plan.added_luns.iter().filter(|(address, _)| address.target == *name);
+            luns.extend(added.filter_map(|(address, _)| find(address)));
+            self.refuse_swap(name, &spec.access, &luns).map_err(|reason| {
+                format!(
+                    "{reason}. Give each LUN its present number with `number = N`, or remove the old disk on the \
+                     initiators and use `ctl reload --force`"
+                )
+            })?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! Records of the children that were created from an image: `lunkeep-children/IDENTITY-HASH.json` in its
+//! directory.
+//!
+//! They are ordinary files named by the parent's identity, so they survive copies, archives and a rename of
+//! the parent. Each child has its own file, because several processes may clone one parent at a time.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+use super::error::StoreError;
+use super::files::{Files, HostFiles};
+use super::lun_folder::make_folder;
+use super::record::{self, Record, hex};
+
+const FOLDER: &str = "lunkeep-children";
+
+/// Where a child was created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ChildRecord {
+    /// From the parent's directory, for when both are moved together.
+    pub(crate) relative: PathBuf,
+    pub(crate) absolute: PathBuf,
+}
+
+impl Record for ChildRecord {
+    const KIND: &'static str = "child image";
+    const VERSION: u32 = 1;
+}
+
+impl ChildRecord {
+    /// The file of this record, for the parent with the identity `id` in `folder`.
+    pub(crate) fn file(&self, folder: &Path, id: Uuid) -> PathBuf {
+        let hash = Sha256::digest(self.absolute.as_os_str().as_encoded_bytes());
+        folder.join(FOLDER).join(format!("{id}-{}.json", hex(&hash[..8])))
+    }
+
+    pub(crate) fn save(&self, folder: &Path, id: Uuid) -> Result<(), StoreError> {
+        make_folder(&HostFiles, &folder.join(FOLDER))?;
+        record::save(&HostFiles, &self.file(folder, id), self)
+    }
+
+    /// The record files of the parent with the identity `id` in `folder`.
+    pub(crate) fn files(folder: &Path, id: Uuid) -> Result<Vec<PathBuf>, StoreError> {
+        let (folder, prefix) = (folder.join(FOLDER), id.to_string());
+        let names = match folder.read_dir() {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                return Ok(Vec::new());
+            }
+            entries => entries.and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect()),
+        };
+        let mut names: Vec<_> = names.map_err(StoreError::host("read", &folder))?;
+        names.retain(|name| name.to_str().is_some_and(|n| n.starts_with(&prefix) && n.ends_with(".json")));
+        names.sort();
+        Ok(names.into_iter().map(|name| folder.join(name)).collect())
+    }
+
+    pub(crate) fn load(file: &Path) -> Result<Option<Self>, StoreError> {
+        record::load(&HostFiles, file)
+    }
+
+    pub(crate) fn remove(file: &Path) -> Result<(), StoreError> {
+        HostFiles.remove(file).map_err(StoreError::host("remove", file))
+    }
+}

@@ -1,0 +1,107 @@
+//! Free space for snapshot operations: what a merge needs, and a reserve for a full file system.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use lunkeep_common::config::size;
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+
+use crate::image::{Disk, DiskError, tools};
+use crate::settings::paths::folder_of;
+
+/// Enough for the catalog and a new differencing disk of one LUN.
+const RESERVE: u64 = 4 << 20;
+
+/// Space that a merge leaves for its metadata and for other writers.
+const MARGIN: u64 = 8 << 20;
+
+fn reserve_of(image: &Path) -> PathBuf {
+    let mut name = image.as_os_str().to_owned();
+    name.push(".lunkeep-reserve");
+    name.into()
+}
+
+/// The bytes that can be allocated in the directory of `file`; `None` if its file system does not tell.
+fn available(file: &Path) -> Option<u64> {
+    let found = statvfs(folder_of(file)).ok().filter(|found| found.f_blocks > 0)?;
+    Some(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+/// Sets space aside while `image` has snapshots, if there is enough.
+pub(crate) fn keep_reserve(image: &Path, has_snapshots: bool) {
+    let path = reserve_of(image);
+    if !has_snapshots {
+        drop(fs::remove_file(path));
+    } else if available(image).is_some_and(|free| free >= 2 * RESERVE)
+        && let Ok(file) = File::create_new(&path)
+        && fallocate(&file, FallocateFlags::empty(), 0, RESERVE).is_err()
+    {
+        drop(fs::remove_file(path));
+    }
+}
+
+/// Frees the reserves of `images` where the file system is almost full.
+pub(crate) fn use_reserves(images: &[&Path]) {
+    let needed = RESERVE.saturating_mul(images.len() as u64);
+    let short: Vec<_> =
+        images.iter().filter(|image| available(image).is_some_and(|free| free < needed)).collect();
+    for image in short {
+        // Some file systems reuse blocks only once their release is durable.
+        let freed = fs::remove_file(reserve_of(image));
+        drop(freed.and_then(|()| File::open(folder_of(image))?.sync_all()));
+    }
+}
+
+/// The space that one merge allocates in the file of its parent.
+pub(crate) struct Need {
+    pub(crate) parent: PathBuf,
+    pub(crate) bytes: u64,
+}
+
+/// Checks that all merges fit at the same time.
+pub(crate) fn check(needs: &[Need]) -> Result<(), String> {
+    let mut devices: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
+    for Need { parent, bytes } in needs.iter().filter(|need| need.bytes > 0) {
+        let device = parent.metadata().map_err(|error| format!("{}: {error}", parent.display()))?.dev();
+        devices.entry(device).or_insert((parent, MARGIN)).1 += bytes;
+    }
+    for (parent, needed) in devices.into_values() {
+        if let Some(free) = available(parent).filter(|free| *free < needed) {
+            return Err(format!(
+                "the merge needs {} in {}, where {} are free. Free some space, or revert to the snapshot first",
+                size::display(needed),
+                folder_of(parent).display(),
+                size::display(free)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// An upper bound for [`growth`] that needs no scan.
+pub(crate) fn disk_usage(child: &Path) -> io::Result<u64> {
+    Ok(child.metadata()?.blocks().saturating_mul(512))
+}
+
+/// The bytes that `child` stores and `parent` does not.
+pub(crate) fn growth(child: &dyn Disk, parent: &dyn Disk) -> Result<u64, DiskError> {
+    let stored = |disk: &dyn Disk| {
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        tools::map(disk, |run| {
+            ranges.extend((run.own && run.mapped).then(|| run.offset..run.offset + run.length))
+        })
+        .map(|()| ranges)
+    };
+    let old = stored(parent)?;
+    let new_bytes = |range: Range<u64>| {
+        let first = old.partition_point(|old| old.end <= range.start);
+        let overlaps = old.iter().skip(first).take_while(|old| old.start < range.end);
+        let shared: u64 = overlaps.map(|old| old.end.min(range.end) - old.start.max(range.start)).sum();
+        range.end - range.start - shared
+    };
+    Ok(stored(child)?.into_iter().map(new_bytes).sum())
+}

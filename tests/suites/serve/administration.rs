@@ -1,0 +1,228 @@
+//! Random sequences of online and offline commands, reloads, restarts and moves, with a session logged in.
+//!
+//! Commands may be refused. After each, every image that it did not name has its content, and every LUN
+//! number that the session has seen has its disk.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+use lunkeep_target::image::{Access, BlockFile, Environment, Format, chain};
+use lunkeep_tests::random::{Random, seed};
+use lunkeep_tests::report;
+
+use super::control::{ask, ctl};
+use super::*;
+
+const IQN: &str = "iqn.2026-11.org.example:t";
+/// The blocks that are written and compared.
+const BLOCKS: u16 = 8;
+
+/// The guards that a control overrides.
+#[derive(Clone, Copy, PartialEq)]
+enum Override {
+    Nothing,
+    Children,
+    Numbers,
+}
+
+struct Lab {
+    target: Target,
+    peer: Peer,
+    /// The device identification page under each number that the session has seen.
+    seen: BTreeMap<u8, Vec<u8>>,
+    root: PathBuf,
+}
+
+impl Lab {
+    fn configure(root: &Path, images: &[String]) -> PathBuf {
+        let luns: String = images.iter().map(|image| format!(", {{ path = '{image}' }}")).collect();
+        let text = format!(
+            "control = '../sock'\nparent_dirs = ['.']\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\n\
+             name = '{IQN}'\nlun = [{{ path = 'first.raw', read_only = true }}{luns}]\n"
+        );
+        fs::write(root.join("lab.toml"), text).unwrap();
+        root.join("lab.toml")
+    }
+
+    fn start(root: PathBuf, images: &[String]) -> Self {
+        let target = Target::configured(PROGRAMS, &Self::configure(&root, images), &[]);
+        Self { peer: Peer::login(target.portal(), IQN, 1), target, seen: BTreeMap::new(), root }
+    }
+
+    fn name_of(&self, path: &Path) -> String {
+        path.strip_prefix(&self.root).unwrap().to_str().unwrap().to_owned()
+    }
+
+    /// The writable LUNs.
+    fn served(&self) -> BTreeMap<u8, String> {
+        let status = ctl(&self.target, &["status"]);
+        let luns = status["targets"][0]["luns"].as_array().unwrap().iter().skip(1);
+        let entry = |lun: &Value| {
+            let number = lun["number"].as_u64().unwrap().try_into().unwrap();
+            (number, self.name_of(lun["path"].as_str().unwrap().as_ref()))
+        };
+        luns.map(entry).collect()
+    }
+
+    /// The content and the parent of an image that is not served.
+    fn read(&self, image: &str, format: Format) -> Option<(Vec<u8>, Option<String>)> {
+        let file = HostFile::open(&self.root.join(image), Access::ReadOnly).ok()?;
+        let lineage = ParentFolders::new(std::slice::from_ref(&self.root)).ok()?.lineage(&file).ok()?;
+        let (file, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
+            (Arc::new(file), Arc::new(HostEnvironment));
+        let mut content = vec![0; usize::from(BLOCKS) * 512];
+        format
+            .open_in(file.clone(), Access::ReadOnly, &environment, &lineage)
+            .ok()?
+            .read_at(&mut content, 0)
+            .ok()?;
+        let parent =
+            chain::ancestors(format, &file, &lineage).0.first().map(|it| self.name_of(it.label.as_ref()));
+        Some((content, parent))
+    }
+
+    /// The content of every image that opens.
+    fn contents(&mut self, format: Format) -> Result<BTreeMap<String, Vec<u8>>, String> {
+        let mut contents = BTreeMap::new();
+        for (number, image) in self.served() {
+            assert!(self.peer.is_ready(number));
+            let identity = self.peer.command_in(number, &[0x12, 1, 0x83, 0, 255, 0], 255).data;
+            if *self.seen.entry(number).or_insert_with(|| identity.clone()) != identity {
+                return Err(format!("LUN {number} is another disk"));
+            }
+            contents.insert(image, self.peer.read_blocks(number, 0, BLOCKS, 512).data);
+        }
+        for entry in
+            [self.root.clone(), self.root.join("sub")].iter().flat_map(|folder| fs::read_dir(folder).unwrap())
+        {
+            let image = self.name_of(&entry.unwrap().path());
+            if Format::of_extension(image.as_ref()) == Some(format) && !contents.contains_key(&image) {
+                contents.extend(self.read(&image, format).map(|(content, _)| (image, content)));
+            }
+        }
+        Ok(contents)
+    }
+}
+
+/// Returns how many commands succeeded, or the first violation.
+fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Result<u32, String> {
+    let (folder, mut random) = (Folder::new(), Random::new(seed));
+    let root = folder.path().canonicalize().unwrap().join("lab");
+    fs::create_dir_all(root.join("sub")).unwrap();
+    fs::write(root.join("first.raw"), [0; 512]).unwrap();
+    let images = ["a", "b"].map(|name| format!("{name}.{format}"));
+    for image in &images {
+        PROGRAMS
+            .target(["image", "create", "--size", "4M", root.join(image).to_str().unwrap()])
+            .expect_success();
+    }
+    let flag = |guard, flag| if overridden == guard { flag } else { "" };
+    let (children, force) =
+        (flag(Override::Children, "--break-children"), flag(Override::Numbers, "--force"));
+    let (mut lab, mut history, mut done) = (Lab::start(root, &images), Vec::new(), 0);
+    let mut before = lab.contents(format)?;
+    for step in 0..steps {
+        let served = lab.served();
+        let mut pick = || before.keys().nth(random.index(before.len())).unwrap().clone();
+        let (image, other) = (pick(), pick());
+        let (number, own) = served.iter().nth(random.index(served.len().max(1))).unwrap_or((&99, &image));
+        let new = format!("{}n{step}.{format}", ["", "sub/"][random.index(2)]);
+        let snapshot = format!("s{}", random.below(3));
+        let parent = || lab.read(&image, format).and_then(|(_, parent)| parent);
+        let (line, named): (String, Vec<String>) = match random.below(24) {
+            0..3 if !served.is_empty() => {
+                let block = u32::try_from(random.below(BLOCKS.into())).unwrap();
+                assert_eq!(
+                    lab.peer.write_blocks(*number, block, &step.to_le_bytes().repeat(128), 512).status,
+                    0
+                );
+                (format!("# write to {own}"), vec![own.clone()])
+            }
+            0..5 => (format!("lun add @{image}"), vec![]),
+            5 => (format!("lun add @{image} --number {} {force}", 1 + random.below(3)), vec![]),
+            6..8 => (format!("lun remove {number}"), vec![]),
+            8 => (format!("lun clone @{image} @{new}"), vec![]),
+            9 => (format!("lun reset {number}"), vec![own.clone()]),
+            10 => (format!("lun grow {number} +1M"), vec![]),
+            11 => (format!("snapshot create {snapshot}"), vec![]),
+            12 => (format!("snapshot revert {snapshot} --partial"), served.values().cloned().collect()),
+            13 => {
+                let file =
+                    |image: &String| image.replace(&format!(".{format}"), &format!(".{snapshot}.{format}"));
+                (format!("snapshot delete {snapshot}"), served.values().map(file).collect())
+            }
+            14 => (format!("image create --parent @{image} @{new}"), vec![]),
+            15 => (format!("image resize --size +1M @{image} {children}"), vec![]),
+            16 => (format!("image reset @{image} {children}"), vec![image.clone()]),
+            17 => {
+                let replace = ["", "--replace"][random.index(2)];
+                (format!("image merge {replace} @{image} {children}"), parent().into_iter().collect())
+            }
+            18 => (format!("image convert --force @{other} @{image} {children}"), vec![image.clone()]),
+            19 => (format!("image snapshot @{image} {children}"), vec![]),
+            20 => {
+                let (unchecked, named) =
+                    if random.one_in(2) { ("--unsafe", vec![image.clone()]) } else { ("", vec![]) };
+                (format!("image rebase {unchecked} --parent @{other} @{image} {children}"), named)
+            }
+            21 => (format!("image compact @{image}"), vec![]),
+            22 => {
+                Lab::configure(
+                    &lab.root,
+                    &served.values().filter(|it| *it != own).cloned().collect::<Vec<_>>(),
+                );
+                (format!("reload {force}"), vec![])
+            }
+            _ => {
+                let moved = lab.root.with_file_name(format!("lab{step}"));
+                lab.peer.logout();
+                lab.target.stop();
+                fs::rename(&lab.root, &moved).unwrap();
+                lab = Lab::start(moved, &served.into_values().collect::<Vec<_>>());
+                ("# move and restart".into(), vec![])
+            }
+        };
+        let root = lab.root.to_str().unwrap();
+        let words: Vec<_> =
+            line.split_whitespace().map(|word| word.replace('@', &format!("{root}/"))).collect();
+        let words: Vec<_> = words.iter().map(String::as_str).collect();
+        let is_done = match words[0] {
+            "#" => true,
+            "image" => PROGRAMS.target([&words[..], &["--parent-dir", root]].concat()).success(),
+            _ => ask(&lab.target, &words).success(),
+        };
+        history.extend(is_done.then(|| line.clone()));
+        done += u32::from(is_done);
+        let failed =
+            |what: String| format!("seed {seed}, {format}: {what} after `{line}`\n{}", history.join("\n"));
+        let after = lab.contents(format).map_err(failed)?;
+        let mut kept = before.iter().filter(|(image, _)| !(is_done && named.contains(image)));
+        if let Some((image, _)) = kept.find(|(image, content)| after.get(*image) != Some(content)) {
+            return Err(failed(format!("{image} has changed")));
+        }
+        before = after;
+    }
+    Ok(done)
+}
+
+#[test]
+fn commands_change_only_what_they_name() {
+    let first = seed("administration");
+    for round in 0..if report::full() { 40 } else { 4 } {
+        let format = if round % 2 == 0 { Format::Vhdx } else { Format::Vhd };
+        let done = explore(first.wrapping_add(round), format, 100, Override::Nothing);
+        assert!(done.unwrap_or_else(|violation| panic!("{violation}")) > 20, "too few commands succeed");
+    }
+}
+
+#[test]
+fn overriding_a_guard_is_detected() {
+    for (overridden, damage) in [(Override::Children, "has changed"), (Override::Numbers, "is another disk")]
+    {
+        let violation = (0..10).find_map(|seed| explore(seed, Format::Vhd, 100, overridden).err());
+        assert!(violation.as_ref().is_some_and(|text| text.contains(damage)), "{violation:?}");
+    }
+}

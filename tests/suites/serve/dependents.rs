@@ -1,0 +1,181 @@
+//! An image that others are based on is not changed, wherever it and its children are moved.
+
+use lunkeep_tests::process;
+
+use super::control::{ctl, ctl_refused};
+use super::*;
+
+/// Runs a command line of `lunkeep-target` in `folder`.
+fn run(folder: &Folder, line: &str) -> Outcome {
+    process::run(Command::new(PROGRAMS.target).args(line.split(' ')).current_dir(folder.path()), PATIENCE)
+}
+
+fn shell(folder: &Folder, line: &str) {
+    process::run(Command::new("sh").args(["-ec", line]).current_dir(folder.path()), PATIENCE)
+        .expect_success();
+}
+
+#[track_caller]
+fn assert_refused(folder: &Folder, line: &str, part: &str) {
+    let outcome = run(folder, line);
+    assert!(outcome.code() == Some(1) && outcome.stderr.contains(part), "{line}: {outcome}");
+}
+
+/// `base` <- `golden` <- `one` and `two`.
+fn family(extension: &str) -> Folder {
+    let folder = Folder::new();
+    for line in [
+        "--size 8M base",
+        "--size 8M other",
+        "--parent base.X golden",
+        "--parent golden.X one",
+        "--parent golden.X two",
+    ] {
+        run(&folder, &format!("image create {line}.X").replace('X', extension)).expect_success();
+    }
+    folder
+}
+
+#[test]
+fn commands_refuse_a_parent_unless_overridden() {
+    for extension in ["vhdx", "vhd"] {
+        for line in [
+            "image resize --size 16M golden.X",
+            "image reset golden.X",
+            "image snapshot golden.X",
+            "image merge one.X",
+            "image merge --replace one.X",
+            "image convert --force other.X golden.X",
+            "image rebase --unsafe --parent other.X golden.X",
+        ] {
+            let (folder, line) = (family(extension), line.replace('X', extension));
+            let sibling = format!("image digest two.{extension}");
+            assert_refused(&folder, &line, &format!("two.{extension}"));
+            run(&folder, &sibling).expect_success();
+            run(&folder, &format!("{line} --break-children")).expect_success();
+            assert!(!run(&folder, &sibling).success(), "{line}: the child must not read other data");
+        }
+    }
+}
+
+#[test]
+fn parent_is_served_only_read_only() {
+    for extension in ["vhdx", "vhd"] {
+        let folder = family(extension);
+        let golden = folder.name(&format!("golden.{extension}"));
+        assert_refused(&folder, &format!("serve --check --disk {golden}"), "are based on it");
+        assert_refused(&folder, &format!("serve --listen 127.0.0.1:0 --disk {golden}"), "are based on it");
+        let target =
+            Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M,removable", folder.name("a.raw"))]);
+        assert!(ctl_refused(&target, &["lun", "add", &golden]).contains("are based on it"));
+        ctl(&target, &["lun", "eject", "0"]);
+        assert!(ctl_refused(&target, &["lun", "insert", "0", &golden]).contains("are based on it"));
+        ctl(&target, &["lun", "add", &format!("{golden},ro")]);
+        ctl(&target, &["lun", "remove", "1"]);
+        run(&folder, &format!("image digest two.{extension}")).expect_success();
+        ctl(&target, &["lun", "add", &format!("{golden},break_children")]);
+        target.stop();
+        assert_refused(&folder, &format!("image digest two.{extension}"), "is not the parent");
+    }
+}
+
+#[test]
+fn snapshot_is_not_written() {
+    let folder = Folder::new();
+    let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhd"))]);
+    for line in ["create first", "create leaf", "revert first"] {
+        ctl(&target, &[&["snapshot"], &line.split(' ').collect::<Vec<_>>()[..]].concat());
+    }
+    assert!(
+        ctl_refused(&target, &["lun", "add", &folder.name("a.leaf.vhd")]).contains("is snapshot leaf of")
+    );
+    run(&folder, "image create --parent a.leaf.vhd clone.vhd").expect_success();
+    assert_refused(&folder, "image merge clone.vhd", "is snapshot leaf of");
+    target.stop();
+}
+
+#[test]
+fn children_are_known_after_moves() {
+    for (moved, parent) in [
+        ("mv lab new", "new/gold/g.vhdx"),
+        ("cp -a lab new", "new/gold/g.vhdx"),
+        ("cp -r lab new; rm -r lab", "new/gold/g.vhdx"),
+        ("tar cSf t lab; rm -r lab; tar xf t", "lab/gold/g.vhdx"),
+        ("mv lab/gold/g.vhdx lab/gold/renamed.vhdx", "lab/gold/renamed.vhdx"),
+        ("mv lab/vm/c.vhdx lab/vm/renamed.vhdx", "lab/gold/g.vhdx"),
+    ] {
+        let folder = Folder::new();
+        shell(&folder, "mkdir -p lab/gold lab/vm");
+        run(&folder, "image create --size 8M lab/gold/g.vhdx").expect_success();
+        run(&folder, "image create --parent lab/gold/g.vhdx lab/vm/c.vhdx").expect_success();
+        shell(&folder, moved);
+        assert_refused(&folder, &format!("image resize --size 16M {parent}"), "is based on it");
+    }
+}
+
+#[test]
+fn copy_of_a_parent_is_free() {
+    let folder = family("vhdx");
+    shell(&folder, "cp golden.vhdx copy.vhdx");
+    run(&folder, "image resize --size 16M copy.vhdx").expect_success();
+}
+
+#[test]
+fn missing_child_must_be_forgotten() {
+    let folder = family("vhdx");
+    let resize = "image resize --size 16M golden.vhdx";
+    shell(&folder, "mkdir away; mv one.vhdx away");
+    assert!(run(&folder, "image forget golden.vhdx").expect_success().contains("one.vhdx: forgotten"));
+    shell(&folder, "rm two.vhdx");
+    assert_refused(&folder, resize, "image forget");
+    run(&folder, "image forget golden.vhdx").expect_success();
+    run(&folder, resize).expect_success();
+}
+
+#[test]
+fn replacement_keeps_acl() {
+    const ACL: &str = "system.posix_acl_access";
+    // Tag, permissions and ID of each entry (acl(5)): the owner, one more user, no group, the mask, no others.
+    let entries =
+        [(1u16, 6u16, u32::MAX), (2, 6, 41_003), (4, 0, u32::MAX), (16, 6, u32::MAX), (32, 0, u32::MAX)];
+    let entry = |(tag, bits, id): (u16, u16, u32)| {
+        [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat()
+    };
+    let acl = [2u32.to_le_bytes().to_vec(), entries.map(entry).concat()].concat();
+    let folder = family("vhdx");
+    let image = folder.file("one.vhdx");
+    if let Err(error) = rustix::fs::setxattr(&image, ACL, &acl, rustix::fs::XattrFlags::empty()) {
+        return lunkeep_tests::report::skip("", &format!("cannot set an ACL: {error}"));
+    }
+    run(&folder, "image snapshot one.vhdx").expect_success();
+    let mut found = vec![0; acl.len()];
+    rustix::fs::getxattr(&image, ACL, &mut found[..]).unwrap();
+    assert_eq!(found, acl);
+}
+
+#[test]
+fn raw_file_keeps_its_block_size() {
+    let folder = Folder::new();
+    for (options, block) in [(",size=1M,block=4096", 4096), ("", 4096), (",block=512", 512), ("", 512)] {
+        let target = Target::serve(PROGRAMS, ["--disk", &format!("{}{options}", folder.name("a.raw"))]);
+        let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+        assert!(peer.is_ready(0));
+        let capacity = peer.command_in(0, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8).data;
+        assert_eq!(capacity[4..], u32::to_be_bytes(block), "{options}");
+        peer.logout();
+        target.stop();
+    }
+}
+
+#[test]
+fn deleted_reservations_are_lost_not_empty() {
+    let folder = Folder::new();
+    let disk = format!("{},size=1M", folder.name("a.raw"));
+    Target::serve(PROGRAMS, ["--disk", &disk]).stop();
+    shell(&folder, "rm a.raw.lunkeep/reservations.json*");
+    let target = Target::serve(PROGRAMS, ["--disk", &disk]);
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    let answers: Vec<_> = (0..3).map(|_| peer.write_blocks(0, 0, &[1; 512], 512).sense_code()).collect();
+    assert_eq!(answers[2].map(|(_, code, qualifier)| (code, qualifier)), Some((0x44, 1)), "{answers:?}");
+    assert!(target.log().contains("missing now"));
+}

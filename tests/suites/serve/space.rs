@@ -1,0 +1,64 @@
+//! Snapshot commands on a file system that is full, or would be.
+
+use std::io::Write as _;
+
+use lunkeep_tests::mount::Mount;
+
+use super::control::{ctl, ctl_refused};
+use super::*;
+
+fn write_mib(target: &Target, mib: std::ops::Range<u32>) {
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!(peer.is_ready(0));
+    for at in mib {
+        assert_eq!(peer.write_blocks(0, at * 2048, &vec![1; 1 << 20], 512).status, 0);
+    }
+    assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, 0);
+    peer.logout();
+}
+
+fn serve(host: &Mount) -> Target {
+    Target::serve(PROGRAMS, ["--disk", &format!("{},size=256M", host.name("a.vhdx"))])
+}
+
+#[test]
+fn merge_that_cannot_fit_is_refused() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
+    let target = serve(&host);
+    ctl(&target, &["snapshot", "create", "s"]);
+    write_mib(&target, 0..24);
+    assert!(ctl_refused(&target, &["snapshot", "delete", "s"]).contains("the merge needs"));
+    assert_eq!(ctl(&target, &["snapshot", "list"])["snapshots"][0]["state"], "complete");
+    target.stop();
+}
+
+#[test]
+fn merge_of_overwritten_blocks_needs_no_space() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "72M") else { return };
+    let target = serve(&host);
+    write_mib(&target, 0..24);
+    ctl(&target, &["snapshot", "create", "s"]);
+    write_mib(&target, 0..24);
+    ctl(&target, &["snapshot", "delete", "s"]);
+    assert!(!Path::new(&host.name("a.vhdx.lunkeep-reserve")).exists());
+    target.stop();
+}
+
+#[test]
+fn full_file_system_can_be_freed() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
+    let target = serve(&host);
+    let mut filler = std::fs::File::create(host.name("filler")).unwrap();
+    ctl(&target, &["snapshot", "create", "clean"]);
+    write_mib(&target, 0..10);
+    ctl(&target, &["snapshot", "create", "leaf"]);
+    write_mib(&target, 0..10);
+    for line in [["snapshot", "revert", "clean"], ["snapshot", "delete", "leaf"]] {
+        assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
+        ctl(&target, &line);
+    }
+    target.stop();
+}
