@@ -61,7 +61,9 @@ impl Witnesses {
 
     /// A flush has succeeded that was sent at position `covers`.
     pub(crate) fn flushed(&mut self, covers: u64) {
-        while let Some(candidate) = self.unflushed.pop_front_if(|candidate| candidate.position <= covers) {
+        while self.unflushed.front().is_some_and(|candidate| candidate.position <= covers)
+            && let Some(candidate) = self.unflushed.pop_front()
+        {
             self.add(candidate.offset, &candidate.block);
         }
     }
