@@ -77,7 +77,7 @@ pub fn create(
     if let Err(error) = new.commit(existing) {
         // If the name was taken, the record may belong to that image.
         if !path.exists() {
-            dependents::unrecord(parent, format, path);
+            dependents::unrecord(parent, id, path);
         }
         return Err(error.to_string());
     }

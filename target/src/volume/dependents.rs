@@ -206,11 +206,9 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
 }
 
 /// Removes the record of a `child` that is no longer based on `parent`. A leftover only causes a refusal.
-pub(crate) fn unrecord(parent: &Path, format: Format, child: &Path) {
+pub(crate) fn unrecord(parent: &Path, id: Uuid, child: &Path) {
     let (folder, record) = record_of(parent, child);
-    if let Ok(id) = host_children::identity_at(parent, format) {
-        drop(ChildRecord::remove(&record.file(&folder, id)));
-    }
+    drop(ChildRecord::remove(&record.file(&folder, id)));
 }
 
 /// Removes the records of children that cannot be found, and returns where those were.

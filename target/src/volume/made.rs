@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::dependents;
 use super::images::{self, ImageError};
-use crate::backend::file::{HostFile, ParentFolders};
+use crate::backend::file::{HostFile, ParentFolders, host_children};
 use crate::image::{Access, FileKey, decide};
 use crate::settings::lun::Golden;
 use crate::settings::paths::real_name;
@@ -52,9 +52,11 @@ impl Made {
             return;
         }
         let mut removed = std::fs::remove_file(&self.path);
-        if let (Some(golden), Ok(()), Ok(format)) = (&self.golden, &removed, decide(&held, &self.path, None))
+        if let (Some(golden), Ok(())) = (&self.golden, &removed)
+            && let Ok(format) = decide(&held, &self.path, None)
+            && let Ok(id) = host_children::identity_at(golden, format)
         {
-            dependents::unrecord(golden, format, &self.path);
+            dependents::unrecord(golden, id, &self.path);
         }
         for folder in states_of(&self.path, &self.state) {
             if folder.exists() && !self.older.contains(&folder) {

@@ -102,8 +102,10 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
         taken = done.map_err(|e| failed(&e))?;
     }
     format.set_parent(&opened.file, &record, &opened.environment).map_err(|e| failed(&e))?;
-    if let Some(old) = before.first().filter(|_| !is_same_parent) {
-        dependents::unrecord(Path::new(&old.label), format, &image.path);
+    if let Some(old) = before.first().filter(|_| !is_same_parent)
+        && let Ok(old_id) = format.identity(&old.file)
+    {
+        dependents::unrecord(Path::new(&old.label), old_id, &image.path);
     }
     args.output.say(
         &json!({ "file": image.path, "parent": args.parent, "copied": taken, "checked": !args.unchecked }),

@@ -121,7 +121,6 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     let file = opened.folders.writable(&parent).map_err(|e| e.to_string())?;
     let id = opened.format.identity(&file.file).map_err(|e| format!("{}: {e}", parent.display()))?;
     args.children.allow(&parent, Dependents::default().protect_merge(&parent, opened.format, id, &path))?;
-    dependents::unrecord(&parent, opened.format, &path);
     // Held until the parent has its new name.
     let lock = Arc::clone(&file.file);
     let lineage = Lineage::new(Arc::clone(&file.parents));
@@ -131,7 +130,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
             parent.display()
         )));
     }
-    work::with_progress(info.virtual_size, stop, |progress| {
+    let merged = work::with_progress(info.virtual_size, stop, |progress| {
         merge::merge(
             opened.format,
             (&opened.file, opened.key),
@@ -140,8 +139,13 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
             &opened.environment,
             progress,
         )
-    })
-    .map_err(|e| image.failed(e))?;
+    });
+    if let Err(error) = merged {
+        // The image still needs its parent, which may have a new identity.
+        drop(opened.format.identity(&lock).map(|now| dependents::record(&parent, now, &path)));
+        return Err(image.failed(error));
+    }
+    dependents::unrecord(&parent, id, &path);
     if args.replace {
         let failed = |e: std::io::Error| format!("{}: {e}", parent.display());
         if folder_of(&parent).canonicalize().map_err(failed)?
