@@ -17,6 +17,8 @@
 //! version 3:     72 incompatible features   96 refcount order   100 header length   104 compression type
 //! ```
 
+mod length;
+
 use std::path::Path;
 use std::sync::Arc;
 
@@ -76,6 +78,8 @@ struct Header {
     version: u32,
     cluster_size: u64,
     size: u64,
+    /// The offset of the L1 table, and the number of entries that the size needs.
+    l1: (u64, u64),
     dirty: bool,
     snapshots: u32,
     backing: Option<BackingFile>,
@@ -230,7 +234,18 @@ impl Header {
         let extensions = if version == 3 { be32(&bytes, 100) } else { 72 };
         let backing = BackingFile::read(file, &bytes, extensions, cluster_size.min(len))?;
         let (dirty, snapshots) = (features & DIRTY != 0, be32(&bytes, 60));
-        Ok(Self { version, cluster_size, size, dirty, snapshots, backing })
+        Ok(Self { version, cluster_size, size, l1: (be64(&bytes, 40), needed), dirty, snapshots, backing })
+    }
+
+    fn check_length(&self, file: &dyn BlockFile) -> Result<(), OpenError> {
+        match length::missing_cluster(file, self.l1, self.cluster_size) {
+            Ok(None) => Ok(()),
+            Ok(Some(at)) => Err(damaged(
+                "file",
+                format!("it ends before its cluster at {at}: it was truncated, or not copied completely"),
+            )),
+            Err(error) => Err(OpenError::io(Format::Qcow2, "tables", error)),
+        }
     }
 
     fn check_features(bytes: &[u8], features: u64, compression: u8) -> Result<(), OpenError> {
@@ -276,6 +291,7 @@ pub fn open(
         return Err(not_writable());
     }
     let header = Header::read(&*file)?;
+    header.check_length(&*file)?;
     let file = ImagoFile::new(file, "the image").map_err(|e| OpenError::io(Format::Qcow2, "file", e))?;
     let opened =
         guarded(|| Qcow2::<ImagoFile>::builder(file).backing(None).open(DenyImplicitOpenGate::default()));
@@ -364,7 +380,7 @@ pub fn check(
     _repair: bool,
     _env: &Arc<dyn Environment>,
 ) -> Result<CheckReport, OpenError> {
-    Header::read(&**file)?;
+    Header::read(&**file)?.check_length(&**file)?;
     Err(OpenError::unsupported(Format::Qcow2, "check", "checking qcow2 images is not supported")
         .advise("use qemu-img check"))
 }

@@ -113,7 +113,11 @@ impl<F: Files> RecordFile<F> {
         // The marker is created second, so it is read first.
         let existed = self.is_marked()?;
         let Some(kept) = record::load::<Kept>(&self.files, &self.path)? else {
-            return if existed { Err(damaged("it existed, and is missing now".into())) } else { Ok(None) };
+            return if existed {
+                Err(damaged(format!("it is missing now, although the file {MARKER} shows that it existed")))
+            } else {
+                Ok(None)
+            };
         };
         if kept.naa != self.naa {
             return Err(damaged(format!(

@@ -1,14 +1,15 @@
 //! A dry run of opening LUNs, which creates and changes nothing. Images are locked for its duration.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::error::PrepareError;
-use super::images::{self, OpenImage};
+use super::images::{self, ImageError, OpenImage};
 use super::seen::Seen;
 use super::{clone, sector_size};
-use crate::backend::file::ParentFolders;
+use crate::backend::file::{HostFileError, ParentFolders};
 use crate::settings::address::{self, ControlError};
 use crate::settings::ceph;
 use crate::settings::lun::LunSettings;
@@ -16,6 +17,7 @@ use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{absolute, folder_of, is_rbd};
 use crate::settings::spec::LunSpec;
 use crate::store::lun_folder::aside_of;
+use crate::store::snapshots::{Catalog, file_of};
 use crate::store::{LunFolder, StateLocation};
 
 /// Returns all problems of `spec`.
@@ -68,7 +70,7 @@ pub(super) fn check_lun(
     place: &str,
     seen: &mut Seen,
 ) -> Result<(Option<OpenImage>, Option<clone::Source>), PrepareError> {
-    let (lun, golden) = (&settings.image(), settings.golden());
+    let (lun, golden) = (&sector_size::of_new(settings, state), settings.golden());
     let serial = lun.serial.as_ref().map(|serial| serial.as_str().to_owned());
     if is_rbd(&lun.path) {
         ceph::image_of(lun)?;
@@ -109,6 +111,17 @@ pub(super) fn check_lun(
 pub(super) fn refuse_to_replace(lun: &LunSettings, state: &StateLocation) -> Result<(), PrepareError> {
     if lun.size.is_none() && lun.from.is_none() || lun.path.exists() {
         return Ok(());
+    }
+    let catalog = Catalog::load(&lun.path)?.unwrap_or_default();
+    if let Some(snapshot) =
+        catalog.snapshots.iter().map(|entry| file_of(&lun.path, &entry.name)).find(|file| file.exists())
+    {
+        let source = io::Error::other(format!(
+            "is missing, and a new disk would take over its snapshots, such as {}. Restore it, or delete {}",
+            snapshot.display(),
+            Catalog::path(&lun.path).display()
+        ));
+        return Err(ImageError::from(HostFileError::Io { path: lun.path.clone(), source }).into());
     }
     match LunFolder::of_missing(state, &lun.path)? {
         Some(folder) => {

@@ -4,13 +4,16 @@
 //! the directories that its [records](ChildRecord) name. Children that are open also hold a lock on the parent.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustix::fs::{Access, access};
 use uuid::Uuid;
 
+use crate::backend::file::new_file::imitate;
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, host_children, host_parents};
 use crate::image::advice::shell;
 use crate::image::{BlockFile, Environment, Format, Link};
@@ -28,7 +31,8 @@ pub(crate) enum DependentsError {
     #[error("{} based on it", subject(.0))]
     Children(Vec<PathBuf>),
     #[error(
-        "{} recorded as based on it and cannot be found; after a deletion, run `lunkeep-target image forget {}`",
+        "{} recorded as based on it and cannot be found or read. After a deletion, run `lunkeep-target \
+         image forget {}`; after a move, first record the new place with `image rebase --parent`",
         subject(children), shell(&parent.to_string_lossy())
     )]
     Missing { parent: PathBuf, children: Vec<PathBuf> },
@@ -69,7 +73,7 @@ pub(crate) struct Dependents {
 impl Dependents {
     /// Checks that the content of the locked `file` may change.
     pub(crate) fn protect(&mut self, file: &Arc<HostFile>, format: Format) -> Result<(), DependentsError> {
-        let content: Arc<dyn BlockFile> = file.clone();
+        let (content, format): (Arc<dyn BlockFile>, _) = (file.clone(), format_for_children(file, format));
         // No child accepts a file without an identity.
         let Ok(id) = format.identity(&content) else { return Ok(()) };
         self.protect_children(file.path(), format, id, &[])?;
@@ -83,11 +87,14 @@ impl Dependents {
         format: Format,
         id: Uuid,
         child: &Path,
+        replaces: bool,
     ) -> Result<(), DependentsError> {
         let child = real_name(child);
         self.protect_children(parent, format, id, std::slice::from_ref(&child))?;
-        // Within one image's history a merge is how a snapshot is deleted offline.
-        protect_snapshot(parent, id, |image| image == child || snapshots::name_of(image, &child).is_some())
+        // Within one image's history, a merge that replaces the child deletes the snapshot.
+        protect_snapshot(parent, id, |image| {
+            replaces && (image == child || snapshots::name_of(image, &child).is_some())
+        })
     }
 
     /// Checks that the image `parent`, whose identity is `id`, has no children other than `known`.
@@ -98,48 +105,74 @@ impl Dependents {
         id: Uuid,
         known: &[PathBuf],
     ) -> Result<(), DependentsError> {
-        let parent = parent.canonicalize()?;
-        let mut children = self.children(&parent, format, id)?;
+        let Family { mut children, missing } = self.find(parent, format, id)?;
         children.retain(|child| !known.contains(child));
         if !children.is_empty() {
             return Err(DependentsError::Children(children));
         }
-        let missing = records(&parent, id)?.into_iter().filter(|record| record.is_missing());
-        let children: Vec<_> = missing.map(|record| record.places[1].clone()).collect();
-        if children.is_empty() { Ok(()) } else { Err(DependentsError::Missing { parent, children }) }
+        let children: Vec<_> = missing.into_iter().map(|Recorded { places: [_, path], .. }| path).collect();
+        if children.is_empty() {
+            Ok(())
+        } else {
+            Err(DependentsError::Missing { parent: parent.into(), children })
+        }
     }
 
-    /// The canonical paths of the children that can be found.
-    pub(crate) fn children(
+    pub(crate) fn find(
         &mut self,
         parent: &Path,
         format: Format,
         id: Uuid,
-    ) -> Result<Vec<PathBuf>, DependentsError> {
+    ) -> Result<Family, DependentsError> {
         let parent = parent.canonicalize()?;
-        let places = records(&parent, id)?.into_iter().flat_map(|record| record.places);
-        let folders = places.chain([parent.clone()]).map(|place| folder_of(&place).to_owned());
-        let folders = folders.chain(host_children::noted_folders(&parent)?);
+        let mut missing = records(&parent, id)?;
+        let places = missing.iter().flat_map(|record| &record.places).chain([&parent]);
+        let folders =
+            places.map(|place| folder_of(place).to_owned()).chain(host_children::noted_folders(&parent)?);
         let folders: BTreeSet<_> = folders.filter_map(|folder| folder.canonicalize().ok()).collect();
-        let (key, mut children) = (file_at(&parent)?, BTreeSet::new());
+        let mut linked = BTreeMap::new();
         for folder in folders {
             let disks = match self.folders.entry((folder.clone(), format.name())) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(host_children::differencing_disks(&folder, format)?),
             };
-            for (path, link) in disks.iter().filter(|(_, link)| link.ids.contains(&id)) {
-                let child = real_name(path);
-                // A copy has the same identity, but is not the file that the child opens. A child that finds
-                // no parent was separated from it by a rename.
-                let is_own = parent_of(&child, link).is_none_or(|opened| leads_to(&opened, key));
-                // During a merge the parent has the identity of its child.
-                if is_own && !leads_to(&child, key) {
-                    children.insert(child);
-                }
-            }
+            let disks = disks.iter().filter(|(_, link)| link.ids.contains(&id));
+            linked.extend(disks.map(|(path, link)| (real_name(path), link.clone())));
         }
-        Ok(children.into_iter().collect())
+        let mut is_found = |place: &PathBuf| {
+            let place = real_name(place);
+            // The scan skips names with the extension of a raw image.
+            if !linked.contains_key(&place) && place.is_file() {
+                let link = host_children::link_at(&place, format).ok().flatten();
+                linked.extend(link.filter(|link| link.ids.contains(&id)).map(|link| (place.clone(), link)));
+            }
+            // After a snapshot of the child, that snapshot has the link.
+            linked.contains_key(&place)
+                || linked.keys().any(|file| snapshots::name_of(&place, file).is_some())
+        };
+        missing.retain(|record| !record.places.iter().any(&mut is_found));
+        let key = file_at(&parent)?;
+        // A copy has the same identity, but is not the file that the child opens. A child that finds no parent
+        // was separated from it by a rename. During a merge the parent has the identity of its child.
+        linked.retain(|child, link| {
+            parent_of(child, link).is_none_or(|opened| leads_to(&opened, key)) && !leads_to(child, key)
+        });
+        Ok(Family { children: linked.into_keys().collect(), missing })
     }
+}
+
+/// What is known of an image's children.
+pub(crate) struct Family {
+    /// Canonical paths.
+    pub(crate) children: Vec<PathBuf>,
+    /// The records whose child is gone, unreadable, or another image now.
+    missing: Vec<Recorded>,
+}
+
+/// The format that children see in `file`, which may be opened as a raw disk.
+fn format_for_children(file: &HostFile, format: Format) -> Format {
+    let named = Format::of_extension(file.path()).filter(|_| format == Format::Raw);
+    named.filter(|named| named.may_be_in(file).unwrap_or(false)).unwrap_or(format)
 }
 
 /// Checks that `file` is not a snapshot, except of an image that the command has named.
@@ -167,12 +200,6 @@ struct Recorded {
     places: [PathBuf; 2],
 }
 
-impl Recorded {
-    fn is_missing(&self) -> bool {
-        !self.places.iter().any(|place| place.exists() && folder_of(place).read_dir().is_ok())
-    }
-}
-
 fn records(parent: &Path, id: Uuid) -> Result<Vec<Recorded>, StoreError> {
     let (folder, mut records) = (folder_of(parent), Vec::new());
     for file in ChildRecord::files(folder, id)? {
@@ -193,7 +220,17 @@ fn record_of(parent: &Path, child: &Path) -> (PathBuf, ChildRecord) {
 pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
     host_children::note_folder(parent, folder_of(&real_name(child)));
     let (folder, record) = record_of(parent, child);
+    let file = record.file(&folder, id);
+    let is_first = !folder_of(&file).exists();
     match record.save(&folder, id) {
+        // Whoever may use the parent must be able to read the record, whatever this user's umask.
+        Ok(()) => {
+            let models = [Some((&*file, parent)), is_first.then_some((folder_of(&file), &*folder))];
+            for (new, model) in models.into_iter().flatten() {
+                File::open(new).iter().for_each(|new| imitate(new, model));
+            }
+            Ok(())
+        }
         // Golden images are often in a directory that their users cannot write.
         Err(StoreError::Host { source, .. })
             if matches!(source.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
@@ -211,10 +248,21 @@ pub(crate) fn unrecord(parent: &Path, id: Uuid, child: &Path) {
     drop(ChildRecord::remove(&record.file(&folder, id)));
 }
 
-/// Removes the records of children that cannot be found, and returns where those were.
-pub(crate) fn forget_missing(parent: &Path, id: Uuid) -> Result<Vec<PathBuf>, StoreError> {
-    let missing = records(&real_name(parent), id)?.into_iter().filter(Recorded::is_missing);
-    missing.map(|Recorded { file, places: [_, path] }| ChildRecord::remove(&file).map(|()| path)).collect()
+/// Removes the records of children that cannot be found, and returns where those were. A child that only
+/// this user cannot read is kept.
+pub(crate) fn forget_missing(
+    parent: &Path,
+    format: Format,
+    id: Uuid,
+) -> Result<Vec<PathBuf>, DependentsError> {
+    let is_denied = |place: &PathBuf| {
+        access(place, Access::READ_OK).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    };
+    let missing = Dependents::default().find(parent, format, id)?.missing;
+    let missing = missing.into_iter().filter(|record| !record.places.iter().any(is_denied));
+    missing
+        .map(|Recorded { file, places: [_, path] }| Ok(ChildRecord::remove(&file).map(|()| path)?))
+        .collect()
 }
 
 /// Gives the recovered image in `file` a new identity, so that its children refuse it. Writes to a VHD would
@@ -222,5 +270,7 @@ pub(crate) fn forget_missing(parent: &Path, id: Uuid) -> Result<Vec<PathBuf>, St
 pub(crate) fn break_children(file: &Arc<HostFile>, format: Format) -> io::Result<()> {
     let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
         (file.clone(), Arc::new(HostEnvironment));
-    format.set_identity(&content, environment.random_guid()?, &environment).map_err(io::Error::other)
+    format_for_children(file, format)
+        .set_identity(&content, environment.random_guid()?, &environment)
+        .map_err(io::Error::other)
 }

@@ -133,7 +133,7 @@ impl Opening {
         state: &'a StateLocation,
         place: &str,
     ) -> Result<OpenedLun<'a>, PrepareError> {
-        let (spec, golden) = (&settings.image(), settings.golden());
+        let (spec, golden) = (&sector_size::of_new(settings, state), settings.golden());
         recover(&spec.path, &self.parents)?;
         state.check(&spec.path)?;
         refuse_to_replace(settings, state)?;

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use crate::image::raw::USUAL_BLOCK;
 use crate::image::{Access, Format};
+use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 
@@ -39,6 +40,14 @@ pub(crate) fn resolve(
         None => 4096,
     };
     Ok(LunSpec { logical_block: Some(size), ..lun.clone() })
+}
+
+/// How to create and open `lun`. A new clone of a raw image takes the sector size recorded for that.
+pub(crate) fn of_new(lun: &LunSettings, state: &StateLocation) -> LunSpec {
+    let golden = lun.from.as_ref().filter(|_| lun.block_size.is_none() && !lun.path.exists());
+    // The golden image's state may be unreadable, or not belong to this server.
+    let kept = golden.and_then(|golden| LunFolder::peek_sector_size(state, golden, Access::ReadOnly).ok()?);
+    LunSpec { logical_block: lun.block_size.or(kept), ..lun.image() }
 }
 
 /// `None` for anything but a block device. If it cannot be opened, opening the LUN reports why.

@@ -135,6 +135,23 @@ fn converted_qcow2_matches_qemu() {
 }
 
 #[test]
+fn truncated_qcow2_is_refused_as_by_qemu() {
+    if !foreign::available(&["qemu-img", "qemu-io"]) {
+        return;
+    }
+    let folder = lunkeep_tests::scratch::folder();
+    let image = folder.path().join("a.qcow2");
+    for (cut, is_valid) in [(0, true), (32 << 10, true), (64 << 10, false), (MIB, false)] {
+        made(&image, "cluster_size=65536");
+        let file = fs::File::options().write(true).open(&image).unwrap();
+        file.set_len(file.metadata().unwrap().len() - cut).unwrap();
+        let checked = foreign::command("qemu-img").arg("check").arg(&image).output().unwrap();
+        assert_eq!(checked.status.success(), is_valid, "{cut}");
+        assert_eq!(open(&image, Access::ReadOnly).is_ok(), is_valid, "{cut}");
+    }
+}
+
+#[test]
 fn unsupported_qcow2_features_are_named() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;

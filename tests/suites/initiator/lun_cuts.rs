@@ -304,7 +304,7 @@ fn replaced_disk_gets_no_writes() {
         let mut events = lun.events();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
         ctl(&bench, &["lun", "remove", "0"]);
-        ctl(&bench, &["lun", "add", "--number", "0", &format!("{},size=1M", other.display())]);
+        ctl(&bench, &["lun", "add", "--force", "--number", "0", &format!("{},size=1M", other.display())]);
         let error = lun.submit(write(0, vec![2; 512])).await.unwrap_err();
         assert!(error.to_string().contains("no I/O is sent"), "{error}");
         event(&mut events, |event| matches!(event, Event::Dead { .. })).await;

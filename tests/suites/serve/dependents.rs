@@ -133,6 +133,54 @@ fn missing_child_must_be_forgotten() {
 }
 
 #[test]
+fn other_file_in_place_of_a_child_is_no_proof() {
+    for change in ["truncate -s 1M one.vhdx", "cp other.vhdx one.vhdx"] {
+        let folder = family("vhdx");
+        shell(&folder, change);
+        assert_refused(&folder, "image merge two.vhdx", "cannot be found or read");
+    }
+}
+
+#[test]
+fn forget_keeps_a_child_that_has_snapshots() {
+    let folder = family("vhdx");
+    run(&folder, "image snapshot one.vhdx").expect_success();
+    assert!(
+        run(&folder, "image forget golden.vhdx").expect_success().contains("no recorded child is missing")
+    );
+}
+
+#[test]
+fn parent_is_not_served_as_raw() {
+    assert_refused(&family("vhd"), "serve --check --disk base.vhd,format=raw", "is based on it");
+}
+
+#[test]
+fn snapshots_stay_with_their_image() {
+    let folder = Folder::new();
+    let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhdx"))]);
+    ctl(&target, &["snapshot", "create", "good"]);
+    target.stop();
+    assert_refused(&folder, "image merge a.vhdx", "is snapshot good of");
+    shell(&folder, "mv a.vhdx b.vhdx");
+    assert_refused(&folder, "serve --check --disk a.vhdx,size=8M", "would take over its snapshots");
+    shell(&folder, "mv b.vhdx a.vhdx");
+    run(&folder, "image merge --replace a.vhdx").expect_success();
+}
+
+#[test]
+fn clone_takes_recorded_block_size() {
+    let folder = Folder::new();
+    let golden = folder.name("g.raw");
+    Target::serve(PROGRAMS, ["--disk", &format!("{golden},size=4M,block=4096")]).stop();
+    for clone in ["c.raw", "c.vhdx"] {
+        let target = Target::serve(PROGRAMS, ["--disk", &format!("{},from={golden}", folder.name(clone))]);
+        assert_eq!(ctl(&target, &["status"])["targets"][0]["luns"][0]["block_size"], 4096, "{clone}");
+        target.stop();
+    }
+}
+
+#[test]
 fn replacement_keeps_acl() {
     const ACL: &str = "system.posix_acl_access";
     // Tag, permissions and ID of each entry (acl(5)): the owner, one more user, no group, the mask, no others.

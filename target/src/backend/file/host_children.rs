@@ -52,7 +52,7 @@ pub(crate) fn identity_at(path: &Path, format: Format) -> io::Result<Uuid> {
 }
 
 /// The reference to a parent, if the file at `path` is a valid differencing disk of `format`.
-fn link_at(path: &Path, format: Format) -> io::Result<Option<Link>> {
+pub(crate) fn link_at(path: &Path, format: Format) -> io::Result<Option<Link>> {
     let file = unlocked(path)?;
     if !format.may_be_in(&*file)? {
         return Ok(None);

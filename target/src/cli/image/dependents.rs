@@ -60,7 +60,7 @@ pub(super) fn forget(ForgetArgs { path, output }: &ForgetArgs) -> Result<(), Str
     let file = HostFile::unlocked(probe(path).map_err(|e| failed(&e))?, path);
     let format = decide(&file, path, None).map_err(|e| failed(&e))?;
     let id = host_children::identity_at(path, format).map_err(|e| failed(&e))?;
-    let forgotten = dependents::forget_missing(path, id).map_err(|e| e.to_string())?;
+    let forgotten = dependents::forget_missing(path, format, id).map_err(|e| failed(&e))?;
     let lines: Vec<_> = forgotten.iter().map(|child| format!("{}: forgotten", child.display())).collect();
     let text = if lines.is_empty() { failed(&"no recorded child is missing") } else { lines.join("\n") };
     output.say(&json!({ "file": path, "forgotten": forgotten }), text)

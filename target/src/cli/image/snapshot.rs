@@ -47,9 +47,8 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     may_have_child(&path, format, disk.chain_depth())?;
     let proceed = || work::unless_stopped(stop, &path);
     let size = current(&path, &opened).snapshot(&base, proceed, |_, size| Ok(size)).map_err(|e| e.message)?;
-    let children =
-        format.identity(&opened.file).ok().map(|id| Dependents::default().children(&base, format, id));
-    let mut children = children.and_then(Result::ok).unwrap_or_default();
+    let children = format.identity(&opened.file).ok().map(|id| Dependents::default().find(&base, format, id));
+    let mut children = children.and_then(Result::ok).map(|family| family.children).unwrap_or_default();
     children.retain(|child| *child != real_name(&path));
     args.output.say(
         &json!({
@@ -120,7 +119,10 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     let info = opened.format.inspect(&opened.file).map_err(|e| image.failed(e))?;
     let file = opened.folders.writable(&parent).map_err(|e| e.to_string())?;
     let id = opened.format.identity(&file.file).map_err(|e| format!("{}: {e}", parent.display()))?;
-    args.children.allow(&parent, Dependents::default().protect_merge(&parent, opened.format, id, &path))?;
+    args.children.allow(
+        &parent,
+        Dependents::default().protect_merge(&parent, opened.format, id, &path, args.replace),
+    )?;
     // Held until the parent has its new name.
     let lock = Arc::clone(&file.file);
     let lineage = Lineage::new(Arc::clone(&file.parents));

@@ -39,7 +39,8 @@ pub(crate) fn warn(lun: &LunSpec, bytes: u64) {
         let is_name =
             |part: Option<&std::ffi::OsStr>| part.is_some_and(|part| part.eq_ignore_ascii_case(name));
         // Windows Explorer hides extensions.
-        (is_name(other.file_name()) || is_name(other.file_stem())) && other.is_file()
+        let is_own = other.extension().is_some_and(|end| end.to_string_lossy().starts_with("lunkeep"));
+        (is_name(other.file_name()) || is_name(other.file_stem())) && !is_own && other.is_file()
     };
     if let Some(other) = entries.map(|entry| entry.path()).find(|other| is_similar(other)) {
         tracing::warn!("{image} does not exist, so it is created empty; did you mean {}?", other.display());
