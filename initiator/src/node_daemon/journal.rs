@@ -315,7 +315,7 @@ mod tests {
         for (event, fields) in [
             (EventKind::Lost, r#""event":"lost""#),
             (EventKind::WritesLost, r#""event":"lost","subtype":"writes_lost""#),
-            (EventKind::Blocked, r#""event":"given_up","subtype":"blocked""#),
+            (EventKind::Blocked, r#""event":"failed","subtype":"blocked""#),
             (EventKind::Unblocked, r#""event":"released","subtype":"unblocked""#),
         ] {
             let entry = Entry {

@@ -61,7 +61,7 @@ impl EventKind {
     pub(crate) const fn general(self) -> Self {
         match self {
             Self::WritesLost => Self::Lost,
-            Self::Blocked => Self::GivenUp,
+            Self::Blocked => Self::Failed,
             Self::Unblocked => Self::Released,
             released => released,
         }
