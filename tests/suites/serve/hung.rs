@@ -130,18 +130,33 @@ fn orphaned_write_blocks_restart() {
     let image = upper.name("disk.raw");
     fs::write(&image, vec![1; 1 << 20]).unwrap();
     let disk = [format!("{image},cache=none")];
-    let target = serve(&folder, "io_uring", &disk);
+    let mut target = serve(&folder, "io_uring", &disk);
     let mut peer = login(&target, 1, 0);
-    assert_eq!(peer.write_blocks(0, 0, &[2; 4096], 512).status, GOOD);
-    rustix::fs::syncfs(fs::File::open(upper.path()).unwrap()).unwrap();
     let device = fs::metadata(&image).unwrap().dev();
     let in_flight =
         format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
-    let frozen = lower.freeze();
-    begin_write(&mut peer, 0, 0, 7);
-    wait_until("the write is in the device", || {
-        !fs::read_to_string(&in_flight).unwrap().trim().ends_with(" 0")
+    // A write that must first renew the cache record runs in a thread, and its process could not die. The
+    // record is renewed every 100 ms, so retry until the freeze was quick enough.
+    let frozen = (0..100).find_map(|_| {
+        for mount in [&upper, &lower] {
+            rustix::fs::syncfs(fs::File::open(mount.path()).unwrap()).unwrap();
+        }
+        std::thread::sleep(Duration::from_millis(100));
+        assert_eq!(peer.write_blocks(0, 0, &[2; 4096], 512).status, GOOD);
+        let frozen = lower.freeze();
+        begin_write(&mut peer, 0, 0, 7);
+        wait_until("the write is in the device", || {
+            !fs::read_to_string(&in_flight).unwrap().trim().ends_with(" 0")
+        });
+        std::thread::sleep(Duration::from_millis(300));
+        if hung_threads(&mut target) == 0 {
+            return Some(frozen);
+        }
+        drop(frozen);
+        assert_eq!(status(&mut peer), GOOD);
+        None
     });
+    let frozen = frozen.expect("no write went through io_uring");
     target.kill();
 
     let state = folder.name("state");
