@@ -1,6 +1,6 @@
 //! Persistent reservation semantics as pure functions.
 //!
-//! [`apply`] takes a [`Record`], a sender and a command, and returns the next record with its side effects
+//! `apply` takes a [`Record`], a sender and a command, and returns the next record with its side effects
 //! ([`Change`]), or an error. [`passes`] is the conflict matrix. The owner of the record, either the logical
 //! unit or a gateway group, activates a change after the excluded commands have drained and the record is
 //! durable.
