@@ -89,7 +89,11 @@ fn every_command_supports_json() {
     assert_eq!(run(&["snapshot", "--name=x"], "b.vhdx")["snapshot"], text(&path("b.x.vhdx")));
     assert_eq!(run(&["reset"], "b.vhdx")["parent"], text(&path("b.x.vhdx").canonicalize().unwrap()));
     assert_eq!(run(&["rebase", "--parent", &base], "b.vhdx")["copied"], 0);
-    assert_eq!(run(&["merge"], "b.vhdx")["merged"], text(&path("a.vhdx").canonicalize().unwrap()));
+    assert_eq!(
+        run(&["merge", "--break-children"], "b.vhdx")["merged"],
+        text(&path("a.vhdx").canonicalize().unwrap())
+    );
+    assert_eq!(run(&["forget"], "a.vhdx")["forgotten"], serde_json::json!([]));
     std::fs::write(path("d.raw"), vec![1; 9 << 20]).unwrap();
     let differs = target(&["compare", "--json", &copy], &path("d.raw"));
     assert_eq!(differs.code(), Some(1));
@@ -106,8 +110,10 @@ fn snapshot_lists_orphaned_children() {
         target(&["create", "--parent", path("disk").to_str().unwrap()], &path("child")).expect_success();
         let digest = || target(&["digest"], &path("child"));
         let before = digest().expect_success();
-        let made: serde_json::Value =
-            serde_json::from_str(&target(&["snapshot", "--json"], &path("disk")).expect_success()).unwrap();
+        let made: serde_json::Value = serde_json::from_str(
+            &target(&["snapshot", "--json", "--break-children"], &path("disk")).expect_success(),
+        )
+        .unwrap();
         assert_eq!(made["children"], serde_json::json!([path("child")]), "{format}");
         assert!(digest().expect_failure().contains("is not the parent"));
         let parent = format!("--parent={}", path("disk.1").display());

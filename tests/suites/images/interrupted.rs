@@ -56,6 +56,7 @@ fn handlers_in_place(process: &mut Daemon) {
 
 fn names(folder: &Path) -> Vec<PathBuf> {
     let mut names: Vec<_> = std::fs::read_dir(folder).unwrap().map(|e| e.unwrap().path()).collect();
+    names.retain(|name| !name.ends_with("lunkeep-children"));
     names.sort();
     names
 }

@@ -70,8 +70,8 @@ fn prepare(folder: &Path, extension: &str) {
 }
 
 fn copy(from: &Path, to: &Path) {
-    for entry in std::fs::read_dir(from).unwrap() {
-        let path = entry.unwrap().path();
+    for path in std::fs::read_dir(from).unwrap().map(|entry| entry.unwrap().path()).filter(|it| it.is_file())
+    {
         std::fs::copy(&path, to.join(path.file_name().unwrap())).unwrap();
     }
 }
@@ -96,13 +96,13 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
         let prepared = lunkeep_tests::scratch::folder();
         prepare(prepared.path(), extension);
         for (name, args) in [
-            ("child", &["snapshot"][..]),
-            ("base", &["snapshot"]),
-            ("child", &["reset"]),
+            ("child", &["snapshot", "--break-children"][..]),
+            ("base", &["snapshot", "--break-children"]),
+            ("child", &["reset", "--break-children"]),
             ("child", &["merge"]),
             ("child", &["merge", "--replace"]),
             ("child", &["compact"]),
-            ("child", &["resize", "--size=9M"]),
+            ("child", &["resize", "--size=9M", "--break-children"]),
             ("child", &["rebase", "--parent"]),
             ("larger", &["merge"]),
             ("larger", &["merge", "--replace"]),

@@ -113,7 +113,7 @@ fn libvhdi_reads_children_and_4k_sectors() {
         target(&["rebase", "--parent", at(0).to_str().unwrap()], &[&at(2)]);
         target(&["compact"], &[&at(2)]);
         reads_alike(&raw, &[&at(2), &at(0)]);
-        target(&["merge"], &[&at(2)]);
+        target(&["merge", "--break-children"], &[&at(2)]);
         reads_alike(&raw, &[&at(0)]);
         println!("{extension} {more:?}: alike, seed {seed}");
     }

@@ -78,7 +78,7 @@ fn cases(folder: &Path, format: Format) -> Vec<Case> {
         case(&["create", "--parent", &path("base"), &path("new")], "new", None, &base),
         case(&["convert", &path("child"), &path("new")], "new", None, &child),
         case(&["snapshot", &path("child")], "child", Some(&child), &child),
-        case(&["snapshot", &path("base")], "base", Some(&base), &base),
+        case(&["snapshot", "--break-children", &path("base")], "base", Some(&base), &base),
         case(&["reset", &path("child")], "child", Some(&child), &base),
         case(&["merge", &path("child")], "child", Some(&child), &child),
         case(&["merge", "--replace", &path("child")], "child", Some(&child), &child),

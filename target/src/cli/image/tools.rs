@@ -9,7 +9,7 @@ use lunkeep_common::config::size::NewSize;
 use serde::Serialize;
 use serde_json::json;
 
-use super::dependents::{ChildrenArgs, break_children};
+use super::dependents::ChildrenArgs;
 use super::open::{Opened, ParentArgs, open, read};
 use super::{OutputArgs, bytes, work};
 use crate::cli::output;
@@ -169,7 +169,8 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     let image = &args.image;
     let failed = |e: &dyn std::fmt::Display| image.failed(e);
     let opened = image.open(Access::ReadWrite)?;
-    let has_children = args.children.allow_change(&opened.host, opened.format)?;
+    // Only zeros are added or removed, so a child that still opens has its content.
+    args.children.allow_change(&opened.host, opened.format)?;
     if let (true, NewSize::Absolute(size)) = (args.shrink, args.size) {
         opened.format.undo_shrink(&opened.file, size).map_err(|e| failed(&e))?;
     }
@@ -199,9 +200,6 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     drop(disk);
     if let Some(at) = cut.map_err(|e| failed(&e))? {
         return Err(failed(&format_args!("shrinking would discard data at byte {at}; nothing was changed")));
-    }
-    if has_children {
-        break_children(&opened)?;
     }
     opened.format.resize(&opened.file, size, &opened.environment).map_err(|e| failed(&e))?;
     args.output.say(
