@@ -6,10 +6,16 @@ use lunkeep_tests::programs;
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::{self, test_name};
 use lunkeep_tests::target::{Folder, Target};
-use lunkeep_tests::wire::Peer;
+use lunkeep_tests::wire::{Answer, Peer};
 
 /// Memory limit of `serve` for one disk of any size and one session with random I/O.
 const MEMORY: u64 = 96 << 20;
+
+/// Repeats a command that got THIN PROVISIONING SOFT THRESHOLD REACHED, as on a host with little free space.
+fn despite_low_space(mut command: impl FnMut() -> Answer) -> Answer {
+    let answer = command();
+    if answer.sense_code() == Some((6, 0x38, 7)) { command() } else { answer }
+}
 
 #[test]
 fn huge_vhdx_uses_bounded_memory() {
@@ -32,11 +38,13 @@ fn huge_vhdx_uses_bounded_memory() {
         assert!(peer.is_ready(0));
         for (lba, value) in &places {
             if what == "created and served" {
-                assert_eq!(peer.write16(0, *lba, &[*value; 4096], 512).status, 0, "write at {lba:#x}");
+                let answer = despite_low_space(|| peer.write16(0, *lba, &[*value; 4096], 512));
+                assert_eq!(answer.status, 0, "write at {lba:#x}: {:?}", answer.sense_code());
             }
         }
         for (lba, value) in &places {
-            assert_eq!(peer.read16(0, *lba, 8, 512).data, [*value; 4096], "read at {lba:#x}");
+            let answer = despite_low_space(|| peer.read16(0, *lba, 8, 512));
+            assert_eq!(answer.data, [*value; 4096], "read at {lba:#x}");
         }
         let peak = target.daemon().peak_memory();
         lines += &format!(
