@@ -90,7 +90,11 @@ fn descendants_keep_the_disk_during_grace() {
     let script = r#"
         echo socket $NBD_SOCKET
         echo shell $$
-        setsid sh -c 'trap "echo saving; until [ -e saved ]; do sleep 0.02; done; exit" TERM; echo ready; sleep 100 & wait'
+        setsid sh -c '
+            trap "echo saving; until [ -e saved ]; do sleep 0.02; done; exit" TERM
+            echo ready
+            # A child that is forked just as SIGTERM arrives misses it, so none may last long.
+            for _ in $(seq 2000); do sleep 0.05; done'
         echo unreachable
     "#;
     each(TOOLS, |rig, tool| {

@@ -147,7 +147,9 @@ fn killed_idle_subreaper_is_replaced() {
 fn stop_waits_for_descendants() {
     let lone = Lone::with("run = \"setsid sh worker $$; true\"\nstop_timeout = \"10m\"");
     let save = "until [ -e go ]; do sleep 0.02; done; test -S $NBD_SOCKET && touch saved; exit";
-    lone.folder.write("worker", format!("trap '{save}' TERM; echo $1 $$ >> trace; sleep 1000 & wait"));
+    // A child that is forked just as SIGTERM arrives misses it, so none may last long.
+    let idle = "for _ in $(seq 2000); do sleep 0.05; done";
+    lone.folder.write("worker", format!("trap '{save}' TERM; echo $1 $$ >> trace; {idle}"));
     let (mut node, [wrapper, worker]) = lone.boot(&[], 1);
     node.signal(Signal::TERM);
     wait_for_end_of(wrapper);
