@@ -149,6 +149,6 @@ fn prepare(name: Option<IscsiName>, lun: Option<LunSettings>) -> io::Result<(Ser
         control: Control::Absent,
         ..ServeSpec::default()
     };
-    let prepared = Prepared::open_all(&spec).map_err(io::Error::other)?;
+    let (prepared, _) = Prepared::open_all(&spec).map_err(io::Error::other)?;
     Ok((server_config(&spec, &prepared), prepared))
 }

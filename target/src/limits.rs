@@ -322,6 +322,10 @@ pub const LOGOUT_SECONDS: u16 = 2;
 /// reconnects.
 pub const EVENTS_KEPT_MAX: usize = 2048;
 
+/// I_T nexuses without a session whose disks are remembered, and the LUNs of all of them together.
+pub(crate) const KNOWN_NEXUSES_MAX: usize = 4096;
+pub(crate) const KNOWN_DISKS_MAX: usize = 1 << 18;
+
 /// LUNs with their own metric series (15 each). With more LUNs, only server totals are exported.
 pub const METRICS_LUNS_MAX: usize = 4096;
 

@@ -82,6 +82,23 @@ fn keep(name: &str, picture: &[u8]) {
 }
 
 #[test]
+fn page_shows_snapshots_and_clones() {
+    let lab = Lab::new();
+    let Some(mut browser) = lab.browser() else { return lab.target.stop() };
+    for name in ["base", "later"] {
+        PROGRAMS.ctl(&lab.target, &["snapshot", "create", name]);
+    }
+    PROGRAMS.ctl(&lab.target, &["lun", "clone", "0", "--snapshot", "base", &lab.folder.name("clone.vhdx")]);
+    browser.open(&lab.url(), (1280, 900), "light");
+    browser.wait("document.querySelector('[data-golden$=\"quorum.base.vhdx\"]') !== null");
+    let tree =
+        browser.value("[...document.querySelectorAll('[data-snapshot]')].map(row => row.dataset.snapshot)");
+    assert_eq!(tree, serde_json::json!(["0/base", "1/later"]));
+    assert_eq!(browser.value("document.querySelectorAll('[data-usage]').length"), 4);
+    lab.target.stop();
+}
+
+#[test]
 fn page_follows_takeover() {
     let lab = Lab::new();
     let Some(mut browser) = lab.browser() else { return lab.target.stop() };

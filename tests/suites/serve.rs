@@ -10,6 +10,8 @@ mod clones;
 mod control;
 #[path = "serve/dependents.rs"]
 mod dependents;
+#[path = "serve/detach.rs"]
+mod detach;
 #[path = "serve/faults.rs"]
 mod faults;
 #[path = "serve/formats.rs"]
@@ -22,10 +24,14 @@ mod inputs;
 mod io;
 #[path = "serve/kills.rs"]
 mod kills;
+#[path = "serve/listing.rs"]
+mod listing;
 #[path = "serve/metadata.rs"]
 mod metadata;
 #[path = "serve/numbers.rs"]
 mod numbers;
+#[path = "serve/optional.rs"]
+mod optional;
 #[path = "serve/power_cuts.rs"]
 mod power_cuts;
 #[path = "serve/reload.rs"]
@@ -34,6 +40,8 @@ mod reload;
 mod removals;
 #[path = "serve/save.rs"]
 mod save;
+#[path = "serve/sidecars.rs"]
+mod sidecars;
 #[path = "serve/sources.rs"]
 mod sources;
 #[path = "serve/space.rs"]

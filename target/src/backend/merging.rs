@@ -1,4 +1,4 @@
-//! A differencing disk that is merged into its parent while it is served.
+//! A differencing disk that is merged while it is served: into its parent, or with its parents into a new disk.
 //!
 //! The child stays complete, so the merge can stop or crash at any point. A cursor moves over the disk, and a
 //! write behind it is copied to the parent at once, so the merge ends however fast initiators write.
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 
 use crate::image::copy::CopyError;
+use crate::image::tools::Part;
 use crate::image::{BlockStatus, Disk, DiskError, Geometry, tools};
 
 /// Maximum bytes that one step copies, and that it scans. Writes wait during a step.
@@ -21,16 +22,17 @@ const SCAN: u64 = 256 << 20;
 #[derive(Debug)]
 pub(crate) struct MergingDisk {
     child: Arc<dyn Disk>,
-    /// Open for writing. The child reads through it.
+    /// Open for writing. With [`Part::Own`] the child reads through it.
     parent: Arc<dyn Disk>,
+    part: Part,
     /// The offset up to which the parent matches the child, or why the merge failed. Held while either disk
     /// is changed.
     cursor: Mutex<Result<u64, String>>,
 }
 
 impl MergingDisk {
-    pub(crate) fn new(child: Arc<dyn Disk>, parent: Arc<dyn Disk>) -> Self {
-        Self { child, parent, cursor: Mutex::new(Ok(0)) }
+    pub(crate) fn new(child: Arc<dyn Disk>, parent: Arc<dyn Disk>, part: Part) -> Self {
+        Self { child, parent, part, cursor: Mutex::new(Ok(0)) }
     }
 
     /// Copies the next piece and returns the cursor. At the end of the disk it only reports whether the
@@ -39,7 +41,7 @@ impl MergingDisk {
         let mut cursor = self.cursor.blocking_lock();
         let start = cursor.clone()?;
         let mut end = start.saturating_add(SCAN).min(self.child.geometry().size);
-        let copied = tools::merge_range(&*self.child, &*self.parent, start..end, &mut |at| {
+        let copied = tools::merge_range(&*self.child, &*self.parent, self.part, start..end, &mut |at| {
             if at - start < STEP {
                 return ControlFlow::Continue(());
             }
@@ -69,7 +71,7 @@ impl MergingDisk {
         if let Ok(merged) = *cursor {
             let range = offset..merged.min(offset.saturating_add(len));
             let proceed = &mut |_| ControlFlow::Continue(());
-            if let Err(error) = tools::merge_range(&*self.child, &*self.parent, range, proceed) {
+            if let Err(error) = tools::merge_range(&*self.child, &*self.parent, self.part, range, proceed) {
                 *cursor = Err(error.to_string());
             }
         }
@@ -87,7 +89,9 @@ impl Disk for MergingDisk {
         self.change(offset, len, || {
             // The child may skip a range that is deallocated in the parent, so that state must be durable
             // first.
-            self.parent.flush()?;
+            if self.part == Part::Own {
+                self.parent.flush()?;
+            }
             self.child.write_zeroes(offset, len, may_deallocate)
         })
     }

@@ -183,12 +183,12 @@ pub mod prepare {
     pub use crate::volume::prepare::OpenLun;
 
     pub fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
-        crate::volume::check::check(&spec.clone().current())
+        crate::volume::check::check(&spec.clone().current(), &mut Vec::new())
     }
 
     impl Prepared {
         pub fn open(spec: &ServeSpec) -> Result<Self, PrepareError> {
-            Self::open_all(&spec.clone().current())
+            Self::open_all(&spec.clone().current()).map(|(prepared, _)| prepared)
         }
     }
 

@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::page::Page;
 use super::pages::PAGES;
+use super::routes::TRACE;
 use super::routes::{ROUTES, Route};
 use super::visitor::Visitor;
 use crate::limits::CONTROL_BODY_LEN_MAX;
@@ -33,8 +34,6 @@ use crate::manager::state::Manager;
 const HEADER_TIME: Duration = Duration::from_secs(10);
 /// Time allowed for the request body.
 const BODY_TIME: Duration = Duration::from_secs(10);
-
-const TRACE: &str = "/v1/sessions/trace";
 
 /// How clients are authorized.
 #[derive(Clone, Copy, Debug)]

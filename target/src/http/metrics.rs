@@ -70,7 +70,8 @@ pub(super) fn of(manager: &Manager) -> String {
         histogram(&mut text, "operation_duration_seconds", operation.name(), totals.operations.of(operation));
     }
     let states = manager.with_health().into_iter().map(|(at, _, health)| (at, health.report().state));
-    let states: Vec<_> = states.collect();
+    let states: Vec<_> =
+        states.chain(manager.failed_luns().into_keys().map(|at| (at, State::Failed))).collect();
     text.head("luns_by_health", "gauge", "LUNs in each health state.");
     for state in State::ALL {
         let count = states.iter().filter(|(_, own)| *own == state).count();

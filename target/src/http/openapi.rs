@@ -6,6 +6,7 @@ use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use super::page::Page;
+use super::routes::TRACE;
 use super::routes::{ROUTES, Route};
 use super::schema::{Field, Schema, Shape};
 use super::schemas;
@@ -37,7 +38,8 @@ pub(super) fn document(pages: &[Page]) -> String {
         let kind = page.content_type.split(';').next().unwrap_or_default();
         let answer =
             json!({"description": page.summary, "content": { kind: {"schema": {"type": "string"}} }});
-        let mut operation = json!({"summary": page.summary, "responses": answers(&answer, page.is_public())});
+        let mut operation =
+            json!({"summary": page.summary, "responses": answers(&answer, page.is_public(), false)});
         if page.is_public() {
             operation["security"] = json!([]);
         }
@@ -70,7 +72,9 @@ pub(super) fn document(pages: &[Page]) -> String {
 
 fn operation(route: &'static Route, known: &mut BTreeMap<&'static str, &'static Schema>) -> Value {
     let answer = json!({"description": route.answer.about, "content": {"application/json": {"schema": reference(route.answer)}}});
-    let mut operation = json!({"summary": route.summary, "responses": answers(&answer, route.public)});
+    let may_forbid = route.method != Method::GET || route.path == TRACE;
+    let mut operation =
+        json!({"summary": route.summary, "responses": answers(&answer, route.public, may_forbid)});
     if route.public {
         operation["security"] = json!([]);
     }
@@ -96,9 +100,11 @@ fn operation(route: &'static Route, known: &mut BTreeMap<&'static str, &'static 
     operation
 }
 
-fn answers(success: &Value, public: bool) -> Value {
+fn answers(success: &Value, public: bool, may_forbid: bool) -> Value {
     let mut answers = Map::from_iter([("200".to_owned(), success.clone())]);
-    for (status, about) in REFUSALS.iter().filter(|(status, _)| !(public && matches!(status, 401 | 403))) {
+    for (status, about) in
+        REFUSALS.iter().filter(|(status, _)| !(public && *status == 401 || !may_forbid && *status == 403))
+    {
         let schema = reference(&schemas::ERROR);
         let body = json!({"description": about, "content": {"application/json": {"schema": schema}}});
         answers.insert(status.to_string(), body);

@@ -27,13 +27,7 @@ pub(crate) struct Entry {
 
 /// Lists this process with its control socket.
 pub(crate) fn register(socket: &Path) -> io::Result<Option<Entry>> {
-    let Some(directory) = directory() else { return Ok(None) };
-    match DirBuilder::new().mode(0o700).create(&directory) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(within(&directory, &error)),
-        _ => {}
-    }
-    // Removes stale entries, and checks the directory.
-    sockets_in(&directory)?;
+    let Some(directory) = checked_directory()? else { return Ok(None) };
     let mut file = tempfile::Builder::new().prefix("").tempfile_in(&directory)?;
     file.as_file().lock()?;
     file.write_all(socket.as_os_str().as_bytes())?;
@@ -41,6 +35,18 @@ pub(crate) fn register(socket: &Path) -> io::Result<Option<Entry>> {
     let path = file.path().with_extension(EXTENSION);
     let file = file.persist_noclobber(&path)?;
     Ok(Some(Entry { _file: NamedTempFile::from_parts(file, TempPath::try_from_path(path)?) }))
+}
+
+/// Creates the runtime directory, unless it is disabled.
+pub(crate) fn checked_directory() -> io::Result<Option<PathBuf>> {
+    let Some(directory) = directory() else { return Ok(None) };
+    match DirBuilder::new().mode(0o700).create(&directory) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(within(&directory, &error)),
+        _ => {}
+    }
+    // Removes stale entries, and checks the directory.
+    sockets_in(&directory)?;
+    Ok(Some(directory))
 }
 
 /// The control sockets of this user's running servers.

@@ -13,7 +13,7 @@ use super::schemas as s;
 use crate::manager::refusal::Refusal;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
-use crate::manager::{gateways, health, io, model, save};
+use crate::manager::{detach, gateways, health, io, listing, model, save};
 
 /// The future that a handler returns.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
@@ -62,6 +62,9 @@ macro_rules! route {
     };
 }
 
+/// The one GET that the read-only token does not allow.
+pub(super) const TRACE: &str = "/v1/sessions/trace";
+
 /// All routes.
 pub static ROUTES: &[Route] = &[
     Route {
@@ -87,12 +90,16 @@ pub static ROUTES: &[Route] = &[
         "Refuse new logins and ask initiators to log out"),
     route!(POST "/v1/sessions/logout" logout(LOGOUT: model::Logout) -> SESSIONS_ENDED: model::SessionsEnded,
         "Ask initiators to log out, and drop the sessions that do not"),
+    route!(GET "/v1/targets" list_targets(NOTHING: model::Nothing) -> TARGET_LIST: listing::TargetList,
+        "List targets with the space that they use"),
     route!(POST "/v1/targets" add_target(ADD_TARGET: model::AddTarget) -> TARGET_CHANGED: model::TargetChanged,
         "Add a target"),
     route!(POST "/v1/targets/redirect" redirect_target(REDIRECT_TARGET: model::RedirectTarget) -> TARGET_REDIRECTED: model::TargetRedirected,
         "Redirect logins to a target to another portal"),
     route!(POST "/v1/targets/remove" remove_target(REMOVE_TARGET: model::RemoveTarget) -> TARGET_CHANGED: model::TargetChanged,
         "Remove a target and ask its initiators to log out"),
+    route!(GET "/v1/luns" list_luns(LUNS_ASKED: listing::LunsAsked) -> LUN_LIST: listing::LunList,
+        "List LUNs with the space that they use, and golden images with their clones"),
     route!(POST "/v1/luns" add_lun(ADD_LUN: model::AddLun) -> LUN_CHANGED: model::LunChanged, "Add a LUN"),
     route!(POST "/v1/luns/remove" remove_lun(LUN_NAME: model::LunName) -> LUN_REMOVED: model::LunRemoved,
         "Stop serving a LUN, and close its image"),
@@ -103,6 +110,8 @@ pub static ROUTES: &[Route] = &[
         "Snapshot a LUN: its image becomes the parent of a new one"),
     route!(POST "/v1/luns/reset" reset_lun(FORCE_LUN: model::ForceLun) -> LUN_CHANGED: model::LunChanged,
         "Discard a LUN's changes since its parent image"),
+    route!(POST "/v1/luns/detach" detach_lun(DETACH_LUN: detach::DetachLun) -> LUN_CHANGED: model::LunChanged,
+        "Make a clone independent of its golden image; the response comes when the data is copied"),
     route!(POST "/v1/luns/reopen" reopen_lun(REOPEN_LUN: model::ForceLun) -> LUN_CHANGED: model::LunChanged,
         "Close the image of a failed LUN and open it again"),
     route!(POST "/v1/luns/eject" eject_medium(FORCE_LUN: model::ForceLun) -> LUN_CHANGED: model::LunChanged,
@@ -117,6 +126,8 @@ pub static ROUTES: &[Route] = &[
         "Return the LUNs of a target to a snapshot"),
     route!(POST "/v1/snapshots/delete" delete_snapshot(DELETE_SNAPSHOT: snapshots::DeleteSnapshot) -> SNAPSHOT_CHANGED: snapshots::SnapshotChanged,
         "Delete a snapshot; the response comes when its files are merged"),
+    route!(POST "/v1/snapshots/cancel" cancel_merge(DELETE_SNAPSHOT: snapshots::DeleteSnapshot) -> SNAPSHOT_CHANGED: snapshots::SnapshotChanged,
+        "Stop the merge of a snapshot that is being deleted"),
     route!(GET "/v1/gateways" gateways(NOTHING: model::Nothing) -> GATEWAYS: gateways::Gateways,
         "List the gateways and the LUNs that they own"),
     route!(POST "/v1/gateways/move" move_lun(MOVE_LUN: gateways::MoveLun) -> GATEWAYS: gateways::Gateways,

@@ -32,6 +32,7 @@ pub(super) static ADD_LUN: Schema = Schema { name: "AddLun", about: "A LUN to ad
     may("from_format", Text, "Format of the golden image; absent: detected from name and content"),
     may("iops", Number(u64::MAX), "Limit in requests per second; absent or 0: none"),
     may("number", Number(65535), "LUN number, 0 to 16383; absent: the lowest free number"),
+    may("optional", Flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
     may("path", Text, "Absolute path of the image"),
     may("read_only", Flag, "Reject writes"),
     may("removable", Flag, "The medium is removable"),
@@ -87,6 +88,12 @@ pub(super) static DELETE_SNAPSHOT: Schema = Schema { name: "DeleteSnapshot", abo
 ]};
 
 #[rustfmt::skip]
+pub(super) static DETACH_LUN: Schema = Schema { name: "DetachLun", about: "A clone to make independent.", fields: &[
+    may("cancel", Flag, "Stop a detach that is running"),
+    must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
+]};
+
+#[rustfmt::skip]
 pub(super) static DRAIN: Schema = Schema { name: "Drain", about: "Refuses logins and ends sessions.", fields: &[
     may("off", Flag, "Accept logins again"),
     may("within", Number(65535), "Seconds to wait for initiators to log out; absent: 2"),
@@ -132,6 +139,13 @@ pub(super) static EVENTS_ASKED: Schema = Schema { name: "EventsAsked", about: "S
     may("after", Number(u64::MAX), "Only those with a higher number"),
     may("limit", Number(2048), "Number of most recent events; absent: all retained"),
     may("wait", Number(60), "Seconds to wait until there is one"),
+]};
+
+#[rustfmt::skip]
+pub(super) static FAILED_LUN: Schema = Schema { name: "FailedLun", about: "An optional LUN that could not be opened. Initiators do not see it.", fields: &[
+    must("number", Number(65535), "Its number"),
+    must("path", Text, "The image"),
+    must("reason", Text, "Why"),
 ]};
 
 #[rustfmt::skip]
@@ -192,6 +206,12 @@ pub(super) static GATEWAY: Schema = Schema { name: "Gateway", about: "A gateway.
 #[rustfmt::skip]
 pub(super) static GATEWAYS: Schema = Schema { name: "Gateways", about: "The gateways that share a LUN with this server, including itself.", fields: &[
     must("gateways", List(&Object(&GATEWAY)), "In the order of their names"),
+]};
+
+#[rustfmt::skip]
+pub(super) static GOLDEN_IMAGE: Schema = Schema { name: "GoldenImage", about: "An image that served LUNs are clones of.", fields: &[
+    must("clones", List(&Text), "Each as `TARGET/NUMBER`"),
+    must("path", Text, "The file"),
 ]};
 
 #[rustfmt::skip]
@@ -256,6 +276,30 @@ pub(super) static LIMIT_LUN: Schema = Schema { name: "LimitLun", about: "The I/O
     may("bandwidth", Number(u64::MAX), "Bytes per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit"),
     may("iops", Number(u64::MAX), "Requests per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
+]};
+
+#[rustfmt::skip]
+pub(super) static LISTED_LUN: Schema = Schema { name: "ListedLun", about: "A LUN and its files.", fields: &[
+    may("disk_usage", Number(u64::MAX), "Bytes that the image takes on the host; null for a block device, an RBD image, or storage that does not respond"),
+    may("golden", Text, "The image that it is a clone of"),
+    must("number", Number(65535), "Its number"),
+    must("path", Text, "The image"),
+    may("progress", Fraction, "How far a running detach is, from 0 to 1"),
+    must("read_only", Flag, "Whether it rejects writes"),
+    may("size", Number(u64::MAX), "Its size; null if it could not be opened"),
+    may("snapshot_usage", Number(u64::MAX), "Bytes that its snapshots take; null as for `disk_usage`"),
+    must("state", Text, "`ok`, `low_space`, `stalled` or `failed`"),
+    must("target", Text, "The target"),
+]};
+
+#[rustfmt::skip]
+pub(super) static LISTED_TARGET: Schema = Schema { name: "ListedTarget", about: "A target, with the totals of its LUNs.", fields: &[
+    may("alias", Text, "Human-readable alias"),
+    must("disk_usage", Number(u64::MAX), "Bytes that their images and snapshots take on the host, as far as that is known"),
+    must("luns", Number(u64::MAX), "Number of LUNs"),
+    must("name", Text, "iSCSI name"),
+    must("sessions", Number(u64::MAX), "Number of sessions"),
+    must("size", Number(u64::MAX), "Their size"),
 ]};
 
 #[rustfmt::skip]
@@ -330,6 +374,12 @@ pub(super) static LUN_LIMITS: Schema = Schema { name: "LunLimits", about: "The I
 ]};
 
 #[rustfmt::skip]
+pub(super) static LUN_LIST: Schema = Schema { name: "LunList", about: "LUNs and their golden images.", fields: &[
+    must("golden_images", List(&Object(&GOLDEN_IMAGE)), "The images that those LUNs are clones of"),
+    must("luns", List(&Object(&LISTED_LUN)), "By target and number"),
+]};
+
+#[rustfmt::skip]
 pub(super) static LUN_NAME: Schema = Schema { name: "LunName", about: "Names a LUN.", fields: &[
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
@@ -338,6 +388,11 @@ pub(super) static LUN_NAME: Schema = Schema { name: "LunName", about: "Names a L
 pub(super) static LUN_REMOVED: Schema = Schema { name: "LunRemoved", about: "A removed LUN.", fields: &[
     must("closed", Flag, "Whether its image was closed; not when another target exports the same unit"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
+]};
+
+#[rustfmt::skip]
+pub(super) static LUNS_ASKED: Schema = Schema { name: "LunsAsked", about: "Which LUNs to list.", fields: &[
+    may("target", Text, "Only those of this target"),
 ]};
 
 #[rustfmt::skip]
@@ -364,6 +419,7 @@ pub(super) static NEW_LUN: Schema = Schema { name: "NewLun", about: "A LUN to be
     may("from_format", Text, "Format of the golden image; absent: detected from name and content"),
     may("iops", Number(u64::MAX), "Limit in requests per second; absent or 0: none"),
     may("number", Number(65535), "LUN number, 0 to 16383; absent: the lowest free number"),
+    may("optional", Flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
     may("path", Text, "Absolute path of the image"),
     may("read_only", Flag, "Reject writes"),
     may("removable", Flag, "The medium is removable"),
@@ -525,7 +581,7 @@ pub(super) static SNAPSHOT: Schema = Schema { name: "Snapshot", about: "A snapsh
 ]};
 
 #[rustfmt::skip]
-pub(super) static SNAPSHOT_CHANGED: Schema = Schema { name: "SnapshotChanged", about: "The result of a create, revert or delete.", fields: &[
+pub(super) static SNAPSHOT_CHANGED: Schema = Schema { name: "SnapshotChanged", about: "The result of a create, revert, delete or cancel.", fields: &[
     must("luns", List(&Number(65535)), "The numbers of the LUNs that took part"),
     must("name", Text, "The snapshot"),
     must("target", Text, "The target"),
@@ -564,6 +620,7 @@ pub(super) static STATUS: Schema = Schema { name: "Status", about: "The state of
 pub(super) static TARGET: Schema = Schema { name: "Target", about: "A target.", fields: &[
     may("alias", Text, "Human-readable alias"),
     may("allow_from", List(&Text), "The networks from which initiators may log in; null: any"),
+    may("failed_luns", List(&Object(&FAILED_LUN)), "Its optional LUNs that could not be opened"),
     must("luns", List(&Object(&LUN)), "In the order of their numbers"),
     must("name", Text, "iSCSI name"),
     may("portal_groups", List(&Number(65535)), "Portal groups that expose the target; null: all"),
@@ -578,6 +635,11 @@ pub(super) static TARGET_CHANGED: Schema = Schema { name: "TargetChanged", about
 ]};
 
 #[rustfmt::skip]
+pub(super) static TARGET_LIST: Schema = Schema { name: "TargetList", about: "The targets.", fields: &[
+    must("targets", List(&Object(&LISTED_TARGET)), "In the order of their names"),
+]};
+
+#[rustfmt::skip]
 pub(super) static TARGET_REDIRECTED: Schema = Schema { name: "TargetRedirected", about: "The current redirection of a target.", fields: &[
     must("name", Text, "iSCSI name"),
     may("redirect", Object(&REDIRECT), "The redirection; null: none"),
@@ -589,8 +651,9 @@ pub(super) static TARGET_SNAPSHOT: Schema = Schema { name: "TargetSnapshot", abo
     must("current", Flag, "Whether it is the parent of the served images"),
     must("files", List(&Object(&SNAPSHOT_FILE)), "One file per LUN"),
     must("name", Text, "Its name"),
+    may("parent", Text, "The snapshot that it is based on"),
     may("progress", Fraction, "How far a running merge is, from 0 to 1"),
-    must("state", Text, "`complete`, `deleting`, or `partial` if it was not taken of exactly the target's writable LUNs at one instant"),
+    must("state", Text, "`complete`; `deleting`; `partial` if it was not taken of exactly the target's writable LUNs at one instant; or `foreign` if it was taken of another disk that had an image's name"),
     must("target", Text, "The target"),
 ]};
 

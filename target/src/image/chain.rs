@@ -156,8 +156,8 @@ impl Lineage {
     /// # Errors
     /// [`OpenErrorKind::ParentNeeded`] if no file matches, or the error from opening the parent.
     pub fn open_parent(&self, link: &Link, env: &Arc<dyn Environment>) -> Result<Backing, OpenError> {
-        let disk = self.open(link, env)?;
-        Ok(Backing { size: disk.geometry().size, disk })
+        let FoundParent { parent, lineage } = self.find(link)?;
+        Backing::new(link.format, &parent, self.open(link, (&parent, &lineage), env)?)
     }
 
     /// Opens `parent` with `open`, for a child of another format. The parent is not shared, because two
@@ -172,7 +172,7 @@ impl Lineage {
         // This call lets the source record which file is the parent.
         drop(self.source.as_ref().and_then(|source| source.shared(parent.key)));
         let disk = open().map_err(|e| parent_error(child, parent, &e))?;
-        Ok(Backing { size: disk.geometry().size, disk })
+        Backing::new(child, parent, disk)
     }
 
     /// Checks that `depth` more files fit into the chain.
@@ -180,16 +180,20 @@ impl Lineage {
         if self.descendants.len().max(1) + depth <= MAX_CHAIN_DEPTH { Ok(()) } else { Err(too_deep(format)) }
     }
 
-    fn open(&self, link: &Link, env: &Arc<dyn Environment>) -> Result<Arc<dyn Disk>, OpenError> {
-        let FoundParent { parent, lineage } = self.find(link)?;
+    fn open(
+        &self,
+        link: &Link,
+        (parent, lineage): (&ParentFile, &Self),
+        env: &Arc<dyn Environment>,
+    ) -> Result<Arc<dyn Disk>, OpenError> {
         self.check_depth(link.format, 1)?;
         let known = self.source.as_ref().and_then(|source| source.shared(parent.key));
         let opened = match known {
             Some(opened) => opened,
             None => {
                 let file = Arc::clone(&parent.file);
-                let opened = link.format.open_in(file, Access::ReadOnly, env, &lineage);
-                let opened = opened.map_err(|e| parent_error(link.format, &parent, &e))?;
+                let opened = link.format.open_in(file, Access::ReadOnly, env, lineage);
+                let opened = opened.map_err(|e| parent_error(link.format, parent, &e))?;
                 if let Some(source) = &self.source {
                     source.share(parent.key, &opened);
                 }
@@ -275,9 +279,15 @@ impl Lineage {
 pub struct Backing {
     disk: Arc<dyn Disk>,
     size: u64,
+    pub(super) file_len: u64,
 }
 
 impl Backing {
+    fn new(child: Format, parent: &ParentFile, disk: Arc<dyn Disk>) -> Result<Self, OpenError> {
+        let file_len = parent.file.len().map_err(|error| OpenError::io(child, "parent", error))?;
+        Ok(Self { size: disk.geometry().size, disk, file_len })
+    }
+
     /// The parent's disk.
     #[must_use]
     pub fn disk(&self) -> &Arc<dyn Disk> {
@@ -403,7 +413,13 @@ pub fn check(
             report.found(Severity::Error, format!("{}: {}", member.label, finding.message));
         }
     }
-    match broken.or_else(|| lineage.open(&link, env).err()) {
+    // Only the child knows what it expects of its parent's content.
+    let is_sound = report.errors == 0;
+    let opened = || match format {
+        Format::Vhd if is_sound => format.open_in(Arc::clone(file), Access::ReadOnly, env, lineage).err(),
+        _ => lineage.open_parent(&link, env).err(),
+    };
+    match broken.or_else(opened) {
         Some(error) if error.kind() == OpenErrorKind::Io => return Err(error),
         Some(error) => report.found(Severity::Error, error.to_string()),
         None => {}

@@ -76,6 +76,7 @@ struct FormatOps {
 struct SidecarOps {
     take_up: RecoverFn,
     is_recoverable: IsRecoverableFn,
+    is_stamped: fn(&dyn BlockFile) -> bool,
 }
 
 struct ChainOps {
@@ -117,7 +118,11 @@ static VHD: FormatOps = FormatOps {
         set_parent: vhd::set_parent,
         expect_parent: vhd::expect_parent,
     }),
-    sidecar: Some(SidecarOps { take_up: vhd::take_up, is_recoverable: vhd::is_recoverable }),
+    sidecar: Some(SidecarOps {
+        take_up: vhd::take_up,
+        is_recoverable: vhd::is_recoverable,
+        is_stamped: vhd::is_stamped,
+    }),
     resize: vhd::resize,
     undo_shrink: Some(vhd::undo_shrink),
     compact: Some(vhd::compact),
@@ -139,7 +144,11 @@ static VHDX: FormatOps = FormatOps {
         set_parent: vhdx::set_parent,
         expect_parent: vhdx::expect_parent,
     }),
-    sidecar: Some(SidecarOps { take_up: vhdx::take_up, is_recoverable: vhdx::is_recoverable }),
+    sidecar: Some(SidecarOps {
+        take_up: vhdx::take_up,
+        is_recoverable: vhdx::is_recoverable,
+        is_stamped: vhdx::is_stamped,
+    }),
     resize: vhdx::resize,
     undo_shrink: None,
     compact: Some(vhdx::compact),
@@ -261,6 +270,11 @@ impl Format {
     /// nothing.
     pub(crate) fn is_recoverable(self, file: &Arc<dyn BlockFile>, env: &dyn Environment) -> bool {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
+    }
+
+    /// Whether `file` was left with a stamp, by which its sidecar is recognized under any name.
+    pub(crate) fn is_stamped(self, file: &dyn BlockFile) -> bool {
+        self.ops().sidecar.as_ref().is_some_and(|ops| (ops.is_stamped)(file))
     }
 
     /// Reads the reference to the parent from `file`, if it has one.

@@ -170,6 +170,25 @@ impl BackingFile {
     }
 }
 
+/// The name of the backing file, also of an image whose features are not supported.
+pub(crate) fn backing_name(file: &dyn BlockFile) -> std::io::Result<Option<Vec<u8>>> {
+    let (mut header, file_len) = ([0; 20], file.len()?);
+    if file_len < header.len() as u64 {
+        return Ok(None);
+    }
+    file.read_exact_at(&mut header, 0)?;
+    let (at, len) = (be64(&header, 8), be32(&header, 16));
+    if !header.starts_with(SIGNATURE)
+        || at == 0
+        || len > NAME_LEN_MAX
+        || at.saturating_add(len.into()) > file_len
+    {
+        return Ok(None);
+    }
+    let mut name = vec![0; len as usize];
+    file.read_exact_at(&mut name, at).map(|()| Some(name))
+}
+
 /// Finds the backing file of the image in `file`, if it has one.
 pub(super) fn find_backing(
     file: &dyn BlockFile,

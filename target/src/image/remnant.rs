@@ -9,6 +9,10 @@
 //! stale, and a stale page would undo flushed changes. Each update therefore carries a sequence number and a
 //! checksum over all pages, and the pages are accepted only if together they match the newest update. The
 //! header records the number of the last update that a flush may have included.
+//!
+//! A copy of the image that was taken during the session has the right session and flush number, but may lack
+//! the payload of later updates. So each update first stamps its number into the image, ahead of all payload
+//! in the file, and a sidecar that is newer than the stamp is ignored.
 
 use std::collections::HashSet;
 use std::io;
@@ -85,6 +89,8 @@ fn splitmix64(word: u64) -> u64 {
 pub struct Remnant {
     image: Arc<dyn BlockFile>,
     pages: u64,
+    /// Where the image has a page for the stamp.
+    stamp_at: Option<u64>,
     open: Mutex<Option<OpenSidecar>>,
     failed: AtomicBool,
 }
@@ -96,11 +102,14 @@ struct OpenSidecar {
     /// The pages present in the sidecar.
     present: HashSet<u64>,
     newest: Change,
+    /// Not in the sidecars of releases up to 0.1.1.
+    is_stamped: bool,
 }
 
 impl OpenSidecar {
     fn write_mark(&self) -> io::Result<()> {
-        self.file.write_all_at(&[self.mark.encode(), self.newest.number.to_le_bytes().to_vec()].concat(), 0)
+        let rest = [&self.newest.number.to_le_bytes()[..], &[self.is_stamped.into()]].concat();
+        self.file.write_all_at(&[self.mark.encode(), rest].concat(), 0)
     }
 
     /// Writes the changed parts of `page` at file offset `place`. `old` holds the previous values of the
@@ -151,7 +160,26 @@ impl Remnant {
     /// Creates the sidecar state for an image with `pages` table pages, without touching any file.
     #[must_use]
     pub fn new(image: Arc<dyn BlockFile>, pages: u64) -> Self {
-        Self { image, pages, open: Mutex::new(None), failed: AtomicBool::new(false) }
+        Self { image, pages, stamp_at: None, open: Mutex::new(None), failed: AtomicBool::new(false) }
+    }
+
+    /// Keeps the stamp in the page at `offset` of the image.
+    pub(super) fn stamped_at(self, offset: u64) -> Self {
+        Self { stamp_at: Some(offset), ..self }
+    }
+
+    /// Records in the image that it has the payload of all updates up to `number`.
+    fn stamp(&self, session: Uuid, number: u64) -> io::Result<()> {
+        let Some(offset) = self.stamp_at else { return Ok(()) };
+        let mut page = [0; PAGE_LEN];
+        page[..16].copy_from_slice(session.as_bytes());
+        page[16..24].copy_from_slice(&number.to_le_bytes());
+        self.image.write_all_at(&page, offset)
+    }
+
+    /// The image's stamp, whose session is nil if there is none.
+    fn read_stamp(&self) -> io::Result<(Uuid, u64)> {
+        self.stamp_at.map_or(Ok((Uuid::nil(), 0)), |offset| read_stamp(&*self.image, offset))
     }
 
     /// Whether creating or writing the sidecar has failed.
@@ -187,7 +215,8 @@ impl Remnant {
             }
             file.set_len(0)?;
             file.set_len(self.offset_of(self.pages))?;
-            let open = OpenSidecar { file, mark, present: HashSet::new(), newest: Change::default() };
+            let (present, is_stamped) = (HashSet::new(), self.stamp_at.is_some());
+            let open = OpenSidecar { file, mark, present, newest: Change::default(), is_stamped };
             open.write_mark()?;
             Ok(Some(open))
         };
@@ -206,7 +235,10 @@ impl Remnant {
         let Some(sidecar) = &mut *open else { return };
         // On failure the file is left as a kill at this point would leave it. Its header is no longer
         // updated, so the next flush invalidates it.
-        if let Err(error) = sidecar.keep(page, words, (first, old), self.offset_of(page)) {
+        let stamped = self.stamp(sidecar.mark.session, sidecar.newest.number + PARTS);
+        if let Err(error) =
+            stamped.and_then(|()| sidecar.keep(page, words, (first, old), self.offset_of(page)))
+        {
             self.fail(&error);
             *open = None;
         }
@@ -228,6 +260,10 @@ impl Remnant {
     pub fn end(&self) {
         if self.open.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() || self.has_failed() {
             self.image.drop_companion();
+            // A stamp that stays is harmless, since it names its session.
+            if self.read_stamp().is_ok_and(|(session, _)| !session.is_nil()) {
+                drop(self.stamp(Uuid::nil(), 0));
+            }
         }
     }
 
@@ -248,8 +284,9 @@ impl Remnant {
         if owner[..] != mark.encode() && owner[..] != begun.encode() {
             return Ok(Vec::new());
         }
-        let mut flushed = [0; 8];
-        file.read_exact_at(&mut flushed, Mark::LEN as u64)?;
+        let mut rest = [0; 9];
+        file.read_exact_at(&mut rest, Mark::LEN as u64)?;
+        let [flushed @ .., stamped] = rest;
         let found = self.pages_in(&*file)?;
         let (mut newest, mut sum) = (Change::default(), 0_u64);
         for page in &found {
@@ -263,9 +300,14 @@ impl Remnant {
             );
             return Ok(Vec::new());
         }
+        let (is_stamped, (session, number)) = (stamped == 1, self.read_stamp()?);
+        if is_stamped && !found.is_empty() && (session != mark.session || number < newest.number) {
+            tracing::warn!("ignoring the sidecar of a VHDX: the image is an earlier copy");
+            return Ok(Vec::new());
+        }
         let present = found.iter().copied().collect();
         *self.open.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(OpenSidecar { file, mark, present, newest });
+            Some(OpenSidecar { file, mark, present, newest, is_stamped });
         Ok(found)
     }
 
@@ -306,6 +348,14 @@ impl Remnant {
         let Some(OpenSidecar { file, .. }) = &*open else { return Err(io::ErrorKind::NotFound.into()) };
         self.read(&**file, page).map(|(_, bytes)| bytes)
     }
+}
+
+/// The session and update number of the stamp at `offset`.
+pub(super) fn read_stamp(image: &dyn BlockFile, offset: u64) -> io::Result<(Uuid, u64)> {
+    let mut bytes = [0; 24];
+    image.read_exact_at(&mut bytes, offset)?;
+    let [session @ .., a, b, c, d, e, f, g, h] = bytes;
+    Ok((Uuid::from_bytes(session), u64::from_le_bytes([a, b, c, d, e, f, g, h])))
 }
 
 fn words_of(bytes: &[u8]) -> Vec<u64> {

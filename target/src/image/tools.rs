@@ -78,19 +78,23 @@ pub fn map(disk: &dyn Disk, mut see: impl FnMut(Extent)) -> Result<(), DiskError
 /// # Errors
 /// Fails if a read or write fails or `progress` cancels. It is safe to retry.
 pub fn merge(child: &dyn Disk, parent: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError> {
-    merge_range(child, parent, 0..child.geometry().size.min(parent.geometry().size), progress)
+    merge_range(child, parent, Part::Own, 0..child.geometry().size.min(parent.geometry().size), progress)
 }
 
 /// Like [`merge`], for a range within both disks.
 pub(crate) fn merge_range(
     child: &dyn Disk,
     parent: &dyn Disk,
+    what: Part,
     Range { start: mut at, end: size }: Range<u64>,
     progress: Progress<'_>,
 ) -> Result<(), CopyError> {
     let mut buf = vec![0; usize::try_from(STEP.min(size.saturating_sub(at))).unwrap_or(0)];
     while at < size {
-        let (own, len) = child.holds(at, size - at).map_err(CopyError::Read)?;
+        let (own, len) = match what {
+            Part::Own => child.holds(at, size - at).map_err(CopyError::Read)?,
+            Part::All => (true, size - at),
+        };
         let end = at + len;
         if !own {
             at = end;
@@ -285,4 +289,13 @@ pub fn shrinkable(disk: &dyn Disk, size: u64, progress: Progress<'_>) -> Result<
     }
     disk.flush().map_err(CopyError::Write)?;
     Ok(None)
+}
+
+/// What a merge copies of a differencing disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    /// What its own file holds.
+    Own,
+    /// Also what it reads from its parents.
+    All,
 }

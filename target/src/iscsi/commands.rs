@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use lunkeep_common::scsi::Lun;
+use lunkeep_common::scsi::{Lun, vpd};
 
 use super::faults::{IncomingCommand, Injected};
 use super::session::SessionHandle;
@@ -20,7 +20,11 @@ use crate::lun::unit::{Transport, Unit, Waits};
 use crate::lun::{copy, erase, request, reservations};
 use crate::session::{ScsiRequest, TaskHandle};
 
+const TEST_UNIT_READY: u8 = 0x00;
 const INQUIRY: u8 = 0x12;
+const READ_CAPACITY_10: u8 = 0x25;
+const SERVICE_ACTION_IN: u8 = 0x9e;
+const READ_CAPACITY_16: u8 = 0x10;
 
 pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     let task = TaskId(request.task.0);
@@ -36,6 +40,9 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     let Some(unit) = seen.resolve(request.lun) else {
         return session.complete(task, absent::answer(request.lun, &request.cdb, &seen.inventory));
     };
+    if seen.is_swapped(request.lun, unit) && !admit_to_swapped(session, unit, &request) {
+        return session.complete(task, absent::answer(request.lun, &request.cdb, &seen.inventory));
+    }
     if operation == Some(&INQUIRY) {
         // The cache identifier changes at run time, for example after a failed sync.
         let cache_id = unit.config.disk.cache_id();
@@ -67,6 +74,31 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
         }
         take_step(session, unit, task, step, waits);
     });
+}
+
+/// Whether a command may reach a unit that has taken the number of another disk. An initiator that attaches a
+/// disk asks for its type, identity or size; one that only resumes its I/O does not.
+fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest) -> bool {
+    match request.cdb[..] {
+        [INQUIRY, 0, ..]
+        | [INQUIRY, 1, vpd::DEVICE_IDENTIFICATION, ..]
+        | [READ_CAPACITY_10, ..]
+        | [SERVICE_ACTION_IN, READ_CAPACITY_16, ..] => {
+            session.view.scanned(request.lun);
+        }
+        [INQUIRY | TEST_UNIT_READY, ..] => {}
+        _ => {
+            if let Some(left_out) = unit.failures.admit(Instant::now()) {
+                let (lun, initiator) = (unit.health.label(), &session.initiator);
+                tracing::warn!(
+                    %lun, %initiator, left_out,
+                    "refusing I/O: the initiator knows another disk under this number; remove that there and rescan"
+                );
+            }
+            return false;
+        }
+    }
+    true
 }
 
 /// Applies injected faults, and returns whether one consumed the command.

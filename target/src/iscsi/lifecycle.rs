@@ -154,6 +154,9 @@ pub(super) fn log_out(
                 _ if own => LogoutEnds::Connection,
                 _ => LogoutEnds::OtherConnection,
             };
+            if ends == LogoutEnds::Session && !session.is_evicted.load(Ordering::Relaxed) {
+                session.has_left.store(true, Ordering::Relaxed);
+            }
             machine.logout_done(cid, itt, response, ends);
             ends
         };

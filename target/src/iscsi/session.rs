@@ -71,6 +71,10 @@ pub(crate) struct SessionHandle {
     pub(crate) origin: Origin,
     /// Number of logins that are about to join the session.
     pub(super) joining: AtomicUsize,
+    /// The target has asked it to log out.
+    pub(crate) is_evicted: AtomicBool,
+    /// It has logged out without being asked to.
+    pub(super) has_left: AtomicBool,
     /// A discovery session's slot.
     _place: Option<LoginPlace>,
 }
@@ -149,6 +153,8 @@ impl SessionHandle {
             tap: Arc::default(),
             origin: new.origin,
             joining: AtomicUsize::new(0),
+            is_evicted: AtomicBool::new(false),
+            has_left: AtomicBool::new(false),
             _place: new.place,
         }
     }

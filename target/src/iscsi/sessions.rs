@@ -1,14 +1,16 @@
 //! The sessions of a server: by nexus, by initiator port, by TSIH (RFC 7143 §4.4.3, §6.3.5).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 
+use super::known_disks::{AbsentNexuses, name_of};
 use super::session::SessionHandle;
 use crate::device::NexusId;
+use crate::store::known_disks::KnownDisks;
 
 /// The identity of an I_T nexus, which is stable across logins.
 pub(crate) type NexusKey = (InitiatorPort, TargetPort);
@@ -19,6 +21,7 @@ struct Tables {
     by_nexus: HashMap<NexusId, Arc<SessionHandle>>,
     by_tsih: HashMap<Tsih, NexusId>,
     last_tsih: u16,
+    absent: AbsentNexuses,
 }
 
 /// All sessions of the server.
@@ -42,8 +45,29 @@ pub(crate) enum Admission {
 }
 
 impl Sessions {
-    pub(crate) fn new(max: usize) -> Self {
-        Self { tables: Mutex::default(), next_nexus: AtomicU64::new(1), max }
+    /// `known` is from the previous run of the server.
+    pub(crate) fn new(max: usize, known: KnownDisks) -> Self {
+        let mut tables = Tables::default();
+        known.nexuses.into_iter().for_each(|(nexus, disks)| tables.absent.keep(nexus, disks));
+        Self { tables: Mutex::new(tables), next_nexus: AtomicU64::new(1), max }
+    }
+
+    /// The disks of all nexuses that have a session or may return.
+    pub(crate) fn known_disks(&self) -> KnownDisks {
+        let tables = self.tables();
+        let (mut nexuses, present): (BTreeMap<_, _>, _) =
+            (tables.absent.iter().collect(), tables.by_key.clone());
+        drop(tables);
+        let disks = |((initiator, target), session): (&NexusKey, &Arc<SessionHandle>)| {
+            (name_of(initiator, target), session.view.now().known_disks())
+        };
+        nexuses.extend(present.iter().map(disks));
+        KnownDisks { nexuses }
+    }
+
+    /// The number of LUNs that sessions have yet to scan.
+    pub(crate) fn unscanned(&self) -> usize {
+        self.all().iter().map(|session| session.view.unscanned()).sum()
     }
 
     fn tables(&self) -> MutexGuard<'_, Tables> {
@@ -74,14 +98,20 @@ impl Sessions {
         tables.by_tsih.insert(tsih, nexus);
         tables.by_nexus.insert(nexus, session.clone());
         if let Some(key) = key {
+            session.view.inherit(tables.absent.take(&name_of(&key.0, &key.1)));
             tables.by_key.insert(key, session.clone());
         }
         Admission::Added(session)
     }
 
     pub(crate) fn remove(&self, session: &SessionHandle) {
+        let disks = session.view.now().known_disks();
         let mut tables = self.tables();
-        tables.by_nexus.remove(&session.nexus);
+        if let (Some(_), Some(target)) = (tables.by_nexus.remove(&session.nexus), &session.target)
+            && !session.has_left.load(Ordering::Relaxed)
+        {
+            tables.absent.keep(name_of(&session.initiator, target), disks);
+        }
         tables.by_tsih.remove(&session.tsih);
         tables.by_key.retain(|_, present| present.nexus != session.nexus);
     }

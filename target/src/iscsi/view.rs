@@ -5,11 +5,13 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use lunkeep_common::scsi::Lun;
 
+use super::known_disks::disk_of;
 use crate::device::{Nexus, NexusId};
 use crate::lun::unit::{LunView, Unit};
+use crate::store::known_disks::Disks;
 
 /// The LUNs of a session at one moment.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ViewState {
     pub(crate) units: LunView,
     /// Removed units whose I/O is still draining.
@@ -18,12 +20,31 @@ pub(crate) struct ViewState {
     pub(crate) inventory: Vec<Lun>,
     /// The session is closing, so no further unit is attached.
     ended: bool,
+    /// The disks that an earlier session of the nexus had, and that this one did not find under their numbers.
+    former: Disks,
+    /// The disks that were removed during this session.
+    removed: Disks,
 }
 
 impl ViewState {
     pub(crate) fn new(units: LunView) -> Self {
         let inventory = units.keys().filter_map(|&number| Lun::from_number(number)).collect();
-        Self { units, leaving: Vec::new(), inventory, ended: false }
+        Self { units, inventory, ..Self::default() }
+    }
+
+    /// Whether the initiator knows another disk under `lun` than its present `unit`.
+    pub(super) fn is_swapped(&self, lun: Lun, unit: &Unit) -> bool {
+        !self.former.is_empty()
+            && lun
+                .number()
+                .and_then(|number| self.former.get(&number))
+                .is_some_and(|disk| *disk != disk_of(unit))
+    }
+
+    /// The disk that the initiator last had under each number.
+    pub(super) fn known_disks(&self) -> Disks {
+        let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
+        self.removed.clone().into_iter().chain(present).chain(self.former.clone()).collect()
     }
 
     /// The logical unit that a LUN addresses.
@@ -89,30 +110,44 @@ impl View {
         let kept: Vec<_> = units.values().map(Arc::as_ptr).collect();
         let gone = seen.units.iter().filter(|(_, unit)| !kept.contains(&Arc::as_ptr(unit)));
         let mut leaving: Vec<_> = gone.map(|(number, unit)| (*number, unit.clone())).collect();
+        let (former, mut removed) = (seen.former.clone(), seen.removed.clone());
+        removed.extend(leaving.iter().map(|(number, unit)| (*number, disk_of(unit))));
         leaving.extend(seen.leaving.iter().cloned());
-        *seen = Arc::new(ViewState { leaving, ..ViewState::new(units) });
+        *seen = Arc::new(ViewState { leaving, former, removed, ..ViewState::new(units) });
+    }
+
+    fn update(&self, change: impl FnOnce(&mut ViewState)) -> Arc<ViewState> {
+        let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        change(Arc::make_mut(&mut seen));
+        seen.clone()
+    }
+
+    /// Takes over the `disks` of the nexus's previous session.
+    pub(super) fn inherit(&self, mut disks: Disks) {
+        self.update(|seen| {
+            disks.retain(|number, disk| seen.units.get(number).is_none_or(|unit| disk_of(unit) != *disk));
+            seen.former = disks;
+        });
+    }
+
+    /// Records that the initiator has scanned `lun`, and so knows its present disk.
+    pub(super) fn scanned(&self, lun: Lun) {
+        self.update(|seen| seen.former.retain(|number, _| Some(*number) != lun.number()));
     }
 
     /// Forgets a removed unit once the session's tasks on it have drained.
     pub(crate) fn forget(&self, unit: &Arc<Unit>) {
-        let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if seen.leaving.iter().any(|(_, other)| Arc::ptr_eq(other, unit)) {
-            let leaving = seen.leaving.iter().filter(|(_, other)| !Arc::ptr_eq(other, unit)).cloned();
-            *seen = Arc::new(ViewState {
-                leaving: leaving.collect(),
-                ended: seen.ended,
-                ..ViewState::new(seen.units.clone())
-            });
-        }
+        self.update(|seen| seen.leaving.retain(|(_, other)| !Arc::ptr_eq(other, unit)));
+    }
+
+    /// The number of LUNs that the initiator has yet to scan.
+    pub(super) fn unscanned(&self) -> usize {
+        self.hold().former.len()
     }
 
     /// Freezes the view of a closing session. Returns the units to detach its nexus from.
     pub(crate) fn end(&self) -> Vec<Arc<Unit>> {
-        let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let all = seen.all().cloned().collect();
-        let (units, leaving) = (seen.units.clone(), seen.leaving.clone());
-        *seen = Arc::new(ViewState { leaving, ended: true, ..ViewState::new(units) });
-        all
+        self.update(|seen| seen.ended = true).all().cloned().collect()
     }
 }
 

@@ -111,8 +111,15 @@ struct UnderWay {
     since: Instant,
     /// The scope that a removal has taken from this change.
     taken: Option<Scope>,
-    /// For a long-running change, the name of its subject and its progress.
-    progress: Option<(String, Arc<Progress>)>,
+    progress: Option<(Job, Arc<Progress>)>,
+}
+
+/// A long-running change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Job {
+    /// The deletion of a target's snapshot.
+    Merge(IscsiName, String),
+    Detach(Naa),
 }
 
 impl UnderWay {
@@ -131,16 +138,24 @@ pub(crate) struct Change<'a> {
 impl Change<'_> {
     /// Marks the change as long-running. It is then cancelled by a shutdown or the removal of one of its
     /// scopes.
-    pub(crate) fn report_progress(&self, name: &str) -> Arc<Progress> {
+    pub(crate) fn report_progress(&self, job: Job) -> Arc<Progress> {
         let mut state = self.changes.state();
         let progress = Arc::<Progress>::default();
         if state.closed {
             progress.cancel();
         }
         if let Some(own) = state.under_way.iter_mut().find(|own| own.id == self.id) {
-            own.progress = Some((name.into(), progress.clone()));
+            own.progress = Some((job, progress.clone()));
         }
         progress
+    }
+
+    /// Exchanges its scopes for `narrower` ones, which they cover.
+    pub(crate) fn narrow(&self, narrower: Vec<Scope>) {
+        let mut state = self.changes.state();
+        if let Some(own) = state.under_way.iter_mut().find(|own| own.id == self.id && own.taken.is_none()) {
+            own.touches = narrower;
+        }
     }
 
     /// Checks that the change is still valid.
@@ -214,12 +229,21 @@ impl Changes {
         }
     }
 
-    /// The progress, from 0 to 1, of the long-running change of `name` in `scope`.
-    pub(crate) fn progress(&self, scope: &Scope, name: &str) -> Option<f64> {
+    /// The progress of `job`, if it is running.
+    pub(crate) fn progress(&self, job: &Job) -> Option<Arc<Progress>> {
         let state = self.state();
-        let change = state.under_way.iter().find(|change| change.touches.contains(scope))?;
-        let (_, progress) = change.progress.as_ref().filter(|(own, _)| own == name)?;
-        Some(progress.fraction())
+        let mut jobs = state.under_way.iter().filter_map(|change| change.progress.as_ref());
+        jobs.find(|(own, _)| own == job).map(|(_, progress)| progress.clone())
+    }
+
+    /// Cancels `job` and waits for its end. False if it is not running.
+    pub(crate) async fn cancel_job(&self, job: &Job) -> bool {
+        let Some(progress) = self.progress(job) else { return false };
+        progress.cancel();
+        while self.progress(job).is_some_and(|now| Arc::ptr_eq(&now, &progress)) {
+            tokio::time::sleep(PAUSE).await;
+        }
+        true
     }
 
     /// Cancels long-running changes and rejects new ones.

@@ -83,6 +83,21 @@ pub(crate) struct Target {
     pub(crate) sessions: usize,
     /// In the order of their numbers.
     pub(crate) luns: Vec<Lun>,
+    /// Its optional LUNs that could not be opened.
+    #[serde(default)]
+    pub(crate) failed_luns: Vec<FailedLun>,
+}
+
+/// An optional LUN that could not be opened. Initiators do not see it.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct FailedLun {
+    /// Its number.
+    pub(crate) number: u16,
+    /// The image.
+    pub(crate) path: std::path::PathBuf,
+    /// Why.
+    pub(crate) reason: String,
 }
 
 /// A LUN.
@@ -136,7 +151,8 @@ impl Manager {
     /// for one failed LUN would interrupt the others, and lose the data of a deleted image.
     pub(crate) async fn health(self: Arc<Self>, asked: HealthAsked) -> Result<ServerHealth, Refusal> {
         let states = self.with_health().into_iter().map(|(.., health)| health.report().state);
-        let worst = states.max().unwrap_or_default();
+        let unopened = (!self.failed().is_empty()).then_some(State::Failed);
+        let worst = states.chain(unopened).max().unwrap_or_default();
         let is_degraded = worst >= State::Stalled;
         if asked.strict && is_degraded {
             let reason = format!("a LUN is {}", worst.label());

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunkeep_common::config::size;
 use lunkeep_common::name::IscsiName;
 
 use super::changes::{Change, NotNow, Scope};
@@ -55,6 +56,11 @@ impl Manager {
         self: Arc<Self>,
         request: model::LunName,
     ) -> Result<model::LunRemoved, Refusal> {
+        if let Some(address) = self.failed_at(&request.lun) {
+            let _under_way = self.changes.begin(vec![Scope::Lun(address.clone())])?;
+            self.failed().remove(&address);
+            return Ok(model::LunRemoved { lun: address.to_string(), closed: true });
+        }
         let named = self.named(&request.lun)?;
         let _under_way = self.changes.begin_removal(named.touched(), self.server.drain_timeout())?;
         let named = self.still(named)?;
@@ -82,7 +88,7 @@ impl Manager {
             return Ok(named.changed());
         }
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::grow(lun, parents, size);
-        self.change(&named, MediumChange::Same, work).await?;
+        self.change(&named, MediumChange::Same, &format!("grown to {}", size::display(size)), work).await?;
         Ok(named.changed())
     }
 
@@ -114,7 +120,7 @@ impl Manager {
         });
         let found = finding.await.map_err(|error| Refusal::failed(error.to_string()))??;
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::load(lun, parents, found);
-        self.change(&named, MediumChange::Loaded, work).await?;
+        self.change(&named, MediumChange::Loaded, "medium changed", work).await?;
         Ok(named.changed())
     }
 
@@ -172,8 +178,10 @@ impl Manager {
     /// Begins the addition of a LUN, under the requested number or the lowest one that is not used, being
     /// added or retired.
     fn begin_addition(&self, target: &IscsiName, new: &model::NewLun) -> Result<(u16, Change<'_>), Refusal> {
-        let is_there =
-            |number: u16| self.inventory().get(target).is_some_and(|own| own.luns.contains_key(&number));
+        let is_there = |number: u16| {
+            let is_served = self.inventory().get(target).is_some_and(|own| own.luns.contains_key(&number));
+            is_served || self.failed().contains_key(&LunAddress { target: target.clone(), number })
+        };
         let origin = new.same_as.as_deref().and_then(|origin| self.named(origin).ok());
         let path = new.path.as_deref().or(origin.as_ref().map(|origin| &*origin.lun.path));
         let mut passed = self.retired_numbers(target, path);
@@ -249,9 +257,10 @@ impl Manager {
         &self,
         named: &Named,
         change: MediumChange,
+        event: &str,
         work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, String> + Send + 'static,
     ) -> Result<T, Refusal> {
-        self.change_as(named, change, change != MediumChange::Same, work).await
+        self.change_as(named, change, change != MediumChange::Same, event, work).await
     }
 
     /// As [`Self::change`]; `replaces_content` ends the claims on the LUN.
@@ -260,6 +269,7 @@ impl Manager {
         named: &Named,
         change: MediumChange,
         replaces_content: bool,
+        event: &str,
         work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, String> + Send + 'static,
     ) -> Result<T, Refusal> {
         let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
@@ -275,8 +285,10 @@ impl Manager {
             }
             Ok(done)
         };
-        let changed =
-            self.server.change_medium_as(&named.target, named.number, change, replaces_content, work).await;
+        let changed = self
+            .server
+            .change_medium_as(&named.target, named.number, change, replaces_content, event, work)
+            .await;
         if let Err(ChangeError::Work { .. }) = changed {
             health::probe(named.lun.clone(), health);
         }

@@ -7,11 +7,13 @@
 pub(crate) mod changes;
 mod claims;
 pub(crate) mod configuration;
+pub(crate) mod detach;
 mod faults;
 pub(crate) mod gateways;
 pub(crate) mod health;
 pub(crate) mod io;
 mod leaving;
+pub(crate) mod listing;
 mod luns;
 pub(crate) mod model;
 mod monitor;

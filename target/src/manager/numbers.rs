@@ -17,16 +17,27 @@ use crate::settings::paths::{is_rbd, real_name};
 use crate::settings::plan::Plan;
 use crate::settings::spec::{Access, LunAddress, LunView};
 use crate::store::LunFolder;
+use crate::store::claims::ImageId;
 use crate::volume::lun::PreparedLun;
 
 impl DiskId {
     fn of(lun: &PreparedLun) -> Self {
-        Self { path: lun.path.clone(), naa: Some(lun.naa) }
+        let image = lun.image();
+        let file = image.file.as_ref().filter(|_| image.spec.path == lun.path).and_then(|file| file.id());
+        Self { path: lun.path.clone(), naa: Some(lun.naa), file }
     }
 
     fn is(&self, other: &Self) -> bool {
-        self.naa == other.naa || is_rbd(&other.path) && self.path == other.path
+        self.naa == other.naa && self.may_be_in(other.file) || is_rbd(&other.path) && self.path == other.path
     }
+
+    fn may_be_in(&self, file: Option<ImageId>) -> bool {
+        self.file.zip(file).is_none_or(|(own, other)| own == other)
+    }
+}
+
+fn file_at(path: &Path) -> Option<ImageId> {
+    path.metadata().ok().map(|found| ImageId::of(&found))
 }
 
 fn view_of<'a>(access: &'a Access, initiator: &IscsiName) -> Option<&'a LunView> {
@@ -111,10 +122,12 @@ impl Manager {
     /// The numbers under which logged-in initiators have seen a disk other than the one at `path`.
     pub(super) fn retired_numbers(&self, target: &IscsiName, path: Option<&Path>) -> BTreeSet<u16> {
         let path = path.filter(|path| is_rbd(path) || path.exists()).map(real_name);
+        let file = path.as_deref().and_then(file_at);
         let ((access, _), seen) = (self.served_disks(target), self.seen_numbers());
         let mut retired = BTreeSet::new();
         for ((_, initiator), before) in seen.iter().filter(|((own, _), _)| own == target) {
-            let others = before.iter().filter(|(_, old)| Some(&old.path) != path.as_ref());
+            let others =
+                before.iter().filter(|(_, old)| Some(&old.path) != path.as_ref() || !old.may_be_in(file));
             retired.extend(others.filter_map(|(number, _)| match view_of(&access, initiator) {
                 Some(LunView::Map(map)) => map.get(number),
                 _ => Some(number),
@@ -134,7 +147,7 @@ impl Manager {
                 // Opening reports an error.
                 None => LunFolder::peek(&self.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
             };
-            Some((address.number, DiskId { path, naa }))
+            Some((address.number, DiskId { file: file_at(&path), path, naa }))
         };
         for (name, spec) in config.targets.iter().filter_map(|spec| Some((spec.name.as_ref()?, spec))) {
             let (_, mut luns) = self.served_disks(name);

@@ -94,8 +94,44 @@ impl Manager {
             Err(refusal) => return Ok(Err(refusal)),
         };
         touched.extend(self.touched_by(&plan));
-        let _under_way = self.changes.begin(touched)?;
-        Ok(self.put_in_force(request, &old, new, plan).await)
+        let under_way = self.changes.begin(touched)?;
+        let mut reloaded = self.put_in_force(request, &old, new, plan).await;
+        drop(under_way);
+        if let (Ok(report), false) = (&mut reloaded, request.check) {
+            for address in self.failed_origins_first() {
+                match self.open_failed(&address).await {
+                    Ok(_) => report.added.push(address.to_string()),
+                    Err(refusal) => {
+                        report.notes.push(format!("LUN {address} is not served: {}", refusal.reason))
+                    }
+                }
+            }
+        }
+        Ok(reloaded)
+    }
+
+    fn failed_origins_first(&self) -> Vec<LunAddress> {
+        let (config, mut failed) =
+            (self.configuration.current(), Vec::from_iter(self.failed_luns().into_keys()));
+        failed.sort_by_key(|address| matches!(config.lun(address), Some(LunSource::SameAs(_))));
+        failed
+    }
+
+    /// Serves a configured LUN that could not be opened at the start.
+    pub(super) async fn open_failed(&self, address: &LunAddress) -> Result<model::LunChanged, Refusal> {
+        let config = self.configuration.current();
+        let image = config.image(address).map(|image| Scope::image(&image.path));
+        let _under_way =
+            self.changes.begin([Scope::Lun(address.clone())].into_iter().chain(image).collect())?;
+        if let Err(refusal) = self.put(address, &config, None).await {
+            self.failed().entry(address.clone()).and_modify(|lun| lun.reason.clone_from(&refusal.reason));
+            return Err(refusal);
+        }
+        self.failed().remove(address);
+        if let Some(LunSource::Image(image)) = config.lun(address) {
+            self.limit_new(&address.target, address.number, image.io())?;
+        }
+        Ok(self.named(&address.to_string())?.changed())
     }
 
     /// The scopes of the images that the plan opens.
@@ -274,7 +310,8 @@ impl Manager {
             );
             let new = new.iter().map(|(place, image)| (place.clone(), image));
             let seen = Seen::with_serials(&served, serials);
-            wrong.extend(check_images(new, &state, &parents, seen).iter().map(ToString::to_string));
+            wrong
+                .extend(check_images(new, &state, &parents, seen).iter().map(|(_, error)| error.to_string()));
             wrong
         });
         wrong.extend(looking.await.map_err(|error| Refusal::failed(error.to_string()))?);
@@ -389,6 +426,7 @@ impl Manager {
             refusal.is_some()
         };
         for lun in &plan.removed_luns {
+            self.failed().remove(lun);
             // `ctl` may already have removed it.
             let Ok(named) = self.named(&lun.to_string()) else { continue };
             let (was, comes_again) = (self.has(lun, old), self.has(lun, &wanted));

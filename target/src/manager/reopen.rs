@@ -28,6 +28,9 @@ impl Manager {
         self: Arc<Self>,
         request: model::ForceLun,
     ) -> Result<model::LunChanged, Refusal> {
+        if let Some(address) = self.failed_at(&request.lun) {
+            return self.open_failed(&address).await;
+        }
         let (named, _under_way) = self.begin(&request.lun)?;
         named.refuse_rbd("it reconnects by itself when Ceph is available again")?;
         let health = self.health_of(&named)?;
@@ -45,7 +48,14 @@ impl Manager {
             plan.run(lun, parents, &health, |writes_lost| server.reopened(&target, number, writes_lost))
         };
         // The content may differ from what initiators have cached, and a cluster's LUN is always reserved.
-        self.change_as(&named, MediumChange::Replaced { force: true }, replaces_content, work).await?;
+        self.change_as(
+            &named,
+            MediumChange::Replaced { force: true },
+            replaces_content,
+            "image reopened",
+            work,
+        )
+        .await?;
         Ok(named.changed())
     }
 }

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use lunkeep_common::name::IscsiName;
 
 use self::model::{SnapshotChanged, SnapshotFile, TargetSnapshot};
-use super::changes::{self, Change, Scope};
+use super::changes::{self, Change, Job};
 use super::model::{ForceLun, LunChanged, Snapshot, SnapshotLun};
 use super::rbd;
 use super::refusal::Refusal;
@@ -19,7 +19,8 @@ use super::state::{Manager, Named};
 use crate::backend::file::{HostEnvironment, ParentFolders};
 use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, Environment as _, Format};
-use crate::store::snapshots::{Action, Catalog, Entry, file_of, name_of};
+use crate::store::snapshots::{Action, Entry, file_of, name_of};
+use crate::telemetry::events::EventKind;
 use crate::volume::child;
 use crate::volume::dependents::Dependents;
 use crate::volume::lun::{LunImage, PreparedLun, gateway_of};
@@ -27,6 +28,7 @@ use crate::volume::media;
 use crate::volume::parallel::parallel_map;
 use crate::volume::recovery::settle;
 use crate::volume::snapshots::transaction::{ABORTED, Outcome, Participant, Transaction};
+use crate::volume::snapshots::tree::Tree;
 use crate::volume::snapshots::{Volume, delete, replace, space};
 
 /// Each LUN needs one of the runtime's 512 blocking threads at the same time.
@@ -101,13 +103,20 @@ impl Group {
         }
     }
 
-    /// Keeps the members that have the snapshot.
+    /// Keeps the members that have the snapshot, and checks that it is theirs.
     fn select(&mut self, name: &str) -> Result<(), Refusal> {
         self.members.retain(|member| member.catalog.entry(name).is_some());
         if self.members.is_empty() {
             return Err(Refusal::absent(format!("target {} has no snapshot {name}", self.target)));
         }
-        Ok(())
+        match self.members.iter().find(|member| Tree::of(member).is_foreign(name)) {
+            Some(member) => Err(member.refused(format_args!(
+                "snapshot {name} was taken of another disk that had the name {}. Clone {} to use it, or remove that file",
+                member.image.display(),
+                file_of(&member.image, name).display()
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Writes back most of the cached data, so that no LUN waits for another's while its I/O is paused.
@@ -136,6 +145,8 @@ impl Manager {
                 Err(refusal) => excluded.push(refusal),
             }
         }
+        let failed = self.failed_luns().into_iter().filter(|(at, lun)| at.target == target && !lun.read_only);
+        excluded.extend(failed.map(|(at, lun)| lun.refusal(&at)));
         if settles {
             members.iter().try_for_each(|named| settle(&named.lun.path))?;
         }
@@ -175,6 +186,7 @@ impl Manager {
 
     fn describe(&self, group: &Group) -> Vec<TargetSnapshot> {
         let mut snapshots: Vec<TargetSnapshot> = Vec::new();
+        let trees: Vec<_> = group.members.iter().map(|member| Tree::of(member)).collect();
         for Entry { name, created, .. } in group.members.iter().flat_map(|member| &member.catalog.snapshots) {
             if snapshots.iter().any(|known| known.name == *name) {
                 continue;
@@ -184,10 +196,12 @@ impl Manager {
                 let disk_usage = path.metadata().map_or(0, |found| found.blocks().saturating_mul(512));
                 SnapshotFile { number: member.named.number, path, disk_usage }
             };
-            let progress = self.changes.progress(&Scope::Target(group.target.clone()), name);
+            let progress = self.changes.progress(&Job::Merge(group.target.clone(), name.clone()));
+            let progress = progress.map(|progress| progress.fraction());
             let is_deleting = progress.is_some() || group.entries(name).any(|(_, entry)| entry.deleting);
             let state = match group.why_partial(name) {
                 _ if is_deleting => "deleting",
+                _ if trees.iter().any(|tree| tree.is_foreign(name)) => "foreign",
                 Some(_) => "partial",
                 None => "complete",
             };
@@ -195,6 +209,7 @@ impl Manager {
                 target: group.target.to_string(),
                 name: name.clone(),
                 created: *created,
+                parent: trees.iter().find_map(|tree| tree.parent(name)).map(Into::into),
                 state: state.into(),
                 current: !is_deleting
                     && group.entries(name).all(|(member, _)| member.current().as_ref() == Some(name)),
@@ -234,7 +249,9 @@ impl Manager {
         group.flush();
         let (luns, created) = (group.members.len(), HostEnvironment.unix_time());
         let action = Action::Create { name: name.into(), luns, created };
-        self.transact(&group.members, action, MediumChange::Same, std::iter::repeat(replace::create)).await
+        let event = format!("snapshot {name} created");
+        self.transact(&group.members, action, MediumChange::Same, &event, std::iter::repeat(replace::create))
+            .await
     }
 
     /// The group of one LUN, whose image must be a writable file.
@@ -283,7 +300,8 @@ impl Manager {
             });
         }
         group.flush();
-        self.transact(&group.members, Action::Revert, MediumChange::Replaced { force }, work).await
+        let event = name.map_or("reset to its parent".into(), |name| format!("reverted to snapshot {name}"));
+        self.transact(&group.members, Action::Revert, MediumChange::Replaced { force }, &event, work).await
     }
 
     /// Runs `action` on all `members`. `work` makes the change of one LUN, and calls [`Participant::commit`]
@@ -293,6 +311,7 @@ impl Manager {
         members: &[Member],
         action: Action,
         change: MediumChange,
+        event: &str,
         work: impl IntoIterator<Item = W>,
     ) -> Result<(), Refusal>
     where
@@ -309,7 +328,7 @@ impl Manager {
             Ok(participants) => {
                 let changes =
                     members.iter().zip(work).zip(participants).map(|((member, work), participant)| {
-                        self.change_as(&member.named, change, false, move |lun, parents| {
+                        self.change_as(&member.named, change, false, event, move |lun, parents| {
                             work(lun, parents, participant)
                         })
                     });
@@ -318,10 +337,9 @@ impl Manager {
             Err(error) => vec![Refusal::from(error)],
         };
         let (outcome, unsettled) = transaction.end(&volumes);
-        for Volume { image, .. } in &volumes {
-            let catalog = Catalog::load(image).ok().flatten();
-            space::keep_reserve(image, catalog.is_some_and(|catalog| !catalog.snapshots.is_empty()));
-        }
+        members
+            .iter()
+            .for_each(|member| space::keep_reserve(&member.image, media::is_child(&member.named.lun)));
         let later =
             |error| Refusal::failed(format!("{error}; the next snapshot command or restart cleans up"));
         errors.extend(unsettled.into_iter().map(later));
@@ -386,7 +404,8 @@ impl Manager {
         let merges: Vec<_> = group.members.iter().map(|member| &*member.named.lun).zip(&plans).collect();
         delete::check_space(&merges, &self.parents)
             .map_err(|reason| Refusal::conflict(format!("{reason}; nothing was changed")))?;
-        let progress = change.report_progress(&name);
+        let progress = change.report_progress(Job::Merge(group.target.clone(), name.clone()));
+        change.narrow(group.members.iter().flat_map(|member| member.named.touched()).collect());
         let work = plans.into_iter().map(|plan| {
             let progress = progress.clone();
             move |lun: &PreparedLun, parents: &Arc<ParentFolders>, participant| {
@@ -395,8 +414,23 @@ impl Manager {
         });
         let work: Vec<_> = work.collect();
         group.flush();
-        self.transact(&group.members, Action::Delete { name: name.clone() }, MediumChange::Same, work)
-            .await?;
+        let (action, event) = (Action::Delete { name: name.clone() }, format!("snapshot {name} deleted"));
+        self.transact(&group.members, action, MediumChange::Same, &event, work).await?;
+        Ok(group.changed(name))
+    }
+
+    pub(crate) async fn cancel_merge(
+        self: Arc<Self>,
+        model::DeleteSnapshot { target, name }: model::DeleteSnapshot,
+    ) -> Result<SnapshotChanged, Refusal> {
+        let target = self.target(target.as_deref())?;
+        if !self.changes.cancel_job(&Job::Merge(target.clone(), name.clone())).await {
+            return Err(Refusal::conflict(format!("snapshot {name} of {target} is not being merged")));
+        }
+        let event = format!("merge of snapshot {name} cancelled");
+        self.server.events().tell(EventKind::Configuration, &target, "", event);
+        let mut group = self.group(target, false)?;
+        group.members.retain(|member| member.catalog.entry(&name).is_some());
         Ok(group.changed(name))
     }
 

@@ -26,8 +26,9 @@ use crate::server::ServerHandle;
 use crate::server::config::PortalGroups;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
+use crate::store::claims::ImageId;
 use crate::store::{Naa, StateLocation};
-use crate::volume::lun::{Prepared, PreparedLun, PreparedTarget};
+use crate::volume::lun::{FailedLun, FailedLuns, Prepared, PreparedLun, PreparedTarget};
 
 /// The running server, its images, and what is needed to open more.
 #[derive(Debug)]
@@ -38,6 +39,7 @@ pub struct Manager {
     pub(crate) state: StateLocation,
     pub(crate) changes: Changes,
     inventory: Mutex<BTreeMap<IscsiName, PreparedTarget>>,
+    failed: Mutex<FailedLuns>,
     /// Serializes the duplicate-identity check with the addition of a LUN.
     pub(super) additions: tokio::sync::Mutex<()>,
     /// Held while CHAP users change: no mutual CHAP secret may equal a user's secret.
@@ -82,6 +84,12 @@ impl Named {
     }
 }
 
+impl FailedLun {
+    pub(super) fn refusal(&self, address: &LunAddress) -> Refusal {
+        Refusal::conflict(format!("LUN {address} is not served: {}. `lun reopen` tries again", self.reason))
+    }
+}
+
 impl Manager {
     /// Takes ownership of the prepared targets, which `server` serves on `portals`.
     pub(crate) fn serving(
@@ -103,6 +111,7 @@ impl Manager {
             state,
             changes: Changes::default(),
             inventory: Mutex::new(targets.collect()),
+            failed: Mutex::default(),
             additions: tokio::sync::Mutex::default(),
             users: tokio::sync::Mutex::default(),
             numbers: SeenNumbers::default(),
@@ -116,6 +125,20 @@ impl Manager {
 
     pub(crate) fn inventory(&self) -> MutexGuard<'_, BTreeMap<IscsiName, PreparedTarget>> {
         self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The configured LUNs that could not be opened. They keep their numbers.
+    pub(crate) fn failed(&self) -> MutexGuard<'_, FailedLuns> {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn failed_luns(&self) -> FailedLuns {
+        self.failed().clone()
+    }
+
+    /// The address that `text` names, if that LUN could not be opened.
+    pub(crate) fn failed_at(&self, text: &str) -> Option<LunAddress> {
+        self.address(text).ok().filter(|address| self.failed().contains_key(address))
     }
 
     /// Begins a change of a LUN.
@@ -165,16 +188,24 @@ impl Manager {
         }
     }
 
-    pub(crate) fn named(&self, text: &str) -> Result<Named, Refusal> {
-        let (target, number) = match text.parse::<u16>() {
-            Ok(number) => (self.target(None)?, number),
+    fn address(&self, text: &str) -> Result<LunAddress, Refusal> {
+        match text.parse::<u16>() {
+            Ok(number) => Ok(LunAddress { target: self.target(None)?, number }),
             Err(_) => {
-                let address = parsed::<LunAddress>(text)?;
-                (self.target(Some(address.target.as_str()))?, address.number)
+                let LunAddress { target, number } = parsed(text)?;
+                Ok(LunAddress { target: self.target(Some(target.as_str()))?, number })
             }
-        };
+        }
+    }
+
+    pub(crate) fn named(&self, text: &str) -> Result<Named, Refusal> {
+        let address = self.address(text)?;
+        let LunAddress { target, number } = address.clone();
         let lun = self.inventory().get(&target).and_then(|own| own.luns.get(&number)).cloned();
-        let lun = lun.ok_or_else(|| Refusal::absent(format!("target {target} has no LUN {number}")))?;
+        let lun = lun.ok_or_else(|| match self.failed().get(&address) {
+            Some(failed) => failed.refusal(&address),
+            None => Refusal::absent(format!("target {target} has no LUN {number}")),
+        })?;
         Ok(Named { target, number, lun })
     }
 
@@ -268,6 +299,8 @@ pub(super) struct DiskId {
     pub(super) path: PathBuf,
     /// `None` for an image that has no identity yet, or an RBD image that is not open.
     pub(super) naa: Option<Naa>,
+    /// A file inherits the NAA of the one that it replaces. `None` if it is not known.
+    pub(super) file: Option<ImageId>,
 }
 
 pub(super) type Luns = BTreeMap<u16, DiskId>;

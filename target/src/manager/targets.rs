@@ -158,6 +158,7 @@ impl Manager {
 
     /// Removes a target from the inventory, and returns its LUNs with the given numbers.
     fn take_out(&self, name: &IscsiName, numbers: &[u16]) -> Vec<Arc<PreparedLun>> {
+        self.failed().retain(|lun, _| lun.target != *name);
         let taken = self.inventory().remove(name);
         let luns = taken.into_iter().flat_map(|target| target.luns);
         luns.filter(|(number, _)| numbers.contains(number)).map(|(_, lun)| lun).collect()

@@ -55,7 +55,7 @@ impl Manager {
         let (config, added) = (self.configuration.current(), self.configuration.additions().clone());
         let redirects: BTreeMap<_, _> =
             self.inventory().iter().map(|(name, target)| (name.clone(), target.redirect.clone())).collect();
-        let served = self.inventoried();
+        let (served, failed) = (self.inventoried(), self.failed_luns());
         let mut changes = Vec::new();
         for target in &config.targets {
             let Some(name) = target
@@ -76,9 +76,8 @@ impl Manager {
             let is_gone =
                 |number: &&u16| inventory.get(&name).is_none_or(|own| !own.luns.contains_key(number));
             let gone = target.luns.keys().filter(is_gone);
-            changes.extend(
-                gone.map(|&number| Temporary::LunRemoved(LunAddress { target: name.clone(), number })),
-            );
+            let gone = gone.map(|&number| LunAddress { target: name.clone(), number });
+            changes.extend(gone.filter(|lun| !failed.contains_key(lun)).map(Temporary::LunRemoved));
         }
         let targets = added.targets.keys().filter(|name| redirects.contains_key(*name));
         changes.extend(targets.cloned().map(Temporary::TargetAdded));

@@ -96,7 +96,14 @@ impl Manager {
             };
             Some(health::Lun { lun, health, io, gateway })
         });
+        let failed = self.failed_luns().into_iter().filter(|(at, _)| at.target == target.name);
+        let failed = failed.map(|(at, lun)| health::FailedLun {
+            number: at.number,
+            path: lun.path,
+            reason: lun.reason,
+        });
         health::Target {
+            failed_luns: failed.collect(),
             name: target.name.to_string(),
             alias: target.alias.clone(),
             portal_groups: match &target.portal_groups {

@@ -363,7 +363,8 @@ impl ServerHandle {
         change: MediumChange,
         work: impl FnOnce(&dyn Disk) -> Result<T, String> + Send + 'static,
     ) -> Result<T, ChangeError> {
-        self.change_medium_as(target, number, change, change != MediumChange::Same, work).await
+        self.change_medium_as(target, number, change, change != MediumChange::Same, "medium changed", work)
+            .await
     }
 
     /// As [`Self::change_medium`]. With `replaces_content` the content identifier changes first, which ends
@@ -374,6 +375,7 @@ impl ServerHandle {
         number: u16,
         change: MediumChange,
         replaces_content: bool,
+        event: &str,
         work: impl FnOnce(&dyn Disk) -> Result<T, String> + Send + 'static,
     ) -> Result<T, ChangeError> {
         let change_lock = self.shared.changes.lock().await;
@@ -410,7 +412,7 @@ impl ServerHandle {
         let (result, ended) = worked.await.map_err(|error| failed(error.to_string()))?;
         let result = result.map_err(failed)?;
         let lun = format!("{target}/{number}");
-        self.shared.events.tell(EventKind::Configuration, lun, "", "medium changed");
+        self.shared.events.tell(EventKind::Configuration, lun, "", event);
         ended.map_err(|source| ChangeError::Shape { target: target.clone(), number, source })?;
         Ok(result)
     }

@@ -23,6 +23,7 @@ use crate::limits::MEMORY_BUDGET_MIN;
 use crate::lun::context::Context;
 use crate::lun::gateway;
 use crate::store::files::descriptors;
+use crate::store::known_disks::KnownDisks;
 
 /// Delay before retrying a failed accept, for example when descriptors or memory are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -57,7 +58,15 @@ impl Server {
     /// # Errors
     /// Fails in the same cases as [`Server::start`].
     pub async fn start_with(config: ServerConfig, io: IoConfig) -> Result<Self, StartError> {
-        Self::start_restricted(config, io, Vec::new(), Sources::default(), ChapAlgorithm::ALL.into()).await
+        Self::start_restricted(
+            config,
+            io,
+            Vec::new(),
+            Sources::default(),
+            ChapAlgorithm::ALL.into(),
+            KnownDisks::default(),
+        )
+        .await
     }
 
     /// As [`Server::start_with`], with source address restrictions for targets and discovery, and a choice of
@@ -68,10 +77,11 @@ impl Server {
         targets: Vec<(IscsiName, Sources)>,
         discovery: Sources,
         chap_algorithms: BTreeSet<ChapAlgorithm>,
+        known: KnownDisks,
     ) -> Result<Self, StartError> {
         let groups: BTreeSet<_> = config.portals.iter().map(|portal| portal.group).collect();
         let context = Arc::new(Context::new(config.settings.drain_timeout, io.engine));
-        let sessions = Arc::new(Sessions::new(config.settings.sessions_max));
+        let sessions = Arc::new(Sessions::new(config.settings.sessions_max, known));
         let transport = Arc::downgrade(&sessions);
         let mut topology =
             Topology::new(groups.into_iter().collect(), config.port_numbers, context.clone(), transport);

@@ -26,6 +26,7 @@ pub(crate) mod claims;
 pub mod error;
 pub mod files;
 pub mod identity;
+pub(crate) mod known_disks;
 pub mod lun_folder;
 pub mod lun_state;
 mod metadata_area;

@@ -20,8 +20,8 @@ use crate::store::lun_folder::aside_of;
 use crate::store::snapshots::{Catalog, file_of};
 use crate::store::{LunFolder, StateLocation};
 
-/// Returns all problems of `spec`.
-pub(crate) fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
+/// Returns all problems of `spec`, except those of optional LUNs, which are added to `notes`.
+pub(crate) fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec<PrepareError>> {
     let parents = match ParentFolders::new(&spec.parent_dirs) {
         Ok(parents) => parents,
         Err(error) => return Err(vec![PrepareError::ParentFolder(error)]),
@@ -30,7 +30,14 @@ pub(crate) fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
         LunSource::Image(lun) => Some((place_of(target, number), lun)),
         LunSource::SameAs(_) => None,
     });
-    let mut errors = check_images(images, &spec.state, &parents, Seen::default());
+    let mut errors = Vec::new();
+    for (lun, error) in check_images(images, &spec.state, &parents, Seen::default()) {
+        if lun.optional {
+            notes.push(format!("an optional LUN would not be served: {error}"));
+        } else {
+            errors.push(error);
+        }
+    }
     let mut used = BTreeSet::new();
     for (target, number, source) in spec.targets.iter().flat_map(sources) {
         let LunSource::SameAs(address) = source else { continue };
@@ -52,12 +59,12 @@ pub(crate) fn check_images<'a>(
     state: &StateLocation,
     parents: &Arc<ParentFolders>,
     mut seen: Seen,
-) -> Vec<PrepareError> {
+) -> Vec<(&'a LunSettings, PrepareError)> {
     let (mut open, mut errors) = (Vec::new(), Vec::new());
     for (place, lun) in images {
         match check_lun(lun, (state, parents), &place, &mut seen) {
             Ok(image) => open.push(image),
-            Err(error) => errors.push(error),
+            Err(error) => errors.push((lun, error)),
         }
     }
     errors

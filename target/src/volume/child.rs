@@ -10,7 +10,7 @@ use super::{dependents, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
 use crate::image::advice::shell;
-use crate::image::{Access, BlockFile, ChildOptions, Environment, Format, chain, decide, vhdx};
+use crate::image::{Access, BlockFile, ChildOptions, Environment, Format, chain, decide, vhd, vhdx};
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::store::snapshots;
 
@@ -42,10 +42,11 @@ pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), 
 pub fn make_whole(parent: &Path) -> Result<(), String> {
     let take_up = |access| {
         let file = Arc::new(HostFile::open(parent, access).map_err(|e| e.to_string())?);
-        if !file.was_left() {
+        let format = decide(&*file, parent, None);
+        if format.is_err() && !file.was_left() {
             return Ok(false);
         }
-        decide(&*file, parent, None).and_then(|format| images::take_up(&file, format, access)).map_err(|e| {
+        format.and_then(|format| images::take_up(&file, format, access)).map_err(|e| {
             format!("{}: cannot recover the unflushed writes of a killed `serve`: {e}", parent.display())
         })
     };
@@ -147,6 +148,9 @@ fn build(
         _ => format.create_child(&*new.file(), &options, &HostEnvironment),
     };
     created.map_err(|e| format!("{}: {e}", path.display()))?;
+    if format == Format::Vhd {
+        vhd::record_parent(&*new.file(), &file, &*disk).map_err(|e| format!("{}: {e}", path.display()))?;
+    }
     Ok((size, new))
 }
 
@@ -218,6 +222,15 @@ impl Current<'_> {
         let child = build(self.path, self.format, parent, like, self.parents, Existing::Replace)?;
         proceed()?;
         self.replace(keep, |_| Ok(child), open)
+    }
+
+    /// Puts `new`, which has the same content, in its place.
+    pub(crate) fn substitute<T>(
+        &self,
+        new: NewFile,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+    ) -> Result<T, NotReplaced> {
+        self.replace(None, |_| Ok((0, new)), open)
     }
 
     /// The path of its parent.

@@ -7,6 +7,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use uuid::Uuid;
 use crate::backend::file::new_file::imitate;
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, host_children, host_parents};
 use crate::image::advice::shell;
-use crate::image::{BlockFile, Environment, Format, Link};
+use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind};
 use crate::settings::paths::{folder_of, real_name, relative};
 use crate::store::children::ChildRecord;
 use crate::store::replace::{file_at, leads_to};
@@ -38,6 +39,8 @@ pub(crate) enum DependentsError {
     Missing { parent: PathBuf, children: Vec<PathBuf> },
     #[error("it is snapshot {name} of {}", image.display())]
     Snapshot { name: String, image: PathBuf },
+    #[error("it has other hard links, whose content would change too")]
+    HardLinked,
     #[error("cannot look for images that are based on it: {0}")]
     Search(#[from] io::Error),
     #[error("cannot read the records of images that are based on it: {0}")]
@@ -68,14 +71,14 @@ impl DependentsError {
 #[derive(Default)]
 pub(crate) struct Dependents {
     folders: HashMap<(PathBuf, &'static str), Vec<(PathBuf, Link)>>,
+    /// Each qcow2 overlay with its backing file.
+    overlays: HashMap<PathBuf, Vec<(PathBuf, PathBuf)>>,
 }
 
 impl Dependents {
     /// Checks that the content of the locked `file` may change.
     pub(crate) fn protect(&mut self, file: &Arc<HostFile>, format: Format) -> Result<(), DependentsError> {
-        let (content, format): (Arc<dyn BlockFile>, _) = (file.clone(), format_for_children(file, format));
-        // No child accepts a file without an identity.
-        let Ok(id) = format.identity(&content) else { return Ok(()) };
+        let Some((format, id)) = identity(file, format)? else { return self.protect_overlays(file.path()) };
         self.protect_children(file.path(), format, id, &[])?;
         protect_snapshot(file.path(), id, |_| false)
     }
@@ -91,6 +94,9 @@ impl Dependents {
     ) -> Result<(), DependentsError> {
         let child = real_name(child);
         self.protect_children(parent, format, id, std::slice::from_ref(&child))?;
+        if parent.metadata()?.nlink() > 1 {
+            return Err(DependentsError::HardLinked);
+        }
         // Within one image's history, a merge that replaces the child deletes the snapshot.
         protect_snapshot(parent, id, |image| {
             replaces && (image == child || snapshots::name_of(image, &child).is_some())
@@ -105,6 +111,7 @@ impl Dependents {
         id: Uuid,
         known: &[PathBuf],
     ) -> Result<(), DependentsError> {
+        self.protect_overlays(parent)?;
         let Family { mut children, missing } = self.find(parent, format, id)?;
         children.retain(|child| !known.contains(child));
         if !children.is_empty() {
@@ -116,6 +123,32 @@ impl Dependents {
         } else {
             Err(DependentsError::Missing { parent: parent.into(), children })
         }
+    }
+
+    fn protect_overlays(&mut self, image: &Path) -> Result<(), DependentsError> {
+        let overlays = self.overlays(image)?;
+        if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
+    }
+
+    /// The qcow2 images next to `image` that have it as their backing file.
+    fn overlays(&mut self, image: &Path) -> io::Result<Vec<PathBuf>> {
+        let image = image.canonicalize()?;
+        let all = match self.overlays.entry(folder_of(&image).to_owned()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(host_children::overlays(folder_of(&image))?),
+        };
+        Ok(all.iter().filter(|(_, backing)| *backing == image).map(|(overlay, _)| overlay.clone()).collect())
+    }
+
+    /// All images that are known to be based on `file`.
+    pub(crate) fn children(
+        &mut self,
+        file: &Arc<HostFile>,
+        format: Format,
+    ) -> Result<Vec<PathBuf>, DependentsError> {
+        let family = identity(file, format)?.map(|(format, id)| self.find(file.path(), format, id));
+        let children = family.transpose()?.into_iter().flat_map(|family| family.children);
+        Ok(children.chain(self.overlays(file.path())?).collect())
     }
 
     pub(crate) fn find(
@@ -169,10 +202,18 @@ pub(crate) struct Family {
     missing: Vec<Recorded>,
 }
 
-/// The format that children see in `file`, which may be opened as a raw disk.
-fn format_for_children(file: &HostFile, format: Format) -> Format {
-    let named = Format::of_extension(file.path()).filter(|_| format == Format::Raw);
-    named.filter(|named| named.may_be_in(file).unwrap_or(false)).unwrap_or(format)
+/// The format and identity that children see in `file`, which may be opened as a raw disk. `None` if no
+/// differencing disk would accept it.
+fn identity(file: &Arc<HostFile>, format: Format) -> io::Result<Option<(Format, Uuid)>> {
+    let format = match Format::of_extension(file.path()) {
+        Some(named) if format == Format::Raw && named.may_be_in(&**file)? => named,
+        _ => format,
+    };
+    let content: Arc<dyn BlockFile> = file.clone();
+    match format.identity(&content) {
+        Err(error) if error.kind() == OpenErrorKind::Io => Err(io::Error::other(error)),
+        id => Ok(id.ok().map(|id| (format, id))),
+    }
 }
 
 /// Checks that `file` is not a snapshot, except of an image that the command has named.
@@ -270,7 +311,6 @@ pub(crate) fn forget_missing(
 pub(crate) fn break_children(file: &Arc<HostFile>, format: Format) -> io::Result<()> {
     let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
         (file.clone(), Arc::new(HostEnvironment));
-    format_for_children(file, format)
-        .set_identity(&content, environment.random_guid()?, &environment)
-        .map_err(io::Error::other)
+    let Some((format, _)) = identity(file, format)? else { return Ok(()) };
+    format.set_identity(&content, environment.random_guid()?, &environment).map_err(io::Error::other)
 }

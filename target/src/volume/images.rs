@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::dependents::{self, Dependents};
+use crate::backend::file::mount_options::{self, Hazard};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
 use crate::image::{
@@ -135,10 +136,19 @@ pub(crate) fn admit(
 ) -> Result<bool, ImageError> {
     refuse_deleted(&lun.path)
         .map_err(|reason| HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) })?;
-    // Opening reports an unknown format.
-    let (false, Ok(format)) = (lun.read_only, decide(&**file, &lun.path, lun.format)) else {
+    if lun.read_only {
         return Ok(false);
-    };
+    }
+    match mount_options::hazard(file) {
+        Some(hazard @ Hazard::NoFlushes) => {
+            return Err(HostFileError::Io { path: lun.path.clone(), source: io::Error::other(hazard) }.into());
+        }
+        // That is safe while only one host uses the image.
+        Some(hazard) => tracing::warn!(image = %lun.path.display(), "{hazard}"),
+        None => {}
+    }
+    let format = decide(&**file, &lun.path, lun.format)
+        .map_err(|source| ImageError::Open { path: lun.path.clone(), source })?;
     match dependents.protect(file, format) {
         Err(error) if !break_children => Err(error.of_lun(&lun.path).into()),
         found => Ok(found.is_err()),
@@ -233,6 +243,7 @@ pub fn open_file(
                 "this ISO image is served writable, so initiators can modify it; add the option ro (read_only = true) to protect it"
             );
         }
+        find_sidecar(&file, format);
         file.allow_companion(true);
     }
     let content: Arc<dyn BlockFile> = file.clone();
@@ -276,6 +287,7 @@ fn is_iso(file: &HostFile) -> bool {
 /// # Errors
 /// As [`Format::take_up`].
 pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<bool, OpenError> {
+    find_sidecar(file, format);
     if !file.was_left() {
         return Ok(false);
     }
@@ -285,6 +297,21 @@ pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<b
     let left = format.take_up(&content, access, &environment);
     file.allow_companion(false);
     left
+}
+
+/// Finds the sidecar of an image that was moved or copied with its directory after a kill.
+fn find_sidecar(file: &Arc<HostFile>, format: Format) {
+    if file.is_device() || !format.is_stamped(&**file) || file.was_left() {
+        return;
+    }
+    let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
+        (file.clone(), Arc::new(HostEnvironment));
+    file.allow_companion(true);
+    let matches = || format.take_up(&content, Access::ReadOnly, &environment).unwrap_or(false);
+    if let Err(error) = file.adopt_sidecar(matches) {
+        tracing::warn!(image = %file.path().display(), %error, "cannot look for the sidecar");
+    }
+    file.allow_companion(false);
 }
 
 /// The access mode for a LUN's image.

@@ -15,7 +15,7 @@ use crate::gateway::GatewayLun;
 use crate::image::{Disk as _, Format};
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
-use crate::settings::spec::{Access, Authentication, LunSpec};
+use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec};
 use crate::store::{LunFolder, Naa, PortNumbers};
 
 /// Targets with open disks.
@@ -111,6 +111,13 @@ impl PreparedLun {
         self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The open files of the image and its parents, the nearest first. Does not block.
+    pub(crate) fn files(&self, parents: &ParentFolders) -> Vec<Arc<HostFile>> {
+        let file = self.image().file.clone();
+        let files = std::iter::successors(file, |file| parents.files.of(file.key().ok()?));
+        files.take(self.disk.chain_depth()).collect()
+    }
+
     /// Device and inode of the current image, unless it is closed.
     pub(super) fn key(&self) -> Option<(u64, u64)> {
         // Release the lock before the system call, which may hang.
@@ -186,3 +193,13 @@ impl PreparedLun {
 pub(crate) fn gateway_of(lun: &PreparedLun) -> Option<&GatewayLun> {
     lun.unit.reservations.ownership.as_any().and_then(<dyn Any>::downcast_ref)
 }
+
+/// An optional LUN that could not be opened.
+#[derive(Clone, Debug)]
+pub(crate) struct FailedLun {
+    pub(crate) path: PathBuf,
+    pub(crate) read_only: bool,
+    pub(crate) reason: String,
+}
+
+pub(crate) type FailedLuns = BTreeMap<LunAddress, FailedLun>;

@@ -41,8 +41,8 @@ pub(crate) fn named(image: &LunImage, file: &HostFile) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{} was replaced or removed while being served; nothing was changed. The initiators' data is in an unlinked \
-         file: copy it from the LUN with `lunkeep-initiator copy` before the server stops",
+        "{} was moved, replaced or removed while being served; nothing was changed. Move it back. If the initiators' \
+         data is in an unlinked file, copy it from the LUN with `lunkeep-initiator copy` before the server stops",
         path.display()
     ))
 }

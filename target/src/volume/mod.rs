@@ -1,13 +1,14 @@
 //! Images and their state. Every change to an image goes through here, whether it is served or not.
 //!
 //! [`prepare`] creates and opens the LUNs of a configuration, and [`check`] is its dry run. [`child`] and
-//! [`clone`] create images from others. [`media`] and [`snapshots`] change the image of a served LUN.
+//! [`clone`] create images from others. [`media`], [`snapshots`] and [`detach`] change the image of a served LUN.
 //! [`dependents`] refuses changes to an image that others are based on.
 
 pub(crate) mod check;
 pub(crate) mod child;
 pub(crate) mod clone;
 pub(crate) mod dependents;
+pub(crate) mod detach;
 pub(crate) mod error;
 pub(crate) mod images;
 pub(crate) mod lun;
@@ -17,7 +18,7 @@ pub(crate) mod parallel;
 pub(crate) mod prepare;
 pub(crate) mod rbd;
 pub(crate) mod recovery;
-mod sector_size;
+pub(crate) mod sector_size;
 pub(crate) mod seen;
 pub(crate) mod server_config;
 pub(crate) mod snapshots;

@@ -13,12 +13,13 @@ use lunkeep_common::name::{IscsiName, TargetPort};
 use super::check::{check_lun, place_of, refuse_to_replace, sources};
 use super::error::PrepareError;
 use super::images::{self};
-use super::lun::{LunImage, Prepared, PreparedLun, PreparedTarget};
+use super::lun::{FailedLun, FailedLuns, LunImage, Prepared, PreparedLun, PreparedTarget};
 use super::made::Made;
 use super::parallel::parallel_map;
 use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::unit_config;
+use super::snapshots::space;
 use super::{rbd, sector_size};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, ParentFolders};
@@ -27,19 +28,18 @@ use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
-use crate::settings::paths::is_rbd;
-use crate::settings::spec::{LunSpec, PortalSpec};
+use crate::settings::paths::{absolute, is_rbd};
+use crate::settings::spec::{LunAddress, LunSpec, PortalSpec};
 use crate::store::{LunFolder, PortNumbers, Settled, StateLocation, StoreError};
 
 impl Prepared {
-    /// Opens all images and state directories of `spec`.
+    /// Opens all images and state directories of `spec`. Also returns the optional LUNs that failed.
     ///
     /// # Errors
     /// Returns the first error, with everything closed again. Images that were created stay.
-    pub(crate) fn open_all(spec: &ServeSpec) -> Result<Self, PrepareError> {
+    pub(crate) fn open_all(spec: &ServeSpec) -> Result<(Self, FailedLuns), PrepareError> {
         let parents = ParentFolders::new(&spec.parent_dirs).map_err(PrepareError::ParentFolder)?;
-        let (notes, disks, made) = (Vec::new(), Vec::new(), None);
-        let mut opening = Opening { parents, seen: Seen::default(), notes, disks, made };
+        let mut opening = Opening { parents, ..Opening::default() };
         let opened = opening.targets(spec).and_then(refuse_same_names).and_then(|targets| {
             let port_numbers = number_ports(&targets, &spec.portals)?;
             Ok((targets, port_numbers))
@@ -47,7 +47,8 @@ impl Prepared {
         match opened {
             Ok((targets, port_numbers)) => {
                 opening.notes.extend(keep_numbers(&targets));
-                Ok(Self { targets, port_numbers, notes: opening.notes, parents: opening.parents })
+                let Opening { notes, parents, failed, .. } = opening;
+                Ok((Self { targets, port_numbers, notes, parents }, failed))
             }
             Err(error) => {
                 opening.disks.iter().for_each(|(path, disk)| log_close(path, disk.close()));
@@ -58,6 +59,7 @@ impl Prepared {
 }
 
 /// The state of an open in progress.
+#[derive(Default)]
 struct Opening {
     parents: Arc<ParentFolders>,
     seen: Seen,
@@ -65,17 +67,19 @@ struct Opening {
     disks: Vec<(PathBuf, Arc<SwappableDisk>)>,
     /// The last image that was created.
     made: Option<Made>,
+    failed: FailedLuns,
 }
 
 impl Opening {
     /// Opens every image, and then resolves the `same_as` LUNs.
     fn targets(&mut self, spec: &ServeSpec) -> Result<Vec<PreparedTarget>, PrepareError> {
-        let (mut opened, mut remote) = (Vec::new(), Vec::new());
+        let (mut opened, mut remote, mut failed) = (Vec::new(), Vec::new(), Vec::new());
         for (at, target) in spec.targets.iter().enumerate() {
             for (_, number, source) in sources(target) {
                 let LunSource::Image(lun) = source else { continue };
+                let (place, before) = (place_of(target, number), self.disks.len());
                 if is_rbd(&lun.path) {
-                    check_lun(lun, (&spec.state, &self.parents), &place_of(target, number), &mut self.seen)?;
+                    check_lun(lun, (&spec.state, &self.parents), &place, &mut self.seen)?;
                     let logins = rbd::Logins::new(&target.authentication, &target.access);
                     remote.push((
                         at,
@@ -83,28 +87,54 @@ impl Opening {
                         rbd::Export { target: target.name.clone(), number, logins },
                     ));
                 } else {
-                    opened.push((at, number, self.lun(lun, &spec.state, &place_of(target, number))?));
+                    match self.lun(lun, &spec.state, &place) {
+                        Ok(lun) => opened.push((at, number, lun)),
+                        Err(error) => {
+                            self.disks
+                                .drain(before..)
+                                .for_each(|(path, disk)| log_close(&path, disk.close()));
+                            failed.push((at, number, tolerate(target, number, error)?));
+                        }
+                    }
                 }
             }
         }
         let joined = parallel_map(remote, |(at, lun, export)| {
             (at, export.number, rbd::open(&lun, export, &spec.ceph, &spec.state))
         });
-        let begun =
-            parallel_map(opened, |(at, number, lun)| (at, number, lun.begin())).into_iter().chain(joined);
+        let begun = parallel_map(opened, |(at, number, lun)| (at, number, lun.begin()));
         let mut luns = vec![BTreeMap::new(); spec.targets.len()];
-        for (at, number, lun) in begun {
-            let lun = Arc::new(lun?);
-            if let Some(luns) = luns.get_mut(at) {
-                luns.insert(number, lun);
+        for (at, number, lun) in begun.into_iter().chain(joined) {
+            let (Some(luns), Some(target)) = (luns.get_mut(at), spec.targets.get(at)) else { continue };
+            // A damaged record of its ports would otherwise fail the whole start.
+            let readable = |lun: PreparedLun| match lun.folder.port_numbers() {
+                Ok(_) => Ok(lun),
+                Err(error) => {
+                    log_close(&lun.path, lun.close());
+                    Err(error.into())
+                }
+            };
+            match lun.and_then(readable) {
+                Ok(lun) => drop(luns.insert(number, Arc::new(lun))),
+                Err(error) => failed.push((at, number, tolerate(target, number, error)?)),
             }
         }
         let targets = spec.targets.iter().zip(luns).map(|(target, luns)| prepared(target, luns));
         let mut targets = targets.collect::<Result<Vec<_>, _>>()?;
+        for (at, number, lun) in failed {
+            let Some(target) = targets.get(at) else { continue };
+            let address = LunAddress { target: target.name.clone(), number };
+            self.notes.push(format!("LUN {address} is not served: {}", lun.reason));
+            self.failed.insert(address, lun);
+        }
         let mut shared: Vec<(usize, u16, Arc<PreparedLun>)> = Vec::new();
         for (at, target) in spec.targets.iter().enumerate() {
             for (_, number, source) in sources(target) {
                 let LunSource::SameAs(address) = source else { continue };
+                if let (Some(failed), Some(name)) = (self.failed.get(address).cloned(), target.name.clone()) {
+                    self.failed.insert(LunAddress { target: name, number }, failed);
+                    continue;
+                }
                 let origin = targets.iter().position(|other| other.name == address.target);
                 let origin = origin.filter(|origin| *origin != at).and_then(|origin| targets.get(origin));
                 let lun = origin.and_then(|origin| origin.luns.get(&address.number));
@@ -194,6 +224,18 @@ impl Opening {
     }
 }
 
+/// Passes on the `error` of a LUN, unless that is optional. A target without a name needs its first LUN, which
+/// stores the name.
+fn tolerate(target: &TargetSpec, number: u16, error: PrepareError) -> Result<FailedLun, PrepareError> {
+    let has_name = target.name.is_some() || target.luns.keys().next() != Some(&number);
+    match target.luns.get(&number) {
+        Some(LunSource::Image(lun)) if lun.optional && has_name => {
+            Ok(FailedLun { path: absolute(&lun.path), read_only: lun.read_only, reason: error.to_string() })
+        }
+        _ => Err(error),
+    }
+}
+
 /// A LUN with its open disk and its state, older copies of which may still be valid.
 struct OpenedLun<'a> {
     spec: LunSpec,
@@ -208,7 +250,13 @@ struct OpenedLun<'a> {
 }
 
 impl OpenedLun<'_> {
+    /// On failure the disk is closed.
     fn begin(self) -> Result<PreparedLun, PrepareError> {
+        let (path, disk) = (self.path.clone(), self.disk.clone());
+        self.commit().inspect_err(|_| log_close(&path, disk.close()))
+    }
+
+    fn commit(self) -> Result<PreparedLun, PrepareError> {
         let Self { spec, path, format, file, created, disk, serial, mut state, cache } = self;
         state.image_changed = file.was_changed_elsewhere();
         if state.image_changed {
@@ -216,6 +264,9 @@ impl OpenedLun<'_> {
         }
         let folder = state.begin()?;
         file.acknowledge_changes();
+        if !spec.read_only && disk.chain_depth() > 1 {
+            space::keep_reserve(&path, true);
+        }
         if format == Format::Raw {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
@@ -264,8 +315,7 @@ impl OpenLun {
         place: &str,
         served: &[(String, Arc<PreparedLun>)],
     ) -> Result<Self, PrepareError> {
-        let (notes, disks, made) = (Vec::new(), Vec::new(), None);
-        let mut opening = Opening { parents: parents.clone(), seen: Seen::of(served), notes, disks, made };
+        let mut opening = Opening { parents: parents.clone(), seen: Seen::of(served), ..Opening::default() };
         match opening.lun(settings, state, place).and_then(OpenedLun::begin) {
             Ok(lun) => Ok(Self::New(Arc::new(lun), opening.made)),
             Err(error) => {

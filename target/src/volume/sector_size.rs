@@ -8,7 +8,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use crate::image::raw::USUAL_BLOCK;
-use crate::image::{Access, Format};
+use crate::image::{Access, Format, Geometry};
 use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
@@ -48,6 +48,18 @@ pub(crate) fn of_new(lun: &LunSettings, state: &StateLocation) -> LunSpec {
     // The golden image's state may be unreadable, or not belong to this server.
     let kept = golden.and_then(|golden| LunFolder::peek_sector_size(state, golden, Access::ReadOnly).ok()?);
     LunSpec { logical_block: lun.block_size.or(kept), ..lun.image() }
+}
+
+/// The `geometry` of the file at `path`, with the sector size that it was served with if it is a raw image.
+pub(crate) fn as_served(path: &Path, format: Option<Format>, geometry: Geometry) -> Geometry {
+    let is_raw = format.or_else(|| Format::of_extension(path)) == Some(Format::Raw);
+    // The state may be unreadable to this user.
+    let kept =
+        LunFolder::peek_sector_size(&StateLocation::BesideImage, path, Access::ReadOnly).ok().flatten();
+    match kept.filter(|block| is_raw && geometry.size.is_multiple_of((*block).into())) {
+        Some(logical_block) => Geometry { logical_block, ..geometry },
+        None => geometry,
+    }
 }
 
 /// `None` for anything but a block device. If it cannot be opened, opening the LUN reports why.

@@ -8,6 +8,7 @@ pub(crate) mod delete;
 pub(crate) mod replace;
 pub(crate) mod space;
 pub(crate) mod transaction;
+pub(crate) mod tree;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -16,6 +17,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::lun::{LunImage, PreparedLun};
+use crate::backend::MergingDisk;
 use crate::backend::file::{ParentFolders, host_children};
 use crate::image::{Disk as _, Format};
 use crate::store::StoreError;
@@ -27,6 +29,8 @@ pub(crate) struct Volume {
     pub(crate) format: Format,
     /// The image's parents, the nearest first.
     pub(crate) chain: Vec<PathBuf>,
+    /// The number of files that the disk reads from. During a merge `chain` lacks some.
+    depth: usize,
     pub(crate) catalog: Catalog,
 }
 
@@ -34,11 +38,9 @@ impl Volume {
     /// Reads the catalog and reconciles it with the files, which the `image` commands
     /// change without updating it.
     pub(crate) fn load(lun: &PreparedLun, parents: &ParentFolders) -> Result<Self, StoreError> {
-        let LunImage { spec, format, file } = lun.image().clone();
-        let image = spec.path;
-        let files = std::iter::successors(file, |file| parents.files.of(file.key().ok()?));
-        let chain: Vec<_> =
-            files.take(lun.disk.chain_depth()).skip(1).map(|file| file.path().to_owned()).collect();
+        let LunImage { spec, format, .. } = lun.image().clone();
+        let (image, depth) = (spec.path, lun.disk.chain_depth());
+        let chain: Vec<_> = lun.files(parents).iter().skip(1).map(|file| file.path().to_owned()).collect();
         let mut catalog = Catalog::load(&image)?.unwrap_or_default();
         catalog.snapshots.retain(|entry| {
             match host_children::identity_at(&file_of(&image, &entry.name), format) {
@@ -57,7 +59,7 @@ impl Volume {
             let (identity, created) = (identity.to_string(), found.mtime().try_into().unwrap_or(0));
             catalog.snapshots.push(Entry { name, set: 0, luns: 1, created, identity, deleting: false });
         }
-        Ok(Self { image, format, chain, catalog })
+        Ok(Self { image, format, chain, depth, catalog })
     }
 
     /// The snapshot that the image is based on.
@@ -75,12 +77,19 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn add_work(&self, bytes: u64) {
-        self.total.fetch_add(bytes, Relaxed);
-    }
-
-    pub(crate) fn advance(&self, bytes: u64) {
-        self.done.fetch_add(bytes, Relaxed);
+    /// Moves the cursor of `disk` to its end.
+    pub(crate) fn copy(&self, disk: &MergingDisk) -> Result<(), String> {
+        let (size, mut done) = (disk.geometry().size, 0);
+        self.total.fetch_add(size, Relaxed);
+        while done < size {
+            if self.cancelled.load(Relaxed) {
+                return Err("the merge was interrupted".into());
+            }
+            let before = std::mem::replace(&mut done, disk.step()?);
+            self.done.fetch_add(done - before, Relaxed);
+        }
+        // The second flush writes what initiators wrote during the first, and shortens the pause.
+        (0..2).try_for_each(|_| disk.flush_parent()).map_err(|error| error.to_string())
     }
 
     /// From 0 to 1.
@@ -90,9 +99,5 @@ impl Progress {
 
     pub(crate) fn cancel(&self) {
         self.cancelled.store(true, Relaxed);
-    }
-
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.cancelled.load(Relaxed)
     }
 }

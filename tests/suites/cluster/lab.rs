@@ -322,3 +322,17 @@ pub(crate) fn runs(pid: u32) -> bool {
 pub(crate) fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
+
+/// Whether a child of this process can create cgroups that the kernel kills (Linux 5.14). Reports a skip if not.
+pub(super) fn host_has_cgroups() -> bool {
+    let probe = r#"own=$(findmnt -nt cgroup2 -o TARGET | head -n 1)$(sed -n 's/^0:://p' /proc/self/cgroup)
+        [ -w "$own/cgroup.procs" ] && new=$(mktemp -d "$own/probe-XXXXXX") || exit 1
+        [ -e "$new/cgroup.kill" ] && grep -qx domain "$new/cgroup.type"; found=$?
+        rmdir "$new"; exit $found"#;
+    let has =
+        std::process::Command::new("sh").args(["-c", probe]).status().is_ok_and(|status| status.success());
+    if !has {
+        lunkeep_tests::report::skip("", "needs a writable cgroup2 file system");
+    }
+    has
+}

@@ -12,7 +12,7 @@ use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::lab::{runs, sockets};
+use super::lab::{host_has_cgroups, runs, sockets};
 
 const PROGRAMS: Programs = programs!();
 
@@ -77,13 +77,13 @@ impl Lone {
 /// Kills the daemon and the watchdog together, and restarts the daemon. Returns whether the daemonized
 /// process survived, or `None` (skipped) if the node's cgroup support differs from `cgroups`.
 fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
-    let lone = Lone::new();
-    let (mut node, [guard, runaway]) = lone.boot(prefix, 1);
-    let told = lone.about_cgroups();
-    if told.starts_with("a cgroup for each group") != cgroups {
-        skip("", &told);
+    if cgroups && !host_has_cgroups() {
         return None;
     }
+    let lone = Lone::new();
+    let (mut node, [guard, runaway]) = lone.boot(prefix, 1);
+    let detail = lone.about_cgroups();
+    assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
     let guard = Pid::from_raw(guard.try_into().unwrap()).unwrap();
     // Stop the watchdog first, so that neither reacts to the other's death.
     kill_process(guard, Signal::STOP).unwrap();

@@ -132,7 +132,7 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
         let new = format!("{}n{step}.{format}", ["", "sub/"][random.index(2)]);
         let snapshot = format!("s{}", random.below(3));
         let parent = || lab.read(&image, format).and_then(|(_, parent)| parent);
-        let (line, named): (String, Vec<String>) = match random.below(24) {
+        let (line, named): (String, Vec<String>) = match random.below(26) {
             0..3 if !served.is_empty() => {
                 let block = u32::try_from(random.below(BLOCKS.into())).unwrap();
                 assert_eq!(
@@ -169,7 +169,9 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
                 (format!("image rebase {unchecked} --parent @{other} @{image} {children}"), named)
             }
             21 => (format!("image compact @{image}"), vec![]),
-            22 => {
+            22 => (format!("lun detach {number}"), vec![]),
+            23 => (format!("lun clone {number} @{new}"), vec![]),
+            24 => {
                 Lab::configure(
                     &lab.root,
                     &served.values().filter(|it| *it != own).cloned().collect::<Vec<_>>(),

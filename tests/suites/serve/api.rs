@@ -182,6 +182,14 @@ fn every_route_matches_openapi() {
         ),
         ("POST", "/v1/snapshots".into(), serde_json::json!({"target": name})),
         ("GET", "/v1/snapshots".into(), Value::Null),
+        (
+            "POST",
+            "/v1/luns".into(),
+            serde_json::json!({"target": name, "path": lab.folder.name("e.vhd"), "from": lab.folder.name("d.1.vhd"), "number": 9}),
+        ),
+        ("GET", "/v1/luns".into(), Value::Null),
+        ("GET", "/v1/targets".into(), Value::Null),
+        ("POST", "/v1/luns/detach".into(), serde_json::json!({"lun": format!("{name}/9")})),
         ("POST", "/v1/targets/remove".into(), serde_json::json!({"name": name, "within": 0})),
         ("POST", "/v1/reload".into(), serde_json::json!({"check": true})),
         ("POST", "/v1/save".into(), serde_json::json!({})),
@@ -209,8 +217,9 @@ fn every_route_matches_openapi() {
             methods.as_object().unwrap().keys().map(move |method| (path.clone(), method.clone()))
         })
         .collect();
-    // These succeed only on a gateway, which the suite `ceph` has.
+    // These succeed only during a merge, or on a gateway, which the suite `ceph` has.
     for (path, body, status) in [
+        ("/v1/snapshots/cancel", r#"{"name": "one"}"#, 409),
         ("/v1/gateways/move", r#"{"lun": "0", "gateway": "a"}"#, 409),
         ("/v1/gateways/drain", r#"{"gateway": "a"}"#, 404),
     ] {

@@ -223,7 +223,7 @@ fn replaced_image_is_not_modified() {
     let there = std::fs::read(&disk).unwrap();
     for change in ["snapshot", "reset"] {
         let reason = ctl_refused(&target, &["lun", change, "0"]);
-        assert!(reason.contains("was replaced or removed"), "{reason}");
+        assert!(reason.contains("replaced or removed while"), "{reason}");
         assert_eq!((sense(&mut peer, 0), byte_at(&mut peer, 0, 1)), (None, 0x11));
     }
     assert!(std::fs::read(&disk).unwrap() == there);

@@ -1,16 +1,16 @@
 //! An image that others are based on is not changed, wherever it and its children are moved.
 
-use lunkeep_tests::process;
+use lunkeep_tests::{foreign, process};
 
 use super::control::{ctl, ctl_refused};
 use super::*;
 
 /// Runs a command line of `lunkeep-target` in `folder`.
-fn run(folder: &Folder, line: &str) -> Outcome {
+pub(super) fn run(folder: &Folder, line: &str) -> Outcome {
     process::run(Command::new(PROGRAMS.target).args(line.split(' ')).current_dir(folder.path()), PATIENCE)
 }
 
-fn shell(folder: &Folder, line: &str) {
+pub(super) fn shell(folder: &Folder, line: &str) {
     process::run(Command::new("sh").args(["-ec", line]).current_dir(folder.path()), PATIENCE)
         .expect_success();
 }
@@ -226,4 +226,88 @@ fn deleted_reservations_are_lost_not_empty() {
     let answers: Vec<_> = (0..3).map(|_| peer.write_blocks(0, 0, &[1; 512], 512).sense_code()).collect();
     assert_eq!(answers[2].map(|(_, code, qualifier)| (code, qualifier)), Some((0x44, 1)), "{answers:?}");
     assert!(target.log().contains("missing now"));
+}
+
+#[test]
+fn merge_does_not_write_through_a_hard_link() {
+    let folder = family("vhdx");
+    shell(&folder, "mkdir backup; ln other.vhdx backup");
+    run(&folder, "image create --parent other.vhdx child.vhdx").expect_success();
+    shell(&folder, "cp child.vhdx backup");
+    assert_refused(&folder, "image merge child.vhdx", "hard links");
+    run(&folder, "image digest backup/child.vhdx").expect_success();
+    run(&folder, "image merge child.vhdx --break-children").expect_success();
+    assert_refused(&folder, "image digest backup/child.vhdx", "is not the parent");
+}
+
+#[test]
+fn qcow2_overlay_protects_its_backing_file() {
+    if !foreign::available(&["qemu-img"]) {
+        return;
+    }
+    let folder = Folder::new();
+    shell(&folder, "truncate -s 1M base.raw; qemu-img create -f qcow2 -b base.raw -F raw top.qcow2");
+    assert_refused(&folder, "serve --check --disk base.raw", "top.qcow2 is based on it");
+    assert_refused(&folder, "image resize --size 2M base.raw", "top.qcow2 is based on it");
+    assert!(run(&folder, "image info base.raw").expect_success().contains("top.qcow2"));
+    run(&folder, "image resize --size 2M base.raw --break-children").expect_success();
+    shell(&folder, "rm top.qcow2");
+    run(&folder, "serve --check --disk base.raw").expect_success();
+}
+
+#[test]
+fn child_refuses_a_vhd_that_another_program_wrote_to() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    // In a sample, and in a new block outside the samples.
+    for offset in ["4096", "5251072"] {
+        let folder = family("vhd");
+        let write = |image: &str, at: &str| {
+            shell(&folder, &format!("qemu-io -f vpc -c 'write -P 7 {at} 512' {image}"))
+        };
+        write("other.vhd", "0");
+        run(&folder, "image create --parent other.vhd child.vhd").expect_success();
+        shell(&folder, "touch -d 2001-01-01 other.vhd");
+        run(&folder, "image compact other.vhd").expect_success();
+        let before = run(&folder, "image digest child.vhd").expect_success();
+        write("other.vhd", offset);
+        assert_refused(&folder, "image digest child.vhd", "has been modified");
+        assert_eq!(run(&folder, "image check child.vhd").code(), Some(2));
+        run(&folder, "image rebase --unsafe --parent other.vhd child.vhd").expect_success();
+        assert_ne!(run(&folder, "image digest child.vhd").expect_success(), before, "control");
+    }
+}
+
+#[test]
+fn snapshots_of_another_disk_are_left_alone() {
+    let folder = Folder::new();
+    let serve = || Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("d.vhdx"))]);
+    let target = serve();
+    for line in [["create", "old"], ["create", "leaf"], ["revert", "old"]] {
+        ctl(&target, &[&["snapshot"][..], &line].concat());
+    }
+    target.stop();
+    shell(&folder, "mv d.vhdx e.vhdx; mv d.vhdx.lunkeep e.vhdx.lunkeep");
+    run(&folder, "image create --size 8M d.vhdx").expect_success();
+    let target = serve();
+    ctl(&target, &["snapshot", "create", "new"]);
+    let list = ctl(&target, &["snapshot", "list"]);
+    let states: Vec<_> = list["snapshots"].as_array().unwrap().iter().map(|one| &one["state"]).collect();
+    assert_eq!(states, ["foreign", "foreign", "complete"]);
+    for line in [&["snapshot", "revert", "old", "--force", "--partial"][..], &["snapshot", "delete", "leaf"]]
+    {
+        assert!(ctl_refused(&target, line).contains("another disk"));
+    }
+    ctl(&target, &["snapshot", "revert", "new"]);
+    target.stop();
+}
+
+#[test]
+fn convert_keeps_the_sector_size_of_a_served_raw_image() {
+    let folder = Folder::new();
+    Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M,block=4096", folder.name("a.raw"))]).stop();
+    run(&folder, "image convert a.raw a.vhdx").expect_success();
+    assert!(run(&folder, "image info a.vhdx").expect_success().contains("4096 logical"));
+    assert_refused(&folder, "image convert --force a.vhdx a.vhdx", "onto itself");
 }

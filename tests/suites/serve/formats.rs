@@ -195,6 +195,7 @@ fn qcow2_backing_file_is_protected() {
     target.wait_for_log("base.raw was deleted");
     target.stop();
     std::fs::write(&base, vec![1; 1 << 20]).unwrap();
+    std::fs::remove_file(&image).unwrap();
     PROGRAMS.target(resize).expect_success();
 }
 

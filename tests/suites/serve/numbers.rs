@@ -77,3 +77,77 @@ fn start_reports_a_new_number() {
         target.stop();
     }
 }
+
+#[test]
+fn other_file_at_a_known_path_is_another_disk() {
+    let folder = Folder::new();
+    let (target, _peer) = start(&folder, "");
+    ctl(&target, &["lun", "remove", "0"]);
+    ctl(&target, &["lun", "remove", "1"]);
+    std::fs::rename(folder.file("b.raw"), folder.file("a.raw")).unwrap();
+    ctl_refused(&target, &["lun", "add", "--number", "0", &folder.name("a.raw")]);
+    assert_eq!(ctl(&target, &["lun", "add", &folder.name("a.raw")])["lun"], format!("{IQN}/3"));
+}
+
+#[test]
+fn returning_initiator_must_scan_a_swapped_lun() {
+    for readds_target in [false, true] {
+        let folder = Folder::new();
+        let (target, peer) = start(&folder, "");
+        if readds_target {
+            ctl(&target, &["target", "remove", IQN, "--within", "0"]);
+            ctl(
+                &target,
+                &["target", "add", IQN, "--disk", &folder.name("a.raw"), "--disk", &folder.name("c.raw")],
+            );
+        } else {
+            ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
+            configure(&folder, &["a", "c"], "");
+            ctl(&target, &["reload"]);
+        }
+        drop(peer);
+        let write = |peer: &mut Peer, lun| {
+            assert!(peer.is_ready(lun));
+            peer.write_blocks(lun, 0, &[7; 512], 512).sense_code()
+        };
+        let mut peer = Peer::login(target.portal(), IQN, 1);
+        assert_eq!([write(&mut peer, 0), write(&mut peer, 1)], [None, Some((5, 0x25, 0))]);
+        // Another new session changes nothing.
+        let mut peer = Peer::login(target.portal(), IQN, 1);
+        assert_eq!(write(&mut peer, 1), Some((5, 0x25, 0)));
+        assert_eq!(std::fs::read(folder.file("c.raw")).unwrap()[0], 0);
+        assert_eq!(write(&mut Peer::login(target.portal(), IQN, 2), 1), None, "control: a new port");
+        assert_eq!(peer.command_in(1, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+        assert_eq!(write(&mut peer, 1), None);
+    }
+}
+
+#[test]
+fn swap_by_a_restart_is_refused_until_a_scan() {
+    for logs_out in [false, true] {
+        let folder = Folder::new();
+        // A fixed port, on a loopback address that no other test has.
+        let [_, a, b, c] = std::process::id().to_be_bytes();
+        let portal = format!("127.{}.{b}.{c}:3261", a + 128);
+        let start = |disks: &[&str]| {
+            let text = std::fs::read_to_string(configure(&folder, disks, "")).unwrap();
+            let config = folder.write("lab.toml", text.replace("127.0.0.1:0", &portal));
+            let target =
+                Target::configured(PROGRAMS, &config, &[("LUNKEEP_RUNTIME_DIR", &folder.name("run"))]);
+            let mut peer = Peer::login(target.portal(), IQN, 1);
+            assert!(peer.is_ready(0));
+            (target, peer)
+        };
+        let (target, peer) = start(&["a"]);
+        if logs_out {
+            peer.logout();
+        } else {
+            drop(peer);
+        }
+        target.stop();
+        let (_target, mut peer) = start(&["b"]);
+        assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status == 0, logs_out);
+        assert_eq!(peer.command_in(0, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8).status, 0);
+        assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
+    }
+}

@@ -492,7 +492,7 @@ fn invalid_options_leave_lun_untouched() {
     refused("format = \"vhd\"", "a.vhdx");
     refused(&format!("serial = {steady}"), "have the same serial number");
     std::fs::rename(lab.folder.file("a.vhdx"), lab.folder.file("b.vhdx")).unwrap();
-    refused("serial = \"S-1\"", "was replaced or removed");
+    refused("serial = \"S-1\"", "replaced or removed");
     std::fs::rename(lab.folder.file("b.vhdx"), lab.folder.file("a.vhdx")).unwrap();
     assert_eq!(sense(&mut peer, 0), None);
     drop(peer);

@@ -62,3 +62,19 @@ fn full_file_system_can_be_freed() {
     }
     target.stop();
 }
+
+#[test]
+fn clone_is_reset_on_a_full_file_system() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
+    PROGRAMS.target(["image", "create", "--size", "256M", &host.name("gold.vhdx")]).expect_success();
+    let disk = format!("{},from={}", host.name("a.vhdx"), host.name("gold.vhdx"));
+    let target = Target::serve(PROGRAMS, ["--disk", &disk]);
+    let mut filler = std::fs::File::create(host.name("filler")).unwrap();
+    write_mib(&target, 0..12);
+    assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
+    assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("the copy needs"));
+    ctl(&target, &["lun", "reset", "0"]);
+    assert!(Path::new(&host.name(".lunkeep-reserve")).exists(), "for the next time");
+    target.stop();
+}

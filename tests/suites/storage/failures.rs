@@ -337,5 +337,6 @@ cases! {
     lun_grow: Online, ALL, "lun grow 0 8M", [Image("disk", Some(DISK), DISK, 8)];
     lun_snapshot: Online, CHAINS, "lun snapshot 0 --name s", [kept("disk", DISK), Image("disk.s", None, DISK, 4)];
     lun_reset: Online, CHAINS, "lun reset 0", [Image("disk", Some(DISK), BASE, 4), kept("base", BASE)];
+    lun_detach: Online, CHAINS, "lun detach 0", [kept("disk", DISK), kept("base", BASE)];
     reservation_record: Register, &[Format::Raw], "PERSISTENT RESERVE OUT", [kept("disk", DISK)];
 }

@@ -393,10 +393,69 @@ fn slow_merge(lab: &Lab<'_>, lun: u8, during: impl FnOnce(&mut Peer, &mut [u8]))
 /// Compares the first blocks of each MiB.
 fn assert_holds(lab: &Lab<'_>, lun: u8, model: &[u8]) {
     let mut peer = lab.login(1);
+    assert!(peer.is_ready(lun));
     for (lba, expected) in (0..).step_by(BLOCKS_PER_MIB as usize).zip(model.chunks(BLOCKS_PER_MIB as usize)) {
         let found: Vec<u8> = peer.read_blocks(lun, lba, 16, 512).data.into_iter().step_by(512).collect();
         assert_eq!(found, expected[..16], "at block {lba}");
     }
+}
+
+#[test]
+fn merge_blocks_only_its_luns_and_can_be_cancelled() {
+    if !traced_folder::available() {
+        return;
+    }
+    let folder = Folder::new();
+    let lab = Lab::serve(&folder, 1);
+    let (outcome, model) = slow_merge(&lab, 0, |_, _| {
+        lab.ctl(&format!("lun add {},size=1M", folder.name("other.raw")));
+        lab.ctl("lun remove 1");
+        lab.refused("lun grow 0 +1M", "in progress");
+        lab.ctl("snapshot cancel s");
+    });
+    assert!(outcome.stderr.contains("the merge was interrupted"), "{outcome}");
+    assert_eq!(lab.ctl("snapshot list")["snapshots"][0]["state"], "deleting");
+    assert_holds(&lab, 0, &model);
+    lab.ctl("snapshot delete s");
+    assert_holds(&lab, 0, &model);
+}
+
+#[test]
+fn cancelled_detach_leaves_a_clone() {
+    if !traced_folder::available() {
+        return;
+    }
+    let folder = Folder::new();
+    let lab = Lab::serve(&folder, 1);
+    lab.ctl("lun grow 0 160M");
+    let (mut peer, mut model) = (lab.login(1), vec![0; 160 * BLOCKS_PER_MIB as usize]);
+    let mut write = |peer: &mut Peer, lun, mib: u32, byte| {
+        assert_eq!(peer.write_blocks(lun, mib * BLOCKS_PER_MIB, &[byte; 512], 512).status, 0);
+        model[(mib * BLOCKS_PER_MIB) as usize] = byte;
+    };
+    (0..160).for_each(|mib| write(&mut peer, 0, mib, 1));
+    let clone = folder.file("clone").with_extension(lab.snapshot_file(0, "1").extension().unwrap());
+    lab.ctl(&format!("lun clone 0 {}", clone.display()));
+    assert!(peer.is_ready(1));
+    let (process, listed) =
+        (lab.ctl("status")["pid"].as_u64().unwrap(), || lab.ctl("lun list")["luns"][1].clone());
+    let outcome = thread::scope(|scope| {
+        delayed(process, "pwritev", None, Duration::from_millis(50), &folder.file("trace"), || {
+            let detach = scope.spawn(|| lab.try_ctl("lun detach 1"));
+            eventually("the copy has begun", || {
+                listed()["progress"].as_f64().is_some_and(|done| done > 0.01)
+            });
+            write(&mut peer, 1, 0, 2);
+            lab.ctl("lun detach 1 --cancel");
+            detach.join().unwrap()
+        })
+    });
+    assert!(outcome.stderr.contains("still a clone") && listed()["golden"].is_string(), "{outcome}");
+    let names = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(names.filter(|name| name.to_string_lossy().starts_with(".lunkeep-new")).count(), 0);
+    write(&mut peer, 1, 1, 3);
+    lab.ctl("lun detach 1");
+    assert_holds(&lab, 1, &model);
 }
 
 #[test]

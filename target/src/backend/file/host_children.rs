@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use uuid::Uuid;
 use super::host_file::HostFile;
 use super::host_parents::NAMES_MAX;
 use super::new_file::{ATTRIBUTE_LEN_MAX, folder_of, is_temporary};
-use crate::image::{BlockFile, Format, Link, OpenErrorKind};
+use crate::image::{BlockFile, Format, Link, OpenErrorKind, qcow2};
 use crate::store::replace::probe;
 
 /// Prefix of a parent's extended attributes, each of which names another directory in which a child was
@@ -88,7 +89,8 @@ pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result
 /// alone. Does nothing without extended attributes.
 pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
-    if folder_of(&parent) != folder {
+    // The directory of another hard link is not searched otherwise.
+    if folder_of(&parent) != folder || parent.metadata().is_ok_and(|found| found.nlink() > 1) {
         let value = folder.as_os_str().as_bytes();
         let name = format!("{CHILD_FOLDER}{:08x}", crc32c::crc32c(value));
         let _ = setxattr(&parent, name, value, XattrFlags::CREATE);
@@ -113,6 +115,25 @@ pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// The differencing disks of `format` in `folder`. What is missing or not permitted is skipped.
 pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Vec<(PathBuf, Link)>> {
+    // Initiators control the content of a raw image, which could pose as a child.
+    let is_wanted = |path: &Path| Format::of_extension(path) != Some(Format::Raw) && !is_temporary(path);
+    scan(folder, is_wanted, |path| link_at(path, format))
+}
+
+/// The files named `.qcow2` in `folder` that have a backing file, each with its canonical path.
+pub(crate) fn overlays(folder: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    let backing = |path: &Path| {
+        let name = qcow2::backing_name(&*unlocked(path)?)?;
+        Ok(name.and_then(|name| folder.join(OsStr::from_bytes(&name)).canonicalize().ok()))
+    };
+    scan(folder, |path| Format::of_extension(path) == Some(Format::Qcow2), backing)
+}
+
+fn scan<T>(
+    folder: &Path,
+    is_wanted: impl Fn(&Path) -> bool,
+    read: impl Fn(&Path) -> io::Result<Option<T>>,
+) -> io::Result<Vec<(PathBuf, T)>> {
     let is_hidden = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied)
     };
@@ -123,11 +144,10 @@ pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Ve
     let mut found = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        // Initiators control the content of a raw image, which could pose as a child.
-        if Format::of_extension(&path) == Some(Format::Raw) || is_temporary(&path) || !path.is_file() {
+        if !is_wanted(&path) || !path.is_file() {
             continue;
         }
-        match link_at(&path, format) {
+        match read(&path) {
             Ok(link) => found.extend(link.map(|link| (path, link))),
             Err(error) if is_hidden(&error) => {}
             Err(error) => return Err(io::Error::other(format!("{}: {error}", path.display()))),

@@ -8,11 +8,10 @@
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, NFS_SUPER_MAGIC, OFlags, fcntl_getfl, fcntl_setfl, fdatasync, fstatfs};
@@ -24,11 +23,13 @@ use self::device::Device;
 use self::direct::Direct;
 use super::{host_lock, lock_holder};
 use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey};
+use crate::store::claims::ImageId;
 
 mod cache_record;
 mod device;
 mod direct;
 mod mount;
+mod sidecar;
 mod sys;
 mod zeroing;
 
@@ -103,6 +104,8 @@ pub struct HostFile {
     path: PathBuf,
     /// The device and inode. Cached, because the file system may stop responding.
     key: OnceLock<FileKey>,
+    /// `None` unless the file is locked.
+    id: Option<ImageId>,
     /// `None` for a regular file.
     device: Option<Device>,
     is_ramfs: OnceLock<bool>,
@@ -111,6 +114,8 @@ pub struct HostFile {
     cannot_zero: AtomicBool,
     /// Whether the file may have a sidecar.
     has_companion: AtomicBool,
+    /// The sidecar's path, if it is not named after this file.
+    adopted: Mutex<Option<PathBuf>>,
     /// Whether asynchronous I/O is safe. A request can outlive a killed process. Only the file lock, which
     /// the kernel holds until the request ends, stops the next process from completing a fence before then.
     has_extents: bool,
@@ -184,11 +189,12 @@ impl HostFile {
                 std::thread::sleep(ORPHANED_LOCK_INTERVAL);
             }
         }
-        let kind = file.metadata().map_err(io)?.file_type();
-        let device = kind.is_block_device().then(|| Device::of(&file)).transpose().map_err(io)?;
+        let metadata = file.metadata().map_err(io)?;
+        let device =
+            metadata.file_type().is_block_device().then(|| Device::of(&file)).transpose().map_err(io)?;
         disable_atime(&file);
         let mut found = Self::unlocked(file, path);
-        found.device = device;
+        (found.device, found.id) = (device, Some(ImageId::of(&metadata)));
         found.is_on_nfs =
             found.device.is_none() && fstatfs(&found.file).is_ok_and(|fs| fs.f_type == NFS_SUPER_MAGIC);
         // On ramfs a plain read of a hole allocates it. On NFS, writes must go through this file so that it
@@ -215,26 +221,9 @@ impl HostFile {
             cannot_punch: AtomicBool::new(false),
             cannot_zero: AtomicBool::new(false),
             has_companion: AtomicBool::new(false),
+            adopted: Mutex::default(),
+            id: None,
         }
-    }
-
-    /// Sets whether the format may keep a sidecar, which protects its unflushed metadata against a process
-    /// kill.
-    pub fn allow_companion(&self, allowed: bool) {
-        self.has_companion.store(allowed && self.device.is_none(), Ordering::Relaxed);
-    }
-
-    /// Whether a sidecar exists, which means that a writer has not closed the image.
-    #[must_use]
-    pub fn was_left(&self) -> bool {
-        self.companion_path().is_ok_and(|path| path.exists())
-    }
-
-    /// The sidecar's path: in the file's current directory, and named by inode, since the image may be
-    /// renamed or replaced before it is next opened.
-    fn companion_path(&self) -> io::Result<PathBuf> {
-        let now = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
-        Ok(now.with_file_name(format!(".lunkeep-open-{}", self.key()?.inode)))
     }
 
     /// The path by which it was opened.
@@ -253,6 +242,11 @@ impl HostFile {
         }
         let key = self.file.metadata().map(|m| key_of(&m))?;
         Ok(*self.key.get_or_init(|| key))
+    }
+
+    /// What distinguishes the file from a later one with its name. Does not block.
+    pub(crate) const fn id(&self) -> Option<ImageId> {
+        self.id
     }
 
     /// Whether `path` refers to this file.
@@ -415,6 +409,7 @@ impl BlockFile for HostFile {
         if self.has_companion.load(Ordering::Relaxed) {
             // A failure is harmless, because the sidecar is stale by now.
             let _ = self.companion_path().and_then(fs::remove_file);
+            *self.adopted() = None;
         }
     }
 

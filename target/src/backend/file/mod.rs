@@ -6,6 +6,7 @@ pub mod host_file;
 mod host_lock;
 pub mod host_parents;
 mod lock_holder;
+pub(crate) mod mount_options;
 pub mod new_file;
 mod open_parents;
 mod tracked_disk;

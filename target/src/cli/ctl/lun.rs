@@ -4,12 +4,15 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
+use hyper::Method;
 use lunkeep_common::config::size::NewSize;
 use lunkeep_common::name::IscsiName;
 
 use super::client::Failure;
-use super::{Asking, absolute, save, show};
+use super::{Asking, absolute, list, of_target, save, show};
+use crate::cli::output;
 use crate::image::Format;
+use crate::manager::detach::DetachLun;
 use crate::manager::health::Status;
 use crate::manager::io::LunLimits;
 use crate::manager::model;
@@ -18,11 +21,26 @@ use crate::settings::io;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
+use crate::store::snapshots::file_of;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// List LUNs with the space that they use, and golden images with their clones
+    List {
+        /// Only those of this target
+        #[arg(long, value_name = "NAME")]
+        target: Option<String>,
+    },
     Add(AddArgs),
     Clone(CloneArgs),
+    /// Make a clone independent of its golden image, copying its data while I/O continues
+    Detach {
+        /// TARGET/NUMBER, or NUMBER if only one target is served
+        lun: String,
+        /// Stop a detach that is running
+        #[arg(long)]
+        cancel: bool,
+    },
     Remove(NameArgs),
     Grow(GrowArgs),
     Limit(LimitArgs),
@@ -38,7 +56,7 @@ pub(super) enum Command {
 #[command(group = ArgGroup::new("what").args(["disk", "same_as"]).required(true))]
 pub(super) struct AddArgs {
     /// The image or rbd:POOL/IMAGE, with the options of `serve --disk`: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT,
-    /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, break_children
+    /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, break_children, optional
     #[arg(value_name = "PATH[,OPTIONS]")]
     disk: Option<LunSettings>,
     /// Export the LUN of another target
@@ -58,11 +76,14 @@ pub(super) struct AddArgs {
 /// Create an image from a golden image and serve it as a new LUN. A VHDX or VHD clone of the same format is a differencing disk
 #[derive(Debug, Args)]
 pub(super) struct CloneArgs {
-    /// The golden image; it must not be open for writing
+    /// The golden image, which must not be open for writing; or a LUN as TARGET/NUMBER or NUMBER. A writable LUN first gets a snapshot
     golden: PathBuf,
     /// The image to create, with the options of `serve --disk`
     #[arg(value_name = "PATH[,OPTIONS]")]
     disk: LunSettings,
+    /// Clone this snapshot of the LUN instead of taking a new one
+    #[arg(long, value_name = "NAME")]
+    snapshot: Option<String>,
     /// Format of the golden image [default: detected from name and content]
     #[arg(long, value_name = "FORMAT")]
     from_format: Option<Format>,
@@ -97,6 +118,41 @@ impl CloneArgs {
             )));
         }
         Ok(disk)
+    }
+
+    /// The LUN that the first argument names, unless there is such a file.
+    fn origin(&self) -> Option<&str> {
+        let is_lun = |text: &&str| text.parse::<u16>().is_ok() || text.parse::<LunAddress>().is_ok();
+        self.golden.to_str().filter(is_lun).filter(|_| !self.golden.exists())
+    }
+
+    fn run(&self, asking: &Asking) -> Result<(), Failure> {
+        let (mut disk, mut target) = (self.disk()?, self.target.as_ref().map(ToString::to_string));
+        let mut taken = None;
+        if let Some(origin) = self.origin() {
+            asking.once()?;
+            let (own, lun) =
+                find(asking, origin)?.ok_or_else(|| Failure::Refused(format!("there is no LUN {origin}")))?;
+            target.get_or_insert(own);
+            disk.from_format = disk.from_format.or(lun.format.parse().ok());
+            disk.block_size.get_or_insert(lun.block_size);
+            disk.from = Some(match &self.snapshot {
+                Some(name) => file_of(&lun.path, name),
+                None if lun.read_only || is_rbd(&lun.path) => lun.path,
+                None => {
+                    let request = model::SnapshotLun { lun: origin.into(), name: None };
+                    let snapshot: model::Snapshot =
+                        asking.send(Method::POST, "/v1/luns/snapshot", Some(&request))?;
+                    taken.insert(snapshot.parent).clone()
+                }
+            });
+        } else if self.snapshot.is_some() {
+            return Err(Failure::Usage("--snapshot needs a LUN as the first argument".into()));
+        }
+        taken.iter().for_each(|file| output::note(format_args!("took the snapshot {}", file.display())));
+        let request =
+            AddLun { target, force: self.force, lun: NewLun { number: self.number, ..new_lun(&disk)? } };
+        asking.change("/v1/luns", &request, show::lun_changed("cloned"))
     }
 }
 
@@ -207,12 +263,12 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
                 AddLun { target: args.target.as_ref().map(ToString::to_string), force: args.force, lun };
             asking.change("/v1/luns", &request, show::lun_changed("served"))
         }
-        Command::Clone(args) => {
-            let mut lun = new_lun(&args.disk()?)?;
-            lun.number = args.number;
-            let request =
-                AddLun { target: args.target.as_ref().map(ToString::to_string), force: args.force, lun };
-            asking.change("/v1/luns", &request, show::lun_changed("cloned"))
+        Command::List { target } => asking.get(&of_target("/v1/luns", target.as_deref()), list::luns),
+        Command::Clone(args) => args.run(asking),
+        Command::Detach { lun, cancel } => {
+            let request = DetachLun { lun: lun.clone(), cancel: *cancel };
+            let done = if *cancel { "no longer being detached" } else { "detached" };
+            asking.post("/v1/luns/detach", &request, show::lun_changed(done))
         }
         Command::Remove(NameArgs { lun }) => {
             let request = model::LunName { lun: lun.clone() };
@@ -221,7 +277,11 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
         Command::Grow(GrowArgs { lun, size }) => {
             let size = match size {
                 NewSize::Absolute(size) => *size,
-                NewSize::Increment(_) => size.of(current_size(asking, lun)?),
+                NewSize::Increment(_) => {
+                    asking.refuse_save()?;
+                    // The server reports a missing LUN for the request itself.
+                    size.of(find(asking, lun)?.map_or(0, |(_, lun)| lun.size))
+                }
             };
             let request = model::GrowLun { lun: lun.clone(), size };
             asking.post("/v1/luns/grow", &request, show::lun_changed("grown"))
@@ -263,15 +323,21 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
     }
 }
 
-/// 0 if the LUN is not served, which the server then reports for the request itself.
-fn current_size(asking: &Asking, lun: &str) -> Result<u64, Failure> {
-    let status: Status = asking.look("/v1/status")?;
+/// Looks up a LUN, and the name of its target.
+fn find(asking: &Asking, lun: &str) -> Result<Option<(String, model::Lun)>, Failure> {
+    let Status { targets, .. } = asking.send(Method::GET, "/v1/status", None::<&()>)?;
     let address = lun.parse::<LunAddress>().ok();
     let number = address.as_ref().map(|address| address.number).or(lun.parse().ok());
+    if address.is_none() && targets.len() > 1 {
+        return Err(Failure::Refused(format!(
+            "{} targets are served: specify one, as TARGET/NUMBER",
+            targets.len()
+        )));
+    }
     let is_named = |name: &str| address.as_ref().is_none_or(|address| address.target.as_str() == name);
-    let mut luns =
-        status.targets.iter().filter(|target| is_named(&target.name)).flat_map(|target| &target.luns);
-    Ok(luns.find(|found| Some(found.lun.number) == number).map_or(0, |found| found.lun.size))
+    Ok(targets.into_iter().find(|target| is_named(&target.name)).and_then(|target| {
+        Some((target.name, target.luns.into_iter().find(|found| Some(found.lun.number) == number)?.lun))
+    }))
 }
 
 /// Makes a file's path absolute, since the server has another working directory.

@@ -3,6 +3,7 @@
 mod client;
 mod fault;
 mod gateway;
+mod list;
 mod lun;
 mod save;
 mod session;
@@ -46,7 +47,7 @@ pub struct CtlArgs {
     #[arg(long, global = true)]
     save: bool,
 
-    /// Refresh at this interval in seconds and show changes (status, session list, reservations, events, snapshot list, gateway list, fault list)
+    /// Refresh at this interval in seconds and show changes (status, reservations, events and every list)
     #[arg(long, global = true, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
           value_parser = clap::value_parser!(u64).range(1..=3600))]
     watch: Option<u64>,
@@ -90,12 +91,12 @@ enum Command {
     /// Write all temporary changes to the server's configuration file
     Save,
     Drain(DrainArgs),
-    /// LUNs: add, clone, remove, grow, limit, snapshot, reset, reopen, eject, insert
+    /// LUNs: list, add, clone, detach, remove, grow, limit, snapshot, reset, reopen, eject, insert
     #[command(subcommand)]
     Lun(lun::Command),
-    /// Snapshots of all LUNs of a target: create, list, revert, delete
+    /// Snapshots of all LUNs of a target: create, list, revert, delete, cancel
     Snapshot(snapshot::SnapshotArgs),
-    /// Targets: add, remove
+    /// Targets: list, add, redirect, remove
     #[command(subcommand)]
     Target(target::Command),
     /// Sessions: list, logout, kick, trace
@@ -297,7 +298,7 @@ impl Asking {
         match self.watch {
             None => Ok(()),
             Some(_) => Err(Failure::Usage(
-                "--watch works only with status, session list, reservations, events, snapshot list, gateway list and fault list".into(),
+                "--watch works only with status, reservations, events and the list commands".into(),
             )),
         }
     }
@@ -376,6 +377,11 @@ fn printable(value: serde_json::Value) -> serde_json::Value {
         Value::Object(members) => members.into_iter().map(|(name, value)| (name, printable(value))).collect(),
         other => other,
     }
+}
+
+/// `path` with the query that selects `target`.
+fn of_target(path: &str, target: Option<&str>) -> String {
+    target.map_or(path.into(), |target| format!("{path}?target={}", escaped(target)))
 }
 
 /// Percent-encodes a name for a query string.

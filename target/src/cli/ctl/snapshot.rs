@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::client::Failure;
-use super::{Asking, escaped, table};
+use super::{Asking, of_target, table};
 use crate::manager::snapshots::model::{
     CreateSnapshot, DeleteSnapshot, RevertSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots,
 };
@@ -32,7 +32,7 @@ enum Command {
         /// Snapshot name [default: the first free number]
         name: Option<String>,
     },
-    /// List snapshots
+    /// List snapshots as a tree
     List,
     /// Discard the current data of all LUNs and return to a snapshot. Other snapshots and reservations are kept; claims end
     Revert {
@@ -50,11 +50,15 @@ enum Command {
         /// Snapshot name
         name: String,
     },
+    /// Stop the merge of a snapshot that is being deleted. `delete` or a restart resumes it
+    Cancel {
+        /// Snapshot name
+        name: String,
+    },
 }
 
 pub(super) fn run(asking: &Asking, SnapshotArgs { target, command }: &SnapshotArgs) -> Result<(), Failure> {
-    let query = target.as_deref().map(|target| format!("?target={}", escaped(target)));
-    let (list, target) = (format!("/v1/snapshots{}", query.unwrap_or_default()), target.clone());
+    let (list, target) = (of_target("/v1/snapshots", target.as_deref()), target.clone());
     match command {
         Command::List => asking.get(&list, show),
         Command::Create { name } => {
@@ -71,6 +75,14 @@ pub(super) fn run(asking: &Asking, SnapshotArgs { target, command }: &SnapshotAr
                 )
             })
         }
+        Command::Cancel { name } => asking.post(
+            "/v1/snapshots/cancel",
+            &DeleteSnapshot { target, name: name.clone() },
+            |done: &SnapshotChanged| match done.luns[..] {
+                [] => format!("{}: the merge of snapshot {} had finished", done.target, done.name),
+                _ => changed(done, "stopped merging"),
+            },
+        ),
         Command::Delete { name } => {
             let (running, ended) = channel::<()>();
             std::thread::scope(|scope| {
@@ -114,11 +126,31 @@ fn changed(SnapshotChanged { target, name, luns }: &SnapshotChanged, verb: &str)
     format!("{target}: {verb} snapshot {name} (LUN {})", numbers(luns.iter().copied()))
 }
 
+/// Each snapshot after the one that it is based on, with its depth.
+fn in_tree_order(snapshots: &[TargetSnapshot]) -> Vec<(usize, &TargetSnapshot)> {
+    let position = |child: &TargetSnapshot| {
+        snapshots
+            .iter()
+            .position(|own| own.target == child.target && Some(&own.name) == child.parent.as_ref())
+    };
+    // The positions of a snapshot's ancestors and its own, which sort depth first.
+    let path = |at: usize| {
+        let line = std::iter::successors(Some(at), |at| position(snapshots.get(*at)?));
+        let mut line: Vec<_> = line.take(snapshots.len()).collect();
+        line.reverse();
+        line
+    };
+    let mut all: Vec<_> = snapshots.iter().enumerate().map(|(at, own)| (path(at), own)).collect();
+    all.sort_by(|one, other| one.0.cmp(&other.0));
+    all.into_iter().map(|(path, own)| (path.len() - 1, own)).collect()
+}
+
 fn show(TargetSnapshots { snapshots }: &TargetSnapshots) -> String {
     if snapshots.is_empty() {
         return "No snapshots.".into();
     }
-    let row = |TargetSnapshot { target, name, created, state, current, progress, files }: &TargetSnapshot| {
+    let row = |(depth, snapshot): (usize, &TargetSnapshot)| {
+        let TargetSnapshot { target, name, created, state, current, progress, files, .. } = snapshot;
         let state = match progress {
             Some(done) => format!("{state},{}%", percent(*done)),
             None if *current => format!("{state},current"),
@@ -127,8 +159,18 @@ fn show(TargetSnapshots { snapshots }: &TargetSnapshots) -> String {
         let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*created));
         let used = size::display(files.iter().map(|file| file.disk_usage).sum());
         let luns = numbers(files.iter().map(|file| file.number));
-        [name.clone(), created.to_string(), state, luns, used.to_string(), target.clone()]
+        [
+            format!("{}{name}", "  ".repeat(depth)),
+            created.to_string(),
+            state,
+            luns,
+            used.to_string(),
+            target.clone(),
+        ]
     };
     let headings = ["NAME", "CREATED", "STATE", "LUNS", "SIZE", "TARGET"].map(String::from);
-    table::aligned(&[headings].into_iter().chain(snapshots.iter().map(row)).collect::<Vec<_>>()).join("\n")
+    table::aligned(
+        &[headings].into_iter().chain(in_tree_order(snapshots).into_iter().map(row)).collect::<Vec<_>>(),
+    )
+    .join("\n")
 }

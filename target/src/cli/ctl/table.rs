@@ -26,6 +26,8 @@ pub(super) fn status(status: &Status) -> String {
             lines.extend(aligned(&rows.collect::<Vec<_>>()));
         }
         lines.extend(target.luns.iter().flat_map(notes));
+        let failed = target.failed_luns.iter();
+        lines.extend(failed.map(|lun| format!("LUN {}: failed, not served: {}", lun.number, lun.reason)));
     }
     if !status.temporary.is_empty() {
         lines.extend([
@@ -48,10 +50,12 @@ fn heading(target: &Target) -> String {
 }
 
 fn state(health: &LunHealth) -> &str {
-    State::ALL
-        .into_iter()
-        .find(|state| state.name() == health.state)
-        .map_or(&health.state, |state| state.label())
+    label(&health.state)
+}
+
+/// The words for a health state.
+pub(super) fn label(name: &str) -> &str {
+    State::ALL.into_iter().find(|state| state.name() == name).map_or(name, |state| state.label())
 }
 
 fn row(Lun { lun, health, io, .. }: &Lun) -> [String; HEADINGS.len()] {

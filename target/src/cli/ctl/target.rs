@@ -7,7 +7,7 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::address::TargetAddress;
 
 use super::client::Failure;
-use super::{Asking, absolute, lun, show};
+use super::{Asking, absolute, list, lun, show};
 use crate::iscsi::sources::Network;
 use crate::manager::model;
 use crate::settings::lun::LunSettings;
@@ -15,6 +15,8 @@ use crate::settings::spec::redirect_to;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// List targets with the space that they use
+    List,
     Add(AddArgs),
     Redirect(RedirectArgs),
     Remove(RemoveArgs),
@@ -77,6 +79,7 @@ pub(super) struct RemoveArgs {
 
 pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
     match command {
+        Command::List => asking.get("/v1/targets", list::targets),
         Command::Add(args) => {
             let luns = args.disk.iter().map(lun::new_lun);
             let request = model::AddTarget {

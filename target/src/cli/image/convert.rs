@@ -17,8 +17,10 @@ use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::image::copy::{CopyError, Sink, copy_with};
-use crate::image::{Access, BlockFile, Disk, Environment, Format, Geometry, decide};
+use crate::image::{Access, BlockFile, Disk, Environment, Format, Geometry, OpenErrorKind, decide};
+use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
+use crate::volume::sector_size;
 
 /// Convert an image to another format or allocation type. Zeros take no space in the copy. The output file appears only when it
 /// is complete
@@ -49,6 +51,8 @@ pub(super) struct ConvertArgs {
 /// The image that is read.
 struct Input {
     disk: Arc<dyn Disk>,
+    /// That of `disk`, with the sector size that a raw image was served with.
+    geometry: Geometry,
     rbd: Option<rbd::Source>,
 }
 
@@ -58,10 +62,15 @@ impl Input {
         if let Some(name) = rbd::name_of(from)? {
             rbd::refuse_flags(&name, &[("--input-format", args.input_format.is_some())])?;
             let source = rbd::Source::open(name, &args.ceph)?;
-            return Ok(Self { disk: source.disk(), rbd: Some(source) });
+            return Ok(Self { disk: source.disk(), geometry: source.disk().geometry(), rbd: Some(source) });
         }
         refuse_deleted(from)?;
-        Ok(Self { disk: read(from, args.input_format, &args.parents)?, rbd: None })
+        let disk = read(from, args.input_format, &args.parents)?;
+        Ok(Self {
+            geometry: sector_size::as_served(from, args.input_format, disk.geometry()),
+            disk,
+            rbd: None,
+        })
     }
 
     fn copy(&self, args: &ConvertArgs, stop: &AtomicBool, write: &mut Sink<'_>) -> Result<(), String> {
@@ -116,7 +125,7 @@ fn to_rbd(args: &ConvertArgs, name: ImageName, stop: &AtomicBool) -> Result<Geom
     ];
     rbd::refuse_flags(&name, &flags)?;
     let input = Input::open(args)?;
-    let geometry = input.disk.geometry();
+    let geometry = input.geometry;
     let mut new = rbd::NewImage::create(name, &args.ceph, geometry.size)?;
     input.copy(args, stop, &mut |offset, data| new.write(offset, data))?;
     work::unless_stopped(stop, &args.output)?;
@@ -130,19 +139,29 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
     if !args.force {
         must_not_exist(to, "; --force replaces it")?;
     }
+    if file_at(to).is_ok_and(|output| leads_to(&args.input, output)) {
+        return Err(format!(
+            "{} cannot be converted onto itself; convert it to another name, then rename that",
+            to.display()
+        ));
+    }
     let input = Input::open(args)?;
     // Lock the file to be replaced: it must not be in use, even as the source. A file that appears later is
     // never overwritten.
     let (existing, replaced) = if args.force && to.exists() {
         let old = Arc::new(HostFile::open(to, Access::ReadWrite).map_err(|e| e.to_string())?);
-        if let Ok(format) = decide(&*old, to, None) {
-            args.children.allow_change(&old, format)?;
-        }
+        let format = match decide(&*old, to, None) {
+            Err(error) if error.kind() == OpenErrorKind::Io => {
+                return Err(format!("{}: {error}", to.display()));
+            }
+            format => format.unwrap_or(Format::Raw),
+        };
+        args.children.allow_change(&old, format)?;
         (Existing::Replace, Some(old))
     } else {
         (Existing::Keep, None)
     };
-    let geometry = input.disk.geometry();
+    let geometry = input.geometry;
     let new = NewFile::beside(&place).map_err(|e| e.to_string())?;
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", to.display());

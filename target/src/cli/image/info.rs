@@ -12,6 +12,7 @@ use super::{bytes, rbd};
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::output;
 use crate::image::{Access, Format, ImageInfo, chain};
+use crate::volume::dependents::Dependents;
 
 /// Show information about an image
 #[derive(Debug, Args)]
@@ -43,6 +44,9 @@ struct Document<'a> {
     chain: Vec<Ancestor>,
     /// Why the chain ends before a disk without a parent.
     chain_error: Option<String>,
+    /// The images that are known to be based on it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    children: Vec<PathBuf>,
 }
 
 /// A parent, or a parent's parent.
@@ -69,7 +73,11 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
     let (members, broken) = chain::ancestors(opened.format, &opened.file, &opened.lineage);
     let chain = members.into_iter().map(|m| Ancestor { file: m.label, info: m.info }).collect();
     let chain_error = broken.map(|e| e.to_string());
-    let document = Document { file: path, info: &info, disk_usage, chain, chain_error };
+    let children = Dependents::default().children(&opened.host, opened.format).unwrap_or_else(|error| {
+        output::note(format_args!("{}: {error}", path.display()));
+        Vec::new()
+    });
+    let document = Document { file: path, info: &info, disk_usage, chain, chain_error, children };
     if args.json {
         output::line(serde_json::to_string_pretty(&document).map_err(|e| e.to_string())?);
     } else {
@@ -120,6 +128,7 @@ fn lines(document: &Document<'_>) -> Vec<(String, String)> {
         ("chain:".to_owned(), format!("{} ({} {subformat})", ancestor.file, ancestor.info.format))
     }));
     lines.extend(document.chain_error.iter().map(|e| ("chain broken:".to_owned(), e.clone())));
+    lines.extend(document.children.iter().map(|child| ("child:".to_owned(), child.display().to_string())));
     lines.extend(info.warnings.iter().map(|w| ("warning:".to_owned(), w.clone())));
     lines
 }

@@ -80,12 +80,8 @@ pub fn run(args: &ImageArgs) -> ExitCode {
     }
 }
 
-fn long<A: Clone + Send + 'static>(
-    args: &A,
-    command: fn(&A, &AtomicBool) -> Result<(), String>,
-) -> Result<(), String> {
-    let args = args.clone();
-    work::run(move |stop| command(&args, stop))
+fn long<A>(args: &A, command: fn(&A, &AtomicBool) -> Result<(), String>) -> Result<(), String> {
+    work::run(|stop| command(args, stop))
 }
 
 /// How a command says what it did.

@@ -11,7 +11,7 @@ use super::open::open;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
-use crate::image::{Access, OpenErrorKind, chain, rebase};
+use crate::image::{Access, Format, OpenErrorKind, chain, rebase, vhd};
 use crate::volume::child::{make_whole, may_have_child};
 use crate::volume::dependents;
 
@@ -102,6 +102,9 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
         taken = done.map_err(|e| failed(&e))?;
     }
     format.set_parent(&opened.file, &record, &opened.environment).map_err(|e| failed(&e))?;
+    if format == Format::Vhd {
+        vhd::record_parent(&*opened.file, &parent.file, &*base).map_err(|e| failed(&e))?;
+    }
     if let Some(old) = before.first().filter(|_| !is_same_parent)
         && let Ok(old_id) = format.identity(&old.file)
     {

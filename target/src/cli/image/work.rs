@@ -7,31 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use tokio::signal::unix::{SignalKind, signal};
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 /// Runs `work` with a flag that SIGINT and SIGTERM set.
 ///
 /// # Errors
 /// Returns the error of `work`, or of installing the signal handlers.
-pub(super) fn run(
-    work: impl FnOnce(&AtomicBool) -> Result<(), String> + Send + 'static,
-) -> Result<(), String> {
-    let failed = |e: std::io::Error| e.to_string();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+pub(super) fn run(work: impl FnOnce(&AtomicBool) -> Result<(), String>) -> Result<(), String> {
     let stop = Arc::new(AtomicBool::new(false));
-    runtime.block_on(async {
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-        let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-        let asked = Arc::clone(&stop);
-        let mut work = tokio::task::spawn_blocking(move || work(&asked));
-        loop {
-            tokio::select! {
-                ended = &mut work => return ended.map_err(|e| e.to_string())?,
-                _ = interrupt.recv() => stop.store(true, Ordering::Relaxed),
-                _ = terminate.recv() => stop.store(true, Ordering::Relaxed),
-            }
-        }
-    })
+    for signal in [SIGINT, SIGTERM] {
+        signal_hook::flag::register(signal, stop.clone()).map_err(|error| error.to_string())?;
+    }
+    work(&stop)
 }
 
 /// The last cancellation point before `path` is created.

@@ -46,14 +46,17 @@ impl<'a> Target<'a> {
 /// Checks the settings, which come from flags or the file `config`. Errors go to standard error, even with
 /// `json`.
 pub(super) fn run(spec: &ServeSpec, config: Option<&Path>, json: bool) -> Exit {
-    let mut errors = check::check(spec).err().unwrap_or_default();
-    errors.extend(rbd::probe(spec.images(), &spec.ceph));
+    let mut notes = Vec::new();
+    let mut errors = check::check(spec, &mut notes).err().unwrap_or_default();
+    errors.extend(rbd::probe(spec.images().filter(|lun| !lun.optional), &spec.ceph));
+    notes.iter().for_each(output::note);
+    notes.extend(spec.notes.iter().cloned());
     let errors: Vec<String> = errors.iter().map(ToString::to_string).chain(spec.io_config().err()).collect();
     errors.iter().for_each(output::error);
     let exit = if errors.is_empty() { Exit::Success } else { Exit::Failure };
     if json {
         let targets = spec.targets.iter().map(Target::new).collect();
-        if let Err(error) = output::json(&Document { config, targets, errors, notes: &spec.notes }) {
+        if let Err(error) = output::json(&Document { config, targets, errors, notes: &notes }) {
             output::error(error);
             return Exit::Failure;
         }

@@ -18,6 +18,7 @@ use crate::settings::model::LunSource;
 use crate::settings::model::ServeSpec;
 use crate::settings::secret;
 use crate::settings::token::Token;
+use crate::store::known_disks::KnownDisks;
 use crate::volume::lun::Prepared;
 use crate::volume::server_config::server_config;
 
@@ -100,19 +101,29 @@ impl IoArgs {
 }
 
 /// Starts the server, with the limits of each LUN.
-pub(super) async fn start(spec: &ServeSpec, prepared: &Prepared) -> Result<Server, String> {
+pub(super) async fn start(
+    spec: &ServeSpec,
+    prepared: &Prepared,
+    known: KnownDisks,
+) -> Result<Server, String> {
     if let Some(error) = (spec.engine == Engine::Auto).then(IoEngine::io_uring_error).flatten() {
         tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
     }
     let targets = || spec.targets.iter().zip(&prepared.targets);
     let sources = targets().map(|(wanted, target)| (target.name.clone(), wanted.sources.clone())).collect();
     let (config, discovery) = (server_config(spec, prepared), spec.discovery_sources.clone());
-    let server =
-        Server::start_restricted(config, spec.io_config()?, sources, discovery, spec.chap_algorithms.clone())
-            .await;
+    let server = Server::start_restricted(
+        config,
+        spec.io_config()?,
+        sources,
+        discovery,
+        spec.chap_algorithms.clone(),
+        known,
+    )
+    .await;
     let server = server.map_err(|error| super::explain(&error))?;
     for (wanted, target) in targets() {
-        for (number, lun) in wanted.images() {
+        for (number, lun) in wanted.images().filter(|(number, _)| target.luns.contains_key(number)) {
             server
                 .handle()
                 .set_io_limits(&target.name, number, lun.io().limits)

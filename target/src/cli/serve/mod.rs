@@ -5,6 +5,7 @@ mod check;
 pub(crate) mod connect;
 pub(crate) mod facts;
 mod io;
+mod known_disks;
 mod log;
 pub(crate) mod notify;
 mod signals;
@@ -140,7 +141,7 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
             return Exit::Failure;
         }
     };
-    let prepared = match prepared
+    let (prepared, failed) = match prepared
         .map_err(|error| error.to_string())
         .and_then(|opened| opened.map_err(|e| e.to_string()))
     {
@@ -168,13 +169,15 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
             }
         },
     };
-    let server = match io::start(spec, &prepared).await {
+    let record = known_disks::Record::load(spec);
+    let server = match io::start(spec, &prepared, record.saved.clone()).await {
         Ok(server) => server,
         Err(error) => {
             output::error(error);
             return close(Closing::Prepared(prepared), None, &mut signals).await;
         }
     };
+    let last_save = record.keep(server.handle());
     let at = control.as_ref().map(ControlSocket::path);
     let listed = at.map(registry::register).transpose().unwrap_or_else(|error| {
         tracing::info!(%error, "cannot list this server in the runtime directory; `ctl` needs --socket");
@@ -186,6 +189,7 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
     let reader = Box::new(move || read(&reader.0, &reader.1));
     let manager =
         Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), reader);
+    *manager.failed() = failed;
     let manager = Arc::new(manager.saving_to(args.config.clone()));
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
@@ -224,6 +228,7 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
         // covers a hung disk.
         drop(tokio::time::timeout(EARLY_FLUSH, manager.flush()).await);
         handle.take_leave(LOGOUT_SECONDS).await;
+        last_save.await;
         server.shutdown(GRACE).await
     };
     let failure = stop(ending, signals.next()).await;

@@ -8,7 +8,7 @@ use schemars::SchemaGenerator;
 use serde_json::{Map, Value};
 
 use crate::manager::snapshots::model as snapshots;
-use crate::manager::{gateways, health, io, model, refusal, save};
+use crate::manager::{detach, gateways, health, io, listing, model, refusal, save};
 
 const HEADER: &str = "\
 //! The schema of each request and response. Generated from their types by `schemas/generate.rs`; do not edit.
@@ -27,9 +27,11 @@ fn definitions() -> Map<String, Value> {
         ($($module:ident::{$($name:ident),*})*) => { $($(generator.subschema_for::<$module::$name>();)*)* };
     }
     add! {
+        detach::{DetachLun}
         gateways::{DrainGateway, Gateways, MoveLun}
         health::{HealthAsked, ServerHealth, Status}
         io::{LunLimits}
+        listing::{LunList, LunsAsked, TargetList}
         model::{
             AddFault, AddLun, AddTarget, Drain, Drained, Events, EventsAsked, Faults, FaultsRemoved, ForceAttention, ForceLun, FreezeSessions,
             GrowLun, History, HistoryAsked, InsertMedium, Logout, LunChanged, LunName, LunRemoved, Nothing, PowerCycle,

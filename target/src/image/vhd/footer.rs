@@ -26,6 +26,8 @@ const CREATOR: [u8; 12] = *b"win \0\x01\0\0Wi2k";
 
 /// Offset of the journal tag in the last reserved bytes: a magic and a UUID. See [`Footer::tag`].
 const TAG_AT: usize = 488;
+/// The journal position that goes with the tag.
+const STAMP_AT: usize = TAG_AT - 16;
 const TAG_MAGIC: &[u8; 8] = b"lunkvhdj";
 
 const CHECKSUM_AT: usize = 64;
@@ -121,12 +123,25 @@ impl Footer {
         let mut bytes = self.bytes;
         match tag {
             Some(tag) => put(&mut bytes, TAG_AT, &[&TAG_MAGIC[..], tag.as_bytes()].concat()),
-            None if self.tag().is_some() => put(&mut bytes, TAG_AT, &[0; FOOTER_LEN - TAG_AT]),
+            None if self.tag().is_some() => put(&mut bytes, STAMP_AT, &[0; FOOTER_LEN - STAMP_AT]),
             None => {}
         }
         let sum = checksum(&bytes, CHECKSUM_AT);
         put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
         Self { bytes }
+    }
+
+    /// The generation and number of the journal records whose payload the image has. Releases up to 0.1.1
+    /// wrote a tag without this.
+    pub(super) fn stamp(&self) -> Option<(u64, u64)> {
+        self.tag()?;
+        Some((be64(&self.bytes, STAMP_AT), be64(&self.bytes, STAMP_AT + 8).checked_sub(1)?))
+    }
+
+    pub(super) fn with_stamp(&self, tag: Uuid, (generation, records): (u64, u64)) -> Self {
+        let mut bytes = self.bytes;
+        put(&mut bytes, STAMP_AT, &[generation.to_be_bytes(), (records + 1).to_be_bytes()].concat());
+        Self { bytes }.with_tag(Some(tag))
     }
 
     /// Returns a copy with the unique ID `id`.

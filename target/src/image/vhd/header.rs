@@ -23,6 +23,8 @@ const CHECKSUM_AT: usize = 36;
 /// other programs ignore it, and shares the first sector with the primary ID, so that both change in one
 /// write.
 const SECOND_ID_AT: usize = 496;
+/// The parent's [fingerprint](super::fingerprint), which follows the name in the same way.
+const FINGERPRINT: std::ops::Range<usize> = 476..492;
 const LOCATORS: std::ops::Range<usize> = 576..768;
 const LOCATOR_LEN: usize = 24;
 /// The supported locator platforms, most preferred first. `Mac `, a binary alias record, is not supported.
@@ -126,6 +128,23 @@ impl Header {
         put(&mut header.bytes, SECOND_ID_AT, now.as_bytes());
         header.seal();
         header
+    }
+
+    fn name_ends_before(&self, offset: usize) -> bool {
+        self.bytes.get(64..offset).unwrap_or_default().chunks(2).any(|unit| unit == [0, 0])
+    }
+
+    pub(super) fn fingerprint(&self) -> Option<&[u8]> {
+        self.bytes.get(FINGERPRINT).filter(|_| self.name_ends_before(FINGERPRINT.start))
+    }
+
+    /// Returns a copy with a fingerprint, unless the parent's name leaves no room for one.
+    pub(super) fn with_fingerprint(&self, fingerprint: &[u8]) -> Option<Self> {
+        self.fingerprint()?;
+        let mut header = self.clone();
+        put(&mut header.bytes, FINGERPRINT.start, fingerprint);
+        header.seal();
+        Some(header)
     }
 
     /// Atomically replaces the header at `at`, which may differ from this one only in its first sector.

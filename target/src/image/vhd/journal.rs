@@ -10,7 +10,9 @@
 //!
 //! While records are live, a random tag is both in the header and in the image's footer copy. Every release
 //! of Lunkeep restores that copy when it opens the image for writing, and so does a backup that is copied
-//! over the image; either invalidates the journal.
+//! over the image; either invalidates the journal. A backup that was taken meanwhile has the tag too, but may
+//! lack the payload of later records. So each record first stamps its position next to the tag, and a journal
+//! that is newer than the stamp is ignored.
 //!
 //! ```text
 //! version 1, big-endian
@@ -68,6 +70,23 @@ fn record_offset(generation: u64, index: u64) -> u64 {
     HEADER_LEN as u64 + (index * 2 + generation % 2) * RECORD_LEN as u64
 }
 
+/// What a sidecar holds.
+#[derive(Debug)]
+pub(super) struct Records {
+    tag: Uuid,
+    /// The live changes, in order.
+    pub(super) changes: Vec<Change>,
+    /// The generation of the last change, and the number of changes in it.
+    end: (u64, u64),
+}
+
+impl Records {
+    /// Whether they apply to the image that has this footer `copy`.
+    pub(super) fn belong_to(&self, copy: &Footer) -> bool {
+        copy.tag() == Some(self.tag) && copy.stamp().is_none_or(|stamp| self.end <= stamp)
+    }
+}
+
 /// The image and host boot that a journal is valid for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Owner {
@@ -92,12 +111,11 @@ impl Owner {
         bytes
     }
 
-    /// Reads the tag of `sidecar` and its live changes, in order. Returns `None` if it is not a journal of
-    /// this image and boot.
+    /// Reads `sidecar`. Returns `None` if it is not a journal of this image and boot.
     ///
     /// # Errors
     /// `InvalidData` for a journal of a later version, or the I/O error of the read.
-    pub(super) fn read(&self, sidecar: &dyn BlockFile) -> io::Result<Option<(Uuid, Vec<Change>)>> {
+    pub(super) fn read(&self, sidecar: &dyn BlockFile) -> io::Result<Option<Records>> {
         let (len, mut header) = (sidecar.len()?, [0; HEADER_LEN]);
         if self.boot.is_nil() || len < HEADER_LEN as u64 {
             return Ok(None);
@@ -113,17 +131,18 @@ impl Owner {
         if self.header(salt, oldest, tag) != header {
             return Ok(None);
         }
-        let mut changes = Vec::new();
+        let (mut changes, mut end) = (Vec::new(), (0, 0));
         for generation in [oldest, oldest.wrapping_add(1)] {
             let offsets = (0..).map(|index| record_offset(generation, index));
-            for offset in offsets.take_while(|offset| offset + RECORD_LEN as u64 <= len) {
+            for (count, offset) in (1..).zip(offsets.take_while(|offset| offset + RECORD_LEN as u64 <= len)) {
                 let mut record = [0; RECORD_LEN];
                 sidecar.read_exact_at(&mut record, offset)?;
                 let Some(change) = Change::decode(&record, generation, salt) else { break };
                 changes.push(change);
+                end = (generation, count);
             }
         }
-        Ok(Some((tag, changes)))
+        Ok(Some(Records { tag, changes, end }))
     }
 }
 
@@ -239,10 +258,15 @@ impl Journal {
         } else if self.tag.is_some() {
             return Ok(());
         }
-        let tag = Some(self.env.random_guid()?);
-        self.tag = tag;
+        self.tag = Some(self.env.random_guid()?);
         self.write_header()?;
-        self.image.write_all_at(self.footer.with_tag(tag).bytes(), 0)
+        self.stamp(self.changes)
+    }
+
+    /// Tags the image as having the payload of this many `records` of the current generation.
+    fn stamp(&self, records: u64) -> io::Result<()> {
+        let Some(tag) = self.tag else { return Ok(()) };
+        self.image.write_all_at(self.footer.with_stamp(tag, (self.current, records)).bytes(), 0)
     }
 
     fn write_header(&self) -> io::Result<()> {
@@ -252,6 +276,7 @@ impl Journal {
 
     fn append(&self, change: &Change) -> io::Result<()> {
         let Some((file, salt)) = &self.sidecar else { return Ok(()) };
+        self.stamp(self.changes + 1)?;
         file.write_all_at(&change.encode(self.current, *salt), record_offset(self.current, self.changes))
     }
 

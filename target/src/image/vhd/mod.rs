@@ -18,6 +18,7 @@ mod bytes;
 mod check;
 mod create;
 mod dynamic;
+mod fingerprint;
 mod fixed;
 mod flush;
 mod footer;
@@ -45,10 +46,11 @@ use super::{
     Format, ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord,
 };
 use dynamic::DynamicDisk;
+pub(crate) use fingerprint::record_parent;
 use footer::Kind;
 use journal::Journal;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
-pub(super) use recover::is_recoverable;
+pub(super) use recover::{is_recoverable, is_stamped};
 use space::Space;
 
 /// Opens a VHD file.
@@ -96,6 +98,7 @@ fn open_dynamic(
         Some(link) => Some(lineage.open_parent(&link, env)?),
         None => None,
     };
+    backing.iter().try_for_each(|parent| fingerprint::check(&layout.header, parent))?;
     let len = match access {
         Access::ReadWrite => repair_tail(&*file, found, &layout)?,
         Access::ReadOnly => found.len,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::bitmap;
 use super::footer::Kind;
-use super::journal::{self, Change, Owner};
+use super::journal::{self, Change, Owner, Records};
 use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
 use crate::image::{Access, BlockFile, Environment, Format, OpenError};
 
@@ -63,12 +63,21 @@ pub(in crate::image) fn is_recoverable(
         return Ok(true);
     }
     let Ok(copy) = &found.copy else { return Ok(false) };
-    let Some(tag) = copy.tag() else { return Ok(true) };
+    if copy.tag().is_none() {
+        return Ok(true);
+    }
     let Some(sidecar) = file.companion(false).map_err(failed)? else { return Ok(false) };
     let read = Owner::new(&found.footer, env).read(&*sidecar).map_err(failed)?;
-    let Some((_, changes)) = read.filter(|(own, _)| *own == tag) else { return Ok(false) };
+    let Some(Records { changes, .. }) = read.filter(|records| records.belong_to(copy)) else {
+        return Ok(false);
+    };
     let blocks = pending(&**file, &found, &*sidecar, env)?.map(|(_, blocks)| blocks).unwrap_or_default();
     Ok(changes.iter().all(|change| blocks.contains_key(&change.block)))
+}
+
+/// Whether a process was keeping a journal when it left the file.
+pub(in crate::image) fn is_stamped(file: &dyn BlockFile) -> bool {
+    find_footer(file).is_ok_and(|found| found.copy.is_ok_and(|copy| copy.stamp().is_some()))
 }
 
 /// The changes in `sidecar`, if there are any and they match the current state of `file`.
@@ -79,7 +88,7 @@ fn pending(
     env: &dyn Environment,
 ) -> Result<Option<(Shape, Blocks)>, OpenError> {
     let read = Owner::new(&found.footer, env).read(sidecar).map_err(failed)?;
-    let Some((tag, changes)) = read.filter(|(_, changes)| !changes.is_empty()) else { return Ok(None) };
+    let Some(records) = read.filter(|records| !records.changes.is_empty()) else { return Ok(None) };
     if found.footer.kind()? == Kind::Fixed {
         return Ok(None);
     }
@@ -87,8 +96,8 @@ fn pending(
     layout.require_sound()?;
     // QEMU copies the footer from the start to the end, so a tag there means that it changed the image.
     let is_tagged =
-        found.copy.as_ref().is_ok_and(|copy| copy.tag() == Some(tag)) && found.footer.tag() != Some(tag);
-    let blocks = match combine(changes, &layout.shape).filter(|_| is_tagged) {
+        found.copy.as_ref().is_ok_and(|copy| records.belong_to(copy) && found.footer.tag() != copy.tag());
+    let blocks = match combine(records.changes, &layout.shape).filter(|_| is_tagged) {
         Some(blocks) => applicable(file, blocks, &layout, found).map_err(failed)?,
         None => None,
     };

@@ -17,7 +17,7 @@ use super::log_entry::PageImage;
 use super::log_writer::LogWriter;
 use super::trim::ContentLayout;
 use super::{MIB, le};
-use crate::image::remnant::{Mark, Remnant};
+use crate::image::remnant::{self, Mark, Remnant};
 use crate::image::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind};
 
 /// Number of header updates needed for a replay plus one session.
@@ -75,6 +75,9 @@ pub(super) fn recover(
     truncate_tail(file, container).map_err(failed)
 }
 
+/// The sidecar's stamp is in the header section, of which only the first 320 KiB are used (MS-VHDX §2.2).
+const STAMP_AT: u64 = 512 << 10;
+
 /// Number of BAT pages. In the sidecar, the bitmap pages follow them.
 pub(super) fn table_pages(shape: &Shape) -> u64 {
     shape.entries().div_ceil(PAGE_ENTRIES as u64)
@@ -84,7 +87,12 @@ pub(super) fn table_pages(shape: &Shape) -> u64 {
 pub(super) fn sidecar_for(file: &Arc<dyn BlockFile>, container: &Container) -> Remnant {
     let shape = &container.shape;
     let bitmaps = if shape.is_differencing() { shape.chunks() * BITMAP_PAGES } else { 0 };
-    Remnant::new(Arc::clone(file), table_pages(shape) + bitmaps)
+    Remnant::new(Arc::clone(file), table_pages(shape) + bitmaps).stamped_at(STAMP_AT)
+}
+
+/// Whether a process was keeping a sidecar when it left the file.
+pub(in crate::image) fn is_stamped(file: &dyn BlockFile) -> bool {
+    remnant::read_stamp(file, STAMP_AT).is_ok_and(|(session, _)| !session.is_nil())
 }
 
 /// Returns whether the sidecar of a killed process holds table changes that `file` lacks. With

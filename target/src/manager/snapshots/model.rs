@@ -52,7 +52,7 @@ pub(crate) struct DeleteSnapshot {
     pub(crate) name: String,
 }
 
-/// The result of a create, revert or delete.
+/// The result of a create, revert, delete or cancel.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SnapshotChanged {
@@ -82,7 +82,11 @@ pub(crate) struct TargetSnapshot {
     pub(crate) name: String,
     /// When it was taken, in seconds since 1970.
     pub(crate) created: u64,
-    /// `complete`, `deleting`, or `partial` if it was not taken of exactly the target's writable LUNs at one instant.
+    /// The snapshot that it is based on.
+    #[serde(default)]
+    pub(crate) parent: Option<String>,
+    /// `complete`; `deleting`; `partial` if it was not taken of exactly the target's writable LUNs at one instant; or `foreign` if it
+    /// was taken of another disk that had an image's name.
     pub(crate) state: String,
     /// Whether it is the parent of the served images.
     pub(crate) current: bool,

@@ -11,6 +11,7 @@ use super::{ChangeError, Remaining, ServerHandle};
 use crate::iscsi::session::SessionHandle;
 use crate::limits::LOGOUT_SECONDS;
 use crate::lun::unit::Finishing;
+use crate::store::known_disks::KnownDisks;
 use crate::telemetry::events::EventKind;
 
 /// Time, beyond the drain timeout, that a dropped session gets to close.
@@ -153,6 +154,16 @@ impl ServerHandle {
         Ok(RemovedTarget { sessions: ended, last })
     }
 
+    /// The disks that initiators have under their LUN numbers.
+    pub(crate) fn known_disks(&self) -> KnownDisks {
+        self.shared.sessions.known_disks()
+    }
+
+    /// A value that changes whenever [`Self::known_disks`] does.
+    pub(crate) fn known_disks_version(&self) -> (u64, usize) {
+        (self.shared.events.last(), self.shared.sessions.unscanned())
+    }
+
     pub(super) async fn end_sessions(
         &self,
         sessions: Vec<Arc<SessionHandle>>,
@@ -185,6 +196,7 @@ impl ServerHandle {
         let seconds = within.unwrap_or(LOGOUT_SECONDS);
         let deadline = Instant::now() + Duration::from_secs(seconds.into());
         for session in &sessions {
+            session.is_evicted.store(true, Ordering::Relaxed);
             session.lock().request_logout(seconds);
             session.wake();
         }

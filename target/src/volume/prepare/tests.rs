@@ -3,7 +3,6 @@
 use super::*;
 use crate::backend::file::new_file::Existing;
 use crate::settings::disk_flag::DiskFlag;
-use crate::volume::check::check;
 use crate::volume::child;
 
 fn spec(folder: &Path, targets: &[(Option<&str>, &[&str])]) -> ServeSpec {
@@ -23,10 +22,18 @@ fn spec(folder: &Path, targets: &[(Option<&str>, &[&str])]) -> ServeSpec {
 }
 
 fn error(spec: &ServeSpec) -> String {
-    let opened = Prepared::open_all(spec).unwrap_err().to_string();
+    let opened = open_all(spec).unwrap_err().to_string();
     let checked: Vec<_> = check(spec).unwrap_err().iter().map(ToString::to_string).collect();
     assert_eq!(checked, std::slice::from_ref(&opened), "a check finds what opening finds");
     opened
+}
+
+fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
+    crate::volume::check::check(spec, &mut Vec::new())
+}
+
+fn open_all(spec: &ServeSpec) -> Result<Prepared, PrepareError> {
+    Prepared::open_all(spec).map(|(prepared, _)| prepared)
 }
 
 #[test]
@@ -40,7 +47,7 @@ fn identities_survive_reopening() {
             target.luns.values().map(|lun| (lun.naa, lun.serial.clone(), lun.path.clone())).collect();
         (target.name.clone(), luns)
     };
-    let first = Prepared::open_all(&spec).unwrap();
+    let first = open_all(&spec).unwrap();
     assert!(first.targets[0].luns.values().all(|lun| lun.created));
     let before = facts(&first);
     assert!(before.0.as_str().ends_with(":a"), "{}", before.0);
@@ -48,7 +55,7 @@ fn identities_survive_reopening() {
     assert!(first.close().is_empty());
     drop(first);
     check(&spec).unwrap();
-    let second = Prepared::open_all(&spec).unwrap();
+    let second = open_all(&spec).unwrap();
     assert!(second.targets[0].luns.values().all(|lun| !lun.created));
     assert_eq!(facts(&second), before);
 }
@@ -100,7 +107,7 @@ fn vanished_image_is_not_recreated() {
     let images = folder.path().join("images");
     std::fs::create_dir(&images).unwrap();
     let spec = ServeSpec { state, ..spec(&images, &[(None, &["a.raw,size=1M", "b.raw,size=1M"])]) };
-    let served = Prepared::open_all(&spec).unwrap();
+    let served = open_all(&spec).unwrap();
     let own = served.targets[0].luns[&0].folder.path().to_owned();
     assert!(served.close().is_empty());
     drop(served);
@@ -114,8 +121,7 @@ fn vanished_image_is_not_recreated() {
     let elsewhere_kept = ServeSpec { state: StateLocation::Folder(moved.clone()), ..spec.clone() };
     assert!(error(&elsewhere_kept).contains("is its file system mounted?"), "it would be found there too");
     for state in [StateLocation::BesideImage, StateLocation::Folder(folder.path().join("other"))] {
-        let told =
-            Prepared::open_all(&ServeSpec { state: state.clone(), ..spec.clone() }).unwrap_err().to_string();
+        let told = open_all(&ServeSpec { state: state.clone(), ..spec.clone() }).unwrap_err().to_string();
         assert!(
             told.contains("is its file system mounted?"),
             "{state:?}, where the state is away too: {told}"
@@ -123,11 +129,11 @@ fn vanished_image_is_not_recreated() {
     }
     std::fs::rename(&moved, folder.path().join("state")).unwrap();
     std::fs::rename(&elsewhere, &mounted).unwrap();
-    assert!(Prepared::open_all(&spec).unwrap().close().is_empty());
+    assert!(open_all(&spec).unwrap().close().is_empty());
     std::fs::remove_file(&mounted).unwrap();
     std::fs::remove_dir_all(&own).unwrap();
     std::fs::remove_dir_all(images.join("a.raw.lunkeep")).unwrap();
-    assert!(Prepared::open_all(&spec).unwrap().targets[0].luns[&0].created, "as the message says");
+    assert!(open_all(&spec).unwrap().targets[0].luns[&0].created, "as the message says");
 }
 
 const A: &str = "iqn.2026-11.org.example:a";
@@ -144,7 +150,7 @@ fn shared_lun_is_opened_once() {
     let own = [(Some(B), &["b.raw,size=1M"][..]), (Some(A), &["a.raw,size=1M"][..])];
     let spec = with_same(spec(folder.path(), &own), "iqn.2026-11.org.example:a/0");
     check(&spec).unwrap();
-    let prepared = Prepared::open_all(&spec).unwrap();
+    let prepared = open_all(&spec).unwrap();
     let [b, a] = &prepared.targets[..] else { panic!("two targets") };
     assert!(Arc::ptr_eq(&b.luns[&3], &a.luns[&0]));
     assert!(!Arc::ptr_eq(&b.luns[&0], &a.luns[&0]));
@@ -160,7 +166,7 @@ fn shared_lun_is_opened_once() {
 fn invalid_same_as_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let own = [(Some(A), &["a.raw,size=1M"][..]), (Some(B), &["b.raw,size=1M"][..])];
-    drop(Prepared::open_all(&spec(folder.path(), &own)).unwrap());
+    drop(open_all(&spec(folder.path(), &own)).unwrap());
     for named in ["iqn.2026-11.org.example:a/0", "iqn.2026-11.org.example:b/1", "iqn.2026-11.org.example:c/0"]
     {
         let error = error(&with_same(spec(folder.path(), &own), named));
@@ -173,10 +179,10 @@ fn colliding_port_numbers_are_reassigned() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = ((Some(A), &["a.raw,size=1M"][..]), (Some(B), &["b.raw,size=1M"][..]));
     for alone in [a, b] {
-        let prepared = Prepared::open_all(&spec(folder.path(), &[alone])).unwrap();
+        let prepared = open_all(&spec(folder.path(), &[alone])).unwrap();
         assert_eq!(prepared.port_numbers.iter().map(|(_, n)| n).collect::<Vec<_>>(), [1]);
     }
-    let together = || Prepared::open_all(&spec(folder.path(), &[a, b])).unwrap().port_numbers;
+    let together = || open_all(&spec(folder.path(), &[a, b])).unwrap().port_numbers;
     let numbers = together();
     let mut found: Vec<_> = numbers.iter().map(|(_, n)| n).collect();
     found.sort_unstable();
@@ -200,7 +206,7 @@ fn duplicate_target_name_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let same = Some("iqn.2026-11.org.example:x");
     let spec = spec(folder.path(), &[(same, &["a.raw,size=1M"]), (same, &["b.raw,size=1M"])]);
-    assert!(matches!(Prepared::open_all(&spec), Err(PrepareError::SameName(_))));
+    assert!(matches!(open_all(&spec), Err(PrepareError::SameName(_))));
 }
 
 #[test]
@@ -209,7 +215,7 @@ fn failure_closes_opened_images() {
     let bad = spec(folder.path(), &[(None, &["a.raw,size=1M", "missing.raw"])]);
     assert!(error(&bad).contains("missing.raw does not exist"));
     let good = spec(folder.path(), &[(None, &["a.raw"])]);
-    assert!(Prepared::open_all(&good).unwrap().close().is_empty());
+    assert!(open_all(&good).unwrap().close().is_empty());
 }
 
 #[test]
@@ -219,14 +225,14 @@ fn check_uses_serving_access_mode() {
     std::fs::write(folder.path().join("a.qcow2"), b"QFI\xfb").unwrap();
     assert!(error(&own(&["a.qcow2"])).contains("are read-only"));
 
-    drop(Prepared::open_all(&own(&["a.raw,size=1M"])).unwrap());
-    let reader = Prepared::open_all(&own(&["a.raw,ro"])).unwrap();
+    drop(open_all(&own(&["a.raw,size=1M"])).unwrap());
+    let reader = open_all(&own(&["a.raw,ro"])).unwrap();
     check(&ServeSpec { state: StateLocation::Folder(folder.path().join("s")), ..own(&["a.raw,ro"]) })
         .unwrap();
     assert!(error(&own(&["a.raw"])).contains("a.raw is in use"));
     drop(reader);
 
-    drop(Prepared::open_all(&own(&["parent.vhdx,size=4M"])).unwrap());
+    drop(open_all(&own(&["parent.vhdx,size=4M"])).unwrap());
     let [parent, path] = ["parent.vhdx", "child.vhdx"].map(|name| folder.path().join(name));
     let parents = ParentFolders::new(&[]).unwrap();
     let child =
@@ -241,11 +247,11 @@ fn check_uses_serving_access_mode() {
 fn served_image_is_locked() {
     let folder = tempfile::tempdir().unwrap();
     let spec = spec(folder.path(), &[(None, &["a.raw,size=1M"])]);
-    let held = Prepared::open_all(&spec).unwrap();
-    let error = Prepared::open_all(&spec).unwrap_err().to_string();
+    let held = open_all(&spec).unwrap();
+    let error = open_all(&spec).unwrap_err().to_string();
     assert!(error.contains("a.raw is in use"), "{error}");
     drop(held);
-    Prepared::open_all(&spec).unwrap();
+    open_all(&spec).unwrap();
 }
 
 #[test]
@@ -272,7 +278,7 @@ fn bad_image_or_state_is_rejected() {
     assert!(!folder.path().join("bad.vhdx.lunkeep").exists());
 
     let good = spec(folder.path(), &[(None, &["a.raw,size=1M"])]);
-    assert!(Prepared::open_all(&good).unwrap().close().is_empty());
+    assert!(open_all(&good).unwrap().close().is_empty());
     std::fs::write(folder.path().join("a.raw.lunkeep/identity.json"), "{}").unwrap();
     assert!(error(&good).contains("identity.json is damaged"));
 }
@@ -281,9 +287,9 @@ fn bad_image_or_state_is_rejected() {
 fn ignored_size_is_noted() {
     let folder = tempfile::tempdir().unwrap();
     assert_eq!(
-        Prepared::open_all(&spec(folder.path(), &[(None, &["a.raw,size=1M"])])).unwrap().notes,
+        open_all(&spec(folder.path(), &[(None, &["a.raw,size=1M"])])).unwrap().notes,
         Vec::<String>::new()
     );
-    let notes = Prepared::open_all(&spec(folder.path(), &[(None, &["a.raw,size=2M"])])).unwrap().notes;
+    let notes = open_all(&spec(folder.path(), &[(None, &["a.raw,size=2M"])])).unwrap().notes;
     assert!(notes[0].contains("1048576 bytes"), "{notes:?}");
 }

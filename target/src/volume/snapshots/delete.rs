@@ -17,6 +17,7 @@ use crate::backend::file::new_file::{self, RollbackFailed};
 use crate::backend::file::{
     HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk, host_children,
 };
+use crate::image::tools::Part;
 use crate::image::{Access, BlockFile, Disk, Environment, ParentFile, chain, merge};
 use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
@@ -60,7 +61,9 @@ pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> 
     let id = host_children::identity_at(&snapshot, *format).map_err(failed)?;
     dependents.protect_children(&snapshot, *format, id, &own).map_err(|error| {
         let advice = match error {
-            DependentsError::Children(_) => ". Remove such images, or detach them with `image convert`",
+            DependentsError::Children(_) => {
+                ". Remove such images, or detach them with `ctl lun detach` or `image convert`"
+            }
             _ => "",
         };
         format!("{}: {error}{advice}", snapshot.display())
@@ -96,7 +99,11 @@ pub(crate) fn check_space(
         };
         merges.map(need).collect()
     };
-    space::check(&needs(false)?).or_else(|_| space::check(&needs(true)?))
+    let check = |needs: Vec<Need>| {
+        space::check(&needs)
+            .map_err(|short| format!("the merge {short}. Free some space, or revert to the snapshot first"))
+    };
+    check(needs(false)?).or_else(|_| check(needs(true)?))
 }
 
 /// A merge in progress.
@@ -146,7 +153,7 @@ pub(crate) fn run(
         Pending { action: Action::Remove { name: plan.name.clone(), child }, ..participant.pending.clone() };
     let merged = settle(path)
         .map_err(|error| error.to_string())
-        .and_then(|()| merge.as_ref().map_or(Ok(()), |merge| copy(&merge.disk, progress)))
+        .and_then(|()| merge.as_ref().map_or(Ok(()), |merge| progress.copy(&merge.disk)))
         .and_then(|()| {
             Catalog::update(path, |catalog| catalog.pending = Some(removal.clone()))
                 .map_err(|e| e.to_string())
@@ -158,20 +165,6 @@ pub(crate) fn run(
                 .map_err(|error| format!("{}: {error}", plan.snapshot.display()))
         }),
     }
-}
-
-fn copy(disk: &MergingDisk, progress: &Progress) -> Result<(), String> {
-    let (size, mut done) = (disk.geometry().size, 0);
-    progress.add_work(size);
-    while done < size {
-        if progress.is_cancelled() {
-            return Err("the merge was interrupted".into());
-        }
-        let before = std::mem::replace(&mut done, disk.step()?);
-        progress.advance(done - before);
-    }
-    // The second flush writes what initiators wrote during the first, and shortens the pause.
-    (0..2).try_for_each(|_| disk.flush_parent()).map_err(|error| error.to_string())
 }
 
 fn locking_failed(error: HostFileError) -> String {
@@ -231,7 +224,7 @@ impl Deletion<'_> {
             true => open_image((&snapshot.file, &parent))?,
             false => open(content.clone(), Access::ReadOnly, (&snapshot.file, &parent))?,
         };
-        let disk = Arc::new(MergingDisk::new(merged.clone(), parent));
+        let disk = Arc::new(MergingDisk::new(merged.clone(), parent, Part::Own));
         let served: Arc<dyn Disk> = match depth {
             None => self.way_back.open()?,
             Some(0) => disk.clone(),

@@ -12,6 +12,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::image::{Disk, DiskError, tools};
 use crate::settings::paths::folder_of;
+use crate::store::snapshots::Catalog;
 
 /// Enough for the catalog and a new differencing disk of one LUN.
 const RESERVE: u64 = 4 << 20;
@@ -31,12 +32,22 @@ fn available(file: &Path) -> Option<u64> {
     Some(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Sets space aside while `image` has snapshots, if there is enough.
-pub(crate) fn keep_reserve(image: &Path, has_snapshots: bool) {
-    let path = reserve_of(image);
-    if !has_snapshots {
+/// The reserve that the clones in a directory share.
+fn shared_reserve_of(image: &Path) -> PathBuf {
+    image.with_file_name(".lunkeep-reserve")
+}
+
+/// Sets space aside, if there is enough, for an image that has snapshots or is a differencing disk.
+pub(crate) fn keep_reserve(image: &Path, is_child: bool) {
+    let mut path = reserve_of(image);
+    if Catalog::load(image).ok().flatten().is_none_or(|catalog| catalog.snapshots.is_empty()) {
         drop(fs::remove_file(path));
-    } else if available(image).is_some_and(|free| free >= 2 * RESERVE)
+        if !is_child {
+            return;
+        }
+        path = shared_reserve_of(image);
+    }
+    if available(image).is_some_and(|free| free >= 2 * RESERVE)
         && let Ok(file) = File::create_new(&path)
         && fallocate(&file, FallocateFlags::empty(), 0, RESERVE).is_err()
     {
@@ -51,7 +62,7 @@ pub(crate) fn use_reserves(images: &[&Path]) {
         images.iter().filter(|image| available(image).is_some_and(|free| free < needed)).collect();
     for image in short {
         // Some file systems reuse blocks only once their release is durable.
-        let freed = fs::remove_file(reserve_of(image));
+        let freed = fs::remove_file(reserve_of(image)).or_else(|_| fs::remove_file(shared_reserve_of(image)));
         drop(freed.and_then(|()| File::open(folder_of(image))?.sync_all()));
     }
 }
@@ -62,21 +73,26 @@ pub(crate) struct Need {
     pub(crate) bytes: u64,
 }
 
+/// A file system that has too little space.
+#[derive(Debug, thiserror::Error)]
+#[error("needs {} in {}, where {} are free", size::display(*needed), folder.display(), size::display(*free))]
+pub(crate) struct Shortage {
+    folder: PathBuf,
+    needed: u64,
+    free: u64,
+}
+
 /// Checks that all merges fit at the same time.
-pub(crate) fn check(needs: &[Need]) -> Result<(), String> {
+pub(crate) fn check(needs: &[Need]) -> Result<(), Shortage> {
     let mut devices: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
     for Need { parent, bytes } in needs.iter().filter(|need| need.bytes > 0) {
-        let device = parent.metadata().map_err(|error| format!("{}: {error}", parent.display()))?.dev();
+        // Opening the file reports an error.
+        let device = parent.metadata().map_or(0, |found| found.dev());
         devices.entry(device).or_insert((parent, MARGIN)).1 += bytes;
     }
     for (parent, needed) in devices.into_values() {
         if let Some(free) = available(parent).filter(|free| *free < needed) {
-            return Err(format!(
-                "the merge needs {} in {}, where {} are free. Free some space, or revert to the snapshot first",
-                size::display(needed),
-                folder_of(parent).display(),
-                size::display(free)
-            ));
+            return Err(Shortage { folder: folder_of(parent).into(), needed, free });
         }
     }
     Ok(())

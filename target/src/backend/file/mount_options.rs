@@ -1,0 +1,56 @@
+//! Options of network file systems that weaken flushes or locks.
+
+use procfs::process::{MountInfo, Process};
+use rustix::fs::{AtFlags, NFS_SUPER_MAGIC, StatxFlags, fstatfs, statx};
+
+use super::HostFile;
+
+/// A mount option, as mountinfo shows it (`cifs_show_options` and `nfs_show_mount_options` in Linux).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Hazard {
+    #[error("its file system is mounted with `nostrictsync`, which drops flushes; mount it without that")]
+    NoFlushes,
+    #[error("its file system is mounted with `{0}`, so other hosts cannot see that it is in use")]
+    LocalLocks(&'static str),
+}
+
+/// The worst option of the mount that holds `file`, if that can be found.
+pub(crate) fn hazard(file: &HostFile) -> Option<Hazard> {
+    let file = file.descriptor().upgrade()?;
+    // The magic numbers of SMB are those of statfs(2).
+    let kind = i128::from(fstatfs(&*file).ok()?.f_type) & 0xffff_ffff;
+    if ![NFS_SUPER_MAGIC.into(), 0xff53_4d42, 0xfe53_4d42].contains(&kind) {
+        return None;
+    }
+    let id = statx(&*file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID).ok()?.stx_mnt_id;
+    let mounts = Process::myself().ok()?.mountinfo().ok()?;
+    hazard_of(mounts.iter().find(|mount| u64::try_from(mount.mnt_id) == Ok(id))?)
+}
+
+fn hazard_of(MountInfo { super_options: options, .. }: &MountInfo) -> Option<Hazard> {
+    if options.contains_key("nostrictsync") {
+        return Some(Hazard::NoFlushes);
+    }
+    let is_set = |name: &&str| options.get(*name).is_some_and(|value| value.as_deref() != Some("none"));
+    ["nolock", "nobrl", "local_lock"].into_iter().find(is_set).map(Hazard::LocalLocks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unsafe_options_are_found() {
+        for (mount, hazard) in [
+            ("cifs //s/a rw,vers=3.1.1,cache=strict", None),
+            ("cifs //s/a rw,nobrl,nostrictsync", Some(Hazard::NoFlushes)),
+            ("cifs //s/a rw,nobrl", Some(Hazard::LocalLocks("nobrl"))),
+            ("nfs4 s:/a rw,hard,local_lock=none", None),
+            ("nfs4 s:/a rw,hard,local_lock=flock", Some(Hazard::LocalLocks("local_lock"))),
+            ("nfs s:/a rw,nolock,local_lock=all", Some(Hazard::LocalLocks("nolock"))),
+        ] {
+            let info = MountInfo::from_line(&format!("36 25 0:44 / /mnt rw - {mount}")).unwrap();
+            assert_eq!(hazard_of(&info), hazard, "{mount}");
+        }
+    }
+}

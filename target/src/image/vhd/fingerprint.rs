@@ -1,0 +1,70 @@
+//! Detects that another program has written to the parent of a differencing disk.
+//!
+//! Writes do not change a VHD's unique ID, and copies change its modification time. So a child records samples
+//! of its parent's content, and the length of its file, which grows with each new block. Hashing all of the
+//! parent would make snapshots and clones slow.
+//!
+//! ```text
+//! big-endian: 0 u32 CRC-32C of the parent's unique ID, 4 u32 CRC-32C of the samples, 8 u64 file length
+//! ```
+
+use std::sync::Arc;
+
+use super::bytes::{be32, be64, field};
+use super::header::Header;
+use super::layout::{Layout, find_footer};
+use crate::image::chain::Backing;
+use crate::image::{BlockFile, Disk, Format, OpenError, OpenErrorKind};
+
+/// The partition table and the superblock of a first partition at 1 MiB.
+const HEAD: u64 = (1 << 20) + (128 << 10);
+const SAMPLES: u64 = 64;
+const SAMPLE_LEN: u64 = 4096;
+/// Restoring a footer may lengthen a file by less than this.
+const SLACK: u64 = 64 << 10;
+
+fn samples(disk: &dyn Disk) -> Result<u32, OpenError> {
+    let size = disk.geometry().size;
+    let spread = (1..SAMPLES).map(|n| (size / SAMPLES * n / SAMPLE_LEN * SAMPLE_LEN, SAMPLE_LEN));
+    [(0, HEAD)].into_iter().chain(spread).try_fold(0, |sum, (offset, len)| {
+        let mut bytes = vec![0; usize::try_from(len.min(size - offset)).unwrap_or(0)];
+        let read = disk.read_at(&mut bytes, offset);
+        read.map_err(|error| OpenError::io(Format::Vhd, "parent", std::io::Error::other(error)))?;
+        Ok(crc32c::crc32c_append(sum, &bytes))
+    })
+}
+
+/// A merge gives the parent another ID, which voids the fingerprint.
+fn id_sum(header: &Header) -> u32 {
+    crc32c::crc32c(&field::<16>(header.bytes(), 40))
+}
+
+/// Records the fingerprint of `parent`, which is in `parent_file`, in the child in `file`.
+pub(crate) fn record_parent(
+    file: &dyn BlockFile,
+    parent_file: &Arc<dyn BlockFile>,
+    parent: &dyn Disk,
+) -> Result<(), OpenError> {
+    let found = find_footer(file)?;
+    let (header, at) = (Layout::load(file, &found)?.header, found.footer.data_offset());
+    // A parent that has a parent may grow without a change of content, by a rebase or a merge.
+    let len = if parent.chain_depth() == 1 { parent_file.len() } else { Ok(u64::MAX) };
+    let len = len.map_err(|error| OpenError::io(Format::Vhd, "parent", error))?;
+    let sums = [id_sum(&header), samples(parent)?].map(u32::to_be_bytes).concat();
+    let header = header.with_fingerprint(&[&sums[..], &len.to_be_bytes()].concat());
+    header.filter(|_| at.is_multiple_of(512)).map_or(Ok(()), |header| header.replace(file, at))
+}
+
+/// Checks the parent of the child that has `header`, if that has a fingerprint.
+pub(super) fn check(header: &Header, parent: &Backing) -> Result<(), OpenError> {
+    let Some(bytes) = header.fingerprint().filter(|bytes| be32(bytes, 0) == id_sum(header)) else {
+        return Ok(());
+    };
+    if parent.file_len <= be64(bytes, 8).saturating_add(SLACK) && be32(bytes, 4) == samples(&**parent.disk())?
+    {
+        return Ok(());
+    }
+    let detail = "it has been modified since this child was created";
+    Err(OpenError::new(OpenErrorKind::ParentNeeded, Some(Format::Vhd), "parent", detail)
+        .advise("restore it, or accept its new content with `image rebase --unsafe`"))
+}

@@ -1,0 +1,52 @@
+//! `ctl lun detach`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::changes::Job;
+use super::model::LunChanged;
+use super::refusal::Refusal;
+use super::state::Manager;
+use crate::backend::file::ParentFolders;
+use crate::device::MediumChange;
+use crate::volume::lun::PreparedLun;
+use crate::volume::recovery::settle;
+use crate::volume::snapshots::Volume;
+use crate::volume::{detach, media};
+
+/// A clone to make independent.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct DetachLun {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub(crate) lun: String,
+    /// Stop a detach that is running.
+    #[serde(default)]
+    pub(crate) cancel: bool,
+}
+
+impl Manager {
+    pub(crate) async fn detach_lun(self: Arc<Self>, request: DetachLun) -> Result<LunChanged, Refusal> {
+        if request.cancel {
+            let named = self.named(&request.lun)?;
+            if !self.changes.cancel_job(&Job::Detach(named.lun.naa)).await {
+                return Err(Refusal::conflict(format!("LUN {} is not being detached", named.name())));
+            }
+            return Ok(named.changed());
+        }
+        let (named, change) = self.begin(&request.lun)?;
+        named.refuse_rbd("use `rbd flatten`")?;
+        let (image, _) = media::writable(&named.lun).map_err(Refusal::conflict)?;
+        settle(&image.spec.path)?;
+        detach::check(&named.lun, &Volume::load(&named.lun, &self.parents)?).map_err(|error| {
+            Refusal::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
+        })?;
+        let progress = change.report_progress(Job::Detach(named.lun.naa));
+        let work =
+            move |lun: &PreparedLun, parents: &Arc<ParentFolders>| detach::run(lun, parents, &progress);
+        self.change(&named, MediumChange::Same, "detached from its parent", work).await?;
+        Ok(named.changed())
+    }
+}

@@ -1,0 +1,196 @@
+//! `ctl lun list` and `ctl target list`: the files behind each LUN, and the space that they use.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use serde::{Deserialize, Serialize};
+
+use super::changes::Job;
+use super::model::Nothing;
+use super::refusal::Refusal;
+use super::state::Manager;
+use crate::image::{BlockFile as _, Disk as _};
+use crate::lun::health::State;
+use crate::store::snapshots::{Catalog, file_of, name_of};
+
+/// How long a listing waits for a file system.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Which LUNs to list.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct LunsAsked {
+    /// Only those of this target.
+    pub(crate) target: Option<String>,
+}
+
+/// LUNs and their golden images.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct LunList {
+    /// By target and number.
+    pub(crate) luns: Vec<ListedLun>,
+    /// The images that those LUNs are clones of.
+    pub(crate) golden_images: Vec<GoldenImage>,
+}
+
+/// A LUN and its files.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct ListedLun {
+    /// The target.
+    pub(crate) target: String,
+    /// Its number.
+    pub(crate) number: u16,
+    /// The image.
+    pub(crate) path: PathBuf,
+    /// `ok`, `low_space`, `stalled` or `failed`.
+    pub(crate) state: String,
+    /// Whether it rejects writes.
+    pub(crate) read_only: bool,
+    /// Its size; null if it could not be opened.
+    pub(crate) size: Option<u64>,
+    /// Bytes that the image takes on the host; null for a block device, an RBD image, or storage that does not respond.
+    pub(crate) disk_usage: Option<u64>,
+    /// Bytes that its snapshots take; null as for `disk_usage`.
+    pub(crate) snapshot_usage: Option<u64>,
+    /// The image that it is a clone of.
+    pub(crate) golden: Option<PathBuf>,
+    /// How far a running detach is, from 0 to 1.
+    pub(crate) progress: Option<f64>,
+}
+
+/// An image that served LUNs are clones of.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct GoldenImage {
+    /// The file.
+    pub(crate) path: PathBuf,
+    /// Each as `TARGET/NUMBER`.
+    pub(crate) clones: Vec<String>,
+}
+
+/// The targets.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct TargetList {
+    /// In the order of their names.
+    pub(crate) targets: Vec<ListedTarget>,
+}
+
+/// A target, with the totals of its LUNs.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct ListedTarget {
+    /// iSCSI name.
+    pub(crate) name: String,
+    /// Human-readable alias.
+    pub(crate) alias: Option<String>,
+    /// Number of sessions.
+    pub(crate) sessions: usize,
+    /// Number of LUNs.
+    pub(crate) luns: usize,
+    /// Their size.
+    pub(crate) size: u64,
+    /// Bytes that their images and snapshots take on the host, as far as that is known.
+    pub(crate) disk_usage: u64,
+}
+
+/// Asking for the times too would make NFS write back its cache.
+fn disk_usage(path: &Path) -> Option<u64> {
+    let found = statx(CWD, path, AtFlags::empty(), StatxFlags::BLOCKS).ok()?;
+    Some(found.stx_blocks.saturating_mul(512))
+}
+
+/// The space that an image and its snapshots use. `parents` may be snapshots that no catalog lists.
+fn usage(image: &Path, parents: Vec<PathBuf>) -> (Option<u64>, Option<u64>) {
+    let listed = Catalog::load(image).ok().flatten().unwrap_or_default().snapshots;
+    let files: BTreeSet<_> = listed.iter().map(|entry| file_of(image, &entry.name)).chain(parents).collect();
+    (disk_usage(image), Some(files.iter().filter_map(|file| disk_usage(file)).sum()))
+}
+
+impl Manager {
+    pub(crate) async fn list_luns(self: Arc<Self>, request: LunsAsked) -> Result<LunList, Refusal> {
+        let only = request.target.as_deref().map(|target| self.target(Some(target))).transpose()?;
+        let (mut luns, mut devices) = (BTreeMap::new(), HashMap::<_, Vec<_>>::new());
+        for (at, lun, health) in self.with_health() {
+            if only.as_ref().is_some_and(|target| *target != at.target) {
+                continue;
+            }
+            let path = lun.image().spec.path.clone();
+            let (files, state) = (lun.files(&self.parents), health.report().state);
+            let parents = files.iter().skip(1).map(|file| file.path().to_owned());
+            let (own, others): (Vec<_>, Vec<_>) = parents.partition(|file| name_of(&path, file).is_some());
+            // Each request for a stalled file would leave a thread behind.
+            let file = files.first().filter(|file| !file.is_device() && state != State::Stalled);
+            if let Some(key) = file.and_then(|file| file.key().ok()) {
+                devices.entry(key.device).or_default().push((at.clone(), path.clone(), own));
+            }
+            let geometry = lun.disk.geometry();
+            let listed = ListedLun {
+                target: at.target.to_string(),
+                number: at.number,
+                path,
+                state: state.name().into(),
+                read_only: geometry.read_only,
+                size: Some(geometry.size),
+                disk_usage: None,
+                snapshot_usage: None,
+                golden: others.into_iter().next(),
+                progress: self.changes.progress(&Job::Detach(lun.naa)).map(|progress| progress.fraction()),
+            };
+            luns.insert(at, listed);
+        }
+        let measure = |images: Vec<(_, PathBuf, _)>| {
+            let all =
+                || images.into_iter().map(|(at, path, own)| (at, usage(&path, own))).collect::<Vec<_>>();
+            tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(all))
+        };
+        let measured = join_all(devices.into_values().map(measure)).await;
+        for (at, used) in measured.into_iter().flatten().flatten().flatten() {
+            luns.entry(at).and_modify(|lun| (lun.disk_usage, lun.snapshot_usage) = used);
+        }
+        for (at, failed) in self.failed_luns() {
+            let listed = ListedLun {
+                target: at.target.to_string(),
+                number: at.number,
+                path: failed.path,
+                state: State::Failed.name().into(),
+                read_only: failed.read_only,
+                size: None,
+                disk_usage: None,
+                snapshot_usage: None,
+                golden: None,
+                progress: None,
+            };
+            luns.extend(only.as_ref().is_none_or(|target| *target == at.target).then_some((at, listed)));
+        }
+        let mut goldens: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (at, golden) in luns.iter().filter_map(|(at, lun)| Some((at, lun.golden.clone()?))) {
+            goldens.entry(golden).or_default().push(at.to_string());
+        }
+        let golden_images = goldens.into_iter().map(|(path, clones)| GoldenImage { path, clones }).collect();
+        Ok(LunList { luns: luns.into_values().collect(), golden_images })
+    }
+
+    pub(crate) async fn list_targets(self: Arc<Self>, _: Nothing) -> Result<TargetList, Refusal> {
+        let all = self.clone().list_luns(LunsAsked { target: None }).await?.luns;
+        let targets = self.server.targets().into_iter().map(|target| {
+            let luns = || all.iter().filter(|lun| lun.target == target.name.as_str());
+            ListedTarget {
+                name: target.name.to_string(),
+                sessions: target.sessions,
+                luns: luns().count(),
+                size: luns().filter_map(|lun| lun.size).fold(0, u64::saturating_add),
+                disk_usage: luns().flat_map(|lun| [lun.disk_usage, lun.snapshot_usage]).flatten().sum(),
+                alias: target.alias,
+            }
+        });
+        Ok(TargetList { targets: targets.collect() })
+    }
+}

@@ -1,0 +1,53 @@
+//! How the snapshots of an image are based on each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Volume;
+use crate::backend::file::host_children;
+use crate::limits::MAX_CHAIN_DEPTH;
+use crate::store::snapshots::{file_of, name_of};
+
+pub(crate) struct Tree {
+    /// Each snapshot, with the one that it is based on.
+    parents: BTreeMap<String, Option<String>>,
+    /// The snapshots that the image is based on; `None` during a merge.
+    ancestors: Option<BTreeSet<String>>,
+}
+
+impl Tree {
+    /// Reads the snapshots' files.
+    pub(crate) fn of(Volume { image, format, chain, depth, catalog }: &Volume) -> Self {
+        let parent_of = |name: &str| {
+            let link = host_children::link_at(&file_of(image, name), *format).ok()??;
+            let files = link
+                .names
+                .iter()
+                .filter_map(|name| Some(image.with_file_name(name.rsplit(['/', '\\']).next()?)));
+            files
+                .filter(|file| {
+                    host_children::identity_at(file, *format).is_ok_and(|id| link.ids.contains(&id))
+                })
+                .find_map(|file| name_of(image, &file))
+        };
+        let ancestors = chain.iter().filter_map(|file| name_of(image, file)).collect();
+        Self {
+            parents: catalog
+                .snapshots
+                .iter()
+                .map(|entry| (entry.name.clone(), parent_of(&entry.name)))
+                .collect(),
+            ancestors: (chain.len() + 1 == *depth).then_some(ancestors),
+        }
+    }
+
+    pub(crate) fn parent(&self, name: &str) -> Option<&str> {
+        self.parents.get(name)?.as_deref()
+    }
+
+    /// Whether a snapshot shares no history with the image, which has then taken the name of another disk.
+    pub(crate) fn is_foreign(&self, name: &str) -> bool {
+        let mut line = std::iter::successors(Some(name), |name| self.parent(name)).take(MAX_CHAIN_DEPTH);
+        self.parents.contains_key(name)
+            && self.ancestors.as_ref().is_some_and(|ancestors| !line.any(|name| ancestors.contains(name)))
+    }
+}

@@ -1,0 +1,65 @@
+//! An optional LUN that cannot be opened is shown as failed, and the others are served.
+
+use super::control::{ctl, ctl_refused};
+use super::*;
+
+const IQN: &str = "iqn.2026-11.org.example:t";
+
+fn configure(folder: &Folder, optional: bool) -> String {
+    let text = format!(
+        "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = '{IQN}'\n\
+         lun = [{{ path = 'a.vhdx', optional = {optional}, iops = 500 }}, {{ path = 'b.vhdx', size = '4M' }}]\n"
+    );
+    folder.write("lab.toml", text).to_str().unwrap().into()
+}
+
+fn start(folder: &Folder) -> Target {
+    folder.write("a.vhdx", [7; 4096]);
+    assert!(refused(&["serve", &configure(folder, false)], 1).contains("a.vhdx"), "control");
+    let config = configure(folder, true);
+    let checked = PROGRAMS.target(["serve", "--check", &config]);
+    assert!(checked.success() && checked.stderr.contains("would not be served"), "{checked}");
+    Target::configured(PROGRAMS, config.as_ref(), &[])
+}
+
+#[test]
+fn failed_lun_keeps_its_number_until_it_opens() {
+    for retry in [&["lun", "reopen", "0"][..], &["reload"]] {
+        let folder = Folder::new();
+        let target = start(&folder);
+        let mut peer = Peer::login(target.portal(), IQN, 1);
+        assert!(peer.is_ready(1) && !peer.is_ready(0));
+        let status = ctl(&target, &["status"]);
+        assert!(status["targets"][0]["failed_luns"][0]["reason"].as_str().unwrap().contains("a.vhdx"));
+        assert_eq!(status["temporary"], serde_json::json!([]), "`ctl save` must not remove it");
+        assert_eq!(ctl(&target, &["lun", "list"])["luns"][0]["state"], "failed");
+        assert!(ctl_refused(&target, &["snapshot", "create"]).contains("is not served"));
+        assert!(ctl_refused(&target, &["lun", "reopen", "0"]).contains("a.vhdx"));
+        assert!(ctl(&target, &["reload"])["notes"].to_string().contains("is not served"));
+        let added = ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("c.raw"))]);
+        assert_eq!(added["lun"], format!("{IQN}/2"));
+
+        std::fs::remove_file(folder.file("a.vhdx")).unwrap();
+        PROGRAMS.target(["image", "create", "--size", "4M", &folder.name("a.vhdx")]).expect_success();
+        ctl(&target, retry);
+        assert!(peer.is_ready(0));
+        let own = &ctl(&target, &["status"])["targets"][0];
+        assert_eq!(
+            (&own["failed_luns"], &own["luns"][0]["io"]["iops"]),
+            (&serde_json::json!([]), &500.into())
+        );
+    }
+}
+
+#[test]
+fn failed_lun_degrades_health_until_it_is_removed() {
+    let folder = Folder::new();
+    let target = start(&folder);
+    let socket = folder.name("sock");
+    let health =
+        || lunkeep_tests::http::Door::Socket(&socket).ask("GET", "/health", None).json()["status"].clone();
+    assert_eq!(health(), "degraded");
+    ctl(&target, &["--save", "lun", "remove", "0"]);
+    assert_eq!(health(), "ok");
+    assert!(!std::fs::read_to_string(folder.file("lab.toml")).unwrap().contains("a.vhdx"));
+}

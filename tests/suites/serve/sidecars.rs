@@ -1,0 +1,76 @@
+//! The sidecar of a killed server is applied to its own image wherever that goes, and never to an earlier copy.
+
+use super::dependents::{run, shell};
+use super::*;
+
+/// Serves `lab/child`, whose parent has ones in its first blocks.
+fn start(extension: &str) -> (Folder, Target, Peer) {
+    let folder = Folder::new();
+    shell(
+        &folder,
+        "mkdir lab; truncate -s 8M ones.raw; head -c 8192 /dev/zero | tr '\\0' '\\1' 1<> ones.raw",
+    );
+    run(&folder, &format!("image convert ones.raw lab/gold.{extension}")).expect_success();
+    run(&folder, &format!("image create --parent lab/gold.{extension} lab/child.{extension}"))
+        .expect_success();
+    let (target, peer) = serve(&folder, &format!("lab/child.{extension}"));
+    (folder, target, peer)
+}
+
+fn serve(folder: &Folder, image: &str) -> (Target, Peer) {
+    let target = Target::serve(PROGRAMS, ["--disk", &folder.name(image)]);
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!(peer.is_ready(0));
+    (target, peer)
+}
+
+fn write(peer: &mut Peer, block: u32, byte: u8) {
+    assert_eq!(peer.write_blocks(0, block, &[byte; 512], 512).status, 0);
+}
+
+fn first_bytes(folder: &Folder, image: &str) -> [u8; 2] {
+    let (target, mut peer) = serve(folder, image);
+    let bytes = [0, 8].map(|block| peer.read_blocks(0, block, 1, 512).data[0]);
+    peer.logout();
+    target.stop();
+    bytes
+}
+
+#[test]
+fn restored_backup_is_not_altered() {
+    for extension in ["vhdx", "vhd"] {
+        let (folder, target, mut peer) = start(extension);
+        write(&mut peer, 0, 2);
+        shell(&folder, &format!("cp lab/child.{extension} backup"));
+        write(&mut peer, 8, 3);
+        target.kill();
+        shell(&folder, &format!("cp backup lab/child.{extension}"));
+        // The sidecar would expose block 8 of the backup, which was never written.
+        let bytes = first_bytes(&folder, &format!("lab/child.{extension}"));
+        assert!(matches!(bytes, [1 | 2, 1]), "{extension}: {bytes:?}");
+    }
+}
+
+#[test]
+fn unflushed_writes_follow_a_copied_directory() {
+    for extension in ["vhdx", "vhd"] {
+        let (folder, target, mut peer) = start(extension);
+        write(&mut peer, 0, 2);
+        write(&mut peer, 8, 3);
+        target.kill();
+        // The original stays, so that the copy gets other inode numbers.
+        shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
+        assert_eq!(first_bytes(&folder, &format!("new/child.{extension}")), [2, 3], "{extension}");
+        shell(&folder, "! ls -A new | grep lunkeep-open");
+    }
+}
+
+#[test]
+fn copy_does_not_take_the_sidecar_of_its_original() {
+    let (folder, target, mut peer) = start("vhdx");
+    write(&mut peer, 0, 2);
+    target.kill();
+    shell(&folder, "cp lab/child.vhdx lab/copy.vhdx");
+    first_bytes(&folder, "lab/copy.vhdx");
+    assert_eq!(first_bytes(&folder, "lab/child.vhdx"), [2, 1]);
+}
