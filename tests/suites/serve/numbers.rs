@@ -1,5 +1,7 @@
 //! A LUN number keeps its disk while an initiator that has seen it is logged in.
 
+use std::sync::atomic::{AtomicU16, Ordering};
+
 use lunkeep_tests::wire::INITIATOR;
 
 use super::control::{ctl, ctl_refused};
@@ -122,13 +124,18 @@ fn returning_initiator_must_scan_a_swapped_lun() {
     }
 }
 
+/// An address that stays free between two starts: no other test has this IP address and port.
+fn fixed_portal() -> String {
+    static NEXT: AtomicU16 = AtomicU16::new(3261);
+    let [_, a, b, c] = std::process::id().to_be_bytes();
+    format!("127.{}.{b}.{c}:{}", a + 128, NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
 #[test]
 fn swap_by_a_restart_is_refused_until_a_scan() {
     for logs_out in [false, true] {
         let folder = Folder::new();
-        // A fixed port, on a loopback address that no other test has.
-        let [_, a, b, c] = std::process::id().to_be_bytes();
-        let portal = format!("127.{}.{b}.{c}:3261", a + 128);
+        let portal = fixed_portal();
         let start = |disks: &[&str]| {
             let text = std::fs::read_to_string(configure(&folder, disks, "")).unwrap();
             let config = folder.write("lab.toml", text.replace("127.0.0.1:0", &portal));
@@ -151,3 +158,19 @@ fn swap_by_a_restart_is_refused_until_a_scan() {
         assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
     }
 }
+
+#[test]
+fn version_1_known_disks_are_read() {
+    let (folder, portal) = (Folder::new(), fixed_portal());
+    std::fs::create_dir(folder.file("state")).unwrap();
+    let record = folder.file(&format!("state/initiators-{}.json", portal.replace(':', "-")));
+    std::fs::copy(lunkeep_tests::foreign::root().join("fixtures/known-disks-1.json"), record).unwrap();
+    let mut command = Command::new(PROGRAMS.target);
+    command.args(["serve", "--json", "--listen", &portal, "--iqn", IQN, "--state", &folder.name("state")]);
+    command.args(["--disk", &format!("{},size=1M", folder.name("new.raw"))]);
+    let target = Target::start(command);
+    let mut peer = Peer::login(target.portal(), IQN, 1);
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).sense_code(), Some((5, 0x25, 0)));
+}
+

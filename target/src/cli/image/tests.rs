@@ -113,7 +113,7 @@ fn convert_preserves_content() {
     assert!(error.contains("--force"), "{error}");
     execute(&["convert", "--force"], &[&path("a.raw"), &path("b.vhd")]).unwrap();
     let error = execute(&["convert", "--force"], &[&path("b.vhd"), &path("b.vhd")]).unwrap_err();
-    assert!(error.contains("in use"), "a copy onto itself: {error}");
+    assert!(error.contains("onto itself"), "{error}");
     assert_eq!(names(folder.path()).len(), 5, "no temporary file is left");
 }
 
