@@ -13,9 +13,7 @@ pub mod addresses {
     pub use crate::settings::addresses::{has_ipv6, of_host, reachable};
 }
 
-pub mod child {
-    pub use crate::volume::child::{create, make_whole, may_have_child, parent_has_moved, snapshot_path};
-}
+pub mod child;
 
 pub mod connect {
     pub use crate::cli::serve::connect::{Connect, Connection, commands};

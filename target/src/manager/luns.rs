@@ -19,7 +19,7 @@ use crate::image::Disk;
 use crate::server::config::LunConfig;
 use crate::server::{ChangeError, Remaining};
 use crate::settings::spec::LunAddress;
-use crate::volume::error::CloseError;
+use crate::volume::error::{CloseError, VolumeError};
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::media;
 use crate::volume::prepare::OpenLun;
@@ -258,7 +258,7 @@ impl Manager {
         named: &Named,
         change: MediumChange,
         event: &str,
-        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, String> + Send + 'static,
+        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
     ) -> Result<T, Refusal> {
         self.change_as(named, change, change != MediumChange::Same, event, work).await
     }
@@ -270,7 +270,7 @@ impl Manager {
         change: MediumChange,
         replaces_content: bool,
         event: &str,
-        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, String> + Send + 'static,
+        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
     ) -> Result<T, Refusal> {
         let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
         let health = self.health_of(named)?;

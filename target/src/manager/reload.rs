@@ -290,9 +290,9 @@ impl Manager {
         let (state, parents) = (self.state.clone(), self.parents.clone());
         let looking = tokio::task::spawn_blocking(move || {
             let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
-            let mut wrong: Vec<String> = reopened.filter_map(Result::err).collect();
+            let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
             let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
-            wrong.extend(written.filter_map(Result::err));
+            wrong.extend(written.filter_map(Result::err).map(String::from));
             let others = taken.iter().filter(|(named, wanted)| !is_as(&named.lun, wanted));
             wrong.extend(others.map(|(named, _)| {
                 format!(

@@ -17,6 +17,7 @@ use crate::image::{Access, BlockFile, Disk, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::spec::LunSpec;
 use crate::volume::dependents::Dependents;
+use crate::volume::error::VolumeError;
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 
@@ -46,6 +47,7 @@ impl Manager {
         let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
             plan.run(lun, parents, &health, |writes_lost| server.reopened(&target, number, writes_lost))
+                .map_err(VolumeError::Reported)
         };
         // The content may differ from what initiators have cached, and a cluster's LUN is always reserved.
         self.change_as(

@@ -23,6 +23,7 @@ use crate::store::snapshots::{Action, Entry, file_of, name_of};
 use crate::telemetry::events::EventKind;
 use crate::volume::child;
 use crate::volume::dependents::Dependents;
+use crate::volume::error::VolumeError;
 use crate::volume::lun::{LunImage, PreparedLun, gateway_of};
 use crate::volume::media;
 use crate::volume::parallel::parallel_map;
@@ -296,7 +297,9 @@ impl Manager {
             server.may_replace_content(&target, number, force)?;
             let snapshot = name.map(|name| file_of(&member.image, name));
             work.push(move |lun: &PreparedLun, parents: &Arc<ParentFolders>, participant| {
-                replace::revert(lun, parents, participant, snapshot, || server.end_claims(&target, number))
+                replace::revert(lun, parents, participant, snapshot, || {
+                    server.end_claims(&target, number).map_err(VolumeError::Reported)
+                })
             });
         }
         group.flush();
@@ -315,7 +318,7 @@ impl Manager {
         work: impl IntoIterator<Item = W>,
     ) -> Result<(), Refusal>
     where
-        W: FnOnce(&PreparedLun, &Arc<ParentFolders>, Participant) -> Result<(), String> + Send + 'static,
+        W: FnOnce(&PreparedLun, &Arc<ParentFolders>, Participant) -> Result<(), VolumeError> + Send + 'static,
     {
         let volumes: Vec<&Volume> = members.iter().map(Deref::deref).collect();
         let Some(first) = volumes.first() else { return Ok(()) };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use lunkeep_common::text::escape;
 
+use super::error::{VolumeError, at};
 use super::{dependents, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
@@ -18,18 +19,12 @@ use crate::store::snapshots;
 ///
 /// # Errors
 /// Fails for a raw image, or if the chain is at its maximum depth.
-pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), String> {
+pub(crate) fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), VolumeError> {
     if format == Format::Raw {
-        return Err(format!(
-            "{} is a raw image, which cannot have a differencing disk; convert it to VHDX for snapshots",
-            image.display()
-        ));
+        return Err(VolumeError::RawParent(image.into()));
     }
     if depth >= MAX_CHAIN_DEPTH {
-        return Err(format!(
-            "{} has {MAX_CHAIN_DEPTH} files in its chain already; merge some of them first",
-            image.display()
-        ));
+        return Err(VolumeError::ChainTooLong(image.into()));
     }
     Ok(())
 }
@@ -39,16 +34,16 @@ pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), 
 ///
 /// # Errors
 /// Fails if the file cannot be opened or recovered.
-pub fn make_whole(parent: &Path) -> Result<(), String> {
+pub(crate) fn make_whole(parent: &Path) -> Result<(), VolumeError> {
     let take_up = |access| {
-        let file = Arc::new(HostFile::open(parent, access).map_err(|e| e.to_string())?);
+        let file = Arc::new(HostFile::open(parent, access)?);
         let format = decide(&*file, parent, None);
         if format.is_err() && !file.was_left() {
             return Ok(false);
         }
-        format.and_then(|format| images::take_up(&file, format, access)).map_err(|e| {
-            format!("{}: cannot recover the unflushed writes of a killed `serve`: {e}", parent.display())
-        })
+        format
+            .and_then(|format| images::take_up(&file, format, access))
+            .map_err(|source| VolumeError::Recovery { path: parent.into(), source: Box::new(source) })
     };
     // Take the write lock only if recovery is needed, so that other readers are not an obstacle.
     if take_up(Access::ReadOnly)? { take_up(Access::ReadWrite).map(drop) } else { Ok(()) }
@@ -61,26 +56,26 @@ pub fn make_whole(parent: &Path) -> Result<(), String> {
 /// # Errors
 /// Fails if the parent is unusable, the format or size does not match it, `proceed` fails, or the file cannot
 /// be written. No file is left behind.
-pub fn create(
+pub(crate) fn create(
     path: &Path,
     format: Format,
     parent: &Path,
     (size, block_size): (Option<u64>, Option<u64>),
     parents: &Arc<ParentFolders>,
     existing: Existing,
-    proceed: impl FnOnce() -> Result<(), String>,
-) -> Result<(u64, Arc<HostFile>), String> {
+    proceed: impl FnOnce() -> Result<(), VolumeError>,
+) -> Result<(u64, Arc<HostFile>), VolumeError> {
     let (size, new) = build(path, format, parent, (size, block_size), parents, existing)?;
     proceed()?;
     let file = new.file();
-    let id = host_children::identity_at(parent, format).map_err(|e| format!("{}: {e}", parent.display()))?;
-    dependents::record(parent, id, path).map_err(|e| e.to_string())?;
+    let id = host_children::identity_at(parent, format).map_err(at(parent))?;
+    dependents::record(parent, id, path)?;
     if let Err(error) = new.commit(existing) {
         // If the name was taken, the record may belong to that image.
         if !path.exists() {
             dependents::unrecord(parent, id, path);
         }
-        return Err(error.to_string());
+        return Err(error.into());
     }
     Ok((size, file))
 }
@@ -93,26 +88,21 @@ fn build(
     (size, block_size): (Option<u64>, Option<u64>),
     parents: &Arc<ParentFolders>,
     existing: Existing,
-) -> Result<(u64, NewFile), String> {
-    let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", parent.display());
-    snapshots::refuse_deleted(parent)?;
+) -> Result<(u64, NewFile), VolumeError> {
+    snapshots::refuse_deleted(parent).map_err(VolumeError::Reported)?;
     make_whole(parent)?;
-    let file = HostFile::open(parent, Access::ReadOnly).map_err(|e| e.to_string())?;
-    let lineage = parents.lineage(&file).map_err(|e| failed(&e))?;
+    let file = HostFile::open(parent, Access::ReadOnly)?;
+    let lineage = parents.lineage(&file).map_err(at(parent))?;
     // A replacement has the format of the image it replaces. Otherwise detect the parent's format.
     let known = (existing == Existing::Replace).then_some(format);
-    let found = decide(&file, parent, known).map_err(|e| failed(&e))?;
+    let found = decide(&file, parent, known).map_err(at(parent))?;
     if found != format {
-        return Err(format!(
-            "{} is a {found} image and cannot be the parent of a {format} image: the formats must match",
-            parent.display(),
-        ));
+        return Err(VolumeError::ParentFormat { path: parent.into(), found, child: format });
     }
     let file: Arc<dyn BlockFile> = Arc::new(file);
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-    let disk = format
-        .open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage)
-        .map_err(|e| failed(&e))?;
+    let disk =
+        format.open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage).map_err(at(parent))?;
     may_have_child(parent, format, disk.chain_depth())?;
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);
@@ -120,20 +110,17 @@ fn build(
     // when it is recreated.
     let as_parent = format == Format::Vhd && existing == Existing::Keep;
     if size < geometry.size || as_parent && size != geometry.size {
-        return Err(format!(
-            "the size {size} does not match the parent's {} bytes: a {format} child {}",
-            geometry.size,
-            if as_parent {
-                "must be created with its parent's size"
-            } else {
-                "must be at least as large as its parent"
-            }
-        ));
+        let rule = if as_parent {
+            "must be created with its parent's size"
+        } else {
+            "must be at least as large as its parent"
+        };
+        return Err(VolumeError::ChildSize { size, parent: geometry.size, format, rule });
     }
-    let id = format.identity(&file).map_err(|e| failed(&e))?;
+    let id = format.identity(&file).map_err(at(parent))?;
     let folder =
         path.parent().filter(|p| !p.as_os_str().is_empty()).map_or(PathBuf::from("."), Path::to_owned);
-    let record = host_parents::record(parent, &folder, id).map_err(|e| failed(&e))?;
+    let record = host_parents::record(parent, &folder, id).map_err(at(parent))?;
     let options = ChildOptions {
         parent: record,
         size,
@@ -142,14 +129,14 @@ fn build(
         physical_sector: geometry.physical_block,
     };
     host_children::note_folder(parent, &folder);
-    let new = NewFile::beside(path).map_err(|e| e.to_string())?;
+    let new = NewFile::beside(path)?;
     let created = match format {
         Format::Vhdx => vhdx::create_child_of(&*new.file(), &options, &file, &HostEnvironment),
         _ => format.create_child(&*new.file(), &options, &HostEnvironment),
     };
-    created.map_err(|e| format!("{}: {e}", path.display()))?;
+    created.map_err(at(path))?;
     if format == Format::Vhd {
-        vhd::record_parent(&*new.file(), &file, &*disk).map_err(|e| format!("{}: {e}", path.display()))?;
+        vhd::record_parent(&*new.file(), &file, &*disk).map_err(at(path))?;
     }
     Ok((size, new))
 }
@@ -165,14 +152,14 @@ pub(crate) struct Current<'a> {
 
 /// Why an image was not replaced.
 pub(crate) struct NotReplaced {
-    pub(crate) message: String,
+    pub(crate) error: VolumeError,
     /// The image is durably back under its original name, and may be written.
     pub(crate) restored: bool,
 }
 
-impl From<String> for NotReplaced {
-    fn from(message: String) -> Self {
-        Self { message, restored: true }
+impl From<VolumeError> for NotReplaced {
+    fn from(error: VolumeError) -> Self {
+        Self { error, restored: true }
     }
 }
 
@@ -182,16 +169,16 @@ impl Current<'_> {
     pub(crate) fn snapshot<T>(
         &self,
         base: &Path,
-        proceed: impl FnOnce() -> Result<(), String>,
-        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+        proceed: impl FnOnce() -> Result<(), VolumeError>,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
         // Check before any rename: a device node cannot be replaced.
-        new_file::place_of(self.path).map_err(|error| error.to_string())?;
+        new_file::place_of(self.path).map_err(VolumeError::from)?;
         // Downgrade to a shared lock: creating the child reads the image, but no other process may write or
         // rename it until the child is in place.
-        self.file.share().map_err(|error| self.failed(error))?;
+        self.file.share().map_err(at(self.path))?;
         let child = |swap: &mut Swap| {
-            swap.back_up().map_err(|error| format!("{}: {error}", base.display()))?;
+            swap.back_up().map_err(at(base))?;
             let child = build(self.path, self.format, base, (None, None), self.parents, Existing::Replace)?;
             proceed().map(|()| child)
         };
@@ -202,8 +189,8 @@ impl Current<'_> {
     /// [`snapshot`](Self::snapshot).
     pub(crate) fn reset<T>(
         &self,
-        proceed: impl FnOnce() -> Result<(), String>,
-        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+        proceed: impl FnOnce() -> Result<(), VolumeError>,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
         self.revert(&self.parent()?, None, proceed, open)
     }
@@ -213,11 +200,11 @@ impl Current<'_> {
         &self,
         parent: &Path,
         keep: Option<&Path>,
-        proceed: impl FnOnce() -> Result<(), String>,
-        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+        proceed: impl FnOnce() -> Result<(), VolumeError>,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
         let content: Arc<dyn BlockFile> = self.file.clone();
-        let info = self.format.inspect(&content).map_err(|error| self.failed(error))?;
+        let info = self.format.inspect(&content).map_err(at(self.path))?;
         let like = (Some(info.virtual_size), info.block_size);
         let child = build(self.path, self.format, parent, like, self.parents, Existing::Replace)?;
         proceed()?;
@@ -228,45 +215,41 @@ impl Current<'_> {
     pub(crate) fn substitute<T>(
         &self,
         new: NewFile,
-        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
         self.replace(None, |_| Ok((0, new)), open)
     }
 
     /// The path of its parent.
-    pub(crate) fn parent(&self) -> Result<PathBuf, String> {
-        let lineage = self.parents.lineage(self.file).map_err(|error| self.failed(error))?;
+    pub(crate) fn parent(&self) -> Result<PathBuf, VolumeError> {
+        let lineage = self.parents.lineage(self.file).map_err(at(self.path))?;
         let content: Arc<dyn BlockFile> = self.file.clone();
         let (ancestors, broken) = chain::ancestors(self.format, &content, &lineage);
         match (ancestors.into_iter().next(), broken) {
             (Some(parent), _) => Ok(parent.label.into()),
-            (None, Some(error)) => Err(self.failed(error)),
-            (None, None) => Err(self.failed("it has no parent")),
+            (None, Some(error)) => Err(at(self.path)(error)),
+            (None, None) => Err(VolumeError::NoParent(self.path.into())),
         }
     }
 
     fn replace<T>(
         &self,
         keep: Option<&Path>,
-        child: impl FnOnce(&mut Swap) -> Result<(u64, NewFile), String>,
-        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, String>,
+        child: impl FnOnce(&mut Swap) -> Result<(u64, NewFile), VolumeError>,
+        open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
-        let old = self.file.key().map_err(|error| self.failed(error))?;
+        let old = self.file.key().map_err(at(self.path))?;
         // Locked until the rollback is over: what another process wrote to it would be lost.
         let mut held = None;
         let work = |swap: &mut Swap| {
             let (size, new) = held.insert(child(swap).map_err(io::Error::other)?);
-            new.install(swap).map_err(|error| io::Error::other(self.failed(error)))?;
+            new.install(swap).map_err(|error| io::Error::other(at(self.path)(error)))?;
             open(new.file(), *size).map_err(io::Error::other)
         };
         new_file::replace(self.path, old, keep, work).map_err(|error| NotReplaced {
             restored: !error.get_ref().is_some_and(|inner| inner.is::<RollbackFailed>()),
-            message: error.to_string(),
+            error: error.into(),
         })
-    }
-
-    fn failed(&self, error: impl std::fmt::Display) -> String {
-        format!("{}: {error}", self.path.display())
     }
 }
 
@@ -292,11 +275,11 @@ pub fn parent_has_moved(children: &[PathBuf], parent: &Path) -> String {
 ///
 /// # Errors
 /// Fails if the name cannot be part of a file name, or the file exists.
-pub fn snapshot_path(image: &Path, name: Option<&str>) -> Result<PathBuf, String> {
+pub(crate) fn snapshot_path(image: &Path, name: Option<&str>) -> Result<PathBuf, VolumeError> {
     let named = |name: &str| snapshots::file_of(image, name);
     let path = match name {
         Some(name) if name.is_empty() || name.contains(['/', '\\', '\0']) => {
-            return Err(format!("{name:?} cannot be part of a file name"));
+            return Err(VolumeError::SnapshotName(name.into()));
         }
         Some(name) => named(name),
         None => {
@@ -306,7 +289,7 @@ pub fn snapshot_path(image: &Path, name: Option<&str>) -> Result<PathBuf, String
     };
     match path.try_exists() {
         Ok(false) => Ok(path),
-        Ok(true) => Err(format!("{} exists already; choose another --name", path.display())),
-        Err(e) => Err(format!("{}: {e}", path.display())),
+        Ok(true) => Err(VolumeError::SnapshotExists(path)),
+        Err(error) => Err(at(&path)(error)),
     }
 }

@@ -7,6 +7,7 @@ use std::io::{self, IoSlice};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use super::error::VolumeError;
 use super::images::{self, ImageError};
 use super::{child, vmdk};
 use crate::backend::file::new_file::{Existing, NewFile};
@@ -37,7 +38,7 @@ impl Golden {
         if lun.path.try_exists().map_err(|error| self.failed(lun, error))? {
             return Ok(None);
         }
-        let failed = |reason: String| self.failed(lun, reason);
+        let failed = |reason: VolumeError| self.failed(lun, reason);
         child::make_whole(&self.path).map_err(failed)?;
         let source = Source::open(self, lun, parents).map_err(failed)?;
         let (format, options) = self.plan(lun, &source, parents)?;
@@ -104,26 +105,28 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    fn open(golden: &Golden, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Self, String> {
-        snapshots::refuse_deleted(&golden.path)?;
+    fn open(golden: &Golden, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Self, VolumeError> {
+        snapshots::refuse_deleted(&golden.path).map_err(VolumeError::Reported)?;
         if golden.format.is_none()
             && let Some(disk) = vmdk::open(&golden.path, parents)?
         {
             return Ok(Self { disk, file: None });
         }
-        let file = Arc::new(HostFile::open(&golden.path, Access::ReadOnly).map_err(|e| e.to_string())?);
+        let file = Arc::new(HostFile::open(&golden.path, Access::ReadOnly)?);
         let format = decide(&*file, &golden.path, golden.format).map_err(|error| match error.kind() {
-            OpenErrorKind::NotRecognised => format!("{error} (for a golden image: from_format=FORMAT)"),
-            _ => error.to_string(),
+            OpenErrorKind::NotRecognised => {
+                VolumeError::Reported(format!("{error} (for a golden image: from_format=FORMAT)"))
+            }
+            _ => error.into(),
         })?;
         let disk = if format == Format::Raw {
             let block = lun.logical_block.unwrap_or(raw::USUAL_BLOCK);
             raw::open_with_blocks(padded_file::pad(file.clone()), Access::ReadOnly, block)
         } else {
-            let lineage = parents.lineage(&file).map_err(|e| e.to_string())?;
+            let lineage = parents.lineage(&file)?;
             format.open_in(file.clone(), Access::ReadOnly, &environment(), &lineage)
         };
-        Ok(Self { disk: disk.map_err(|e| e.to_string())?, file: Some((file, format)) })
+        Ok(Self { disk: disk?, file: Some((file, format)) })
     }
 
     fn can_be_parent(&self, format: Format, options: &CreateOptions) -> bool {

@@ -57,6 +57,16 @@ fn subject(paths: &[PathBuf]) -> String {
 }
 
 impl DependentsError {
+    /// How to free a snapshot for deletion.
+    pub(crate) const fn advice(&self) -> &'static str {
+        match self {
+            Self::Children(_) => {
+                ". Remove such images, or detach them with `ctl lun detach` or `image convert`"
+            }
+            _ => "",
+        }
+    }
+
     /// The refusal to serve `image` writable.
     pub(crate) fn of_lun(&self, image: &Path) -> HostFileError {
         let source = io::Error::other(format!(

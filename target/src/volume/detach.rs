@@ -3,67 +3,53 @@
 //! The disk is copied to a new file while I/O continues, and that file then replaces the image. Until then the
 //! image is complete, so a failure or a crash loses only the copy.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::error::{VolumeError, at};
 use super::lun::PreparedLun;
-use super::snapshots::space::{self, Need, Shortage};
+use super::snapshots::space::{self, Need};
 use super::snapshots::{Progress, Volume};
 use super::{dependents, media};
 use crate::backend::MergingDisk;
 use crate::backend::file::new_file::NewFile;
 use crate::backend::file::{HostEnvironment, ParentFolders, host_children};
 use crate::image::tools::{self, Part};
-use crate::image::{Access, CreateOptions, Disk, DiskError, Environment, Format};
-
-/// Why an image cannot be detached.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum DetachError {
-    #[error("{} is not a differencing disk", .0.display())]
-    NoParent(PathBuf),
-    #[error("it has the snapshot {0}; delete its snapshots first")]
-    Snapshot(String),
-    #[error("the copy {0}")]
-    Space(#[from] Shortage),
-    #[error(transparent)]
-    Read(#[from] DiskError),
-}
+use crate::image::{Access, CreateOptions, Disk, Environment, Format};
 
 /// Checks that `lun`, whose files are `volume`, can be detached.
-pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), DetachError> {
+pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeError> {
     if !media::is_child(lun) {
-        return Err(DetachError::NoParent(volume.image.clone()));
+        return Err(VolumeError::NoParent(volume.image.clone()));
     }
     if let Some(name) = volume.current() {
-        return Err(DetachError::Snapshot(name));
+        return Err(VolumeError::HasSnapshot(name));
     }
     let mut mapped = 0;
     tools::map(&*lun.disk, |run| mapped += if run.mapped { run.length } else { 0 })?;
     // Mapped blocks may be holes in their files.
     let files = volume.chain.iter().chain([&volume.image]);
     let bytes = files.map(|file| space::disk_usage(file).unwrap_or(mapped)).sum::<u64>().min(mapped);
-    Ok(space::check(&[Need { parent: volume.image.clone(), bytes }])?)
+    space::check(&[Need { parent: volume.image.clone(), bytes }]).map_err(VolumeError::NoSpaceToCopy)
 }
 
 pub(crate) fn run(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     progress: &Progress,
-) -> Result<(), String> {
+) -> Result<(), VolumeError> {
     let (image, file) = media::writable(lun)?;
     media::named(&image, &file)?;
     let (path, format, geometry) = (&image.spec.path, image.format, lun.disk.geometry());
-    let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+
     let parent = lun.files(parents).get(1).map(|parent| parent.path().to_owned());
-    let (new, environment): (_, Arc<dyn Environment>) =
-        (NewFile::beside(path).map_err(|error| error.to_string())?, Arc::new(HostEnvironment));
+    let (new, environment): (_, Arc<dyn Environment>) = (NewFile::beside(path)?, Arc::new(HostEnvironment));
     let options = CreateOptions {
         logical_sector: Some(geometry.logical_block),
         physical_sector: (format == Format::Vhdx).then_some(geometry.physical_block),
         ..CreateOptions::dynamic(geometry.size)
     };
-    format.create(&*new.file(), &options, &*environment).map_err(|error| failed(&error))?;
-    let copy = format.open(new.file(), Access::ReadWrite, &environment).map_err(|error| failed(&error))?;
+    format.create(&*new.file(), &options, &*environment).map_err(at(path))?;
+    let copy = format.open(new.file(), Access::ReadWrite, &environment).map_err(at(path))?;
     let (clone, merging) = media::exchange(lun, |clone| {
         let merging = Arc::new(MergingDisk::new(clone.clone(), copy, Part::All));
         (Some(merging.clone() as Arc<dyn Disk>), Ok((clone, merging)))
@@ -71,7 +57,7 @@ pub(crate) fn run(
     let replaced = progress.copy(&merging).and_then(|()| {
         media::replace(lun, parents, |current, open| {
             // A write since the last step may have failed to reach the copy.
-            merging.step()?;
+            merging.step().map_err(VolumeError::Reported)?;
             let new = current.substitute(new, open)?;
             new.file.inherit_cache_id(current.file);
             Ok(new)
@@ -81,7 +67,7 @@ pub(crate) fn run(
         let is_merging = |disk: &Arc<dyn Disk>| std::ptr::addr_eq(Arc::as_ptr(disk), Arc::as_ptr(&merging));
         // If this fails too, the clone is still complete behind `merging`.
         drop(media::exchange(lun, |disk| (Some(if is_merging(&disk) { clone } else { disk }), Ok(()))));
-        return Err(format!("{error}; the LUN is still a clone"));
+        return Err(VolumeError::StillClone(Box::new(error)));
     }
     if let Some(parent) = parent
         && let Ok(id) = host_children::identity_at(&parent, format)

@@ -1,13 +1,21 @@
-//! Errors of opening and closing LUNs.
+//! Errors of opening, changing and closing LUNs.
 
-use std::path::PathBuf;
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
 
+use lunkeep_common::config::size;
 use lunkeep_common::name::{IscsiName, NameError};
 
+use super::dependents::DependentsError;
 use super::images::ImageError;
-use crate::image::DiskError;
+use crate::backend::ExchangeError;
+use crate::backend::file::HostFileError;
+use crate::image::{DiskError, Format, OpenError};
+use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::address::ControlError;
 use crate::settings::spec::LunAddress;
+use crate::store::lun_state::LunStateError;
 use crate::store::{StoreError, TooManyPorts};
 
 /// Why data written to a LUN may be missing when its image is reopened.
@@ -107,4 +115,160 @@ pub enum PrepareError {
         /// The parse error.
         source: NameError,
     },
+}
+
+/// A file system that has too little space.
+#[derive(Debug, thiserror::Error)]
+#[error("needs {} in {}, where {} are free", size::display(*needed), folder.display(), size::display(*free))]
+pub(crate) struct Shortage {
+    pub(super) folder: PathBuf,
+    pub(super) needed: u64,
+    pub(super) free: u64,
+}
+
+/// Why an image was not changed, or not completely.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VolumeError {
+    #[error("{} is served read-only", .0.display())]
+    ReadOnly(PathBuf),
+    #[error("{} is closed", .0.display())]
+    Closed(PathBuf),
+    #[error(
+        "{} was moved, replaced or removed while being served; nothing was changed. Move it back. If the initiators' \
+         data is in an unlinked file, copy it from the LUN with `lunkeep-initiator copy` before the server stops",
+        .0.display()
+    )]
+    Replaced(PathBuf),
+    #[error(
+        "{} was replaced or removed since it was inserted: give its path to insert the current file. The initiators' \
+         earlier data is in an unlinked file, which they get if they load the medium themselves",
+        .0.display()
+    )]
+    MediumReplaced(PathBuf),
+    #[error(
+        "{} has registrations as a separate LUN, and fenced initiators could write to it here: serve it with `lun \
+         add`, which enforces its reservations, or insert it with `--read-only`",
+        .0.display()
+    )]
+    Registered(PathBuf),
+    #[error("{} is a {found} image, not {wanted}", path.display())]
+    OtherFormat { path: PathBuf, found: Format, wanted: Format },
+    #[error("{} is a raw image, which cannot have a differencing disk; convert it to VHDX for snapshots", .0.display())]
+    RawParent(PathBuf),
+    #[error("{} has {MAX_CHAIN_DEPTH} files in its chain already; merge some of them first", .0.display())]
+    ChainTooLong(PathBuf),
+    #[error("{} is a {found} image and cannot be the parent of a {child} image: the formats must match", path.display())]
+    ParentFormat { path: PathBuf, found: Format, child: Format },
+    #[error("the size {size} does not match the parent's {parent} bytes: a {format} child {rule}")]
+    ChildSize { size: u64, parent: u64, format: Format, rule: &'static str },
+    #[error("{}: it has no parent", .0.display())]
+    NoParent(PathBuf),
+    #[error("{} cannot be written: it is the parent of {}, which is {lun}", path.display(), child.display())]
+    ServedChild { path: PathBuf, child: PathBuf, lun: String },
+    #[error("the parents of {} have changed; reopen the LUN", .0.display())]
+    ParentsChanged(PathBuf),
+    #[error("{}: cannot recover the unflushed writes of a killed `serve`: {source}", path.display())]
+    Recovery { path: PathBuf, source: Box<OpenError> },
+    #[error("{0:?} cannot be part of a file name")]
+    SnapshotName(String),
+    #[error("{} exists already; choose another --name", .0.display())]
+    SnapshotExists(PathBuf),
+    #[error("it has the snapshot {0}; delete its snapshots first")]
+    HasSnapshot(String),
+    #[error(
+        "{} are based on snapshot {name}. Delete later snapshots, or revert to one, until one branch is left",
+        branches.join(" and ")
+    )]
+    Branches { name: String, branches: Vec<String> },
+    #[error("{}: {source}{}", path.display(), source.advice())]
+    Dependents { path: PathBuf, source: Box<DependentsError> },
+    #[error("{} is write-protected or has other hard links", .0.display())]
+    Protected(PathBuf),
+    #[error("{} is in use by another LUN or program, such as a clone", .0.display())]
+    InUse(PathBuf),
+    #[error("the merge {0}. Free some space, or revert to the snapshot first")]
+    NoSpaceToMerge(Shortage),
+    #[error("the copy {0}")]
+    NoSpaceToCopy(Shortage),
+    #[error("the merge was interrupted")]
+    Interrupted,
+    #[error("interrupted; {} was not created", .0.display())]
+    Cancelled(PathBuf),
+    /// A reason that several threads share, or that comes from a caller or a released interface.
+    #[error("{0}")]
+    Reported(String),
+    #[error("{0}; nothing was changed")]
+    Unchanged(Box<Self>),
+    #[error("{0}; the LUN is still a clone")]
+    StillClone(Box<Self>),
+    /// The disk could not be opened again after a failed change.
+    #[error("{cause}; it is no longer served{}", reopening.as_ref().map(|error| format!(": {error}")).unwrap_or_default())]
+    NotServed { cause: Box<Self>, reopening: Option<Box<Self>> },
+    /// An error that does not name its file.
+    #[error("{}: {source}", path.display())]
+    At { path: PathBuf, source: Box<dyn Error + Send + Sync> },
+    /// I/O did not drain, or the disk is closed.
+    #[error(transparent)]
+    Exchange(ExchangeError<std::convert::Infallible>),
+    #[error(transparent)]
+    File(#[from] HostFileError),
+    #[error(transparent)]
+    Open(Box<OpenError>),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error(transparent)]
+    Store(Box<StoreError>),
+    #[error(transparent)]
+    State(Box<LunStateError>),
+    #[error(transparent)]
+    Prepare(Box<PrepareError>),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl VolumeError {
+    pub(crate) fn not_served(self, reopening: Option<Self>) -> Self {
+        Self::NotServed { cause: Box::new(self), reopening: reopening.map(Box::new) }
+    }
+}
+
+/// Adds `path` to an error.
+pub(crate) fn at<E: Into<Box<dyn Error + Send + Sync>>>(path: &Path) -> impl Fn(E) -> VolumeError {
+    move |error| VolumeError::At { path: path.into(), source: error.into() }
+}
+
+/// Large errors are boxed, to keep results small.
+macro_rules! boxed {
+    ($($variant:ident: $error:ty),*) => {$(
+        impl From<$error> for VolumeError {
+            fn from(error: $error) -> Self {
+                Self::$variant(Box::new(error))
+            }
+        }
+    )*};
+}
+
+boxed!(Open: OpenError, Store: StoreError, State: LunStateError, Prepare: PrepareError);
+
+impl From<ImageError> for VolumeError {
+    fn from(error: ImageError) -> Self {
+        PrepareError::Image(error).into()
+    }
+}
+
+impl From<ExchangeError<Self>> for VolumeError {
+    fn from(error: ExchangeError<Self>) -> Self {
+        match error {
+            ExchangeError::Work(error) => error,
+            ExchangeError::Busy(waited) => Self::Exchange(ExchangeError::Busy(waited)),
+            ExchangeError::Closed => Self::Exchange(ExchangeError::Closed),
+        }
+    }
+}
+
+/// For commands, which only print it.
+impl From<VolumeError> for String {
+    fn from(error: VolumeError) -> Self {
+        error.to_string()
+    }
 }

@@ -4,17 +4,18 @@
 //! disk is flushed and closed, its file is changed as by the offline tools, and it is reopened. On failure
 //! the previous image is served again.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::child::{self, Current, NotReplaced};
 use super::dependents::Dependents;
+use super::error::{VolumeError, at};
 use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
 use super::recovery::recover;
+use crate::backend::Exchanged;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
-use crate::backend::{ExchangeError, Exchanged};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::server::ServerHandle;
@@ -25,41 +26,30 @@ use crate::store::{LunFolder, StateLocation};
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Returns the LUN's image and file, or an error if it is read-only or closed.
-pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage, Arc<HostFile>), String> {
+pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage, Arc<HostFile>), VolumeError> {
     let image = lun.image().clone();
     if lun.disk.geometry().read_only {
-        return Err(format!("{} is served read-only", image.spec.path.display()));
+        return Err(VolumeError::ReadOnly(image.spec.path));
     }
-    let file = image.file.clone().ok_or_else(|| format!("{} is closed", image.spec.path.display()))?;
+    let file = image.file.clone().ok_or_else(|| VolumeError::Closed(image.spec.path.clone()))?;
     Ok((image, file))
 }
 
 /// Checks that the image's path still names `file`, before another file replaces it.
-pub(crate) fn named(image: &LunImage, file: &HostFile) -> Result<(), String> {
+pub(crate) fn named(image: &LunImage, file: &HostFile) -> Result<(), VolumeError> {
     let path = &image.spec.path;
-    if file.is_at(path) {
-        return Ok(());
-    }
-    Err(format!(
-        "{} was moved, replaced or removed while being served; nothing was changed. Move it back. If the initiators' \
-         data is in an unlinked file, copy it from the LUN with `lunkeep-initiator copy` before the server stops",
-        path.display()
-    ))
-}
-
-fn text<E: std::fmt::Display>(error: ExchangeError<E>) -> String {
-    error.to_string()
+    if file.is_at(path) { Ok(()) } else { Err(VolumeError::Replaced(path.clone())) }
 }
 
 /// Exchanges the disk of a LUN by `work`, which must flush it. A first flush, while commands still run,
 /// shortens the pause.
 pub(crate) fn exchange<T>(
     lun: &PreparedLun,
-    work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, String>,
-) -> Result<T, String> {
+    work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, VolumeError>,
+) -> Result<T, VolumeError> {
     // A failure recurs in `work`, which reports it.
     drop(lun.disk.flush());
-    lun.disk.exchange(PATIENCE, work).map_err(text)
+    lun.disk.exchange(PATIENCE, work).map_err(VolumeError::from)
 }
 
 /// Reopens a disk that was closed for a change.
@@ -72,26 +62,26 @@ pub(crate) struct WayBack<'a> {
 impl WayBack<'_> {
     /// Checks that the disk could be reopened: an open disk still reads a parent that was moved or deleted,
     /// but would not find it again. Returns the parents, which are locked against writers while held.
-    fn check(&self) -> Result<Vec<Member>, String> {
-        let path = self.image.spec.path.display();
-        let lineage = self.parents.lineage(self.file).map_err(|error| format!("{path}: {error}"))?;
+    fn check(&self) -> Result<Vec<Member>, VolumeError> {
+        let path = &self.image.spec.path;
+        let lineage = self.parents.lineage(self.file).map_err(at(path))?;
         let content: Arc<dyn BlockFile> = self.file.clone();
         let (ancestors, broken) = chain::ancestors(self.image.format, &content, &lineage);
-        broken.map_or(Ok(ancestors), |error| Err(format!("{path}: {error}; nothing was changed")))
+        broken.map_or(Ok(ancestors), |error| Err(VolumeError::Unchanged(Box::new(at(path)(error)))))
     }
 
-    pub(crate) fn open(&self) -> Result<Arc<dyn Disk>, String> {
-        let path = self.image.spec.path.display();
+    pub(crate) fn open(&self) -> Result<Arc<dyn Disk>, VolumeError> {
+        let path = &self.image.spec.path;
         // A failed snapshot may have downgraded the lock to shared.
-        self.file.own().map_err(|error| format!("{path}: {error}"))?;
+        self.file.own().map_err(at(path))?;
         let open = images::open_file(&self.image.spec, self.file.clone(), Access::ReadWrite, self.parents);
-        open.map(|open| open.disk).map_err(|error| error.to_string())
+        open.map(|open| open.disk).map_err(VolumeError::from)
     }
 
     /// Flushes and closes the disk. Returns its parents, to be held until it is reopened. The error carries
     /// the disk to keep serving, if there is one.
-    pub(crate) fn leave<T>(&self, disk: Arc<dyn Disk>) -> Result<Vec<Member>, Exchanged<T, String>> {
-        let parents = match disk.flush().map_err(|error| error.to_string()).and_then(|()| self.check()) {
+    pub(crate) fn leave<T>(&self, disk: Arc<dyn Disk>) -> Result<Vec<Member>, Exchanged<T, VolumeError>> {
+        let parents = match disk.flush().map_err(VolumeError::from).and_then(|()| self.check()) {
             Ok(parents) => parents,
             Err(error) => return Err((Some(disk), Err(error))),
         };
@@ -99,15 +89,15 @@ impl WayBack<'_> {
         drop(disk);
         match closed {
             Ok(()) => Ok(parents),
-            Err(error) => Err(self.after(error.to_string())),
+            Err(error) => Err(self.after(error.into())),
         }
     }
 
     /// Reopens the disk after a failed change.
-    pub(crate) fn after<T>(&self, error: String) -> Exchanged<T, String> {
+    pub(crate) fn after<T>(&self, error: VolumeError) -> Exchanged<T, VolumeError> {
         match self.open() {
             Ok(disk) => (Some(disk), Err(error)),
-            Err(after) => (None, Err(format!("{error}; it is no longer served: {after}"))),
+            Err(after) => (None, Err(error.not_served(Some(after)))),
         }
     }
 }
@@ -117,7 +107,7 @@ impl WayBack<'_> {
 /// # Errors
 /// Fails if the image cannot be drained, resized or reopened. It is then served with its old size, unless the
 /// message says otherwise.
-pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), String> {
+pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), VolumeError> {
     let (image, file) = writable(lun)?;
     let way_back = WayBack { image: &image, file: &file, parents };
     let content: Arc<dyn BlockFile> = file.clone();
@@ -128,11 +118,11 @@ pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -
             Err(given_up) => return given_up,
         };
         if let Err(error) = image.format.resize(&content, size, &environment) {
-            return way_back.after(error.to_string());
+            return way_back.after(error.into());
         }
         match way_back.open() {
             Ok(disk) => (Some(disk), Ok(())),
-            Err(error) => (None, Err(format!("it is no longer served: {error}"))),
+            Err(error) => (None, Err(error.not_served(None))),
         }
     };
     let grown = exchange(lun, work);
@@ -145,7 +135,7 @@ pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -
 ///
 /// # Errors
 /// Fails if the image is read-only or cannot have a child, or the name is invalid or taken.
-pub(crate) fn may_snapshot(lun: &PreparedLun, name: Option<&str>) -> Result<PathBuf, String> {
+pub(crate) fn may_snapshot(lun: &PreparedLun, name: Option<&str>) -> Result<PathBuf, VolumeError> {
     let (image, _) = writable(lun)?;
     let path = &image.spec.path;
     child::may_have_child(path, image.format, lun.disk.chain_depth())?;
@@ -153,20 +143,19 @@ pub(crate) fn may_snapshot(lun: &PreparedLun, name: Option<&str>) -> Result<Path
 }
 
 /// Opens the file that has taken the place of a served image.
-pub(crate) type Open<'a> = &'a dyn Fn(Arc<HostFile>, u64) -> Result<OpenImage, String>;
+pub(crate) type Open<'a> = &'a dyn Fn(Arc<HostFile>, u64) -> Result<OpenImage, VolumeError>;
 
 /// Closes the image, has `change` put another file in its place, and serves that.
 pub(crate) fn replace(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     change: impl FnOnce(Current<'_>, Open<'_>) -> Result<OpenImage, NotReplaced>,
-) -> Result<(), String> {
+) -> Result<(), VolumeError> {
     let (image, file) = writable(lun)?;
     named(&image, &file)?;
     let way_back = WayBack { image: &image, file: &file, parents };
-    let open = |new, _| {
-        images::open_file(&image.spec, new, Access::ReadWrite, parents).map_err(|error| error.to_string())
-    };
+    let open =
+        |new, _| images::open_file(&image.spec, new, Access::ReadWrite, parents).map_err(VolumeError::from);
     let work = |disk: Arc<dyn Disk>| {
         let _parents = match way_back.leave(disk) {
             Ok(parents) => parents,
@@ -174,8 +163,8 @@ pub(crate) fn replace(
         };
         match change(Current { path: &image.spec.path, format: image.format, file: &file, parents }, &open) {
             Ok(new) => (Some(new.disk), Ok(new.file)),
-            Err(NotReplaced { message, restored: true }) => way_back.after(message),
-            Err(NotReplaced { message, .. }) => (None, Err(format!("{message}; it is no longer served"))),
+            Err(NotReplaced { error, restored: true }) => way_back.after(error),
+            Err(NotReplaced { error, .. }) => (None, Err(error.not_served(None))),
         }
     };
     let new = exchange(lun, work)?;
@@ -197,7 +186,7 @@ pub(crate) fn may_reopen(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     spec: &LunSpec,
-) -> Result<(), String> {
+) -> Result<(), VolumeError> {
     let image = lun.image().clone();
     let Some(file) = &image.file else { return Ok(()) };
     let (path, geometry) = (&image.spec.path, lun.disk.geometry());
@@ -206,8 +195,8 @@ pub(crate) fn may_reopen(
     }
     WayBack { image: &image, file, parents }.check()?;
     let format = spec.format.unwrap_or(image.format);
-    if !format.may_be_in(&**file).map_err(|error| format!("{}: {error}", path.display()))? {
-        return Err(format!("{} is a {} image, not {format}", path.display(), image.format));
+    if !format.may_be_in(&**file).map_err(at(path))? {
+        return Err(VolumeError::OtherFormat { path: path.clone(), found: image.format, wanted: format });
     }
     match spec.logical_block {
         // A raw image takes any block size.
@@ -215,7 +204,7 @@ pub(crate) fn may_reopen(
             if format == image.format && format != Format::Raw && wanted != geometry.logical_block =>
         {
             let found = geometry.logical_block;
-            Err(ImageError::OtherBlockSize { path: path.clone(), found, wanted }.to_string())
+            Err(ImageError::OtherBlockSize { path: path.clone(), found, wanted }.into())
         }
         _ => Ok(()),
     }
@@ -230,21 +219,17 @@ pub(crate) struct Fences {
 impl Fences {
     /// Checks that no initiator fenced from the image in `spec` could write to it as the medium of `lun`.
     /// Call with the image locked, so that no registration can be added.
-    fn check(&self, lun: &PreparedLun, spec: &LunSpec) -> Result<(), String> {
+    fn check(&self, lun: &PreparedLun, spec: &LunSpec) -> Result<(), VolumeError> {
         // The reservations of the LUN's own image are in force.
         if spec.read_only || spec.path == lun.path {
             return Ok(());
         }
         let kept = LunFolder::peek_reservations(&self.state, &spec.path);
-        let Some((naa, record)) = kept.map_err(|error| error.to_string())? else { return Ok(()) };
+        let Some((naa, record)) = kept? else { return Ok(()) };
         if record.registrations.is_empty() && !self.server.has_registrations(&naa.to_bytes()) {
             return Ok(());
         }
-        Err(format!(
-            "{} has registrations as a separate LUN, and fenced initiators could write to it here: serve it with `lun \
-             add`, which enforces its reservations, or insert it with `--read-only`",
-            spec.path.display()
-        ))
+        Err(VolumeError::Registered(spec.path.clone()))
     }
 }
 
@@ -267,13 +252,13 @@ pub(crate) fn find(
     parents: &Arc<ParentFolders>,
     wanted: Option<LunSpec>,
     fences: &Fences,
-) -> Result<Loadable, String> {
+) -> Result<Loadable, VolumeError> {
     let LunImage { spec: now, file, .. } = lun.image().clone();
     let is_there = file.is_none_or(|file| file.is_at(&now.path));
     let Some(wanted) = wanted else {
-        return if is_there { Ok(Loadable::Same) } else { Err(replaced(&now.path)) };
+        return if is_there { Ok(Loadable::Same) } else { Err(VolumeError::MediumReplaced(now.path)) };
     };
-    let path = wanted.path.canonicalize().map_err(|error| format!("{}: {error}", wanted.path.display()))?;
+    let path = wanted.path.canonicalize().map_err(at(&wanted.path))?;
     // A LUN that was opened read-only does not persist its reservations.
     let read_only = wanted.read_only || !lun.folder.counts();
     if path != now.path {
@@ -298,7 +283,11 @@ pub(crate) fn find(
 ///
 /// # Errors
 /// Fails if the disk cannot be exchanged. The old medium stays, unless the message says otherwise.
-pub(crate) fn load(lun: &PreparedLun, parents: &Arc<ParentFolders>, found: Loadable) -> Result<(), String> {
+pub(crate) fn load(
+    lun: &PreparedLun,
+    parents: &Arc<ParentFolders>,
+    found: Loadable,
+) -> Result<(), VolumeError> {
     match found {
         Loadable::Same => Ok(()),
         Loadable::Again(spec) => reopen(lun, parents, spec),
@@ -306,26 +295,18 @@ pub(crate) fn load(lun: &PreparedLun, parents: &Arc<ParentFolders>, found: Loada
     }
 }
 
-fn replaced(path: &Path) -> String {
-    format!(
-        "{} was replaced or removed since it was inserted: give its path to insert the current file. The initiators' \
-         earlier data is in an unlinked file, which they get if they load the medium themselves",
-        path.display()
-    )
-}
-
 /// Reopens the current image with `spec`.
 ///
 /// # Errors
 /// As [`load`].
-fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Result<(), String> {
+fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Result<(), VolumeError> {
     let before = lun.image().spec.clone();
     let open = |spec: &LunSpec| {
         images::open_admitted(spec, None, parents, &mut Dependents::default(), false)
-            .map_err(|error| error.to_string())
+            .map_err(VolumeError::from)
     };
     let work = |disk: Arc<dyn Disk>| {
-        let closed = disk.close().map_err(|error| error.to_string());
+        let closed = disk.close().map_err(VolumeError::from);
         drop(disk);
         // Release the lock, whose mode matches the old access.
         let file = lun.image().file.take();
@@ -337,11 +318,11 @@ fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Res
                     lun.image().file = Some(old.file);
                     (Some(old.disk), Err(error))
                 }
-                Err(after) => (None, Err(format!("{error}; it is no longer served: {after}"))),
+                Err(after) => (None, Err(error.not_served(Some(after)))),
             },
         }
     };
-    let (format, file) = lun.disk.exchange(PATIENCE, work).map_err(text)?;
+    let (format, file) = lun.disk.exchange(PATIENCE, work)?;
     lun.set_image(LunImage { spec: LunSpec { format: Some(format), ..spec }, format, file: Some(file) });
     lun.keep_image();
     Ok(())
@@ -353,19 +334,19 @@ fn open_other(
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
     fences: &Fences,
-) -> Result<Loadable, String> {
+) -> Result<Loadable, VolumeError> {
     let (access, path) = (images::access_of(&spec), &spec.path);
-    recover(path, parents).map_err(|error| error.to_string())?;
-    let file = Arc::new(HostFile::open(path, access).map_err(|error| error.to_string())?);
+    recover(path, parents)?;
+    let file = Arc::new(HostFile::open(path, access)?);
     fences.check(lun, &spec)?;
     // Only the recorded format is needed: the LUN has its own state.
     let before = LunFolder::peek_image(&fences.state, path, Access::ReadOnly);
-    let before = before.map_err(|error| error.to_string())?;
+    let before = before?;
     let open = images::as_before(&spec, before.as_ref(), &file).and_then(|spec| {
         images::admit(&spec, &file, &mut Dependents::default(), false)?;
         images::open_file(&spec, file, access, parents)
     });
-    let open = open.map_err(|error| error.to_string())?;
+    let open = open?;
     Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))
 }
 
@@ -373,15 +354,15 @@ fn open_other(
 ///
 /// # Errors
 /// Fails if I/O does not drain; the old image then stays.
-fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), String> {
+fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), VolumeError> {
     let (format, file) = (open.format, open.file);
     let work = |old: Arc<dyn Disk>| {
         if let Err(error) = old.close() {
             tracing::error!(%error, "cannot close the image that was ejected");
         }
-        (Some(open.disk), Ok::<_, String>(()))
+        (Some(open.disk), Ok::<_, VolumeError>(()))
     };
-    lun.disk.exchange(PATIENCE, work).map_err(text)?;
+    lun.disk.exchange(PATIENCE, work)?;
     lun.set_image(LunImage { spec, format, file: Some(file) });
     lun.keep_image();
     Ok(())

@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
+use super::error::VolumeError;
 use super::lun::{LunImage, PreparedLun};
 use crate::backend::MergingDisk;
 use crate::backend::file::{ParentFolders, host_children};
@@ -78,18 +79,18 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Moves the cursor of `disk` to its end.
-    pub(crate) fn copy(&self, disk: &MergingDisk) -> Result<(), String> {
+    pub(crate) fn copy(&self, disk: &MergingDisk) -> Result<(), VolumeError> {
         let (size, mut done) = (disk.geometry().size, 0);
         self.total.fetch_add(size, Relaxed);
         while done < size {
             if self.cancelled.load(Relaxed) {
-                return Err("the merge was interrupted".into());
+                return Err(VolumeError::Interrupted);
             }
-            let before = std::mem::replace(&mut done, disk.step()?);
+            let before = std::mem::replace(&mut done, disk.step().map_err(VolumeError::Reported)?);
             self.done.fetch_add(done - before, Relaxed);
         }
         // The second flush writes what initiators wrote during the first, and shortens the pause.
-        (0..2).try_for_each(|_| disk.flush_parent()).map_err(|error| error.to_string())
+        (0..2).try_for_each(|_| disk.flush_parent()).map_err(VolumeError::from)
     }
 
     /// From 0 to 1.

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::dependents::Dependents;
+use super::error::{VolumeError, at};
 use super::images;
 use super::lun::{LunImage, PreparedLun, gateway_of};
 use super::media::is_child;
@@ -25,24 +26,24 @@ pub(crate) fn may_write(
     settings: &LunSettings,
     (state, parents): (&StateLocation, &Arc<ParentFolders>),
     served: &[(String, Arc<PreparedLun>)],
-) -> Result<(), String> {
+) -> Result<(), VolumeError> {
     let LunImage { spec: now, file, .. } = lun.image().clone();
     if settings.read_only || !now.read_only || gateway_of(lun).is_some() {
         return Ok(());
     }
     let path = &now.path;
-    can_write(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    LunFolder::peek(state, path, Access::ReadWrite).map_err(|error| error.to_string())?;
+    can_write(path).map_err(at(path))?;
+    LunFolder::peek(state, path, Access::ReadWrite)?;
     match served.iter().find(|(_, other)| descends_from(other, parents, path)) {
-        Some((place, child)) => Err(format!(
-            "{} cannot be written: it is the parent of {}, which is {place}",
-            path.display(),
-            child.image().spec.path.display()
-        )),
+        Some((place, child)) => Err(VolumeError::ServedChild {
+            path: path.clone(),
+            child: child.image().spec.path.clone(),
+            lun: place.clone(),
+        }),
         None => file.iter().try_for_each(|file| {
             let spec = LunSpec { read_only: false, ..now.clone() };
             let admitted = images::admit(&spec, file, &mut Dependents::default(), settings.break_children);
-            admitted.map(drop).map_err(|error| error.to_string())
+            admitted.map(drop).map_err(VolumeError::from)
         }),
     }
 }

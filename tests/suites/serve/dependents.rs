@@ -311,3 +311,14 @@ fn convert_keeps_the_sector_size_of_a_served_raw_image() {
     assert!(run(&folder, "image info a.vhdx").expect_success().contains("4096 logical"));
     assert_refused(&folder, "image convert --force a.vhdx a.vhdx", "onto itself");
 }
+
+#[test]
+fn from_finds_a_golden_image_that_was_moved() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir gold vm");
+    run(&folder, "image create --size 8M gold/g.vhdx").expect_success();
+    run(&folder, "image create --parent gold/g.vhdx vm/c.vhdx").expect_success();
+    shell(&folder, "mv gold moved");
+    assert_refused(&folder, "serve --check --disk vm/c.vhdx", "not found");
+    run(&folder, "serve --check --disk vm/c.vhdx,from=moved/g.vhdx").expect_success();
+}

@@ -34,7 +34,7 @@ fn detach_keeps_concurrent_writes() {
                 assert_eq!(peer.write_blocks(0, block, &content[at..at + 4096], 512).sense_code(), None);
             }
         });
-        assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("is not a differencing disk"));
+        assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("has no parent"));
         run(&folder, &format!("image resize --size +1M gold.{extension}")).expect_success();
         target.kill();
         shell(&folder, "rm gold.*");

@@ -173,4 +173,3 @@ fn version_1_known_disks_are_read() {
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).sense_code(), Some((5, 0x25, 0)));
 }
-

@@ -245,7 +245,12 @@ impl ParentSource for HostParents {
     }
 
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a> {
-        let files = candidates(&self.folder, &self.allowed, name);
+        let mut files = candidates(&self.folder, &self.allowed, name);
+        // A golden image may have moved since the child was created.
+        let last = name.trim().rsplit(['/', '\\']).next().unwrap_or_default();
+        let goldens = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner);
+        files.extend(goldens.iter().filter(|golden| golden.ends_with(last)).cloned());
+        drop(goldens);
         Box::new(files.into_iter().map(|file| self.open(&file, below)))
     }
 

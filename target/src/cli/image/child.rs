@@ -24,5 +24,5 @@ pub(super) fn create(
 ) -> Result<u64, String> {
     let folders = ParentFolders::new(&parents.parent_dir)?;
     let proceed = || work::unless_stopped(stop, path);
-    child::create(path, format, parent, like, &folders, existing, proceed).map(|(size, _)| size)
+    Ok(child::create(path, format, parent, like, &folders, existing, proceed)?.0)
 }

@@ -65,7 +65,7 @@ pub(super) fn open_vmdk(
     if format.is_some() {
         return Ok(None);
     }
-    vmdk::open(path, &ParentFolders::new(&parents.parent_dir)?)
+    Ok(vmdk::open(path, &ParentFolders::new(&parents.parent_dir)?)?)
 }
 
 /// Opens an image of any format that can be read. The disk keeps its files locked.

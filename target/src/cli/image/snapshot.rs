@@ -46,7 +46,9 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     disk.close().map_err(|e| image.failed(e))?;
     may_have_child(&path, format, disk.chain_depth())?;
     let proceed = || work::unless_stopped(stop, &path);
-    let size = current(&path, &opened).snapshot(&base, proceed, |_, size| Ok(size)).map_err(|e| e.message)?;
+    let size = current(&path, &opened)
+        .snapshot(&base, proceed, |_, size| Ok(size))
+        .map_err(|failed| failed.error)?;
     let children = format.identity(&opened.file).ok().map(|id| Dependents::default().find(&base, format, id));
     let mut children = children.and_then(Result::ok).map(|family| family.children).unwrap_or_default();
     children.retain(|child| *child != real_name(&path));
@@ -87,7 +89,7 @@ pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result<(), String> {
     let current = current(&path, &opened);
     let parent = current.parent()?;
     args.children.allow_change(&opened.host, opened.format)?;
-    current.reset(|| work::unless_stopped(stop, &path), |_, _| Ok(())).map_err(|e| e.message)?;
+    current.reset(|| work::unless_stopped(stop, &path), |_, _| Ok(())).map_err(|failed| failed.error)?;
     drop(opened);
     args.output.say(
         &json!({ "file": image.path, "parent": parent }),

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use indicatif::{ProgressBar, ProgressStyle};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
+use crate::volume::error::VolumeError;
+
 /// Runs `work` with a flag that SIGINT and SIGTERM set.
 ///
 /// # Errors
@@ -25,9 +27,9 @@ pub(super) fn run(work: impl FnOnce(&AtomicBool) -> Result<(), String>) -> Resul
 ///
 /// # Errors
 /// Fails if `stop` is set.
-pub(super) fn unless_stopped(stop: &AtomicBool, path: &Path) -> Result<(), String> {
+pub(super) fn unless_stopped(stop: &AtomicBool, path: &Path) -> Result<(), VolumeError> {
     if stop.load(Ordering::Relaxed) {
-        return Err(format!("interrupted; {} was not created", path.display()));
+        return Err(VolumeError::Cancelled(path.into()));
     }
     Ok(())
 }

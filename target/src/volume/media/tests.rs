@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, IoSlice, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Instant;
@@ -127,17 +128,17 @@ fn watch(lun: &PreparedLun, writer: Writer) -> Arc<Mutex<Vec<bool>>> {
     noted
 }
 
-fn snapshot(lun: &PreparedLun, parents: &Arc<ParentFolders>, base: &Path) -> Result<(), String> {
+fn snapshot(lun: &PreparedLun, parents: &Arc<ParentFolders>, base: &Path) -> Result<(), VolumeError> {
     replace(lun, parents, |current, open| current.snapshot(base, || Ok(()), open))
 }
 
-fn reset(lun: &PreparedLun, parents: &Arc<ParentFolders>) -> Result<(), String> {
+fn reset(lun: &PreparedLun, parents: &Arc<ParentFolders>) -> Result<(), VolumeError> {
     replace(lun, parents, |current, open| current.reset(|| Ok(()), open))
 }
 
 #[test]
 fn change_flushes_before_pausing_io() {
-    type Change = fn(&PreparedLun, &Arc<ParentFolders>, &Path) -> Result<(), String>;
+    type Change = fn(&PreparedLun, &Arc<ParentFolders>, &Path) -> Result<(), VolumeError>;
     let changes: [Change; 3] = [
         |lun, parents, _| grow(lun, parents, 2 << 20),
         |lun, parents, folder| snapshot(lun, parents, &folder.join("base.vhdx")),
@@ -161,7 +162,7 @@ fn parents_stay_locked_during_change() {
     let names = ["1.vhdx", "2.vhdx", "3.vhdx"].map(|name| folder.path().join(name));
     names[..2].iter().for_each(|base| snapshot(&lun, &parents, base).unwrap());
     let keep = || snapshot(&lun, &parents, &names[2]);
-    let changes: [&dyn Fn() -> Result<(), String>; 3] =
+    let changes: [&dyn Fn() -> Result<(), VolumeError>; 3] =
         [&|| grow(&lun, &parents, 2 << 20), &|| reset(&lun, &parents), &keep];
     for change in changes {
         let opened = Arc::<Mutex<Vec<PathBuf>>>::default();

@@ -21,7 +21,8 @@ use crate::image::tools::Part;
 use crate::image::{Access, BlockFile, Disk, Environment, ParentFile, chain, merge};
 use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
-use crate::volume::dependents::{Dependents, DependentsError};
+use crate::volume::dependents::Dependents;
+use crate::volume::error::{VolumeError, at};
 use crate::volume::images;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media::{self, WayBack};
@@ -36,41 +37,32 @@ pub(crate) struct Plan {
 
 /// Checks that nothing but one of the LUN's own files depends on the snapshot. Images that are in use are
 /// found later, by their locks.
-pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> Result<Plan, String> {
+pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> Result<Plan, VolumeError> {
     let Volume { image, format, catalog, .. } = volume;
     let snapshot = file_of(image, name);
-    let failed = |error: io::Error| format!("{}: {error}", snapshot.display());
+
     let is_current = volume.chain.first() == Some(&snapshot);
     let mut children =
         Vec::from_iter(is_current.then(|| (image.clone(), "the LUN's current state".to_owned())));
     let mut own = vec![image.clone()];
     for entry in &catalog.snapshots {
         let file = file_of(image, &entry.name);
-        if entry.name != name && host_children::is_child(&file, &snapshot, *format).map_err(failed)? {
+        if entry.name != name && host_children::is_child(&file, &snapshot, *format).map_err(at(&snapshot))? {
             children.push((file.clone(), format!("snapshot {}", entry.name)));
         }
         own.push(file);
     }
     if children.len() > 1 {
-        let branches: Vec<_> = children.into_iter().map(|(_, branch)| branch).collect();
-        return Err(format!(
-            "{} are based on snapshot {name}. Delete later snapshots, or revert to one, until one branch is left",
-            branches.join(" and ")
-        ));
+        let branches = children.into_iter().map(|(_, branch)| branch).collect();
+        return Err(VolumeError::Branches { name: name.into(), branches });
     }
-    let id = host_children::identity_at(&snapshot, *format).map_err(failed)?;
-    dependents.protect_children(&snapshot, *format, id, &own).map_err(|error| {
-        let advice = match error {
-            DependentsError::Children(_) => {
-                ". Remove such images, or detach them with `ctl lun detach` or `image convert`"
-            }
-            _ => "",
-        };
-        format!("{}: {error}{advice}", snapshot.display())
-    })?;
-    let found = snapshot.metadata().map_err(failed)?;
+    let id = host_children::identity_at(&snapshot, *format).map_err(at(&snapshot))?;
+    dependents
+        .protect_children(&snapshot, *format, id, &own)
+        .map_err(|source| VolumeError::Dependents { path: snapshot.clone(), source: Box::new(source) })?;
+    let found = snapshot.metadata().map_err(at(&snapshot))?;
     if found.permissions().readonly() || found.nlink() > 1 && !children.is_empty() {
-        return Err(format!("{} is write-protected or has other hard links", snapshot.display()));
+        return Err(VolumeError::Protected(snapshot));
     }
     Ok(Plan { name: name.into(), snapshot, child: children.pop().map(|(file, _)| file) })
 }
@@ -79,30 +71,26 @@ pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> 
 pub(crate) fn check_space(
     plans: &[(&PreparedLun, &Plan)],
     parents: &Arc<ParentFolders>,
-) -> Result<(), String> {
-    let needs = |is_exact| -> Result<Vec<Need>, String> {
+) -> Result<(), VolumeError> {
+    let needs = |is_exact| -> Result<Vec<Need>, VolumeError> {
         let merges = plans.iter().filter_map(|(lun, plan)| Some((lun, &plan.snapshot, plan.child.as_ref()?)));
         let need = |(lun, parent, child): (&&PreparedLun, &PathBuf, &PathBuf)| {
-            let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", child.display());
-            let mut bytes = space::disk_usage(child).map_err(|error| failed(&error))?;
+            let mut bytes = space::disk_usage(child).map_err(at(child))?;
             if is_exact {
                 let open = |path: &PathBuf| {
                     let spec = LunSpec { path: path.clone(), ..lun.image().spec.clone() };
                     images::open(&spec, None, Access::ReadOnly, parents)
                         .map(|open| open.disk)
-                        .map_err(|e| e.to_string())
+                        .map_err(VolumeError::from)
                 };
-                let child = if *child == lun.path { lun.disk.clone() } else { open(child)? };
-                bytes = bytes.min(space::growth(&*child, &*open(parent)?).map_err(|error| failed(&error))?);
+                let disk = if *child == lun.path { lun.disk.clone() } else { open(child)? };
+                bytes = bytes.min(space::growth(&*disk, &*open(parent)?).map_err(at(child))?);
             }
             Ok(Need { parent: parent.clone(), bytes })
         };
         merges.map(need).collect()
     };
-    let check = |needs: Vec<Need>| {
-        space::check(&needs)
-            .map_err(|short| format!("the merge {short}. Free some space, or revert to the snapshot first"))
-    };
+    let check = |needs: Vec<Need>| space::check(&needs).map_err(VolumeError::NoSpaceToMerge);
     check(needs(false)?).or_else(|_| check(needs(true)?))
 }
 
@@ -132,7 +120,7 @@ pub(crate) fn run(
     participant: Participant,
     plan: Plan,
     progress: &Progress,
-) -> Result<(), String> {
+) -> Result<(), VolumeError> {
     let (image, file) = media::writable(lun)?;
     media::named(&image, &file)?;
     let path = &image.spec.path;
@@ -152,27 +140,22 @@ pub(crate) fn run(
     let removal =
         Pending { action: Action::Remove { name: plan.name.clone(), child }, ..participant.pending.clone() };
     let merged = settle(path)
-        .map_err(|error| error.to_string())
+        .map_err(VolumeError::from)
         .and_then(|()| merge.as_ref().map_or(Ok(()), |merge| progress.copy(&merge.disk)))
         .and_then(|()| {
             Catalog::update(path, |catalog| catalog.pending = Some(removal.clone()))
-                .map_err(|e| e.to_string())
+                .map_err(VolumeError::from)
         });
     match merge {
         Some(merge) => deletion.end(snapshot, merge, merged.map(|()| removal.backup(path))),
-        None => merged.and_then(|()| {
-            std::fs::remove_file(&plan.snapshot)
-                .map_err(|error| format!("{}: {error}", plan.snapshot.display()))
-        }),
+        None => merged.and_then(|()| std::fs::remove_file(&plan.snapshot).map_err(at(&plan.snapshot))),
     }
 }
 
-fn locking_failed(error: HostFileError) -> String {
+fn locking_failed(error: HostFileError) -> VolumeError {
     match error {
-        HostFileError::InUse { path, .. } => {
-            format!("{} is in use by another LUN or program, such as a clone", path.display())
-        }
-        error => error.to_string(),
+        HostFileError::InUse { path, .. } => VolumeError::InUse(path),
+        error => error.into(),
     }
 }
 
@@ -182,7 +165,7 @@ impl Deletion<'_> {
         &self,
         mut ancestors: Vec<chain::Member>,
         participant: &Participant,
-    ) -> Result<(Arc<dyn Disk>, Locked), String> {
+    ) -> Result<(Arc<dyn Disk>, Locked), VolumeError> {
         let WayBack { image, file, parents } = self.way_back;
         let (format, plan) = (image.format, &self.plan);
         let depth = ancestors.iter().position(|ancestor| Path::new(&ancestor.label) == plan.snapshot);
@@ -193,7 +176,7 @@ impl Deletion<'_> {
         if below.is_some() && below != plan.child
             || below.is_none() && plan.child.as_ref() == Some(&image.spec.path)
         {
-            return Err(format!("the parents of {} have changed; reopen the LUN", image.spec.path.display()));
+            return Err(VolumeError::ParentsChanged(image.spec.path.clone()));
         }
         let snapshot = parents.writable(&plan.snapshot).map_err(locking_failed)?;
         let is_served = depth == Some(0);
@@ -205,21 +188,21 @@ impl Deletion<'_> {
         participant.commit()?;
         let Some(child) = child else { return Ok((self.way_back.open()?, Locked { snapshot, merge: None })) };
 
-        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", child.path().display());
         let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
         let content: Arc<dyn BlockFile> = child.clone();
         let parent =
-            merge::prepare(format, &content, &snapshot, true, &environment).map_err(|e| failed(&e))?;
+            merge::prepare(format, &content, &snapshot, true, &environment).map_err(at(child.path()))?;
         // The snapshot is locked for writing, so each file of the chain is handed its open parent.
         let open =
             |file: Arc<dyn BlockFile>, access, (parent, disk): (&Arc<dyn BlockFile>, &Arc<dyn Disk>)| {
                 let lineage =
                     merge::through(ParentFile { file: parent.clone(), ..snapshot.clone() }, disk.clone());
-                format.open_in(file, access, &environment, &lineage).map_err(|error| failed(&error))
+                format.open_in(file, access, &environment, &lineage).map_err(at(child.path()))
             };
-        let open_image = |parent: (&Arc<dyn BlockFile>, &Arc<dyn Disk>)| -> Result<Arc<dyn Disk>, String> {
-            Ok(Arc::new(TrackedDisk::new(open(file.clone(), Access::ReadWrite, parent)?, file.clone())))
-        };
+        let open_image =
+            |parent: (&Arc<dyn BlockFile>, &Arc<dyn Disk>)| -> Result<Arc<dyn Disk>, VolumeError> {
+                Ok(Arc::new(TrackedDisk::new(open(file.clone(), Access::ReadWrite, parent)?, file.clone())))
+            };
         let merged = match is_served {
             true => open_image((&snapshot.file, &parent))?,
             false => open(content.clone(), Access::ReadOnly, (&snapshot.file, &parent))?,
@@ -241,16 +224,21 @@ impl Deletion<'_> {
 
     /// Serves an ordinary chain again. After a complete merge the snapshot replaces its child, which is kept
     /// as `backup`.
-    fn end(&self, snapshot: ParentFile, merge: Merge, backup: Result<PathBuf, String>) -> Result<(), String> {
+    fn end(
+        &self,
+        snapshot: ParentFile,
+        merge: Merge,
+        backup: Result<PathBuf, VolumeError>,
+    ) -> Result<(), VolumeError> {
         let way_back = &self.way_back;
         let new = media::exchange(self.lun, |served| {
             // Reopening would hide that writes were lost.
             if let Err(error) = served.flush() {
-                return (Some(served), Err(error.to_string()));
+                return (Some(served), Err(error.into()));
             }
             let Merge { disk, child, is_served } = merge;
             // A write since the last step may have failed to reach the snapshot.
-            let backup = backup.and_then(|backup| disk.step().map(|_| backup));
+            let backup = backup.and_then(|backup| disk.step().map(|_| backup).map_err(VolumeError::Reported));
             let closed = served.close().and(if is_served { Ok(()) } else { disk.close() });
             drop((served, disk));
             // Dropping it unlocks the snapshot.
@@ -261,7 +249,7 @@ impl Deletion<'_> {
                 let open = || images::open(&image.spec, None, Access::ReadWrite, parents);
                 is_served.then(open).transpose().map_err(io::Error::other)
             };
-            let replaced = closed.map_err(|error| error.to_string()).and(backup).map_err(io::Error::other);
+            let replaced = closed.map_err(VolumeError::from).and(backup).map_err(io::Error::other);
             let replaced = replaced.and_then(move |backup| {
                 new_file::replace(child.path(), child.key()?, Some(&backup), install)
             });
@@ -277,9 +265,9 @@ impl Deletion<'_> {
                 Err(error)
                     if is_served && error.get_ref().is_some_and(|inner| inner.is::<RollbackFailed>()) =>
                 {
-                    (None, Err(format!("{error}; it is no longer served")))
+                    (None, Err(VolumeError::from(error).not_served(None)))
                 }
-                Err(error) => way_back.after(error.to_string()),
+                Err(error) => way_back.after(error.into()),
             }
         })?;
         if new.is_some() {

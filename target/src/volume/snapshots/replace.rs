@@ -10,6 +10,7 @@ use super::transaction::Participant;
 use crate::backend::file::ParentFolders;
 use crate::image::{Disk, DiskError};
 use crate::volume::child::NotReplaced;
+use crate::volume::error::VolumeError;
 use crate::volume::images::OpenImage;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media;
@@ -19,7 +20,7 @@ pub(crate) fn create(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     participant: Participant,
-) -> Result<(), String> {
+) -> Result<(), VolumeError> {
     media::replace(lun, parents, |current, open| {
         let base = participant.pending.backup(current.path);
         let open = |file, size| commit(&participant, open(file, size)?);
@@ -35,10 +36,10 @@ pub(crate) fn revert(
     parents: &Arc<ParentFolders>,
     participant: Participant,
     snapshot: Option<PathBuf>,
-    end_claims: impl FnOnce() -> Result<(), String>,
-) -> Result<(), String> {
+    end_claims: impl FnOnce() -> Result<(), VolumeError>,
+) -> Result<(), VolumeError> {
     // Initiators' commands are rejected by now.
-    let record = claim_block(&*lun.disk).map_err(|error| error.to_string())?;
+    let record = claim_block(&*lun.disk)?;
     let record = record.and_then(|(_, block)| ClaimRecord::decode(&block).ok().flatten());
     media::replace(lun, parents, |current, open| {
         let backup = participant.pending.backup(current.path);
@@ -47,7 +48,7 @@ pub(crate) fn revert(
         let proceed = || participant.wait_for_all().and_then(|()| end_claims());
         let open = |file, size| {
             let new = open(file, size)?;
-            keep_epoch(&*new.disk, record).map_err(|error| error.to_string())?;
+            keep_epoch(&*new.disk, record)?;
             commit(&participant, new)
         };
         unless_in_doubt(&participant, current.revert(&snapshot, Some(&backup), proceed, open))
@@ -55,7 +56,7 @@ pub(crate) fn revert(
 }
 
 /// Commits. Returning an error undoes the replacement, so a transaction in doubt must return `Ok`.
-fn commit(participant: &Participant, new: OpenImage) -> Result<OpenImage, String> {
+fn commit(participant: &Participant, new: OpenImage) -> Result<OpenImage, VolumeError> {
     match participant.commit() {
         Err(reason) if participant.doubt().is_none() => {
             // It is discarded; closing removes its sidecar.
@@ -71,7 +72,9 @@ fn unless_in_doubt(
     replaced: Result<OpenImage, NotReplaced>,
 ) -> Result<OpenImage, NotReplaced> {
     let new = replaced?;
-    participant.doubt().map_or(Ok(new), |message| Err(NotReplaced { message, restored: false }))
+    participant
+        .doubt()
+        .map_or(Ok(new), |reason| Err(NotReplaced { error: VolumeError::Reported(reason), restored: false }))
 }
 
 /// The offset and content of the block in which a last-MiB claim keeps its record.

@@ -7,12 +7,12 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use lunkeep_common::config::size;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::image::{Disk, DiskError, tools};
 use crate::settings::paths::folder_of;
 use crate::store::snapshots::Catalog;
+use crate::volume::error::Shortage;
 
 /// Enough for the catalog and a new differencing disk of one LUN.
 const RESERVE: u64 = 4 << 20;
@@ -71,15 +71,6 @@ pub(crate) fn use_reserves(images: &[&Path]) {
 pub(crate) struct Need {
     pub(crate) parent: PathBuf,
     pub(crate) bytes: u64,
-}
-
-/// A file system that has too little space.
-#[derive(Debug, thiserror::Error)]
-#[error("needs {} in {}, where {} are free", size::display(*needed), folder.display(), size::display(*free))]
-pub(crate) struct Shortage {
-    folder: PathBuf,
-    needed: u64,
-    free: u64,
 }
 
 /// Checks that all merges fit at the same time.

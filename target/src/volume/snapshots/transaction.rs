@@ -16,6 +16,7 @@ use super::Volume;
 use crate::settings::paths::{folder_of, relative};
 use crate::store::StoreError;
 use crate::store::snapshots::{Action, Catalog, Pending};
+use crate::volume::error::VolumeError;
 use crate::volume::recovery::settle;
 
 /// How long a paused LUN waits for the others. Initiators usually time out after 30 s.
@@ -112,12 +113,12 @@ pub(crate) struct Participant {
 
 impl Participant {
     /// Waits until all LUNs have called this. Either all call it, once, or none.
-    pub(crate) fn wait_for_all(&self) -> Result<(), String> {
+    pub(crate) fn wait_for_all(&self) -> Result<(), VolumeError> {
         self.arrive(false)
     }
 
     /// Waits until all LUNs have called this, and commits.
-    pub(crate) fn commit(&self) -> Result<(), String> {
+    pub(crate) fn commit(&self) -> Result<(), VolumeError> {
         self.arrive(true)
     }
 
@@ -129,7 +130,7 @@ impl Participant {
         }
     }
 
-    fn arrive(&self, commits: bool) -> Result<(), String> {
+    fn arrive(&self, commits: bool) -> Result<(), VolumeError> {
         let transaction = &*self.transaction;
         let mut state = transaction.state();
         state.arrivals += 1;
@@ -148,7 +149,9 @@ impl Participant {
         }
         match &state.outcome {
             None | Some(Outcome::Committed) => Ok(()),
-            Some(Outcome::Aborted(reason) | Outcome::InDoubt(reason)) => Err(reason.clone()),
+            Some(Outcome::Aborted(reason) | Outcome::InDoubt(reason)) => {
+                Err(VolumeError::Reported(reason.clone()))
+            }
         }
     }
 }
