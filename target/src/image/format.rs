@@ -76,7 +76,7 @@ struct FormatOps {
 struct SidecarOps {
     take_up: RecoverFn,
     is_recoverable: IsRecoverableFn,
-    is_stamped: fn(&dyn BlockFile) -> bool,
+    stamp: fn(&dyn BlockFile) -> Option<Uuid>,
 }
 
 struct ChainOps {
@@ -121,7 +121,7 @@ static VHD: FormatOps = FormatOps {
     sidecar: Some(SidecarOps {
         take_up: vhd::take_up,
         is_recoverable: vhd::is_recoverable,
-        is_stamped: vhd::is_stamped,
+        stamp: vhd::stamp,
     }),
     resize: vhd::resize,
     undo_shrink: Some(vhd::undo_shrink),
@@ -147,7 +147,7 @@ static VHDX: FormatOps = FormatOps {
     sidecar: Some(SidecarOps {
         take_up: vhdx::take_up,
         is_recoverable: vhdx::is_recoverable,
-        is_stamped: vhdx::is_stamped,
+        stamp: vhdx::stamp,
     }),
     resize: vhdx::resize,
     undo_shrink: None,
@@ -272,9 +272,9 @@ impl Format {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
     }
 
-    /// Whether `file` was left with a stamp, by which its sidecar is recognized under any name.
-    pub(crate) fn is_stamped(self, file: &dyn BlockFile) -> bool {
-        self.ops().sidecar.as_ref().is_some_and(|ops| (ops.is_stamped)(file))
+    /// The session in the stamp that `file` was left with, by which its sidecar is recognized under any name.
+    pub(crate) fn stamp(self, file: &dyn BlockFile) -> Option<Uuid> {
+        (self.ops().sidecar.as_ref()?.stamp)(file)
     }
 
     /// Reads the reference to the parent from `file`, if it has one.

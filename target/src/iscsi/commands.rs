@@ -23,6 +23,8 @@ use crate::session::{ScsiRequest, TaskHandle};
 const TEST_UNIT_READY: u8 = 0x00;
 const INQUIRY: u8 = 0x12;
 const READ_CAPACITY_10: u8 = 0x25;
+const PERSISTENT_RESERVE_IN: u8 = 0x5e;
+const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
 const SERVICE_ACTION_IN: u8 = 0x9e;
 const READ_CAPACITY_16: u8 = 0x10;
 
@@ -86,7 +88,8 @@ fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest)
         | [SERVICE_ACTION_IN, READ_CAPACITY_16, ..] => {
             session.view.scanned(request.lun);
         }
-        [INQUIRY | TEST_UNIT_READY, ..] => {}
+        // Tools send these without attaching the disk, and they touch no data.
+        [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..] => {}
         _ => {
             if let Some(left_out) = unit.failures.admit(Instant::now()) {
                 let (lun, initiator) = (unit.health.label(), &session.initiator);

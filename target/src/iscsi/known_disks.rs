@@ -13,16 +13,19 @@ use crate::lun::unit::Unit;
 use crate::store::known_disks::Disks;
 
 pub(super) fn disk_of(unit: &Unit) -> u64 {
-    unit.config
-        .device
-        .identity
-        .naa
-        .iter()
-        .fold(0, |folded: u64, byte| folded.rotate_left(8) ^ u64::from(*byte))
+    let naa = unit.config.device.identity.naa.iter();
+    let naa = naa.fold(0, |folded: u64, byte| folded.rotate_left(8) ^ u64::from(*byte));
+    // With another block size, the same addresses are other places.
+    naa ^ u64::from(unit.backend.geometry().logical_block ^ 512)
 }
 
 pub(super) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
     format!("{initiator} {target}")
+}
+
+/// The key for all sessions of an initiator with a target. libiscsi, and so QEMU, reconnects with a new ISID.
+pub(super) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
+    format!("{} {}", initiator.name, target.name)
 }
 
 /// The disks of the nexuses that have no session. The oldest are forgotten first.
@@ -36,6 +39,9 @@ pub(super) struct AbsentNexuses {
 impl AbsentNexuses {
     pub(super) fn keep(&mut self, key: String, disks: Disks) {
         self.take(&key);
+        if disks.is_empty() {
+            return;
+        }
         let age = self.by_age.last_key_value().map_or(0, |(newest, _)| newest + 1);
         self.disks += disks.len();
         self.by_age.insert(age, key.clone());
@@ -45,6 +51,10 @@ impl AbsentNexuses {
         {
             self.take(&oldest);
         }
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Disks> {
+        self.by_nexus.get(key).map(|(_, disks)| disks)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (String, Disks)> {

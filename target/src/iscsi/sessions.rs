@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 
-use super::known_disks::{AbsentNexuses, name_of};
+use super::known_disks::{AbsentNexuses, name_of, node_name_of};
 use super::session::SessionHandle;
 use crate::device::NexusId;
 use crate::store::known_disks::KnownDisks;
@@ -59,9 +59,10 @@ impl Sessions {
             (tables.absent.iter().collect(), tables.by_key.clone());
         drop(tables);
         let disks = |((initiator, target), session): (&NexusKey, &Arc<SessionHandle>)| {
-            (name_of(initiator, target), session.view.now().known_disks())
+            let disks = session.view.now().known_disks();
+            [(name_of(initiator, target), disks.clone()), (node_name_of(initiator, target), disks)]
         };
-        nexuses.extend(present.iter().map(disks));
+        nexuses.extend(present.iter().flat_map(disks));
         KnownDisks { nexuses }
     }
 
@@ -97,20 +98,38 @@ impl Sessions {
         let session = Arc::new(make(nexus, tsih));
         tables.by_tsih.insert(tsih, nexus);
         tables.by_nexus.insert(nexus, session.clone());
-        if let Some(key) = key {
-            session.view.inherit(tables.absent.take(&name_of(&key.0, &key.1)));
-            tables.by_key.insert(key, session.clone());
-        }
+        let Some(key) = key else { return Admission::Added(session) };
+        let (initiator, target) = &key;
+        let own = tables.absent.take(&name_of(initiator, target));
+        let node = tables.absent.get(&node_name_of(initiator, target)).cloned();
+        let mut others = tables.by_key.iter();
+        let sibling = others.find(|((port, to), _)| port.name == initiator.name && to.name == target.name);
+        let sibling = sibling.map(|(_, sibling)| sibling.clone());
+        tables.by_key.insert(key, session.clone());
+        // A view is never locked under the tables.
+        drop(tables);
+        let present = || sibling.map(|sibling| sibling.view.now().known_disks());
+        session
+            .view
+            .inherit(Some(own).filter(|own| !own.is_empty()).or_else(present).or(node).unwrap_or_default());
         Admission::Added(session)
     }
 
     pub(crate) fn remove(&self, session: &SessionHandle) {
-        let disks = session.view.now().known_disks();
+        let seen = session.view.now();
         let mut tables = self.tables();
-        if let (Some(_), Some(target)) = (tables.by_nexus.remove(&session.nexus), &session.target)
-            && !session.has_left.load(Ordering::Relaxed)
-        {
-            tables.absent.keep(name_of(&session.initiator, target), disks);
+        if let (Some(_), Some(target)) = (tables.by_nexus.remove(&session.nexus), &session.target) {
+            let node = node_name_of(&session.initiator, target);
+            let disks = if session.has_left.load(Ordering::Relaxed) {
+                // Another process of that node may still return to those.
+                let mut disks = tables.absent.take(&node);
+                disks.retain(|number, disk| seen.is_unaware_of(*number, *disk));
+                disks
+            } else {
+                tables.absent.keep(name_of(&session.initiator, target), seen.known_disks());
+                seen.known_disks()
+            };
+            tables.absent.keep(node, disks);
         }
         tables.by_tsih.remove(&session.tsih);
         tables.by_key.retain(|_, present| present.nexus != session.nexus);

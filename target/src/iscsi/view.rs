@@ -41,6 +41,11 @@ impl ViewState {
                 .is_some_and(|disk| *disk != disk_of(unit))
     }
 
+    /// Whether the session has not seen that `disk` is gone from `number`.
+    pub(super) fn is_unaware_of(&self, number: u16, disk: u64) -> bool {
+        self.former.contains_key(&number) || self.units.get(&number).is_none_or(|unit| disk_of(unit) == disk)
+    }
+
     /// The disk that the initiator last had under each number.
     pub(super) fn known_disks(&self) -> Disks {
         let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));

@@ -34,6 +34,9 @@ impl Manager {
             if !self.changes.cancel_job(&Job::Detach(named.lun.naa)).await {
                 return Err(Refusal::conflict(format!("LUN {} is not being detached", named.name())));
             }
+            if !media::is_child(&named.lun) {
+                return Err(Refusal::conflict(format!("LUN {} has been detached already", named.name())));
+            }
             return Ok(named.changed());
         }
         let (named, change) = self.begin(&request.lun)?;

@@ -11,7 +11,7 @@ use lunkeep_common::name::IscsiName;
 
 use super::refusal::Refusal;
 use super::state::{DiskId, Luns, Manager};
-use crate::image::Access as Mode;
+use crate::image::{Access as Mode, Disk as _};
 use crate::settings::model::ServeSpec;
 use crate::settings::paths::{is_rbd, real_name};
 use crate::settings::plan::Plan;
@@ -24,11 +24,18 @@ impl DiskId {
     fn of(lun: &PreparedLun) -> Self {
         let image = lun.image();
         let file = image.file.as_ref().filter(|_| image.spec.path == lun.path).and_then(|file| file.id());
-        Self { path: lun.path.clone(), naa: Some(lun.naa), file }
+        Self {
+            path: lun.path.clone(),
+            naa: Some(lun.naa),
+            file,
+            block: file.map(|_| lun.disk.geometry().logical_block),
+        }
     }
 
     fn is(&self, other: &Self) -> bool {
-        self.naa == other.naa && self.may_be_in(other.file) || is_rbd(&other.path) && self.path == other.path
+        let same_blocks = self.block.zip(other.block).is_none_or(|(own, other)| own == other);
+        self.naa == other.naa && self.may_be_in(other.file) && same_blocks
+            || is_rbd(&other.path) && self.path == other.path
     }
 
     fn may_be_in(&self, file: Option<ImageId>) -> bool {
@@ -95,7 +102,7 @@ impl Manager {
                         "{initiator} is logged in to {target} and knows LUN {number} as {}; its writes would go \
                          to {}{}",
                         old.path.display(),
-                        if old.path == new.path { "another disk at " } else { "" },
+                        if old.path == new.path { "another disk or block size at " } else { "" },
                         new.path.display()
                     ));
                 }
@@ -147,7 +154,10 @@ impl Manager {
                 // Opening reports an error.
                 None => LunFolder::peek(&self.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
             };
-            Some((address.number, DiskId { file: file_at(&path), path, naa }))
+            Some((
+                address.number,
+                DiskId { file: file_at(&path), path, naa, block: config.image(address)?.block_size },
+            ))
         };
         for (name, spec) in config.targets.iter().filter_map(|spec| Some((spec.name.as_ref()?, spec))) {
             let (_, mut luns) = self.served_disks(name);

@@ -247,7 +247,7 @@ impl Manager {
             })
         };
         let (mut files, mut written, mut serials) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        let mut goldens = Vec::new();
+        let mut chains = Vec::new();
         for (name, target) in spec.targets.iter().filter_map(|target| Some((target.name.clone()?, target))) {
             for (&number, source) in &target.luns {
                 let address = LunAddress { target: name.clone(), number };
@@ -272,18 +272,27 @@ impl Manager {
                     return Err(format!("it would have the serial number {:?} twice", serial.as_str()));
                 }
                 written.extend((!image.read_only).then_some(path));
-                let golden = served.and_then(|lun| self.parents.golden_of(lun.image().file.clone()));
-                goldens.extend(golden.map(|golden| (real_name(&image.path), golden)));
+                chains.extend(served.map(|lun| lun.files(&self.parents)));
             }
         }
         let named: BTreeSet<_> = spec.images().filter_map(|lun| lun.from.as_deref().map(real_name)).collect();
-        for (clone, golden) in goldens {
-            if written.contains(&golden) {
-                return Err(format!("it would serve the golden image {} writable", golden.display()));
-            }
-            if !named.contains(&golden) && !self.parents.allows(&clone, &golden) {
-                let (clone, golden) = (clone.display(), golden.display());
-                return Err(format!("{clone} needs `from` or `parent_dirs` to reach its parent {golden}"));
+        for chain in chains {
+            let mut files = chain.iter().map(|file| real_name(file.path()));
+            let Some(clone) = files.next() else { continue };
+            // The files whose directories may hold parents.
+            let mut roots = vec![clone.clone()];
+            for parent in files {
+                if written.contains(&parent) {
+                    return Err(format!("it would serve the golden image {} writable", parent.display()));
+                }
+                if named.contains(&parent) {
+                    roots.push(parent);
+                } else if !roots.iter().any(|root| self.parents.allows(root, &parent)) {
+                    let (clone, parent) = (clone.display(), parent.display());
+                    return Err(format!(
+                        "{clone} needs `from` or `parent_dirs` to reach its parent {parent}"
+                    ));
+                }
             }
         }
         Ok(())

@@ -146,13 +146,19 @@ impl Manager {
                 Err(refusal) => excluded.push(refusal),
             }
         }
-        let failed = self.failed_luns().into_iter().filter(|(at, lun)| at.target == target && !lun.read_only);
-        excluded.extend(failed.map(|(at, lun)| lun.refusal(&at)));
+        excluded.extend(self.unopened(&target));
         if settles {
             members.iter().try_for_each(|named| settle(&named.lun.path))?;
         }
         let members = members.into_iter().map(|named| Member::load(named, &self.parents));
         Ok(Group { target, members: members.collect::<Result<_, _>>()?, excluded })
+    }
+
+    /// The errors of a target's writable LUNs that could not be opened.
+    fn unopened(&self, target: &IscsiName) -> impl Iterator<Item = Refusal> {
+        let failed =
+            self.failed_luns().into_iter().filter(move |(at, lun)| at.target == *target && !lun.read_only);
+        failed.map(|(at, lun)| lun.refusal(&at))
     }
 
     fn begin_group(&self, target: Option<&str>) -> Result<(Group, Change<'_>), Refusal> {
@@ -389,6 +395,8 @@ impl Manager {
         model::DeleteSnapshot { target, name }: model::DeleteSnapshot,
     ) -> Result<SnapshotChanged, Refusal> {
         let (group, change) = self.begin_group(target.as_deref())?;
+        // It may have the snapshot too.
+        self.unopened(&group.target).next().map_or(Ok(()), Err)?;
         self.delete(group, &change, name).await
     }
 

@@ -301,6 +301,8 @@ pub(super) struct DiskId {
     pub(super) naa: Option<Naa>,
     /// A file inherits the NAA of the one that it replaces. `None` if it is not known.
     pub(super) file: Option<ImageId>,
+    /// The logical block size, if it is known.
+    pub(super) block: Option<u32>,
 }
 
 pub(super) type Luns = BTreeMap<u16, DiskId>;

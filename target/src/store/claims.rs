@@ -151,10 +151,10 @@ struct Content {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ImageId {
-    pub(super) inode: u64,
+    pub(crate) inode: u64,
     /// Creation time in nanoseconds since 1970, if the file system records it. Needed because inode numbers
     /// are reused.
-    pub(super) born: Option<u64>,
+    pub(crate) born: Option<u64>,
 }
 
 impl ImageId {

@@ -10,13 +10,13 @@ use super::error::StoreError;
 use super::files::HostFiles;
 use super::record::{self, Record};
 
-/// The NAA designator of the disk under each LUN number. One of 16 bytes is folded to 8.
+/// The NAA designator of the disk under each LUN number. It is folded to 8 bytes, and includes the block size.
 pub(crate) type Disks = BTreeMap<u16, u64>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct KnownDisks {
-    /// By the names of the initiator port and the target port.
+    /// By the names of the initiator and the target, both as ports and as nodes.
     pub(crate) nexuses: BTreeMap<String, Disks>,
 }
 

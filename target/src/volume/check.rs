@@ -26,6 +26,7 @@ pub(crate) fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec
         Ok(parents) => parents,
         Err(error) => return Err(vec![PrepareError::ParentFolder(error)]),
     };
+    spec.images().filter_map(|lun| lun.from.as_ref()).for_each(|golden| parents.allow_golden(golden));
     let images = spec.targets.iter().flat_map(sources).filter_map(|(target, number, source)| match source {
         LunSource::Image(lun) => Some((place_of(target, number), lun)),
         LunSource::SameAs(_) => None,

@@ -41,6 +41,9 @@ pub(crate) fn make_whole(parent: &Path) -> Result<(), VolumeError> {
         if format.is_err() && !file.was_left() {
             return Ok(false);
         }
+        if let (Ok(format), Access::ReadWrite) = (&format, access) {
+            images::may_take_up(&file, *format)?;
+        }
         format
             .and_then(|format| images::take_up(&file, format, access))
             .map_err(|source| VolumeError::Recovery { path: parent.into(), source: Box::new(source) })

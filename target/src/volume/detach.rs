@@ -11,7 +11,7 @@ use super::snapshots::space::{self, Need};
 use super::snapshots::{Progress, Volume};
 use super::{dependents, media};
 use crate::backend::MergingDisk;
-use crate::backend::file::new_file::NewFile;
+use crate::backend::file::new_file::{self, NewFile};
 use crate::backend::file::{HostEnvironment, ParentFolders, host_children};
 use crate::image::tools::{self, Part};
 use crate::image::{Access, CreateOptions, Disk, Environment, Format};
@@ -24,6 +24,7 @@ pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeErro
     if let Some(name) = volume.current() {
         return Err(VolumeError::HasSnapshot(name));
     }
+    new_file::remove_abandoned(new_file::folder_of(&volume.image));
     let mut mapped = 0;
     tools::map(&*lun.disk, |run| mapped += if run.mapped { run.length } else { 0 })?;
     // Mapped blocks may be holes in their files.

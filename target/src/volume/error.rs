@@ -190,7 +190,7 @@ pub(crate) enum VolumeError {
     NoSpaceToMerge(Shortage),
     #[error("the copy {0}")]
     NoSpaceToCopy(Shortage),
-    #[error("the merge was interrupted")]
+    #[error("the copying was interrupted")]
     Interrupted,
     #[error("interrupted; {} was not created", .0.display())]
     Cancelled(PathBuf),

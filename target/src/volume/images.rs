@@ -16,6 +16,7 @@ use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
 use crate::store::ServedImage;
 use crate::store::files::can_make_files_in;
+use crate::store::replace::probe;
 use crate::store::snapshots::refuse_deleted;
 
 mod mistakes;
@@ -136,8 +137,17 @@ pub(crate) fn admit(
 ) -> Result<bool, ImageError> {
     refuse_deleted(&lun.path)
         .map_err(|reason| HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) })?;
+    let format = decide(&**file, &lun.path, lun.format)
+        .map_err(|source| ImageError::Open { path: lun.path.clone(), source })?;
     if lun.read_only {
-        return Ok(false);
+        return match take_up(file, format, Access::ReadOnly) {
+            Ok(true) => Err(unrecovered(file, "Apply them with `image check --repair`").into()),
+            Ok(false) => Ok(false),
+            Err(error) => {
+                tracing::warn!(image = %lun.path.display(), %error, "unflushed writes of a killed `serve` may be missing");
+                Ok(false)
+            }
+        };
     }
     match mount_options::hazard(file) {
         Some(hazard @ Hazard::NoFlushes) => {
@@ -147,8 +157,6 @@ pub(crate) fn admit(
         Some(hazard) => tracing::warn!(image = %lun.path.display(), "{hazard}"),
         None => {}
     }
-    let format = decide(&**file, &lun.path, lun.format)
-        .map_err(|source| ImageError::Open { path: lun.path.clone(), source })?;
     match dependents.protect(file, format) {
         Err(error) if !break_children => Err(error.of_lun(&lun.path).into()),
         found => Ok(found.is_err()),
@@ -299,16 +307,41 @@ pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<b
     left
 }
 
+/// The error for an image that lacks the writes in its sidecar.
+fn unrecovered(file: &HostFile, advice: &str) -> HostFileError {
+    let sidecar = file.companion_path().unwrap_or_default();
+    let source = io::Error::other(format!(
+        "a killed `serve` has left unflushed writes in {}. {advice}, or delete that file to discard them",
+        sidecar.display()
+    ));
+    HostFileError::Io { path: file.path().into(), source }
+}
+
+/// Refuses to apply a sidecar to an image that others were based on without it.
+pub(crate) fn may_take_up(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
+    if !take_up(file, format, Access::ReadOnly).unwrap_or(false) {
+        return Ok(());
+    }
+    Dependents::default().protect(file, format).map_err(|error| {
+        unrecovered(
+            file,
+            &format!("They would change it, but {error}. Serve it with `break_children` to apply them"),
+        )
+    })
+}
+
 /// Finds the sidecar of an image that was moved or copied with its directory after a kill.
 fn find_sidecar(file: &Arc<HostFile>, format: Format) {
-    if file.is_device() || !format.is_stamped(&**file) || file.was_left() {
-        return;
-    }
+    let Some(stamp) = format.stamp(&**file).filter(|_| !file.is_device() && !file.was_left()) else { return };
+    let is_twin = |path: &Path| {
+        path.is_file()
+            && probe(path).is_ok_and(|other| format.stamp(&HostFile::unlocked(other, path)) == Some(stamp))
+    };
     let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
         (file.clone(), Arc::new(HostEnvironment));
     file.allow_companion(true);
     let matches = || format.take_up(&content, Access::ReadOnly, &environment).unwrap_or(false);
-    if let Err(error) = file.adopt_sidecar(matches) {
+    if let Err(error) = file.adopt_sidecar(matches, is_twin) {
         tracing::warn!(image = %file.path().display(), %error, "cannot look for the sidecar");
     }
     file.allow_companion(false);

@@ -6,13 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use lunkeep_common::name::{IscsiName, TargetPort};
 
 use super::check::{check_lun, place_of, refuse_to_replace, sources};
 use super::error::PrepareError;
-use super::images::{self};
+use super::images::{self, ImageError};
 use super::lun::{FailedLun, FailedLuns, LunImage, Prepared, PreparedLun, PreparedTarget};
 use super::made::Made;
 use super::parallel::parallel_map;
@@ -22,15 +24,18 @@ use super::server_config::unit_config;
 use super::snapshots::space;
 use super::{rbd, sector_size};
 use crate::backend::SwappableDisk;
-use crate::backend::file::{HostFile, ParentFolders};
+use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::image::{BlockFile, Disk, Format};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
-use crate::settings::paths::{absolute, is_rbd};
+use crate::settings::paths::{absolute, folder_of, is_rbd};
 use crate::settings::spec::{LunAddress, LunSpec, PortalSpec};
 use crate::store::{LunFolder, PortNumbers, Settled, StateLocation, StoreError};
+
+/// How long a start waits for the file system of an optional LUN.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Prepared {
     /// Opens all images and state directories of `spec`. Also returns the optional LUNs that failed.
@@ -39,6 +44,7 @@ impl Prepared {
     /// Returns the first error, with everything closed again. Images that were created stay.
     pub(crate) fn open_all(spec: &ServeSpec) -> Result<(Self, FailedLuns), PrepareError> {
         let parents = ParentFolders::new(&spec.parent_dirs).map_err(PrepareError::ParentFolder)?;
+        spec.images().filter_map(|lun| lun.from.as_ref()).for_each(|golden| parents.allow_golden(golden));
         let mut opening = Opening { parents, ..Opening::default() };
         let opened = opening.targets(spec).and_then(refuse_same_names).and_then(|targets| {
             let port_numbers = number_ports(&targets, &spec.portals)?;
@@ -74,11 +80,16 @@ impl Opening {
     /// Opens every image, and then resolves the `same_as` LUNs.
     fn targets(&mut self, spec: &ServeSpec) -> Result<Vec<PreparedTarget>, PrepareError> {
         let (mut opened, mut remote, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+        let hung = unresponsive(spec.images().filter(|lun| lun.optional && !is_rbd(&lun.path)));
         for (at, target) in spec.targets.iter().enumerate() {
             for (_, number, source) in sources(target) {
                 let LunSource::Image(lun) = source else { continue };
                 let (place, before) = (place_of(target, number), self.disks.len());
-                if is_rbd(&lun.path) {
+                if lun.optional && hung.contains(folder_of(&lun.path)) {
+                    let source = io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");
+                    let error = ImageError::from(HostFileError::Io { path: lun.path.clone(), source });
+                    failed.push((at, number, tolerate(target, number, error.into())?));
+                } else if is_rbd(&lun.path) {
                     check_lun(lun, (&spec.state, &self.parents), &place, &mut self.seen)?;
                     let logins = rbd::Logins::new(&target.authentication, &target.access);
                     remote.push((
@@ -222,6 +233,25 @@ impl Opening {
             cache: settings.cache,
         })
     }
+}
+
+/// The directories of `luns` in which creating a file hangs. Each of those keeps a thread until it responds.
+fn unresponsive<'a>(luns: impl Iterator<Item = &'a LunSettings>) -> BTreeSet<PathBuf> {
+    let mut folders: BTreeSet<_> = luns.map(|lun| folder_of(&lun.path).to_owned()).collect();
+    let ((answer, answers), deadline) = (mpsc::channel(), Instant::now() + PROBE_TIMEOUT);
+    folders.retain(|folder| {
+        let (answer, folder) = (answer.clone(), folder.clone());
+        let probe = move || {
+            drop(tempfile::tempfile_in(&folder));
+            drop(answer.send(folder));
+        };
+        thread::Builder::new().name("probe".into()).spawn(probe).is_ok()
+    });
+    drop(answer);
+    while let Ok(folder) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        folders.remove(&folder);
+    }
+    folders
 }
 
 /// Passes on the `error` of a LUN, unless that is optional. A target without a name needs its first LUN, which

@@ -133,8 +133,9 @@ pub(super) fn replace(image: &str) {
 }
 
 fn sidecar(image: &str) -> PathBuf {
-    let inode = std::os::unix::fs::MetadataExt::ino(&fs::metadata(image).unwrap());
-    Path::new(image).with_file_name(format!(".lunkeep-open-{inode}"))
+    let mut paths =
+        fs::read_dir(Path::new(image).parent().unwrap()).unwrap().map(|entry| entry.unwrap().path());
+    paths.find(|path| path.to_string_lossy().contains("/.lunkeep-open-")).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -322,3 +322,18 @@ fn from_finds_a_golden_image_that_was_moved() {
     assert_refused(&folder, "serve --check --disk vm/c.vhdx", "not found");
     run(&folder, "serve --check --disk vm/c.vhdx,from=moved/g.vhdx").expect_success();
 }
+
+#[test]
+fn save_keeps_the_way_to_every_ancestor() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir u v w");
+    let text = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\
+                lun = [{ path = 'u/a.vhdx', size = '4M' }]\n";
+    let config = folder.write("lab.toml", text);
+    let target = Target::configured(PROGRAMS, &config, &[]);
+    ctl(&target, &["--save", "lun", "clone", "0", &folder.name("v/b.vhdx")]);
+    ctl(&target, &["--save", "lun", "clone", "1", &folder.name("w/c.vhdx")]);
+    assert!(ctl_refused(&target, &["--save", "lun", "remove", "1"]).contains("to reach its parent"));
+    target.stop();
+    Target::configured(PROGRAMS, &config, &[]).stop();
+}

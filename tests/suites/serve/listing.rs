@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::control::ctl;
+use super::control::{ctl, ctl_refused};
 use super::*;
 
 fn text(target: &Target, line: &str) -> String {
@@ -22,7 +22,12 @@ fn lists_show_space_and_clones() {
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &vec![1; 8 << 20], 512).status, 0);
     ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
-    ctl(&target, &["lun", "clone", "0", "--snapshot", "1", &folder.name("c.vhdx")]);
+    ctl(&target, &["lun", "clone", "0", "--snapshot", "for-b", &folder.name("c.vhdx")]);
+    std::fs::copy(folder.file("a.for-b.vhdx"), folder.file("a.other.vhdx")).unwrap();
+    let missing = ctl_refused(&target, &["lun", "clone", "0", "--snapshot", "other", &folder.name("d.vhdx")]);
+    assert!(missing.contains("has no snapshot other"), "{missing}");
+    ctl_refused(&target, &["lun", "clone", "0", &folder.name("missing/d.vhdx")]);
+    assert_eq!(ctl(&target, &["snapshot", "list"])["snapshots"].as_array().unwrap().len(), 1);
     assert!(peer.is_ready(2));
     assert_eq!(peer.read_blocks(2, 0, 1, 512).data, [1; 512]);
 
@@ -32,11 +37,11 @@ fn lists_show_space_and_clones() {
     assert_eq!((bytes(1, "snapshot_usage"), &list["luns"][0]["golden"]), (0, &Value::Null));
     let clones = [1, 2].map(|number| format!("{}/{number}", target.iqn()));
     assert_eq!(list["golden_images"], json!([{ "path": list["luns"][1]["golden"], "clones": clones }]));
-    assert!(text(&target, "lun list").contains("a.1.vhdx:\n"));
+    assert!(text(&target, "lun list").contains("a.for-b.vhdx:\n"));
     let own = &ctl(&target, &["target", "list"])["targets"][0];
     assert_eq!([&own["luns"], &own["sessions"], &own["size"]], [3, 1, 192 << 20]);
     assert!(own["disk_usage"].as_u64().unwrap() >= 8 << 20);
-    let info = PROGRAMS.target(["image", "info", &folder.name("a.1.vhdx")]).expect_success();
+    let info = PROGRAMS.target(["image", "info", &folder.name("a.for-b.vhdx")]).expect_success();
     assert_eq!(info.matches("child:").count(), 3, "{info}");
 }
 

@@ -118,7 +118,14 @@ fn returning_initiator_must_scan_a_swapped_lun() {
         let mut peer = Peer::login(target.portal(), IQN, 1);
         assert_eq!(write(&mut peer, 1), Some((5, 0x25, 0)));
         assert_eq!(std::fs::read(folder.file("c.raw")).unwrap()[0], 0);
-        assert_eq!(write(&mut Peer::login(target.portal(), IQN, 2), 1), None, "control: a new port");
+        assert_eq!(
+            write(&mut Peer::login(target.portal(), IQN, 2), 1),
+            Some((5, 0x25, 0)),
+            "as QEMU returns"
+        );
+        let stranger =
+            Peer::login_with(target.portal(), IQN, 3, &[("InitiatorName", "iqn.2026-11.org.example:new")]);
+        assert_eq!(write(&mut stranger.unwrap(), 1), None, "control");
         assert_eq!(peer.command_in(1, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
         assert_eq!(write(&mut peer, 1), None);
     }
@@ -172,4 +179,19 @@ fn version_1_known_disks_are_read() {
     let mut peer = Peer::login(target.portal(), IQN, 1);
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).sense_code(), Some((5, 0x25, 0)));
+}
+
+#[test]
+fn other_block_size_is_another_disk() {
+    let folder = Folder::new();
+    let (target, peer) = start(&folder, "");
+    ctl(&target, &["lun", "remove", "0"]);
+    let add = ["lun", "add", "--number", "0", &format!("{},block=4096", folder.name("a.raw"))];
+    assert!(ctl_refused(&target, &add).contains("block size"));
+    ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
+    drop(peer);
+    ctl(&target, &add);
+    let mut peer = Peer::login(target.portal(), IQN, 2);
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.write_blocks(0, 8, &[7; 4096], 4096).sense_code(), Some((5, 0x25, 0)));
 }

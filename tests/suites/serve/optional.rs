@@ -34,6 +34,7 @@ fn failed_lun_keeps_its_number_until_it_opens() {
         assert_eq!(status["temporary"], serde_json::json!([]), "`ctl save` must not remove it");
         assert_eq!(ctl(&target, &["lun", "list"])["luns"][0]["state"], "failed");
         assert!(ctl_refused(&target, &["snapshot", "create"]).contains("is not served"));
+        assert!(ctl_refused(&target, &["snapshot", "delete", "any"]).contains("is not served"));
         assert!(ctl_refused(&target, &["lun", "reopen", "0"]).contains("a.vhdx"));
         assert!(ctl(&target, &["reload"])["notes"].to_string().contains("is not served"));
         let added = ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("c.raw"))]);
@@ -62,4 +63,19 @@ fn failed_lun_degrades_health_until_it_is_removed() {
     ctl(&target, &["--save", "lun", "remove", "0"]);
     assert_eq!(health(), "ok");
     assert!(!std::fs::read_to_string(folder.file("lab.toml")).unwrap().contains("a.vhdx"));
+}
+
+#[test]
+fn hung_file_system_does_not_hold_up_the_start() {
+    let folder = Folder::new();
+    let Some(host) = lunkeep_tests::mount::Mount::ext4(&folder, &folder.name("device")) else { return };
+    let disks =
+        [format!("{},size=1M", folder.name("a.raw")), format!("{},size=1M,optional", host.name("b.raw"))];
+    let frozen = host.freeze();
+    let target = Target::serve(PROGRAMS, disks.iter().flat_map(|disk| ["--disk", disk]));
+    let status = ctl(&target, &["status"]);
+    drop(frozen);
+    assert!(status["targets"][0]["failed_luns"].to_string().contains("does not respond"), "{status}");
+    ctl(&target, &["lun", "reopen", "1"]);
+    target.stop();
 }

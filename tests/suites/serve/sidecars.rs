@@ -71,6 +71,40 @@ fn copy_does_not_take_the_sidecar_of_its_original() {
     write(&mut peer, 0, 2);
     target.kill();
     shell(&folder, "cp lab/child.vhdx lab/copy.vhdx");
-    first_bytes(&folder, "lab/copy.vhdx");
+    shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
+    for directory in ["lab", "new"] {
+        first_bytes(&folder, &format!("{directory}/copy.vhdx"));
+        assert_eq!(first_bytes(&folder, &format!("{directory}/child.vhdx")), [2, 1], "{directory}");
+    }
+}
+
+#[test]
+fn unrelated_image_with_the_same_inode_number_leaves_a_sidecar() {
+    let (folder, target, mut peer) = start("vhdx");
+    write(&mut peer, 0, 2);
+    target.kill();
+    run(&folder, "image create --size 8M lab/other.vhdx").expect_success();
+    shell(
+        &folder,
+        r#"cd lab; old=$(echo .lunkeep-open-*); mv $old .lunkeep-open-$(stat -c %i other.vhdx)-${old##*-}"#,
+    );
+    first_bytes(&folder, "lab/other.vhdx");
     assert_eq!(first_bytes(&folder, "lab/child.vhdx"), [2, 1]);
+}
+
+#[test]
+fn image_that_lacks_its_sidecar_is_not_served_read_only() {
+    let (folder, target, mut peer) = start("vhd");
+    write(&mut peer, 0, 2);
+    target.kill();
+    let check = || run(&folder, "serve --check --disk lab/child.vhd,ro");
+    assert!(check().expect_failure().contains("image check --repair"));
+    // Nor is the sidecar applied under a child that was created without it.
+    shell(&folder, "mkdir away; mv lab/.lunkeep-open-* away");
+    run(&folder, "image create --parent lab/child.vhd lab/top.vhd").expect_success();
+    shell(&folder, "mv away/.lunkeep-open-* lab");
+    assert!(run(&folder, "image compact lab/child.vhd").expect_failure().contains("top.vhd is based on it"));
+    shell(&folder, "rm -r lab/top.vhd lab/lunkeep-children");
+    run(&folder, "image check --repair lab/child.vhd").expect_success();
+    check().expect_success();
 }

@@ -413,7 +413,7 @@ fn merge_blocks_only_its_luns_and_can_be_cancelled() {
         lab.refused("lun grow 0 +1M", "in progress");
         lab.ctl("snapshot cancel s");
     });
-    assert!(outcome.stderr.contains("the merge was interrupted"), "{outcome}");
+    assert!(outcome.stderr.contains("was interrupted"), "{outcome}");
     assert_eq!(lab.ctl("snapshot list")["snapshots"][0]["state"], "deleting");
     assert_holds(&lab, 0, &model);
     lab.ctl("snapshot delete s");

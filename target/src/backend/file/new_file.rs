@@ -262,7 +262,7 @@ pub fn imitate(file: &File, path: &Path) {
 }
 
 /// Removes abandoned temporary files.
-fn remove_abandoned(folder: &Path) {
+pub(crate) fn remove_abandoned(folder: &Path) {
     let Ok(entries) = folder.read_dir() else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
         // A very recent file may not be locked yet.

@@ -17,11 +17,11 @@ use crate::manager::health::Status;
 use crate::manager::io::LunLimits;
 use crate::manager::model;
 use crate::manager::model::{AddLun, NewLun};
+use crate::manager::snapshots::model::{DeleteSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots};
 use crate::settings::io;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
-use crate::store::snapshots::file_of;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -133,27 +133,55 @@ impl CloneArgs {
             asking.once()?;
             let (own, lun) =
                 find(asking, origin)?.ok_or_else(|| Failure::Refused(format!("there is no LUN {origin}")))?;
-            target.get_or_insert(own);
+            target.get_or_insert(own.clone());
             disk.from_format = disk.from_format.or(lun.format.parse().ok());
             disk.block_size.get_or_insert(lun.block_size);
             disk.from = Some(match &self.snapshot {
-                Some(name) => file_of(&lun.path, name),
+                Some(name) => snapshot_file(asking, &own, lun.number, name)?,
                 None if lun.read_only || is_rbd(&lun.path) => lun.path,
                 None => {
-                    let request = model::SnapshotLun { lun: origin.into(), name: None };
+                    // A name of its own, since `snapshot delete` takes all snapshots of a name.
+                    let stem = disk.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+                    let names = (1u32..)
+                        .map(|n| if n == 1 { format!("for-{stem}") } else { format!("for-{stem}-{n}") });
+                    let used = snapshots_of(asking, &own)?;
+                    let name = names.into_iter().find(|name| used.iter().all(|other| other.name != *name));
+                    let request = model::SnapshotLun { lun: origin.into(), name: name.clone() };
                     let snapshot: model::Snapshot =
                         asking.send(Method::POST, "/v1/luns/snapshot", Some(&request))?;
-                    taken.insert(snapshot.parent).clone()
+                    taken = name.map(|name| DeleteSnapshot { target: Some(own), name });
+                    snapshot.parent
                 }
             });
         } else if self.snapshot.is_some() {
             return Err(Failure::Usage("--snapshot needs a LUN as the first argument".into()));
         }
-        taken.iter().for_each(|file| output::note(format_args!("took the snapshot {}", file.display())));
+
         let request =
             AddLun { target, force: self.force, lun: NewLun { number: self.number, ..new_lun(&disk)? } };
-        asking.change("/v1/luns", &request, show::lun_changed("cloned"))
+        let cloned = asking.change("/v1/luns", &request, show::lun_changed("cloned"));
+        // The server refuses if the clone exists after all.
+        let delete =
+            |snapshot| asking.send::<SnapshotChanged>(Method::POST, "/v1/snapshots/delete", Some(snapshot));
+        if let Some(snapshot) = taken.as_ref().filter(|snapshot| cloned.is_ok() || delete(*snapshot).is_err())
+        {
+            output::note(format_args!("took the snapshot {}", snapshot.name));
+        }
+        cloned
     }
+}
+
+fn snapshots_of(asking: &Asking, target: &str) -> Result<Vec<TargetSnapshot>, Failure> {
+    let path = of_target("/v1/snapshots", Some(target));
+    Ok(asking.send::<TargetSnapshots>(Method::GET, &path, None::<&()>)?.snapshots)
+}
+
+fn snapshot_file(asking: &Asking, target: &str, lun: u16, name: &str) -> Result<PathBuf, Failure> {
+    let named =
+        snapshots_of(asking, target)?.into_iter().filter(|own| own.name == name && own.state != "foreign");
+    let file = named.flat_map(|snapshot| snapshot.files).find(|file| file.number == lun);
+    file.map(|file| file.path)
+        .ok_or_else(|| Failure::Refused(format!("LUN {target}/{lun} has no snapshot {name}")))
 }
 
 /// Remove a LUN. Returns when its I/O has finished and the image is closed

@@ -104,6 +104,9 @@ pub(super) fn open(
     })?;
     let (file, environment) = (host.clone(), Arc::new(HostEnvironment));
     let opened = Opened { file, host, format, environment, lineage, folders, key };
+    if access == Access::ReadWrite {
+        images::may_take_up(&opened.host, format).map_err(|error| failed(error.to_string()))?;
+    }
     // A killed server may have acknowledged writes that it did not flush. Recover them before modifying the
     // image.
     match (access, images::take_up(&opened.host, format, access)) {

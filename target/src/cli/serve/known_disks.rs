@@ -18,8 +18,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The record of one server.
 pub(super) struct Record {
-    /// `None` if the server has no lasting address, or no directory.
-    path: Option<PathBuf>,
+    /// In the state directory and the runtime directory. Empty if the server has no lasting address.
+    paths: Vec<PathBuf>,
     pub(super) saved: KnownDisks,
 }
 
@@ -27,23 +27,26 @@ impl Record {
     /// A failure is only logged, since the record is not needed to serve the disks.
     pub(super) fn load(spec: &ServeSpec) -> Self {
         let portal = spec.portals.first().map(|portal| portal.listen).filter(|listen| listen.port() != 0);
-        let folder = || match &spec.state {
+        // The state next to an image goes away with that image.
+        let state = match &spec.state {
             StateLocation::Folder(folder) => Some(folder.clone()),
-            // The state next to an image goes away with that image.
-            StateLocation::BesideImage => registry::checked_directory().ok().flatten(),
+            StateLocation::BesideImage => None,
         };
-        let path = portal.and_then(|portal| Some(KnownDisks::path(&folder()?, portal)));
-        let saved = path.as_deref().map(KnownDisks::load).transpose().unwrap_or_else(|error| {
+        let runtime = portal.and_then(|_| registry::checked_directory().ok()?);
+        let folders = state.into_iter().chain(runtime);
+        let paths: Vec<_> = folders.filter_map(|folder| Some(KnownDisks::path(&folder, portal?))).collect();
+        let newest = paths.iter().max_by_key(|path| path.metadata().and_then(|found| found.modified()).ok());
+        let saved = newest.map(PathBuf::as_path).map(KnownDisks::load).transpose().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot tell which disks initiators had before the restart");
             None
         });
-        Self { path, saved: saved.unwrap_or_default() }
+        Self { paths, saved: saved.unwrap_or_default() }
     }
 
     /// Saves changes on a thread of its own. The result saves a last time when it is awaited.
     pub(super) fn keep(mut self, server: ServerHandle) -> impl Future<Output = ()> {
         let ((running, stopped), (alive, ended)) = (mpsc::channel::<()>(), oneshot::channel::<()>());
-        if let Some(path) = self.path.take() {
+        if !self.paths.is_empty() {
             let work = move || {
                 let (_alive, mut version, mut is_last) = (alive, None, false);
                 while !is_last {
@@ -54,7 +57,7 @@ impl Record {
                     }
                     let known = server.known_disks();
                     if known != self.saved {
-                        match known.save(&path) {
+                        match self.paths.iter().try_for_each(|path| known.save(path)) {
                             Ok(()) => self.saved = known,
                             Err(error) => {
                                 tracing::warn!(%error, "cannot record the disks that initiators have")

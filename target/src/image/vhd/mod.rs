@@ -50,7 +50,7 @@ pub(crate) use fingerprint::record_parent;
 use footer::Kind;
 use journal::Journal;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
-pub(super) use recover::{is_recoverable, is_stamped};
+pub(super) use recover::{is_recoverable, stamp};
 use space::Space;
 
 /// Opens a VHD file.

@@ -75,9 +75,10 @@ pub(in crate::image) fn is_recoverable(
     Ok(changes.iter().all(|change| blocks.contains_key(&change.block)))
 }
 
-/// Whether a process was keeping a journal when it left the file.
-pub(in crate::image) fn is_stamped(file: &dyn BlockFile) -> bool {
-    find_footer(file).is_ok_and(|found| found.copy.is_ok_and(|copy| copy.stamp().is_some()))
+/// The tag of a process that was keeping a journal when it left the file.
+pub(in crate::image) fn stamp(file: &dyn BlockFile) -> Option<uuid::Uuid> {
+    let copy = find_footer(file).ok()?.copy.ok()?;
+    copy.stamp().and(copy.tag())
 }
 
 /// The changes in `sidecar`, if there are any and they match the current state of `file`.

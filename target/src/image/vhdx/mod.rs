@@ -76,7 +76,7 @@ pub use edit::{expect_parent, resize, set_identity, set_parent};
 pub use inspect::{identity, inspect, link};
 pub use pack::compact;
 pub use recover::take_up;
-pub(super) use recover::{is_recoverable, is_stamped};
+pub(super) use recover::{is_recoverable, stamp};
 
 /// The signature at the start of a VHDX file (MS-VHDX 2.2.1).
 pub const SIGNATURE: &[u8; 8] = b"vhdxfile";

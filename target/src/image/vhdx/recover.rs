@@ -90,9 +90,9 @@ pub(super) fn sidecar_for(file: &Arc<dyn BlockFile>, container: &Container) -> R
     Remnant::new(Arc::clone(file), table_pages(shape) + bitmaps).stamped_at(STAMP_AT)
 }
 
-/// Whether a process was keeping a sidecar when it left the file.
-pub(in crate::image) fn is_stamped(file: &dyn BlockFile) -> bool {
-    remnant::read_stamp(file, STAMP_AT).is_ok_and(|(session, _)| !session.is_nil())
+/// The session of a process that was keeping a sidecar when it left the file.
+pub(in crate::image) fn stamp(file: &dyn BlockFile) -> Option<Uuid> {
+    Some(remnant::read_stamp(file, STAMP_AT).ok()?.0).filter(|session| !session.is_nil())
 }
 
 /// Returns whether the sidecar of a killed process holds table changes that `file` lacks. With

@@ -1,19 +1,27 @@
-//! Locates the sidecar of an image: `.lunkeep-open-INODE` in the image's current directory.
+//! Locates the sidecar of an image: `.lunkeep-open-INODE-BIRTH` in the image's current directory.
 //!
-//! The name survives a rename of the image. A move to another file system changes the inode, and the sidecar
-//! is then found by its content.
+//! The name survives a rename of the image. A move to another file system changes it, and the sidecar is then
+//! found by its content. The birth time keeps an unrelated file with the same inode number from taking it. It is
+//! left out where the file system has none, and by releases up to 0.1.1.
 
 use std::collections::HashSet;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::DirEntryExt;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::{fs, io};
 
+use rustix::fs::{OFlags, fcntl_getfl};
+
 use super::HostFile;
+use crate::store::claims::ImageId;
 
 const PREFIX: &str = ".lunkeep-open-";
+
+fn long_name(ImageId { inode, born }: ImageId) -> Option<String> {
+    Some(format!("{PREFIX}{inode}-{:x}", born?))
+}
 
 impl HostFile {
     /// Sets whether the format may keep a sidecar, which protects its unflushed metadata against a process
@@ -32,29 +40,45 @@ impl HostFile {
         self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn companion_path(&self) -> io::Result<PathBuf> {
+    pub(crate) fn companion_path(&self) -> io::Result<PathBuf> {
         if let Some(path) = &*self.adopted() {
             return Ok(path.clone());
         }
         let now = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
-        Ok(now.with_file_name(format!("{PREFIX}{}", self.key()?.inode)))
+        let short = now.with_file_name(format!("{PREFIX}{}", self.key()?.inode));
+        let long = self.id.and_then(long_name).map(|name| now.with_file_name(name));
+        Ok(long.filter(|long| long.exists() || !short.exists()).unwrap_or(short))
     }
 
-    /// Tries the sidecars that belong to no file in the directory, and keeps the first that `matches`.
-    pub(crate) fn adopt_sidecar(&self, matches: impl Fn() -> bool) -> io::Result<()> {
-        let entries =
-            fs::read_dir(self.companion_path()?.with_file_name(""))?.collect::<io::Result<Vec<_>>>()?;
-        let inode_of = |entry: &fs::DirEntry| entry.file_name().to_str()?.strip_prefix(PREFIX)?.parse().ok();
-        let files = entries.iter().filter(|entry| inode_of(entry).is_none());
-        let owners: HashSet<u64> = files.map(DirEntryExt::ino).collect();
-        for orphan in entries.iter().filter(|entry| inode_of(entry).is_some_and(|ino| !owners.contains(&ino)))
+    /// Tries the sidecars that belong to no file in the directory, and keeps the first that `matches`. If another
+    /// file `is_twin`, that needs the sidecar too, so a writer takes a copy.
+    pub(crate) fn adopt_sidecar(
+        &self,
+        matches: impl Fn() -> bool,
+        is_twin: impl Fn(&Path) -> bool,
+    ) -> io::Result<()> {
+        let own = self.companion_path()?;
+        let entries = fs::read_dir(own.with_file_name(""))?.collect::<io::Result<Vec<_>>>()?;
+        let (mut orphans, files): (Vec<_>, Vec<_>) =
+            entries.into_iter().partition(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX));
+        let names = |file: &fs::DirEntry| {
+            let found = file.metadata().ok()?;
+            Some(long_name(ImageId::of(&found)).unwrap_or_else(|| format!("{PREFIX}{}", found.ino())))
+        };
+        let owned: HashSet<_> = files.iter().filter_map(names).collect();
+        orphans.retain(|entry| entry.file_name().to_str().is_some_and(|name| !owned.contains(name)));
+        let found = orphans.iter().map(fs::DirEntry::path).find(|orphan| {
+            *self.adopted() = Some(orphan.clone());
+            matches()
+        });
+        self.adopted().clone_from(&found);
+        let is_writer = fcntl_getfl(&self.file)?.contains(OFlags::RDWR);
+        if let Some(found) = found.filter(|_| is_writer)
+            && files.iter().map(fs::DirEntry::path).any(|file| !self.is_at(&file) && is_twin(&file))
         {
-            *self.adopted() = Some(orphan.path());
-            if matches() {
-                return Ok(());
-            }
+            fs::copy(found, &own).inspect_err(|_| drop(fs::remove_file(&own)))?;
+            *self.adopted() = None;
         }
-        *self.adopted() = None;
         Ok(())
     }
 }
