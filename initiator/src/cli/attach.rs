@@ -34,7 +34,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "PATH", required_unless_present_any = ["command", "ublk"])]
     socket: Option<PathBuf>,
     /// Also export this LUN of the target, over the same session. The export name is the LUN number. May be repeated.
-    #[arg(long, value_name = "LUN", value_parser = number, conflicts_with = "paths")]
+    #[arg(long = "also-lun", alias = "also", value_name = "LUN", value_parser = number, conflicts_with = "paths")]
     also: Vec<Lun>,
     /// Reject all writes.
     #[arg(long)]
@@ -153,7 +153,7 @@ impl Attached {
     }
 }
 
-/// Opens the URL's LUN and those of `--also`.
+/// Opens the URL's LUN and those of `--also-lun`.
 async fn open(arguments: &Arguments) -> Result<(Attached, Vec<Attached>), Failure> {
     let Arguments { url, connection, paths, .. } = arguments;
     let first = device::open(url, &paths.paths, connection, paths).await?;

@@ -72,7 +72,7 @@ fn write_load_needs_destructive_flag() {
 fn invalid_bench_flags_are_refused() {
     with_each_target(Demand::Nothing, |bench| {
         for (flags, culprit) in [
-            (["--block-size", "1000"], "--block-size 1000"),
+            (["--request-size", "1000"], "--request-size 1000"),
             (["--span", "1T"], "--span"),
             (["--pid", "4294967295"], "--pid"),
         ] {

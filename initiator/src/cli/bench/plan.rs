@@ -79,14 +79,14 @@ impl Plan {
         let size = arguments.block_size;
         if size == 0 || !size.is_multiple_of(block_len.into()) {
             return Err(Failure::usage(format!(
-                "--block-size {size} is not a multiple of the LUN's {block_len} byte blocks"
+                "--request-size {size} is not a multiple of the LUN's {block_len} byte blocks"
             )));
         }
         let blocks = u32::try_from(size / u64::from(block_len)).unwrap_or(u32::MAX);
         if blocks > longest {
             let most = size::show(u64::from(longest) * u64::from(block_len));
             return Err(Failure::usage(format!(
-                "the LUN accepts at most {most} per command; reduce --block-size"
+                "the LUN accepts at most {most} per command; reduce --request-size"
             )));
         }
         let span = arguments.span.unwrap_or(len);

@@ -54,10 +54,10 @@ fn only_fuawrite_sets_the_fua_bit() {
 #[test]
 fn invalid_arguments_name_the_flag() {
     for (flags, culprit) in [
-        ("--block-size 1000", "--block-size 1000"),
-        ("--block-size 0", "--block-size 0"),
-        ("--block-size 256K", "128 KiB per command"),
-        ("--block-size 17M", "--block-size"),
+        ("--request-size 1000", "--request-size 1000"),
+        ("--request-size 0", "--request-size 0"),
+        ("--request-size 256K", "128 KiB per command"),
+        ("--request-size 17M", "--request-size"),
         ("--span 2M", "--span"),
         ("--span 4K --sessions 2", "session"),
         ("--read-share 50", "--read-share"),

@@ -270,7 +270,7 @@ pub(super) struct InsertArgs {
     #[arg(long, value_name = "FORMAT", requires = "path")]
     format: Option<Format>,
     /// Logical block size of a raw image: 512 or 4096
-    #[arg(long, value_name = "BYTES", requires = "path")]
+    #[arg(long = "sector-size", alias = "block-size", value_name = "BYTES", requires = "path")]
     block_size: Option<u32>,
     /// Reject writes
     #[arg(long, requires = "path")]
