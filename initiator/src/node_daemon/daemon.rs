@@ -108,7 +108,7 @@ struct Slot {
     crew: Crew,
     /// `None` if this node may not run the group.
     storage: Option<Storage>,
-    /// What [`storage::StorageEvent::Disk`] has told.
+    /// The disks that [`storage::StorageEvent::Disk`] has reported.
     disks: BTreeSet<u32>,
 }
 

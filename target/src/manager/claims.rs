@@ -2,7 +2,7 @@
 //!
 //! The server stores the record of a whole-disk claim. The last MiB is read only while a key of that layout
 //! is registered: otherwise it is user data. A disk may stall, so each LUN has at most one read in flight,
-//! and after [`PATIENCE`] the cached record is reported.
+//! and after [`TIMEOUT`] the cached record is reported.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,7 @@ use crate::store::claims::ImageId;
 use crate::volume::lun::PreparedLun;
 
 /// How long a request waits for the records to be read.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Cache of claim records.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl Claims {
             }
         };
         // A late result is reported by the next request.
-        let _ = tokio::time::timeout(PATIENCE, all).await;
+        let _ = tokio::time::timeout(TIMEOUT, all).await;
     }
 
     /// The claim on a LUN, as it was read last.

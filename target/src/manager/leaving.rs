@@ -16,7 +16,7 @@ use crate::volume::error::CloseError;
 use crate::volume::lun::PreparedLun;
 
 /// Timeout of one attempt to drain I/O.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The removed LUNs that are not closed yet.
 #[derive(Clone, Debug, Default)]
@@ -72,7 +72,7 @@ impl Leaving {
             runtime.block_on(remaining.ended());
             // Retry until I/O has drained: closing with I/O in flight could lose acknowledged writes.
             let disk = loop {
-                match lun.disk.exchange(PATIENCE, |disk| (None, disk.close())) {
+                match lun.disk.exchange(TIMEOUT, |disk| (None, disk.close())) {
                     Err(ExchangeError::Busy(_)) => {}
                     closed => break closed,
                 }
@@ -119,7 +119,7 @@ mod tests {
         let (may_end, ends) = mpsc::channel::<()>();
         let held = lun.clone();
         let operation = std::thread::spawn(move || {
-            held.disk.exchange(PATIENCE, |disk| {
+            held.disk.exchange(TIMEOUT, |disk| {
                 begun.send(()).unwrap();
                 (Some(disk), ends.recv())
             })
@@ -133,7 +133,7 @@ mod tests {
         assert!(lun.image().file.is_some());
         assert!(leaving.refuse(&spec.path).is_err());
         may_end.send(()).unwrap();
-        assert!(leaving.wait(Instant::now() + PATIENCE).is_empty());
+        assert!(leaving.wait(Instant::now() + TIMEOUT).is_empty());
         assert!(lun.image().file.is_none());
         leaving.refuse(&spec.path).unwrap();
         // A reference to the old LUN still exists.

@@ -27,7 +27,7 @@ use crate::volume::rbd::hand_over;
 use crate::volume::seen::refuse_twin;
 
 /// How long a removal waits for the image to close. The disk may have much to flush, or may hang.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(120);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Manager {
     /// Adds a LUN.
@@ -126,7 +126,7 @@ impl Manager {
 
     /// Closes the images of removed LUNs, continuing after errors.
     pub(super) async fn close_all(&self, luns: Vec<Arc<PreparedLun>>) -> Result<(), Refusal> {
-        let until = tokio::time::Instant::now() + CLOSE_PATIENCE;
+        let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
         let close = |lun: Arc<PreparedLun>| {
             let path = lun.image().spec.path.clone();
             (path, self.leaving.close(lun, Remaining::default()))

@@ -38,7 +38,7 @@ use crate::volume::server_config::{authentication, target_settings};
 use crate::volume::writable::may_write;
 
 /// Time allowed for checking the images of a new configuration: there may be many, and a disk may hang.
-const LOOK_PATIENCE: Duration = Duration::from_secs(120);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The error when that time runs out.
 const NO_ANSWER: &str = "the storage of a new or changed image does not respond";
@@ -139,7 +139,7 @@ impl Manager {
         let paths: Vec<_> = images_of(plan).map(|(.., image)| image.path.clone()).collect();
         let finding =
             tokio::task::spawn_blocking(move || paths.iter().map(|path| Scope::image(path)).collect());
-        match tokio::time::timeout(LOOK_PATIENCE, finding).await {
+        match tokio::time::timeout(CHECK_TIMEOUT, finding).await {
             Ok(found) => found.map_err(|error| Refusal::failed(error.to_string())),
             Err(_) => Err(unchanged(NO_ANSWER.into())),
         }
@@ -202,7 +202,7 @@ impl Manager {
             })
         };
         // Spawned so that the timeout fires even if the check blocks on a file.
-        let looked = match tokio::time::timeout(LOOK_PATIENCE, tokio::spawn(looking)).await {
+        let looked = match tokio::time::timeout(CHECK_TIMEOUT, tokio::spawn(looking)).await {
             Ok(looked) => looked.map_err(|error| Refusal::failed(error.to_string()))?,
             Err(_) => Err(Refusal::conflict(NO_ANSWER)),
         };

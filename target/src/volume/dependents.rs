@@ -274,7 +274,7 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
     let file = record.file(&folder, id);
     let is_first = !folder_of(&file).exists();
     match record.save(&folder, id) {
-        // Whoever may use the parent must be able to read the record, whatever this user's umask.
+        // Every user of the parent must be able to read the record, whatever this user's umask.
         Ok(()) => {
             let models = [Some((&*file, parent)), is_first.then_some((folder_of(&file), &*folder))];
             for (new, model) in models.into_iter().flatten() {

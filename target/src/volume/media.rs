@@ -23,7 +23,7 @@ use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, StateLocation};
 
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the LUN's image and file, or an error if it is read-only or closed.
 pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage, Arc<HostFile>), VolumeError> {
@@ -49,17 +49,17 @@ pub(crate) fn exchange<T>(
 ) -> Result<T, VolumeError> {
     // A failure recurs in `work`, which reports it.
     drop(lun.disk.flush());
-    lun.disk.exchange(PATIENCE, work).map_err(VolumeError::from)
+    lun.disk.exchange(DRAIN_TIMEOUT, work).map_err(VolumeError::from)
 }
 
 /// Reopens a disk that was closed for a change.
-pub(crate) struct WayBack<'a> {
+pub(crate) struct Rollback<'a> {
     pub(crate) image: &'a LunImage,
     pub(crate) file: &'a Arc<HostFile>,
     pub(crate) parents: &'a Arc<ParentFolders>,
 }
 
-impl WayBack<'_> {
+impl Rollback<'_> {
     /// Checks that the disk could be reopened: an open disk still reads a parent that was moved or deleted,
     /// but would not find it again. Returns the parents, which are locked against writers while held.
     fn check(&self) -> Result<Vec<Member>, VolumeError> {
@@ -109,18 +109,18 @@ impl WayBack<'_> {
 /// message says otherwise.
 pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), VolumeError> {
     let (image, file) = writable(lun)?;
-    let way_back = WayBack { image: &image, file: &file, parents };
+    let rollback = Rollback { image: &image, file: &file, parents };
     let content: Arc<dyn BlockFile> = file.clone();
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let work = |disk: Arc<dyn Disk>| {
-        let _parents = match way_back.leave(disk) {
+        let _parents = match rollback.leave(disk) {
             Ok(parents) => parents,
             Err(given_up) => return given_up,
         };
         if let Err(error) = image.format.resize(&content, size, &environment) {
-            return way_back.after(error.into());
+            return rollback.after(error.into());
         }
-        match way_back.open() {
+        match rollback.open() {
             Ok(disk) => (Some(disk), Ok(())),
             Err(error) => (None, Err(error.not_served(None))),
         }
@@ -153,17 +153,17 @@ pub(crate) fn replace(
 ) -> Result<(), VolumeError> {
     let (image, file) = writable(lun)?;
     named(&image, &file)?;
-    let way_back = WayBack { image: &image, file: &file, parents };
+    let rollback = Rollback { image: &image, file: &file, parents };
     let open =
         |new, _| images::open_file(&image.spec, new, Access::ReadWrite, parents).map_err(VolumeError::from);
     let work = |disk: Arc<dyn Disk>| {
-        let _parents = match way_back.leave(disk) {
+        let _parents = match rollback.leave(disk) {
             Ok(parents) => parents,
             Err(given_up) => return given_up,
         };
         match change(Current { path: &image.spec.path, format: image.format, file: &file, parents }, &open) {
             Ok(new) => (Some(new.disk), Ok(new.file)),
-            Err(NotReplaced { error, restored: true }) => way_back.after(error),
+            Err(NotReplaced { error, restored: true }) => rollback.after(error),
             Err(NotReplaced { error, .. }) => (None, Err(error.not_served(None))),
         }
     };
@@ -193,7 +193,7 @@ pub(crate) fn may_reopen(
     if !geometry.read_only {
         named(&image, file)?;
     }
-    WayBack { image: &image, file, parents }.check()?;
+    Rollback { image: &image, file, parents }.check()?;
     let format = spec.format.unwrap_or(image.format);
     if !format.may_be_in(&**file).map_err(at(path))? {
         return Err(VolumeError::OtherFormat { path: path.clone(), found: image.format, wanted: format });
@@ -322,7 +322,7 @@ fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Res
             },
         }
     };
-    let (format, file) = lun.disk.exchange(PATIENCE, work)?;
+    let (format, file) = lun.disk.exchange(DRAIN_TIMEOUT, work)?;
     lun.set_image(LunImage { spec: LunSpec { format: Some(format), ..spec }, format, file: Some(file) });
     lun.keep_image();
     Ok(())
@@ -362,7 +362,7 @@ fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), Volum
         }
         (Some(open.disk), Ok::<_, VolumeError>(()))
     };
-    lun.disk.exchange(PATIENCE, work)?;
+    lun.disk.exchange(DRAIN_TIMEOUT, work)?;
     lun.set_image(LunImage { spec, format, file: Some(file) });
     lun.keep_image();
     Ok(())

@@ -1,4 +1,4 @@
-//! A guard as its daemon sees it.
+//! The daemon's handle for a guard process.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -28,17 +28,17 @@ use crate::supervisor::{children, forward, own_program};
 /// A program for a guard to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
-    /// What its output is told as.
+    /// Label for its output.
     pub name: String,
     /// The program and its arguments.
     pub words: Vec<String>,
-    /// Added to the daemon's own.
+    /// Variables that are added to the daemon's environment.
     pub environment: Vec<(String, String)>,
-    /// What it leaves behind when it ends is killed.
+    /// Whether to kill its remaining descendants when it exits.
     pub whole: bool,
 }
 
-/// Where a program stands.
+/// The state of a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
     Asked,
@@ -54,7 +54,7 @@ struct Known {
 /// Called with the name of a program and a line that it wrote.
 pub type Listener = Arc<dyn Fn(&str, String) + Send + Sync>;
 
-/// What became of the resources that a guard stopped at its exit, by name.
+/// The result of each `stop` that a guard ran at its exit, by resource name.
 pub(crate) type Stops = BTreeMap<String, Result<(), String>>;
 
 struct Shared {
@@ -62,12 +62,12 @@ struct Shared {
     cgroup: Option<Cgroup>,
     runs: Mutex<HashMap<u32, Known>>,
     next: AtomicU32,
-    /// The last lease that the guard has heard of.
+    /// The last lease that the guard has acknowledged.
     leased: watch::Sender<Moment>,
     /// The guard has begun its exit, or is dead.
     exiting: CancellationToken,
     stops: Mutex<Stops>,
-    /// Everything of the guard is dead.
+    /// The guard and all its processes are dead.
     gone: watch::Sender<bool>,
 }
 
@@ -77,32 +77,33 @@ impl Shared {
     }
 }
 
-/// All guards of this process, which starts no other children. Clones are the same.
+/// All guards of this process, which starts no other children. Clones share their state.
 #[derive(Clone)]
 pub struct Guards {
     cgroups: Option<Cgroups>,
 }
 
 impl Guards {
-    /// None yet. What guards leave behind when they are killed comes to this process from now on, and is killed. With `cgroups` each will have one.
+    /// Makes this process a subreaper, so that it can kill the orphans of a killed guard. With `cgroups`,
+    /// each guard gets a cgroup.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if this process cannot become a subreaper.
     pub fn new(cgroups: Option<Cgroups>) -> io::Result<Self> {
         children::adopt_orphans()?;
         Ok(Self { cgroups })
     }
 
-    /// Whether the kernel kills what a guard has started, as one.
+    /// Whether each guard's processes can be killed through a cgroup.
     #[must_use]
     pub const fn have_cgroups(&self) -> bool {
         self.cgroups.is_some()
     }
 
-    /// A guard has ended: what is in its cgroup was its own, and everything below this process that is neither below another guard nor in the cgroup
-    /// of one. Blocks until that is dead.
+    /// Kills the cgroup of a guard that has exited, and all orphans that belong to no other guard. Blocks
+    /// until they are dead.
     fn ended(&self, guard: Pid, cgroup: Option<&Cgroup>) {
-        // All that is there is killed before anything is waited for.
+        // Send all signals before waiting, since one process may be unkillable.
         if let Some(cgroup) = cgroup {
             cgroup.kill();
         }
@@ -113,7 +114,7 @@ impl Guards {
         }
     }
 
-    /// What guards that are gone have left.
+    /// The processes that dead guards have left behind.
     fn orphans(&self) -> io::Result<Vec<Pid>> {
         let mut left = children::orphans()?;
         left.retain(|pid| !self.cgroups.as_ref().is_some_and(|cgroups| cgroups.have(*pid)));
@@ -129,10 +130,10 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Starts one for `group`: this program with the argument `guard`. Must be called within a tokio runtime.
+    /// Starts a guard for `group`, as the subcommand `guard` of this program. Needs a tokio runtime.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the cgroup, the socket or the process cannot be created.
     pub fn start(guards: &Guards, group: &str, lease: Moment, listener: Listener) -> io::Result<Self> {
         let cgroup = guards.cgroups.as_ref().map(|cgroups| cgroups.create(group)).transpose()?;
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
@@ -168,12 +169,12 @@ impl Guard {
         Ok(guard)
     }
 
-    /// Everything may run until then.
+    /// Allows the guard's programs to run until `until`.
     pub fn lease(&self, until: Moment) {
         self.ask(Ask::Lease(until));
     }
 
-    /// The last lease that it has heard of: one that is long over is that of a guard that is stuck itself.
+    /// The last lease that the guard has acknowledged. If that expired long ago, the guard is stuck.
     #[must_use]
     pub fn leased(&self) -> Moment {
         *self.shared.leased.borrow()
@@ -206,7 +207,8 @@ impl Guard {
         self.shared.pid.as_raw_nonzero().get()
     }
 
-    /// Has the guard kill everything and stop the resources. One that does not respond is killed instead, and stops nothing.
+    /// Makes the guard kill its programs and stop the resources. An unresponsive guard is killed instead,
+    /// and stops nothing.
     pub(crate) async fn end(self) -> Stops {
         self.lease(Moment::ZERO);
         if timeout(GUARD_GRACE, self.shared.exiting.cancelled()).await.is_err() {
@@ -230,14 +232,14 @@ impl Guard {
     pub async fn kill(self) {
         let shared = Arc::clone(&self.shared);
         let gone = self.watch();
-        // What it started is found below it even if it is stopped itself. Once it is dead, that would be too late.
+        // Kill the descendants first: once the guard is dead, they can no longer be found below it.
         if !*shared.gone.borrow() {
             let dead = tokio::task::spawn_blocking(move || {
                 if let Some(cgroup) = &shared.cgroup {
                     cgroup.kill();
                 }
                 let pid = shared.pid;
-                // So that it starts nothing more; it may be gone already.
+                // Keep it from starting more. It may have exited already.
                 let _ = kill_process(pid, Signal::STOP);
                 kill_below(pid);
                 let _ = kill_process(pid, Signal::KILL);
@@ -247,19 +249,19 @@ impl Guard {
         gone.await;
     }
 
-    /// Done when everything that it started is dead, with itself. Does not keep it.
+    /// Completes when the guard and all its processes are dead. Does not keep the guard alive.
     pub fn watch(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut gone = self.shared.gone.subscribe();
         async move { drop(gone.wait_for(|gone| *gone).await) }
     }
 
     fn ask(&self, ask: Ask) {
-        // When nobody takes it, the guard is gone, and that is told elsewhere.
+        // Sending fails only if the guard is gone, which `watch` reports.
         drop(self.asks.send(ask));
     }
 }
 
-/// A program that a guard runs. It goes on when this is dropped.
+/// A program that a guard runs. Dropping the handle does not stop it.
 #[derive(Clone)]
 pub struct Run {
     guard: Guard,
@@ -268,10 +270,10 @@ pub struct Run {
 }
 
 impl Run {
-    /// Returns when it runs.
+    /// Waits until the program has started.
     ///
     /// # Errors
-    /// How it ended instead.
+    /// Returns its exit if it has ended already.
     pub async fn began(&mut self) -> Result<(), Exit> {
         match self.state.wait_for(|state| *state != State::Asked).await.as_deref() {
             Ok(State::Ended(exit)) => Err(exit.clone()),
@@ -280,7 +282,7 @@ impl Run {
         }
     }
 
-    /// Returns when it has ended.
+    /// Waits until the program has ended.
     pub async fn ended(&mut self) -> Exit {
         match self.state.wait_for(|state| matches!(state, State::Ended(_))).await.as_deref() {
             Ok(State::Ended(exit)) => exit.clone(),
@@ -329,7 +331,7 @@ async fn listen(
         if let Some(known) = runs.get(&run) {
             known.state.send_replace(state);
         }
-        // Its last lines may come after its end; they are few enough to keep the name for.
+        // Output may arrive after the exit, so the names of ended programs are kept for a while.
         if ended && runs.len() > 64 {
             runs.retain(|_, known| !matches!(*known.state.borrow(), State::Ended(_)));
         }
@@ -345,8 +347,8 @@ async fn listen(
             Err(error) => tracing::warn!(%error, "invalid report from a watchdog"),
         }
     }
-    // The pipe ends with the guard, which ends when all that it started is dead. One that was killed leaves that to this process, whose
-    // children its orphans are now.
+    // The pipe closes when the guard exits. If it was killed, its orphans are now children of this process,
+    // which must kill them.
     let ended = Arc::clone(&shared);
     drop(tokio::task::spawn_blocking(move || guards.ended(ended.pid, ended.cgroup.as_ref())).await);
     let runs = std::mem::take(&mut *shared.runs());

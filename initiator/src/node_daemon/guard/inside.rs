@@ -1,4 +1,4 @@
-//! The guard process itself.
+//! The main loop of the guard process.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -23,7 +23,7 @@ use crate::supervisor::cgroup::Cgroup;
 use crate::supervisor::tree::{become_subreaper, kill_children, kill_children_within, reap};
 use crate::supervisor::{ignore_signals, send, standard_input};
 
-/// At most that long nobody looks at the time.
+/// Maximum interval between two checks of the lease.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The records of the resources that a guard stops at its exit.
@@ -35,16 +35,16 @@ struct Records {
     starting: BTreeMap<u32, PathBuf>,
 }
 
-/// Runs a guard whose daemon is at the other end of standard input, a socket, and has made `cgroup` for it. Returns when nothing that it started is
-/// left, and the resources are stopped.
+/// Runs a guard in `cgroup`. Standard input is the socket to its daemon. Returns when all its processes are
+/// dead and the resources are stopped.
 ///
 /// # Errors
-/// What kept it from beginning, or from its work.
+/// Fails if the setup or the connection to the daemon fails.
 pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
-    // Else it would be called `exe`.
+    // It is started as /proc/self/exe, and would otherwise be listed as `exe`.
     set_name(c"lunkeep-guard")?;
     let cgroup = cgroup.map(Cgroup::at);
-    // Before it starts anything.
+    // Children must inherit the cgroup.
     cgroup.as_ref().map_or(Ok(()), Cgroup::enter)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     become_subreaper()?;
@@ -52,16 +52,19 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     let result = runtime.block_on(guard(&mut records));
     // Tells the daemon not to interrupt what follows. Unlike a message, this cannot block.
     let _ = shutdown(io::stdin(), Shutdown::Write);
-    // Its pipes are closed now: whoever looks for processes needs file descriptors. A warden that is still being loaded is told of no program any more.
+    // Closes the pipes, which frees descriptors for the scan of processes. A supervisor that is still
+    // starting gets no program.
     runtime.shutdown_background();
     if let Some(cgroup) = &cgroup {
-        // Whoever cannot leave it dies with the others, which is as good.
+        // If this fails the guard is killed too, and the daemon cleans up.
         let _ = cgroup.leave();
         cgroup.kill();
     }
-    // Also what has a cgroup of its own: it does not wait for the death of all that is in this one, which a LUN may hold up.
+    // Children may have moved to other cgroups. Kill them before waiting for this one, which a hung LUN can
+    // keep populated.
     if !kill_children_within(KILL_WAIT) {
-        // A `start` that is blocked in the kernel may still take effect, so it is undone only once it is dead. Failed stops are retried then.
+        // A `start` that is blocked in the kernel may still take effect, so it is undone only once it is
+        // dead. Failed stops are retried then.
         let mut started = records.all.clone();
         started.retain(|path, _| !records.starting.values().any(|starting| starting == path));
         cleanup::stop(&started);
@@ -76,7 +79,8 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     result
 }
 
-/// Returns when everything is to die. Nothing here waits for a disk or for another process: the lease ends in time.
+/// Returns when all programs must be killed. It never blocks on a disk or a process, so that the lease
+/// expires on time.
 async fn guard(records: &mut Records) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(standard_input()?);
     let _handlers = ignore_signals()?;
@@ -87,11 +91,11 @@ async fn guard(records: &mut Records) -> io::Result<()> {
     let mut asks = BufReader::new(reader).lines();
     let mut programs = HashMap::new();
     let mut wardens = JoinSet::new();
-    // Always ready: to load it takes longer than to load most programs.
+    // Keep a spare supervisor, since it takes longer to start than most programs.
     let mut next = spawn_blocking(warden::start);
     let mut lease = Moment::MAX;
     loop {
-        // First, whatever has come meanwhile: a lease that ended is not renewed.
+        // Check before reading requests: a late renewal must not revive an expired lease.
         let left = lease.saturating_sub(now());
         if left.is_zero() {
             return Ok(());
@@ -120,7 +124,7 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                         let warden = std::mem::replace(&mut next, spawn_blocking(warden::start));
                         wardens.spawn(watch(run, warden, asked, says.clone(), output.clone()));
                     }
-                    // One that has ended needs no answer.
+                    // Ignored for a program that has ended.
                     Ask::Terminate(run) | Ask::Kill(run) => drop(programs.get(&run).map(|asks| asks.send(ask))),
                 }
             }
@@ -129,15 +133,15 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                 programs.remove(&run);
                 records.starting.remove(&run);
             }
-            // What programs have left behind.
+            // Reap orphans.
             _ = children.recv() => drop(reap(|_, _| {})),
-            // The timer stands still while the machine sleeps, and the lease does not.
+            // Unlike the lease's clock, this timer stops while the machine is suspended.
             () = tokio::time::sleep(left.min(PAUSE_MAX)) => {}
         }
     }
 }
 
-/// Answers come before what programs write.
+/// Writes messages to the daemon. Replies take priority over program output.
 async fn answer(
     mut writer: impl AsyncWrite + Unpin,
     mut said: mpsc::Receiver<Answer>,

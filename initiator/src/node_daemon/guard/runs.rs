@@ -1,4 +1,4 @@
-//! One program as its guard sees it: the conversation with its warden, and its output.
+//! The guard's side of one program: the messages to and from its supervisor, and its output.
 
 use std::io;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use super::warden::{self, Program, Warden};
 use crate::limits::OUTPUT_LINE_MAX;
 use crate::supervisor::{Lease, Reply, Request, Start, Status, send};
 
-/// A daemon that does not read is as good as none.
+/// Sends a message to the daemon. A daemon that has stopped reading is treated as dead.
 pub(super) fn tell(says: &mpsc::Sender<Answer>, answer: Answer) -> io::Result<()> {
     says.try_send(answer).map_err(|_| io::Error::other("its daemon is not reading messages"))
 }
 
-/// Has a warden run a program, and passes on what is `asked` of it, first that it is to run, and what it answers. Returns with the program's number when it has
-/// ended.
+/// Runs a program under a supervisor, and relays requests and replies. The first request starts the program.
+/// Returns the program's number when it has ended.
 ///
 /// # Errors
-/// Its warden has ended before it, and nobody knows what of all that runs on is the program's.
+/// Fails if the supervisor exits first, since the program's processes can then no longer be identified.
 pub(super) async fn watch(
     run: u32,
     warden: JoinHandle<io::Result<Warden>>,
@@ -33,7 +33,7 @@ pub(super) async fn watch(
 ) -> io::Result<u32> {
     let started = match warden.await? {
         Ok(ready) if warden::waits(&ready) => Ok(ready),
-        // Whatever was missing when it should have been made ready may be there now. One that was killed since has started nothing.
+        // The spare supervisor failed to start or was killed, before it ran anything. Try a new one.
         _ => spawn_blocking(warden::start).await?,
     };
     let (socket, written) = match started {
@@ -83,7 +83,7 @@ async fn relay(mut writer: OwnedWriteHalf, mut asked: mpsc::UnboundedReceiver<As
     Ok(())
 }
 
-/// What a program writes, line by line. Lines that nobody takes are dropped: a resource never waits for its daemon.
+/// Forwards a program's output by lines. A full queue drops them, so that the program never blocks.
 async fn listen(run: u32, reader: impl AsyncRead + Unpin, output: mpsc::Sender<Answer>) {
     let mut reader = BufReader::new(reader);
     loop {

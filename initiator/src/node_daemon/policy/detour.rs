@@ -1,5 +1,4 @@
-//! The way of a group through another node: when its owner asks for it, and when the other one has helped for
-//! long enough.
+//! Decides when a group's owner redirects its I/O through another node, and when that node stops helping.
 
 use std::time::Duration;
 
@@ -8,13 +7,13 @@ use crate::cluster::keys::NodeId;
 use crate::limits::{HELP_PAUSE, REDIRECT_LIMIT};
 use crate::node_daemon::settings::{GroupSettings, PathLost};
 
-/// What a group does whose node has lost the path.
+/// The next step of a group whose node has lost its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Wait,
-    /// Goes on through another node.
+    /// Continue through another node.
     Redirect,
-    /// Goes to another node.
+    /// Move the group to another node.
     Move,
 }
 
@@ -22,21 +21,21 @@ pub(super) enum Next {
 pub(super) struct Detour {
     /// The node through which this one reaches the LUNs.
     pub(super) through: Option<NodeId>,
-    /// Since when it looks for one.
+    /// When the search for a helper began.
     began: Option<Moment>,
-    /// One was asked.
+    /// A request to a helper is pending.
     asked: bool,
-    /// None is asked before this moment.
+    /// Earliest time of the next request.
     again: Moment,
-    /// The node for which this one holds them.
+    /// The node whose I/O this one forwards.
     pub(super) lent: Option<NodeId>,
     recalled: bool,
 }
 
 impl Detour {
-    /// The group has not reached its LUNs since `since`, and another node does.
+    /// Call when this node has not reached the group's LUNs since `since`, but another node does.
     pub(super) fn next(&mut self, now: Moment, since: Moment, group: &GroupSettings) -> Next {
-        // Whoever was helped needs no proof that the path is gone.
+        // A node that is redirected already knows that its own path is down.
         let patience = if self.through.is_some() { Duration::ZERO } else { group.path_wait };
         if now.saturating_sub(since) < patience {
             return Next::Wait;
@@ -52,7 +51,7 @@ impl Detour {
         Next::Redirect
     }
 
-    /// Requests go on, over this way.
+    /// I/O has resumed, through that node or with `None` directly.
     pub(super) fn redirected(&mut self, through: Option<NodeId>) {
         self.through = through;
         self.confirmed();
@@ -63,7 +62,7 @@ impl Detour {
         (self.asked, self.again) = (false, now + HELP_PAUSE);
     }
 
-    /// Requests are answered again: the next loss is another one.
+    /// I/O works again, so the next loss starts a new search.
     pub(super) fn confirmed(&mut self) {
         (self.began, self.asked) = (None, false);
     }
@@ -72,7 +71,7 @@ impl Detour {
         (self.lent, self.recalled) = (to, false);
     }
 
-    /// Whether the help is to end now: said once.
+    /// Returns true once, when forwarding is no longer needed.
     pub(super) fn recall(&mut self, needed: bool) -> bool {
         self.lent.is_some() && !needed && !std::mem::replace(&mut self.recalled, true)
     }

@@ -38,7 +38,7 @@ pub struct Placement {
 ///
 /// | Condition | Owner |
 /// |---|---|
-/// | an operator wants it down | nobody |
+/// | an operator wants it down | none |
 /// | a failed stop blocks it | the node that runs it already, if that is healthy |
 /// | an operator moved it to a node that is able | that node |
 /// | it is on a node that is able | that node |

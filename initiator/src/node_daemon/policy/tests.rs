@@ -439,7 +439,7 @@ fn only_absent_or_disowned_claims_are_preempted() {
     group.refused(now, &Refusal::Held(held(theirs)));
     group.plan(now, &situation(".-."));
     assert_eq!(actions(&mut group), [Action::Claim { over: Some(theirs) }]);
-    // Somebody else's key is nobody's to take.
+    // A key of another cluster is never taken over.
     let strange = key(2, std::num::NonZeroU16::new(cluster.tag.get() ^ 1).unwrap());
     group.refused(now, &Refusal::Held(held(strange)));
     group.plan(now, &situation(".-."));

@@ -4,7 +4,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use lunkeep_common::name::IscsiName;
 
 use super::client::Failure;
-use super::{Asking, show};
+use super::{CtlContext, show};
 use crate::limits::FAULT_SECONDS_MAX;
 use crate::manager::model;
 
@@ -114,11 +114,11 @@ impl Scope {
     }
 }
 
-pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
-    let add = |fault: &model::AddFault| asking.post("/v1/faults", fault, show::fault);
+pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
+    let add = |fault: &model::AddFault| context.post("/v1/faults", fault, show::fault);
     let target = |whose: &Whose| whose.target.as_ref().map(ToString::to_string);
     match command {
-        Command::List => asking.get("/v1/faults", show::faults),
+        Command::List => context.get("/v1/faults", show::faults),
         Command::Delay { milliseconds, scope } => {
             add(&model::AddFault { milliseconds: Some(*milliseconds), ..scope.fault("delay") })
         }
@@ -128,27 +128,27 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
         Command::Drop(scope) => add(&scope.fault("drop")),
         Command::Remove { fault } => {
             let request = model::RemoveFaults { fault: *fault };
-            asking.post("/v1/faults/remove", &request, |removed: &model::FaultsRemoved| {
+            context.post("/v1/faults/remove", &request, |removed: &model::FaultsRemoved| {
                 format!("faults removed: {}", removed.removed)
             })
         }
         Command::Attention { lun, code, initiator } => {
             let initiator = initiator.as_ref().map(ToString::to_string);
             let request = model::ForceAttention { lun: lun.clone(), code: code.clone(), initiator };
-            asking.post("/v1/faults/attention", &request, show::hit)
+            context.post("/v1/faults/attention", &request, show::hit)
         }
         Command::Disconnect(whose) => {
             let request = model::WhichSessions { session: whose.session, target: target(whose) };
-            asking.post("/v1/faults/disconnect", &request, show::hit)
+            context.post("/v1/faults/disconnect", &request, show::hit)
         }
         Command::Freeze { whose, seconds } => {
             let request =
                 model::FreezeSessions { session: whose.session, target: target(whose), seconds: *seconds };
-            asking.post("/v1/faults/freeze", &request, show::hit)
+            context.post("/v1/faults/freeze", &request, show::hit)
         }
         Command::PowerCycle { seconds, only_aptpl } => {
             let request = model::PowerCycle { seconds: Some(*seconds), only_aptpl: *only_aptpl };
-            asking.post("/v1/faults/power-cycle", &request, show::hit)
+            context.post("/v1/faults/power-cycle", &request, show::hit)
         }
     }
 }

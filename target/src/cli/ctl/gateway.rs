@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 use super::client::Failure;
-use super::{Asking, table};
+use super::{CtlContext, table};
 use crate::manager::gateways::{DrainGateway, Gateway, Gateways, MoveLun};
 
 #[derive(Debug, Subcommand)]
@@ -27,14 +27,14 @@ pub(super) enum Command {
     },
 }
 
-pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
+pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::List => asking.get("/v1/gateways", show),
+        Command::List => context.get("/v1/gateways", show),
         Command::Move { lun, gateway } => {
-            asking.post("/v1/gateways/move", &MoveLun { lun: lun.clone(), gateway: gateway.clone() }, show)
+            context.post("/v1/gateways/move", &MoveLun { lun: lun.clone(), gateway: gateway.clone() }, show)
         }
         Command::Drain { gateway, off } => {
-            asking.post("/v1/gateways/drain", &DrainGateway { gateway: gateway.clone(), off: *off }, show)
+            context.post("/v1/gateways/drain", &DrainGateway { gateway: gateway.clone(), off: *off }, show)
         }
     }
 }

@@ -9,7 +9,7 @@ use lunkeep_common::config::size::NewSize;
 use lunkeep_common::name::IscsiName;
 
 use super::client::Failure;
-use super::{Asking, absolute, list, of_target, save, show};
+use super::{CtlContext, absolute, list, of_target, save, show};
 use crate::cli::output;
 use crate::image::Format;
 use crate::manager::detach::DetachLun;
@@ -126,29 +126,29 @@ impl CloneArgs {
         self.golden.to_str().filter(is_lun).filter(|_| !self.golden.exists())
     }
 
-    fn run(&self, asking: &Asking) -> Result<(), Failure> {
+    fn run(&self, context: &CtlContext) -> Result<(), Failure> {
         let (mut disk, mut target) = (self.disk()?, self.target.as_ref().map(ToString::to_string));
         let mut taken = None;
         if let Some(origin) = self.origin() {
-            asking.once()?;
-            let (own, lun) =
-                find(asking, origin)?.ok_or_else(|| Failure::Refused(format!("there is no LUN {origin}")))?;
+            context.once()?;
+            let (own, lun) = find(context, origin)?
+                .ok_or_else(|| Failure::Refused(format!("there is no LUN {origin}")))?;
             target.get_or_insert(own.clone());
             disk.from_format = disk.from_format.or(lun.format.parse().ok());
             disk.block_size.get_or_insert(lun.block_size);
             disk.from = Some(match &self.snapshot {
-                Some(name) => snapshot_file(asking, &own, lun.number, name)?,
+                Some(name) => snapshot_file(context, &own, lun.number, name)?,
                 None if lun.read_only || is_rbd(&lun.path) => lun.path,
                 None => {
                     // A name of its own, since `snapshot delete` takes all snapshots of a name.
                     let stem = disk.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
                     let names = (1u32..)
                         .map(|n| if n == 1 { format!("for-{stem}") } else { format!("for-{stem}-{n}") });
-                    let used = snapshots_of(asking, &own)?;
+                    let used = snapshots_of(context, &own)?;
                     let name = names.into_iter().find(|name| used.iter().all(|other| other.name != *name));
                     let request = model::SnapshotLun { lun: origin.into(), name: name.clone() };
                     let snapshot: model::Snapshot =
-                        asking.send(Method::POST, "/v1/luns/snapshot", Some(&request))?;
+                        context.send(Method::POST, "/v1/luns/snapshot", Some(&request))?;
                     taken = name.map(|name| DeleteSnapshot { target: Some(own), name });
                     snapshot.parent
                 }
@@ -159,10 +159,10 @@ impl CloneArgs {
 
         let request =
             AddLun { target, force: self.force, lun: NewLun { number: self.number, ..new_lun(&disk)? } };
-        let cloned = asking.change("/v1/luns", &request, show::lun_changed("cloned"));
+        let cloned = context.change("/v1/luns", &request, show::lun_changed("cloned"));
         // The server refuses if the clone exists after all.
         let delete =
-            |snapshot| asking.send::<SnapshotChanged>(Method::POST, "/v1/snapshots/delete", Some(snapshot));
+            |snapshot| context.send::<SnapshotChanged>(Method::POST, "/v1/snapshots/delete", Some(snapshot));
         if let Some(snapshot) = taken.as_ref().filter(|snapshot| cloned.is_ok() || delete(*snapshot).is_err())
         {
             output::note(format_args!("took the snapshot {}", snapshot.name));
@@ -171,14 +171,14 @@ impl CloneArgs {
     }
 }
 
-fn snapshots_of(asking: &Asking, target: &str) -> Result<Vec<TargetSnapshot>, Failure> {
+fn snapshots_of(context: &CtlContext, target: &str) -> Result<Vec<TargetSnapshot>, Failure> {
     let path = of_target("/v1/snapshots", Some(target));
-    Ok(asking.send::<TargetSnapshots>(Method::GET, &path, None::<&()>)?.snapshots)
+    Ok(context.send::<TargetSnapshots>(Method::GET, &path, None::<&()>)?.snapshots)
 }
 
-fn snapshot_file(asking: &Asking, target: &str, lun: u16, name: &str) -> Result<PathBuf, Failure> {
+fn snapshot_file(context: &CtlContext, target: &str, lun: u16, name: &str) -> Result<PathBuf, Failure> {
     let named =
-        snapshots_of(asking, target)?.into_iter().filter(|own| own.name == name && own.state != "foreign");
+        snapshots_of(context, target)?.into_iter().filter(|own| own.name == name && own.state != "foreign");
     let file = named.flat_map(|snapshot| snapshot.files).find(|file| file.number == lun);
     file.map(|file| file.path)
         .ok_or_else(|| Failure::Refused(format!("LUN {target}/{lun} has no snapshot {name}")))
@@ -277,7 +277,7 @@ pub(super) struct InsertArgs {
     read_only: bool,
 }
 
-pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
+pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Add(args) => {
             let mut lun = match (&args.disk, &args.same_as) {
@@ -289,50 +289,50 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
             lun.number = args.number;
             let request =
                 AddLun { target: args.target.as_ref().map(ToString::to_string), force: args.force, lun };
-            asking.change("/v1/luns", &request, show::lun_changed("served"))
+            context.change("/v1/luns", &request, show::lun_changed("served"))
         }
-        Command::List { target } => asking.get(&of_target("/v1/luns", target.as_deref()), list::luns),
-        Command::Clone(args) => args.run(asking),
+        Command::List { target } => context.get(&of_target("/v1/luns", target.as_deref()), list::luns),
+        Command::Clone(args) => args.run(context),
         Command::Detach { lun, cancel } => {
             let request = DetachLun { lun: lun.clone(), cancel: *cancel };
             let done = if *cancel { "no longer being detached" } else { "detached" };
-            asking.post("/v1/luns/detach", &request, show::lun_changed(done))
+            context.post("/v1/luns/detach", &request, show::lun_changed(done))
         }
         Command::Remove(NameArgs { lun }) => {
             let request = model::LunName { lun: lun.clone() };
-            asking.change("/v1/luns/remove", &request, show::lun_removed)
+            context.change("/v1/luns/remove", &request, show::lun_removed)
         }
         Command::Grow(GrowArgs { lun, size }) => {
             let size = match size {
                 NewSize::Absolute(size) => *size,
                 NewSize::Increment(_) => {
-                    asking.refuse_save()?;
+                    context.refuse_save()?;
                     // The server reports a missing LUN for the request itself.
-                    size.of(find(asking, lun)?.map_or(0, |(_, lun)| lun.size))
+                    size.of(find(context, lun)?.map_or(0, |(_, lun)| lun.size))
                 }
             };
             let request = model::GrowLun { lun: lun.clone(), size };
-            asking.post("/v1/luns/grow", &request, show::lun_changed("grown"))
+            context.post("/v1/luns/grow", &request, show::lun_changed("grown"))
         }
         Command::Limit(LimitArgs { lun, iops, bandwidth }) => {
             let request = LunLimits { lun: lun.clone(), iops: *iops, bandwidth: *bandwidth };
-            asking.change("/v1/luns/limit", &request, show::limits)
+            context.change("/v1/luns/limit", &request, show::limits)
         }
         Command::Snapshot(SnapshotArgs { lun, name }) => {
             let request = model::SnapshotLun { lun: lun.clone(), name: name.clone() };
-            asking.post("/v1/luns/snapshot", &request, show::snapshot)
+            context.post("/v1/luns/snapshot", &request, show::snapshot)
         }
         Command::Reset(ForceArgs { lun, force }) => {
             let request = model::ForceLun { lun: lun.clone(), force: *force };
-            asking.post("/v1/luns/reset", &request, show::lun_changed("as its parent again"))
+            context.post("/v1/luns/reset", &request, show::lun_changed("as its parent again"))
         }
         Command::Reopen(ReopenArgs { lun, force }) => {
             let request = model::ForceLun { lun: lun.clone(), force: *force };
-            asking.post("/v1/luns/reopen", &request, show::lun_changed("reopened"))
+            context.post("/v1/luns/reopen", &request, show::lun_changed("reopened"))
         }
         Command::Eject(EjectArgs { lun, force }) => {
             let request = model::ForceLun { lun: lun.clone(), force: *force };
-            asking
+            context
                 .post("/v1/luns/eject", &request, show::lun_changed("ejected"))
                 .inspect(|()| save::note_medium())
         }
@@ -344,7 +344,7 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
                 block_size: args.block_size,
                 read_only: args.read_only,
             };
-            asking
+            context
                 .post("/v1/luns/insert", &request, show::lun_changed("in"))
                 .inspect(|()| save::note_medium())
         }
@@ -352,8 +352,8 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
 }
 
 /// Looks up a LUN, and the name of its target.
-fn find(asking: &Asking, lun: &str) -> Result<Option<(String, model::Lun)>, Failure> {
-    let Status { targets, .. } = asking.send(Method::GET, "/v1/status", None::<&()>)?;
+fn find(context: &CtlContext, lun: &str) -> Result<Option<(String, model::Lun)>, Failure> {
+    let Status { targets, .. } = context.send(Method::GET, "/v1/status", None::<&()>)?;
     let address = lun.parse::<LunAddress>().ok();
     let number = address.as_ref().map(|address| address.number).or(lun.parse().ok());
     if address.is_none() && targets.len() > 1 {

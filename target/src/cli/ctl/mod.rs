@@ -188,14 +188,14 @@ fn only_server() -> Result<PathBuf, String> {
 }
 
 /// The client and output options of a `ctl` command.
-struct Asking {
+struct CtlContext {
     client: Client,
     json: bool,
     save: bool,
     watch: Option<Duration>,
 }
 
-impl Asking {
+impl CtlContext {
     /// Sends a request and prints the response, as JSON or formatted by `show`.
     fn ask<A: DeserializeOwned>(
         &self,
@@ -238,7 +238,7 @@ impl Asking {
     fn get<A: DeserializeOwned>(&self, path: &str, show: impl Fn(&A) -> String) -> Result<(), Failure> {
         let Some(pause) = self.watch else { return self.ask(Method::GET, path, None::<&()>, show) };
         let mut last = None;
-        let mut value: serde_json::Value = self.look(path)?;
+        let mut value: serde_json::Value = self.fetch(path)?;
         loop {
             if last.as_ref() != Some(&value) {
                 if self.json {
@@ -252,25 +252,25 @@ impl Asking {
                 last = Some(value);
             }
             std::thread::sleep(pause);
-            value = self.look_again(path, path)?;
+            value = self.fetch_again(path, path)?;
         }
     }
 
     /// Sends a GET and returns the response without printing it.
-    fn look<A: DeserializeOwned>(&self, path: &str) -> Result<A, Failure> {
+    fn fetch<A: DeserializeOwned>(&self, path: &str) -> Result<A, Failure> {
         self.refuse_save()?;
         self.send(Method::GET, path, None::<&()>)
     }
 
-    /// As [`Asking::look`], for `--watch`. If the server is gone, waits for its restart and then requests the
-    /// path `anew` instead.
-    fn look_again<A: DeserializeOwned>(&self, path: &str, anew: &str) -> Result<A, Failure> {
-        let mut answer = self.look(path);
+    /// As [`CtlContext::fetch`], for `--watch`. If the server is gone, waits for its restart and then requests the
+    /// path `restarted` instead.
+    fn fetch_again<A: DeserializeOwned>(&self, path: &str, restarted: &str) -> Result<A, Failure> {
+        let mut answer = self.fetch(path);
         if answer.as_ref().is_err_and(Failure::is_absence) {
             output::note("lost the connection to the server; retrying");
             while answer.as_ref().is_err_and(Failure::is_absence) {
                 std::thread::sleep(ABSENCE_PAUSE);
-                answer = self.look(anew);
+                answer = self.fetch(restarted);
             }
         }
         answer
@@ -278,7 +278,7 @@ impl Asking {
 
     /// Prints the events of `path`, and then new ones as they arrive.
     fn follow(&self, path: &str) -> Result<(), Failure> {
-        let mut answer: model::Events = self.look(path)?;
+        let mut answer: model::Events = self.fetch(path)?;
         loop {
             for event in &answer.events {
                 if self.json {
@@ -289,7 +289,7 @@ impl Asking {
             }
             // Event numbers start over when the server restarts.
             let path = format!("/v1/events?after={}&wait={EVENTS_WAIT}", answer.last);
-            answer = self.look_again(&path, "/v1/events")?;
+            answer = self.fetch_again(&path, "/v1/events")?;
         }
     }
 
@@ -319,39 +319,39 @@ impl Asking {
 pub fn run(args: &CtlArgs) -> Exit {
     let done = args.place.socket().map_err(Failure::Usage).and_then(|socket| {
         let watch = args.watch.map(Duration::from_secs);
-        let asking = Asking { client: Client::new(socket), json: args.json, save: args.save, watch };
+        let context = CtlContext { client: Client::new(socket), json: args.json, save: args.save, watch };
         match &args.command {
-            Command::Status => asking.get("/v1/status", table::status),
+            Command::Status => context.get("/v1/status", table::status),
             Command::Reservations(ReservationsArgs { lun: Some(lun), history: Some(limit) }) => {
                 let path = format!("/v1/reservations/history?lun={}&limit={limit}", escaped(lun));
-                asking.get::<model::History>(&path, show::history)
+                context.get::<model::History>(&path, show::history)
             }
             Command::Reservations(ReservationsArgs { lun, .. }) => {
                 let asked = lun.as_deref().map(|lun| format!("?lun={}", escaped(lun)));
                 let path = format!("/v1/reservations{}", asked.unwrap_or_default());
-                asking.get::<model::Reservations>(&path, show::reservations)
+                context.get::<model::Reservations>(&path, show::reservations)
             }
             Command::Events(EventsArgs { after, last }) => {
                 let path = format!("/v1/events?after={}", after.unwrap_or(0));
                 let path = last.map_or(path.clone(), |last| format!("{path}&limit={last}"));
-                match asking.watch {
-                    Some(_) => asking.follow(&path),
-                    None => asking.get::<model::Events>(&path, show::events),
+                match context.watch {
+                    Some(_) => context.follow(&path),
+                    None => context.get::<model::Events>(&path, show::events),
                 }
             }
             Command::Drain(DrainArgs { within, off }) => {
-                asking.post("/v1/drain", &model::Drain { off: *off, within: *within }, show::drained)
+                context.post("/v1/drain", &model::Drain { off: *off, within: *within }, show::drained)
             }
             Command::Reload(ReloadArgs { check, force }) => {
-                asking.post("/v1/reload", &model::Reload { check: *check, force: *force }, show::reloaded)
+                context.post("/v1/reload", &model::Reload { check: *check, force: *force }, show::reloaded)
             }
-            Command::Save => save::all(&asking),
-            Command::Lun(command) => lun::run(&asking, command),
-            Command::Snapshot(args) => snapshot::run(&asking, args),
-            Command::Target(command) => target::run(&asking, command),
-            Command::Session(command) => session::run(&asking, command),
-            Command::Gateway(command) => gateway::run(&asking, command),
-            Command::Fault(command) => fault::run(&asking, command),
+            Command::Save => save::all(&context),
+            Command::Lun(command) => lun::run(&context, command),
+            Command::Snapshot(args) => snapshot::run(&context, args),
+            Command::Target(command) => target::run(&context, command),
+            Command::Session(command) => session::run(&context, command),
+            Command::Gateway(command) => gateway::run(&context, command),
+            Command::Fault(command) => fault::run(&context, command),
         }
     });
     match done {

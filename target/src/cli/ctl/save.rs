@@ -5,14 +5,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::Asking;
+use super::CtlContext;
 use super::client::Failure;
 use crate::cli::output;
 use crate::manager::save::{Save, Saved};
 
 const ROUTE: &str = "/v1/save";
 
-impl Asking {
+impl CtlContext {
     /// Changes a LUN or a target, and saves that or says that it is temporary.
     pub(super) fn change<A: DeserializeOwned>(
         &self,
@@ -54,8 +54,8 @@ impl Asking {
     }
 }
 
-pub(super) fn all(asking: &Asking) -> Result<(), Failure> {
-    asking.post(ROUTE, &Save::default(), |Saved { file, saved }| match saved.as_slice() {
+pub(super) fn all(context: &CtlContext) -> Result<(), Failure> {
+    context.post(ROUTE, &Save::default(), |Saved { file, saved }| match saved.as_slice() {
         [] => "no changes to save".into(),
         saved => format!("Saved in {}:\n  {}", file.display(), saved.join("\n  ")),
     })

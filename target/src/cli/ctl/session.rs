@@ -10,7 +10,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use lunkeep_common::name::IscsiName;
 
 use super::client::Failure;
-use super::{Asking, EVENTS_WAIT, show};
+use super::{CtlContext, EVENTS_WAIT, show};
 use crate::cli::output;
 use crate::manager::model;
 use crate::manager::trace::pcap::{self, Capture};
@@ -55,39 +55,39 @@ pub(super) struct LogoutArgs {
     within: Option<u16>,
 }
 
-pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
+pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::List => asking.get::<model::Sessions>("/v1/sessions", show::sessions),
+        Command::List => context.get::<model::Sessions>("/v1/sessions", show::sessions),
         Command::Kick { session } => {
             let request = model::Logout { session: Some(*session), target: None, within: Some(0) };
-            asking.post("/v1/sessions/logout", &request, show::ended)
+            context.post("/v1/sessions/logout", &request, show::ended)
         }
-        Command::Trace(args) => trace(asking, args),
+        Command::Trace(args) => trace(context, args),
         Command::Logout(args) => {
             let request = model::Logout {
                 session: args.session,
                 target: args.target.as_ref().map(ToString::to_string),
                 within: args.within,
             };
-            asking.post("/v1/sessions/logout", &request, show::ended)
+            context.post("/v1/sessions/logout", &request, show::ended)
         }
     }
 }
 
-fn trace(asking: &Asking, args: &TraceArgs) -> Result<(), Failure> {
-    asking.once()?;
+fn trace(context: &CtlContext, args: &TraceArgs) -> Result<(), Failure> {
+    context.once()?;
     let mut file = args.pcap.as_ref().map(|path| PcapFile::create(path.clone())).transpose()?;
     let (mut after, mut left) = (0, args.pdus.unwrap_or(u64::MAX));
     loop {
         let (session, data) = (args.session, file.is_some());
         let path =
             format!("/v1/sessions/trace?session={session}&after={after}&wait={EVENTS_WAIT}&data={data}");
-        let answer: model::Trace = asking.look(&path)?;
+        let answer: model::Trace = context.fetch(&path)?;
         for pdu in &answer.pdus {
             if let Some(file) = &mut file {
                 file.add(pdu)?;
             }
-            if asking.json {
+            if context.json {
                 let told = model::TracedPdu { bytes: None, ..pdu.clone() };
                 output::line(serde_json::to_string(&told).map_err(Failure::invalid_response)?);
             } else {

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::client::Failure;
-use super::{Asking, of_target, table};
+use super::{CtlContext, of_target, table};
 use crate::manager::snapshots::model::{
     CreateSnapshot, DeleteSnapshot, RevertSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots,
 };
@@ -57,25 +57,28 @@ enum Command {
     },
 }
 
-pub(super) fn run(asking: &Asking, SnapshotArgs { target, command }: &SnapshotArgs) -> Result<(), Failure> {
+pub(super) fn run(
+    context: &CtlContext,
+    SnapshotArgs { target, command }: &SnapshotArgs,
+) -> Result<(), Failure> {
     let (list, target) = (of_target("/v1/snapshots", target.as_deref()), target.clone());
     match command {
-        Command::List => asking.get(&list, show),
+        Command::List => context.get(&list, show),
         Command::Create { name } => {
-            asking.post("/v1/snapshots", &CreateSnapshot { target, name: name.clone() }, |done| {
+            context.post("/v1/snapshots", &CreateSnapshot { target, name: name.clone() }, |done| {
                 changed(done, "created")
             })
         }
         Command::Revert { name, force, partial } => {
             let request = RevertSnapshot { target, name: name.clone(), force: *force, partial: *partial };
-            asking.post("/v1/snapshots/revert", &request, |done| {
+            context.post("/v1/snapshots/revert", &request, |done| {
                 format!(
                     "{}. Reservations are unchanged: fenced nodes stay fenced.",
                     changed(done, "reverted to")
                 )
             })
         }
-        Command::Cancel { name } => asking.post(
+        Command::Cancel { name } => context.post(
             "/v1/snapshots/cancel",
             &DeleteSnapshot { target, name: name.clone() },
             |done: &SnapshotChanged| match done.luns[..] {
@@ -91,14 +94,14 @@ pub(super) fn run(asking: &Asking, SnapshotArgs { target, command }: &SnapshotAr
                     while std::io::stderr().is_terminal()
                         && ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout)
                     {
-                        let found = asking.look::<TargetSnapshots>(&list).map(|all| all.snapshots);
+                        let found = context.fetch::<TargetSnapshots>(&list).map(|all| all.snapshots);
                         if let Some(done) = found.unwrap_or_default().iter().find_map(|own| own.progress) {
                             bar.get_or_insert_with(progress_bar).set_position(percent(done));
                         }
                     }
                     bar.iter().for_each(ProgressBar::finish_and_clear);
                 });
-                asking.post("/v1/snapshots/delete", &DeleteSnapshot { target, name: name.clone() }, |done| {
+                context.post("/v1/snapshots/delete", &DeleteSnapshot { target, name: name.clone() }, |done| {
                     drop(running);
                     drop(watcher.join());
                     changed(done, "deleted")

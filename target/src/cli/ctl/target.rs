@@ -7,7 +7,7 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::address::TargetAddress;
 
 use super::client::Failure;
-use super::{Asking, absolute, list, lun, show};
+use super::{CtlContext, absolute, list, lun, show};
 use crate::iscsi::sources::Network;
 use crate::manager::model;
 use crate::settings::lun::LunSettings;
@@ -77,9 +77,9 @@ pub(super) struct RemoveArgs {
     within: Option<u16>,
 }
 
-pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
+pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::List => asking.get("/v1/targets", list::targets),
+        Command::List => context.get("/v1/targets", list::targets),
         Command::Add(args) => {
             let luns = args.disk.iter().map(lun::new_lun);
             let request = model::AddTarget {
@@ -93,7 +93,7 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
                 portal_groups: args.portal_group.clone(),
                 redirect: None,
             };
-            asking.change("/v1/targets", &request, |added: &model::TargetChanged| {
+            context.change("/v1/targets", &request, |added: &model::TargetChanged| {
                 format!("{}: served", added.name)
             })
         }
@@ -101,11 +101,11 @@ pub(super) fn run(asking: &Asking, command: &Command) -> Result<(), Failure> {
             let to = args.to.as_ref().map(ToString::to_string);
             let redirect = to.map(|to| model::Redirect { to, permanent: args.permanent });
             let request = model::RedirectTarget { name: args.name.to_string(), redirect };
-            asking.change("/v1/targets/redirect", &request, show::redirected)
+            context.change("/v1/targets/redirect", &request, show::redirected)
         }
         Command::Remove(RemoveArgs { name, within }) => {
             let request = model::RemoveTarget { name: name.to_string(), within: *within };
-            asking.change("/v1/targets/remove", &request, |removed: &model::TargetChanged| {
+            context.change("/v1/targets/remove", &request, |removed: &model::TargetChanged| {
                 format!("{}: removed; {}", removed.name, show::ended(&removed.sessions))
             })
         }

@@ -84,7 +84,7 @@ fn long<A>(args: &A, command: fn(&A, &AtomicBool) -> Result<(), String>) -> Resu
     work::run(|stop| command(args, stop))
 }
 
-/// How a command says what it did.
+/// The output format of a command.
 #[derive(Clone, Copy, Debug, Args)]
 struct OutputArgs {
     /// Print JSON
@@ -108,7 +108,7 @@ impl OutputArgs {
     }
 }
 
-/// What a new image shall be like: the options that `create` and `convert` share.
+/// The options for a new image, which `create` and `convert` share.
 #[derive(Clone, Debug, Args)]
 struct NewImageArgs {
     /// Format of the new image [default: from the file extension]

@@ -19,7 +19,7 @@ use crate::settings::token::Token;
 use crate::settings::{config, secret};
 use crate::store::StateLocation;
 
-/// What `serve` is told on the command line.
+/// The flags of `serve`.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("what").args(["config", "disk"]).required(true))]
 #[command(after_help = "\

@@ -48,7 +48,7 @@ fn hung_close_does_not_block_lun() {
     lun.image().file = Some(Arc::new(file));
     let changed = lun.clone();
     let inserting = thread::spawn(move || changed.set_image(other));
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + DRAIN_TIMEOUT;
     while lun.image.try_lock().map_or(true, |image| image.spec.path != path) {
         assert!(Instant::now() < until, "who looks at the LUN waits for the old file system");
         thread::sleep(Duration::from_millis(1));
@@ -124,7 +124,7 @@ fn watch(lun: &PreparedLun, writer: Writer) -> Arc<Mutex<Vec<bool>>> {
     let noted = flushes.clone();
     let watched =
         |disk| (Some(Arc::new(Watched { disk, medium, flushes, _writer: writer }) as _), Ok::<_, String>(()));
-    lun.disk.exchange(PATIENCE, watched).unwrap();
+    lun.disk.exchange(DRAIN_TIMEOUT, watched).unwrap();
     noted
 }
 

@@ -25,7 +25,7 @@ use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images;
 use crate::volume::lun::PreparedLun;
-use crate::volume::media::{self, WayBack};
+use crate::volume::media::{self, Rollback};
 use crate::volume::recovery::settle;
 
 pub(crate) struct Plan {
@@ -111,7 +111,7 @@ struct Locked {
 struct Deletion<'a> {
     lun: &'a PreparedLun,
     plan: Plan,
-    way_back: WayBack<'a>,
+    rollback: Rollback<'a>,
 }
 
 pub(crate) fn run(
@@ -124,16 +124,16 @@ pub(crate) fn run(
     let (image, file) = media::writable(lun)?;
     media::named(&image, &file)?;
     let path = &image.spec.path;
-    let deletion = Deletion { lun, plan, way_back: WayBack { image: &image, file: &file, parents } };
-    let Deletion { plan, way_back, .. } = &deletion;
+    let deletion = Deletion { lun, plan, rollback: Rollback { image: &image, file: &file, parents } };
+    let Deletion { plan, rollback, .. } = &deletion;
     let Locked { snapshot, merge } = media::exchange(lun, |disk| {
-        let ancestors = match way_back.leave(disk) {
+        let ancestors = match rollback.leave(disk) {
             Ok(ancestors) => ancestors,
             Err(given_up) => return given_up,
         };
         match deletion.begin(ancestors, &participant) {
             Ok((disk, locked)) => (Some(disk), Ok(locked)),
-            Err(error) => way_back.after(error),
+            Err(error) => rollback.after(error),
         }
     })?;
     let child = plan.child.as_ref().and_then(|child| child.file_name()).map(PathBuf::from);
@@ -166,7 +166,7 @@ impl Deletion<'_> {
         mut ancestors: Vec<chain::Member>,
         participant: &Participant,
     ) -> Result<(Arc<dyn Disk>, Locked), VolumeError> {
-        let WayBack { image, file, parents } = self.way_back;
+        let Rollback { image, file, parents } = self.rollback;
         let (format, plan) = (image.format, &self.plan);
         let depth = ancestors.iter().position(|ancestor| Path::new(&ancestor.label) == plan.snapshot);
         // This releases our own locks on the snapshot and its child.
@@ -186,7 +186,7 @@ impl Deletion<'_> {
             None => None,
         };
         participant.commit()?;
-        let Some(child) = child else { return Ok((self.way_back.open()?, Locked { snapshot, merge: None })) };
+        let Some(child) = child else { return Ok((self.rollback.open()?, Locked { snapshot, merge: None })) };
 
         let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
         let content: Arc<dyn BlockFile> = child.clone();
@@ -209,7 +209,7 @@ impl Deletion<'_> {
         };
         let disk = Arc::new(MergingDisk::new(merged.clone(), parent, Part::Own));
         let served: Arc<dyn Disk> = match depth {
-            None => self.way_back.open()?,
+            None => self.rollback.open()?,
             Some(0) => disk.clone(),
             Some(_) => {
                 let mut top = (content, merged);
@@ -230,7 +230,7 @@ impl Deletion<'_> {
         merge: Merge,
         backup: Result<PathBuf, VolumeError>,
     ) -> Result<(), VolumeError> {
-        let way_back = &self.way_back;
+        let rollback = &self.rollback;
         let new = media::exchange(self.lun, |served| {
             // Reopening would hide that writes were lost.
             if let Err(error) = served.flush() {
@@ -245,7 +245,7 @@ impl Deletion<'_> {
             let install = move |swap: &mut new_file::Swap| {
                 swap.install(&self.plan.snapshot)?;
                 drop(snapshot);
-                let WayBack { image, parents, .. } = way_back;
+                let Rollback { image, parents, .. } = rollback;
                 let open = || images::open(&image.spec, None, Access::ReadWrite, parents);
                 is_served.then(open).transpose().map_err(io::Error::other)
             };
@@ -255,19 +255,19 @@ impl Deletion<'_> {
             });
             match replaced {
                 Ok(Some(new)) => {
-                    new.file.inherit_cache_id(way_back.file);
+                    new.file.inherit_cache_id(rollback.file);
                     (Some(new.disk), Ok(Some(new.file)))
                 }
-                Ok(None) => match way_back.open() {
+                Ok(None) => match rollback.open() {
                     Ok(disk) => (Some(disk), Ok(None)),
-                    Err(error) => way_back.after(error),
+                    Err(error) => rollback.after(error),
                 },
                 Err(error)
                     if is_served && error.get_ref().is_some_and(|inner| inner.is::<RollbackFailed>()) =>
                 {
                     (None, Err(VolumeError::from(error).not_served(None)))
                 }
-                Err(error) => way_back.after(error.into()),
+                Err(error) => rollback.after(error.into()),
             }
         })?;
         if new.is_some() {
