@@ -58,11 +58,11 @@ impl Sessions {
         let (mut nexuses, present): (BTreeMap<_, _>, _) =
             (tables.absent.iter().collect(), tables.by_key.clone());
         drop(tables);
-        let disks = |((initiator, target), session): (&NexusKey, &Arc<SessionHandle>)| {
-            let disks = session.view.now().known_disks();
-            [(name_of(initiator, target), disks.clone()), (node_name_of(initiator, target), disks)]
-        };
-        nexuses.extend(present.iter().flat_map(disks));
+        for ((initiator, target), session) in &present {
+            let seen = session.view.now();
+            nexuses.insert(name_of(initiator, target), seen.known_disks());
+            seen.add_to(nexuses.entry(node_name_of(initiator, target)).or_default());
+        }
         KnownDisks { nexuses }
     }
 
@@ -101,35 +101,31 @@ impl Sessions {
         let Some(key) = key else { return Admission::Added(session) };
         let (initiator, target) = &key;
         let own = tables.absent.take(&name_of(initiator, target));
-        let node = tables.absent.get(&node_name_of(initiator, target)).cloned();
-        let mut others = tables.by_key.iter();
-        let sibling = others.find(|((port, to), _)| port.name == initiator.name && to.name == target.name);
-        let sibling = sibling.map(|(_, sibling)| sibling.clone());
+        let node = tables.absent.get(&node_name_of(initiator, target)).filter(|_| own.is_empty()).cloned();
+        let is_sibling =
+            |(port, to): &NexusKey| node.is_some() && port.name == initiator.name && to.name == target.name;
+        let siblings = tables.by_key.iter().filter(|(key, _)| is_sibling(key));
+        let siblings: Vec<_> = siblings.map(|(_, sibling)| sibling.clone()).collect();
         tables.by_key.insert(key, session.clone());
         // A view is never locked under the tables.
         drop(tables);
-        let present = || sibling.map(|sibling| sibling.view.now().known_disks());
-        session
-            .view
-            .inherit(Some(own).filter(|own| !own.is_empty()).or_else(present).or(node).unwrap_or_default());
+        let mut disks = node.unwrap_or(own);
+        siblings.iter().for_each(|sibling| sibling.view.now().add_to(&mut disks));
+        session.view.inherit(disks);
         Admission::Added(session)
     }
 
     pub(crate) fn remove(&self, session: &SessionHandle) {
         let seen = session.view.now();
         let mut tables = self.tables();
-        if let (Some(_), Some(target)) = (tables.by_nexus.remove(&session.nexus), &session.target) {
+        if let (Some(_), Some(target)) = (tables.by_nexus.remove(&session.nexus), &session.target)
+            && !session.has_left.load(Ordering::Relaxed)
+        {
             let node = node_name_of(&session.initiator, target);
-            let disks = if session.has_left.load(Ordering::Relaxed) {
-                // Another process of that node may still return to those.
-                let mut disks = tables.absent.take(&node);
-                disks.retain(|number, disk| seen.is_unaware_of(*number, *disk));
-                disks
-            } else {
-                tables.absent.keep(name_of(&session.initiator, target), seen.known_disks());
-                seen.known_disks()
-            };
+            let mut disks = tables.absent.take(&node);
+            seen.add_to(&mut disks);
             tables.absent.keep(node, disks);
+            tables.absent.keep(name_of(&session.initiator, target), seen.known_disks());
         }
         tables.by_tsih.remove(&session.tsih);
         tables.by_key.retain(|_, present| present.nexus != session.nexus);

@@ -41,9 +41,14 @@ impl ViewState {
                 .is_some_and(|disk| *disk != disk_of(unit))
     }
 
-    /// Whether the session has not seen that `disk` is gone from `number`.
-    pub(super) fn is_unaware_of(&self, number: u16, disk: u64) -> bool {
-        self.former.contains_key(&number) || self.units.get(&number).is_none_or(|unit| disk_of(unit) == disk)
+    /// Adds what this session has learnt to the `disks` of its node. Another session may have scanned a LUN
+    /// that this one has not.
+    pub(super) fn add_to(&self, disks: &mut Disks) {
+        for (number, disk) in self.known_disks() {
+            if !self.former.contains_key(&number) || !disks.contains_key(&number) {
+                disks.insert(number, disk);
+            }
+        }
     }
 
     /// The disk that the initiator last had under each number.

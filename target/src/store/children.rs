@@ -25,6 +25,9 @@ pub(crate) struct ChildRecord {
     /// From the parent's directory, for when both are moved together.
     pub(crate) relative: PathBuf,
     pub(crate) absolute: PathBuf,
+    /// The mount point of its file system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mount: Option<PathBuf>,
 }
 
 impl Record for ChildRecord {

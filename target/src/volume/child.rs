@@ -72,6 +72,9 @@ pub(crate) fn create(
     proceed()?;
     let file = new.file();
     let id = host_children::identity_at(parent, format).map_err(at(parent))?;
+    if let Some(mount) = dependents::unmounted(parent, id, path) {
+        return Err(VolumeError::Unmounted { mount, parent: parent.into() });
+    }
     dependents::record(parent, id, path)?;
     if let Err(error) = new.commit(existing) {
         // If the name was taken, the record may belong to that image.

@@ -254,7 +254,7 @@ struct Recorded {
 fn records(parent: &Path, id: Uuid) -> Result<Vec<Recorded>, StoreError> {
     let (folder, mut records) = (folder_of(parent), Vec::new());
     for file in ChildRecord::files(folder, id)? {
-        if let Some(ChildRecord { relative, absolute }) = ChildRecord::load(&file)? {
+        if let Some(ChildRecord { relative, absolute, .. }) = ChildRecord::load(&file)? {
             records.push(Recorded { file, places: [folder.join(relative), absolute] });
         }
     }
@@ -264,7 +264,20 @@ fn records(parent: &Path, id: Uuid) -> Result<Vec<Recorded>, StoreError> {
 fn record_of(parent: &Path, child: &Path) -> (PathBuf, ChildRecord) {
     let (folder, absolute) = (folder_of(&real_name(parent)).to_owned(), real_name(child));
     let relative = relative(&absolute, &folder);
-    (folder, ChildRecord { relative, absolute })
+    let mount = absolute.ancestors().skip(1).find(|folder| is_mount_point(folder)).map(Path::to_owned);
+    (folder, ChildRecord { relative, absolute, mount })
+}
+
+fn is_mount_point(folder: &Path) -> bool {
+    let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+    folder.parent().is_some_and(|above| device(above) != device(folder))
+}
+
+/// The mount point of an earlier `child` of `parent`, if nothing is mounted there now. A new child would hide
+/// that one from its user, and take over its record.
+pub(crate) fn unmounted(parent: &Path, id: Uuid, child: &Path) -> Option<PathBuf> {
+    let (folder, record) = record_of(parent, child);
+    ChildRecord::load(&record.file(&folder, id)).ok()??.mount.filter(|mount| !is_mount_point(mount))
 }
 
 /// Records that `child` is about to be based on `parent`, whose identity is `id`.

@@ -161,6 +161,12 @@ pub(crate) enum VolumeError {
     ParentFormat { path: PathBuf, found: Format, child: Format },
     #[error("the size {size} does not match the parent's {parent} bytes: a {format} child {rule}")]
     ChildSize { size: u64, parent: u64, format: Format, rule: &'static str },
+    #[error(
+        "this clone exists already, on a file system that is not mounted at {} now. Mount that, or run `lunkeep-target \
+         image forget {}`",
+        mount.display(), parent.display()
+    )]
+    Unmounted { mount: PathBuf, parent: PathBuf },
     #[error("{}: it has no parent", .0.display())]
     NoParent(PathBuf),
     #[error("{} cannot be written: it is the parent of {}, which is {lun}", path.display(), child.display())]

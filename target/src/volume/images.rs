@@ -142,7 +142,11 @@ pub(crate) fn admit(
     if lun.read_only {
         return match take_up(file, format, Access::ReadOnly) {
             Ok(true) => Err(unrecovered(file, "Apply them with `image check --repair`").into()),
-            Ok(false) => Ok(false),
+            Ok(false) if file.was_left() || format.stamp(&**file).is_none() => Ok(false),
+            Ok(false) => {
+                tracing::warn!(image = %lun.path.display(), "the image was not closed and has no sidecar, so it holds only flushed writes");
+                Ok(false)
+            }
             Err(error) => {
                 tracing::warn!(image = %lun.path.display(), %error, "unflushed writes of a killed `serve` may be missing");
                 Ok(false)

@@ -195,3 +195,27 @@ fn other_block_size_is_another_disk() {
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 8, &[7; 4096], 4096).sense_code(), Some((5, 0x25, 0)));
 }
+
+#[test]
+fn sessions_of_one_initiator_share_their_scans() {
+    let folder = Folder::new();
+    let (target, peer) = start(&folder, "");
+    let evict = || ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
+    evict();
+    drop(peer);
+    configure(&folder, &["d", "e", "f"], "");
+    ctl(&target, &["reload"]);
+    let scan = |isid, lun| {
+        let mut peer = Peer::login(target.portal(), IQN, isid);
+        assert_eq!(peer.command_in(lun, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+        peer
+    };
+    // Two drives of a guest, and a tool that only looks.
+    let _drives = [scan(2, 0), scan(3, 1)];
+    scan(4, 2).logout();
+    evict();
+    let mut peer = Peer::login(target.portal(), IQN, 5);
+    let writes =
+        [0, 1, 2].map(|lun| peer.is_ready(lun) && peer.write_blocks(lun, 0, &[7; 512], 512).status == 0);
+    assert_eq!(writes, [true, true, false]);
+}

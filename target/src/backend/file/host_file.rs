@@ -397,7 +397,15 @@ impl BlockFile for HostFile {
             Err(_) if !create => return Ok(None),
             path => path?,
         };
-        match OpenOptions::new().read(true).write(true).create(create).truncate(false).mode(0o600).open(&path)
+        // A reader's sidecar may be on a read-only file system.
+        let is_writer = create || fcntl_getfl(&self.file)?.contains(OFlags::RDWR);
+        match OpenOptions::new()
+            .read(true)
+            .write(is_writer)
+            .create(create)
+            .truncate(false)
+            .mode(0o600)
+            .open(&path)
         {
             Ok(file) => Ok(Some(Arc::new(Self::unlocked(file, &path)))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

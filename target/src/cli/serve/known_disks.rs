@@ -1,10 +1,11 @@
 //! Keeps the disks that initiators know across a restart, so that an edited configuration cannot redirect their
 //! writes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
 use crate::http::registry;
@@ -43,36 +44,43 @@ impl Record {
         Self { paths, saved: saved.unwrap_or_default() }
     }
 
-    /// Saves changes on a thread of its own. The result saves a last time when it is awaited.
-    pub(super) fn keep(mut self, server: ServerHandle) -> impl Future<Output = ()> {
-        let ((running, stopped), (alive, ended)) = (mpsc::channel::<()>(), oneshot::channel::<()>());
-        if !self.paths.is_empty() {
+    /// Saves changes from now on. The result saves a last time when it is awaited.
+    pub(super) fn keep(self, server: &ServerHandle) -> impl Future<Output = ()> + use<> {
+        // A thread for each file, since a file system may hang.
+        let start = |path: PathBuf| {
+            let ((running, stopped), (alive, ended)) = (mpsc::channel::<()>(), oneshot::channel::<()>());
+            let server = server.clone();
             let work = move || {
-                let (_alive, mut version, mut is_last) = (alive, None, false);
-                while !is_last {
-                    is_last = stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout);
-                    let now = Some(server.known_disks_version());
-                    if std::mem::replace(&mut version, now) == now && !is_last {
-                        continue;
-                    }
-                    let known = server.known_disks();
-                    if known != self.saved {
-                        match self.paths.iter().try_for_each(|path| known.save(path)) {
-                            Ok(()) => self.saved = known,
-                            Err(error) => {
-                                tracing::warn!(%error, "cannot record the disks that initiators have")
-                            }
-                        }
-                    }
-                }
+                save_changes(&server, &path, &stopped);
+                drop(alive);
             };
             if let Err(error) = std::thread::Builder::new().name("known-disks".into()).spawn(work) {
                 tracing::warn!(%error, "cannot record the disks that initiators have");
             }
-        }
+            (running, ended)
+        };
+        let (running, ended): (Vec<_>, Vec<_>) = self.paths.into_iter().map(start).unzip();
         async move {
             drop(running);
-            drop(tokio::time::timeout(INTERVAL, ended).await);
+            drop(tokio::time::timeout(INTERVAL, join_all(ended)).await);
+        }
+    }
+}
+
+fn save_changes(server: &ServerHandle, path: &Path, stopped: &mpsc::Receiver<()>) {
+    let (mut saved, mut version, mut is_last) = (KnownDisks::load(path).ok(), None, false);
+    while !is_last {
+        is_last = stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout);
+        let now = Some(server.known_disks_version());
+        if std::mem::replace(&mut version, now) == now && !is_last {
+            continue;
+        }
+        let known = server.known_disks();
+        if saved.as_ref() != Some(&known) {
+            match known.save(path) {
+                Ok(()) => saved = Some(known),
+                Err(error) => tracing::warn!(%error, "cannot record the disks that initiators have"),
+            }
         }
     }
 }

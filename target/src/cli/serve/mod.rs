@@ -177,7 +177,7 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
             return close(Closing::Prepared(prepared), None, &mut signals).await;
         }
     };
-    let last_save = record.keep(server.handle());
+    let last_save = record.keep(&server.handle());
     let at = control.as_ref().map(ControlSocket::path);
     let listed = at.map(registry::register).transpose().unwrap_or_else(|error| {
         tracing::info!(%error, "cannot list this server in the runtime directory; `ctl` needs --socket");
