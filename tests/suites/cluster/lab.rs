@@ -170,7 +170,8 @@ impl Lab {
         PROGRAMS.ctl(&self.target, &["lun", "add", &self.folder.name("spare.raw,size=1M")]);
         PROGRAMS.ctl(&self.target, &["lun", "remove", "0"]);
         std::fs::rename(backup, &image).unwrap();
-        PROGRAMS.ctl(&self.target, &["lun", "add", &image, "--number", "0"]);
+        // The nodes know LUN 0 as the replaced file.
+        PROGRAMS.ctl(&self.target, &["lun", "add", &image, "--number", "0", "--force"]);
     }
 
     pub(crate) fn grow(&self, size: u64) {
