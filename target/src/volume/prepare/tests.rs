@@ -121,10 +121,10 @@ fn vanished_image_is_not_recreated() {
     let elsewhere_kept = ServeSpec { state: StateLocation::Folder(moved.clone()), ..spec.clone() };
     assert!(error(&elsewhere_kept).contains("is its file system mounted?"), "it would be found there too");
     for state in [StateLocation::BesideImage, StateLocation::Folder(folder.path().join("other"))] {
-        let told = open_all(&ServeSpec { state: state.clone(), ..spec.clone() }).unwrap_err().to_string();
+        let text = open_all(&ServeSpec { state: state.clone(), ..spec.clone() }).unwrap_err().to_string();
         assert!(
-            told.contains("is its file system mounted?"),
-            "{state:?}, where the state is away too: {told}"
+            text.contains("is its file system mounted?"),
+            "{state:?}, where the state is away too: {text}"
         );
     }
     std::fs::rename(&moved, folder.path().join("state")).unwrap();
