@@ -124,6 +124,7 @@ impl Source {
             raw::open_with_blocks(padded_file::pad(file.clone()), Access::ReadOnly, block)
         } else {
             let lineage = parents.lineage(&file)?;
+            images::refuse_unrecovered_backing(&file, format, &lineage)?;
             format.open_in(file.clone(), Access::ReadOnly, &environment(), &lineage)
         };
         Ok(Self { disk: disk?, file: Some((file, format)) })

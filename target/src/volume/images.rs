@@ -9,8 +9,8 @@ use crate::backend::file::mount_options::{self, Hazard};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
 use crate::image::{
-    Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, Environment, FileKey, Format, OpenError,
-    advice, decide, qcow2, raw,
+    Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, Environment, FileKey, Format, Lineage,
+    OpenError, advice, chain, decide, qcow2, raw,
 };
 use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
@@ -140,18 +140,8 @@ pub(crate) fn admit(
     let format = decide(&**file, &lun.path, lun.format)
         .map_err(|source| ImageError::Open { path: lun.path.clone(), source })?;
     if lun.read_only {
-        return match take_up(file, format, Access::ReadOnly) {
-            Ok(true) => Err(unrecovered(file, "Apply them with `image check --repair`").into()),
-            Ok(false) if file.was_left() || format.stamp(&**file).is_none() => Ok(false),
-            Ok(false) => {
-                tracing::warn!(image = %lun.path.display(), "the image was not closed and has no sidecar, so it holds only flushed writes");
-                Ok(false)
-            }
-            Err(error) => {
-                tracing::warn!(image = %lun.path.display(), %error, "unflushed writes of a killed `serve` may be missing");
-                Ok(false)
-            }
-        };
+        refuse_unrecovered(file, format)?;
+        return Ok(false);
     }
     match mount_options::hazard(file) {
         Some(hazard @ Hazard::NoFlushes) => {
@@ -258,6 +248,7 @@ pub fn open_file(
         find_sidecar(&file, format);
         file.allow_companion(true);
     }
+    refuse_unrecovered_backing(&file, format, &lineage)?;
     let content: Arc<dyn BlockFile> = file.clone();
     // Before the format's recovery, which changes the file and removes the sidecar.
     let is_tracked = access == Access::ReadWrite;
@@ -309,6 +300,42 @@ pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<b
     let left = format.take_up(&content, access, &environment);
     file.allow_companion(false);
     left
+}
+
+/// Checks that reading `file` shows all the writes that were acknowledged for it.
+fn refuse_unrecovered(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
+    let image = file.path().display();
+    match take_up(file, format, Access::ReadOnly) {
+        Ok(true) => return Err(unrecovered(file, "Apply them with `image check --repair`")),
+        Ok(false) if file.was_left() || format.stamp(&**file).is_none() => {}
+        Ok(false) => {
+            tracing::warn!(%image, "the image was not closed and has no sidecar, so it holds only flushed writes")
+        }
+        Err(error) => tracing::warn!(%image, %error, "unflushed writes of a killed `serve` may be missing"),
+    }
+    Ok(())
+}
+
+/// As [`refuse_unrecovered`], for the image below a qcow2 overlay. Other children are made from a recovered parent,
+/// which cannot change afterwards.
+pub(crate) fn refuse_unrecovered_backing(
+    file: &Arc<HostFile>,
+    format: Format,
+    lineage: &Lineage,
+) -> Result<(), HostFileError> {
+    if format != Format::Qcow2 {
+        return Ok(());
+    }
+    let content: Arc<dyn BlockFile> = file.clone();
+    // Opening the overlay reports a broken chain.
+    let (ancestors, _) = chain::ancestors(format, &content, lineage);
+    let Some(backing) = ancestors.iter().find(|member| member.info.format != Format::Qcow2) else {
+        return Ok(());
+    };
+    refuse_unrecovered(
+        &Arc::new(HostFile::open(Path::new(&backing.label), Access::ReadOnly)?),
+        backing.info.format,
+    )
 }
 
 /// The error for an image that lacks the writes in its sidecar.

@@ -108,3 +108,70 @@ fn image_that_lacks_its_sidecar_is_not_served_read_only() {
     run(&folder, "image check --repair lab/child.vhd").expect_success();
     check().expect_success();
 }
+
+#[test]
+fn overlay_of_an_image_that_lacks_its_sidecar_is_refused() {
+    if !lunkeep_tests::foreign::available(&["qemu-img"]) {
+        return;
+    }
+    for (extension, format) in [("vhdx", "vhdx"), ("vhd", "vpc")] {
+        let (folder, target, mut peer) = start(extension);
+        write(&mut peer, 0, 2);
+        target.kill();
+        let backing = format!("lab/child.{extension}");
+        for (overlay, backing, format) in
+            [("low.qcow2", &*backing, format), ("top.qcow2", "low.qcow2", "qcow2")]
+        {
+            let mut create = lunkeep_tests::foreign::command("qemu-img");
+            create.args([
+                "create",
+                "-u",
+                "-f",
+                "qcow2",
+                "-b",
+                backing,
+                "-F",
+                format,
+                &folder.name(overlay),
+                "8M",
+            ]);
+            lunkeep_tests::process::run(&mut create, PATIENCE).expect_success();
+        }
+        for disk in ["top.qcow2,ro", "new.raw,from=top.qcow2"] {
+            let refused = run(&folder, &format!("serve --listen 127.0.0.1:0 --disk {disk}")).expect_failure();
+            assert!(refused.contains("unflushed writes"), "{refused}");
+        }
+        run(&folder, &format!("image check --repair {backing}")).expect_success();
+        assert_eq!(first_bytes(&folder, "top.qcow2,ro"), [2, 1]);
+    }
+}
+
+#[test]
+fn sidecar_is_found_from_another_directory() {
+    const ATTRIBUTE: &str = "user.lunkeep.sidecar";
+    for (extension, command) in [("vhdx", "ln"), ("vhd", "mv")] {
+        let (folder, target, mut peer) = start(extension);
+        write(&mut peer, 0, 2);
+        target.kill();
+        let flags = rustix::fs::XattrFlags::empty();
+        if let Err(error) = rustix::fs::setxattr(folder.file("ones.raw"), "user.test", b"", flags) {
+            return lunkeep_tests::report::skip("", &format!("no extended attributes: {error}"));
+        }
+        let image = format!("lab/other/child.{extension}");
+        shell(&folder, &format!("mkdir lab/other; {command} lab/*.{extension} lab/other"));
+        let noted = || {
+            let mut path = [0; 4096];
+            let len = rustix::fs::getxattr(folder.file(&image), ATTRIBUTE, &mut path[..]).ok()?;
+            Some(String::from_utf8_lossy(&path[..len]).into_owned())
+        };
+        assert!(
+            noted().is_some_and(|path| path.contains("/lab/.lunkeep-open-") && Path::new(&path).exists())
+        );
+        assert!(
+            run(&folder, &format!("serve --check --disk {image},ro")).expect_failure().contains("unflushed")
+        );
+        assert_eq!(first_bytes(&folder, &image), [2, 1], "{extension}");
+        shell(&folder, "! ls -A lab lab/other | grep lunkeep-open");
+        assert_eq!(noted(), None);
+    }
+}

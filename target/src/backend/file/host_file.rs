@@ -407,7 +407,12 @@ impl BlockFile for HostFile {
             .mode(0o600)
             .open(&path)
         {
-            Ok(file) => Ok(Some(Arc::new(Self::unlocked(file, &path)))),
+            Ok(file) => {
+                if create {
+                    self.note_sidecar(Some(&path));
+                }
+                Ok(Some(Arc::new(Self::unlocked(file, &path))))
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -418,6 +423,7 @@ impl BlockFile for HostFile {
             // A failure is harmless, because the sidecar is stale by now.
             let _ = self.companion_path().and_then(fs::remove_file);
             *self.adopted() = None;
+            self.note_sidecar(None);
         }
     }
 

@@ -125,5 +125,8 @@ pub(super) fn open(
             path.display()
         )),
     }
+    if let Err(error) = images::refuse_unrecovered_backing(&opened.host, format, &opened.lineage) {
+        output::note(error);
+    }
     Ok(opened)
 }

@@ -3,21 +3,29 @@
 //! The name survives a rename of the image. A move to another file system changes it, and the sidecar is then
 //! found by its content. The birth time keeps an unrelated file with the same inode number from taking it. It is
 //! left out where the file system has none, and by releases up to 0.1.1.
+//!
+//! While the sidecar exists, an extended attribute of the image holds its path. That leads to it from a hard link
+//! in another directory, or after the image was moved there.
 
 use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::{fs, io};
 
-use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::fs::{OFlags, XattrFlags, fcntl_getfl, fgetxattr, fremovexattr, fsetxattr};
 
 use super::HostFile;
 use crate::store::claims::ImageId;
 
 const PREFIX: &str = ".lunkeep-open-";
+const ATTRIBUTE: &str = "user.lunkeep.sidecar";
+/// `PATH_MAX` of Linux.
+const PATH_LEN_MAX: usize = 4096;
 
 fn long_name(ImageId { inode, born }: ImageId) -> Option<String> {
     Some(format!("{PREFIX}{inode}-{:x}", born?))
@@ -44,10 +52,36 @@ impl HostFile {
         if let Some(path) = &*self.adopted() {
             return Ok(path.clone());
         }
+        let name = self.id.and_then(long_name);
+        // A copy of the image may have the attribute of its original.
+        let is_own =
+            |noted: &PathBuf| name.as_ref().is_some_and(|name| noted.ends_with(name)) && noted.exists();
+        if let Some(noted) = self.noted_sidecar().filter(is_own) {
+            return Ok(noted);
+        }
         let now = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
         let short = now.with_file_name(format!("{PREFIX}{}", self.key()?.inode));
-        let long = self.id.and_then(long_name).map(|name| now.with_file_name(name));
+        let long = name.map(|name| now.with_file_name(name));
         Ok(long.filter(|long| long.exists() || !short.exists()).unwrap_or(short))
+    }
+
+    fn noted_sidecar(&self) -> Option<PathBuf> {
+        let mut path = [0; PATH_LEN_MAX];
+        let len = fgetxattr(&self.file, ATTRIBUTE, &mut path[..]).ok()?;
+        Some(OsStr::from_bytes(path.get(..len)?).into())
+    }
+
+    /// Records where the sidecar is, or that there is none. After a failure it is found only next to the image.
+    pub(super) fn note_sidecar(&self, path: Option<&Path>) {
+        if self.noted_sidecar().as_deref() == path {
+            return;
+        }
+        // An attribute changes the file's time, which must not look like the work of another process.
+        self.renew_cache_record();
+        let _ = match path {
+            Some(path) => fsetxattr(&self.file, ATTRIBUTE, path.as_os_str().as_bytes(), XattrFlags::empty()),
+            None => fremovexattr(&self.file, ATTRIBUTE),
+        };
     }
 
     /// Tries the sidecars that belong to no file in the directory, and keeps the first that `matches`. If another
